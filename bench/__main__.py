@@ -18,6 +18,7 @@ SCENARIOS = {
     "scaling": ("scaling.comparison", "SLO violations and cost beside KEDA and CPU targets, also on the first day"),
     "scaling-rules": ("scaling.rules", "each scaling rule beside its absence"),
     "scaling-admission": ("scaling.admission", "how soon a fleet scales up with and without admission control"),
+    "scaling-batch": ("scaling.batch_job", "autoscaling beside an endless batch job"),
     "vllm-cache": ("real.cache", "prefix cache hits on two real vLLM servers"),
     "vllm-withheld": ("real.withheld", "admission control while real vLLM withholds tool calls"),
     "replay-example": ("replay.example", "regenerate the history of `trimtab replay --example`"),
