@@ -76,8 +76,12 @@ class AdmittingService(Service):
         for pod in self.ready:
             pod.server.advance_to(at)
         while self._waiting and (server := self._free_server()):
-            server.submit(replace(self._waiting.popleft(), at=at))
-            self._totals = replace(self._totals, admitted=self._totals.admitted + 1)
+            self._submit(server, replace(self._waiting.popleft(), at=at))
+
+    def _submit(self, server: Server, request: Request) -> None:
+        """Send an admitted request to its server."""
+        server.submit(request)
+        self._totals = replace(self._totals, admitted=self._totals.admitted + 1)
 
     def _refuse_expired(self, at: float) -> None:
         """Refuse the requests that have waited for too long."""

@@ -140,15 +140,23 @@ def measure_admission(
 def counter_increase(before: AdmissionCounters, after: AdmissionCounters, since: float, now: float) -> AdmissionWindow:
     """Return the counts between two readings, taken at `since` and `now`. They are 0 if they cannot be determined."""
     seconds = max(now - since, 0.0)
+    counts = counter_increases(("arrived", "admitted", "refused", "late"), before, after, since, now)
+    return AdmissionWindow(seconds, *counts or ())
+
+
+def counter_increases(
+    names: Sequence[str], before: AdmissionCounters, after: AdmissionCounters, since: float, now: float
+) -> tuple[int, ...] | None:
+    """Return how much each of these counters has grown between two readings; None if that cannot be determined."""
     if after.since != before.since:
         if after.since < since - CLOCK_SKEW_SECONDS:  # older counters are back, as after a failover
-            return AdmissionWindow(seconds)
+            return None
         before = NO_COUNTERS
-    arrived, admitted = after.arrived - before.arrived, after.admitted - before.admitted
-    refused, late = after.refused - before.refused, after.late - before.late
-    if not all(0 <= count <= MAX_PLAUSIBLE_RPS * seconds for count in (arrived, admitted, refused, late)):
-        return AdmissionWindow(seconds)
-    return AdmissionWindow(seconds, arrived, admitted, refused, late)
+    counts = {name: getattr(after, name) - getattr(before, name) for name in names}
+    most_requests = MAX_PLAUSIBLE_RPS * max(now - since, 0.0)
+    if any(count < 0 or (count > most_requests and not name.endswith("_bytes")) for name, count in counts.items()):
+        return None
+    return tuple(counts.values())
 
 
 def add_to_service_level(
@@ -174,10 +182,16 @@ def _saturated_rps(totals: Sequence[AdmissionTotals], *, is_backlogged: bool) ->
 
 def _level(counters: AdmissionCounters, window: AdmissionWindow) -> AdmissionLevel:
     """Return the figures to report. The rates are unknown until there are two readings."""
+    level = AdmissionLevel(
+        counters.waiting,
+        counters.in_flight,
+        low_priority_waiting=counters.low_priority_waiting,
+        low_priority_in_flight=counters.low_priority_in_flight,
+    )
     if window.seconds <= 0.0:
-        return AdmissionLevel(counters.waiting, counters.in_flight)
+        return level
     refused_rps, late_rps = window.per_second(window.refused), window.per_second(window.late)
-    return AdmissionLevel(counters.waiting, counters.in_flight, refused_rps, late_rps, window.violation_ratio)
+    return replace(level, refused_rps=refused_rps, late_rps=late_rps, violation_ratio=window.violation_ratio)
 
 
 def _last_seconds(totals: Sequence[AdmissionTotals], seconds: float) -> tuple[AdmissionTotals, ...]:

@@ -62,8 +62,11 @@ def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) ->
         level=view.level,
     )
     states = {}
+    demand_view = view.without_low_priority()
     for name, controller in CONTROLLERS.items():
-        plan, states[name] = controller(view, getattr(memory, name), plan)
+        # Routing compares the servers with each other, under all of their load.
+        own_view = view if name == "routing" else demand_view
+        plan, states[name] = controller(own_view, getattr(memory, name), plan)
     plan = concurrency.report_stopped_queue(view, plan)
     plan = amend_outdated_settings(view, plan)
     begun = service.instances_complete or (memory.at is not None and memory.begun)

@@ -7,10 +7,18 @@ from dataclasses import dataclass, replace
 
 from trimtab_controller.decide.admission import AdmissionView, add_to_service_level, measure_admission
 from trimtab_controller.decide.instances import Member, build_members, learn_capacities
+from trimtab_controller.decide.low_priority import (
+    LowPriorityView,
+    exclude_from_admission,
+    exclude_from_metrics,
+    measure_low_priority,
+    track_priority_mix,
+)
 from trimtab_controller.decide.outliers import find_faults
 from trimtab_controller.decide.slo import adapt_assumed_slo, measure_service_level
 from trimtab_controller.decide.token_speed import learn_speeds, measure_slowdowns
 from trimtab_controller.model.plan import ServiceLevel
+from trimtab_controller.model.replicas_state import LowPriorityState
 from trimtab_controller.model.snapshot import HpaView, Published, QueueView, ScaleView, ServiceSnapshot, known
 from trimtab_controller.model.state import InstanceFault, PolicyState
 from trimtab_controller.policy.schema import LoadPolicy
@@ -34,6 +42,8 @@ class ServiceView:
         published: Trimtab's values in Redis. Like `hpa`, `scale` and `queue`, None if absent or unreadable.
         watched: whether the previous tick was recent. After a gap, a calm period starts again.
         admission: the gateways' figures; None without `admission`, or if they are unreadable.
+        priority_mix: what to remember about the requests' priorities for the next tick.
+        low_priority: the part of low-priority requests in the servers' metrics; None if there have been none lately.
     """
 
     policy: LoadPolicy
@@ -51,6 +61,8 @@ class ServiceView:
     queue: QueueView | None
     watched: bool
     admission: AdmissionView | None = None
+    priority_mix: LowPriorityState | None = None
+    low_priority: LowPriorityView | None = None
 
     @property
     def now(self) -> float:
@@ -76,6 +88,23 @@ class ServiceView:
     def trusted(self) -> bool:
         """Return whether Prometheus has answered completely."""
         return self.service.metrics_problem is None
+
+    @property
+    def has_batch_load(self) -> bool:
+        """Return whether low-priority requests shape the servers' metrics, so that nothing may be tuned on them."""
+        return self.low_priority is not None and self.low_priority.is_substantial
+
+    def without_low_priority(self) -> ServiceView:
+        """Return the view with the load and latency that the service would have without low-priority requests."""
+        if self.low_priority is None:
+            return self
+        spec = self.policy.spec
+        fleet = exclude_from_metrics(spec, self.fleet, self.low_priority, self.level.latency)
+        serving = tuple(m for m in fleet if m.seen is not None and m.seen.serving)
+        admission = exclude_from_admission(self.admission, self.low_priority)
+        level = measure_service_level(spec, self.service, serving, self.suspects)
+        level = add_to_service_level(level, spec.slo, self.service, admission)
+        return replace(self, fleet=fleet, serving=serving, admission=admission, level=level)
 
     def without_canaries(self) -> ServiceView:
         """Return the view of the scaled workload alone, without other workloads behind the same Service."""
@@ -115,6 +144,7 @@ def build_view(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState
     suspects = ejected if 2 * failing > len(serving) else ejected | faults.keys()
     admission = measure_admission(spec, service, serving, memory)
     level = measure_service_level(spec, service, serving, suspects)
+    priority_mix = track_priority_mix(spec, service, fleet, admission, memory)
     return ServiceView(
         policy,
         service,
@@ -131,6 +161,8 @@ def build_view(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState
         known(service.queue),
         memory.at is None or service.at - memory.at <= GAP_INTERVALS * spec.interval,
         admission,
+        priority_mix,
+        measure_low_priority(spec, priority_mix, fleet, service.at, memory.at),
     )
 
 

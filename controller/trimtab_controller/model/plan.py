@@ -179,6 +179,7 @@ class AdmissionLevel:
     Args:
         late_rps: the admitted requests per second that missed the SLO only because of their wait.
         violation_ratio: the share of the requests that were refused or late.
+        low_priority_waiting: like `low_priority_in_flight`, requests that are in none of the other figures.
     """
 
     waiting: int
@@ -186,9 +187,18 @@ class AdmissionLevel:
     refused_rps: float | None = None
     late_rps: float | None = None
     violation_ratio: float | None = None
+    low_priority_waiting: int = 0
+    low_priority_in_flight: int = 0
 
     def __str__(self) -> str:
         """Summarize the figures in one line."""
+        if not self.low_priority_waiting and not self.low_priority_in_flight:
+            return self._describe_demand()
+        low_priority = f"{self.low_priority_waiting} waiting, {self.low_priority_in_flight} in flight"
+        return f"{self._describe_demand()}; low priority, not counted as demand: {low_priority}"
+
+    def _describe_demand(self) -> str:
+        """Summarize the figures of the requests that do not have low priority."""
         gauges = f"{self.waiting} waiting, {self.in_flight} in flight"
         if self.violation_ratio is None:
             return f"{gauges}; refusals are not known yet"

@@ -29,6 +29,7 @@ class Code(Enum):
         "one replica serves {serves:.3g}/s at its target: {needed} needed"
     )
     RecentDemand = "{replicas} were needed, or nearly, within the last {minutes:.0f} minutes"
+    LowPriorityExcluded = "low-priority requests, {share:.0%} of the servers' work, are not counted"
     RollingOut = "keeping {replicas} replicas until the rollout has ended"
     HitRateFell = "the cache hit rate has fallen from {learned:.0%} to {current:.0%}, so a replica serves less"
     ColdStartRequests = "{replicas} replicas can take all requests of the cold start at once"
@@ -84,6 +85,10 @@ class Code(Enum):
     StillAsleep = "the HPA or its workload was replaced while asleep; the next request still wakes it"
 
     # Reasons that block or limit a change.
+    ScalesOnLowPriority = (
+        "its target on running requests also counts low-priority requests, so a batch job adds replicas; "
+        "scale on trimtab_desired_replicas or scaling.demand instead"
+    )
     Asked = "asked for {value}"
     Paused = "{why}"
     Cooldown = "cooldown: the next step is allowed in {seconds:.0f} s"

@@ -62,6 +62,47 @@ class AdmissionState:
 
 
 @dataclass(frozen=True, slots=True)
+class PriorityMix:
+    """The requests of each priority: rates over the `seconds` before `at`, and the gateways' gauges at that time.
+
+    Only the fields that say so include low-priority requests. `seconds` is 0 if the rates are unknown.
+
+    Args:
+        direct_rps: the requests that reached the servers without passing a gateway.
+    """
+
+    at: float
+    seconds: float = 0.0
+    arrived_rps: float = 0.0
+    admitted_rps: float = 0.0
+    direct_rps: float = 0.0
+    prefill_bytes_per_second: float = 0.0
+    in_flight: float = 0.0
+    low_priority_rps: float = 0.0
+    low_priority_bytes_per_second: float = 0.0
+    low_priority_in_flight: float = 0.0
+    low_priority_waiting: float = 0.0
+
+    @property
+    def has_low_priority(self) -> bool:
+        """Return whether any low-priority request was admitted, in flight or waiting."""
+        return bool(self.low_priority_rps or self.low_priority_in_flight or self.low_priority_waiting)
+
+
+@dataclass(frozen=True, slots=True)
+class LowPriorityState:
+    """The recent mix of priorities.
+
+    Args:
+        mixes: one for each reading that the servers' metrics may still reflect, oldest first.
+        unscraped: the admitted requests that the servers' counters do not show yet.
+    """
+
+    mixes: tuple[PriorityMix, ...]
+    unscraped: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
 class CapacityState:
     """What is known about one replica's throughput: output tokens/s, or requests/s without token metrics.
 
@@ -237,6 +278,7 @@ class ReplicasState:
         own_min: minReplicas when it last had Trimtab's own value; None before the adoption. Likewise `own_max`.
         hit_rate: None unless the servers have reported a prefix cache hit rate.
         admission: None unless the policy has `admission`.
+        low_priority: None unless its gateways count low-priority requests separately.
     """
 
     sampled: bool = False
@@ -263,10 +305,16 @@ class ReplicasState:
     own_max: int | None = None
     hit_rate: HitRateState | None = None
     admission: AdmissionState | None = None
+    low_priority: LowPriorityState | None = None
 
 
 def seeded_from_history(past: ReplicasState, now: ReplicasState) -> ReplicasState:
-    """Return the current state with the capacity and the earlier arrival rates that a warm start has found."""
+    """Return the current state with the capacity and the earlier arrival rates that a warm start has found.
+
+    The servers' history does not tell priorities apart, so it is not used once they have served low-priority requests.
+    """
+    if now.admission is not None and now.admission.counters.low_priority_admitted:
+        return now
     arrivals = now.arrivals or past.arrivals
     if arrivals is not None and past.arrivals is not None:
         first = min((at for at, _ in arrivals.rate_history), default=arrivals.at)

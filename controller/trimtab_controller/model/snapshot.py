@@ -391,6 +391,11 @@ class AdmissionCounters:
     late: int = 0
     waiting: int = 0
     in_flight: int = 0
+    low_priority_admitted: int = 0
+    prefill_bytes: int = 0
+    low_priority_prefill_bytes: int = 0
+    low_priority_waiting: int = 0
+    low_priority_in_flight: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,7 +74,8 @@ def admission_status(level: ServiceLevel | None) -> dict[str, Any] | None:
     if level is None or level.admission is None:
         return None
     violation = "" if level.shedding is None else str(level.shedding)
-    return {**asdict(level.admission), "summary": str(level.admission), "slo_violation": violation}
+    figures = {name: value for name, value in asdict(level.admission).items() if value or "low_priority" not in name}
+    return {**figures, "summary": str(level.admission), "slo_violation": violation}
 
 
 def _encode_inputs(service: ServiceSnapshot) -> dict[str, Any]:

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import zip_longest
 
 from trimtab.contract import ADMISSION_GAUGE_SECONDS
 from trimtab_controller.model.snapshot import AdmissionCounters
 
-FIELDS = ("since", "arrived", "admitted", "refused", "late", "waiting", "in_flight", "at")
+COUNTERS = ("arrived", "admitted", "refused", "late")
+GAUGES = ("waiting", "in_flight")
+LOW_PRIORITY_COUNTERS = ("low_priority_admitted", "prefill_bytes", "low_priority_prefill_bytes")
+LOW_PRIORITY_GAUGES = ("low_priority_waiting", "low_priority_in_flight")
+FIELDS = ("since", *COUNTERS, *GAUGES, "at", *LOW_PRIORITY_COUNTERS, *LOW_PRIORITY_GAUGES)
 MAX_VALUE = float(1 << 53)
 MAX_GAUGE_REQUESTS = 1e7
 """The highest concurrency limit that a policy may have. No gateway holds more requests."""
@@ -23,23 +28,17 @@ def parse_admission_counters(values: Sequence[str | None], now: float) -> Admiss
     """
     if not any(values):
         return None
-    numbers = {name: _parse_number(name, text) for name, text in zip(FIELDS, values, strict=True)}
+    numbers = {name: _parse_number(name, text) for name, text in zip_longest(FIELDS, values)}
     age_seconds = now - numbers["at"] / 1000.0
     is_fresh = -MAX_CLOCK_LEAD_SECONDS <= age_seconds < ADMISSION_GAUGE_SECONDS
-    return AdmissionCounters(
-        since=numbers["since"] / 1000.0,
-        arrived=int(numbers["arrived"]),
-        admitted=int(numbers["admitted"]),
-        refused=int(numbers["refused"]),
-        late=int(numbers["late"]),
-        waiting=round(numbers["waiting"]) if is_fresh else 0,
-        in_flight=round(numbers["in_flight"]) if is_fresh else 0,
-    )
+    counters = {name: int(numbers[name]) for name in (*COUNTERS, *LOW_PRIORITY_COUNTERS)}
+    gauges = {name: round(numbers[name]) if is_fresh else 0 for name in (*GAUGES, *LOW_PRIORITY_GAUGES)}
+    return AdmissionCounters(numbers["since"] / 1000.0, **counters, **gauges)
 
 
 def _parse_number(name: str, text: str | None) -> float:
     """Parse one field, which is 0 while it is missing. Raise `ValueError` if it is out of range or no number."""
-    highest = MAX_GAUGE_REQUESTS if name in {"waiting", "in_flight"} else MAX_VALUE
+    highest = MAX_GAUGE_REQUESTS if name in GAUGES or name in LOW_PRIORITY_GAUGES else MAX_VALUE
     try:
         number = float(text or 0.0)
     except ValueError:

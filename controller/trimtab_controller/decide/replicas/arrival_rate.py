@@ -2,6 +2,7 @@
 
 Arrivals are the completed requests plus the growth of the requests in flight. Unlike the completion rate, that stays
 correct while the servers are saturated or clear a backlog. The requests that gateways hold or refuse are added.
+While there are low-priority requests, which the servers cannot tell apart, the gateways' count is used instead.
 """
 
 from __future__ import annotations
@@ -9,18 +10,16 @@ from __future__ import annotations
 from dataclasses import replace
 from math import fsum
 
-from trimtab_controller.decide.instances import Member
+from trimtab_controller.decide.instance_arrivals import NO_DATA, instance_arrivals
 from trimtab_controller.decide.replicas.due_jobs import exclude_due_jobs
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.replicas_state import ArrivalsState
-from trimtab_controller.model.sample import Signal, fresh_value
+from trimtab_controller.model.sample import Signal
 
 RATE_WINDOW_SECONDS = 60.0
 """The arrival rate is a mean over this time, which covers at least one scrape of every replica."""
 HISTORY_SECONDS = 3 * 3600.0
 """How long per-minute arrival rates are kept. Longer learns rarer patterns, but keeps reserves for past ones."""
-NO_DATA = -1.0
-"""The stored counter of an instance without data. When it reports again, its growth is not counted as one burst."""
 
 
 def count_arrivals(view: ServiceView, before: ArrivalsState | None) -> ArrivalsState:
@@ -28,11 +27,18 @@ def count_arrivals(view: ServiceView, before: ArrivalsState | None) -> ArrivalsS
     now = view.now
     window_seconds = view.policy.spec.signals.window
     before = exclude_due_jobs(view, before or ArrivalsState(now, rates_valid_at=now + window_seconds))
-    if view.admission is not None:
+    low_priority = view.low_priority
+    if low_priority is not None:
+        if low_priority.arrivals is None and not before.totals:
+            return before
+        before = replace(before, total=before.total + (low_priority.arrivals or 0.0))
+    elif view.admission is not None:
         before = replace(before, total=before.total + view.admission.unseen)
     if not view.trusted:
         return before
     total, counters = _add_instances(view, before)
+    if low_priority is not None:
+        total = before.total
     if counters and all(counter == NO_DATA for counter in counters.values()):
         return before  # keep the counters, so that the next samples reveal what arrived meanwhile
     had_gap = now - before.at > max(window_seconds, 2.0 * view.policy.spec.interval)
@@ -75,37 +81,13 @@ def _add_instances(view: ServiceView, before: ArrivalsState) -> tuple[float, dic
     total = before.total
     counters = {} if view.service.instances_complete else dict(before.counters)
     for member in view.fleet:
-        update = _instance_arrivals(member, before.counters.get(member.name), elapsed_seconds)
+        update = instance_arrivals(member, before.counters.get(member.name), elapsed_seconds)
         if update is not None:
             arrivals, counters[member.name] = update
             total += arrivals
         elif member.name in before.counters:
             counters[member.name] = NO_DATA
     return total, counters
-
-
-def _instance_arrivals(member: Member, previous: float | None, elapsed_seconds: float) -> tuple[float, float] | None:
-    """Return one instance's arrivals since the last tick and its counter to remember, or None without data."""
-    if member.seen is None:
-        return None
-    if previous == NO_DATA:
-        previous = None
-    counter = fresh_value(member.seen.signal(Signal.ARRIVED))
-    if counter is not None:
-        if previous is None:  # its requests so far are also missing from the other instances' last scrapes
-            return 0.0, counter
-        was_reset = counter <= previous / 2.0
-        return (counter if was_reset else counter - previous), counter
-    if Signal.ARRIVED in member.seen.signals or member.facts.rate is None:
-        return None
-    # The server has no arrivals counter, so use its completions plus the growth of its queue.
-    completed = member.facts.rate * elapsed_seconds
-    queued = fresh_value(member.seen.signal(Signal.QUEUE)) or 0.0
-    if previous is None:
-        return completed, queued
-    # Smooth the queue length, so that it lags as much as the completion rate does.
-    queued = previous + (queued - previous) * min(1.0, elapsed_seconds / RATE_WINDOW_SECONDS)
-    return completed + queued - previous, queued
 
 
 def _last_two_windows(totals: tuple[tuple[float, float], ...], now: float) -> tuple[tuple[float, float], ...]:

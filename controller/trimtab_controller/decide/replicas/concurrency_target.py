@@ -55,6 +55,8 @@ def propose_requests_target(
         return TargetMove(FIELD, None, None, held=Code.NotCounted(what=rules.scaler.word), asked=low)
     if not low <= current <= high:
         move = TargetMove(FIELD, current, min(max(current, low), high), Code.OutOfRange(floor=low, ceiling=high))
+    elif view.has_batch_load:
+        move = TargetMove(FIELD, current, current)
     else:
         goal = _with_headroom(rules, state, current, in_flight_target)
         after = min(max(_step_towards(view, current, goal), low), high)

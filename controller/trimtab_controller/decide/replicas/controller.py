@@ -8,7 +8,7 @@ from trimtab_controller.decide.replicas import admission_load, hit_rate, hpa_pla
 from trimtab_controller.decide.replicas.bounds import (
     ScalingSignals,
 )
-from trimtab_controller.decide.replicas.concurrency_target import propose_requests_target
+from trimtab_controller.decide.replicas.concurrency_target import current_requests_target, propose_requests_target
 from trimtab_controller.decide.replicas.demand import estimate_demand
 from trimtab_controller.decide.replicas.desired import desired_replicas
 from trimtab_controller.decide.replicas.due_jobs import deadline_miss_reason
@@ -97,6 +97,8 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     if view.hpa is None:
         return hpa_plan.create_hpa(plan, view, rules, view.scale), state
 
+    if view.has_batch_load and current_requests_target(view) is not None:
+        plan = with_hold(plan, Code.ScalesOnLowPriority())
     follows_demand = rules.demand is not None
     if follows_demand and demand.floor is None:
         plan = with_hold(plan, Code.MissingData(what=demand.missing))

@@ -58,7 +58,7 @@ def record_cpu_evidence(view: ServiceView, before: CpuTargetState, settle_second
     latency = view.level.latency
     utilisation = view.hpa.cpu_percent
     is_settling = state.moved_at is not None and now - state.moved_at < settle_seconds
-    if is_settling or utilisation is None or latency is None or view.level.missing:
+    if is_settling or view.has_batch_load or utilisation is None or latency is None or view.level.missing:
         return state
     if abs(utilisation - percent) > HPA_TOLERANCE * percent:
         return state

@@ -117,6 +117,8 @@ def estimate_demand(
     reason = Code.Demand(
         rate=current_rps, expected=expected_rps, waiting=waiting, serves=rps_per_replica or 0.0, needed=needed
     )
+    if view.low_priority is not None:
+        reason = reason.and_(Code.LowPriorityExcluded(share=view.low_priority.work_share))
     limit_reason = Code.ColdStartRequests(replicas=ceiling) if cold_ceiling else Code.NewLoad(replicas=ceiling)
     reason = reason.and_(capacity_reason, limit_reason if for_forecast > ceiling else None)
     reason = reason.and_(None if due_floor is None else due_floor.reason, Code.WarmUp(seconds=warm_up_seconds))

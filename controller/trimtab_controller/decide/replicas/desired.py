@@ -46,7 +46,7 @@ def desired_replicas(
 def _desired_at_zero(view: ServiceView, rules: Scaling, scheduled_replicas: int) -> int | None:
     """Return the value for a workload without replicas, where only waiting requests can show demand."""
     queued = (view.queue is not None and view.queue.depth > 0) or view.waiting_at_gateways > 0
-    needed = max(int(queued), scheduled_replicas)
+    needed = max(int(queued or view.low_priority is not None), scheduled_replicas)
     is_woken_by_keda = rules.scaler != HPA  # under an HPA, zero is a person's decision
     if needed or (is_woken_by_keda and _policy_minimum(view)):
         return _clamp(needed, view, rules)

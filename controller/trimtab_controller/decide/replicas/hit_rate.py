@@ -41,6 +41,8 @@ def track_hit_rate(
 ) -> tuple[HitRateState | None, CapacityState | None]:
     """Return the hit rate state after this tick, and the capacity without a ceiling that has become obsolete."""
     measured = mean_cache_hit_rate(member.seen for member in view.serving if member.seen) if view.trusted else None
+    if view.has_batch_load:  # its prompts say nothing about those of the other requests
+        measured = None if state is None else state.current
     if measured is not None:
         state = _add_measurement(view, state or HitRateState(view.now, measured, measured), measured)
     if state is None:

@@ -34,6 +34,8 @@ def update_state(
 
 def _remember_admission(view: ServiceView, state: ReplicasState) -> ReplicasState:
     """Store the gateways' latest counters. The previous ones stay while Redis does not answer."""
+    if view.priority_mix is not state.low_priority:
+        state = replace(state, low_priority=view.priority_mix)
     if view.admission is not None:
         return replace(state, admission=view.admission.state)
     is_obsolete = state.admission is not None and view.policy.spec.admission is None

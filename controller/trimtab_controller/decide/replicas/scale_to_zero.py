@@ -260,8 +260,9 @@ def _evidence_of_use(view: ServiceView) -> Reason | None:
         return Code.RequestsWaiting(waiting=queue.depth, in_flight=queue.in_flight)
     if (admission := view.admission) is not None:
         level = admission.level
-        if level.waiting or level.in_flight or admission.recent.refused:
-            return Code.RequestsWaiting(waiting=level.waiting, in_flight=level.in_flight)
+        if level.waiting or level.in_flight or admission.recent.refused or view.low_priority is not None:
+            waiting = level.waiting + level.low_priority_waiting
+            return Code.RequestsWaiting(waiting=waiting, in_flight=level.in_flight + level.low_priority_in_flight)
     by_clients = callers.value.in_flight if isinstance(callers, Known) else 0.0
     in_flight = max(by_clients, fsum(m.facts.in_flight or 0.0 for m in view.serving))
     if in_flight >= MIN_IN_FLIGHT or any(m.facts.rate for m in view.serving):

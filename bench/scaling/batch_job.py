@@ -1,0 +1,264 @@
+"""Compare autoscaling with and without an endless low-priority batch job.
+
+A fleet runs in a closed loop at a light load, which steps to a multiple of its capacity and later falls back. Both runs
+get the same interactive requests and the same policy. A model of the gateway gives the job the spare capacity.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from itertools import product
+from math import ceil, inf
+from statistics import fmean
+from typing import Any, NamedTuple
+
+from bench.report import Report
+from bench.scaling.gateway import AdmittingService
+from bench.scaling.profiles import PROFILES
+from bench.scaling.scalers import Trimtab
+from bench.scaling.service import SYNC_SECONDS, Observation, simulate_scaling
+from bench.scaling.traces import Trace
+from lab.sim.profile import ServerProfile
+from lab.sim.server import Request, Server
+from trimtab_controller.hpa_model.replica_calculator import Metric, Read
+from trimtab_controller.model.snapshot import AdmissionCounters, Known
+
+FLEETS = ("cache", "slots", "few", "computing", "room")
+REPLICAS = 4
+BASE_LOAD = 0.6
+PEAK_LOAD = 2.0
+"""Both are multiples of the capacity of `REPLICAS`."""
+HISTORY_SECONDS = 2400.0
+"""A run with history first has this long without the job, including an overload from which it learns the capacity."""
+PHASE_SECONDS = {"before": 1500.0, "peak": 900.0, "after": 1500.0}
+PACING_SECONDS = 0.2
+PREFILL_WINDOW_SECONDS = 5.0
+MAX_PREFILL_SHARE = 0.6
+MAX_FILL_SHARE = 0.7
+"""The job leaves the rest of a server's batch slots, KV cache and inter-token latency SLO free."""
+BYTES_PER_TOKEN = 4
+JOB_WAITING = 500
+
+
+class Job(NamedTuple):
+    """The sizes of a batch job's requests, as multiples of the interactive ones."""
+
+    input_factor: float
+    output_factor: float
+
+
+JOBS = {"small": Job(0.25, 0.25), "large": Job(3.0, 3.0), "prompts": Job(4.0, 0.2), "answers": Job(0.2, 3.0)}
+
+
+@dataclass(slots=True)
+class BatchRequest(Request):
+    """A request with low priority."""
+
+
+class BatchService(AdmittingService):
+    """An LLM service whose gateway fills spare capacity with a job's requests, from `job_at` on."""
+
+    def __init__(self, profile: ServerProfile, seed: int, job: Job | None, job_at: float) -> None:
+        super().__init__(profile, SYNC_SECONDS, seed, None)
+        self._job = job
+        self._paced_at = inf if job is None else job_at
+        self._job_at = self._paced_at
+        self._job_rng = random.Random(f"{seed}:job")
+        self._prefills: dict[Server, deque[tuple[float, float]]] = defaultdict(deque)
+
+    def counters(self) -> AdmissionCounters:
+        """Return what the gateways would have written to Redis, with the job's requests counted apart."""
+        counters = super().counters()
+        low_priority = sum(_count_batch_requests(pod.server) for pod in self.ready)
+        return replace(
+            counters,
+            in_flight=counters.in_flight - low_priority,
+            low_priority_in_flight=low_priority,
+            low_priority_waiting=JOB_WAITING if self._paced_at > self._job_at else 0,
+        )
+
+    def _run_until(self, until: float) -> None:
+        """Admit interactive requests, and offer each server one of the job's at every pacing step."""
+        while self._paced_at < until:
+            at = self._paced_at
+            super()._run_until(at)
+            self._admit(at)
+            for pod in () if self._waiting else self.ready:
+                if self._has_spare_capacity(pod.server, at):
+                    self._submit_batch_request(pod.server, at)
+            self._paced_at += PACING_SECONDS
+        super()._run_until(until)
+
+    def _submit(self, server: Server, request: Request) -> None:
+        """Send an interactive request, and count its prefill."""
+        prefill_bytes = self._totals.prefill_bytes + self._record_prefill(server, request)
+        self._totals = replace(self._totals, prefill_bytes=prefill_bytes)
+        super()._submit(server, request)
+
+    def _submit_batch_request(self, server: Server, at: float) -> None:
+        """Send the job's next request."""
+        assert self._job is not None
+        input_tokens = self._job.input_factor * self._profile.input_tokens * self._job_rng.uniform(0.5, 1.5)
+        output_tokens = self._job.output_factor * self._profile.output_tokens * self._job_rng.uniform(0.5, 1.5)
+        request = BatchRequest(at, input_tokens, output_tokens, output_tokens)
+        totals = self._totals
+        self._totals = replace(
+            totals,
+            low_priority_admitted=totals.low_priority_admitted + 1,
+            low_priority_prefill_bytes=totals.low_priority_prefill_bytes + self._record_prefill(server, request),
+        )
+        server.submit(request)
+
+    def _record_prefill(self, server: Server, request: Request) -> int:
+        """Add a request to its server's recent prefill time, and return its prompt's bytes."""
+        self._prefills[server].append((request.at, request.input_tokens * self._profile.prefill_seconds_per_token))
+        return round(BYTES_PER_TOKEN * request.input_tokens)
+
+    def _has_spare_capacity(self, server: Server, at: float) -> bool:
+        """Return whether a server may take one of the job's requests."""
+        profile = self._profile
+        prefills = self._prefills[server]
+        while prefills and prefills[0][0] < at - PREFILL_WINDOW_SECONDS:
+            prefills.popleft()
+        prefill_share = sum(seconds for _, seconds in prefills) / PREFILL_WINDOW_SECONDS
+        itl_seconds = profile.step_seconds[server.batch_size] / (1.0 - min(prefill_share, MAX_PREFILL_SHARE))
+        return (
+            server.in_flight == server.batch_size < MAX_FILL_SHARE * profile.max_batch_size
+            and prefill_share < MAX_PREFILL_SHARE
+            and server.kv_cache_used < MAX_FILL_SHARE * profile.kv_cache_tokens
+            and itl_seconds < MAX_FILL_SHARE * profile.itl_slo_seconds
+        )
+
+
+def _count_batch_requests(server: Server) -> int:
+    """Return how many of a server's requests in flight are the job's."""
+    requests = (*(request for _, _, request in server.batch), *server.queue, server.prefilling)
+    return sum(isinstance(request, BatchRequest) for request in requests)
+
+
+class Run(NamedTuple):
+    """The replicas at each sync, by phase, and the job's requests that were served."""
+
+    replicas: dict[str, list[int]]
+    batch_requests: int
+
+    def seconds_until(self, replicas: int) -> float:
+        """Return how long after the rise this many replicas were requested."""
+        counts = enumerate(self.replicas["peak"])
+        return next((SYNC_SECONDS * sync for sync, count in counts if count >= replicas), inf)
+
+    @property
+    def first_seconds(self) -> float:
+        """How long after the rise the fleet first grew."""
+        return self.seconds_until(self.replicas["before"][-1] + 1)
+
+    @property
+    def enough_seconds(self) -> float:
+        """How long after the rise enough replicas for it were requested."""
+        return self.seconds_until(ceil(REPLICAS * PEAK_LOAD))
+
+
+def run_job(
+    fleet: str,
+    job: Job | None,
+    seed: int,
+    *,
+    has_history: bool,
+    reports: bool = True,
+    phases: Mapping[str, float] = PHASE_SECONDS,
+) -> Run:
+    """Simulate a fleet through the phases.
+
+    Args:
+        reports: whether the controller sees the low-priority counters.
+        phases: the seconds before, during and after the peak.
+    """
+    profile = PROFILES[fleet]
+    job_at = HISTORY_SECONDS if has_history else 0.0
+
+    def edit_spec(spec: dict[str, Any]) -> None:
+        spec["admission"] = {}
+
+    trimtab = Trimtab(profile, SYNC_SECONDS, edit_spec=edit_spec)
+    service = BatchService(profile, seed, job, job_at)
+
+    def scale(observation: Observation) -> tuple[int, int, Metric, Read]:
+        counters = service.counters()
+        if not reports:
+            counters = replace(counters, low_priority_admitted=0, low_priority_in_flight=0, low_priority_waiting=0)
+        trimtab.admission = Known(counters)
+        return trimtab(observation)
+
+    trace = _load_trace(profile, job_at, phases)
+    outcome = simulate_scaling(trace, profile, scale, initial_replicas=REPLICAS, seed=seed, service=service)
+    replicas = {}
+    start = round(job_at / SYNC_SECONDS)
+    for phase, seconds in phases.items():
+        end = start + round(seconds / SYNC_SECONDS)
+        replicas[phase] = outcome.replicas[start:end]
+        start = end
+    return Run(replicas, service.counters().low_priority_admitted)
+
+
+def _load_trace(profile: ServerProfile, job_at: float, phases: Mapping[str, float]) -> Trace:
+    """Return the interactive load: any history, then the phases."""
+    history = [(300.0, BASE_LOAD), (600.0, PEAK_LOAD), (job_at - 900.0, BASE_LOAD)] if job_at else []
+    steps = zip(phases.values(), (BASE_LOAD, PEAK_LOAD, BASE_LOAD), strict=True)
+    times: list[float] = []
+    loads: list[float] = []
+    at = 0.0
+    for seconds, load in (*history, *steps):
+        times += [at + 1.0 if at else 0.0, at + seconds]
+        loads += [load, load]
+        at += seconds
+    return Trace("step", times, loads, REPLICAS * profile.knee.rps)
+
+
+def added_replicas(without: Run, beside: Run, measure: Callable[[list[int]], float] = fmean) -> float:
+    """Return the most that the job adds to the mean, or another measure, of the replicas in any phase."""
+    return max(measure(beside.replicas[phase]) - measure(counts) for phase, counts in without.replicas.items())
+
+
+def _compare_runs(without: Run, beside: Run) -> dict[str, str]:
+    """Return the report's cells for two runs."""
+    means = {
+        phase: f"{fmean(counts):.1f} -> {fmean(beside.replicas[phase]):.1f}"
+        for phase, counts in without.replicas.items()
+    }
+    return {
+        **means,
+        "most": f"{max(without.replicas['peak'])} -> {max(beside.replicas['peak'])}",
+        "first_s": f"{without.first_seconds:g} -> {beside.first_seconds:g}",
+        "enough_s": f"{without.enough_seconds:g} -> {beside.enough_seconds:g}",
+    }
+
+
+def main(argv: list[str]) -> int:
+    """Run every fleet and job, with and without history, and return the exit code."""
+    parser = argparse.ArgumentParser("python -m bench scaling-batch", description=__doc__)
+    parser.add_argument("--fleets", nargs="+", choices=FLEETS, default=FLEETS)
+    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=tuple(JOBS))
+    parser.add_argument("--seeds", nargs="+", type=int, default=(1,), metavar="N", help="default: 1")
+    options = parser.parse_args(argv)
+    report = Report("autoscaling without -> with a batch job")
+    pairs = []
+    for fleet, has_history, seed in product(options.fleets, (False, True), options.seeds):
+        without = run_job(fleet, None, seed, has_history=has_history)
+        for name in options.jobs:
+            beside = run_job(fleet, JOBS[name], seed, has_history=has_history)
+            pairs.append((without, beside))
+            cells = _compare_runs(without, beside)
+            report.row(fleet=fleet, history=has_history, seed=seed, job=name, **cells, served=beside.batch_requests)
+    for what, measure in (("mean", fmean), ("maximum", max)):
+        added = max(added_replicas(*pair, measure) for pair in pairs)
+        report.check(f"most replicas that a job adds to a phase's {what}", round(added, 1), "<= 1", added <= 1.0)
+    first_delays = [beside.first_seconds - without.first_seconds for without, beside in pairs]
+    enough_delays = [beside.enough_seconds - without.enough_seconds for without, beside in pairs]
+    for what, delays in (("the first new replica", first_delays), ("enough replicas", enough_delays)):
+        later = sum(delay > 0.0 for delay in delays)
+        report.check(f"cases of {len(delays)} in which a job delays {what}", later, "0", not later)
+    return report.finish()

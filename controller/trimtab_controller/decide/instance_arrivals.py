@@ -1,0 +1,35 @@
+"""Count the requests that have arrived at one instance, from its own metrics."""
+
+from __future__ import annotations
+
+from trimtab_controller.decide.instances import Member
+from trimtab_controller.model.sample import Signal, fresh_value
+
+QUEUE_SMOOTHING_SECONDS = 60.0
+"""The time constant of a queue's mean length: a usual rate window."""
+NO_DATA = -1.0
+"""The stored counter of an instance without data. When it reports again, its growth is not counted as one burst."""
+
+
+def instance_arrivals(member: Member, previous: float | None, elapsed_seconds: float) -> tuple[float, float] | None:
+    """Return one instance's arrivals since the last tick and its counter to remember, or None without data."""
+    if member.seen is None:
+        return None
+    if previous == NO_DATA:
+        previous = None
+    counter = fresh_value(member.seen.signal(Signal.ARRIVED))
+    if counter is not None:
+        if previous is None:  # its requests so far are also missing from the other instances' last scrapes
+            return 0.0, counter
+        was_reset = counter <= previous / 2.0
+        return (counter if was_reset else counter - previous), counter
+    if Signal.ARRIVED in member.seen.signals or member.facts.rate is None:
+        return None
+    # The server has no arrivals counter, so use its completions plus the growth of its queue.
+    completed = member.facts.rate * elapsed_seconds
+    queued = fresh_value(member.seen.signal(Signal.QUEUE)) or 0.0
+    if previous is None:
+        return completed, queued
+    # Smooth the queue length, so that it lags as much as the completion rate does.
+    queued = previous + (queued - previous) * min(1.0, elapsed_seconds / QUEUE_SMOOTHING_SECONDS)
+    return completed + queued - previous, queued

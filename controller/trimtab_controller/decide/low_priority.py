@@ -1,0 +1,258 @@
+"""Separate low-priority requests from the load that scaling and the concurrency limit act on.
+
+A batch job fills the spare capacity of every replica, and the servers count its requests like any others. On their
+metrics alone, the fleet would always look full. The gateways count both kinds, so while there are low-priority
+requests, each server's metrics are reduced to the part of the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import astuple, dataclass, replace
+from math import fsum
+
+from trimtab_controller.decide.admission import AdmissionView, AdmissionWindow, counter_increases
+from trimtab_controller.decide.instance_arrivals import instance_arrivals
+from trimtab_controller.decide.instances import Member, instance_metrics
+from trimtab_controller.model.replicas_state import LowPriorityState, PriorityMix
+from trimtab_controller.model.sample import Fresh, Sample, Signal, Stale
+from trimtab_controller.model.snapshot import AdmissionCounters, ServiceSnapshot
+from trimtab_controller.model.state import PolicyState
+from trimtab_controller.policy.schema import Spec
+
+SUBSTANTIAL_SHARE = 0.2
+"""Low-priority requests get only spare capacity, so this share of the work proves that there is some. A lower one takes
+a full fleet for one with room; a higher one adds replicas for latency that a batch job causes.
+"""
+MAX_LATENCY_SLO_SHARE = 0.8
+"""The highest latency of a fleet with spare capacity, as a share of the SLO. It lets the capacity be probed slowly."""
+MAX_SCRAPE_LAG_SECONDS = 60.0
+"""How much longer than one rate window a finished request may still show in the servers' metrics."""
+MAX_OUTAGE_SECONDS = 300.0
+"""How long the last mix is assumed while Redis does not answer. After that, all requests count as demand."""
+COUNTERS = ("arrived", "admitted", "low_priority_admitted", "prefill_bytes", "low_priority_prefill_bytes")
+LATENCY_SIGNALS = (Signal.LATENCY, Signal.LATENCY_QUANTILE, Signal.TTFT, Signal.ITL, Signal.ITL_MEAN)
+SLOT_SIGNALS = (Signal.IN_FLIGHT, Signal.QUEUE, Signal.TOKENS, Signal.UTILISATION, Signal.CPU)
+"""The signals that grow with the requests in flight. Each running request gets one token per step."""
+
+
+@dataclass(frozen=True, slots=True)
+class LowPriorityView:
+    """The part of low-priority requests in the servers' metrics at one tick.
+
+    Args:
+        arrivals: the other requests since the last tick; None until the gateways' counters have been read twice.
+        other_rps: the rate at which those reached the servers.
+        slot_share: the share of the requests in flight that have low priority.
+        work_share: the mean of that and of their share of the prefill, since either may limit a server.
+        latest_work_share: the same since the last tick, instead of over the rate window.
+    """
+
+    arrivals: float | None
+    other_rps: float
+    slot_share: float
+    work_share: float
+    latest_work_share: float
+
+    @property
+    def is_substantial(self) -> bool:
+        """Return whether low-priority requests shape the servers' metrics."""
+        return self.work_share >= SUBSTANTIAL_SHARE
+
+
+def track_priority_mix(
+    spec: Spec, service: ServiceSnapshot, fleet: Sequence[Member], admission: AdmissionView | None, memory: PolicyState
+) -> LowPriorityState | None:
+    """Add this tick's requests to the recent mix of priorities; None unless the gateways report priorities."""
+    now = service.at
+    before = memory.replicas.low_priority
+    if admission is None:
+        is_bridged = before is not None and now - before.mixes[-1].at <= MAX_OUTAGE_SECONDS
+        return before if is_bridged and spec.admission is not None else None
+    counters = admission.state.counters
+    if before is None and not _reports_priorities(counters):
+        return None
+    mix = _measure_mix(counters, now, memory)
+    window_seconds = spec.signals.window
+    earlier = () if before is None else before.mixes
+    mixes = (*(one for one in earlier if now - window_seconds - MAX_SCRAPE_LAG_SECONDS < one.at < now), mix)
+
+    # The servers' counters lag, so only what they count beyond all admitted requests has bypassed the gateways.
+    tick_seconds = min(mix.seconds, now - (memory.at or now))
+    admitted_rps = mix.admitted_rps + mix.low_priority_rps
+    if before is None or not before.mixes[-1].seconds:
+        unscraped = admitted_rps * (tick_seconds + _scrape_lag_seconds(fleet))
+    else:
+        unscraped = before.unscraped + admitted_rps * tick_seconds
+    if service.metrics_problem is not None or not tick_seconds:
+        return LowPriorityState(mixes, unscraped)
+    unscraped -= _server_arrivals(fleet, now, memory)
+    mix = replace(mix, direct_rps=max(-unscraped, 0.0) / tick_seconds)
+    # Cancelled requests never appear in those counters.
+    most_unscraped = MAX_SCRAPE_LAG_SECONDS * max(one.admitted_rps + one.low_priority_rps for one in mixes)
+    return LowPriorityState((*mixes[:-1], mix), min(max(unscraped, 0.0), most_unscraped))
+
+
+def measure_low_priority(
+    spec: Spec, state: LowPriorityState | None, fleet: Sequence[Member], now: float, last_tick_at: float | None
+) -> LowPriorityView | None:
+    """Return the part of low-priority requests in the servers' metrics, or None if there have been none lately."""
+    if state is None or not any(mix.has_low_priority for mix in state.mixes):
+        return None
+    latest = state.mixes[-1]
+    scraped_at = latest.at - _scrape_lag_seconds(fleet)
+    scraped = [mix for mix in state.mixes if _overlaps(mix, scraped_at - spec.signals.window, scraped_at)]
+    mean = _mean_mix(scraped or [latest])
+    arriving = latest if latest.at == now else mean
+    arrivals = (arriving.arrived_rps + arriving.direct_rps) * (now - (last_tick_at or now))
+    return LowPriorityView(
+        arrivals=arrivals if latest.seconds else None,
+        other_rps=mean.admitted_rps + mean.direct_rps,
+        slot_share=_slot_share(mean),
+        work_share=_work_share(mean),
+        latest_work_share=_work_share(latest) if latest.low_priority_rps else 0.0,
+    )
+
+
+def exclude_from_metrics(
+    spec: Spec, fleet: Sequence[Member], low_priority: LowPriorityView, latency: float | None
+) -> tuple[Member, ...]:
+    """Return the members with the metrics that they would have without low-priority requests.
+
+    Args:
+        latency: the fleet's measured latency, on the scale of `slo.latency`.
+    """
+    served_rps = fsum(member.facts.rate or 0.0 for member in fleet)
+    rate_factor = min(low_priority.other_rps / served_rps, 1.0) if served_rps else 1.0
+    latency_factor = 1.0 - low_priority.work_share
+    if latency and low_priority.is_substantial:
+        latency_factor = min(latency_factor, MAX_LATENCY_SLO_SHARE * spec.slo.latency / latency)
+    factors = {
+        Signal.RATE: rate_factor,
+        **dict.fromkeys(SLOT_SIGNALS, 1.0 - low_priority.slot_share),
+        **dict.fromkeys(LATENCY_SIGNALS, latency_factor),
+    }
+    return tuple(_scale_metrics(spec, member, factors) for member in fleet)
+
+
+def exclude_from_admission(admission: AdmissionView | None, low_priority: LowPriorityView) -> AdmissionView | None:
+    """Return the gateways' figures without violations while there is spare capacity.
+
+    A batch job would fill another replica too, so that replica would not end the violations that the job causes.
+    """
+    if admission is None or low_priority.latest_work_share < SUBSTANTIAL_SHARE:
+        return admission
+    return replace(
+        admission,
+        recent=_without_violations(admission.recent),
+        warm=_without_violations(admission.warm),
+        latest=_without_violations(admission.latest),
+        saturated_rps=None,
+    )
+
+
+def _reports_priorities(counters: AdmissionCounters) -> bool:
+    """Return whether a gateway has written any of the fields that those of 0.3.0 do not know."""
+    has_gauges = counters.low_priority_waiting or counters.low_priority_in_flight
+    return bool(counters.prefill_bytes or counters.low_priority_admitted or has_gauges)
+
+
+def _measure_mix(counters: AdmissionCounters, now: float, memory: PolicyState) -> PriorityMix:
+    """Return the gateways' gauges, and their rates since the previous reading if there is one."""
+    before = memory.replicas.admission
+    gauges = PriorityMix(
+        now,
+        in_flight=counters.in_flight,
+        low_priority_in_flight=counters.low_priority_in_flight,
+        low_priority_waiting=counters.low_priority_waiting,
+    )
+    if before is None or not before.totals or before.totals[-1].at >= now:
+        return gauges
+    since = before.totals[-1].at
+    counts = counter_increases(COUNTERS, before.counters, counters, since, now)
+    if counts is None:
+        return gauges
+    arrived, admitted, low_priority, prefill, low_priority_prefill = (count / (now - since) for count in counts)
+    if admitted and not prefill and not low_priority:
+        gauges = PriorityMix(now, in_flight=counters.in_flight)  # a gateway of 0.3.0 never resets the other gauges
+    return replace(
+        gauges,
+        seconds=now - since,
+        arrived_rps=arrived,
+        admitted_rps=admitted,
+        low_priority_rps=low_priority,
+        prefill_bytes_per_second=prefill,
+        low_priority_bytes_per_second=low_priority_prefill,
+    )
+
+
+def _server_arrivals(fleet: Sequence[Member], now: float, memory: PolicyState) -> float:
+    """Return the requests of any priority that the servers have counted since their counters were last read."""
+    before = memory.replicas.arrivals
+    if before is None:
+        return 0.0
+    updates = (instance_arrivals(member, before.counters.get(member.name), now - before.at) for member in fleet)
+    return fsum(update[0] for update in updates if update is not None)
+
+
+def _scrape_lag_seconds(fleet: Sequence[Member]) -> float:
+    """Return the mean age of the servers' latest samples."""
+    ages = [member.facts.age for member in fleet if member.facts.age is not None]
+    return min(fsum(ages) / len(ages), MAX_SCRAPE_LAG_SECONDS) if ages else 0.0
+
+
+def _overlaps(mix: PriorityMix, start: float, end: float) -> bool:
+    """Return whether the middle of a reading's interval lies within a window."""
+    return mix.seconds > 0.0 and start < mix.at - mix.seconds / 2.0 <= end
+
+
+def _mean_mix(mixes: Sequence[PriorityMix]) -> PriorityMix:
+    """Return the mean of each figure over some readings."""
+    return PriorityMix(*(fsum(column) / len(mixes) for column in zip(*map(astuple, mixes), strict=True)))
+
+
+def _slot_share(mix: PriorityMix) -> float:
+    """Return the low-priority share of the requests in flight. Direct requests take as long as the gateways' do."""
+    if mix.admitted_rps:
+        direct = mix.direct_rps * mix.in_flight / mix.admitted_rps
+    else:
+        direct = mix.direct_rps * mix.low_priority_in_flight / mix.low_priority_rps if mix.low_priority_rps else 0.0
+    return _share(mix.low_priority_in_flight, mix.in_flight + direct)
+
+
+def _work_share(mix: PriorityMix) -> float:
+    """Return the low-priority share of the servers' work."""
+    slot_share = _slot_share(mix)
+    if not mix.prefill_bytes_per_second and not mix.low_priority_bytes_per_second:
+        return slot_share
+    prefill_share = _share(mix.low_priority_bytes_per_second, mix.prefill_bytes_per_second)
+    gateway_share = 1.0 - _share(mix.direct_rps, mix.admitted_rps + mix.low_priority_rps)
+    return (slot_share + gateway_share * prefill_share) / 2.0
+
+
+def _share(part: float, rest: float) -> float:
+    """Return a part's share of the whole, or 0 if both are 0."""
+    return part / (part + rest) if part else 0.0
+
+
+def _scale_metrics(spec: Spec, member: Member, factors: Mapping[Signal, float]) -> Member:
+    """Return a member with each of these signals multiplied by its factor."""
+    seen = member.seen
+    if seen is None:
+        return member
+    signals = {signal: _scale_sample(sample, factors.get(signal, 1.0)) for signal, sample in seen.signals.items()}
+    optional = {signal: value * factors.get(signal, 1.0) for signal, value in seen.optional_signals.items()}
+    seen = replace(seen, signals=signals, optional_signals=optional)
+    slots = None if spec.concurrency is None else spec.concurrency.perInstance
+    facts = instance_metrics(seen, slots, member.memory.known, spec.slo if spec.slo.tokens else None)
+    return member._replace(seen=seen, facts=replace(facts, gaps=member.facts.gaps))
+
+
+def _scale_sample(sample: Sample, factor: float) -> Sample:
+    """Multiply a sample's value, if it has one."""
+    return replace(sample, value=sample.value * factor) if isinstance(sample, Fresh | Stale) else sample
+
+
+def _without_violations(window: AdmissionWindow) -> AdmissionWindow:
+    """Return the counts without refused and late requests, which remain arrivals."""
+    return replace(window, refused=0, late=0)
