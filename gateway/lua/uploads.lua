@@ -1,4 +1,5 @@
 -- Applies the short idle timeout while a request's body arrives, and reports the size of a body without a length.
+-- It also gives the picker a digest of the API key, which tells tenants apart.
 
 local BUFFER_LIMIT_BYTES = 67108864 -- request_body_buffer_limit, at which Envoy stops reading a request that waits
 local FIRST_REPORT_BYTES = 65536 -- smaller bodies are not worth a call
@@ -35,8 +36,19 @@ local function report_size(request, id, size)
   request:httpCall('picker', headers, string.char(0, 0, 0, 0, #message) .. message, 1000, true)
 end
 
+local function set_key_digest(headers)
+  local key = headers:get('authorization') or headers:get('x-api-key') or headers:get('api-key')
+  if not key then return headers:remove('x-trimtab-key-digest') end
+  local digest = 0
+  for position = (key:find(' [^ ]') or 0) + 1, #key do -- skips a scheme such as Bearer
+    digest = (digest * 1000003 + key:byte(position)) % 4294967291 -- 32 bits, from which no key can be restored
+  end
+  headers:replace('x-trimtab-key-digest', string.format('%.0f', digest))
+end
+
 function envoy_on_request(request)
   local headers = request:headers()
+  set_key_digest(headers)
   local length = headers:get('content-length')
   local is_empty = length == '0' or (not length and headers:get(':method') == 'GET')
   if is_empty or may_pause_between_messages(headers) then return end

@@ -11,5 +11,7 @@ It runs as a separate process and imports nothing from the controller.
     admission/  holds requests during a cold start and while the servers are full
     scheduling/ filters and scores the servers, picks one, and tracks the outcome
     envoy/      the gRPC services: external processing, endpoint discovery, access log and health
+    dashboard/  the live page, and its figures
+    metrics     the Prometheus metrics
     grpc/       a small gRPC server over HTTP/2
 """

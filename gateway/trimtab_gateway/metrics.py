@@ -156,6 +156,8 @@ def _admission_metrics(services: Sequence[Service], buffers: ProxyBuffers) -> It
     admitting = [service for service in services if service.hold_queue.rules is not None]
     text = "Requests, without the retries that clients mark as such."
     yield _counter("arrivals", text, admitting, lambda s: s.hold_queue.counters.arrived)
+    text = "Requests that could use only spare capacity."
+    yield _labelled("yielded", text, "reason", admitting, lambda s: s.hold_queue.counters.yielded)
     text = "Admitted requests that missed the SLO only because of their wait."
     yield _counter("late", text, admitting, lambda s: s.hold_queue.counters.late)
     text = "Time from a request's arrival to its admission."

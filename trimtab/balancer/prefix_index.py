@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections import OrderedDict
 from collections.abc import Sequence
 
 from trimtab.balancer.prompt import BLOCK_ENDS
 
 _BLOCK_BYTES = tuple(end - start for start, end in zip((0, *BLOCK_ENDS), BLOCK_ENDS, strict=False))
+_SIZE_BITS = _BLOCK_BYTES[-1].bit_length()
+_SIZE_MASK = (1 << _SIZE_BITS) - 1
 
 
 class PrefixIndex:
@@ -15,14 +18,26 @@ class PrefixIndex:
 
     Attributes:
         capacity_bytes: how much prompt text the server's KV cache holds.
+        is_size_known: whether that size was reported or configured, and is not a default.
         max_blocks: a further limit, which bounds this process's memory.
         valid_since: the Unix time at which the server last started. Earlier prompts are not in its cache.
     """
 
-    __slots__ = ("_blocks", "_size_bytes", "capacity_bytes", "max_blocks", "valid_since")
+    __slots__ = (
+        "_blocks",
+        "_bytes_by_second",
+        "_size_bytes",
+        "capacity_bytes",
+        "is_size_known",
+        "max_blocks",
+        "valid_since",
+    )
 
     def __init__(self, valid_since: float = 0.0) -> None:
-        self._blocks: OrderedDict[str, int] = OrderedDict()  # hash -> size in bytes, least recently used first
+        # Least recently used first. A value packs the second of the last use and the size, to save memory.
+        self._blocks: OrderedDict[str, int] = OrderedDict()
+        self._bytes_by_second: dict[int, int] = {}
+        self.is_size_known = False
         self._size_bytes = 0
         self.capacity_bytes = 0
         self.max_blocks = 0
@@ -48,29 +63,53 @@ class PrefixIndex:
                 uncached = middle
         return BLOCK_ENDS[cached - 1]
 
-    def add(self, hashes: Sequence[str]) -> None:
-        """Mark a prompt's blocks as recently used. Its end is evicted first, as in vLLM."""
-        blocks = self._blocks
+    def last_used_at(self, hashes: Sequence[str]) -> float | None:
+        """Return the second in which the end of a prompt's cached prefix was last used; None if nothing is cached."""
+        cached_blocks = bisect(BLOCK_ENDS, self.cached_bytes(hashes))
+        entry = self._blocks.get(hashes[cached_blocks - 1]) if cached_blocks else None
+        return None if entry is None else entry >> _SIZE_BITS
+
+    def bytes_used_between(self, start: float, end: float) -> int:
+        """Return the size of the blocks whose last use was in this period."""
+        return sum(filter(None, map(self._bytes_by_second.get, range(int(start), int(end) + 1))))
+
+    def add(self, hashes: Sequence[str], used_at: float = 0.0) -> None:
+        """Mark a prompt's blocks as used at a monotonic time. Its end is evicted first, as in vLLM."""
+        if not hashes:
+            return
+        self.discard(hashes)
+        second = int(used_at)
+        stamp = second << _SIZE_BITS
+        size_bytes = 0
         for position in reversed(range(len(hashes))):
-            block = hashes[position]
-            if block in blocks:
-                blocks.move_to_end(block)
-            else:
-                blocks[block] = _BLOCK_BYTES[position]
-                self._size_bytes += _BLOCK_BYTES[position]
+            if hashes[position] not in self._blocks:  # another client's record may repeat a hash
+                self._blocks[hashes[position]] = stamp | _BLOCK_BYTES[position]
+                size_bytes += _BLOCK_BYTES[position]
+        self._size_bytes += size_bytes
+        self._bytes_by_second[second] = self._bytes_by_second.get(second, 0) + size_bytes
         self.evict()
 
     def discard(self, hashes: Sequence[str]) -> None:
         """Forget these blocks."""
         for block in hashes:
-            self._size_bytes -= self._blocks.pop(block, 0)
+            if entry := self._blocks.pop(block, 0):
+                self._subtract(entry)
 
     def evict(self) -> None:
         """Drop the least recently used blocks until the index is within its limits."""
         while self._blocks and (self._size_bytes > self.capacity_bytes or len(self._blocks) > self.max_blocks):
-            self._size_bytes -= self._blocks.popitem(last=False)[1]
+            self._subtract(self._blocks.popitem(last=False)[1])
 
     def clear(self) -> None:
         """Forget all blocks."""
         self._blocks.clear()
+        self._bytes_by_second.clear()
         self._size_bytes = 0
+
+    def _subtract(self, entry: int) -> None:
+        """Take a block that has been removed out of the totals."""
+        size_bytes = entry & _SIZE_MASK
+        second = entry >> _SIZE_BITS
+        self._size_bytes -= size_bytes
+        if remaining_bytes := self._bytes_by_second.pop(second) - size_bytes:
+            self._bytes_by_second[second] = remaining_bytes

@@ -27,6 +27,7 @@ from trimtab.balancer.affinity import rendezvous_order
 from trimtab.balancer.health import FAILURE_FACTOR, Endpoint
 from trimtab.balancer.prefix_index import PrefixIndex
 from trimtab.balancer.prompt import BLOCK_ENDS, Prompt
+from trimtab.balancer.ranks import rank_name
 from trimtab.balancer.weighted_table import WeightedTable
 from trimtab.errors import NoEndpoints
 
@@ -123,22 +124,40 @@ class PrefixRouter:
         for index in self._indexes.values():
             index.clear()
 
-    def install(self, rows: Sequence[contract.Endpoint], *, enabled: bool) -> None:
-        """Size each server's index by a new ranking, and drop the indexes of servers that have left or restarted."""
-        self.enabled = enabled
+    def install(self, rows: Sequence[contract.Endpoint], settings: contract.GatewaySettings, *, by_rank: bool) -> None:
+        """Size each index by a new ranking, and drop the indexes of servers that have left or restarted.
+
+        Args:
+            by_rank: whether each data-parallel rank gets an index of its own.
+        """
+        self.enabled = settings.prefix_aware
         reported = [row.cache_tokens for row in rows if row.cache_tokens]
         typical_tokens = median_low(reported) if reported else DEFAULT_CACHE_TOKENS
+        engine_counts = [(row.engines or 1) if by_rank else 1 for row in rows]
+        max_blocks = int(self.memory_share * MAX_INDEX_BLOCKS) // (sum(engine_counts) or 1)
         indexes = {}
-        for row in rows if enabled else ():
-            index = self._indexes.get(row.endpoint)
-            started_at = row.serving_since or 0.0
-            if index is None or started_at > index.valid_since:
-                index = PrefixIndex(started_at)
-            index.capacity_bytes = BYTES_PER_TOKEN * (row.cache_tokens or typical_tokens)
-            index.max_blocks = int(self.memory_share * MAX_INDEX_BLOCKS) // len(rows)
-            index.evict()
-            indexes[row.endpoint] = index
+        for row, engines in zip(rows, engine_counts, strict=True) if self.enabled else ():
+            # An offloaded cache also has copies of the blocks in GPU memory, so the two do not add up.
+            tokens = max(row.cache_tokens or typical_tokens, settings.offloaded_cache_tokens or 0)
+            names = [row.endpoint]
+            if engines > 1:
+                indexes[row.endpoint] = PrefixIndex()  # stays empty, and lets the server's stored responses be recorded
+                names = [rank_name(row.endpoint, number) for number in range(engines)]
+            for name in names:
+                index = self._indexes.get(name)
+                started_at = row.serving_since or 0.0
+                if index is None or started_at > index.valid_since:
+                    index = PrefixIndex(started_at)
+                index.capacity_bytes = BYTES_PER_TOKEN * tokens // engines
+                index.is_size_known = bool(row.cache_tokens or settings.offloaded_cache_tokens)
+                index.max_blocks = max_blocks
+                index.evict()
+                indexes[name] = index
         self._indexes = indexes
+
+    def index_of(self, endpoint: Endpoint) -> PrefixIndex | None:
+        """Return the index of a server or a rank; None if cache-aware routing is off."""
+        return self._indexes.get(endpoint.name)
 
     def block_count(self) -> int:
         """Return the number of blocks in all indexes."""
@@ -189,10 +208,10 @@ class PrefixRouter:
             return rendezvous_order(session, cheapest)[0]
         return cheapest[int(self._random() * len(cheapest))]
 
-    def place(self, endpoint: Endpoint, prompt: Prompt, *, is_pinned: bool) -> Placement:
+    def place(self, endpoint: Endpoint, prompt: Prompt, now: float, *, is_pinned: bool) -> Placement:
         """Record that a prompt goes to this server, and return what that is expected to cost."""
         cached_bytes = self.cached_bytes(endpoint, prompt)
-        self.record(Record(endpoint.name, prompt.hashes))
+        self.record(Record(endpoint.name, prompt.hashes), now)
         new_blocks = prompt.hashes[bisect(BLOCK_ENDS, cached_bytes) :]
         return Placement(prompt.size_bytes, cached_bytes, is_pinned, new_blocks)
 
@@ -200,14 +219,19 @@ class PrefixRouter:
         """Record that a server did not process a prompt, so that a retry is not drawn back to it."""
         self.record(Record(endpoint.name, placement.new_blocks, is_cached=False))
 
-    def record(self, record: Record) -> None:
+    def record(self, record: Record, now: float = 0.0) -> None:
         """Apply one of this client's own records, and queue it for the other clients."""
         if record.hashes or record.response:
-            self.apply(record)
+            self.apply(record, now)
             self.unsent.append(record)
 
-    def apply(self, record: Record, recorded_at: float | None = None) -> None:
-        """Add a record to the index, unless its server is unknown or has restarted since the Unix time given."""
+    def apply(self, record: Record, used_at: float, recorded_at: float | None = None) -> None:
+        """Add a record to the index, unless its server is unknown or has restarted since.
+
+        Args:
+            used_at: when the record was made, on this process's monotonic clock.
+            recorded_at: the same as a Unix time, if another client made it.
+        """
         index = self._indexes.get(record.endpoint)
         if index is None:
             return
@@ -218,7 +242,7 @@ class PrefixRouter:
         elif not record.is_cached:
             index.discard(record.hashes)
         elif recorded_at is None or recorded_at >= index.valid_since:
-            index.add(record.hashes)
+            index.add(record.hashes, used_at)
 
 
 def request_bound(fleet: Sequence[Endpoint], now: float) -> float:

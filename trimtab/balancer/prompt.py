@@ -53,6 +53,16 @@ def _block_ends() -> tuple[int, ...]:
 BLOCK_ENDS = _block_ends()
 
 
+def least_uncached_bytes(prompt_bytes: int, cached_bytes: int) -> int:
+    """Return a low estimate of the text that a server prefills, from which its speed can be learned.
+
+    Prefixes match in whole blocks, so the server may also have most of the block after the match. In a long
+    conversation, that is more than the new turn.
+    """
+    uncached_bytes = prompt_bytes - cached_bytes
+    return max(uncached_bytes - cached_bytes // BLOCK_GROWTH_DIVISOR, uncached_bytes // 4)
+
+
 @dataclass(frozen=True, slots=True)
 class Prompt:
     """What routing needs to know about a request.

@@ -31,13 +31,13 @@ import time
 from bisect import bisect
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from itertools import accumulate
+from itertools import accumulate, chain
 from math import inf
 from statistics import median_low
 from threading import RLock
 
 from trimtab import contract
-from trimtab.balancer import service_time
+from trimtab.balancer import ranks, service_time
 from trimtab.balancer.affinity import endpoint_for_key, quantize_cost, rendezvous_order
 from trimtab.balancer.health import SAMPLE_WEIGHT, Endpoint
 from trimtab.balancer.outliers import implausibly_fast, is_rejection_outlier
@@ -95,10 +95,13 @@ class Selector:
         if choices < 1:
             raise ValueError(f"choices is {choices}; it must be at least 1")
         self.clock = clock
+        self.unix_time: Callable[[], float] = time.time
         self._more_draws = range(choices - 1)
         self._random = random
         self._lock = RLock()
         self._known: dict[str, Endpoint] = {}
+        self.ranks: Mapping[str, Sequence[ranks.Rank]] = {}
+        """The data-parallel ranks of each endpoint that has several, if this client routes by rank."""
         self.table = WeightedTable(())
         self._median_latency = 1.0
         self._refresh_at = 0.0
@@ -149,11 +152,13 @@ class Selector:
         """Apply what a ranking says about LLM servers."""
         self.configure(ranking.endpoints, ranking.gateway_settings)
 
-    def configure(self, rows: Sequence[contract.Endpoint], settings: contract.GatewaySettings) -> None:
-        """Ignore the latency of LLM servers, and size their prefix indexes."""
+    def configure(
+        self, rows: Sequence[contract.Endpoint], settings: contract.GatewaySettings, *, by_rank: bool = False
+    ) -> None:
+        """Ignore the latency of LLM servers, and size the prefix index of each server or data-parallel rank."""
         with self._lock:
             self._peer_load.uses_latency = not settings.llm
-            self.prefixes.install(rows, enabled=settings.prefix_aware)
+            self.prefixes.install(rows, settings, by_rank=by_rank)
             if settings.llm:
                 for endpoint in self._known.values():
                     endpoint.forget_latency()
@@ -216,6 +221,8 @@ class Selector:
         ticket = Ticket(self, endpoint, now, cost)
         with self._lock:
             endpoint.in_flight += cost
+            if ticket.slot is not endpoint:
+                ticket.slot.in_flight += cost
             self.held += cost
             self.picks += 1
             ticket.open = True
@@ -238,10 +245,12 @@ class Selector:
     ) -> Ticket:
         """Count a request as in flight on an endpoint, charge that the prompt's work, and return the ticket."""
         with self._lock:
-            placement = self.prefixes.place(endpoint, prompt, is_pinned=is_pinned)
+            placement = self.prefixes.place(endpoint, prompt, now, is_pinned=is_pinned)
             ticket = self.open_ticket(endpoint, cost, now)
             ticket.placement = placement
             endpoint.work += placement.work
+            if ticket.slot is not endpoint:
+                ticket.slot.work += placement.work
         if self.on_prompt is not None:
             self.on_prompt()
         return ticket
@@ -279,7 +288,8 @@ class Selector:
     def apply_peer_record(self, record: Record, recorded_at: float) -> None:
         """Add another client's record, which it made at that Unix time, to the prefix index."""
         with self._lock:
-            self.prefixes.apply(record, recorded_at)
+            age_seconds = max(self.unix_time() - recorded_at, 0.0)
+            self.prefixes.apply(record, self.clock() - age_seconds, recorded_at)
 
     def adopt_prefix_salt(self, salt: str) -> None:
         """Switch to the salt that the other clients use, which empties the prefix index."""
@@ -414,7 +424,10 @@ class Selector:
             if ticket.placement is not None:
                 endpoint.work -= ticket.placement.work
                 if ok is False:
-                    self.prefixes.retract(endpoint, ticket.placement)
+                    self.prefixes.retract(ticket.engine, ticket.placement)
+            if ticket.engine is not endpoint:
+                ticket.engine.in_flight -= ticket.cost
+                ticket.engine.work -= 0 if ticket.placement is None else ticket.placement.work
             elapsed = now - ticket.started if seconds is None else seconds
             self._observe(endpoint, elapsed, ok, now)
             if ok and 0.0 <= elapsed < inf:
@@ -447,7 +460,7 @@ class Selector:
                 self.release(ticket, False, None)
             else:
                 if ticket.placement is not None and status != _CLIENT_CLOSED_STATUS:
-                    self.prefixes.retract(endpoint, ticket.placement)
+                    self.prefixes.retract(ticket.engine, ticket.placement)
                 self.release(ticket, None, None)
 
     def release_unanswered(self, ticket: Ticket) -> None:
@@ -526,12 +539,16 @@ class Selector:
         """Return the total cost of this process's requests in flight by endpoint, omitting zeros."""
         self.release_dropped()
         with self._lock:
-            return {name: e.in_flight for name, e in self._known.items() if e.in_flight}
+            return {e.name: e.in_flight for e in self._with_ranks() if e.in_flight}
 
     def work_in_flight(self) -> dict[str, int]:
         """Return the work of this process's requests in flight by endpoint, in bytes, omitting zeros."""
         with self._lock:
-            return {name: e.work for name, e in self._known.items() if e.work}
+            return {e.name: e.work for e in self._with_ranks() if e.work}
+
+    def _with_ranks(self) -> Iterable[Endpoint]:
+        """Return all known endpoints, and then their data-parallel ranks."""
+        return chain(self._known.values(), *self.ranks.values())
 
     def recent_failures(self) -> dict[str, float]:
         """Return this process's decayed failure scores by endpoint, omitting negligible ones."""
@@ -578,6 +595,8 @@ class Selector:
                 endpoint.shared = counts.get(endpoint.name, 0.0)
                 endpoint.failed = min(endpoint.shared, (failed or {}).get(endpoint.name, 0.0))
                 endpoint.shared_work = work.get(endpoint.name, 0.0) if work else 0.0
+            for server_ranks in self.ranks.values():
+                ranks.set_peer_load(server_ranks, counts, work or {})
             self._peer_load.update(self.table, served or {}, age_seconds, self.clock())
 
     def clear_peer_load(self) -> None:
@@ -585,6 +604,8 @@ class Selector:
         with self._lock:
             for endpoint in self._known.values():
                 endpoint.shared = endpoint.failed = endpoint.shared_work = 0.0
+            for server_ranks in self.ranks.values():
+                ranks.set_peer_load(server_ranks, {}, {})
             self._peer_load.reset()
 
     def after_fork(self) -> None:

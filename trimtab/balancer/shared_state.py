@@ -22,9 +22,11 @@ from trimtab.balancer.base import (
     awaits_response_record,
 )
 from trimtab.balancer.health import Endpoint as EndpointStats
+from trimtab.balancer.prefix_index import PrefixIndex
 from trimtab.balancer.prefix_router import MIN_FAILURES, prompt_cost, request_bound
 from trimtab.balancer.prompt import Prompt, PromptSource, hash_response_id
 from trimtab.balancer.ranking_cache import State
+from trimtab.balancer.ranks import Rank
 from trimtab.balancer.retries import REFUSAL_STATUSES, RetryBudget
 from trimtab.balancer.selector import DEFAULT_CHOICES
 from trimtab.balancer.ticket import Ticket
@@ -36,6 +38,7 @@ __all__ = [
     "RESPONSE_RECORD_POLL_SECONDS",
     "RESPONSE_RECORD_WAIT_SECONDS",
     "EndpointStats",
+    "PrefixIndex",
     "SharedState",
     "Ticket",
     "endpoint_for_key",
@@ -55,6 +58,7 @@ class SharedState(AsyncBalancer):
 
     Attributes:
         cached_bytes: returns how much of a prompt a server is expected to have cached.
+        index_of: returns the prefix index of a server or a rank, if it has one.
     """
 
     def __init__(
@@ -69,7 +73,9 @@ class SharedState(AsyncBalancer):
         super().__init__(policy, redis, prefix_key=prefix_key)
         self.expects_ranking = expects_ranking
         self._selector.clock = clock.monotonic
+        self._selector.unix_time = clock.time
         self.cached_bytes = self._selector.prefixes.cached_bytes
+        self.index_of = self._selector.prefixes.index_of
 
     # The ranking
 
@@ -102,11 +108,26 @@ class SharedState(AsyncBalancer):
 
     def install(self, rows: Sequence[contract.Endpoint], settings: contract.GatewaySettings) -> Sequence[EndpointStats]:
         """Replace the servers, and return their statistics in the same order. Known servers keep theirs."""
-        self._selector.configure(rows, settings)
+        self._selector.configure(rows, settings, by_rank=True)
         total = sum(row.weight for row in rows) or 1.0
         utilisation = None if self.ranking is None else self.ranking.utilisation
         self._selector.install(((row.endpoint, row.weight / total) for row in rows), utilisation)
-        return self._selector.table.endpoints
+        all_stats = self._selector.table.endpoints
+        self._selector.ranks = {
+            stats.name: self._resized_ranks(stats, row.engines)
+            for row, stats in zip(rows, all_stats, strict=True)
+            if row.engines
+        }
+        return all_stats
+
+    def _resized_ranks(self, stats: EndpointStats, count: int) -> Sequence[Rank]:
+        """Return this many ranks of a server. Those that it already has keep their load."""
+        known = self._selector.ranks.get(stats.name, ())[:count]
+        return [*known, *(Rank(stats, number) for number in range(len(known), count))]
+
+    def ranks_of(self, stats: EndpointStats) -> Sequence[EndpointStats]:
+        """Return the statistics of a server's data-parallel ranks; empty if it has a single engine."""
+        return self._selector.ranks.get(stats.name, ())
 
     def compare_with(self, neighbours: Sequence[EndpointStats]) -> None:
         """Set the servers of other policies that also count when outliers are detected."""
@@ -126,6 +147,11 @@ class SharedState(AsyncBalancer):
     def own_in_flight(self) -> float:
         """This process's requests in flight."""
         return self._selector.held
+
+    @property
+    def client_count(self) -> int:
+        """The clients that share their load, including this one."""
+        return max(self._session.heartbeat.clients, 1)
 
     @property
     def retry_budget(self) -> RetryBudget:
@@ -165,7 +191,8 @@ class SharedState(AsyncBalancer):
         """Count a request as in flight on a server, and its prompt as cached there."""
         if prompt is None or not self._selector.prefixes.enabled:
             return self._selector.open_ticket(stats, 1, now)
-        is_pinned = self.server_of_previous_response(prompt) == stats.name
+        server = stats.server if isinstance(stats, Rank) else stats
+        is_pinned = self.server_of_previous_response(prompt) in (stats.name, server.name)
         return self._selector.open_ticket_for_prompt(stats, prompt, 1, now, is_pinned=is_pinned)
 
     def release_unanswered(self, ticket: Ticket) -> None:
@@ -196,7 +223,7 @@ class SharedState(AsyncBalancer):
         return prefixes.server_of_response(hash_response_id(response_id, prefixes.key)) is not None
 
     def server_of_previous_response(self, prompt: Prompt) -> str | None:
-        """Return the endpoint that has stored the response that a prompt refers to, if there is one and it is known."""
+        """Return the endpoint or the rank that has stored the response that a prompt refers to, if that is known."""
         return self._selector.prefixes.server_of_response(prompt.previous_response)
 
     def awaits_response_record(self, prompt: Prompt | None) -> bool:

@@ -7,6 +7,7 @@ from typing import Protocol
 
 from trimtab.balancer.health import Endpoint
 from trimtab.balancer.prefix_router import Placement
+from trimtab.balancer.ranks import Rank
 
 
 class TicketIssuer(Protocol):
@@ -41,13 +42,15 @@ class Ticket:
         cost: the request's relative size, where 1 is typical.
         open: whether it still counts as in flight.
         placement: how its prompt was routed; None if it was routed by load alone.
+        engine: the data-parallel rank that it was sent to; the same as `slot` if there is none.
     """
 
-    __slots__ = ("_selector", "cost", "endpoint", "generation", "met", "open", "placement", "slot", "started")
+    __slots__ = ("_selector", "cost", "endpoint", "engine", "generation", "met", "open", "placement", "slot", "started")
 
     def __init__(self, core: TicketIssuer, slot: Endpoint, started: float, cost: float = 1) -> None:
         self._selector = core
-        self.slot = slot
+        self.engine = slot
+        self.slot = slot = slot.server if isinstance(slot, Rank) else slot
         self.endpoint = slot.name
         self.started = started
         self.cost = cost
@@ -76,6 +79,8 @@ class Ticket:
     def record_response(self, response_id: str) -> None:
         """Note that the endpoint has stored this response, so that a matching `previous_response_id` goes there."""
         self._selector.record_response(self.endpoint, response_id)
+        if self.engine is not self.slot:  # clients that know the rank prefer this record
+            self._selector.record_response(self.engine.name, response_id)
 
     def __enter__(self) -> str:
         return self.endpoint

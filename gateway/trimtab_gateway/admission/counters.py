@@ -17,17 +17,34 @@ class Refusal(StrEnum):
     QUEUE_FULL = "queue_full"
     COLD_START = "cold_start"
     ABANDONED = "abandoned"
+    YIELDED = "yielded"
+    CACHE_FULL = "cache_full"
 
 
 class AdmissionCounters:
-    """What has happened to a service's requests at this gateway."""
+    """What has happened to a service's requests at this gateway.
+
+    Attributes:
+        arrived: leaves out LLM requests of low priority, as do `late` and `prefill_bytes`.
+        refused: includes them, as does `wait_seconds`.
+        yielded: the requests that could use only spare capacity, by reason.
+    """
 
     def __init__(self) -> None:
-        self.arrived = self.late = 0
+        self.arrived = self.late = self.prefill_bytes = 0
+        self.low_priority_admitted = self.low_priority_refused = self.low_priority_prefill_bytes = 0
         self.refused = Counter(dict.fromkeys(Refusal, 0))
+        self.yielded: Counter[str] = Counter()
         self.wait_seconds = Histogram(WAIT_SECONDS_BUCKETS)
 
     def totals(self) -> dict[str, int]:
         """Return the totals under their names in `Keys.admission_counters`."""
-        admitted = sum(self.wait_seconds.counts)
-        return {"arrived": self.arrived, "admitted": admitted, "refused": self.refused.total(), "late": self.late}
+        return {
+            "arrived": self.arrived,
+            "admitted": self.wait_seconds.count - self.low_priority_admitted,
+            "refused": self.refused.total() - self.low_priority_refused,
+            "late": self.late,
+            "prefill_bytes": self.prefill_bytes,
+            "low_priority_admitted": self.low_priority_admitted,
+            "low_priority_prefill_bytes": self.low_priority_prefill_bytes,
+        }

@@ -123,7 +123,8 @@ class PermitExchange:
         ledger = self._queue.ledger
         try:
             async with asyncio.timeout(self._call_seconds):
-                flags, own_slots, stalled, held = await self._script(keys=[self._keys.admission], args=arguments)
+                reply = await self._script(keys=[self._keys.admission], args=arguments)
+            flags, own_slots, stalled, held, booked, protects = reply
         except Exception as error:  # noqa: BLE001 - requests must be decided whatever the client raises
             ledger.stalled_elsewhere = frozenset()
             ledger.held_elsewhere = {}
@@ -135,6 +136,9 @@ class PermitExchange:
         self._has_row = True
         ledger.own_slots = None if own_slots < 0 else own_slots
         ledger.stalled_elsewhere = frozenset(stalled)
+        ledger.protects_elsewhere = bool(protects)
+        now = self._clock.monotonic()
+        ledger.booked_until = {name: now + ms / 1000 for name, ms in dict(json.loads(booked)).items()}
         held_elsewhere = {name: share for name, share in dict(json.loads(held)).items() if name != SLOTS}
         if "0" in flags and ledger.held_elsewhere != held_elsewhere:
             self._wake.set()  # a denied request may prefer a free server
@@ -151,12 +155,18 @@ class PermitExchange:
         totals = queue.counters.totals()
         counts = {name: total - self._reported[name] for name, total in totals.items() if total > self._reported[name]}
         self._reported = totals
+        low_priority_waiting, low_priority_in_flight = queue.low_priority_requests
         row = {
             "held": queue.ledger.held(now),
-            "claims": [(claim.resource, claim.weight, round(1000 * (claim.rank - now))) for claim in claims],
+            "claims": [
+                (c.resource, c.weight, round(1000 * (c.rank - now)), round(1000 * c.booking_seconds, 1), c.yields)
+                for c in claims
+            ],
             "stalled": sorted(queue.ledger.stalled(now)),
-            "waiting": len(queue),
-            "in_flight": round(self._state.own_in_flight),
+            "waiting": len(queue) - low_priority_waiting,
+            "in_flight": max(round(self._state.own_in_flight) - low_priority_in_flight, 0),
+            "low_priority": (low_priority_waiting, low_priority_in_flight),
+            "protects": queue.gatekeeper.protects_requests(now),
             "counts": counts,
         }
         return json.dumps(row, separators=(",", ":"))

@@ -5,7 +5,7 @@ This module does no I/O. `exchange` submits the waiting requests' claims to Redi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from math import inf
 from operator import attrgetter
@@ -15,12 +15,13 @@ from trimtab.balancer.prompt import Prompt
 from trimtab.contract import Admission
 from trimtab_gateway.admission.cold_start import ColdStart, as_retry_after
 from trimtab_gateway.admission.counters import AdmissionCounters, Refusal
+from trimtab_gateway.admission.gatekeeper import Gatekeeper
 from trimtab_gateway.admission.permits import HIDDEN_SUFFIX, SLOTS, Claim, Permit, PermitLedger
 from trimtab_gateway.admission.routes import is_inference
 from trimtab_gateway.admission.server_queues import CLAIMS_PER_ROUND, ServerQueues
 from trimtab_gateway.admission.server_windows import ServerWindows
 from trimtab_gateway.admission.timing import MEMORY_SECONDS, Need, WaitPlanner, longest_wait_seconds, slo_for
-from trimtab_gateway.admission.waiter import HeldRequest, Waiter
+from trimtab_gateway.admission.waiter import Gate, HeldRequest, Waiter, YieldReason
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.scheduler import Scheduler
 
@@ -30,6 +31,18 @@ WAIT_SECONDS = 600.0
 """Default time for which a request is held during a cold start. It equals the default timeout of OpenAI's client."""
 MAX_WAIT_SECONDS = 3500.0
 """Upper limit of the hold time, because Envoy's message timeout cannot exceed one hour."""
+PATIENT_WAIT_SECONDS = 300.0
+"""The default wait of a request of low priority or of a running session. It leaves OpenAI's client as long for the
+response.
+"""
+CACHE_WAIT_SHARE = 0.4
+"""The part of that for which a session waits for room in a cache. Then it evicts another, because it must not fail."""
+YIELD_HANDICAP_SECONDS = {
+    None: 0.0,
+    YieldReason.FLOOD: MAX_WAIT_SECONDS,
+    YieldReason.LOW_PRIORITY: 2 * MAX_WAIT_SECONDS,
+}
+"""Yielding requests rank behind all others, however long they have waited."""
 ROOM_SHARE = 0.5
 """The fleet is full while more than this share of its servers have no room in their windows."""
 
@@ -43,7 +56,7 @@ class HoldQueue:
 
     Attributes:
         cold_start_seconds: the longest time for which a request is held during a cold start.
-        is_backed_up: whether a request had to stay in the queue after the last round of claims.
+        is_backed_up: whether a request that does not yield was denied in the last round of claims.
         needs_another_round: whether the last round has left requests that may get a permit at once.
         on_change: called when a request starts to wait for a permit, leaves, or gives one up, with whether others may
             benefit.
@@ -71,7 +84,10 @@ class HoldQueue:
         self.ledger = PermitLedger()
         self._server_queues = ServerQueues(scheduler)
         self._windows = ServerWindows(self._planner)
+        self.gatekeeper = Gatekeeper(self._pool, self.ledger, self._server_queues)
         self.counters = AdmissionCounters()
+        self._low_priority_waiting: set[Waiter] = set()
+        self._low_priority_in_flight: set[Waiter] = set()
         self.is_backed_up = self.needs_another_round = False
         self.on_change: Callable[[bool], None] = lambda _: None
 
@@ -88,13 +104,28 @@ class HoldQueue:
         """The last known concurrency limit; None if there is none."""
         return self._pool.limit
 
+    @property
+    def waiters(self) -> Collection[Waiter]:
+        """The requests that wait for a permit."""
+        return self._awaiting_permits.keys()
+
+    @property
+    def low_priority_requests(self) -> tuple[int, int]:
+        """The numbers of LLM requests of low priority that wait, and that are in flight."""
+        return len(self._low_priority_waiting), len(self._low_priority_in_flight)
+
     # A request's steps
 
     def arrive(self, held: HeldRequest, request: Request) -> Waiter:
         """Register a new request. The caller must call `leave` when it ends."""
         is_counted = self.rules is not None and is_inference(request, is_llm=self._pool.settings.llm)
-        self.counters.arrived += is_counted and not request.is_retry
-        return Waiter(held, request, self._clock.monotonic(), is_counted)
+        waiter = Waiter(held, request, self._clock.monotonic(), is_counted)
+        if is_counted and self._pool.settings.llm and (request.priority or 0) < 0:
+            waiter.is_low_priority = True
+        elif is_counted:
+            waiter.tenant = self.gatekeeper.tenants.arrive(request.tenant)
+            self.counters.arrived += not request.is_retry
+        return waiter
 
     def await_cold_start(self, waiter: Waiter) -> None:
         """Hold a request until the service has a server, and ask for one. Refuse it if the queue is full."""
@@ -104,8 +135,7 @@ class HoldQueue:
             return
         waiter.had_cold_start = True
         waiter.deadline = waiter.arrived_at + self.cold_start_seconds
-        self._awaiting_servers[waiter] = None
-        self._notify(waiter, frees_room=False)
+        self._hold(waiter, self._awaiting_servers)
 
     def need_of(self, waiter: Waiter, *, sees_first_token: bool) -> Need:
         """Return what a request has to wait for, given whether the proxy will report its first token."""
@@ -138,22 +168,21 @@ class HoldQueue:
         waiter.prompt = prompt
         now = self._clock.monotonic()
         taken = self.ledger.taken(now)
-        if not self._takes_slot(need) and not self._server_queues.enqueue(waiter, taken):
-            self._release(waiter, "")  # to be answered like any request that has no server
-            return
+        if need is not Need.SLOT:
+            if not self._server_queues.enqueue(waiter, taken):
+                self._release(waiter, "")  # to be answered like any request that has no server
+                return
+            self.gatekeeper.classify(waiter, rules, taken, now)
+            if waiter.is_gated or self._takes_slot(need):
+                self._server_queues.cancel_reservation(waiter)
+            if not waiter.is_gated and self._takes_slot(need):
+                waiter.server = None  # it chooses again when it has its slot
+            if waiter.yield_reason is not None:
+                self.counters.yielded[waiter.yield_reason] += 1
         has_room = not self._takes_slot(need) and not (self._is_full(taken) or self._planner.is_overloaded(now))
-        priority = waiter.request.priority or 0
-        plan = self._planner.plan(rules, need, waiter.uncached_bytes, priority, now, has_room=has_room)
-        waiter.rank = waiter.arrived_at + plan.handicap_seconds
-        waiter.deadline = waiter.arrived_at + plan.max_wait_seconds
-        if waiter.had_cold_start:
-            waiter.deadline = max(waiter.deadline, waiter.arrived_at + self.cold_start_seconds)
-        else:
-            waiter.exceeds_slo = plan.exceeds_slo
-        waiter.deadline = min(waiter.deadline, waiter.arrived_at + MAX_WAIT_SECONDS)
-        self._awaiting_permits[waiter] = None
+        self._plan_wait(waiter, rules, now, has_room=has_room)
+        self._hold(waiter, self._awaiting_permits)
         self._shed_excess()
-        self._notify(waiter, frees_room=False)
 
     def on_first_token(self, waiter: Waiter) -> None:
         """Give up a request's prefill permit, and learn from how long the server took."""
@@ -164,31 +193,41 @@ class HoldQueue:
         if not (permit.is_hidden and now > permit.expires_at):  # such a token was probably withheld
             self._planner.record_first_token(now - permit.granted_at, waiter.uncached_bytes, now)
         self._windows.record_first_token(waiter, permit, self.rules or Admission(), now, has_waiters=self.is_backed_up)
+        if waiter.server is not None and not permit.is_hidden:
+            self.gatekeeper.record_first_token(waiter.server, permit, self.rules or Admission(), now)
         self.ledger.remove_hidden_before(permit)
         missed_slo = self._count_if_late(waiter, permit, now)
-        if not (waiter.exceeds_slo or waiter.had_cold_start):
+        if not (waiter.exceeds_slo or waiter.had_cold_start or waiter.is_gated):
             self._record_outcome(missed_slo=missed_slo)
         self._give_up_permits(waiter)
 
     def leave(self, waiter: Waiter, *, succeeded: bool) -> None:
         """Remove a request whose response has ended or whose client has hung up, and free its permit."""
+        now = self._clock.monotonic()
+        self._low_priority_in_flight.discard(waiter)
+        if waiter.tenant is not None:
+            self.gatekeeper.tenants.leave(waiter.tenant, waiter.tenant_bytes, now)
         if not waiter.is_decided:
             self._drop(waiter, Refusal.ABANDONED)
             return
         admission = waiter.permit or waiter.slot
         if succeeded and admission is not None and waiter.need is not Need.PREFILL:
-            now = self._clock.monotonic()
             self._planner.record_response(now - admission.granted_at, now)
             self._count_if_late(waiter, admission, now)
-            if waiter.permit is not None:
+            if waiter.permit is not None and waiter.server is not None:
                 self.ledger.remove_hidden_before(waiter.permit)
+                self.gatekeeper.record_response(waiter.server, now)
         self._give_up_permits(waiter)
 
     def refuse(self, waiter: Waiter, reason: Refusal) -> None:
         """Answer a request with an error and a time to retry, unless it has been decided."""
-        if not waiter.is_decided:
-            self._drop(waiter, reason)
-            waiter.held.on_refused(reason, self._retry_after(waiter, reason))
+        if waiter.is_decided:
+            return
+        self._drop(waiter, reason)
+        seconds = self._retry_after(waiter, reason)
+        if waiter.tenant is not None and waiter.yield_reason is YieldReason.FLOOD:
+            self.gatekeeper.tenants.expect_retry(waiter.tenant, waiter.tenant_bytes, self._clock.monotonic() + seconds)
+        waiter.held.on_refused(reason, seconds)
 
     # Events
 
@@ -226,23 +265,23 @@ class HoldQueue:
         # Under overload, such a prompt would delay others and evict their caches, only to miss the SLO itself.
         is_shedding = self._planner.is_shedding(now)
         taken = self.ledger.taken(now)
+        ranked = sorted(self._awaiting_permits, key=_BY_RANK)
+        if is_shedding:
+            ranked = [waiter for waiter in ranked if not waiter.exceeds_slo]
         for_slots = []
         for_servers = []
-        for waiter in sorted(self._awaiting_permits, key=_BY_RANK):
-            if is_shedding and waiter.exceeds_slo:
-                continue
+        for waiter in self._without_gated(ranked, taken, now):
             if waiter.slot is None and self._takes_slot(waiter.need):
                 for_slots.append(waiter)
             elif waiter.need is not Need.SLOT and self._server_queues.keep_enqueued(waiter, taken):
                 for_servers.append(waiter)
             else:
                 self._release(waiter, "")  # the limit was turned off, or no server can answer
-        bids = [(waiter, Claim(SLOTS, 1.0, waiter.rank)) for waiter in for_slots[:CLAIMS_PER_ROUND]]
+        bids = [(w, Claim(SLOTS, 1.0, w.rank, yields=w.is_low_priority)) for w in for_slots[:CLAIMS_PER_ROUND]]
         # In a fleet that is mostly full, filling every gap between prefills would slow down all running responses.
         may_move = not (is_shedding or self._is_full(taken))
         self._has_unclaimed_slots = len(for_slots) > CLAIMS_PER_ROUND
-        share_for = partial(self._windows.share_for, rules=self.rules or Admission(), now=now)
-        return bids + self._server_queues.claims(for_servers, taken, share_for, may_move=may_move)
+        return bids + self._server_queues.claims(for_servers, taken, partial(self._claim_of, now), may_move=may_move)
 
     def settle(self, bids: Round, granted: Sequence[bool], started_at: float) -> None:
         """Release the requests whose claims were granted, and refuse those that were past their deadline.
@@ -261,6 +300,7 @@ class HoldQueue:
                 self.on_change(True)
             elif claim.resource != SLOTS:
                 waiter.permit = self._windows.permit_for(waiter, claim, self.rules or Admission(), taken, now)
+                self.gatekeeper.record_admission(waiter, waiter.permit, taken, now)
                 taken[claim.resource] += claim.weight
                 self.ledger.add(waiter.permit)
                 self._release(waiter, waiter.permit.endpoint)
@@ -271,17 +311,67 @@ class HoldQueue:
                     self._release(waiter, "")
                 else:
                     next_in_line.add(waiter)
-        self.is_backed_up = not all(granted)
+        denied = (waiter for (waiter, _), is_granted in zip(bids, granted, strict=True) if not is_granted)
+        self.is_backed_up = any(waiter.yield_reason is None for waiter in denied)
         has_unclaimed_room = (are_slots_free and self._has_unclaimed_slots) or self._server_queues.has_unsearched
         self.needs_another_round = has_unclaimed_room or bool(next_in_line)
         if has_unclaimed_room:
             return
         for waiter in [waiter for waiter in self._awaiting_permits if waiter.deadline <= started_at]:
             if waiter not in next_in_line:
-                self.refuse(waiter, Refusal.TIMEOUT)
+                self.refuse(waiter, _refusal_at_deadline(waiter))
         self._shed_excess()
 
     # Helpers
+
+    def _plan_wait(self, waiter: Waiter, rules: Admission, now: float, *, has_room: bool) -> None:
+        """Set a request's rank and deadline."""
+        priority = (waiter.request.priority or 0) - self.gatekeeper.exceeds_share(waiter, now)
+        plan = self._planner.plan(rules, waiter.need, waiter.uncached_bytes, priority, now, has_room=has_room)
+        waiter.rank = waiter.arrived_at + plan.handicap_seconds + YIELD_HANDICAP_SECONDS[waiter.yield_reason]
+        wait_seconds = plan.max_wait_seconds
+        is_patient = waiter.yield_reason is YieldReason.LOW_PRIORITY or waiter.is_running_session
+        if is_patient and rules.max_wait_seconds is None:
+            wait_seconds = max(wait_seconds, PATIENT_WAIT_SECONDS)
+        if waiter.is_running_session and waiter.yield_reason is None:
+            waiter.cache_wait_ends_at = waiter.arrived_at + CACHE_WAIT_SHARE * wait_seconds
+        if waiter.had_cold_start:
+            wait_seconds = max(wait_seconds, self.cold_start_seconds)
+        waiter.exceeds_slo = plan.exceeds_slo and not (waiter.had_cold_start or is_patient)
+        waiter.deadline = waiter.arrived_at + min(wait_seconds, MAX_WAIT_SECONDS)
+
+    def _hold(self, waiter: Waiter, stage: dict[Waiter, None]) -> None:
+        """Put a request into one of the two stages of the queue."""
+        stage[waiter] = None
+        if waiter.is_low_priority:
+            self._low_priority_waiting.add(waiter)
+        self._notify(waiter, frees_room=False)
+
+    def _without_gated(self, ranked: Sequence[Waiter], taken: Mapping[str, float], now: float) -> Sequence[Waiter]:
+        """Leave out the requests for which no engine has spare capacity."""
+        gated = [w for w in ranked if w.is_gated and self._server_queues.keep_enqueued(w, taken)]
+        held = set(gated) - self.gatekeeper.let_pass(gated, taken, now) if gated else ()
+        return [waiter for waiter in ranked if waiter not in held] if held else ranked
+
+    def _claim_of(self, now: float, waiter: Waiter) -> Claim:
+        """Return a request's claim on its engine."""
+        assert waiter.server is not None  # noqa: S101 - `enqueue` has set it
+        share = self._windows.share_for(waiter, self.rules or Admission(), now)
+        booking_seconds = self.gatekeeper.booking_seconds(waiter, now)
+        yields = waiter.yield_reason is not None
+        return Claim(waiter.resource_at(waiter.server), share, waiter.rank, booking_seconds, yields)
+
+    def _count_admission(self, waiter: Waiter) -> None:
+        """Count a request that is about to be routed."""
+        counters = self.counters
+        counters.wait_seconds.observe(self._clock.monotonic() - waiter.arrived_at)
+        if waiter.is_low_priority:
+            self._low_priority_waiting.discard(waiter)
+            self._low_priority_in_flight.add(waiter)
+            counters.low_priority_admitted += 1
+            counters.low_priority_prefill_bytes += waiter.uncached_bytes
+        else:
+            counters.prefill_bytes += waiter.uncached_bytes
 
     def _takes_slot(self, need: Need) -> bool:
         """Return whether a request counts against the concurrency limit."""
@@ -291,7 +381,7 @@ class HoldQueue:
     def _is_full(self, taken: Mapping[str, float]) -> bool:
         """Return whether most LLM servers have no room in their windows."""
         full = {resource.removesuffix(HIDDEN_SUFFIX) for resource, share in taken.items() if share >= 1.0}
-        return len(full) > ROOM_SHARE * len(self._pool.serving())
+        return len(full) > ROOM_SHARE * len(self._pool.serving_engines())
 
     def _record_outcome(self, *, missed_slo: bool) -> None:
         """Count an LLM request. A miss in a fleet with room is no sign of overload."""
@@ -311,7 +401,7 @@ class HoldQueue:
         self._server_queues.cancel_reservation(waiter)
         waiter.is_decided = True
         if waiter.is_counted:
-            self.counters.wait_seconds.observe(self._clock.monotonic() - waiter.arrived_at)
+            self._count_admission(waiter)
         if waiter.need is Need.NOTHING:
             self._notify(waiter, frees_room=False)
         waiter.held.on_admitted(endpoint)
@@ -326,7 +416,9 @@ class HoldQueue:
         waiter.is_decided = True
         if waiter.is_counted or was_waiting or reason is not Refusal.ABANDONED:
             self.counters.refused[reason] += 1
-        if waiter.need is Need.PREFILL and reason is not Refusal.ABANDONED:
+            self.counters.low_priority_refused += waiter.is_low_priority
+        self._low_priority_waiting.discard(waiter)
+        if waiter.need is Need.PREFILL and reason is not Refusal.ABANDONED and not waiter.is_gated:
             # A request that is shed counts too, so that shedding many of them soon ends the overload.
             self._record_outcome(missed_slo=not waiter.exceeds_slo)
         self._notify(waiter, frees_room=False)
@@ -348,7 +440,7 @@ class HoldQueue:
     def _count_if_late(self, waiter: Waiter, permit: Permit, now: float) -> bool:
         """Return whether a request has missed the SLO, and count it if the server's own metrics do not show that."""
         slo_seconds = None if self.rules is None else slo_for(self.rules, waiter.need)
-        if slo_seconds is None or now - waiter.arrived_at <= slo_seconds:
+        if slo_seconds is None or waiter.is_low_priority or now - waiter.arrived_at <= slo_seconds:
             return False
         self.counters.late += now - permit.granted_at <= slo_seconds
         return True
@@ -359,8 +451,17 @@ class HoldQueue:
         now = self._clock.monotonic()
         if reason is Refusal.COLD_START or rules is None:
             return self.cold_start.retry_after(now)
-        if waiter.need is Need.PREFILL and not self._planner.is_overloaded(now):
+        if reason is Refusal.CACHE_FULL:
+            return as_retry_after(MEMORY_SECONDS)  # a running session has to end first
+        if waiter.need is Need.PREFILL and not (self._planner.is_overloaded(now) or waiter.is_gated):
             return 1  # it was only behind a long prompt
         if waiter.exceeds_slo:
             return as_retry_after(MEMORY_SECONDS)  # it is not admitted until the overload has faded
         return as_retry_after(longest_wait_seconds(rules, waiter.need))  # by then, all that wait now are gone
+
+
+def _refusal_at_deadline(waiter: Waiter) -> Refusal:
+    """Return why a request could not be admitted in time."""
+    if waiter.yield_reason is not None:
+        return Refusal.YIELDED
+    return Refusal.CACHE_FULL if waiter.gate is Gate.WORKING_SET else Refusal.TIMEOUT

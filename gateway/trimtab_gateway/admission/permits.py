@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
+from operator import attrgetter
 
 SLOTS = ""
 """The name of the concurrency limit as a resource. Servers are named by their endpoints."""
@@ -20,6 +21,12 @@ In one resource they could keep out all streams, whose first tokens are the only
 """
 PREFILL_PERMIT_SECONDS = 60.0
 """A prefill permit ends after this long, so that one request that hangs cannot close a server for good."""
+BOOKING_SLACK_SECONDS = 0.05
+"""An engine is free for a yielding request this long before its booking ends, because rounds come that far apart."""
+MAX_BOOKING_SECONDS = 5.0
+"""Earlier prompts book an engine for at most this long, so that yielding requests resume soon after a busy period."""
+
+_BY_AGE = attrgetter("granted_at")
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,11 +35,15 @@ class Claim:
 
     Attributes:
         rank: a monotonic time. Of two claims on a resource, the lower one is granted first.
+        booking_seconds: how long the request books its engine; see `gates.prefill_time`.
+        yields: whether it is granted only if that engine is not booked.
     """
 
     resource: str
     weight: float
     rank: float
+    booking_seconds: float = 0.0
+    yields: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -45,6 +56,10 @@ class Permit:
         is_hidden: whether the end of its prefill may not be seen, so that a later request's first token also frees it.
         was_alone: whether no other permit for the server was held when it was granted.
         follows_hidden: whether a request that is not streamed held one then.
+        met_requests: the requests that were in flight on the engine then.
+        queued_bytes: the uncached text of the other permits then, without the oldest, whose prefill had begun.
+        backlog_seconds: the expected prefill time of all that was ahead of it.
+        prefill_seconds: its own expected prefill time.
     """
 
     resource: str
@@ -55,10 +70,15 @@ class Permit:
     is_hidden: bool = False
     was_alone: bool = False
     follows_hidden: bool = False
+    uncached_bytes: int = 0
+    met_requests: float = 0.0
+    queued_bytes: int = 0
+    backlog_seconds: float = 0.0
+    prefill_seconds: float = 0.0
 
     @property
     def endpoint(self) -> str:
-        """The server of whose window it is a share."""
+        """The name of the engine of whose window it is a share."""
         return self.resource.removesuffix(HIDDEN_SUFFIX)
 
 
@@ -69,6 +89,8 @@ class PermitLedger:
         own_slots: the slots that this gateway may use while it cannot reach Redis; None if that is not known.
         held_elsewhere: the part of each server's window that other gateways hold.
         stalled_elsewhere: the servers on which other gateways have an overdue request.
+        booked_until: the monotonic time until which all gateways have booked each engine.
+        protects_elsewhere: whether another gateway has lately had a request that does not yield.
     """
 
     def __init__(self) -> None:
@@ -77,6 +99,8 @@ class PermitLedger:
         self.own_slots: int | None = None
         self.held_elsewhere: Mapping[str, float] = {}
         self.stalled_elsewhere: frozenset[str] = frozenset()
+        self.booked_until: dict[str, float] = {}
+        self.protects_elsewhere = False
 
     def __len__(self) -> int:
         return len(self._prefills) + len(self._slots)
@@ -97,6 +121,11 @@ class PermitLedger:
             for permit in self._prefills
             if not (permit.is_hidden and permit.endpoint == later.endpoint and permit.granted_at <= later.granted_at)
         }
+
+    def permits_at(self, engine_name: str) -> list[Permit]:
+        """Return the permits for an engine's window, oldest first."""
+        resources = (engine_name, engine_name + HIDDEN_SUFFIX)
+        return sorted((permit for permit in self._prefills if permit.resource in resources), key=_BY_AGE)
 
     def held(self, now: float) -> dict[str, float]:
         """Return the total weight of the permits by resource, after dropping those that have expired."""
@@ -134,10 +163,22 @@ class PermitLedger:
         """Decide on claims without Redis, from this gateway's own permits and its last share of the limit."""
         held = self.held(now)
         slots = limit if self.own_slots is None else self.own_slots
+        self.booked_until = {name: until for name, until in self.booked_until.items() if until > now}
         granted = []
         for claim in claims:
             capacity = 1 if claim.resource != SLOTS else slots or inf
-            has_room = held[claim.resource] < capacity
+            has_room = held[claim.resource] < capacity and book(self.booked_until, claim, now)
             held[claim.resource] += claim.weight * has_room
             granted.append(has_room)
         return granted
+
+
+def book(booked_until: dict[str, float], claim: Claim, now: float) -> bool:
+    """Book a claim's engine, as `permits.lua` does. Return False instead if the claim yields to an earlier booking."""
+    name = claim.resource.removesuffix(HIDDEN_SUFFIX)
+    free_at = max(booked_until.get(name, now), now)
+    if claim.yields and free_at > now + BOOKING_SLACK_SECONDS:
+        return False
+    if claim.booking_seconds:
+        booked_until[name] = max(free_at, min(free_at, now + MAX_BOOKING_SECONDS) + claim.booking_seconds)
+    return True

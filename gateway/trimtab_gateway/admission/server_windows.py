@@ -24,8 +24,6 @@ SERVER_SLO_SHARE = 0.5
 
 On a server whose batch is full, even short prompts wait for each other.
 """
-LOW_PRIORITY_FACTOR = 4.0
-"""A hidden prefill of low priority takes this many times its permits, since no first token reports a queue of them."""
 PATIENCE_SHARE = 0.3
 """The part of the SLO by which a first token may be overdue. The requests behind it need the rest to go elsewhere."""
 
@@ -42,8 +40,6 @@ class ServerWindows:
         expected_seconds = self._planner.expected_seconds(Need.PREFILL, waiter.uncached_bytes)
         slo_share = expected_seconds / first_token_slo_seconds(rules)
         permits = max(waiter.uncached_bytes / PERMIT_BYTES, min(slo_share / SERVER_SLO_SHARE, 1.0))
-        if waiter.need is Need.HIDDEN_PREFILL and (waiter.request.priority or 0) < 0:
-            permits *= LOW_PRIORITY_FACTOR
         return self._window_of(waiter).share_for(permits, now)
 
     def permit_for(

@@ -48,10 +48,11 @@ class WaitPlan:
     exceeds_slo: bool = False
 
 
-class _DecayingRatio:
+class DecayingRatio:
     """The ratio of two sums in which older terms fade."""
 
-    def __init__(self) -> None:
+    def __init__(self, memory_seconds: float = MEMORY_SECONDS) -> None:
+        self._memory_seconds = memory_seconds
         self._numerator = self._denominator = self._updated_at = 0.0
 
     def add(self, numerator: float, denominator: float, now: float) -> None:
@@ -63,7 +64,7 @@ class _DecayingRatio:
 
     def sums(self, now: float) -> tuple[float, float]:
         """Return both sums as of `now`."""
-        decay = exp(min(self._updated_at - now, 0.0) / MEMORY_SECONDS)
+        decay = exp(min(self._updated_at - now, 0.0) / self._memory_seconds)
         return self._numerator * decay, self._denominator * decay
 
     @property
@@ -76,9 +77,9 @@ class WaitPlanner:
     """Learns how long the servers take, and derives each request's deadline and rank from that and the SLO."""
 
     def __init__(self) -> None:
-        self._prefill_seconds_per_byte = _DecayingRatio()
-        self._response_seconds = _DecayingRatio()
-        self._misses = _DecayingRatio()
+        self._prefill_seconds_per_byte = DecayingRatio()
+        self._response_seconds = DecayingRatio()
+        self._misses = DecayingRatio()
         self._protects_until = 0.0
 
     def expected_seconds(self, need: Need, uncached_bytes: int) -> float:

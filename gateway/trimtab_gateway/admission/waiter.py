@@ -3,15 +3,32 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import StrEnum
 from math import inf
 from typing import Protocol
 
 from trimtab.balancer.prompt import Prompt
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.permits import HIDDEN_SUFFIX, Permit
+from trimtab_gateway.admission.tenants import Tenant
 from trimtab_gateway.admission.timing import Need
 from trimtab_gateway.pool.pool import Server, Tier
 from trimtab_gateway.request.headers import Request
+
+
+class YieldReason(StrEnum):
+    """The reasons why a request may use only spare capacity."""
+
+    LOW_PRIORITY = "low_priority"
+    FLOOD = "flood"
+
+
+class Gate(StrEnum):
+    """The filters in `gates/`, as what a request is waiting for."""
+
+    PREFILL_TIME = "prefill_time"
+    BATCH_SLOTS = "batch_slots"
+    WORKING_SET = "working_set"
 
 
 class HeldRequest(Protocol):
@@ -36,13 +53,21 @@ class Waiter:
         is_decided: whether it has been admitted or refused, or has left.
         had_cold_start: whether it has waited for a cold start, and so keeps that longer deadline.
         exceeds_slo: whether it is expected to miss the SLO even without waiting.
-        server: the LLM server that it waits for or was sent to.
+        server: the engine that it waits for or was sent to.
         server_tier: the tier that this server had when it was chosen.
         declined: the servers with room to which it would not move.
         uncached_bytes: the part of its prompt that its server has to process.
         reserved_work: what it adds to that server's work until it is sent.
         slot: its slot of the concurrency limit.
         permit: its share of the server's window.
+        tenant: the tenant for which it counts; None for a request of low priority, which takes no share.
+        tenant_bytes: the uncached text that was added to that tenant's work.
+        is_low_priority: whether it is an LLM request with a negative priority.
+        is_running_session: whether it is a later turn while the caches are guarded, so that it should not be refused.
+        cache_share: the share of a cache into which its prompt and the working set must fit; None if any will do.
+        cache_wait_ends_at: the time from which any will do.
+        gate: the last gate that has held it.
+        gated_until: the time at which it tries the gates again.
     """
 
     held: HeldRequest
@@ -63,7 +88,33 @@ class Waiter:
     reserved_work: int = 0
     slot: Permit | None = None
     permit: Permit | None = None
+    tenant: Tenant | None = None
+    tenant_bytes: int = 0
+    is_low_priority: bool = False
+    yield_reason: YieldReason | None = None
+    is_running_session: bool = False
+    cache_share: float | None = None
+    cache_wait_ends_at: float = inf
+    gate: Gate | None = None
+    gated_until: float = -inf
+
+    @property
+    def is_gated(self) -> bool:
+        """Whether it may go only to an engine with spare capacity."""
+        return self.yield_reason is not None or self.cache_share is not None
+
+    def describe_refusal(self, reason: Refusal) -> str:
+        """Return why the service has refused the request, as a clause for its client."""
+        if reason is Refusal.QUEUE_FULL:
+            return "its queue is full"
+        if reason is Refusal.CACHE_FULL:
+            return "its caches are full of running sessions, so no new one can start"
+        if reason is not Refusal.YIELDED:
+            return "the request could not start in time"
+        if self.tenant is None:
+            return "it has no spare capacity for a request of low priority"
+        return f"this tenant ({self.tenant.name or 'no name or key'}) has more than its share of the service"
 
     def resource_at(self, server: Server) -> str:
         """Return the resource from which the request needs a permit to be sent to a server."""
-        return server.endpoint + HIDDEN_SUFFIX if self.need is Need.HIDDEN_PREFILL else server.endpoint
+        return server.name + HIDDEN_SUFFIX if self.need is Need.HIDDEN_PREFILL else server.name

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -11,6 +11,8 @@ from typing import Any
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission.counters import WAIT_SECONDS_BUCKETS
+from trimtab_gateway.admission.hold_queue import HoldQueue
+from trimtab_gateway.admission.waiter import Gate, YieldReason
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.pool import Server, Tier
 from trimtab_gateway.scheduling.metrics import NO_REQUESTS, Histogram, ServerMetrics, metrics_of
@@ -23,6 +25,8 @@ SAMPLE_SECONDS = 10.0
 """The step in which the window moves. A shorter one keeps more samples in memory."""
 MAX_MODELS = 20
 """The model names that are listed for a service, which may have thousands of adapters."""
+MAX_YIELDING_ROWS = 10
+"""The yielding tenants and kinds of request that are listed for a service."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +87,7 @@ class DashboardData:
             earlier = samples.get(service) or _Sample()
             pool = service.pool
             models = sorted(pool.models.cards())
-            servers = _describe_servers(service, earlier)
+            servers = _describe_servers(service, earlier, self._clock.monotonic())
             yield {
                 "policy": service.policy,
                 "window_seconds": self._clock.monotonic() - sampled_at,
@@ -105,8 +109,34 @@ class DashboardData:
         return {
             "waiting": len(queue),
             "refused": refused,
+            "yielding": _describe_yielding(queue, self._clock.monotonic()),
             "mean_wait_seconds": queue.counters.wait_seconds.since(earlier.wait_seconds).mean(),
         }
+
+
+def _describe_yielding(queue: HoldQueue, now: float) -> list[dict[str, Any]]:
+    """Describe who may use only spare capacity, why, and what most of their waiting requests wait for."""
+    gates: dict[tuple[str, str | None], Counter[Gate | None]] = defaultdict(Counter)
+    if any(queue.low_priority_requests):
+        gates[YieldReason.LOW_PRIORITY, None] = Counter()
+    for tenant in queue.gatekeeper.tenants.flooding(now):
+        gates[YieldReason.FLOOD, tenant.name] = Counter()
+    for waiter in queue.waiters:
+        if waiter.yield_reason is YieldReason.FLOOD and waiter.tenant is not None:
+            gates[YieldReason.FLOOD, waiter.tenant.name][waiter.gate] += 1
+        elif waiter.is_gated:
+            session = "evicted_session" if waiter.is_running_session else "new_session"
+            gates[waiter.yield_reason or session, None][waiter.gate] += 1
+    rows = [
+        {
+            "reason": reason,
+            "tenant": tenant,
+            "waiting": counts.total(),
+            "waits_for": max(counts, key=counts.__getitem__, default=None),
+        }
+        for (reason, tenant), counts in sorted(gates.items(), key=lambda item: -item[1].total())
+    ]
+    return rows[:MAX_YIELDING_ROWS]
 
 
 def _describe_slo(rules: Admission | None) -> dict[str, float | None] | None:
@@ -120,11 +150,12 @@ def _describe_slo(rules: Admission | None) -> dict[str, float | None] | None:
     }
 
 
-def _describe_servers(service: Service, earlier: _Sample) -> list[dict[str, Any]]:
+def _describe_servers(service: Service, earlier: _Sample, now: float) -> list[dict[str, Any]]:
     """Describe a service's servers and their traffic since an earlier sample, with the unhealthy ones first."""
     servers = sorted(service.pool.members.values(), key=lambda server: (_is_well(server), server.endpoint))
     recent = {server: metrics_of(server).since(earlier.servers.get(server, NO_REQUESTS)) for server in servers}
     total_requests = sum(metrics.requests for metrics in recent.values())
+    slowdowns = service.pool.slowdowns(now) if service.pool.settings.prefix_aware else {}
     return [
         {
             "endpoint": server.endpoint,
@@ -132,6 +163,8 @@ def _describe_servers(service: Service, earlier: _Sample) -> list[dict[str, Any]
             "health": server.health.state.value if server.address else None,
             "probe_error": server.health.probe_error,
             "unweighted": server.tier is Tier.UNWEIGHTED,
+            "ranks": len(server.ranks) or None,
+            "slowdown": slowdowns.get(server.endpoint),
             "in_flight": server.stats.in_flight,
             "requests": metrics.requests,
             "share": metrics.requests / total_requests if total_requests else None,

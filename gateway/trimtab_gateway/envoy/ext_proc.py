@@ -367,7 +367,11 @@ class ExtProcStream(BodyReader):
         need = queue.need_of(self._waiter, sees_first_token=sees_first_token)
         if self._delay_for_stored_response(self._seek_admission):
             self.wait()
-        elif need is not Need.NOTHING and queue.is_backed_up and self._is_out_of_memory():
+        elif (
+            need is not Need.NOTHING
+            and (queue.is_backed_up or self._waiter.is_low_priority)
+            and self._is_out_of_memory()
+        ):
             queue.refuse(self._waiter, Refusal.QUEUE_FULL)
         else:
             queue.admit(self._waiter, need, self._prompts.get(self._service.pool))
@@ -388,7 +392,7 @@ class ExtProcStream(BodyReader):
         if reason is Refusal.COLD_START:
             reply = replies.retry_later(retry_after_seconds)
         else:
-            cause = "its queue is full" if reason is Refusal.QUEUE_FULL else "the request could not start in time"
+            cause = self._waiter.describe_refusal(reason)
             message = f"The service is overloaded: {cause}. Try again in {retry_after_seconds} s."
             answer = lookup.error(http_status.TOO_MANY_REQUESTS, message, str(reason))
             reply = replies.json_response(answer.status, answer.document, retry_after_seconds)
@@ -448,14 +452,14 @@ class ExtProcStream(BodyReader):
         is_llm = service.pool.settings.llm
         tracks_id = service.pool.settings.prefix_aware and self._request.creates_response
         marker = ""
-        if self._waiter.need is Need.PREFILL:
+        if self._waiter.need is Need.PREFILL or (self._request.is_streaming and assignment.wants_speed_sample()):
             marker = marker_for(self._request.path)
             self.picker.awaiting_first_token[assignment.id] = partial(self._on_first_token, assignment)
         self._response = ResponseTracker(
             assignment, self.modes, is_llm=is_llm, tracks_id=tracks_id, awaits_token=bool(marker)
         )
         report: replies.Report = "response-id" if tracks_id else "hang-up" if is_llm else ""
-        route = self._route_to(assignment.address)
+        route = self._route_to(assignment.address, assignment.rank)
         may_retry = assignment.may_retry and self._fits_other_servers(assignment)
         self.send(replies.route(self.phase, route, assignment.id, may_retry=may_retry, report=report, marker=marker))
         self.return_body()
@@ -481,11 +485,11 @@ class ExtProcStream(BodyReader):
                 return None
             raise GrpcError(UNAVAILABLE, str(error)) from error
 
-    def _route_to(self, address: str) -> replies.Route:
+    def _route_to(self, address: str, rank: int | None = None) -> replies.Route:
         """Describe the route to a server. The path is changed in the answer to the headers."""
         pool = self.picker.directory.pool_for(self._service, self._request)
         target = self._destination.target if self._destination and self.phase == "request_headers" else ""
-        return replies.Route(address, pool, target)
+        return replies.Route(address, pool, target, rank)
 
     # The response
 
@@ -520,7 +524,7 @@ class ExtProcStream(BodyReader):
 
     def _on_first_token(self, assignment: Assignment) -> None:
         """Measure the server's TTFT, and free the request's permit."""
-        assignment.on_first_token()
+        assignment.on_first_token(may_be_withheld=self._request.may_withhold_output)
         self._service.hold_queue.on_first_token(self._waiter)
 
     def _learn_models(self, status: int) -> None:

@@ -11,6 +11,8 @@ from trimtab_gateway.envoy.protos import HeadersResponse, HttpStatus, ImmediateR
 
 DESTINATION = "x-gateway-destination-endpoint"
 SERVER_HEADER = "x-trimtab-server"
+RANK_HEADER = "x-data-parallel-rank"
+"""The request header by which vLLM and SGLang choose a data-parallel rank."""
 REQUEST_ID = "trimtab-request"
 """Metadata by which Envoy's access log and its first-token report name the request."""
 MAY_RETRY = "trimtab-may-retry"
@@ -46,11 +48,13 @@ class Route(NamedTuple):
         destination: the server's IP:PORT.
         pool: the group of servers within which Envoy may choose another.
         target: the path and query that replace the client's.
+        rank: the data-parallel rank within the server.
     """
 
     destination: str = ""
     pool: str = ""
     target: str = ""
+    rank: int | None = None
 
 
 def retry_later(seconds: int) -> bytes:
@@ -102,7 +106,18 @@ def route(phase: Phase, to: Route, request_id: str, *, may_retry: bool, report: 
     """Route the request, in answer to its headers or its body. For `marker`, see `FIRST_TOKEN`."""
     template = _route_template(phase, to.destination, to.pool, may_retry=may_retry, report=report, marker=marker)
     # The id comes before the pool, whose name could contain the placeholder.
-    return template.replace(_ID_PLACEHOLDER, request_id.encode(), 1) + _new_target(to.target)
+    reply = template.replace(_ID_PLACEHOLDER, request_id.encode(), 1) + _new_target(to.target)
+    return reply if to.rank is None else reply + _rank_header(phase, to.rank)
+
+
+@lru_cache(maxsize=1024)
+def _rank_header(phase: Phase, rank: int) -> bytes:
+    """Serialize the header that names a rank. Appended to a serialized route, it merges into that."""
+    response = ProcessingResponse()
+    header = getattr(response, phase).response.header_mutation.set_headers.add().header
+    header.key = RANK_HEADER
+    header.raw_value = b"%d" % rank
+    return response.SerializeToString()
 
 
 @lru_cache(maxsize=4096)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from statistics import fmean
 
-from trimtab.contract import Endpoint, Ranking
+from trimtab.contract import Endpoint, GatewaySettings, Ranking
 from trimtab_gateway.pool.membership import Member
 
 OBSERVATION_LAG_SECONDS = 5.0
@@ -21,8 +21,10 @@ An earlier one is the same start, noticed late, and must not empty the prefix in
 """
 
 
-def advise(members: Sequence[Member], ranking: Ranking | None, *, have_weights_expired: bool) -> list[Endpoint]:
-    """Return a row with the weight and the cache of each member. One that is not ranked gets the mean weight."""
+def advise(
+    members: Sequence[Member], ranking: Ranking | None, settings: GatewaySettings, *, have_weights_expired: bool
+) -> list[Endpoint]:
+    """Return a row with the weight, cache and ranks of each member. One that is not ranked gets the mean weight."""
     ranked = {} if ranking is None else {row.endpoint: row for row in ranking.endpoints}
     published_at = 0.0 if ranking is None else ranking.published_at
     weights = [row.weight for row in ranked.values() if row.weight > 0.0 and not have_weights_expired]
@@ -37,7 +39,10 @@ def advise(members: Sequence[Member], ranking: Ranking | None, *, have_weights_e
         elif have_weights_expired or (not weight and predates_readiness):
             weight = mean_weight
         cache_tokens = member.cache_tokens or row.cache_tokens
-        rows.append(replace(row, weight=weight, cache_tokens=cache_tokens, serving_since=_serving_since(member, row)))
+        # A pod may have fewer ranks than the one that had its address, and would reject a higher number.
+        engines = settings.data_parallel_size or member.engines or (None if predates_readiness else row.engines) or 1
+        row = replace(row, weight=weight, cache_tokens=cache_tokens, serving_since=_serving_since(member, row))
+        rows.append(replace(row, engines=engines if engines > 1 else None))
     return rows
 
 

@@ -5,8 +5,8 @@ This module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import IntEnum
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
@@ -14,9 +14,10 @@ from trimtab.balancer.shared_state import EndpointStats, SharedState
 from trimtab.contract import GatewaySettings
 from trimtab_gateway.pool.address import AddressBook
 from trimtab_gateway.pool.advice import advise
-from trimtab_gateway.pool.health import NOT_PROBED, Health, HealthState
+from trimtab_gateway.pool.health import NOT_PROBED, STALL_MEMORY_SECONDS, Health, HealthState
 from trimtab_gateway.pool.membership import Member, MembershipSource
 from trimtab_gateway.pool.models import ModelCatalog
+from trimtab_gateway.pool.speed import Speeds, beyond_tolerance
 
 SLEEP_SECONDS = 60.0
 """How long the pods that were running at a scale to zero get no requests.
@@ -39,11 +40,18 @@ class Tier(IntEnum):
 class Server:
     """Everything that the gateway knows about one server.
 
+    A server with data-parallel ranks has a further record for each rank. These take its place in scheduling and
+    admission, with their own load, prefix index and window, and share its health. An *engine* is such a rank, or a
+    server without ranks.
+
     Attributes:
         endpoint: its name in the ranking and in Redis.
         stats: its weight, load, latency and failures.
         address: its IP:PORT; empty if it has none.
         description: what its membership source knows about it, such as its kind; may be empty.
+        rank: the number of a data-parallel rank; None for a whole server.
+        ranks: the records of a server's ranks.
+        name: the endpoint, followed by `#` and the number for a rank.
     """
 
     pool: Pool
@@ -54,6 +62,12 @@ class Server:
     address: str = ""
     tier: Tier = Tier.NORMAL
     description: str = ""
+    rank: int | None = None
+    ranks: Sequence[Server] = ()
+    name: str = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.name = self.stats.name
 
 
 class Pool:
@@ -70,6 +84,8 @@ class Pool:
         limit_for: returns the policy's concurrency limit for a number of servers, in place of a ranking's.
         members: all servers by endpoint.
         servers: those that have an address, and so can get requests.
+        engines: the engines of those servers.
+        speeds: how fast each server prefills, compared with the others.
         neighbours: the pools of other services that have one of this service's models.
         is_asleep: whether the service is scaled to zero, and will scale up for a request.
         on_update: called after `update`.
@@ -81,7 +97,10 @@ class Pool:
         self._clock = clock
         self._by_address: dict[str, Server] = {}
         self._serving: list[Server] | None = None  # caches `serving`
+        self._engines_by_name: dict[str, Server] = {}
         self._stalled: Collection[str] = ()
+        self._stalled_at = 0.0
+        self._slowdowns_by_weight: Mapping[str, float] = {}
         self._sleep_started_at: float | None = None
         self._put_to_sleep: frozenset[tuple[str, float | None]] = frozenset()
         self.state = state
@@ -92,6 +111,8 @@ class Pool:
         self.limit_for: Callable[[int], int | None] = lambda _: None
         self.members: dict[str, Server] = {}
         self.servers: list[Server] = []
+        self.engines: list[Server] = []
+        self.speeds = Speeds()
         self.neighbours: Sequence[Pool] = ()
         self.addresses = AddressBook()
         self.models = ModelCatalog()
@@ -120,9 +141,12 @@ class Pool:
         ranking = self.state.ranking
         self.settings = self.policy_settings if ranking is None else ranking.gateway_settings
         members = self._without_sleeping(self._read_members())
-        rows = advise(members, ranking, have_weights_expired=self.state.have_weights_expired)
+        rows = advise(members, ranking, self.settings, have_weights_expired=self.state.have_weights_expired)
         all_stats = self.state.install(rows, self.settings)
         self.members = {m.endpoint: self._server_for(m, stats) for m, stats in zip(members, all_stats, strict=True)}
+        self.speeds.keep_only(self.members)
+        top_weight = max((row.weight for row in rows), default=0.0)
+        self._slowdowns_by_weight = beyond_tolerance({r.endpoint: top_weight / r.weight for r in rows if r.weight})
         self.addresses.set_endpoints(self.members)
         self.models.set_endpoints(list(self.members), self.settings.models)
         self.apply_addresses()
@@ -133,8 +157,12 @@ class Pool:
         now = self._clock.monotonic()
         for server in self.members.values():
             server.address = self.addresses.address(server.endpoint)
+            for rank in server.ranks:
+                rank.address = server.address
             self.update_health(server, now)
         self.servers = [server for server in self.members.values() if server.address]
+        self.engines = [engine for server in self.servers for engine in server.ranks or (server,)]
+        self._engines_by_name = {engine.name: engine for engine in self.engines}
         self._serving = None
         self._by_address = {server.address: server for server in self.servers}
         for server in self.servers:
@@ -178,7 +206,14 @@ class Pool:
             # A ready pod may not listen at all, like the workers of a multi-node replica.
             is_proven = member.ready_at is None
             server = Server(self, member.endpoint, member.ready_at, stats, Health(stats, is_proven=is_proven))
+            self.speeds.forget(member.endpoint)
         server.description = member.description
+        rank_stats = self.state.ranks_of(stats)
+        if len(rank_stats) != len(server.ranks):
+            server.ranks = [
+                Server(self, member.endpoint, member.ready_at, each, server.health, rank=number)
+                for number, each in enumerate(rank_stats)
+            ]
         return server
 
     # Health
@@ -207,6 +242,9 @@ class Pool:
         if tier is not server.tier:
             server.tier = tier
             self._serving = None
+        for rank in server.ranks:
+            is_stalled = rank.name in self._stalled and now < self._stalled_at + STALL_MEMORY_SECONDS
+            rank.tier = max(tier, Tier.STALLED) if is_stalled else tier
 
     def suspect(self, server: Server) -> None:
         """Have a server probed, because a request has failed in a way that a dead server would cause."""
@@ -221,15 +259,18 @@ class Pool:
         if has_changed:
             self.on_availability()
 
-    def record_stalls(self, endpoints: Collection[str], now: float) -> None:
-        """Set the servers on which a first token is overdue."""
-        for endpoint in {*endpoints, *self._stalled}:
-            if server := self.members.get(endpoint):
-                server.health.record_stall(is_stalled=endpoint in endpoints, now=now)
+    def record_stalls(self, names: Collection[str], now: float) -> None:
+        """Set the engines on which a first token is overdue. One stalled rank does not stall its server's others."""
+        earlier = self._stalled
+        self._stalled = names
+        self._stalled_at = now
+        for name in {*names, *earlier}:
+            if engine := self.engine(name):
+                server = self.members[engine.endpoint]
+                server.health.record_stall(is_stalled=name in names and engine is server, now=now)
                 self.update_health(server, now)
-                if endpoint not in self._stalled:
+                if name not in earlier:
                     self.suspect(server)
-        self._stalled = endpoints
 
     def problems(self) -> list[str]:
         """Describe what is wrong with the membership sources and the servers, for the log."""
@@ -248,6 +289,21 @@ class Pool:
             worst_tier = max(min((server.tier for server in self.servers), default=Tier.NORMAL), Tier.STALLED)
             self._serving = [server for server in self.servers if server.tier <= worst_tier]
         return self._serving
+
+    def serving_engines(self) -> list[Server]:
+        """Return the engines of the servers that requests go to."""
+        if len(self.engines) == len(self.servers):
+            return self.serving()
+        return [engine for server in self.serving() for engine in server.ranks or (server,)]
+
+    def slowdowns(self, now: float) -> Mapping[str, float]:
+        """Return the factor by which each slow server is slower. Without any first tokens, the weights tell."""
+        measured = self.speeds.slowdowns(now)
+        return measured if self.speeds.seconds_per_byte else self._slowdowns_by_weight
+
+    def engine(self, name: str) -> Server | None:
+        """Return the engine with this name, if it can get requests."""
+        return self._engines_by_name.get(name)
 
     def server_at(self, address: str) -> Server | None:
         """Return the server with this IP:PORT."""

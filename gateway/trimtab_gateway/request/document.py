@@ -13,6 +13,7 @@ from trimtab_gateway.request.headers import Request
 MAX_CANDIDATES = 8
 """Fields named `model` that a scan keeps. Besides the request's own, there may be some in its metadata or tools."""
 _OUTPUT_LIMIT_FIELDS = ("max_completion_tokens", "max_tokens", "max_output_tokens")
+_SEARCHED_ITEMS = 100
 _LONGEST_FIELD_BYTES = 2048
 _JSON_MODEL = re.compile(rb'"model"\s{0,100}:\s{0,100}"((?:[^"\\]|\\/){1,1000})"')
 _FORM_MODEL = re.compile(rb'name="?model"?\r\n(?:[^\r\n]{1,200}\r\n){0,4}\r\n([^\r\n]{1,1000})\r\n')
@@ -41,7 +42,19 @@ def read_body(request: Request, body: bytes, scanner: ModelScanner) -> Mapping[s
     # The other APIs send an event at the end of the prefill, whatever follows it.
     may_be_silent = bool(document.get("tools")) or document.get("include_reasoning") is False
     request.may_withhold_output = may_be_silent and request.creates_response
+    request.is_later_turn = _has_answer(document)
     return document
+
+
+def _has_answer(document: Mapping[str, Any]) -> bool:
+    """Return whether a request refers to an earlier answer, or contains one."""
+    if document.get("previous_response_id"):
+        return True
+    items = document.get("messages") or document.get("input")
+    for item in reversed(items[-_SEARCHED_ITEMS:]) if isinstance(items, list) else ():
+        if isinstance(item, dict) and (item.get("role") in ("assistant", "tool") or "call_id" in item):
+            return True
+    return False
 
 
 class ModelScanner:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from hashlib import blake2b
+from secrets import token_bytes
 from urllib.parse import parse_qs
 
 from trimtab.balancer.prompt import MAX_BODY_BYTES, carries_prompt
@@ -13,10 +15,16 @@ from trimtab.integrations.target import SESSION_HEADER
 
 SERVICE_HEADER = "x-trimtab-service"
 PRIORITY_HEADER = "x-trimtab-priority"
+TENANT_HEADER = "x-trimtab-tenant"
+KEY_HEADERS = ("x-trimtab-key-digest", "authorization", "x-api-key", "api-key")
+"""The bundled Envoy sends only the first, a digest of the others, so that the picker never sees a credential."""
+MAX_TENANT_CHARACTERS = 100
+"""The part of a tenant's name that counts, which bounds the memory for it."""
 RETRY_COUNT_HEADER = "x-stainless-retry-count"
 """The SDKs of OpenAI and Anthropic number their retries in this header."""
 PRIORITY_NAMES = {"high": 1, "normal": 0, "low": -1, "": 0}
 
+_KEY_SALT = token_bytes(16)
 _CONTENT_LENGTH = re.compile(r"[0-9]{1,18}")
 _INTEGER = re.compile(r"[+-]?[0-9]{1,9}")
 
@@ -32,6 +40,7 @@ class Request:
         model: the model that the request names; empty if there is none, or it is not known yet.
         is_streaming: whether the body asks for the response as an event stream.
         may_withhold_output: whether the stream may stay silent after the prefill, as while a tool call is generated.
+        is_later_turn: whether the prompt continues a conversation in which the model has answered.
         max_output_tokens: the limit that the body sets for the response; 0 if it sets none.
         body_bytes: the body's size, once it has been read.
         has_several_services: whether it is routed by its model, and more than one service has that.
@@ -45,6 +54,7 @@ class Request:
     model: str = ""
     is_streaming: bool = False
     may_withhold_output: bool = False
+    is_later_turn: bool = False
     max_output_tokens: int = 0
     body_bytes: int = 0
     has_several_services: bool = False
@@ -98,6 +108,17 @@ class Request:
         """The priority for admission control, where higher goes first; None if the header is invalid."""
         text = self.headers.get(PRIORITY_HEADER, "").strip().lower()
         return int(text) if _INTEGER.fullmatch(text) else PRIORITY_NAMES.get(text)
+
+    @property
+    def tenant(self) -> str:
+        """Who sent the request: the name in its header, or else a salted hash of its API key; empty without either."""
+        if name := self.headers.get(TENANT_HEADER, "").strip():
+            return name[:MAX_TENANT_CHARACTERS].lower()
+        for header in KEY_HEADERS:
+            if words := self.headers.get(header, "").split():
+                digest = blake2b(words[-1].encode(errors="replace"), key=_KEY_SALT, digest_size=6)
+                return f"API key {digest.hexdigest()}"
+        return ""
 
     @property
     def is_retry(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from trimtab._clock import Clock
+from trimtab.balancer.prompt import least_uncached_bytes
 from trimtab.balancer.shared_state import REFUSAL_STATUSES
 from trimtab_gateway import http_status
 from trimtab_gateway.pool.pool import Pool, Server, Tier
@@ -18,6 +19,7 @@ class Assignment:
 
     Attributes:
         address: the server's IP:PORT.
+        rank: the data-parallel rank that was chosen; None if the server has a single engine.
         may_retry: whether the proxy may send the request elsewhere if this server refuses it.
         status: of the server's response; 0 before it arrives, or if the proxy made the response itself.
     """
@@ -33,6 +35,7 @@ class Assignment:
         "address",
         "id",
         "may_retry",
+        "rank",
         "status",
         "ticket",
     )
@@ -58,16 +61,17 @@ class Assignment:
         budget = server.pool.state.retry_budget
         budget.deposit()
         is_pinned = self.ticket.placement is not None and self.ticket.placement.is_pinned
-        self.may_retry = has_alternative and budget.allows_retry() and not is_pinned
+        self.may_retry = has_alternative and budget.allows_retry() and not is_pinned and _has_rank_everywhere(server)
+        self.rank = server.rank
         self.id = request_id
         assignments[request_id] = self
 
-    def _start_on(self, server: Server) -> None:
-        """Count the request as in flight on a server."""
-        self._server = server
+    def _start_on(self, engine: Server) -> None:
+        """Count the request as in flight on an engine."""
+        self._server = server = engine if engine.rank is None else engine.pool.members[engine.endpoint]
         self.address = server.address
         prompt = self._prompts.get(server.pool)
-        self.ticket = server.pool.state.open_ticket(server.stats, prompt, self._clock.monotonic())
+        self.ticket = server.pool.state.open_ticket(engine.stats, prompt, self._clock.monotonic())
         self._server_metrics = metrics_of(server)
         self._server_metrics.count_request(self.ticket)
 
@@ -97,11 +101,22 @@ class Assignment:
         self._is_timed = False  # the proxy does not say when the request reached the other server
         self.address = served_by
         if server := _find_server(chosen.pool, served_by):
-            self._start_on(server)
+            has_rank = self.rank is not None and self.rank < len(server.ranks)
+            self._start_on(server.ranks[self.rank or 0] if has_rank else server)
 
-    def on_first_token(self) -> None:
-        """Record the time to the response's first token."""
+    def wants_speed_sample(self) -> bool:
+        """Return whether the proxy should report this stream's first token, so that the server's speed is learned."""
+        ticket = self.ticket
+        return ticket.placement is not None and self._server.pool.speeds.take_turn(ticket.endpoint, ticket.started)
+
+    def on_first_token(self, *, may_be_withheld: bool = False) -> None:
+        """Record the time to the response's first token, and learn the server's speed from it."""
         self._record_elapsed(self._server_metrics.ttft_seconds)
+        placement = self.ticket.placement
+        if self._is_timed and placement is not None and not may_be_withheld:
+            now = self._clock.monotonic()
+            uncached_bytes = least_uncached_bytes(placement.prompt_bytes, placement.cached_bytes)
+            self._server.pool.speeds.record(self.ticket.endpoint, now - self.ticket.started, uncached_bytes, now)
 
     def on_stream_failure(self, status: int, failure: Failure) -> None:
         """Record `status` as the outcome of a response that failed after its headers reported success."""
@@ -149,6 +164,14 @@ class Assignment:
 def _find_server(pool: Pool, address: str) -> Server | None:
     """Return the server with this IP:PORT, in a pool or in another that has one of its models."""
     return next(filter(None, (candidate.server_at(address) for candidate in (pool, *pool.neighbours))), None)
+
+
+def _has_rank_everywhere(engine: Server) -> bool:
+    """Return whether any server would accept an engine's rank, which a retry keeps. The others answer 400."""
+    if not engine.rank:
+        return True
+    pool = engine.pool
+    return all(len(server.ranks) > engine.rank for each in (pool, *pool.neighbours) for server in each.serving())
 
 
 def failure_of(status: int) -> Failure:

@@ -1,5 +1,7 @@
 """Chooses a server: filters narrow the candidates, and the one with the lowest product of all cost terms wins.
 
+The candidates are engines: a server with data-parallel ranks appears once for each rank.
+
 To add a filter or a cost term, write a module in `filters/` or `costs/`, and add its name to a list below.
 """
 
@@ -36,6 +38,7 @@ PREFERENCES = (
 COST_TERMS = (
     "load",
     "prefix_cache",
+    "speed",
     "hold_queue",
 )
 """Each module has `costs(servers, context)`, which returns a positive factor per server, or None if it has no say."""
@@ -87,7 +90,7 @@ def _eligible(context: Context, among: Sequence[Server] | None = None) -> Sequen
     servers: Sequence[Server] = among or ()
     for pool in context.pools if among is None else ():
         pool.refresh(context.now)
-        servers = [*servers, *pool.servers]
+        servers = [*servers, *pool.engines]
     for keep in _requirements:
         servers = servers and keep(servers, context)
     return servers

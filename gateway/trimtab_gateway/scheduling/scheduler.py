@@ -61,7 +61,7 @@ class Scheduler:
 
         Args:
             among: the candidates; by default, the whole pool.
-            full: endpoints to use only if no other can answer.
+            full: the names of engines to use only if no other can answer.
         """
         prompts = {} if prompt is None else {self.pool: prompt}
         now = self._clock.monotonic()
@@ -74,7 +74,7 @@ class Scheduler:
 
         Args:
             prompts: also for the other pools in which the proxy may retry the request.
-            endpoint: the server to use, unless it has left in the meantime.
+            endpoint: the name of the engine to use, unless it has left in the meantime.
 
         Raises:
             UnknownServers: the servers are not known yet.
@@ -82,9 +82,7 @@ class Scheduler:
         pool = self.pool
         started_at = self._clock.monotonic()
         prompt = prompts.get(pool)
-        server = pool.members.get(endpoint)
-        if server is None or not server.address:
-            server = self.choose(request, prompt)
+        server = pool.engine(endpoint) or self.choose(request, prompt)
         if server is None:
             if pool.source is None:
                 pool.state.ask_for_servers()

@@ -23,10 +23,10 @@ def choose_service(services: Sequence[Service], request: Request, prompts: Promp
     """Return the service with the best server for a request. If none can take it, prefer one that can start one."""
     running = {service.pool: service for service in services if not service.hold_queue.cold_start.is_active}
     full = {
-        endpoint
+        engine.name
         for pool, service in running.items()
         if service.hold_queue.is_at_limit(request)
-        for endpoint in pool.members
+        for engine in pool.engines
     }
     waiting = {pool: len(service.hold_queue) for pool, service in running.items()}
     now = shared.clock.monotonic()

@@ -102,7 +102,7 @@ spec:
         - alert: TrimtabGatewayRefusing
           # Each request is either refused or gets a pick. Their labels differ, so `or` keeps the series of both.
           expr: >-
-            sum by (namespace, policy) (rate(trimtab_gateway_refused_total[5m]))
+            sum by (namespace, policy) (rate(trimtab_gateway_refused_total{reason!="yielded"}[5m]))
             / sum by (namespace, policy) (rate(trimtab_gateway_refused_total[5m]) or rate(trimtab_gateway_picks_total[5m]))
             > 0.05
           for: 10m

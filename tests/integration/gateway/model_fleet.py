@@ -133,11 +133,11 @@ class Fleet(ExitStack):
         self.callback(server.first_tokens.release, 1000)
         return server
 
-    def publish(self, name, servers, limit=None, **fields):
+    def publish(self, name, servers, limit=None, engines=None, **fields):
         """Publish a policy's ranking of these servers or URLs, and list the policy in its namespace."""
         keys = Keys(f"{NAMESPACE}/{name}")
         urls = [getattr(server, "url", server) for server in servers]
-        rows = [Endpoint(url, url, rank, 1 / len(urls), "serving") for rank, url in enumerate(urls, 1)]
+        rows = [Endpoint(url, url, rank, 1 / len(urls), "serving", engines=engines) for rank, url in enumerate(urls, 1)]
         self._seq += 1
         timing = {"seq": self._seq, "published_at": time.time(), "valid_for": 3600}
         document = ranking_document(policy=keys.policy, endpoints=rows, limit=limit, panic=False, **timing, **fields)

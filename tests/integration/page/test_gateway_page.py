@@ -56,6 +56,15 @@ def test_an_llm_shows_its_slo_its_queue_and_each_servers_figures(gateway, render
     assert cells(page, "mean TTFT") == [MISSING, "250 ms"]
 
 
+def test_a_flooding_tenant_is_listed_as_yielding_and_its_name_stays_text(gateway, render, clock):
+    service = gateway.add("chat", [1], llm=True, prefix_aware=True, admission=Admission())
+    service.hold_queue.gatekeeper.tenants.arrive(MARKUP).record_wait(clock.monotonic())
+    page = render()
+    assert cells(page, "why") == ["has more than its share"]
+    assert "&lt;img" in page
+    assert "<img" not in page
+
+
 def test_a_service_that_is_not_an_llm_shows_latency_instead_of_ttft(gateway, render):
     gateway.add("web", [1])
     gateway.play(3, lambda _: (200, 0.05))

@@ -2,8 +2,8 @@
 
 import pytest
 
-from bench.llm_routing.admission.window.scenes import SCENES, Scene, Traffic, steady, tool_calls
-from bench.llm_routing.admission.window.simulation import Simulation
+from bench.simulated_gateway.scenes import SCENES, Scene, Traffic, steady, tool_calls
+from bench.simulated_gateway.simulation import Simulation
 
 
 def play(scene, *, has_admission=True):

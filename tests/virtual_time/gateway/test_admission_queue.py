@@ -184,7 +184,8 @@ def test_a_request_that_misses_the_slo_only_by_waiting_is_counted_as_late():
             await proxy.advance(2.2)
             await proxy.respond(number)
             await proxy.close_stream(number)
-        assert proxy.waiting.counters.totals() == {"arrived": 2, "admitted": 2, "refused": 0, "late": 1}
+        totals = proxy.waiting.counters.totals()
+        assert {name: total for name, total in totals.items() if total} == {"arrived": 2, "admitted": 2, "late": 1}
 
     run(scenario, **WEB)
 

@@ -22,10 +22,10 @@ def client(virtual_redis):
 
 
 def ask(client, gateway, *claims, held=None, stalled=(), fallback_limit=0):
-    """Run a round with claims of (resource, weight, ms waited), and return the script's reply."""
+    """Run a round with claims of (resource, weight, ms waited[, ms booked, yields]), and return the script's reply."""
     row = {
         "held": held or {},
-        "claims": [(resource, weight, -waited_ms) for resource, weight, waited_ms in claims],
+        "claims": [(resource, weight, -waited_ms, *booking) for resource, weight, waited_ms, *booking in claims],
         "stalled": stalled,
         "waiting": len(claims),
         "in_flight": 0,
@@ -78,8 +78,15 @@ def test_the_published_limit_applies_and_then_the_last_known_one(client, publish
 def test_gateways_learn_their_share_and_each_others_stalled_servers_and_permits(client):
     client.set(KEYS.limit, 9)
     ask(client, "a", stalled=[SERVER], held={SERVER: 1})
-    _, share, stalled, held = ask(client, "b")
+    _, share, stalled, held, *_ = ask(client, "b")
     assert (share, stalled, json.loads(held)) == (4, [SERVER], {SERVER: 1})
+
+
+def test_a_yielding_request_waits_until_another_gateways_booking_has_ended(client, clock):
+    assert granted(client, "a", (SERVER, 0.1, 0, 2000, False)) == "1"
+    assert granted(client, "b", (SERVER, 0.1, 0, 500, True), (SERVER, 0.1, 0, 0, False)) == "01"
+    clock.advance(2.0)
+    assert granted(client, "b", *[(SERVER, 0.1, 0, 500, True)] * 2) == "10"
 
 
 @pytest.mark.parametrize("row", ["", "[]", '{"at": "x"}', '{"at": 1e400, "held": 3}'])

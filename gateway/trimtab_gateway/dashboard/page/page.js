@@ -18,7 +18,16 @@ const REFUSALS = {
   cold_start: "cold start",
   buffer_full: "buffer full",
   abandoned: "client left",
+  yielded: "no spare capacity",
+  cache_full: "caches full",
 };
+const YIELDING = {
+  low_priority: ["batch requests", "their priority is low"],
+  flood: ["requests without a tenant or API key", "has more than its share"],
+  new_session: ["new sessions", "running sessions go first"],
+  evicted_session: ["evicted sessions", "cached sessions go first"],
+};
+const GATES = { prefill_time: "spare prefill time", batch_slots: "room in a batch", working_set: "room in a cache" };
 
 const main = document.getElementById("main");
 const age = document.getElementById("age");
@@ -82,6 +91,10 @@ function shareCell({ share }) {
   return [h("span", { class: "bar", "aria-hidden": "true" }, fill), percent(share)];
 }
 
+function engineLabels({ ranks, slowdown }) {
+  return [label(ranks && `${ranks} data-parallel ranks`), label(slowdown && `counts as ${slowdown.toFixed(1)} times slower`)];
+}
+
 function durationColumns(name, field) {
   return ["mean", "p95"].map((statistic) => [`${statistic} ${name}`, "n", (server) => seconds(server[field][statistic])]);
 }
@@ -89,7 +102,7 @@ function durationColumns(name, field) {
 // A column is its heading, its class, and a function that renders a server's cell.
 function serverColumns(service) {
   return [
-    ["server", "long", (server) => [server.endpoint, label(server.description)]],
+    ["server", "long", (server) => [server.endpoint, label(server.description), ...engineLabels(server)]],
     ["health", "long", healthCell],
     ["share of requests", "", shareCell],
     ["in flight", "n", (server) => count(server.in_flight)],
@@ -101,9 +114,15 @@ function serverColumns(service) {
 
 function caption(service) {
   const sentences = [`Measured by this gateway in the last ${Math.round(service.window_seconds)} s. Times exclude the wait in the queue.`];
-  if (service.llm) sentences.push(service.slo ? "TTFT covers streaming requests." : "TTFT is measured only with admission control.");
+  if (service.llm) sentences.push(service.slo ? "TTFT covers streaming requests." : "TTFT covers a sample of the streaming requests.");
   sentences.push(`${MISSING} means no data.`);
   return h("p", { class: "caption" }, sentences.join(" "));
+}
+
+function table(columns, items) {
+  const head = h("tr", {}, columns.map(([name, kind]) => h("th", { scope: "col", class: kind }, name)));
+  const rows = items.map((item) => h("tr", {}, columns.map(([name, kind, cell]) => h("td", { class: kind, "data-head": name }, cell(item)))));
+  return h("table", {}, h("thead", {}, head), h("tbody", {}, rows));
 }
 
 function serversPanel(service) {
@@ -112,13 +131,22 @@ function serversPanel(service) {
   const columns = serverColumns(service);
   const shown = expandedPolicies.has(service.policy) ? service.servers : service.servers.slice(0, MAX_ROWS);
   const hiddenCount = service.servers.length - shown.length;
-  const head = h("tr", {}, columns.map(([name, kind]) => h("th", { scope: "col", class: kind }, name)));
-  const rows = shown.map((server) => h("tr", {}, columns.map(([name, kind, cell]) => h("td", { class: kind, "data-head": name }, cell(server)))));
   const expand = () => { expandedPolicies.add(service.policy); refresh(); };
   return h("section", { class: "panel" }, title,
-    h("div", { class: "scroll", id: `servers-${service.policy}`, tabindex: "0", role: "region", "aria-label": "servers" }, h("table", {}, h("thead", {}, head), h("tbody", {}, rows))),
+    h("div", { class: "scroll", id: `servers-${service.policy}`, tabindex: "0", role: "region", "aria-label": "servers" }, table(columns, shown)),
     hiddenCount ? h("button", { id: `more-${service.policy}`, click: expand }, `Show ${hiddenCount} more`) : null,
     caption(service));
+}
+
+function yieldingPanel({ queue }) {
+  if (!queue.yielding.length) return null;
+  const columns = [
+    ["who", "long", (row) => row.tenant || YIELDING[row.reason][0]],
+    ["why", "long", (row) => YIELDING[row.reason][1]],
+    ["waiting", "n", (row) => count(row.waiting)],
+    ["waiting for", "long", (row) => GATES[row.waits_for] ?? MISSING],
+  ];
+  return h("section", { class: "panel" }, h("h2", {}, "Yielding"), table(columns, queue.yielding));
 }
 
 function modelsLine({ models, model_count: modelCount, llm }) {
@@ -134,6 +162,7 @@ function serviceSection(service) {
     h("p", { class: "models soft" }, modelsLine(service)),
     service.problems.length ? h("ul", { class: "notes" }, service.problems.map((problem) => h("li", {}, problem))) : null,
     h("section", { class: "panel figures" }, sloFigures(service), loadFigures(service)),
+    yieldingPanel(service),
     serversPanel(service));
 }
 

@@ -12,4 +12,4 @@ def costs(servers: Sequence[Server], context: Context) -> Sequence[float] | None
     """Return a factor that grows with the requests that wait for each server's service."""
     if not context.waiting:
         return None
-    return [1 + context.waiting[server.pool] / len(server.pool.servers) for server in servers]
+    return [1 + context.waiting[server.pool] / len(server.pool.engines) for server in servers]

@@ -1,4 +1,4 @@
-"""`make bench-admission.window`: check that admission control refuses no load that the fleet can serve.
+"""Check that admission control refuses no load that the fleet can serve.
 
 The servers are H100-like engines (`lab/sim/step_engine.py`). The results do not depend on the machine.
 """
@@ -9,9 +9,9 @@ import argparse
 import sys
 from statistics import fmean
 
-from bench.llm_routing.admission.window.scenes import HOUR, SCENES, Scene
-from bench.llm_routing.admission.window.simulation import Result, Simulation
 from bench.report import Report
+from bench.simulated_gateway.scenes import HOUR, SCENES, Scene
+from bench.simulated_gateway.simulation import Result, Simulation
 
 
 def mean_result(scene: Scene, seeds: list[int], *, has_admission: bool) -> Result:
@@ -20,12 +20,12 @@ def mean_result(scene: Scene, seeds: list[int], *, has_admission: bool) -> Resul
     return Result(*map(fmean, zip(*results, strict=True)))
 
 
-def main() -> int:
+def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", nargs="*", default=[""], metavar="NAME", help="part of a scene's name; default: all")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3], help="default: 1 2 3")
     parser.add_argument("--hour", action="store_true", help="play only an hour of changing load, which takes minutes")
-    arguments = parser.parse_args()
+    arguments = parser.parse_args(argv)
     scenes = {name: scene for name, scene in SCENES.items() if any(part in name for part in arguments.names)}
     report = Report("admission control beside none, in virtual time")
     for name, scene in ({"after an hour": HOUR} if arguments.hour else scenes).items():

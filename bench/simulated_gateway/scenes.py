@@ -28,6 +28,7 @@ class Traffic:
     has_tools: bool = False
     is_streaming: bool = True
     priority: str = "normal"
+    tenant: str = ""
 
 
 @dataclass(frozen=True)
@@ -77,6 +78,7 @@ def overload(traffic: Traffic, **options: object) -> Scene:
 _VARIED_CALLS = tool_calls(1, 300, output_tokens=(50, 2000), withheld_part=0.8)
 _BATCH = steady(60, input_tokens=(2000, 2000), output_tokens=(20, 20), is_streaming=False)
 _CHATS = steady(2, input_tokens=(300, 300))
+_RARE_TENANT = steady(0.5, tenant="rare")
 
 SCENES = {
     "2 servers": Scene(steady(49)),
@@ -103,6 +105,14 @@ SCENES = {
     "withheld for half": Scene(tool_calls(1, 300, withheld_share=0.5), max_refused=0.1),
     "beside a batch of low priority": Scene(_CHATS, replace(_BATCH, priority="low"), servers=1),
     "beside a batch of the same priority": Scene(_CHATS, _BATCH, servers=1, warm_up_seconds=20, max_refused=None),
+    "beside a flooding tenant": Scene(_CHATS, steady(100, tenant="flood"), servers=1, warm_up_seconds=5),
+    "the busier of two tenants": Scene(steady(45), _RARE_TENANT),
+    "the busier of two tenants, downloads": Scene(steady(45, delayed_share=1.0), _RARE_TENANT),
+    "the busier of two tenants, withheld": Scene(tool_calls(10, 40), _RARE_TENANT, max_refused=0.1),
+    "the busier of two tenants, not streamed": Scene(steady(45, is_streaming=False), _RARE_TENANT),
+    "the busier of two tenants, after a burst": Scene(
+        Traffic(((10, 150), (50, 42))), steady(0.5, 60, tenant="rare"), warm_up_seconds=30
+    ),
     "half not streamed": Scene(steady(24), steady(24, is_streaming=False)),
     "overload, 1.5 times": overload(steady(75)),
     "overload, 3 times": overload(steady(150)),

@@ -1,1 +1,0 @@
-"""Admission control beside none, in virtual time, on servers and traffic unlike those of the real-time benchmark."""

@@ -1,0 +1,118 @@
+"""Gateways that share their state as they do through Redis, without HTTP, Redis or a real clock."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from heapq import heappop, heappush
+from itertools import count
+from math import inf
+from random import Random
+
+from trimtab.balancer.shared_state import SharedState
+from trimtab.contract import Admission, GatewaySettings
+from trimtab_gateway.admission.exchange import RECHECK_SECONDS
+from trimtab_gateway.admission.permits import book
+from trimtab_gateway.pool.membership import Member, StaticMembership
+from trimtab_gateway.services.service import Service, Shared
+
+ROUND_SECONDS = 0.002
+"""The round trip to Redis."""
+HEARTBEAT_SECONDS = 0.1
+
+
+class Timeline:
+    """A virtual clock and its timers."""
+
+    def __init__(self) -> None:
+        self._now = 0.0
+        self._timers: list[tuple[float, int, Callable[[], None]]] = []
+        self._ids = count()
+
+    def monotonic(self) -> float:
+        return self._now
+
+    time = monotonic
+
+    def call_later(self, seconds: float, action: Callable[[], None]) -> None:
+        heappush(self._timers, (self._now + seconds, next(self._ids), action))
+
+    def run(self, until: float = inf) -> None:
+        """Run the timers until none is left, or until a time."""
+        while self._timers and self._timers[0][0] <= until:
+            self._now, _, action = heappop(self._timers)
+            action()
+
+
+class Gateways:
+    """Some gateways for one service. A round grants the claims of all of them by rank, as the script in Redis does."""
+
+    def __init__(
+        self, timeline: Timeline, members: Sequence[Member], rules: Admission | None, count: int, seed: int
+    ) -> None:
+        self._timeline = timeline
+        self._round_at = inf
+        self._booked_until: dict[str, float] = {}
+        self.services = [self._start(members, rules, Random(f"{seed} {number}")) for number in range(count)]
+
+    def share_state(self, until: float) -> None:
+        """Tell each gateway the others' load and prompts, as the heartbeat does, regularly until a time."""
+        if len(self.services) == 1:
+            return
+        selectors = [service.pool.state._selector for service in self.services]  # noqa: SLF001 - stands in for Redis
+        counts = [Counter(selector.in_flight()) for selector in selectors]
+        work = [Counter(selector.work_in_flight()) for selector in selectors]
+        for service, selector, own_counts, own_work in zip(self.services, selectors, counts, work, strict=True):
+            service.pool.state._session.heartbeat.clients = len(selectors)  # noqa: SLF001 - as above
+            selector.set_peer_load(sum(counts, Counter()) - own_counts, work=sum(work, Counter()) - own_work)
+            while selector.prefixes.unsent:
+                record = selector.prefixes.unsent.popleft()
+                for other in selectors:
+                    if other is not selector:
+                        other.apply_peer_record(record, self._timeline.time())
+        if self._timeline.monotonic() < until:
+            self._timeline.call_later(HEARTBEAT_SECONDS, partial(self.share_state, until))
+
+    def _start(self, members: Sequence[Member], rules: Admission | None, random: Random) -> Service:
+        shared = Shared(clock=self._timeline, random=random)
+        service = Service(SharedState("models/llm", clock=self._timeline), None, shared)
+        service.pool.sources = (StaticMembership("the scene", members),)
+        service.pool.policy_settings = GatewaySettings(llm=True, prefix_aware=True, admission=rules)
+        service.pool.update()
+        service.hold_queue.on_change = lambda _: self._schedule_round(ROUND_SECONDS)
+        return service
+
+    def _schedule_round(self, seconds: float) -> None:
+        at = self._timeline.monotonic() + seconds
+        if at < self._round_at:
+            self._round_at = at
+            self._timeline.call_later(seconds, partial(self._run_round, at))
+
+    def _run_round(self, scheduled_at: float) -> None:
+        if scheduled_at != self._round_at:
+            return  # an earlier round has taken its place
+        self._round_at = inf
+        now = self._timeline.monotonic()
+        queues = [service.hold_queue for service in self.services]
+        held = {queue: Counter(queue.ledger.held(now)) for queue in queues}
+        stalled = {queue: queue.ledger.stalled(now) for queue in queues}
+        for queue in queues:
+            others = [other for other in queues if other is not queue]
+            queue.ledger.held_elsewhere = sum((held[other] for other in others), Counter())
+            queue.ledger.stalled_elsewhere = frozenset().union(*(stalled[other] for other in others))
+            queue.ledger.protects_elsewhere = any(other.gatekeeper.protects_requests(now) for other in others)
+            queue.ledger.booked_until = self._booked_until
+        rounds = {queue: queue.claims() for queue in queues}
+        taken = sum(held.values(), Counter())
+        granted = set()
+        for waiter, claim in sorted((bid for bids in rounds.values() for bid in bids), key=lambda bid: bid[1].rank):
+            if taken[claim.resource] < 1 and book(self._booked_until, claim, now):
+                taken[claim.resource] += claim.weight
+                granted.add(waiter)
+        for queue, bids in rounds.items():
+            queue.settle(bids, [waiter in granted for waiter, _ in bids], now)
+        if any(queue.needs_another_round for queue in queues):
+            self._schedule_round(ROUND_SECONDS)
+        elif (deadline := min(queue.next_deadline() for queue in queues)) < inf:
+            self._schedule_round(min(RECHECK_SECONDS, max(deadline - now, ROUND_SECONDS)))

@@ -1,0 +1,207 @@
+"""Decides which LLM requests may use only spare capacity, and finds engines that have some. This module does no I/O.
+
+A request *yields* if its priority is negative, or if its tenant floods the service. It must pass all filters in
+`gates/`. A new session, or one whose history was evicted, must pass only `working_set`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from math import inf
+
+from trimtab.balancer.prompt import least_uncached_bytes
+from trimtab.contract import Admission
+from trimtab_gateway.admission.gates import prefill_time, working_set
+from trimtab_gateway.admission.gates.batch_slots import BatchSlots
+from trimtab_gateway.admission.permits import HIDDEN_SUFFIX, Permit, PermitLedger
+from trimtab_gateway.admission.server_queues import CLAIMS_PER_ROUND, ServerQueues
+from trimtab_gateway.admission.server_windows import PATIENCE_SHARE
+from trimtab_gateway.admission.tenants import ACTIVE_SECONDS, Tenants
+from trimtab_gateway.admission.timing import first_token_slo_seconds
+from trimtab_gateway.admission.waiter import Gate, Waiter, YieldReason
+from trimtab_gateway.pool.pool import Pool, Server, Tier
+
+MIN_FLOOD_REQUESTS = 2
+"""A tenant with at most this many open requests for each engine never floods, so that it cannot be starved."""
+FLOOD_BACKLOG_SHARE = 0.5
+"""A tenant above its share floods once an engine's queue of prefills takes this part of the SLO. Until then, the
+servers can take its load, and holding it back would help nobody.
+"""
+EXPENSIVE_MISS_SHARE = 1 / 3
+"""The caches are guarded only against misses that take this part of the SLO. Shorter ones cost less than the wait."""
+RETRY_SECONDS = 0.25
+"""How long a request that has found no room in a cache waits before it looks again. Less costs CPU time."""
+
+
+class Gatekeeper:
+    """The gates of one service. Times are monotonic."""
+
+    def __init__(self, pool: Pool, ledger: PermitLedger, server_queues: ServerQueues) -> None:
+        self._pool = pool
+        self._ledger = ledger
+        self._server_queues = server_queues
+        self._prefill_time = prefill_time.PrefillTime()
+        self._batch_slots = BatchSlots()
+        self._working_set = working_set.WorkingSet(pool)
+        self._protected_at = self._yielded_at = -inf
+        self.tenants = Tenants()
+
+    def protects_requests(self, now: float) -> bool:
+        """Return whether this gateway has lately had a request that does not yield."""
+        return now - self._protected_at < ACTIVE_SECONDS
+
+    def exceeds_share(self, waiter: Waiter, now: float) -> bool:
+        """Return whether a request's tenant has more than its share of the open work."""
+        min_requests = MIN_FLOOD_REQUESTS * len(self._pool.engines) / self._pool.state.client_count
+        return waiter.tenant is not None and self.tenants.exceeds_share(waiter.tenant, min_requests, now)
+
+    def classify(self, waiter: Waiter, rules: Admission, taken: Mapping[str, float], now: float) -> None:
+        """Set why a request that has just chosen its engine yields, and which part of a cache it may use."""
+        engine = waiter.server
+        assert engine is not None  # noqa: S101 - see above
+        slo_seconds = first_token_slo_seconds(rules)
+        if waiter.tenant is not None:
+            self.tenants.add_work(waiter.tenant, waiter.uncached_bytes - waiter.tenant_bytes)
+            waiter.tenant_bytes = waiter.uncached_bytes
+        if waiter.is_low_priority:
+            waiter.yield_reason = YieldReason.LOW_PRIORITY
+        elif waiter.tenant is not None and self.exceeds_share(waiter, now):
+            has_no_room = taken.get(waiter.resource_at(engine), 0.0) >= 1.0 or bool(self._ledger.stalled(now))
+            if has_no_room or self._backlog_seconds(engine, taken) > FLOOD_BACKLOG_SHARE * slo_seconds:
+                waiter.tenant.record_wait(now)
+            if now < waiter.tenant.floods_until:
+                waiter.yield_reason = YieldReason.FLOOD
+        if waiter.yield_reason is not None:
+            self._yielded_at = now
+        else:
+            self._protected_at = now
+            if now - self._yielded_at < ACTIVE_SECONDS:
+                self._avoid_long_prefills(waiter, slo_seconds, now)
+        self._set_cache_share(waiter, slo_seconds)
+
+    def _set_cache_share(self, waiter: Waiter, slo_seconds: float) -> None:
+        """Limit a new or evicted session to a part of a cache, while sessions are long and a miss is expensive."""
+        engine = waiter.server
+        assert engine is not None  # noqa: S101 - see `classify`
+        cheap_seconds = EXPENSIVE_MISS_SHARE * slo_seconds
+        session_bytes = self._working_set.session_bytes
+        if waiter.prompt is None or self._prefill_time.seconds_for(engine, session_bytes) <= cheap_seconds:
+            return
+        if not waiter.request.is_later_turn:
+            waiter.cache_share = working_set.YIELDING_SHARE if waiter.yield_reason else working_set.NEW_SESSION_SHARE
+            return
+        waiter.is_running_session = True
+        is_expensive = self._prefill_time.seconds_for(engine, waiter.uncached_bytes) > cheap_seconds
+        if is_expensive and self._working_set.is_evicted(self._pool.engines, waiter.prompt):
+            waiter.cache_share = (
+                working_set.YIELDING_SHARE if waiter.yield_reason else working_set.EVICTED_SESSION_SHARE
+            )
+
+    def let_pass(self, waiters: Sequence[Waiter], taken: Mapping[str, float], now: float) -> set[Waiter]:
+        """Move the gated requests, given in the order of their rank, to engines with room. Return those that fit."""
+        booked_until = dict(self._ledger.booked_until)
+        claimed: Counter[str] = Counter()
+        engines = [engine for engine in self._pool.serving_engines() if engine.tier is not Tier.STALLED]
+        passed = set()
+        searches = 0
+        spare: tuple[Sequence[Server], Gate] | None = None
+        for waiter in waiters:
+            if now < waiter.gated_until or searches >= CLAIMS_PER_ROUND:
+                continue
+            candidates: Sequence[Server] = engines
+            if waiter.yield_reason is not None:
+                spare = spare or self._with_spare_capacity(engines, booked_until, claimed, now)
+                candidates, waiter.gate = spare
+                if not candidates:
+                    continue
+                candidates = [engine for engine in candidates if taken.get(waiter.resource_at(engine), 0.0) < 1.0]
+            searches += 1
+            if engine := self._choose_engine(waiter, candidates, claimed, now):
+                passed.add(waiter)
+                claimed[engine.name] += 1
+                booked_from = max(booked_until.get(engine.name, now), now)
+                booked_until[engine.name] = booked_from + self.booking_seconds(waiter, now)
+                spare = None
+        for waiter in waiters:
+            if waiter.yield_reason is YieldReason.FLOOD and waiter.tenant is not None and waiter not in passed:
+                waiter.tenant.record_wait(now)
+        return passed
+
+    def booking_seconds(self, waiter: Waiter, now: float) -> float:
+        """Return for how long a request books its engine. While all requests yield, none needs a gap."""
+        assert waiter.server is not None  # noqa: S101 - it is set before any claim
+        seconds = self._prefill_time.seconds_for(waiter.server, waiter.uncached_bytes)
+        if self.protects_requests(now) or self._ledger.protects_elsewhere:
+            return seconds / prefill_time.MAX_PREFILL_SHARE
+        return seconds if self._prefill_time.is_known else 0.0
+
+    def record_admission(self, waiter: Waiter, permit: Permit, taken: Mapping[str, float], now: float) -> None:
+        """Note what a request meets on its engine, given the shares of the windows that were `taken` before it."""
+        engine = waiter.server
+        assert engine is not None  # noqa: S101 - it is set before any claim
+        prompt_bytes = waiter.uncached_bytes if waiter.prompt is None else waiter.prompt.size_bytes
+        permit.uncached_bytes = least_uncached_bytes(prompt_bytes, prompt_bytes - waiter.uncached_bytes)
+        permit.met_requests = engine.stats.fleet_requests()
+        permit.queued_bytes = sum(each.uncached_bytes for each in self._ledger.permits_at(engine.name)[1:])
+        permit.prefill_seconds = self._prefill_time.seconds_for(engine, waiter.uncached_bytes)
+        permit.backlog_seconds = max(self._backlog_seconds(engine, taken), self._booked_seconds(engine, now))
+        if waiter.prompt is not None and not waiter.is_low_priority:
+            self._working_set.record(engine, waiter.prompt, now, is_later_turn=waiter.request.is_later_turn)
+
+    def record_first_token(self, engine: Server, permit: Permit, rules: Admission, now: float) -> None:
+        """Learn an engine's prefill time and batch size from a first token that cannot have been withheld."""
+        seconds = now - permit.granted_at
+        margin_seconds = PATIENCE_SHARE * first_token_slo_seconds(rules)
+        is_late = seconds > permit.backlog_seconds + 2 * permit.prefill_seconds + margin_seconds
+        if self._prefill_time.is_known:
+            self._batch_slots.record_first_token(engine, permit.met_requests, now, is_late=is_late)
+        self._prefill_time.record_first_token(engine, seconds, permit.uncached_bytes + permit.queued_bytes)
+
+    def record_response(self, engine: Server, now: float) -> None:
+        """Note that a request that was not streamed has succeeded."""
+        self._batch_slots.record_response(engine, now)
+
+    def _avoid_long_prefills(self, waiter: Waiter, slo_seconds: float, now: float) -> None:
+        """Move a request that would miss the SLO behind a long prompt, even if it loses its cached prefix."""
+
+        def is_in_time(engine: Server) -> bool:
+            own_seconds = self._prefill_time.seconds_for(engine, self._server_queues.uncached_bytes(waiter, engine))
+            return self._booked_seconds(engine, now) + own_seconds < (1.0 - PATIENCE_SHARE) * slo_seconds
+
+        if waiter.server is not None and not is_in_time(waiter.server):
+            engines = list(filter(is_in_time, self._pool.serving_engines()))
+            self._server_queues.move_within(waiter, engines, max_detour_factor=inf)
+
+    def _booked_seconds(self, engine: Server, now: float) -> float:
+        """Return an upper bound of the prefill time that all gateways have booked on an engine."""
+        return prefill_time.MAX_PREFILL_SHARE * max(self._ledger.booked_until.get(engine.name, now) - now, 0.0)
+
+    def _with_spare_capacity(
+        self, engines: Sequence[Server], booked_until: Mapping[str, float], claimed: Mapping[str, int], now: float
+    ) -> tuple[Sequence[Server], Gate]:
+        """Return the engines that may get a yielding request, and the gate that keeps it from the others."""
+        with_slots = self._batch_slots.keep(engines, claimed)
+        return prefill_time.keep(with_slots, booked_until, now), Gate.PREFILL_TIME if with_slots else Gate.BATCH_SLOTS
+
+    def _choose_engine(
+        self, waiter: Waiter, candidates: Sequence[Server], claimed: Mapping[str, int], now: float
+    ) -> Server | None:
+        """Move a request to the best of these engines that has room in its cache, if that loses few cache hits."""
+        if waiter.prompt is not None and waiter.cache_share is not None and now < waiter.cache_wait_ends_at:
+            with_room = self._working_set.keep(candidates, waiter.prompt, waiter.cache_share, now)
+            if candidates and not with_room:
+                waiter.gate = Gate.WORKING_SET
+                waiter.gated_until = now + RETRY_SECONDS
+            # A prompt enters the working set only when it is sent.
+            candidates = [engine for engine in with_room if engine.name not in claimed]
+        return self._server_queues.move_within(waiter, candidates)
+
+    def _backlog_seconds(self, engine: Server, taken: Mapping[str, float]) -> float:
+        """Estimate the prefill time of all gateways' prompts on an engine that have no first token yet."""
+        permits = self._ledger.permits_at(engine.name)
+        own_share = sum(permit.weight for permit in permits)
+        if not own_share:
+            return 0.0
+        all_shares = taken.get(engine.name, 0.0) + taken.get(engine.name + HIDDEN_SUFFIX, 0.0)
+        return sum(permit.prefill_seconds for permit in permits) * max(all_shares / own_share, 1.0)

@@ -1,0 +1,1 @@
+"""The filters that may drop every engine, so that a request keeps waiting. `gatekeeper` applies them."""

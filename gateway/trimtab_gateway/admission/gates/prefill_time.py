@@ -1,0 +1,69 @@
+"""Keeps yielding requests to the prefill time that the others leave. This module does no I/O.
+
+A prefill stalls every running response, so the mean inter-token latency is a step's duration divided by the share of
+time without a prefill. Each admitted prompt therefore books its engine for longer than its prefill takes, at all
+gateways, and a yielding request goes only to an engine that is not booked.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from statistics import median_low
+from weakref import WeakKeyDictionary
+
+from trimtab_gateway.admission.permits import BOOKING_SLACK_SECONDS
+from trimtab_gateway.admission.window import PERMIT_BYTES
+from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.speed import lower_quartile
+
+MAX_PREFILL_SHARE = 0.6
+"""The share of an engine's time up to which yielding requests add prefills. More slows down all running responses."""
+DEFAULT_SECONDS_PER_BYTE = 25e-6
+"""Stands in for the prefill time until a stream has shown it. It is 10,000 tokens/s, as for a large model."""
+SAMPLES = 16
+"""The first tokens that are kept for long prompts, and for short ones. More follow a change later."""
+
+
+@dataclass(slots=True)
+class _Samples:
+    """An engine's recent seconds per byte. A short prompt's time is mostly overhead, so it is kept apart."""
+
+    long: deque[float] = field(default_factory=partial(deque, maxlen=SAMPLES))
+    short: deque[float] = field(default_factory=partial(deque, maxlen=SAMPLES))
+    seconds_per_byte: float = DEFAULT_SECONDS_PER_BYTE
+
+
+class PrefillTime:
+    """Estimates how long each engine needs for a prompt."""
+
+    def __init__(self) -> None:
+        self._samples: WeakKeyDictionary[Server, _Samples] = WeakKeyDictionary()
+
+    @property
+    def is_known(self) -> bool:
+        """Whether any first token has been timed."""
+        return bool(self._samples)
+
+    def seconds_for(self, engine: Server, uncached_bytes: int) -> float:
+        """Return the time for which a prompt occupies an engine."""
+        if samples := self._samples.get(engine):
+            return samples.seconds_per_byte * uncached_bytes
+        rates = [samples.seconds_per_byte for samples in self._samples.values()]
+        return median_low(rates or [DEFAULT_SECONDS_PER_BYTE]) * uncached_bytes
+
+    def record_first_token(self, engine: Server, seconds: float, prefilled_bytes: int) -> None:
+        """Learn from the time to a first token, in which the engine has prefilled at least this much text.
+
+        The lower quartile leaves out both the requests that have waited, and the few unexpected cache hits.
+        """
+        samples = self._samples.setdefault(engine, _Samples())
+        (samples.long if prefilled_bytes >= PERMIT_BYTES else samples.short).append(seconds / max(prefilled_bytes, 1))
+        samples.seconds_per_byte = min(lower_quartile(rates) for rates in (samples.long, samples.short) if rates)
+
+
+def keep(engines: Sequence[Server], booked_until: Mapping[str, float], now: float) -> Sequence[Server]:
+    """Drop the engines that are booked."""
+    return [engine for engine in engines if booked_until.get(engine.name, now) <= now + BOOKING_SLACK_SECONDS]

@@ -1,0 +1,98 @@
+"""Finds the tenants that take more than their share of a service. This module does no I/O.
+
+Each gateway judges by its own requests, because shares, unlike counts, are about the same at all of them.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from dataclasses import dataclass
+from math import inf
+
+ACTIVE_SECONDS = 30.0
+"""A tenant counts for this long after its last request. A longer time protects a rare caller, and slows a busy one."""
+FLOOD_SECONDS = 10.0
+"""A flooding tenant yields for this long after one of its requests had to wait. Less lets it burst in more often."""
+REQUEST_BYTES = 4096
+"""A request's work besides its uncached prompt, as prompt text. More judges tenants by their requests alone."""
+MAX_IDLE_TENANTS = 1000
+"""The tenants without an open request that are remembered. With more, an even share is tiny in any case."""
+MAX_EXPECTED_RETRIES = 10_000
+"""Bounds the memory for refused requests that still count."""
+
+
+@dataclass(slots=True, eq=False)
+class Tenant:
+    """One tenant at one gateway.
+
+    Attributes:
+        name: from `Request.tenant`.
+        open_requests: those that wait, are in flight, or were just told to retry.
+        work: their uncached bytes, with `REQUEST_BYTES` for each.
+        floods_until: the monotonic time until which it is known to want more than the servers have room for.
+    """
+
+    name: str
+    open_requests: int = 0
+    work: int = 0
+    seen_at: float = -inf
+    floods_until: float = -inf
+
+    def record_wait(self, now: float) -> None:
+        """Note that the servers had no room for one of its requests."""
+        self.floods_until = now + FLOOD_SECONDS
+
+
+class Tenants:
+    """The active tenants of one service."""
+
+    def __init__(self) -> None:
+        self._busy: dict[str, Tenant] = {}
+        self._idle: OrderedDict[str, Tenant] = OrderedDict()
+        self._retries: deque[tuple[float, Tenant, int]] = deque()
+        self._work = 0
+
+    def __len__(self) -> int:
+        return len(self._busy) + len(self._idle)
+
+    def arrive(self, name: str) -> Tenant:
+        """Count a new request. The caller must call `leave` when it ends."""
+        tenant = self._busy[name] = self._busy.get(name) or self._idle.pop(name, None) or Tenant(name)
+        tenant.open_requests += 1
+        self.add_work(tenant, REQUEST_BYTES)
+        return tenant
+
+    def add_work(self, tenant: Tenant, uncached_bytes: int) -> None:
+        """Count an open request's prompt."""
+        tenant.work += uncached_bytes
+        self._work += uncached_bytes
+
+    def leave(self, tenant: Tenant, uncached_bytes: int, now: float) -> None:
+        """Stop counting a request and its prompt."""
+        tenant.open_requests -= 1
+        tenant.seen_at = now
+        self.add_work(tenant, -REQUEST_BYTES - uncached_bytes)
+        if not tenant.open_requests:
+            self._idle[tenant.name] = self._busy.pop(tenant.name)
+            if len(self._idle) > MAX_IDLE_TENANTS:
+                self._idle.popitem(last=False)
+
+    def expect_retry(self, tenant: Tenant, uncached_bytes: int, retry_at: float) -> None:
+        """Count a refused request until its retry. Otherwise, a flood that backs off would seem the smaller tenant."""
+        if len(self._retries) < MAX_EXPECTED_RETRIES:
+            same_tenant = self.arrive(tenant.name)
+            self.add_work(same_tenant, uncached_bytes)
+            self._retries.append((retry_at, same_tenant, uncached_bytes))
+
+    def flooding(self, now: float) -> list[Tenant]:
+        """Return the tenants with open requests that have lately had to yield."""
+        return [tenant for tenant in self._busy.values() if now < tenant.floods_until]
+
+    def exceeds_share(self, tenant: Tenant, min_requests: float, now: float) -> bool:
+        """Return whether a tenant has over an even share of the open work, and over this many requests."""
+        while self._retries and self._retries[0][0] <= now:
+            retry_at, refused, uncached_bytes = self._retries.popleft()
+            self.leave(refused, uncached_bytes, retry_at)
+        while self._idle and now - next(iter(self._idle.values())).seen_at > ACTIVE_SECONDS:
+            self._idle.popitem(last=False)
+        return tenant.open_requests > min_requests and tenant.work * len(self) > self._work

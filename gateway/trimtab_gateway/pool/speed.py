@@ -1,0 +1,124 @@
+"""Learns how fast each LLM server prefills compared with the others, from the times of its first tokens. Pure.
+
+A first token is compared with what the fastest server needs for as much uncached text. A server is judged by its
+faster first tokens, because the slower ones have waited in its queue.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from math import inf
+
+SAMPLES = 12
+"""The first tokens that are kept for each server. More give a steadier estimate, which follows a change later."""
+MIN_SAMPLES = 2
+"""The first tokens that are needed to judge a server. Each further one is a request that a slow server may delay."""
+SAMPLE_SECONDS = 1.0
+"""The shortest time between two samples of a server. Without admission control, each costs a call from Envoy."""
+FORGET_SECONDS = 600.0
+"""A server without a sample for this long is measured again. A slow one then delays a few requests."""
+BEST_SECONDS = 300.0
+"""How long a server is judged by its best samples. Under overload, all recent ones may have waited for a slot."""
+TOLERATED_SLOWDOWN = 1.5
+"""Up to this slowdown a server counts as equally fast. With less, chance moves prompts away from their caches."""
+MAX_SLOWDOWN = 8.0
+"""Bounds the effect of a wrong estimate, so that every server gets requests, and new samples, under load."""
+
+_Sample = tuple[float, int]
+"""The seconds to a first token, and the uncached bytes of its prompt."""
+
+
+class Speeds:
+    """The speeds of one pool's servers, by endpoint. Times are monotonic.
+
+    Attributes:
+        seconds_per_byte: the prefill time of the fastest server; 0 if it is unknown.
+    """
+
+    def __init__(self) -> None:
+        self._samples: dict[str, deque[_Sample]] = {}
+        self._best: dict[str, tuple[Sequence[_Sample], float]] = {}
+        self._sampled_at: dict[str, float] = {}
+        self._asked_at: dict[str, float] = {}
+        self._slowdowns: Mapping[str, float] = {}
+        self._updated_at = -inf
+        self.seconds_per_byte = 0.0
+
+    def take_turn(self, endpoint: str, now: float) -> bool:
+        """Return whether a request that is sent now should be a sample, and if so, wait for the next turn."""
+        if now - self._asked_at.get(endpoint, -inf) < SAMPLE_SECONDS:
+            return False
+        self._asked_at[endpoint] = now
+        return True
+
+    def record(self, endpoint: str, seconds: float, uncached_bytes: int, now: float) -> None:
+        """Learn from the time between sending a prompt and its first token."""
+        samples = self._samples.setdefault(endpoint, deque(maxlen=SAMPLES))
+        if len(samples) < SAMPLES or now - self._sampled_at[endpoint] >= SAMPLE_SECONDS / 2:
+            samples.append((seconds, max(uncached_bytes, 1)))
+            self._sampled_at[endpoint] = now
+
+    def forget(self, endpoint: str) -> None:
+        """Discard what is known about a server."""
+        for values in (self._samples, self._best, self._sampled_at, self._asked_at):
+            values.pop(endpoint, None)
+        self._updated_at = -inf
+
+    def keep_only(self, endpoints: Collection[str]) -> None:
+        """Forget all other servers."""
+        for endpoint in [endpoint for endpoint in {*self._samples, *self._asked_at} if endpoint not in endpoints]:
+            self.forget(endpoint)
+
+    def slowdowns(self, now: float) -> Mapping[str, float]:
+        """Return how many times slower than the fastest a server is, for those that are not tolerated."""
+        if now - self._updated_at >= SAMPLE_SECONDS:
+            for endpoint in [endpoint for endpoint, at in self._sampled_at.items() if now - at > FORGET_SECONDS]:
+                self.forget(endpoint)
+            self._updated_at = now
+            self._slowdowns = self._compare(now)
+        return self._slowdowns
+
+    def _compare(self, now: float) -> Mapping[str, float]:
+        """Compute the slowdowns."""
+        measured = {endpoint: samples for endpoint, samples in self._samples.items() if len(samples) >= MIN_SAMPLES}
+        if not measured:
+            self.seconds_per_byte = 0.0
+            return {}
+        # The floor stands for all that does not grow with the prompt, so that short prompts do not look slow.
+        floor_seconds = max(min(seconds for samples in measured.values() for seconds, _ in samples), 1e-3)
+        self.seconds_per_byte = rate = min(
+            lower_quartile(seconds / size for seconds, size in samples) for samples in measured.values()
+        )
+
+        def ratio_of(samples: Iterable[_Sample]) -> float:
+            return lower_quartile(seconds / max(floor_seconds, rate * size) for seconds, size in samples)
+
+        ratios = {}
+        for endpoint, samples in measured.items():
+            ratio = ratio_of(samples)
+            best, best_at = self._best.get(endpoint, ((), -inf))
+            best_ratio = ratio_of(best) if now - best_at < BEST_SECONDS else inf
+            if ratio < best_ratio and len(samples) == SAMPLES:
+                self._best[endpoint] = (tuple(samples), now)
+            ratios[endpoint] = min(ratio, best_ratio)
+        fastest = max(min(ratios.values()), 1.0)
+        return beyond_tolerance({endpoint: ratio / fastest for endpoint, ratio in ratios.items()})
+
+
+def beyond_tolerance(slowdowns: Mapping[str, float]) -> Mapping[str, float]:
+    """Return the slowdowns that are not tolerated, as factors for the cost."""
+    return {name: tolerate(slowdown) for name, slowdown in slowdowns.items() if slowdown > TOLERATED_SLOWDOWN}
+
+
+def tolerate(slowdown: float) -> float:
+    """Return 1 for a tolerated slowdown and the slowdown itself for a large one, with a continuous transition."""
+    if slowdown <= TOLERATED_SLOWDOWN:
+        return 1.0
+    return min(slowdown, (slowdown / TOLERATED_SLOWDOWN) ** 2, MAX_SLOWDOWN)
+
+
+def lower_quartile(values: Iterable[float]) -> float:
+    """Return the lower quartile of at least one value."""
+    ordered = sorted(values)
+    return ordered[(len(ordered) - 1) // 4]

@@ -1,0 +1,53 @@
+"""Ranks, mixed GPUs, tenants, batch jobs and sessions, through the gateway's code in virtual time."""
+
+from dataclasses import replace
+
+import pytest
+
+from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths
+from bench.simulated_gateway.comparisons import BATCH, FLOOD, workers
+from bench.simulated_gateway.fleets import Fleet, Sender
+
+
+def fleet(name, *, servers=2, options=None, **changes):
+    workload = replace(WORKLOADS[name], **{"speeds": (1.0,) * servers} | changes)
+    return Fleet(Run(workload, 7, TracePaths()), **options or {})
+
+
+def test_a_pod_with_ranks_has_the_goodput_of_separate_servers_only_if_it_is_routed_by_rank():
+    traffic = {"load": 16, "seconds": 450.0}
+    separate = fleet("agents", servers=4, **traffic).play()
+    by_rank = fleet("agents", servers=1, ranks=4, **traffic).play()
+    by_pod = fleet("agents", servers=1, ranks=4, options={"announces_ranks": False}, **traffic).play()
+    assert by_rank.goodput_rps >= 0.9 * separate.goodput_rps > by_pod.goodput_rps
+
+
+@pytest.mark.parametrize("has_admission", [True, False], ids=["admission", "no admission"])
+def test_adding_slow_gpus_does_not_lower_the_goodput(has_admission):
+    traffic = {"load": 0.3, "seconds": 900.0, "options": {"has_admission": has_admission}}
+    fast = fleet("chats", **traffic).play()
+    mixed = fleet("chats", speeds=(1.0, 1 / 3) * 2, **traffic).play()
+    assert mixed.goodput_rps >= 0.97 * fast.goodput_rps
+
+
+@pytest.mark.parametrize("gateways", [1, 3])
+@pytest.mark.parametrize(
+    "sender", [FLOOD, FLOOD._replace(is_streaming=False), BATCH], ids=["flood", "flood without streams", "batch"]
+)
+def test_a_background_gets_spare_capacity_and_leaves_the_others_within_the_slo(sender, gateways):
+    result = fleet("flood", load=0.5, options={"gateways": gateways}).play(workers(64, 8000, 300, 50.0), sender)
+    assert result.within_slo >= 0.9
+    assert result.background_rps > 0.3
+
+
+def test_the_same_background_from_the_same_tenant_takes_the_slo():
+    unmarked = Sender(retries=True, tenant="main")
+    assert fleet("flood", load=0.5).play(workers(64, 8000, 300, 50.0), unmarked).within_slo < 0.6
+
+
+def test_no_running_session_fails_when_there_are_more_agents_than_the_caches_hold():
+    overloaded = fleet("overload", load=26, seconds=700.0)
+    result = overloaded.play()
+    assert overloaded.gateways.services[0].hold_queue.counters.refused["cache_full"] > 0
+    assert result.failed_sessions == 0
+    assert result.within_slo > 0.6
