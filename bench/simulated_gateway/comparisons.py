@@ -28,7 +28,7 @@ BACKGROUNDS = {
     "200 in, 1,500 out": (700, 200, 1500),
 }
 """The workers of each background, and their input and output tokens."""
-LOADS_ON_FOUR = {"chats": (0.6, 1.2), "system-prompts": (4.0, 8.0), "agents": (20, 30)}
+LOADS_ON_FOUR = {"chats": (0.6, 2.0), "system-prompts": (4.0, 8.0), "agents": (20, 42)}
 """For each workload, a load that four servers can take, and one that they cannot."""
 
 Play = Callable[..., Result]
@@ -79,6 +79,8 @@ def compare_speeds(report: Report, play: Play) -> None:
         for load in loads:
             for has_admission in (True, False):
                 workload = replace(WORKLOADS[name], load=load, speeds=(1.0,) * 4)
+                if workload.has_agents:  # a few agents need longer for a steady mean
+                    workload = replace(workload, seconds=1800.0, warm_up_share=1 / 3)
                 fast = play(workload, has_admission=has_admission)
                 mixed = play(replace(workload, speeds=(1.0, 1 / 3) * 4), has_admission=has_admission)
                 scene = f"mixed GPUs, {name} at {load}{'' if has_admission else ', no admission'}"

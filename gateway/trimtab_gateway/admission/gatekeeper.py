@@ -188,14 +188,16 @@ class Gatekeeper:
         self, waiter: Waiter, candidates: Sequence[Server], claimed: Mapping[str, int], now: float
     ) -> Server | None:
         """Move a request to the best of these engines that has room in its cache, if that loses few cache hits."""
-        if waiter.prompt is not None and waiter.cache_share is not None and now < waiter.cache_wait_ends_at:
-            with_room = self._working_set.keep(candidates, waiter.prompt, waiter.cache_share, now)
-            if candidates and not with_room:
-                waiter.gate = Gate.WORKING_SET
-                waiter.gated_until = now + RETRY_SECONDS
-            # A prompt enters the working set only when it is sent.
-            candidates = [engine for engine in with_room if engine.name not in claimed]
-        return self._server_queues.move_within(waiter, candidates)
+        if waiter.prompt is None or waiter.cache_share is None or now >= waiter.cache_wait_ends_at:
+            return self._server_queues.move_within(waiter, candidates)
+        with_room = self._working_set.keep(candidates, waiter.prompt, waiter.cache_share, now)
+        # A prompt enters the working set only when it is sent.
+        unclaimed = [engine for engine in with_room if engine.name not in claimed]
+        engine = self._server_queues.move_within(waiter, unclaimed)
+        if engine is None and candidates and len(unclaimed) == len(with_room) < len(candidates):
+            waiter.gate = Gate.WORKING_SET
+            waiter.gated_until = now + RETRY_SECONDS
+        return engine
 
     def _backlog_seconds(self, engine: Server, taken: Mapping[str, float]) -> float:
         """Estimate the prefill time of all gateways' prompts on an engine that have no first token yet."""

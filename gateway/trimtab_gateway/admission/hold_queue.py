@@ -379,9 +379,14 @@ class HoldQueue:
         return has_limit and need in (Need.SLOT, Need.HIDDEN_PREFILL)
 
     def _is_full(self, taken: Mapping[str, float]) -> bool:
-        """Return whether most LLM servers have no room in their windows."""
+        """Return whether the LLM servers without room in their windows make up most of the fleet's speed."""
         full = {resource.removesuffix(HIDDEN_SUFFIX) for resource, share in taken.items() if share >= 1.0}
-        return len(full) > ROOM_SHARE * len(self._pool.serving_engines())
+        engines = self._pool.serving_engines()
+        slowdowns = self._pool.slowdowns(self._clock.monotonic()) if full else None
+        if not slowdowns:
+            return len(full) > ROOM_SHARE * len(engines)
+        speeds = {engine.name: 1.0 / slowdowns.get(engine.endpoint, 1.0) for engine in engines}
+        return sum(speeds.get(name, 0.0) for name in full) > ROOM_SHARE * sum(speeds.values())
 
     def _record_outcome(self, *, missed_slo: bool) -> None:
         """Count an LLM request. A miss in a fleet with room is no sign of overload."""

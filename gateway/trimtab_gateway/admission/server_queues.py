@@ -62,8 +62,9 @@ class ServerQueues:
         if best is None or waiter.server is None:
             return None
         is_pinned = waiter.prompt is not None and waiter.prompt.previous_response
-        most_bytes = max_detour_factor * self.uncached_bytes(waiter, waiter.server)
-        if best is not waiter.server and (is_pinned or self.uncached_bytes(waiter, best) > most_bytes):
+        work_on = self.uncached_bytes if waiter.yield_reason else self._prefill_work  # slow GPUs are spare capacity too
+        most_work = max_detour_factor * work_on(waiter, waiter.server)
+        if best is not waiter.server and (is_pinned or work_on(waiter, best) > most_work):
             return None
         self._assign(waiter, best, has_room=False)
         return best

@@ -16,7 +16,7 @@ MIN_SAMPLES = 2
 """The first tokens that are needed to judge a server. Each further one is a request that a slow server may delay."""
 SAMPLE_SECONDS = 1.0
 """The shortest time between two samples of a server. Without admission control, each costs a call from Envoy."""
-FORGET_SECONDS = 600.0
+FORGET_SECONDS = 1800.0
 """A server without a sample for this long is measured again. A slow one then delays a few requests."""
 BEST_SECONDS = 300.0
 """How long a server is judged by its best samples. Under overload, all recent ones may have waited for a slot."""

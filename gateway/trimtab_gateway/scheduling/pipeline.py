@@ -31,6 +31,7 @@ PREFERENCES = (
     "capacity",
     "session",
     "implausibly_fast",
+    "slow_servers",
     "imbalance",
     "sample",
 )

@@ -30,6 +30,14 @@ def test_adding_slow_gpus_does_not_lower_the_goodput(has_admission):
     assert mixed.goodput_rps >= 0.97 * fast.goodput_rps
 
 
+def test_sessions_that_began_on_slow_gpus_move_to_fast_ones_that_have_room():
+    mixed = fleet("agents", speeds=(1.0, 1 / 3) * 2, load=6, seconds=450.0)
+    mixed.play()
+    pool = mixed.gateways.services[0].pool
+    recent_bytes = [pool.state.index_of(engine.stats).bytes_used_between(350, 600) for engine in pool.engines]
+    assert [used > 0 for used in recent_bytes] == [True, False] * 2
+
+
 @pytest.mark.parametrize("gateways", [1, 3])
 @pytest.mark.parametrize(
     "sender", [FLOOD, FLOOD._replace(is_streaming=False), BATCH], ids=["flood", "flood without streams", "batch"]

@@ -1,0 +1,49 @@
+"""Keeps much slower servers in reserve while the fast ones have little to do, and from prompts that are too long.
+
+The cost alone would leave a session for good on the slow server that has its history.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from statistics import fmean
+
+from trimtab_gateway.pool.health import HealthState
+from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.scheduling.context import Context
+
+MIN_SLOWDOWN = 2.0
+"""Only a server that is this much slower is kept in reserve. Below that, moving its sessions costs more than it gains."""
+REQUESTS_PER_SLOWDOWN = 2.0
+"""It is used once the fast servers run this many requests each, times its slowdown. More lets their caches thrash."""
+MAX_TTFT_SHARE = 0.8
+"""It gets only prompts that it can prefill in this part of the SLO, because they also stall its running responses."""
+
+
+def keep(servers: Sequence[Server], context: Context) -> Sequence[Server]:
+    """Drop the slow servers that are not needed, or would miss the SLO."""
+    slowdowns = context.slowdowns(servers) if context.is_by_prompt else None
+    if slowdowns is None:
+        return servers
+    pairs = list(zip(servers, slowdowns, strict=True))
+    fast = [server for server, slowdown in pairs if slowdown < MIN_SLOWDOWN]
+    loads = [server.stats.fleet_requests() for server in fast if server.health.state is HealthState.HEALTHY]
+    if not loads:
+        return servers
+    needed_slowdown = fmean(loads) / REQUESTS_PER_SLOWDOWN
+    return [
+        server
+        for server, slowdown in pairs
+        if slowdown < MIN_SLOWDOWN or (slowdown <= needed_slowdown and _is_in_time(server, context))
+    ]
+
+
+def _is_in_time(server: Server, context: Context) -> bool:
+    """Return whether a server can prefill the prompt soon enough. The SLO is known only with admission control."""
+    pool = server.pool
+    rules = pool.settings.admission
+    if rules is None or rules.first_token_seconds is None:
+        return True
+    seconds_per_byte = pool.speeds.seconds_per_byte * pool.slowdowns(context.now).get(server.endpoint, 1.0)
+    uncached_bytes = context.prompts[pool].size_bytes - context.cached_bytes(server)
+    return seconds_per_byte * uncached_bytes <= MAX_TTFT_SHARE * rules.first_token_seconds
