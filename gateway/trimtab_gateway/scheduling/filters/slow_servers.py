@@ -13,7 +13,7 @@ from trimtab_gateway.pool.pool import Server
 from trimtab_gateway.scheduling.context import Context
 
 MIN_SLOWDOWN = 2.0
-"""Only a server that is this much slower is kept in reserve. Below that, moving its sessions costs more than it gains."""
+"""A server that is this much slower is kept in reserve. Below that, moving its sessions costs more than it gains."""
 REQUESTS_PER_SLOWDOWN = 2.0
 """It is used once the fast servers run this many requests each, times its slowdown. More lets their caches thrash."""
 MAX_TTFT_SHARE = 0.8
