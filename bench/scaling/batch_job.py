@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import argparse
 import random
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from itertools import product
@@ -17,6 +17,7 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from bench.report import Report
+from bench.scaling.gates import EngineGates
 from bench.scaling.gateway import AdmittingService
 from bench.scaling.profiles import PROFILES
 from bench.scaling.scalers import Trimtab
@@ -36,10 +37,7 @@ HISTORY_SECONDS = 2400.0
 """A run with history first has this long without the job, including an overload from which it learns the capacity."""
 PHASE_SECONDS = {"before": 1500.0, "peak": 900.0, "after": 1500.0}
 PACING_SECONDS = 0.2
-PREFILL_WINDOW_SECONDS = 5.0
-MAX_PREFILL_SHARE = 0.6
-MAX_FILL_SHARE = 0.7
-"""The job leaves the rest of a server's batch slots, KV cache and inter-token latency SLO free."""
+"""A server gets at most one of the job's requests in this time. It saves CPU time; the gateway has no such limit."""
 BYTES_PER_TOKEN = 4
 JOB_WAITING = 500
 
@@ -52,6 +50,7 @@ class Job(NamedTuple):
 
 
 JOBS = {"small": Job(0.25, 0.25), "large": Job(3.0, 3.0), "prompts": Job(4.0, 0.2), "answers": Job(0.2, 3.0)}
+DEFAULT_JOBS = ("large", "prompts")
 
 
 @dataclass(slots=True)
@@ -68,7 +67,7 @@ class BatchService(AdmittingService):
         self._paced_at = inf if job is None else job_at
         self._job_at = self._paced_at
         self._job_rng = random.Random(f"{seed}:job")
-        self._prefills: dict[Server, deque[tuple[float, float]]] = defaultdict(deque)
+        self._gates: dict[Server, EngineGates] = defaultdict(lambda: EngineGates(profile))
 
     def counters(self) -> AdmissionCounters:
         """Return what the gateways would have written to Redis, with the job's requests counted apart."""
@@ -88,7 +87,8 @@ class BatchService(AdmittingService):
             super()._run_until(at)
             self._admit(at)
             for pod in () if self._waiting else self.ready:
-                if self._has_spare_capacity(pod.server, at):
+                has_permit = pod.server.in_flight == pod.server.batch_size
+                if has_permit and self._gates[pod.server].is_open(pod.server.in_flight, at):
                     self._submit_batch_request(pod.server, at)
             self._paced_at += PACING_SECONDS
         super()._run_until(until)
@@ -114,24 +114,10 @@ class BatchService(AdmittingService):
         server.submit(request)
 
     def _record_prefill(self, server: Server, request: Request) -> int:
-        """Add a request to its server's recent prefill time, and return its prompt's bytes."""
-        self._prefills[server].append((request.at, request.input_tokens * self._profile.prefill_seconds_per_token))
+        """Book a request's server at the gates, and return its prompt's bytes."""
+        if request.at >= self._job_at:
+            self._gates[server].record_admission(request, server.in_flight)
         return round(BYTES_PER_TOKEN * request.input_tokens)
-
-    def _has_spare_capacity(self, server: Server, at: float) -> bool:
-        """Return whether a server may take one of the job's requests."""
-        profile = self._profile
-        prefills = self._prefills[server]
-        while prefills and prefills[0][0] < at - PREFILL_WINDOW_SECONDS:
-            prefills.popleft()
-        prefill_share = sum(seconds for _, seconds in prefills) / PREFILL_WINDOW_SECONDS
-        itl_seconds = profile.step_seconds[server.batch_size] / (1.0 - min(prefill_share, MAX_PREFILL_SHARE))
-        return (
-            server.in_flight == server.batch_size < MAX_FILL_SHARE * profile.max_batch_size
-            and prefill_share < MAX_PREFILL_SHARE
-            and server.kv_cache_used < MAX_FILL_SHARE * profile.kv_cache_tokens
-            and itl_seconds < MAX_FILL_SHARE * profile.itl_slo_seconds
-        )
 
 
 def _count_batch_requests(server: Server) -> int:
@@ -238,15 +224,17 @@ def _compare_runs(without: Run, beside: Run) -> dict[str, str]:
 
 
 def main(argv: list[str]) -> int:
-    """Run every fleet and job, with and without history, and return the exit code."""
+    """Run each fleet with and without each job, and return the exit code."""
     parser = argparse.ArgumentParser("python -m bench scaling-batch", description=__doc__)
     parser.add_argument("--fleets", nargs="+", choices=FLEETS, default=FLEETS)
-    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=tuple(JOBS))
+    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=DEFAULT_JOBS)
+    parser.add_argument("--history", action="store_true", help="let the policy see a peak before the job starts")
     parser.add_argument("--seeds", nargs="+", type=int, default=(1,), metavar="N", help="default: 1")
     options = parser.parse_args(argv)
     report = Report("autoscaling without -> with a batch job")
     pairs = []
-    for fleet, has_history, seed in product(options.fleets, (False, True), options.seeds):
+    has_history = options.history
+    for fleet, seed in product(options.fleets, options.seeds):
         without = run_job(fleet, None, seed, has_history=has_history)
         for name in options.jobs:
             beside = run_job(fleet, JOBS[name], seed, has_history=has_history)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
-from math import fsum
+from math import fsum, inf
 
 from trimtab_controller.decide.admission import AdmissionView, AdmissionWindow, counter_increases
 from trimtab_controller.decide.instance_arrivals import instance_arrivals
@@ -21,11 +21,13 @@ from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import Spec
 
 SUBSTANTIAL_SHARE = 0.2
-"""Low-priority requests get only spare capacity, so this share of the work proves that there is some. A lower one takes
-a full fleet for one with room; a higher one adds replicas for latency that a batch job causes.
+"""Low-priority requests get only spare capacity, so this share of the slots or of the work proves that there is some.
+A lower one takes a full fleet for one with room; a higher one adds replicas for latency that a batch job causes.
 """
-MAX_LATENCY_SLO_SHARE = 0.8
-"""The highest latency of a fleet with spare capacity, as a share of the SLO. It lets the capacity be probed slowly."""
+MAX_LATENCY_SLO_SHARE = 0.7
+"""The highest latency of a fleet with spare capacity, as a share of the SLO. Higher probes the capacity more slowly
+than without a batch job, which costs replicas. Lower probes beyond the room that `SUBSTANTIAL_SHARE` proves.
+"""
 MAX_SCRAPE_LAG_SECONDS = 60.0
 """How much longer than one rate window a finished request may still show in the servers' metrics."""
 MAX_OUTAGE_SECONDS = 300.0
@@ -42,22 +44,21 @@ class LowPriorityView:
 
     Args:
         arrivals: the other requests since the last tick; None until the gateways' counters have been read twice.
-        other_rps: the rate at which those reached the servers.
+        finished_share: the share of the finished requests that have low priority.
         slot_share: the share of the requests in flight that have low priority.
         work_share: the mean of that and of their share of the prefill, since either may limit a server.
-        latest_work_share: the same since the last tick, instead of over the rate window.
+        is_substantial: whether low-priority requests shape the servers' metrics.
+        latest_slot_share: `slot_share` at the last reading, instead of over the rate window.
+        has_spare_capacity: whether their share is substantial at that reading, and no rise in load displaces them.
     """
 
     arrivals: float | None
-    other_rps: float
+    finished_share: float
     slot_share: float
     work_share: float
-    latest_work_share: float
-
-    @property
-    def is_substantial(self) -> bool:
-        """Return whether low-priority requests shape the servers' metrics."""
-        return self.work_share >= SUBSTANTIAL_SHARE
+    is_substantial: bool
+    latest_slot_share: float
+    has_spare_capacity: bool
 
 
 def track_priority_mix(
@@ -100,17 +101,23 @@ def measure_low_priority(
     if state is None or not any(mix.has_low_priority for mix in state.mixes):
         return None
     latest = state.mixes[-1]
-    scraped_at = latest.at - _scrape_lag_seconds(fleet)
-    scraped = [mix for mix in state.mixes if _overlaps(mix, scraped_at - spec.signals.window, scraped_at)]
-    mean = _mean_mix(scraped or [latest])
-    arriving = latest if latest.at == now else mean
-    arrivals = (arriving.arrived_rps + arriving.direct_rps) * (now - (last_tick_at or now))
+    lag_seconds = _scrape_lag_seconds(fleet)
+    scraped_at = latest.at - lag_seconds
+    scraped = [mix for mix in state.mixes if _overlaps(mix, scraped_at - spec.signals.window, scraped_at)] or [latest]
+    mean = _mean_mix(scraped)
+    mean_rps = mean.arrived_rps + mean.direct_rps
+    arriving_rps = _lagged_arrival_rps(state.mixes, lag_seconds) if latest.at == now else mean_rps
+    # Gateways also pause a job that has filled the batches, and the violations until it drains are the job's.
+    is_load_rising = (1.0 - SUBSTANTIAL_SHARE) * latest.arrived_rps > mean.arrived_rps
+    is_displaced = is_load_rising and not latest.low_priority_rps
     return LowPriorityView(
-        arrivals=arrivals if latest.seconds else None,
-        other_rps=mean.admitted_rps + mean.direct_rps,
+        arrivals=arriving_rps * (now - (last_tick_at or now)) if latest.seconds else None,
+        finished_share=_finished_share(scraped),
         slot_share=_slot_share(mean),
         work_share=_work_share(mean),
-        latest_work_share=_work_share(latest) if latest.low_priority_rps else 0.0,
+        is_substantial=_is_substantial(mean),
+        latest_slot_share=_slot_share(latest),
+        has_spare_capacity=_is_substantial(latest) and not is_displaced,
     )
 
 
@@ -122,13 +129,11 @@ def exclude_from_metrics(
     Args:
         latency: the fleet's measured latency, on the scale of `slo.latency`.
     """
-    served_rps = fsum(member.facts.rate or 0.0 for member in fleet)
-    rate_factor = min(low_priority.other_rps / served_rps, 1.0) if served_rps else 1.0
     latency_factor = 1.0 - low_priority.work_share
     if latency and low_priority.is_substantial:
         latency_factor = min(latency_factor, MAX_LATENCY_SLO_SHARE * spec.slo.latency / latency)
     factors = {
-        Signal.RATE: rate_factor,
+        Signal.RATE: 1.0 - low_priority.finished_share,
         **dict.fromkeys(SLOT_SIGNALS, 1.0 - low_priority.slot_share),
         **dict.fromkeys(LATENCY_SIGNALS, latency_factor),
     }
@@ -140,8 +145,13 @@ def exclude_from_admission(admission: AdmissionView | None, low_priority: LowPri
 
     A batch job would fill another replica too, so that replica would not end the violations that the job causes.
     """
-    if admission is None or low_priority.latest_work_share < SUBSTANTIAL_SHARE:
-        return admission
+    if admission is None:
+        return None
+    if not low_priority.has_spare_capacity:
+        # A full replica admits more once the job's remaining requests have finished.
+        free_share = 1.0 - low_priority.latest_slot_share
+        saturated_rps = admission.saturated_rps
+        return replace(admission, saturated_rps=saturated_rps / free_share if saturated_rps and free_share else None)
     return replace(
         admission,
         recent=_without_violations(admission.recent),
@@ -211,6 +221,34 @@ def _mean_mix(mixes: Sequence[PriorityMix]) -> PriorityMix:
     return PriorityMix(*(fsum(column) / len(mixes) for column in zip(*map(astuple, mixes), strict=True)))
 
 
+def _lagged_arrival_rps(mixes: Sequence[PriorityMix], lag_seconds: float) -> float:
+    """Return the other requests' latest arrival rate, in which admissions lag as in the servers' counters.
+
+    The history of the rate then does not depend on its source. A rise that showed earlier would look steeper to the
+    backtest in `error_budget`, which would reserve headroom for it.
+    """
+    latest = mixes[-1]
+    arrival_rps = latest.arrived_rps + latest.direct_rps
+    if len(mixes) < 2 or not latest.seconds or not mixes[-2].seconds:
+        return arrival_rps
+    unscraped_share = min(lag_seconds / latest.seconds, 1.0)
+    return arrival_rps - unscraped_share * (latest.admitted_rps - mixes[-2].admitted_rps)
+
+
+def _finished_share(mixes: Sequence[PriorityMix]) -> float:
+    """Return the low-priority share of the finished requests: those admitted, less the growth of those in flight.
+
+    The servers' rate counts a request when it finishes. Admissions lead that by a response's duration, which would
+    distort the tokens per request whenever the load changes.
+    """
+    mean = _mean_mix(mixes)
+    first, last = mixes[0], mixes[-1]
+    seconds = (last.at - first.at) or inf
+    low_priority_rps = mean.low_priority_rps - (last.low_priority_in_flight - first.low_priority_in_flight) / seconds
+    other_rps = mean.admitted_rps - (last.in_flight - first.in_flight) / seconds
+    return _share(max(low_priority_rps, 0.0), max(other_rps, 0.0) + mean.direct_rps)
+
+
 def _slot_share(mix: PriorityMix) -> float:
     """Return the low-priority share of the requests in flight. Direct requests take as long as the gateways' do."""
     if mix.admitted_rps:
@@ -228,6 +266,11 @@ def _work_share(mix: PriorityMix) -> float:
     prefill_share = _share(mix.low_priority_bytes_per_second, mix.prefill_bytes_per_second)
     gateway_share = 1.0 - _share(mix.direct_rps, mix.admitted_rps + mix.low_priority_rps)
     return (slot_share + gateway_share * prefill_share) / 2.0
+
+
+def _is_substantial(mix: PriorityMix) -> bool:
+    """Return whether low-priority requests prove spare capacity. Long responses hold slots with hardly any prefill."""
+    return max(_slot_share(mix), _work_share(mix)) >= SUBSTANTIAL_SHARE
 
 
 def _share(part: float, rest: float) -> float:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from trimtab_controller.decide.replicas.admission_load import overload_reason
 from trimtab_controller.decide.replicas.arrival_rate import RATE_WINDOW_SECONDS
 from trimtab_controller.decide.replicas.headroom import (
+    AMPLE_SLO_SHARE,
     SOME_SLO_SHARE,
     Headroom,
     measure_headroom,
@@ -93,7 +94,8 @@ def learn_capacity(
         return state
     slo_share = view.level.latency / view.policy.spec.slo.latency
     if state is None:
-        return _initial_state(view.now, load, slo_share, replicas_would_help=replicas_would_help)
+        state = _initial_state(view.now, load, slo_share, replicas_would_help=replicas_would_help)
+        return _credit_batch_load(view, state, load)
     if state.tokens_per_request == 1.0 and load.tokens_per_request != 1.0:
         state = _convert_to_tokens(state, load.tokens_per_request)  # a warm start counts only requests
     elapsed_seconds = min(view.now - state.at, view.policy.spec.signals.window)
@@ -101,9 +103,20 @@ def learn_capacity(
         return state
     state = _follow_revision(state, serving_revision(view), load)
     updated = _update_averages(view, state, load, slo_share, elapsed_seconds)
+    updated = _credit_batch_load(view, updated, load)
     if updated.safe_throughput and replicas_would_help:
         updated = _raise_to(updated, SATURATED_SHARE * load.throughput)
     return _probe_or_back_off(view, state, updated, load, elapsed_seconds, replicas_would_help=replicas_would_help)
+
+
+def _credit_batch_load(view: ServiceView, state: CapacityState, load: _Load) -> CapacityState:
+    """Raise the lower bound at once while a batch job is served. A job that starts slows the other requests down, so
+    their throughput at first understates even the load that the fleet already has.
+    """
+    has_headroom = view.has_batch_load and measure_headroom(view, state.errors) > Headroom.NONE
+    if not has_headroom or is_capacity_measured(state, view):
+        return state
+    return _raise_to(state, AMPLE_PROBE_FACTOR * load.throughput)
 
 
 def _probe_or_back_off(
@@ -252,17 +265,19 @@ def _back_off_for_admission(state: CapacityState, view: ServiceView) -> Capacity
 def _probe_upwards(view: ServiceView, state: CapacityState, headroom: Headroom, weight: float) -> CapacityState:
     """Raise the lower bound to the recent peak, and move it by the fraction `weight` towards somewhat more."""
     peak = _peak_throughput(state)
-    if peak > CONTRADICTION_FACTOR * (state.throughput_ceiling or inf):
+    # Beside a batch job, the headroom is only inferred, and the peak may be the end of an overload.
+    if peak > CONTRADICTION_FACTOR * (state.throughput_ceiling or inf) and not view.has_batch_load:
         state = without_ceiling(state)
     factor = PROBE_FACTOR if reports_utilisation(view) else AMPLE_PROBE_FACTOR
-    if headroom is Headroom.SOME:
-        slo_share = (view.level.latency or 0.0) / view.policy.spec.slo.latency
-        factor = max(PROBE_FACTOR, min(SOME_SLO_SHARE / slo_share, MAX_PROBE_FACTOR))
+    latency = view.level.latency or 0.0
+    slo_seconds = view.policy.spec.slo.latency
+    if latency >= AMPLE_SLO_SHARE * slo_seconds:
+        factor = max(PROBE_FACTOR, min(SOME_SLO_SHARE / (latency / slo_seconds), MAX_PROBE_FACTOR))
     safe_throughput = state.safe_throughput + weight * max(factor * peak - state.safe_throughput, 0.0)
     state = replace(state, safe_throughput=safe_throughput)
     if is_capacity_measured(state, view):  # a known limit is approached with care
         return state
-    return _raise_to(state, factor * peak if headroom is Headroom.AMPLE else peak)
+    return _raise_to(state, AMPLE_PROBE_FACTOR * peak if headroom is Headroom.AMPLE else peak)
 
 
 def _raise_to(state: CapacityState, throughput: float) -> CapacityState:
