@@ -44,6 +44,7 @@ class LowPriorityView:
 
     Args:
         arrivals: the other requests since the last tick; None until the gateways' counters have been read twice.
+        admitted_rps: the rate at which those reached the servers, over the rate window.
         finished_share: the share of the finished requests that have low priority.
         slot_share: the share of the requests in flight that have low priority.
         work_share: the mean of that and of their share of the prefill, since either may limit a server.
@@ -53,6 +54,7 @@ class LowPriorityView:
     """
 
     arrivals: float | None
+    admitted_rps: float
     finished_share: float
     slot_share: float
     work_share: float
@@ -112,6 +114,7 @@ def measure_low_priority(
     is_displaced = is_load_rising and not latest.low_priority_rps
     return LowPriorityView(
         arrivals=arriving_rps * (now - (last_tick_at or now)) if latest.seconds else None,
+        admitted_rps=mean.admitted_rps + mean.direct_rps,
         finished_share=_finished_share(scraped),
         slot_share=_slot_share(mean),
         work_share=_work_share(mean),

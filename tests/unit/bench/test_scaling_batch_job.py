@@ -15,12 +15,12 @@ ROOM = pytest.param(
     "room",
     "prompts",
     marks=pytest.mark.xfail(
-        reason="known miss: the fleet meets the rise with 4 replicas instead of 5, reaches 8 later, and overshoots",
+        reason="known miss: only the run without the job still has a surplus fifth replica from the policy's start",
         raises=AssertionError,
         strict=True,
     ),
 )
-CASES = [("few", "small"), ("few", "large"), ("cache", "prompts"), ("slots", "prompts"), ROOM]
+CASES = [("few", "small"), ("few", "large"), ("cache", "prompts"), ("slots", "prompts"), ("computing", "large"), ROOM]
 
 
 @cache
@@ -38,6 +38,15 @@ def test_an_endless_batch_job_adds_at_most_one_replica(fleet, job):
 def test_a_rise_in_interactive_load_adds_replicas_as_early_as_without_a_batch_job(fleet, job):
     assert 0 < run(fleet, job).first_seconds <= run(fleet).first_seconds
     assert run(fleet, job).enough_seconds <= run(fleet).enough_seconds < inf
+
+
+def test_from_the_same_fleet_size_a_batch_job_does_not_change_the_scale_up_of_servers_with_large_batches():
+    phases = {**PHASES, "before": 900.0}
+    without, beside = (run_job("room", job, 1, has_history=False, phases=phases) for job in (None, JOBS["prompts"]))
+    assert beside.replicas["before"][-1] == without.replicas["before"][-1]
+    assert added_replicas(without, beside, max) <= 1
+    assert beside.first_seconds <= without.first_seconds
+    assert beside.enough_seconds <= without.enough_seconds < inf
 
 
 def test_without_the_low_priority_counters_a_batch_job_delays_the_scale_up():

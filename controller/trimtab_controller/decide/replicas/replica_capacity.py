@@ -95,7 +95,7 @@ def learn_capacity(
     slo_share = view.level.latency / view.policy.spec.slo.latency
     if state is None:
         state = _initial_state(view.now, load, slo_share, replicas_would_help=replicas_would_help)
-        return _credit_batch_load(view, state, load)
+        return _credit_batch_load(view, state, _admitted_throughput(view, load))
     if state.tokens_per_request == 1.0 and load.tokens_per_request != 1.0:
         state = _convert_to_tokens(state, load.tokens_per_request)  # a warm start counts only requests
     elapsed_seconds = min(view.now - state.at, view.policy.spec.signals.window)
@@ -103,20 +103,30 @@ def learn_capacity(
         return state
     state = _follow_revision(state, serving_revision(view), load)
     updated = _update_averages(view, state, load, slo_share, elapsed_seconds)
-    updated = _credit_batch_load(view, updated, load)
+    updated = _credit_batch_load(view, updated, load.throughput)
     if updated.safe_throughput and replicas_would_help:
         updated = _raise_to(updated, SATURATED_SHARE * load.throughput)
     return _probe_or_back_off(view, state, updated, load, elapsed_seconds, replicas_would_help=replicas_would_help)
 
 
-def _credit_batch_load(view: ServiceView, state: CapacityState, load: _Load) -> CapacityState:
-    """Raise the lower bound at once while a batch job is served. A job that starts slows the other requests down, so
-    their throughput at first understates even the load that the fleet already has.
-    """
+def _credit_batch_load(view: ServiceView, state: CapacityState, throughput: float) -> CapacityState:
+    """Raise the lower bound above the other requests' throughput at once while a batch job is served."""
     has_headroom = view.has_batch_load and measure_headroom(view, state.errors) > Headroom.NONE
     if not has_headroom or is_capacity_measured(state, view):
         return state
-    return _raise_to(state, AMPLE_PROBE_FACTOR * load.throughput)
+    return _raise_to(state, AMPLE_PROBE_FACTOR * throughput)
+
+
+def _admitted_throughput(view: ServiceView, load: _Load) -> float:
+    """Return the throughput per replica that the requests admitted beside a batch job amount to.
+
+    A job that starts slows the other requests down. They accumulate in the batches for minutes, in which their measured
+    throughput understates the load that the fleet already carries.
+    """
+    if view.low_priority is None or not view.low_priority.has_spare_capacity:
+        return load.throughput
+    admitted_rps = view.low_priority.admitted_rps / len(view.serving)
+    return max(admitted_rps * load.tokens_per_request, load.throughput)
 
 
 def _probe_or_back_off(
