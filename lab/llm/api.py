@@ -118,8 +118,10 @@ class ApiServer:
         lines: list[str] = []
         for rank, engine in enumerate(self.engines):
             metrics = engine.scrape()
-            if metrics.cache is not None:  # a router takes each word of a prompt for one token
-                metrics = replace(metrics, cache=replace(metrics.cache, block_tokens=BLOCK_WORDS))
+            if metrics.cache is not None:
+                # A router takes each word of a prompt for one token. As in vLLM, each rank reports the blocks of all.
+                blocks = metrics.cache.blocks * len(self.engines)
+                metrics = replace(metrics, cache=replace(metrics.cache, block_tokens=BLOCK_WORDS, blocks=blocks))
             series = format_vllm_metrics(metrics, f'engine="{rank}",model_name="{MODEL}"', self._speedup)
             lines += [line for _, line in series]
         chat_requests = f'http_requests_total{{handler="{CHAT_PATH}",method="POST"'
