@@ -16,8 +16,14 @@ MIN_SAMPLES = 2
 """The first tokens that are needed to judge a server. Each further one is a request that a slow server may delay."""
 SAMPLE_SECONDS = 1.0
 """The shortest time between two samples of a server. Without admission control, each costs a call from Envoy."""
+MIN_SAMPLE_BYTES = 1024
+"""Less uncached text says little about a server's speed, because the cached part is known only in blocks."""
+MIN_FLOOR_SECONDS = 0.02
+"""First tokens that come this soon count as equally fast. They differ by the jitter of the network and the proxy."""
 FORGET_SECONDS = 1800.0
 """A server without a sample for this long is measured again. A slow one then delays a few requests."""
+WARM_UP_SECONDS = 120.0
+"""A new server that counts as slow after this time is measured once more, because it may only have been warming up."""
 BEST_SECONDS = 300.0
 """How long a server is judged by its best samples. Under overload, all recent ones may have waited for a slot."""
 TOLERATED_SLOWDOWN = 1.5
@@ -40,44 +46,61 @@ class Speeds:
         self._samples: dict[str, deque[_Sample]] = {}
         self._best: dict[str, tuple[Sequence[_Sample], float]] = {}
         self._sampled_at: dict[str, float] = {}
+        self._warm_at: dict[str, float] = {}
         self._asked_at: dict[str, float] = {}
         self._slowdowns: Mapping[str, float] = {}
         self._updated_at = -inf
         self.seconds_per_byte = 0.0
 
-    def take_turn(self, endpoint: str, now: float) -> bool:
+    def take_turn(self, endpoint: str, uncached_bytes: int, now: float) -> bool:
         """Return whether a request that is sent now should be a sample, and if so, wait for the next turn."""
-        if now - self._asked_at.get(endpoint, -inf) < SAMPLE_SECONDS:
+        if uncached_bytes < MIN_SAMPLE_BYTES or now - self._asked_at.get(endpoint, -inf) < SAMPLE_SECONDS:
             return False
         self._asked_at[endpoint] = now
         return True
 
     def record(self, endpoint: str, seconds: float, uncached_bytes: int, now: float) -> None:
         """Learn from the time between sending a prompt and its first token."""
+        if uncached_bytes < MIN_SAMPLE_BYTES:
+            return
+        self._warm_at.setdefault(endpoint, now + WARM_UP_SECONDS)
         samples = self._samples.setdefault(endpoint, deque(maxlen=SAMPLES))
         if len(samples) < SAMPLES or now - self._sampled_at[endpoint] >= SAMPLE_SECONDS / 2:
-            samples.append((seconds, max(uncached_bytes, 1)))
+            samples.append((seconds, uncached_bytes))
             self._sampled_at[endpoint] = now
 
     def forget(self, endpoint: str) -> None:
         """Discard what is known about a server."""
+        self._warm_at.pop(endpoint, None)
+        self._drop_samples(endpoint)
+
+    def _drop_samples(self, endpoint: str) -> None:
+        """Have a server measured again."""
         for values in (self._samples, self._best, self._sampled_at, self._asked_at):
             values.pop(endpoint, None)
         self._updated_at = -inf
 
     def keep_only(self, endpoints: Collection[str]) -> None:
         """Forget all other servers."""
-        for endpoint in [endpoint for endpoint in {*self._samples, *self._asked_at} if endpoint not in endpoints]:
+        for endpoint in {*self._warm_at, *self._asked_at}.difference(endpoints):
             self.forget(endpoint)
 
     def slowdowns(self, now: float) -> Mapping[str, float]:
         """Return how many times slower than the fastest a server is, for those that are not tolerated."""
         if now - self._updated_at >= SAMPLE_SECONDS:
-            for endpoint in [endpoint for endpoint, at in self._sampled_at.items() if now - at > FORGET_SECONDS]:
-                self.forget(endpoint)
+            self._expire(now)
             self._updated_at = now
             self._slowdowns = self._compare(now)
         return self._slowdowns
+
+    def _expire(self, now: float) -> None:
+        """Drop the samples that may no longer hold. A server that counts as slow may get no others."""
+        for endpoint, sampled_at in list(self._sampled_at.items()):
+            has_warmed_up = now >= self._warm_at[endpoint]
+            if has_warmed_up:
+                self._warm_at[endpoint] = inf
+            if now - sampled_at > FORGET_SECONDS or (has_warmed_up and endpoint in self._slowdowns):
+                self._drop_samples(endpoint)
 
     def _compare(self, now: float) -> Mapping[str, float]:
         """Compute the slowdowns."""
@@ -86,7 +109,8 @@ class Speeds:
             self.seconds_per_byte = 0.0
             return {}
         # The floor stands for all that does not grow with the prompt, so that short prompts do not look slow.
-        floor_seconds = max(min(seconds for samples in measured.values() for seconds, _ in samples), 1e-3)
+        soonest = min(seconds for samples in measured.values() for seconds, _ in samples)
+        floor_seconds = max(soonest, MIN_FLOOR_SECONDS)
         self.seconds_per_byte = rate = min(
             lower_quartile(seconds / size for seconds, size in samples) for samples in measured.values()
         )

@@ -107,16 +107,20 @@ class Assignment:
     def wants_speed_sample(self) -> bool:
         """Return whether the proxy should report this stream's first token, so that the server's speed is learned."""
         ticket = self.ticket
-        return ticket.placement is not None and self._server.pool.speeds.take_turn(ticket.endpoint, ticket.started)
+        return self._server.pool.speeds.take_turn(ticket.endpoint, self._least_uncached_bytes(), ticket.started)
 
     def on_first_token(self, *, may_be_withheld: bool = False) -> None:
         """Record the time to the response's first token, and learn the server's speed from it."""
         self._record_elapsed(self._server_metrics.ttft_seconds)
-        placement = self.ticket.placement
-        if self._is_timed and placement is not None and not may_be_withheld:
+        if self._is_timed and not may_be_withheld:
+            ticket = self.ticket
             now = self._clock.monotonic()
-            uncached_bytes = least_uncached_bytes(placement.prompt_bytes, placement.cached_bytes)
-            self._server.pool.speeds.record(self.ticket.endpoint, now - self.ticket.started, uncached_bytes, now)
+            self._server.pool.speeds.record(ticket.endpoint, now - ticket.started, self._least_uncached_bytes(), now)
+
+    def _least_uncached_bytes(self) -> int:
+        """Return a low estimate of the text that the server prefills; 0 if the request has no prompt."""
+        placement = self.ticket.placement
+        return 0 if placement is None else least_uncached_bytes(placement.prompt_bytes, placement.cached_bytes)
 
     def on_stream_failure(self, status: int, failure: Failure) -> None:
         """Record `status` as the outcome of a response that failed after its headers reported success."""

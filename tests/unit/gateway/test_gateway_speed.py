@@ -2,7 +2,7 @@
 
 import pytest
 
-from trimtab_gateway.pool.speed import BEST_SECONDS, SAMPLES, Speeds
+from trimtab_gateway.pool.speed import BEST_SECONDS, SAMPLES, WARM_UP_SECONDS, Speeds
 
 
 def serve(speeds, start, samples):
@@ -19,7 +19,7 @@ def serve(speeds, start, samples):
         pytest.param((3.0, 24_000), {"b": pytest.approx(3.0)}, id="three times slower"),
         pytest.param((1.3, 24_000), {}, id="a little slower"),
         pytest.param((4.0, 96_000), {}, id="longer prompts"),
-        pytest.param((0.05, 100), {}, id="short prompts"),
+        pytest.param((0.5, 100), {}, id="short prompts"),
     ],
 )
 def test_only_a_clearly_slower_server_has_a_slowdown(other, expected):
@@ -32,3 +32,17 @@ def test_a_queue_does_not_make_a_server_slow_unless_it_lasts():
     serve(speeds, 0, {"a": (1.0, 24_000), "b": (1.0, 24_000)})
     assert serve(speeds, 100, queued) == {}
     assert serve(speeds, 100 + int(BEST_SECONDS), queued) == {"b": pytest.approx(4.0)}
+
+
+def test_servers_that_answer_within_milliseconds_are_equally_fast():
+    assert serve(Speeds(), 0, {"a": (0.002, 24_000), "b": (0.012, 24_000)}) == {}
+
+
+def test_a_new_server_that_seems_slow_is_measured_once_more():
+    speeds = Speeds()
+    warm_at = int(WARM_UP_SECONDS)
+    fast = {"a": (1.0, 24_000)}
+    assert "new" in serve(speeds, 0, {**fast, "new": (6.0, 24_000)})
+    assert serve(speeds, warm_at, fast) == {}
+    assert serve(speeds, 2 * warm_at, {**fast, "new": (3.0, 24_000)}) == {"new": pytest.approx(3.0)}
+    assert serve(speeds, 10 * warm_at, fast) == {"new": pytest.approx(3.0)}
