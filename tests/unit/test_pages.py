@@ -96,15 +96,14 @@ def test_policy_fragments_in_the_docs_are_valid(field, section):
     assert len(load_strict([PolicyFile("page.yaml", yaml.safe_dump(whole).encode())])) == 1
 
 
-def test_the_readme_figures_match_the_benchmarks_page():
-    rows = [
-        re.findall(r"^\| .* \| \d\.\d+ \| \d\.\d+ \|$", (ROOT / page).read_text(), re.MULTILINE)
-        for page in ("README.md", "docs/results.md")
-    ]
-    assert len(rows[0]) == 3
-    assert set(rows[0]) < set(rows[1])
-    for cost in re.findall(r"adds .* median", (ROOT / "README.md").read_text()):
-        assert cost in (ROOT / "docs" / "results.md").read_text()
+@pytest.mark.parametrize("readme", ["README.md", "README.zh.md"])
+def test_the_readme_repeats_only_figures_of_the_results_page(readme):
+    def figures(text):
+        return set(re.findall(r"\d+\.\d+|\d+ %", text))
+
+    (section,) = (part for part in (ROOT / readme).read_text().split("\n## ") if "(docs/results.md)" in part)
+    assert figures(section)
+    assert figures(section) <= figures((ROOT / "docs" / "results.md").read_text())
 
 
 def test_every_page_that_the_programs_and_manifests_name_is_there():
