@@ -62,6 +62,12 @@ def test_the_count_outlasts_a_gap_in_the_metrics():
     assert controller.engines(instance("a", cpu=None)) == 4
 
 
+def test_the_count_outlasts_a_failure_of_its_own_query():
+    controller = Controller()
+    controller.tick(server(4.0))
+    assert controller.engines(server(None)) == 4
+
+
 def test_a_replaced_pod_does_not_inherit_the_count():
     controller = Controller()
     controller.tick(server(4.0, uid="old"))
@@ -70,10 +76,10 @@ def test_a_replaced_pod_does_not_inherit_the_count():
     assert controller.engines(server(2.0, uid="new")) == 2
 
 
-def test_the_count_goes_when_the_server_or_the_policy_drops_the_signal():
+def test_the_count_goes_when_the_server_has_one_engine_or_the_policy_drops_the_signal():
     controller = Controller()
     controller.tick(server(4.0))
-    assert controller.engines(server(None)) is None
+    assert controller.engines(server(1.0)) is None
     controller.tick(server(4.0))
     controller.rules = vllm({"engines": None})
     assert controller.engines(instance("a", cpu=None)) is None

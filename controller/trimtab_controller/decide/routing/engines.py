@@ -16,10 +16,8 @@ def count_engines(member: Member, view: ServiceView, cache: PrefixCacheState) ->
     """Return a server's data-parallel ranks, or None if it has one or their number is unknown."""
     if Signal.ENGINES in view.policy.spec.signals.disabled():
         return None
-    count: float | None
-    if view.trusted and member.seen is not None and member.seen.optional_signals:
-        count = member.seen.fresh_value(Signal.ENGINES)
-    else:
+    count = member.seen.fresh_value(Signal.ENGINES) if view.trusted and member.seen is not None else None
+    if count is None:
         count = _published_count(member.name, view, cache)
     return int(count) if count is not None and count == int(count) and 1 < count <= MAX_ENGINES else None
 
