@@ -1,7 +1,7 @@
 """Find the highest load at which 95 % of the requests meet the SLO, for Trimtab and its peers.
 
 Runs are stored in the results folder, and are not repeated. The tables and `capacity.svg` cover all runs in it.
-The clock stops while a request is routed, so the results hold on a busy machine.
+The clock stops while a request is routed. Scrapes and health checks still time out on a starved machine.
 """
 
 from __future__ import annotations
@@ -195,7 +195,7 @@ def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser("python -m bench capacity", description=__doc__)
     parser.add_argument("--workloads", nargs="+", choices=(*INSTANCES, *OTHER_WORKLOADS), default=tuple(INSTANCES))
     parser.add_argument("--real-clock", action="store_true", help="never stop the clock; needs an idle machine")
-    runs.add_arguments(parser, routers=(TRIMTAB, *PEERS), jobs=16, speedup=10.0)
+    runs.add_arguments(parser, routers=(TRIMTAB, *PEERS), jobs=6, speedup=10.0)
     options = parser.parse_args(argv)
     conditions = runs.prepare(options, options.workloads, RealClock if options.real_clock else StopClock)
     cases = [

@@ -71,6 +71,7 @@ class ApiServer:
         self._speedup = speedup
         self._started_at = time.time()
         self._streams: dict[int, ResponseStream] = {}
+        self._connections: set[asyncio.Task[None]] = set()
         self.engines = [
             engine_type(profile, on_first_token=self._on_first_token, on_finish=self._on_finish) for _ in range(ranks)
         ]
@@ -80,7 +81,7 @@ class ApiServer:
 
     async def listen(self, host: str = "127.0.0.1", port: int = 0) -> None:
         """Start serving, by default on a free port, until the event loop closes."""
-        self._listener = await asyncio.start_server(self._serve_connection, host, port, backlog=1024, limit=2**20)
+        self._listener = await asyncio.start_server(self._accept, host, port, backlog=1024, limit=2**20)
         self.url = f"http://{host}:{self._listener.sockets[0].getsockname()[1]}"
 
     def generate(self, request: Request, stream: ResponseStream, rank: int = 0) -> None:
@@ -107,6 +108,12 @@ class ApiServer:
     def _on_finish(self, request: Request) -> None:
         self._streams.pop(id(request)).finish()
         self.on_finish(request)
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        # Python 3.11 logs a traceback for a task of its own that is cancelled before it starts.
+        connection = asyncio.create_task(self._serve_connection(reader, writer))
+        self._connections.add(connection)
+        connection.add_done_callback(self._connections.discard)
 
     async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError, EOFError, asyncio.CancelledError):
