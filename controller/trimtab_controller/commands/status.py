@@ -215,5 +215,6 @@ def _format_hpa(hpa: dict[str, Any]) -> str:
     notes += [hpa["held"]] if hpa.get("held") else []
     conditions = [f"{c['type']}: {c['reason']}" for c in hpa["conditions"] if c["reason"]]
     notes += [f"conditions: {', '.join(conditions)}"] if conditions else []
-    bounds = f"{hpa['min_replicas']}-{hpa['max_replicas']} replicas, now {hpa['current_replicas']}"
+    current = "unknown" if hpa["current_replicas"] is None else hpa["current_replicas"]
+    bounds = f"{hpa['min_replicas']}-{hpa['max_replicas']} replicas, now {current}"
     return "; ".join([f"{bounds}, {targets}" if targets else bounds, *notes])
