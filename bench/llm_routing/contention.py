@@ -99,9 +99,10 @@ SCENARIOS = {
         _LIMITING,
         [Setup(PREVIOUS, 1, ADMISSION)],
         ["later_turns_refused_pct", "sessions_failed_pct", "new_sessions_refused"],
+        speedup=5.0,
         min_ratio_to_previous=1.4,
     ),
-    "agents": Scenario({}, [Setup(PREVIOUS, 1, ADMISSION)]),
+    "agents": Scenario({}, [Setup(PREVIOUS, 1, ADMISSION)], speedup=5.0),
     "chats": Scenario({}, [Setup(PREVIOUS, 1, ADMISSION)]),
     "system-prompts": Scenario({}, [Setup(PREVIOUS, 1, ADMISSION)], speedup=3.0, jobs=6),
 }

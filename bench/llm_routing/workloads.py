@@ -307,6 +307,6 @@ WORKLOADS = {
         replace(_FAST_HALF, name="mixed-gpus", speeds=(1.0, 1 / 3) * 4),
         replace(_SYSTEM_PROMPTS, name="flood", load=4.0, background=Background()),
         replace(_SYSTEM_PROMPTS, name="batch", load=4.0, background=Background(is_batch=True)),
-        replace(_AGENTS, name="overload", load=76, seconds=1000.0, warm_up_share=0.6),
+        replace(_AGENTS, name="overload", load=85, seconds=1000.0, warm_up_share=0.6),
     )
 }
