@@ -94,10 +94,19 @@ def compare_backgrounds(report: Report, play: Play) -> None:
     for size, shape in BACKGROUNDS.items():
         for kind, sender in (("flood", FLOOD), ("batch", BATCH)):
             for gateways in (1, 3):
-                result = play(workload, (*shape, 50.0), sender, gateways=gateways)
+                result = play(workload, (*shape, 50.0), sender, gateways=gateways, tenants=4)
                 scene = f"{kind}, {size}, {gateways} gateways"
                 report.row(scene=scene, in_slo_pct=100 * result.within_slo, background_rps=result.background_rps)
                 report.check(f"{scene}: within the SLO", result.within_slo, ">= 0.9", result.within_slo >= 0.9)
+
+
+def compare_tenants(report: Report, play: Play) -> None:
+    for name, load in (("system-prompts", 20.0), ("chats", 2.5)):
+        workload = replace(WORKLOADS[name], load=load)
+        one, four = play(workload).goodput_rps, play(workload, tenants=4).goodput_rps
+        scene = f"four equal tenants in overload, {name}"
+        report.row(scene=scene, goodput_rps=four, reference=one)
+        report.check(f"{scene}: goodput beside one tenant's", four / one, ">= 0.95", four >= 0.95 * one)
 
 
 def compare_day(report: Report, play: Play) -> None:
@@ -109,7 +118,13 @@ def compare_day(report: Report, play: Play) -> None:
     report.check("a day: within the SLO", shared.within_slo, ">= 0.98", shared.within_slo >= 0.98)
 
 
-COMPARISONS = {"ranks": compare_ranks, "speeds": compare_speeds, "backgrounds": compare_backgrounds, "day": compare_day}
+COMPARISONS = {
+    "ranks": compare_ranks,
+    "speeds": compare_speeds,
+    "backgrounds": compare_backgrounds,
+    "tenants": compare_tenants,
+    "day": compare_day,
+}
 
 
 def main(argv: list[str]) -> int:

@@ -30,12 +30,13 @@ CLIENT_RETRIES = 2
 
 
 class Sender(NamedTuple):
-    """How some users send their requests."""
+    """How some users send their requests. Each request is from a random one of `tenants` equal tenants."""
 
     tenant: str = "main"
     priority: str = "normal"
     is_streaming: bool = True
     retries: bool = False
+    tenants: int = 1
 
 
 class Result(NamedTuple):
@@ -70,7 +71,8 @@ class _Attempt:
         self._service = fleet.random.choice(fleet.gateways.services)
         sender = call.sender
         headers = {":method": "POST", ":path": "/v1/chat/completions", "x-stainless-retry-count": str(call.refusals)}
-        headers |= {"x-trimtab-tenant": sender.tenant, "x-trimtab-priority": sender.priority}
+        tenant = f"{sender.tenant}-{fleet.tenant_random.randrange(sender.tenants)}"
+        headers |= {"x-trimtab-tenant": tenant, "x-trimtab-priority": sender.priority}
         self._request = Request(headers, True, is_streaming=sender.is_streaming)
         self._request.is_later_turn = call.turn.is_later_turn
         self._prompt = _prompt_of(call.turn)
@@ -114,6 +116,7 @@ class Fleet:
     """One run.
 
     Args:
+        tenants: the equal tenants that share the measured requests.
         announces_ranks: whether the gateways know the servers' ranks.
     """
 
@@ -123,6 +126,7 @@ class Fleet:
         *,
         has_admission: bool = True,
         gateways: int = 1,
+        tenants: int = 1,
         announces_ranks: bool = True,
         profile: ServerProfile = PROFILE,
         engine_type: type[Server] = Server,
@@ -133,16 +137,18 @@ class Fleet:
         self._wake_at: dict[Server, float] = {}
         self.timeline = Timeline()
         self.random = Random(run.name)
+        self.tenant_random = Random(f"tenants of {run.name}")
+        self._tenants = tenants
         workload = run.workload
         self.profile = profile = replace(profile, kv_cache_tokens=workload.kv_cache_tokens)
         callbacks = {"on_first_token": self._on_first_token, "on_finish": self._on_finish}
-        self._engines = {
+        self.engines = {
             f"127.0.0.{number}:80": [engine_type(profile, speed=speed, **callbacks) for _ in range(workload.ranks)]
             for number, speed in enumerate(workload.speeds, 1)
         }
         engines = workload.ranks if announces_ranks else None
         cache_tokens = workload.ranks * workload.kv_cache_tokens
-        members = [Member(f"http://{name}", cache_tokens=cache_tokens, engines=engines) for name in self._engines]
+        members = [Member(f"http://{name}", cache_tokens=cache_tokens, engines=engines) for name in self.engines]
         rules = Admission(profile.ttft_slo_seconds, inter_token_seconds=profile.itl_slo_seconds)
         self.gateways = Gateways(self.timeline, members, rules if has_admission else None, gateways, run.seed)
 
@@ -151,7 +157,7 @@ class Fleet:
         workload = self._run.workload
         is_batch = workload.background is not None and workload.background.is_batch
         default_sender = Sender("background", "low" if is_batch else "normal", not is_batch, retries=True)
-        main = Sender(retries=workload.has_agents)
+        main = Sender(retries=workload.has_agents, tenants=self._tenants)
         for user in self._run.users():
             self.schedule(user, main)
         for user in self._run.background_users() if background is None else background:
@@ -179,7 +185,7 @@ class Fleet:
 
     def submit(self, attempt: _Attempt, turn: Turn, address: str, rank: int | None) -> None:
         """Give a request to a rank, or else to the least loaded one, as vLLM does."""
-        engines = self._engines[address]
+        engines = self.engines[address]
         shuffled = self.random.sample(engines, len(engines))
         engine = min(shuffled, key=lambda each: each.in_flight + 3 * len(each.queue)) if rank is None else engines[rank]
         now = self.timeline.monotonic()

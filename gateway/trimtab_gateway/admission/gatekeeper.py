@@ -17,17 +17,21 @@ from trimtab_gateway.admission.gates.batch_slots import BatchSlots
 from trimtab_gateway.admission.permits import HIDDEN_SUFFIX, Permit, PermitLedger
 from trimtab_gateway.admission.server_queues import CLAIMS_PER_ROUND, ServerQueues
 from trimtab_gateway.admission.server_windows import PATIENCE_SHARE
-from trimtab_gateway.admission.tenants import ACTIVE_SECONDS, Tenants
+from trimtab_gateway.admission.tenants import ACTIVE_SECONDS, Tenant, Tenants
 from trimtab_gateway.admission.timing import first_token_slo_seconds
 from trimtab_gateway.admission.waiter import Gate, Waiter, YieldReason
 from trimtab_gateway.pool.pool import Pool, Server, Tier
 
 MIN_FLOOD_REQUESTS = 2
-"""A tenant with at most this many open requests for each engine never floods, so that it cannot be starved."""
+"""A tenant with at most this many open requests for each engine never floods, so that it cannot be starved.
+With more than this many waiting, it does.
+"""
 FLOOD_BACKLOG_SHARE = 0.5
-"""A tenant above its share floods once an engine's queue of prefills takes this part of the SLO. Until then, the
+"""A tenant above its share floods once the mean queue of prefills takes this part of the SLO. Until then, the
 servers can take its load, and holding it back would help nobody.
 """
+FLOOD_SLOTS_FACTOR = 2.0
+"""It also floods with this multiple of the learned batch slots. With less, a steady tenant gets there by chance."""
 EXPENSIVE_MISS_SHARE = 1 / 3
 """The caches are guarded only against misses that take this part of the SLO. Shorter ones cost less than the wait."""
 RETRY_SECONDS = 0.25
@@ -53,8 +57,12 @@ class Gatekeeper:
 
     def exceeds_share(self, waiter: Waiter, now: float) -> bool:
         """Return whether a request's tenant has more than its share of the open work."""
-        min_requests = MIN_FLOOD_REQUESTS * len(self._pool.engines) / self._pool.state.client_count
-        return waiter.tenant is not None and self.tenants.exceeds_share(waiter.tenant, min_requests, now)
+        return waiter.tenant is not None and self.tenants.exceeds_share(waiter.tenant, self._min_flood_requests, now)
+
+    @property
+    def _min_flood_requests(self) -> float:
+        """This gateway's part of the requests that a tenant may always have open."""
+        return MIN_FLOOD_REQUESTS * len(self._pool.engines) / self._pool.state.client_count
 
     def classify(self, waiter: Waiter, rules: Admission, taken: Mapping[str, float], now: float) -> None:
         """Set why a request that has just chosen its engine yields, and which part of a cache it may use."""
@@ -68,7 +76,7 @@ class Gatekeeper:
             waiter.yield_reason = YieldReason.LOW_PRIORITY
         elif waiter.tenant is not None and self.exceeds_share(waiter, now):
             has_no_room = taken.get(waiter.resource_at(engine), 0.0) >= 1.0 or bool(self._ledger.stalled(now))
-            if has_no_room or self._backlog_seconds(engine, taken) > FLOOD_BACKLOG_SHARE * slo_seconds:
+            if self._overloads_fleet(waiter.tenant, slo_seconds, has_no_room=has_no_room):
                 waiter.tenant.record_wait(now)
             if now < waiter.tenant.floods_until:
                 waiter.yield_reason = YieldReason.FLOOD
@@ -79,6 +87,20 @@ class Gatekeeper:
             if now - self._yielded_at < ACTIVE_SECONDS:
                 self._avoid_long_prefills(waiter, slo_seconds, now)
         self._set_cache_share(waiter, slo_seconds)
+
+    def _overloads_fleet(self, tenant: Tenant, slo_seconds: float, *, has_no_room: bool) -> bool:
+        """Return whether a tenant wants more than the servers can take.
+
+        A lack of room does not show that by itself, because a batch job or a few cache misses cause one too.
+        """
+        engines = self._pool.engines
+        gateways = self._pool.state.client_count
+        if gateways * self._ledger.normal_prefill_seconds() > FLOOD_BACKLOG_SHARE * slo_seconds * len(engines):
+            return True
+        return has_no_room and (
+            tenant.waiting_requests > self._min_flood_requests
+            or gateways * tenant.open_requests > FLOOD_SLOTS_FACTOR * self._batch_slots.total(engines)
+        )
 
     def _set_cache_share(self, waiter: Waiter, slo_seconds: float) -> None:
         """Limit a new or evicted session to a part of a cache, while sessions are long and a miss is expensive."""
@@ -142,6 +164,7 @@ class Gatekeeper:
         assert engine is not None  # noqa: S101 - it is set before any claim
         prompt_bytes = waiter.uncached_bytes if waiter.prompt is None else waiter.prompt.size_bytes
         permit.uncached_bytes = least_uncached_bytes(prompt_bytes, prompt_bytes - waiter.uncached_bytes)
+        permit.is_low_priority = waiter.is_low_priority
         permit.met_requests = engine.stats.fleet_requests()
         permit.queued_bytes = sum(each.uncached_bytes for each in self._ledger.permits_at(engine.name)[1:])
         permit.prefill_seconds = self._prefill_time.seconds_for(engine, waiter.uncached_bytes)

@@ -342,10 +342,20 @@ class HoldQueue:
 
     def _hold(self, waiter: Waiter, stage: dict[Waiter, None]) -> None:
         """Put a request into one of the two stages of the queue."""
+        if waiter.tenant is not None and stage is self._awaiting_permits and waiter not in stage:
+            waiter.tenant.waiting_requests += 1
         stage[waiter] = None
         if waiter.is_low_priority:
             self._low_priority_waiting.add(waiter)
         self._notify(waiter, frees_room=False)
+
+    def _stop_waiting(self, waiter: Waiter) -> None:
+        """Take a request out of the wait for a permit, if it is in it."""
+        if waiter in self._awaiting_permits:
+            del self._awaiting_permits[waiter]
+            if waiter.tenant is not None:
+                waiter.tenant.waiting_requests -= 1
+        self._server_queues.cancel_reservation(waiter)
 
     def _without_gated(self, ranked: Sequence[Waiter], taken: Mapping[str, float], now: float) -> Sequence[Waiter]:
         """Leave out the requests for which no engine has spare capacity."""
@@ -402,8 +412,7 @@ class HoldQueue:
 
     def _release(self, waiter: Waiter, endpoint: str) -> None:
         """Take a request out of the queue, and let it be routed."""
-        self._awaiting_permits.pop(waiter, None)
-        self._server_queues.cancel_reservation(waiter)
+        self._stop_waiting(waiter)
         waiter.is_decided = True
         if waiter.is_counted:
             self._count_admission(waiter)
@@ -415,8 +424,7 @@ class HoldQueue:
         """Take a request out of the queue for good, and count why."""
         was_waiting = waiter in self._awaiting_servers or waiter in self._awaiting_permits
         self._awaiting_servers.pop(waiter, None)
-        self._awaiting_permits.pop(waiter, None)
-        self._server_queues.cancel_reservation(waiter)
+        self._stop_waiting(waiter)
         self._give_up_permits(waiter)
         waiter.is_decided = True
         if waiter.is_counted or was_waiting or reason is not Refusal.ABANDONED:

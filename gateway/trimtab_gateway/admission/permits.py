@@ -68,6 +68,7 @@ class Permit:
     overdue_at: float = inf
     expires_at: float = inf
     is_hidden: bool = False
+    is_low_priority: bool = False
     was_alone: bool = False
     follows_hidden: bool = False
     uncached_bytes: int = 0
@@ -126,6 +127,10 @@ class PermitLedger:
         """Return the permits for an engine's window, oldest first."""
         resources = (engine_name, engine_name + HIDDEN_SUFFIX)
         return sorted((permit for permit in self._prefills if permit.resource in resources), key=_BY_AGE)
+
+    def normal_prefill_seconds(self) -> float:
+        """Return the expected prefill time of all permits, without those of low priority."""
+        return sum(permit.prefill_seconds for permit in self._prefills if not permit.is_low_priority)
 
     def held(self, now: float) -> dict[str, float]:
         """Return the total weight of the permits by resource, after dropping those that have expired."""

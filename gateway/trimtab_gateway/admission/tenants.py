@@ -13,6 +13,8 @@ ACTIVE_SECONDS = 30.0
 """A tenant counts for this long after its last request. A longer time protects a rare caller, and slows a busy one."""
 FLOOD_SECONDS = 10.0
 """A flooding tenant yields for this long after one of its requests had to wait. Less lets it burst in more often."""
+MIN_WORK_RATIO = 1.5
+"""A tenant is above its share only with this many times the work of some other. Equal ones differ by less by chance."""
 REQUEST_BYTES = 4096
 """A request's work besides its uncached prompt, as prompt text. More judges tenants by their requests alone."""
 MAX_IDLE_TENANTS = 1000
@@ -28,12 +30,14 @@ class Tenant:
     Attributes:
         name: from `Request.tenant`.
         open_requests: those that wait, are in flight, or were just told to retry.
+        waiting_requests: those that wait for a permit.
         work: their uncached bytes, with `REQUEST_BYTES` for each.
         floods_until: the monotonic time until which it is known to want more than the servers have room for.
     """
 
     name: str
     open_requests: int = 0
+    waiting_requests: int = 0
     work: int = 0
     seen_at: float = -inf
     floods_until: float = -inf
@@ -89,10 +93,14 @@ class Tenants:
         return [tenant for tenant in self._busy.values() if now < tenant.floods_until]
 
     def exceeds_share(self, tenant: Tenant, min_requests: float, now: float) -> bool:
-        """Return whether a tenant has over an even share of the open work, and over this many requests."""
+        """Return whether a tenant has over an even share of the open work, far more than another, and many requests."""
         while self._retries and self._retries[0][0] <= now:
             retry_at, refused, uncached_bytes = self._retries.popleft()
             self.leave(refused, uncached_bytes, retry_at)
         while self._idle and now - next(iter(self._idle.values())).seen_at > ACTIVE_SECONDS:
             self._idle.popitem(last=False)
-        return tenant.open_requests > min_requests and tenant.work * len(self) > self._work
+        if tenant.open_requests <= min_requests or tenant.work * len(self) <= self._work:
+            return False
+        if self._idle or now < tenant.floods_until:
+            return True
+        return any(MIN_WORK_RATIO * other.work < tenant.work for other in self._busy.values())

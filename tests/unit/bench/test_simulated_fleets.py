@@ -7,6 +7,8 @@ import pytest
 from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths
 from bench.simulated_gateway.comparisons import BATCH, FLOOD, workers
 from bench.simulated_gateway.fleets import Fleet, Sender
+from trimtab_gateway.admission.waiter import YieldReason
+from trimtab_gateway.pool.speed import MIN_SAMPLES
 
 
 def fleet(name, *, servers=2, options=None, **changes):
@@ -33,9 +35,9 @@ def test_adding_slow_gpus_does_not_lower_the_goodput(has_admission):
 def test_sessions_that_began_on_slow_gpus_move_to_fast_ones_that_have_room():
     mixed = fleet("agents", speeds=(1.0, 1 / 3) * 2, load=6, seconds=450.0)
     mixed.play()
-    pool = mixed.gateways.services[0].pool
-    recent_bytes = [pool.state.index_of(engine.stats).bytes_used_between(350, 600) for engine in pool.engines]
-    assert [used > 0 for used in recent_bytes] == [True, False] * 2
+    requests = [engine.finished for (engine,) in mixed.engines.values()]
+    # A slow server is measured when it is new, and again once it has warmed up.
+    assert max(requests[1::2]) <= 2 * MIN_SAMPLES < min(requests[::2])
 
 
 @pytest.mark.parametrize("gateways", [1, 3])
@@ -46,6 +48,14 @@ def test_a_background_gets_spare_capacity_and_leaves_the_others_within_the_slo(s
     result = fleet("flood", load=0.5, options={"gateways": gateways}).play(workers(64, 8000, 300, 50.0), sender)
     assert result.within_slo >= 0.9
     assert result.background_rps > 0.3
+
+
+@pytest.mark.parametrize("gateways", [1, 3])
+def test_a_batch_job_makes_no_other_tenant_yield(gateways):
+    shared = fleet("batch", servers=4, load=2.0, options={"gateways": gateways, "tenants": 4})
+    result = shared.play(workers(48, 8000, 300, 50.0), BATCH)
+    assert not any(service.hold_queue.counters.yielded[YieldReason.FLOOD] for service in shared.gateways.services)
+    assert result.within_slo >= 0.95
 
 
 def test_the_same_background_from_the_same_tenant_takes_the_slo():

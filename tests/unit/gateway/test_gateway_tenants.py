@@ -49,6 +49,13 @@ def test_a_tenant_exceeds_its_share_only_while_another_is_active():
     assert not tenants.exceeds_share(busy, 2, ACTIVE_SECONDS + 1.0)
 
 
+@pytest.mark.parametrize(("requests", "exceeds"), [(24, False), (40, True)], ids=["by chance", "far more"])
+def test_a_tenant_exceeds_its_share_only_with_far_more_than_another(requests, exceeds):
+    tenants = Tenants()
+    *_, largest = (tenants.arrive(name) for name in ["a"] * 20 + ["b"] * 20 + ["c"] * requests)
+    assert tenants.exceeds_share(largest, 2, 0.0) is exceeds
+
+
 def test_a_flood_that_was_told_to_retry_keeps_its_share_until_then():
     tenants = Tenants()
     *_, steady = (tenants.arrive("steady") for _ in range(5))

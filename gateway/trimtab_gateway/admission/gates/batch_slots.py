@@ -41,6 +41,10 @@ class BatchSlots:
         """Drop the engines that are at their limit, with the requests that are about to be sent to them."""
         return [e for e in engines if e.stats.fleet_requests() + claimed.get(e.name, 0) < self._limit_of(e).requests]
 
+    def total(self, engines: Sequence[Server]) -> float:
+        """Return the sum of the engines' limits."""
+        return sum(self._limit_of(engine).requests for engine in engines)
+
     def record_first_token(self, engine: Server, in_flight: float, now: float, *, is_late: bool) -> None:
         """Learn from the first token of a request that met this many others."""
         limit = self._limit_of(engine)
