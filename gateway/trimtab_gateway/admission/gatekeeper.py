@@ -6,7 +6,7 @@ A request *yields* if its priority is negative, or if its tenant floods the serv
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from math import inf
 
@@ -21,17 +21,16 @@ from trimtab_gateway.admission.tenants import ACTIVE_SECONDS, Tenant, Tenants
 from trimtab_gateway.admission.timing import first_token_slo_seconds
 from trimtab_gateway.admission.waiter import Gate, Waiter, YieldReason
 from trimtab_gateway.pool.pool import Pool, Server, Tier
+from trimtab_gateway.pool.speed import lower_quartile
 
 MIN_FLOOD_REQUESTS = 2
-"""A tenant with at most this many open requests for each engine never floods, so that it cannot be starved.
-With more than this many waiting, it does.
-"""
+"""A tenant with at most this many open requests for each engine never floods, so that it cannot be starved."""
 FLOOD_BACKLOG_SHARE = 0.5
 """A tenant above its share floods once the mean queue of prefills takes this part of the SLO. Until then, the
 servers can take its load, and holding it back would help nobody.
 """
-FLOOD_SLOTS_FACTOR = 2.0
-"""It also floods with this multiple of the learned batch slots. With less, a steady tenant gets there by chance."""
+FLOOD_WAITING_SHARE = 0.3
+"""It also floods once this share of its open requests wait for room. With less, a window that closes briefly does it."""
 EXPENSIVE_MISS_SHARE = 1 / 3
 """The caches are guarded only against misses that take this part of the SLO. Shorter ones cost less than the wait."""
 RETRY_SECONDS = 0.25
@@ -49,6 +48,8 @@ class Gatekeeper:
         self._batch_slots = BatchSlots()
         self._working_set = working_set.WorkingSet(pool)
         self._protected_at = self._yielded_at = -inf
+        self._reference_rates: deque[tuple[str, float]] = deque(maxlen=prefill_time.SAMPLES)
+        """The latest seconds per byte to the first tokens of tenants within their share, with their names."""
         self.tenants = Tenants()
 
     def protects_requests(self, now: float) -> bool:
@@ -76,7 +77,7 @@ class Gatekeeper:
             waiter.yield_reason = YieldReason.LOW_PRIORITY
         elif waiter.tenant is not None and self.exceeds_share(waiter, now):
             has_no_room = taken.get(waiter.resource_at(engine), 0.0) >= 1.0 or bool(self._ledger.stalled(now))
-            if self._overloads_fleet(waiter.tenant, slo_seconds, has_no_room=has_no_room):
+            if self._overloads_fleet(waiter.tenant, slo_seconds, now, has_no_room=has_no_room):
                 waiter.tenant.record_wait(now)
             if now < waiter.tenant.floods_until:
                 waiter.yield_reason = YieldReason.FLOOD
@@ -88,19 +89,26 @@ class Gatekeeper:
                 self._avoid_long_prefills(waiter, slo_seconds, now)
         self._set_cache_share(waiter, slo_seconds)
 
-    def _overloads_fleet(self, tenant: Tenant, slo_seconds: float, *, has_no_room: bool) -> bool:
+    def _overloads_fleet(self, tenant: Tenant, slo_seconds: float, now: float, *, has_no_room: bool) -> bool:
         """Return whether a tenant wants more than the servers can take.
 
-        A lack of room does not show that by itself, because a batch job or a few cache misses cause one too.
+        A lack of room does not show that, because a batch job causes one too. Nor do the tenant's own first tokens,
+        which may be withheld or wait for a download. So its prefills and slots are judged by those of other tenants.
         """
+        max_waiting = max(self._min_flood_requests, FLOOD_WAITING_SHARE * tenant.open_requests)
+        if has_no_room and tenant.waiting_requests > max_waiting:
+            return True
         engines = self._pool.engines
         gateways = self._pool.state.client_count
-        if gateways * self._ledger.normal_prefill_seconds() > FLOOD_BACKLOG_SHARE * slo_seconds * len(engines):
+        rates = [rate for name, rate in self._reference_rates if name != tenant.name]
+        backlog_seconds = lower_quartile(rates or [0.0]) * gateways * self._ledger.pending_work(tenant.name)
+        if backlog_seconds > FLOOD_BACKLOG_SHARE * slo_seconds * len(engines):
             return True
-        return has_no_room and (
-            tenant.waiting_requests > self._min_flood_requests
-            or gateways * tenant.open_requests > FLOOD_SLOTS_FACTOR * self._batch_slots.total(engines)
-        )
+        if gateways * tenant.open_requests <= self._batch_slots.total(engines):
+            return False
+        # Long responses end in waves, between which none of a flood's requests waits.
+        has_flooded = now - tenant.floods_until < ACTIVE_SECONDS
+        return has_flooded or self._ledger.longest_wait_of_others(tenant.name, now) > PATIENCE_SHARE * slo_seconds
 
     def _set_cache_share(self, waiter: Waiter, slo_seconds: float) -> None:
         """Limit a new or evicted session to a part of a cache, while sessions are long and a miss is expensive."""
@@ -164,7 +172,8 @@ class Gatekeeper:
         assert engine is not None  # noqa: S101 - it is set before any claim
         prompt_bytes = waiter.uncached_bytes if waiter.prompt is None else waiter.prompt.size_bytes
         permit.uncached_bytes = least_uncached_bytes(prompt_bytes, prompt_bytes - waiter.uncached_bytes)
-        permit.is_low_priority = waiter.is_low_priority
+        permit.tenant = None if waiter.tenant is None else waiter.tenant.name
+        permit.exceeds_share = self.exceeds_share(waiter, now)
         permit.met_requests = engine.stats.fleet_requests()
         permit.queued_bytes = sum(each.uncached_bytes for each in self._ledger.permits_at(engine.name)[1:])
         permit.prefill_seconds = self._prefill_time.seconds_for(engine, waiter.uncached_bytes)
@@ -179,7 +188,10 @@ class Gatekeeper:
         is_late = seconds > permit.backlog_seconds + 2 * permit.prefill_seconds + margin_seconds
         if self._prefill_time.is_known:
             self._batch_slots.record_first_token(engine, permit.met_requests, now, is_late=is_late)
-        self._prefill_time.record_first_token(engine, seconds, permit.uncached_bytes + permit.queued_bytes)
+        prefilled_bytes = permit.uncached_bytes + permit.queued_bytes
+        self._prefill_time.record_first_token(engine, seconds, prefilled_bytes)
+        if permit.tenant is not None and not permit.exceeds_share:
+            self._reference_rates.append((permit.tenant, seconds / max(prefilled_bytes, 1)))
 
     def record_response(self, engine: Server, now: float) -> None:
         """Note that a request that was not streamed has succeeded."""

@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from math import inf
 from operator import attrgetter
 
+from trimtab_gateway.admission.tenants import REQUEST_BYTES
+
 SLOTS = ""
 """The name of the concurrency limit as a resource. Servers are named by their endpoints."""
 HIDDEN_SUFFIX = " hidden"
@@ -54,6 +56,8 @@ class Permit:
         overdue_at: the monotonic time from which a missing first token suggests that the server is stalled.
         expires_at: the time at which it is freed without a first token.
         is_hidden: whether the end of its prefill may not be seen, so that a later request's first token also frees it.
+        tenant: the name of its tenant; None for a request of low priority.
+        exceeds_share: whether that tenant had more than its share when it was granted.
         was_alone: whether no other permit for the server was held when it was granted.
         follows_hidden: whether a request that is not streamed held one then.
         met_requests: the requests that were in flight on the engine then.
@@ -68,7 +72,8 @@ class Permit:
     overdue_at: float = inf
     expires_at: float = inf
     is_hidden: bool = False
-    is_low_priority: bool = False
+    tenant: str | None = None
+    exceeds_share: bool = False
     was_alone: bool = False
     follows_hidden: bool = False
     uncached_bytes: int = 0
@@ -128,9 +133,14 @@ class PermitLedger:
         resources = (engine_name, engine_name + HIDDEN_SUFFIX)
         return sorted((permit for permit in self._prefills if permit.resource in resources), key=_BY_AGE)
 
-    def normal_prefill_seconds(self) -> float:
-        """Return the expected prefill time of all permits, without those of low priority."""
-        return sum(permit.prefill_seconds for permit in self._prefills if not permit.is_low_priority)
+    def pending_work(self, tenant: str) -> int:
+        """Return the work of a tenant's requests that have no first token yet, in the unit of `Tenant.work`."""
+        return sum(REQUEST_BYTES + permit.uncached_bytes for permit in self._prefills if permit.tenant == tenant)
+
+    def longest_wait_of_others(self, tenant: str, now: float) -> float:
+        """Return the longest time for which a stream of another tenant has been without a first token."""
+        others = (each for each in self._prefills if each.tenant not in (None, tenant) and not each.is_hidden)
+        return max((now - permit.granted_at for permit in others), default=0.0)
 
     def held(self, now: float) -> dict[str, float]:
         """Return the total weight of the permits by resource, after dropping those that have expired."""
