@@ -30,7 +30,7 @@ FLOOD_BACKLOG_SHARE = 0.5
 servers can take its load, and holding it back would help nobody.
 """
 FLOOD_WAITING_SHARE = 0.3
-"""It also floods once this share of its open requests wait for room. With less, a window that closes briefly does it."""
+"""It also floods once this share of its open requests wait for room. With less, any closed window makes a flood."""
 EXPENSIVE_MISS_SHARE = 1 / 3
 """The caches are guarded only against misses that take this part of the SLO. Shorter ones cost less than the wait."""
 RETRY_SECONDS = 0.25
