@@ -24,6 +24,7 @@ from trimtab_controller.errors import ConfigError
 
 EXIT_INTERRUPTED = 130
 EXIT_TERMINATED = 143
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -49,16 +50,19 @@ def demo_main(json_file: str | None, keep: bool) -> int:
     """
     _check_writable(json_file)
     view = View(Console())
-    with _sigterm_as_interrupt(), tempfile.TemporaryDirectory(prefix="trimtab-demo-") as folder:
+    with _signals_as_interrupts(), tempfile.TemporaryDirectory(prefix="trimtab-demo-") as folder:
         try:
             return _run_demo(Path(folder), view, json_file, keep=keep)
         except KeyboardInterrupt as interrupt:
             view.print_line("Stopped; nothing is left running")
-            return EXIT_TERMINATED if interrupt.args else EXIT_INTERRUPTED
+            return EXIT_TERMINATED if signal.SIGTERM in interrupt.args else EXIT_INTERRUPTED
 
 
 def _run_demo(folder: Path, view: View, json_file: str | None, *, keep: bool) -> int:
-    with _uninterruptible_shutdown(DemoEnvironment(folder, view.print_line)) as environment:
+    with DemoEnvironment(folder, view.print_line) as environment:
+        # An exception from a signal handler could leak a connection, or cut the shutdown short.
+        for number in STOP_SIGNALS:
+            signal.signal(number, lambda received, _: environment.request_stop(received))
         view.print_line(f"Dashboard: {environment.dashboard_url}")
         results = ScenarioRunner(environment, view).run()
         view.print_line("For a backtest of the autoscaler, run: .venv/bin/trimtab replay --example\n")
@@ -124,26 +128,14 @@ def _check_writable(json_file: str | None) -> None:
 
 
 @contextlib.contextmanager
-def _uninterruptible_shutdown(environment: DemoEnvironment) -> Iterator[DemoEnvironment]:
-    """Start the demo's components, and ignore further signals while they shut down."""
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(environment)
-        stack.callback(signal.signal, signal.SIGINT, signal.SIG_IGN)
-        stack.callback(signal.signal, signal.SIGTERM, signal.SIG_IGN)
-        yield environment
-
-
-@contextlib.contextmanager
-def _sigterm_as_interrupt() -> Iterator[None]:
-    """Turn SIGTERM into KeyboardInterrupt, and restore the signal handlers on exit."""
+def _signals_as_interrupts() -> Iterator[None]:
+    """Turn SIGINT and SIGTERM into KeyboardInterrupt, and restore the signal handlers on exit."""
 
     def interrupt(number: int, _: FrameType | None) -> None:
         raise KeyboardInterrupt(number)
 
-    before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     # A shell starts background jobs with SIGINT ignored, but an explicit SIGINT should still stop the demo.
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    signal.signal(signal.SIGTERM, interrupt)
+    before = {number: signal.signal(number, interrupt) for number in STOP_SIGNALS}
     try:
         yield
     finally:

@@ -48,6 +48,7 @@ class DemoEnvironment:
         self.policies = folder / "policies"
         self._log = log
         self._stack = contextlib.ExitStack()
+        self._stop_signal: int | None = None
 
     def __enter__(self) -> Self:
         try:
@@ -68,8 +69,14 @@ class DemoEnvironment:
         load = Process.start("the load generator", command, log=self.folder / "load.log", stdout=output)
         return self._stack.enter_context(load)
 
+    def request_stop(self, signal_number: int) -> None:
+        """Make the next `check_running` end the demo. This is safe to call from a signal handler."""
+        self._stop_signal = signal_number
+
     def check_running(self) -> None:
-        """Raise LabError if a component has exited."""
+        """Raise KeyboardInterrupt if a stop was requested, and LabError if a component has exited."""
+        if self._stop_signal is not None:
+            raise KeyboardInterrupt(self._stop_signal)
         load_balancers = (self._gateway.picker, self._gateway.envoy, self._baseline)
         for process in (self.controller, self.prometheus.process, self.redis.process, *load_balancers):
             if not process.running():

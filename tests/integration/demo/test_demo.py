@@ -1,7 +1,6 @@
 """The demo, with an emulated API server: once in full, and with shortened phases for the ways in which it stops."""
 
 import json
-import os
 import signal
 import threading
 from collections import Counter
@@ -14,6 +13,7 @@ from support.eventually import eventually
 from lab import process
 from lab.demo import command, scenario
 from lab.demo.environment import DemoEnvironment
+from lab.demo.fleets import TwinFleets
 from lab.demo.workload import generate_turns
 from lab.process import LabError
 from trimtab_controller.errors import ConfigError
@@ -70,14 +70,18 @@ def test_demo_passes_ends_with_its_verdict_and_leaves_no_process_running(environ
     assert not environments[0].folder.exists()
 
 
-def interrupt_when(condition, number):
-    def wait_and_send():
-        eventually(condition)
-        os.kill(os.getpid(), number)
+def interrupt_in(monkeypatch, owner, name, number):
+    """Send a signal at the start of each call of a function, and return the list of the calls that went on."""
+    function = getattr(owner, name)
+    completed = []
 
-    thread = threading.Thread(target=wait_and_send, daemon=True)
-    thread.start()
-    return thread
+    def interrupted(*arguments):
+        signal.raise_signal(number)
+        completed.append(function(*arguments))
+        return completed[-1]
+
+    monkeypatch.setattr(owner, name, interrupted)
+    return completed
 
 
 @pytest.mark.parametrize(
@@ -94,14 +98,12 @@ def test_an_interrupt_cleans_up(environments, left_running, capsys, monkeypatch,
             scenario, "PHASES", tuple(replace(phase, seconds=0.5, rate=2.0) for phase in scenario.PHASES)
         )
     handler = signal.getsignal(number)
-
-    def moment():
-        rows = environments[0].folder / ("kept.jsonl" if keep else "requests.jsonl") if environments else None
-        return rows is not None and rows.exists() and rows.stat().st_size > 0  # so all has been said
-
-    thread = interrupt_when(moment, number)
+    owner, name = (command, "_format_instructions") if keep else (TwinFleets, "read_states")
+    completed_calls = interrupt_in(monkeypatch, owner, name, number)
+    completed_shutdowns = interrupt_in(monkeypatch, TwinFleets, "close", number)
     got = command.demo_main(None, keep=keep)
-    thread.join()
+    assert completed_calls
+    assert completed_shutdowns
     assert got == status or (status is None and got in {0, 1})
     assert left_running() == []
     assert signal.getsignal(number) is handler
