@@ -12,11 +12,16 @@ from typing import Any
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab_controller.commands.explain_text import Style, format_explanation
 from trimtab_controller.commands.time_args import parse_time
+from trimtab_controller.decide.replicas.guards import MAX, MIN
+from trimtab_controller.decide.replicas.scale_to_zero import REPLICAS
 from trimtab_controller.errors import ConfigError, TrimtabError
 from trimtab_controller.journal.read import Record, recorded_policies, records_after
 from trimtab_controller.policy.store import PolicyStore
 from trimtab_controller.settings import Settings
 from trimtab_controller.terminal import print_safe
+
+MAX_SCALING_CHANGES = 10
+"""The number of scaling changes that are listed: enough for the steps of one scale-up, and few enough for a screen."""
 
 
 def explain(settings: Settings, policy: str, *, at: str | None, as_json: bool, now: datetime | None = None) -> int:
@@ -40,10 +45,12 @@ def explain(settings: Settings, policy: str, *, at: str | None, as_json: bool, n
     folder = Path(settings.journal)
     target_time = moment.timestamp() if at is None else parse_time(at, moment, flag="--at")
     key = resolve_policy_key(settings, folder, policy)
-    record, later_records = _split_records_at(folder, key, target_time)
+    earlier_records, later_records = _split_records_at(folder, key, target_time)
+    record = earlier_records[-1]
     explanation = {
         "age_seconds": round(moment.timestamp() - record["at"], 3),
         "record": record,
+        "scaling": list_scaling_changes(earlier_records),
         "since": net_changes(later_records),
     }
     if as_json:
@@ -51,6 +58,23 @@ def explain(settings: Settings, policy: str, *, at: str | None, as_json: bool, n
     else:
         print_safe(format_explanation(explanation, Style.of(sys.stdout)))
     return 0
+
+
+def list_scaling_changes(records: Iterable[Record]) -> list[dict[str, Any]]:
+    """Return the last changes to the replicas or their bounds that were written, each with its time, oldest first."""
+    changes = [
+        {"at": record["at"], **change}
+        for record in records
+        if _has_written_scaling(record)
+        for change in record.get("changes", ())
+        if change["field"] in (MIN, MAX, REPLICAS)
+    ]
+    return changes[-MAX_SCALING_CHANGES:]
+
+
+def _has_written_scaling(record: Record) -> bool:
+    """Return whether Kubernetes accepted a record's write to the autoscaler or the workload."""
+    return any(outcome["actuator"] == "hpa" and outcome["result"] == "done" for outcome in record.get("outcomes", ()))
 
 
 def net_changes(records: Iterable[Record]) -> list[dict[str, Any]]:
@@ -85,8 +109,8 @@ def resolve_policy_key(settings: Settings, folder: Path, policy: str) -> str:
     raise ConfigError(f"{policy}: no such policy; known are {', '.join(sorted(known_keys)) or 'none'}{errors}")
 
 
-def _split_records_at(folder: Path, key: str, at: float) -> tuple[Record, list[Record]]:
-    """Return a policy's last journal record at or before `at`, and all later ones; raise if there is none."""
+def _split_records_at(folder: Path, key: str, at: float) -> tuple[list[Record], list[Record]]:
+    """Return a policy's journal records up to `at`, and the later ones; raise if none is that early."""
     records = records_after(folder, key, 0.0)
     if not records:
         raise TrimtabError(f"journal {folder}: no record of {key}: no change has been made or blocked yet")
@@ -96,4 +120,4 @@ def _split_records_at(folder: Path, key: str, at: float) -> tuple[Record, list[R
         raise TrimtabError(
             f"journal {folder}: the first record of {key} is from {first_time}, after the requested time"
         )
-    return earlier[-1], records[len(earlier) :]
+    return earlier, records[len(earlier) :]

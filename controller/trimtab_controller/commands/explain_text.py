@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
@@ -63,6 +64,7 @@ def format_explanation(explanation: Mapping[str, Any], style: Style) -> str:
         _section(style, "CHANGED" if record["applied"] else "WOULD CHANGE", _changes_section(record, style)),
         _section(style, "HELD: WHY NOT", _holds_section(record, style)),
         _section(style, "WRITTEN", _writes_section(record, style)),
+        _section(style, "SCALING UNTIL THEN", _scaling_section(explanation)),
         _section(style, "SINCE THEN", _later_changes_section(explanation)),
     ]
     return "\n\n".join(block for block in blocks if block)
@@ -71,8 +73,13 @@ def format_explanation(explanation: Mapping[str, Any], style: Style) -> str:
 def _title(explanation: Mapping[str, Any]) -> str:
     """Format the heading line with the record's policy, time and age."""
     record = explanation["record"]
-    at = datetime.fromtimestamp(record["at"], UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
+    at = _format_time(record["at"])
     return f"{record['policy']}  {at}  from the journal, {format_age(explanation['age_seconds'])} ago"
+
+
+def _format_time(timestamp: float) -> str:
+    """Format a time in UTC, rounded up to the second so that `--at` with that time includes the record."""
+    return datetime.fromtimestamp(math.ceil(timestamp), UTC).isoformat().replace("+00:00", "Z")
 
 
 def _section(style: Style, title: str, body: str) -> str:
@@ -297,6 +304,15 @@ def _writes_section(record: Row, style: Style) -> str:
         if record["applied"]
         else "  nothing: the policy is in mode observe, this is a dry run, or another replica is the leader"
     )
+
+
+def _scaling_section(explanation: Mapping[str, Any]) -> str:
+    """Render the last changes to the replicas or their bounds, with times and reasons; empty if there are none."""
+    lines = []
+    for change in explanation.get("scaling", ()):
+        transition = _format_transition(change["before"], change["after"])
+        lines.append(f"  {_format_time(change['at'])}  {change['field']} {transition}: {change['reason']}")
+    return "\n".join(lines)
 
 
 def _later_changes_section(explanation: Mapping[str, Any]) -> str:

@@ -78,6 +78,50 @@ def test_json_holds_every_step_as_a_number(settings, capsys):
     assert {p["field"] for p in shown["record"]["proposals"]} == {"limit", "minReplicas", "maxReplicas"}
 
 
+@pytest.fixture
+def record_scale_ups(settings, capsys, monkeypatch):
+    """Return a function that replaces the journal by one scale-up for each write result, and a change of weights."""
+    weights_record = run(settings, capsys, at="14:00:20", as_json=True)["record"]
+
+    def record(*results):
+        scale_ups = [
+            {
+                **weights_record,
+                "at": weights_record["at"] - 59.6 + step,
+                "changes": [{"field": "minReplicas", "before": step + 2, "after": step + 3, "reason": "schedule"}],
+                "outcomes": [{"actuator": "hpa", "result": result, "detail": ""}],
+            }
+            for step, result in enumerate(results)
+        ]
+        records = [*scale_ups, weights_record]
+        monkeypatch.setattr("trimtab_controller.commands.explain.records_after", lambda *_: records)
+
+    return record
+
+
+def test_a_scale_up_is_explained_after_later_changes_of_weights(settings, capsys, record_scale_ups):
+    record_scale_ups("done")
+    assert "SCALING UNTIL THEN\n  2026-11-27T13:59:16Z  minReplicas 2 -> 3: schedule\n\n" in run(settings, capsys)
+
+
+def test_the_printed_time_of_a_scale_up_selects_its_record(settings, capsys, record_scale_ups):
+    record_scale_ups("done", "done")
+    printed_time = run(settings, capsys).partition("SCALING UNTIL THEN")[2].split()[0]
+    shown = run(settings, capsys, at=printed_time, as_json=True)
+    assert [change["after"] for change in shown["scaling"]] == [3]
+
+
+def test_refused_and_failed_writes_are_not_listed_as_scaling(settings, capsys, record_scale_ups):
+    record_scale_ups("refused", "failed")
+    assert "SCALING UNTIL THEN" not in run(settings, capsys)
+
+
+def test_only_the_last_ten_scaling_changes_are_listed(settings, capsys, record_scale_ups):
+    record_scale_ups(*["done"] * 12)
+    shown = run(settings, capsys, as_json=True)
+    assert [change["after"] for change in shown["scaling"]] == list(range(5, 15))
+
+
 def test_changes_since_a_given_time_are_summarised(settings, capsys):
     shown = run(settings, capsys, at="14:00:00", as_json=True)
     moved = {change["field"]: change for change in shown["since"]}
