@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
-from math import fsum, inf
+from enum import Enum, auto
+from math import fsum, inf, sqrt
 
 from trimtab_controller.decide.admission import AdmissionView, AdmissionWindow, counter_increases
 from trimtab_controller.decide.instance_arrivals import instance_arrivals
@@ -24,6 +25,14 @@ SUBSTANTIAL_SHARE = 0.2
 """Low-priority requests get only spare capacity, so this share of the slots or of the work proves that there is some.
 A lower one takes a full fleet for one with room; a higher one adds replicas for latency that a batch job causes.
 """
+MIN_SERVED_SHARE = 0.1
+"""Below this share, a job says nothing about the capacity. Higher takes a single burst for a full fleet."""
+DISPLACED_SHARE = 0.5
+"""A job counts as displaced at this fraction of its admissions or share. Higher reacts sooner, but also to bursts."""
+RISE_DEVIATIONS = 3.0
+"""Arrivals within this many standard deviations of their mean are noise. More also hides a small rise in load."""
+RAMP_READINGS = 4
+"""The readings that are pooled to detect a gradual rise. More detect a slower one, but later."""
 MAX_LATENCY_SLO_SHARE = 0.7
 """The highest latency of a fleet with spare capacity, as a share of the SLO. Higher probes the capacity more slowly
 than without a batch job, which costs replicas. Lower probes beyond the room that `SUBSTANTIAL_SHARE` proves.
@@ -38,6 +47,17 @@ SLOT_SIGNALS = (Signal.IN_FLIGHT, Signal.QUEUE, Signal.TOKENS, Signal.UTILISATIO
 """The signals that grow with the requests in flight. Each running request gets one token per step."""
 
 
+class SpareCapacity(Enum):
+    """What a batch job, which gets only spare capacity, shows about it."""
+
+    PROVEN = auto()
+    """The job keeps a substantial share beside the other requests."""
+    UNKNOWN = auto()
+    """The job gets too little to prove anything, so latency and refusals decide."""
+    EXHAUSTED = auto()
+    """A rise in load displaces the job, and needs more than its whole share."""
+
+
 @dataclass(frozen=True, slots=True)
 class LowPriorityView:
     """The part of low-priority requests in the servers' metrics at one tick.
@@ -50,7 +70,8 @@ class LowPriorityView:
         work_share: the mean of that and of their share of the prefill, since either may limit a server.
         is_substantial: whether low-priority requests shape the servers' metrics.
         latest_slot_share: `slot_share` at the last reading, instead of over the rate window.
-        has_spare_capacity: whether their share is substantial at that reading, and no rise in load displaces them.
+        is_load_rising: whether the other requests' arrivals have clearly risen, in a step or on a ramp.
+        spare_capacity: what low-priority requests show about the capacity that those arrivals leave.
     """
 
     arrivals: float | None
@@ -60,7 +81,13 @@ class LowPriorityView:
     work_share: float
     is_substantial: bool
     latest_slot_share: float
-    has_spare_capacity: bool
+    is_load_rising: bool
+    spare_capacity: SpareCapacity
+
+    @property
+    def has_spare_capacity(self) -> bool:
+        """Return whether low-priority requests prove that the fleet has room for the others."""
+        return self.spare_capacity is SpareCapacity.PROVEN
 
 
 def track_priority_mix(
@@ -107,20 +134,19 @@ def measure_low_priority(
     scraped_at = latest.at - lag_seconds
     scraped = [mix for mix in state.mixes if _overlaps(mix, scraped_at - spec.signals.window, scraped_at)] or [latest]
     mean = _mean_mix(scraped)
+    readings = [*(mix for mix in state.mixes[:-1] if mix.seconds), latest]
     mean_rps = mean.arrived_rps + mean.direct_rps
     arriving_rps = _lagged_arrival_rps(state.mixes, lag_seconds) if latest.at == now else mean_rps
-    # Gateways also pause a job that has filled the batches, and the violations until it drains are the job's.
-    is_load_rising = (1.0 - SUBSTANTIAL_SHARE) * latest.arrived_rps > mean.arrived_rps
-    is_displaced = is_load_rising and not latest.low_priority_rps
     return LowPriorityView(
         arrivals=arriving_rps * (now - (last_tick_at or now)) if latest.seconds else None,
         admitted_rps=mean.admitted_rps + mean.direct_rps,
         finished_share=_finished_share(scraped),
         slot_share=_slot_share(mean),
         work_share=_work_share(mean),
-        is_substantial=_is_substantial(mean),
+        is_substantial=_capacity_share(mean) >= SUBSTANTIAL_SHARE,
         latest_slot_share=_slot_share(latest),
-        has_spare_capacity=_is_substantial(latest) and not is_displaced,
+        is_load_rising=_rise_factor(readings, 1) > 1.0 or _rise_factor(readings, RAMP_READINGS) > 1.0,
+        spare_capacity=_judge_spare_capacity(readings),
     )
 
 
@@ -271,9 +297,39 @@ def _work_share(mix: PriorityMix) -> float:
     return (slot_share + gateway_share * prefill_share) / 2.0
 
 
-def _is_substantial(mix: PriorityMix) -> bool:
-    """Return whether low-priority requests prove spare capacity. Long responses hold slots with hardly any prefill."""
-    return max(_slot_share(mix), _work_share(mix)) >= SUBSTANTIAL_SHARE
+def _capacity_share(mix: PriorityMix) -> float:
+    """Return the share of the capacity that low-priority requests use. Long responses need hardly any prefill."""
+    return max(_slot_share(mix), _work_share(mix))
+
+
+def _rise_factor(mixes: Sequence[PriorityMix], readings: int) -> float:
+    """Return the factor by which the others' arrivals have risen in the last readings; 1 if that may be noise."""
+    earlier, recent = mixes[:-readings], mixes[-readings:]
+    if not earlier:
+        return 1.0
+    arrived = fsum(mix.arrived_rps * mix.seconds for mix in recent)
+    expected = max(_mean_mix(earlier).arrived_rps * fsum(mix.seconds for mix in recent), 1.0)
+    deviation = sqrt(expected * len(mixes) / len(earlier))  # includes the noise of the earlier mean
+    return arrived / expected if arrived > expected + RISE_DEVIATIONS * deviation else 1.0
+
+
+def _judge_spare_capacity(mixes: Sequence[PriorityMix]) -> SpareCapacity:
+    """Return what low-priority requests show about the capacity that the others' latest load leaves."""
+    latest = mixes[-1]
+    earlier = _mean_mix(mixes[:-1] or mixes)
+    latest_share = _capacity_share(latest)
+    earlier_share = _capacity_share(earlier)
+    rise_factor = _rise_factor(mixes, 1)
+    spare_share = max(latest_share, earlier_share)
+    # Without a rise, gateways hold back a job that has filled the batches, and the violations are the job's.
+    if rise_factor > 1.0 and latest.low_priority_rps <= DISPLACED_SHARE * earlier.low_priority_rps:
+        # The job's requests stay in flight after the rise has claimed their place, so project the others' share.
+        spare_share = 1.0 - rise_factor * (1.0 - earlier_share)
+    if spare_share < 0.0 and earlier_share >= MIN_SERVED_SHARE and latest.low_priority_waiting:
+        return SpareCapacity.EXHAUSTED
+    min_share = DISPLACED_SHARE * earlier_share if rise_factor > 1.0 else MIN_SERVED_SHARE
+    is_proven = spare_share >= SUBSTANTIAL_SHARE and latest_share >= min_share
+    return SpareCapacity.PROVEN if is_proven else SpareCapacity.UNKNOWN
 
 
 def _share(part: float, rest: float) -> float:

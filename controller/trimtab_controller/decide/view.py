@@ -94,6 +94,11 @@ class ServiceView:
         """Return whether low-priority requests shape the servers' metrics, so that nothing may be tuned on them."""
         return self.low_priority is not None and self.low_priority.is_substantial
 
+    @property
+    def is_rising_beside_batch_load(self) -> bool:
+        """Return whether the load rises while low-priority requests hide its effect on the servers' metrics."""
+        return self.low_priority is not None and self.has_batch_load and self.low_priority.is_load_rising
+
     def without_low_priority(self) -> ServiceView:
         """Return the view with the load and latency that the service would have without low-priority requests."""
         if self.low_priority is None:

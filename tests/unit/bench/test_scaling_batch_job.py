@@ -15,12 +15,12 @@ ROOM = pytest.param(
     "room",
     "prompts",
     marks=pytest.mark.xfail(
-        reason="known miss: only the run without the job still has a surplus fifth replica from the policy's start",
+        reason="known miss: the peak ends before the run without the job, which has a surplus replica, has scaled up",
         raises=AssertionError,
         strict=True,
     ),
 )
-CASES = [("few", "small"), ("few", "large"), ("cache", "prompts"), ("slots", "prompts"), ("computing", "large"), ROOM]
+CASES = [("few", "small"), ("few", "large"), ("cache", "prompts"), ("slots", "prompts"), ("computing", "large")]
 
 
 @cache
@@ -28,16 +28,30 @@ def run(fleet, job=None, *, reports=True):
     return run_job(fleet, JOBS.get(job), 1, has_history=False, reports=reports, phases=PHASES)
 
 
-@pytest.mark.parametrize(("fleet", "job"), CASES)
+@pytest.mark.parametrize(("fleet", "job"), [*CASES, ROOM])
 def test_an_endless_batch_job_adds_at_most_one_replica(fleet, job):
     assert run(fleet, job).batch_requests > 100
     assert added_replicas(run(fleet), run(fleet, job), max) <= 1
 
 
-@pytest.mark.parametrize(("fleet", "job"), CASES)
+@pytest.mark.parametrize(("fleet", "job"), [*CASES, ("room", "prompts"), ("cache", "answers")])
 def test_a_rise_in_interactive_load_adds_replicas_as_early_as_without_a_batch_job(fleet, job):
     assert 0 < run(fleet, job).first_seconds <= run(fleet).first_seconds
     assert run(fleet, job).enough_seconds <= run(fleet).enough_seconds < inf
+
+
+def test_a_batch_job_adds_at_most_one_replica_to_the_completed_scale_up_of_servers_with_large_batches():
+    phases = {**PHASES, "peak": 180.0}
+    without, beside = (run_job("room", job, 1, has_history=False, phases=phases) for job in (None, JOBS["prompts"]))
+    assert added_replicas(without, beside, max) <= 1
+
+
+@pytest.mark.parametrize(("fleet", "job"), [("few", "prompts"), ("slots", "large")])
+def test_a_batch_job_does_not_delay_the_scale_up_for_a_rise_between_two_evaluations(fleet, job):
+    phases = {**PHASES, "before": 907.0}
+    without, beside = (run_job(fleet, one, 3, has_history=False, phases=phases) for one in (None, JOBS[job]))
+    assert beside.first_seconds <= without.first_seconds
+    assert beside.enough_seconds <= without.enough_seconds < inf
 
 
 def test_from_the_same_fleet_size_a_batch_job_does_not_change_the_scale_up_of_servers_with_large_batches():

@@ -77,6 +77,28 @@ def test_refusals_add_replicas_while_a_batch_job_only_waits():
     assert plan.desired_replicas > 4
 
 
+def test_a_rise_that_displaces_a_batch_job_scales_up_while_the_job_is_still_in_flight():
+    service = Service(demand_policy(40, **GATEWAY))
+    service.run(30, batch_rps=40)
+    plan = service.tick(rps=40, refused_rps=120, batch_rps=2, gauges={"low_priority_in_flight": 40})
+    assert plan.desired_replicas >= 8
+
+
+def test_a_rise_that_fits_into_the_share_of_a_batch_job_adds_at_most_one_replica():
+    service = Service(demand_policy(40, **GATEWAY))
+    service.run(30, batch_rps=400)
+    plan = service.tick(rps=60, refused_rps=60, gauges={"low_priority_in_flight": 380, "low_priority_waiting": 5000})
+    assert plan.desired_replicas <= 5
+
+
+def test_a_batch_job_does_not_inflate_the_learned_capacity_during_a_ramp():
+    service = Service(demand_policy(40, **GATEWAY))
+    service.run(30, batch_rps=120, latency=30.0)
+    for rps in range(44, 84, 4):
+        service.tick(rps=rps, batch_rps=160 - rps, latency=30.0)
+    assert service.memory.replicas.capacity.safe_throughput <= 80 / 4
+
+
 @pytest.mark.parametrize("gauge", ["low_priority_waiting", "low_priority_in_flight"])
 def test_low_priority_requests_keep_a_service_from_scaling_to_zero(gauge):
     service = Service(IDLE_POLICY)

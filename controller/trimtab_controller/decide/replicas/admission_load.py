@@ -79,7 +79,7 @@ def surge_rps(view: ServiceView, mean_rps: float) -> float:
     latest = view.admission.latest
     expected = mean_rps * latest.seconds
     is_surge = latest.arrived > expected + SURGE_DEVIATIONS * sqrt(max(expected, 1.0))
-    return latest.per_second(latest.arrived) if is_surge else 0.0
+    return latest.per_second(latest.arrived) if is_surge or view.is_rising_beside_batch_load else 0.0
 
 
 def cold_start_ceiling(view: ServiceView) -> int | None:

@@ -161,7 +161,9 @@ def _growth_ceiling(view: ServiceView, max_growth: float, for_settled_load: int)
     """Return the most replicas that the load may ask for in this tick."""
     if not view.serving or max_growth == inf:
         return MAX_REPLICAS
-    return max(ceil(max_growth * len(view.serving)), for_settled_load)
+    # Beside a batch job, ample headroom is only inferred, which is no reason to withhold the first replica.
+    at_least = len(view.serving) + 1 if view.is_rising_beside_batch_load else 0
+    return max(ceil(max_growth * len(view.serving)), for_settled_load, at_least)
 
 
 def _response_seconds(view: ServiceView) -> float:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from math import inf
 
-from trimtab_controller.decide.replicas.headroom import Headroom, measure_headroom
+from trimtab_controller.decide.low_priority import SpareCapacity
+from trimtab_controller.decide.replicas.headroom import Headroom, credit_spare_capacity, measure_headroom
 from trimtab_controller.decide.replicas.replica_capacity import is_capacity_measured, reports_utilisation
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.replicas_state import CapacityState
@@ -21,12 +22,14 @@ def growth_factor(view: ServiceView, capacity: CapacityState | None) -> float:
     """Return the multiple of the serving replicas that a new rise may ask for."""
     if reports_utilisation(view):
         return inf
+    if view.low_priority is not None and view.low_priority.spare_capacity is SpareCapacity.EXHAUSTED:
+        return inf  # the job has shown how much capacity was spare, and the rise needs more
     headroom = measure_headroom(view, 0.0 if capacity is None else capacity.errors)
     if is_capacity_measured(capacity, view):
         return inf if headroom <= Headroom.NONE else CAUTIOUS_GROWTH
     if headroom is Headroom.OVERLOADED and _is_within_lower_bound(capacity):
         return inf  # the replicas are full at that bound, so it is not far too low
-    return 1.0 if headroom is Headroom.AMPLE else CAUTIOUS_GROWTH
+    return 1.0 if credit_spare_capacity(view, headroom) is Headroom.AMPLE else CAUTIOUS_GROWTH
 
 
 def _is_within_lower_bound(capacity: CapacityState | None) -> bool:

@@ -34,9 +34,13 @@ def measure_headroom(view: ServiceView, usual_error_ratio: float = 0.0) -> Headr
     has_excess_errors = (level.errors or 0.0) - usual_error_ratio > slo.errors
     if level.latency is None or level.latency > SOME_SLO_SHARE * slo.latency or has_excess_errors:
         return Headroom.NONE
-    # A batch job gets only spare capacity, and keeps the latency high however much of it there is.
+    return Headroom.AMPLE if level.latency < AMPLE_SLO_SHARE * slo.latency else Headroom.SOME
+
+
+def credit_spare_capacity(view: ServiceView, headroom: Headroom) -> Headroom:
+    """Count some headroom as ample while a batch job is served, which keeps the latency high in any fleet."""
     serves_batch_job = view.low_priority is not None and view.low_priority.has_spare_capacity
-    return Headroom.AMPLE if serves_batch_job or level.latency < AMPLE_SLO_SHARE * slo.latency else Headroom.SOME
+    return Headroom.AMPLE if serves_batch_job and headroom is Headroom.SOME else headroom
 
 
 def waiting_in_servers(view: ServiceView) -> float | None:

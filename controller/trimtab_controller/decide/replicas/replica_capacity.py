@@ -19,6 +19,7 @@ from trimtab_controller.decide.replicas.headroom import (
     AMPLE_SLO_SHARE,
     SOME_SLO_SHARE,
     Headroom,
+    credit_spare_capacity,
     measure_headroom,
     waiting_in_servers,
 )
@@ -111,8 +112,11 @@ def learn_capacity(
 
 def _credit_batch_load(view: ServiceView, state: CapacityState, throughput: float) -> CapacityState:
     """Raise the lower bound above the other requests' throughput at once while a batch job is served."""
-    has_headroom = view.has_batch_load and measure_headroom(view, state.errors) > Headroom.NONE
-    if not has_headroom or is_capacity_measured(state, view):
+    headroom = measure_headroom(view, state.errors)
+    # A rise uses up the room that the job has shown, so crediting it would lift the bound beyond the capacity.
+    if view.low_priority is not None and not view.low_priority.is_load_rising:
+        headroom = credit_spare_capacity(view, headroom)
+    if not view.has_batch_load or headroom is not Headroom.AMPLE or is_capacity_measured(state, view):
         return state
     return _raise_to(state, AMPLE_PROBE_FACTOR * throughput)
 
