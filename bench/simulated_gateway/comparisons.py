@@ -25,6 +25,7 @@ BATCH = Sender("background", "low", is_streaming=False, retries=True)
 BACKGROUNDS = {
     "8,000 in, 300 out": (96, 8000, 300),
     "40,000 in, 100 out": (64, 40_000, 100),
+    "2,500 in, 20 out": (48, 2500, 20),
     "200 in, 1,500 out": (700, 200, 1500),
 }
 """The workers of each background, and their input and output tokens."""

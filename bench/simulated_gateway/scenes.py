@@ -16,6 +16,7 @@ class Traffic:
         delayed_share: the requests that spend `delay_seconds` outside the engine, such as on a download.
         withheld_share: the streams that show nothing until `withheld_part` of the answer has been generated.
         has_tools: whether those requests let the gateway expect that.
+        retries: how often a refused request is sent again. It still counts as refused.
     """
 
     phases: tuple[tuple[float, float], ...]
@@ -29,6 +30,7 @@ class Traffic:
     is_streaming: bool = True
     priority: str = "normal"
     tenant: str = ""
+    retries: int = 0
 
 
 @dataclass(frozen=True)
@@ -75,6 +77,12 @@ def overload(traffic: Traffic, **options: object) -> Scene:
     return Scene(traffic, warm_up_seconds=20.0, max_refused=None, **options)
 
 
+def after_burst(gateways: int = 1, **options: object) -> Scene:
+    """Return a tenant near the capacity beside a rare one, measured from 20 s after its burst."""
+    traffic = Traffic(((10, 42), (10, 150), (50, 42)), **options)
+    return Scene(traffic, steady(0.5, 70, tenant="rare"), gateways=gateways, warm_up_seconds=40)
+
+
 _VARIED_CALLS = tool_calls(1, 300, output_tokens=(50, 2000), withheld_part=0.8)
 _BATCH = steady(60, input_tokens=(2000, 2000), output_tokens=(20, 20), is_streaming=False)
 _CHATS = steady(2, input_tokens=(300, 300))
@@ -112,6 +120,13 @@ SCENES = {
     "the busier of two tenants, not streamed": Scene(steady(45, is_streaming=False), _RARE_TENANT),
     "the busier of two tenants, after a burst": Scene(
         Traffic(((10, 150), (50, 42))), steady(0.5, 60, tenant="rare"), warm_up_seconds=30
+    ),
+    "two tenants, a later burst, retries": after_burst(retries=2),
+    "two tenants, a later burst, downloads": after_burst(delayed_share=1.0),
+    "two tenants, a later burst, not streamed": after_burst(is_streaming=False),
+    "two tenants, a later burst, 3 gateways": after_burst(gateways=3),
+    "two tenants, long prompts, 3 gateways": Scene(
+        steady(6, 200, input_tokens=(6000, 10_000)), steady(0.5, 200, tenant="rare"), gateways=3
     ),
     "half not streamed": Scene(steady(24), steady(24, is_streaming=False)),
     "overload, 1.5 times": overload(steady(75)),

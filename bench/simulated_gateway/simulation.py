@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from math import inf
 from random import Random
 from typing import NamedTuple
@@ -12,7 +13,7 @@ from lab.sim.step_engine import Sequence, StepEngine
 from trimtab.balancer.prompt import Prompt
 from trimtab.contract import Admission
 from trimtab_gateway.pool.membership import Member
-from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.headers import RETRY_COUNT_HEADER, Request
 
 BYTES_PER_TOKEN = 4
 FRONTEND_SECONDS = 0.005
@@ -42,6 +43,7 @@ class Call:
         headers["x-trimtab-tenant"] = traffic.tenant
         self._request = Request(headers, True, is_streaming=traffic.is_streaming, may_withhold_output=traffic.has_tools)
         self._prompt = Prompt(size_bytes=BYTES_PER_TOKEN * self._input_tokens)
+        self._max_retries = traffic.retries
         self._first_token_at = inf
         self.arrives_at = arrives_at
         self.is_refused = self.is_within_slo = False
@@ -51,9 +53,13 @@ class Call:
         self._waiter = queue.arrive(self, self._request)
         queue.admit(self._waiter, queue.need_of(self._waiter, sees_first_token=True), self._prompt)
 
-    def on_refused(self, *_: object) -> None:
+    def on_refused(self, _reason: object, retry_after_seconds: int) -> None:
         self.is_refused = True
         self._service.hold_queue.leave(self._waiter, succeeded=False)
+        if (retries := self._request.retry_count) < self._max_retries:
+            headers = {**self._request.headers, RETRY_COUNT_HEADER: str(retries + 1)}
+            self._request = replace(self._request, headers=headers)
+            self._simulation.timeline.call_later(retry_after_seconds, self.arrive)
 
     def on_admitted(self, endpoint: str) -> None:
         service = self._service

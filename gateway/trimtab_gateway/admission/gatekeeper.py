@@ -6,31 +6,23 @@ A request *yields* if its priority is negative, or if its tenant floods the serv
 
 from __future__ import annotations
 
-from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 
 from trimtab.balancer.prompt import least_uncached_bytes
 from trimtab.contract import Admission
+from trimtab_gateway.admission.floods import FloodDetector
 from trimtab_gateway.admission.gates import prefill_time, working_set
 from trimtab_gateway.admission.gates.batch_slots import BatchSlots
 from trimtab_gateway.admission.permits import HIDDEN_SUFFIX, Permit, PermitLedger
 from trimtab_gateway.admission.server_queues import CLAIMS_PER_ROUND, ServerQueues
 from trimtab_gateway.admission.server_windows import PATIENCE_SHARE
-from trimtab_gateway.admission.tenants import ACTIVE_SECONDS, Tenant, Tenants
+from trimtab_gateway.admission.tenants import ACTIVE_SECONDS, Tenants
 from trimtab_gateway.admission.timing import first_token_slo_seconds
 from trimtab_gateway.admission.waiter import Gate, Waiter, YieldReason
 from trimtab_gateway.pool.pool import Pool, Server, Tier
-from trimtab_gateway.pool.speed import lower_quartile
 
-MIN_FLOOD_REQUESTS = 2
-"""A tenant with at most this many open requests for each engine never floods, so that it cannot be starved."""
-FLOOD_BACKLOG_SHARE = 0.5
-"""A tenant above its share floods once the mean queue of prefills takes this part of the SLO. Until then, the
-servers can take its load, and holding it back would help nobody.
-"""
-FLOOD_WAITING_SHARE = 0.3
-"""It also floods once this share of its open requests wait for room. With less, any closed window makes a flood."""
 EXPENSIVE_MISS_SHARE = 1 / 3
 """The caches are guarded only against misses that take this part of the SLO. Shorter ones cost less than the wait."""
 RETRY_SECONDS = 0.25
@@ -48,39 +40,29 @@ class Gatekeeper:
         self._batch_slots = BatchSlots()
         self._working_set = working_set.WorkingSet(pool)
         self._protected_at = self._yielded_at = -inf
-        self._reference_rates: deque[tuple[str, float]] = deque(maxlen=prefill_time.SAMPLES)
-        """The latest seconds per byte to the first tokens of tenants within their share, with their names."""
         self.tenants = Tenants()
+        self._floods = FloodDetector(pool, ledger, self._batch_slots, self.tenants)
 
     def protects_requests(self, now: float) -> bool:
         """Return whether this gateway has lately had a request that does not yield."""
         return now - self._protected_at < ACTIVE_SECONDS
 
     def exceeds_share(self, waiter: Waiter, now: float) -> bool:
-        """Return whether a request's tenant has more than its share of the open work."""
-        return waiter.tenant is not None and self.tenants.exceeds_share(waiter.tenant, self._min_flood_requests, now)
+        """Return whether a request's tenant has more than its share."""
+        return waiter.tenant is not None and self.tenants.exceeds_share(waiter.tenant, self._floods.min_requests, now)
 
-    @property
-    def _min_flood_requests(self) -> float:
-        """This gateway's part of the requests that a tenant may always have open."""
-        return MIN_FLOOD_REQUESTS * len(self._pool.engines) / self._pool.state.client_count
-
-    def classify(self, waiter: Waiter, rules: Admission, taken: Mapping[str, float], now: float) -> None:
+    def classify(self, waiter: Waiter, rules: Admission, now: float) -> None:
         """Set why a request that has just chosen its engine yields, and which part of a cache it may use."""
-        engine = waiter.server
-        assert engine is not None  # noqa: S101 - see above
         slo_seconds = first_token_slo_seconds(rules)
         if waiter.tenant is not None:
-            self.tenants.add_work(waiter.tenant, waiter.uncached_bytes - waiter.tenant_bytes)
+            self.tenants.add_prompt(waiter.tenant, waiter.uncached_bytes - waiter.tenant_bytes, now)
             waiter.tenant_bytes = waiter.uncached_bytes
+            self._floods.record_arrival(waiter.uncached_bytes, waiter.request.retry_count)
+            may_flood = self.exceeds_share(waiter, now)
+            if may_flood and self._floods.must_yield(waiter.tenant, rules, now, is_retry=waiter.request.is_retry):
+                waiter.yield_reason = YieldReason.FLOOD
         if waiter.is_low_priority:
             waiter.yield_reason = YieldReason.LOW_PRIORITY
-        elif waiter.tenant is not None and self.exceeds_share(waiter, now):
-            has_no_room = taken.get(waiter.resource_at(engine), 0.0) >= 1.0 or bool(self._ledger.stalled(now))
-            if self._overloads_fleet(waiter.tenant, slo_seconds, now, has_no_room=has_no_room):
-                waiter.tenant.record_wait(now)
-            if now < waiter.tenant.floods_until:
-                waiter.yield_reason = YieldReason.FLOOD
         if waiter.yield_reason is not None:
             self._yielded_at = now
         else:
@@ -89,31 +71,10 @@ class Gatekeeper:
                 self._avoid_long_prefills(waiter, slo_seconds, now)
         self._set_cache_share(waiter, slo_seconds)
 
-    def _overloads_fleet(self, tenant: Tenant, slo_seconds: float, now: float, *, has_no_room: bool) -> bool:
-        """Return whether a tenant wants more than the servers can take.
-
-        A lack of room does not show that, because a batch job causes one too. Nor do the tenant's own first tokens,
-        which may be withheld or wait for a download. So its prefills and slots are judged by those of other tenants.
-        """
-        max_waiting = max(self._min_flood_requests, FLOOD_WAITING_SHARE * tenant.open_requests)
-        if has_no_room and tenant.waiting_requests > max_waiting:
-            return True
-        engines = self._pool.engines
-        gateways = self._pool.state.client_count
-        rates = [rate for name, rate in self._reference_rates if name != tenant.name]
-        backlog_seconds = lower_quartile(rates or [0.0]) * gateways * self._ledger.pending_work(tenant.name)
-        if backlog_seconds > FLOOD_BACKLOG_SHARE * slo_seconds * len(engines):
-            return True
-        if gateways * tenant.open_requests <= self._batch_slots.total(engines):
-            return False
-        # Long responses end in waves, between which none of a flood's requests waits.
-        has_flooded = now - tenant.floods_until < ACTIVE_SECONDS
-        return has_flooded or self._ledger.longest_wait_of_others(tenant.name, now) > PATIENCE_SHARE * slo_seconds
-
     def _set_cache_share(self, waiter: Waiter, slo_seconds: float) -> None:
         """Limit a new or evicted session to a part of a cache, while sessions are long and a miss is expensive."""
         engine = waiter.server
-        assert engine is not None  # noqa: S101 - see `classify`
+        assert engine is not None  # noqa: S101 - the request has just chosen it
         cheap_seconds = EXPENSIVE_MISS_SHARE * slo_seconds
         session_bytes = self._working_set.session_bytes
         if waiter.prompt is None or self._prefill_time.seconds_for(engine, session_bytes) <= cheap_seconds:
@@ -154,7 +115,8 @@ class Gatekeeper:
                 booked_until[engine.name] = booked_from + self.booking_seconds(waiter, now)
                 spare = None
         for waiter in waiters:
-            if waiter.yield_reason is YieldReason.FLOOD and waiter.tenant is not None and waiter not in passed:
+            is_held = waiter.yield_reason is YieldReason.FLOOD and waiter not in passed
+            if is_held and waiter.tenant is not None and now < waiter.tenant.floods_until:
                 waiter.tenant.record_wait(now)
         return passed
 
@@ -173,25 +135,31 @@ class Gatekeeper:
         prompt_bytes = waiter.uncached_bytes if waiter.prompt is None else waiter.prompt.size_bytes
         permit.uncached_bytes = least_uncached_bytes(prompt_bytes, prompt_bytes - waiter.uncached_bytes)
         permit.tenant = None if waiter.tenant is None else waiter.tenant.name
-        permit.exceeds_share = self.exceeds_share(waiter, now)
         permit.met_requests = engine.stats.fleet_requests()
-        permit.queued_bytes = sum(each.uncached_bytes for each in self._ledger.permits_at(engine.name)[1:])
+        queued = self._ledger.permits_at(engine.name)[1:]
+        permit.queued_bytes = sum(each.uncached_bytes for each in queued if not each.is_hidden)
         permit.prefill_seconds = self._prefill_time.seconds_for(engine, waiter.uncached_bytes)
         permit.backlog_seconds = max(self._backlog_seconds(engine, taken), self._booked_seconds(engine, now))
+        self._floods.record_admission(permit, now)
         if waiter.prompt is not None and not waiter.is_low_priority:
             self._working_set.record(engine, waiter.prompt, now, is_later_turn=waiter.request.is_later_turn)
 
-    def record_first_token(self, engine: Server, permit: Permit, rules: Admission, now: float) -> None:
-        """Learn an engine's prefill time and batch size from a first token that cannot have been withheld."""
+    def record_first_token(
+        self, engine: Server, permit: Permit, ahead: Iterable[Permit], rules: Admission, now: float
+    ) -> None:
+        """Learn an engine's prefill time and batch size from a first token that cannot have been withheld.
+
+        Args:
+            ahead: the hidden permits whose prefills this token has shown to be over.
+        """
         seconds = now - permit.granted_at
         margin_seconds = PATIENCE_SHARE * first_token_slo_seconds(rules)
         is_late = seconds > permit.backlog_seconds + 2 * permit.prefill_seconds + margin_seconds
         if self._prefill_time.is_known:
             self._batch_slots.record_first_token(engine, permit.met_requests, now, is_late=is_late)
-        prefilled_bytes = permit.uncached_bytes + permit.queued_bytes
-        self._prefill_time.record_first_token(engine, seconds, prefilled_bytes)
-        if permit.tenant is not None and not permit.exceeds_share:
-            self._reference_rates.append((permit.tenant, seconds / max(prefilled_bytes, 1)))
+        sample = prefill_time.measure(permit, ahead, now)
+        self._prefill_time.record_first_token(engine, sample, was_alone=permit.was_alone)
+        self._floods.record_first_token(permit, sample)
 
     def record_response(self, engine: Server, now: float) -> None:
         """Note that a request that was not streamed has succeeded."""

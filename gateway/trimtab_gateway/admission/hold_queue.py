@@ -172,7 +172,7 @@ class HoldQueue:
             if not self._server_queues.enqueue(waiter, taken):
                 self._release(waiter, "")  # to be answered like any request that has no server
                 return
-            self.gatekeeper.classify(waiter, rules, taken, now)
+            self.gatekeeper.classify(waiter, rules, now)
             if waiter.is_gated or self._takes_slot(need):
                 self._server_queues.cancel_reservation(waiter)
             if not waiter.is_gated and self._takes_slot(need):
@@ -192,10 +192,11 @@ class HoldQueue:
         now = self._clock.monotonic()
         if not (permit.is_hidden and now > permit.expires_at):  # such a token was probably withheld
             self._planner.record_first_token(now - permit.granted_at, waiter.uncached_bytes, now)
-        self._windows.record_first_token(waiter, permit, self.rules or Admission(), now, has_waiters=self.is_backed_up)
+        rules = self.rules or Admission()
+        ahead = self.ledger.remove_hidden_before(permit)
+        self._windows.record_first_token(waiter, permit, rules, now, has_waiters=self.is_backed_up, ahead=ahead)
         if waiter.server is not None and not permit.is_hidden:
-            self.gatekeeper.record_first_token(waiter.server, permit, self.rules or Admission(), now)
-        self.ledger.remove_hidden_before(permit)
+            self.gatekeeper.record_first_token(waiter.server, permit, ahead, rules, now)
         missed_slo = self._count_if_late(waiter, permit, now)
         if not (waiter.exceeds_slo or waiter.had_cold_start or waiter.is_gated):
             self._record_outcome(missed_slo=missed_slo)
@@ -343,7 +344,7 @@ class HoldQueue:
     def _hold(self, waiter: Waiter, stage: dict[Waiter, None]) -> None:
         """Put a request into one of the two stages of the queue."""
         if waiter.tenant is not None and stage is self._awaiting_permits and waiter not in stage:
-            waiter.tenant.waiting_requests += 1
+            waiter.tenant.waiting_bytes += waiter.backlog_bytes
         stage[waiter] = None
         if waiter.is_low_priority:
             self._low_priority_waiting.add(waiter)
@@ -354,7 +355,7 @@ class HoldQueue:
         if waiter in self._awaiting_permits:
             del self._awaiting_permits[waiter]
             if waiter.tenant is not None:
-                waiter.tenant.waiting_requests -= 1
+                waiter.tenant.waiting_bytes -= waiter.backlog_bytes
         self._server_queues.cancel_reservation(waiter)
 
     def _without_gated(self, ranked: Sequence[Waiter], taken: Mapping[str, float], now: float) -> Sequence[Waiter]:
@@ -468,7 +469,7 @@ class HoldQueue:
             return as_retry_after(MEMORY_SECONDS)  # a running session has to end first
         if waiter.need is Need.PREFILL and not (self._planner.is_overloaded(now) or waiter.is_gated):
             return 1  # it was only behind a long prompt
-        if waiter.exceeds_slo:
+        if waiter.exceeds_slo and waiter.yield_reason is None:
             return as_retry_after(MEMORY_SECONDS)  # it is not admitted until the overload has faded
         return as_retry_after(longest_wait_seconds(rules, waiter.need))  # by then, all that wait now are gone
 

@@ -7,10 +7,9 @@ concurrency limit are another.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
-from operator import attrgetter
 
 from trimtab_gateway.admission.tenants import REQUEST_BYTES
 
@@ -27,8 +26,6 @@ BOOKING_SLACK_SECONDS = 0.05
 """An engine is free for a yielding request this long before its booking ends, because rounds come that far apart."""
 MAX_BOOKING_SECONDS = 5.0
 """Earlier prompts book an engine for at most this long, so that yielding requests resume soon after a busy period."""
-
-_BY_AGE = attrgetter("granted_at")
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,11 +54,10 @@ class Permit:
         expires_at: the time at which it is freed without a first token.
         is_hidden: whether the end of its prefill may not be seen, so that a later request's first token also frees it.
         tenant: the name of its tenant; None for a request of low priority.
-        exceeds_share: whether that tenant had more than its share when it was granted.
         was_alone: whether no other permit for the server was held when it was granted.
         follows_hidden: whether a request that is not streamed held one then.
         met_requests: the requests that were in flight on the engine then.
-        queued_bytes: the uncached text of the other permits then, without the oldest, whose prefill had begun.
+        queued_bytes: the uncached text of the other streams then, without the oldest permit, whose prefill had begun.
         backlog_seconds: the expected prefill time of all that was ahead of it.
         prefill_seconds: its own expected prefill time.
     """
@@ -73,7 +69,6 @@ class Permit:
     expires_at: float = inf
     is_hidden: bool = False
     tenant: str | None = None
-    exceeds_share: bool = False
     was_alone: bool = False
     follows_hidden: bool = False
     uncached_bytes: int = 0
@@ -100,7 +95,8 @@ class PermitLedger:
     """
 
     def __init__(self) -> None:
-        self._prefills: set[Permit] = set()
+        self._prefills: dict[Permit, None] = {}
+        """In the order in which they were granted, which their times do not show within one round."""
         self._slots: set[Permit] = set()
         self.own_slots: int | None = None
         self.held_elsewhere: Mapping[str, float] = {}
@@ -113,29 +109,34 @@ class PermitLedger:
 
     def add(self, permit: Permit) -> None:
         """Hold a permit."""
-        (self._slots if permit.resource == SLOTS else self._prefills).add(permit)
+        if permit.resource == SLOTS:
+            self._slots.add(permit)
+        else:
+            self._prefills[permit] = None
 
     def remove(self, permit: Permit) -> None:
         """Give up a permit, if it is still held."""
         self._slots.discard(permit)
-        self._prefills.discard(permit)
+        self._prefills.pop(permit, None)
 
-    def remove_hidden_before(self, later: Permit) -> None:
-        """Free the hidden permits that a server got before one whose prefill has ended. It prefills them in order."""
-        self._prefills = {
+    def remove_hidden_before(self, later: Permit) -> list[Permit]:
+        """Free and return the hidden permits that a server got before one whose prefill has ended."""
+        earlier = [
             permit
             for permit in self._prefills
-            if not (permit.is_hidden and permit.endpoint == later.endpoint and permit.granted_at <= later.granted_at)
-        }
+            if permit.is_hidden and permit.endpoint == later.endpoint and permit.granted_at <= later.granted_at
+        ]
+        self._drop(earlier)
+        return earlier
 
     def permits_at(self, engine_name: str) -> list[Permit]:
         """Return the permits for an engine's window, oldest first."""
         resources = (engine_name, engine_name + HIDDEN_SUFFIX)
-        return sorted((permit for permit in self._prefills if permit.resource in resources), key=_BY_AGE)
+        return [permit for permit in self._prefills if permit.resource in resources]
 
-    def pending_work(self, tenant: str) -> int:
-        """Return the work of a tenant's requests that have no first token yet, in the unit of `Tenant.work`."""
-        return sum(REQUEST_BYTES + permit.uncached_bytes for permit in self._prefills if permit.tenant == tenant)
+    def pending_bytes(self, tenant: str) -> int:
+        """Return the uncached text of a tenant's requests without a first token, at least `REQUEST_BYTES` each."""
+        return sum(max(permit.uncached_bytes, REQUEST_BYTES) for permit in self._prefills if permit.tenant == tenant)
 
     def longest_wait_of_others(self, tenant: str, now: float) -> float:
         """Return the longest time for which a stream of another tenant has been without a first token."""
@@ -155,12 +156,17 @@ class PermitLedger:
 
     def _drop_expired(self, expired: Sequence[Permit]) -> None:
         """Drop permits, except hidden ones that are known to be queued behind a stream without a first token."""
-        self._prefills -= {permit for permit in expired if not permit.is_hidden}
+        self._drop(permit for permit in expired if not permit.is_hidden)
         oldest_stream: dict[str, float] = {}
         for permit in self._prefills:
             if not permit.is_hidden:
                 oldest_stream[permit.resource] = min(oldest_stream.get(permit.resource, inf), permit.granted_at)
-        self._prefills -= {permit for permit in expired if permit.granted_at <= oldest_stream.get(permit.endpoint, inf)}
+        self._drop(permit for permit in expired if permit.granted_at <= oldest_stream.get(permit.endpoint, inf))
+
+    def _drop(self, permits: Iterable[Permit]) -> None:
+        """Give up several permits."""
+        for permit in permits:
+            self.remove(permit)
 
     def taken(self, now: float) -> dict[str, float]:
         """Return the part of each server's window that all gateways are known to hold."""

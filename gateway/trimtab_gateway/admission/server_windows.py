@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from math import inf
 from weakref import WeakKeyDictionary
 
@@ -61,9 +61,21 @@ class ServerWindows:
         return permit
 
     def record_first_token(
-        self, waiter: Waiter, permit: Permit, rules: Admission, now: float, *, has_waiters: bool
+        self,
+        waiter: Waiter,
+        permit: Permit,
+        rules: Admission,
+        now: float,
+        *,
+        has_waiters: bool,
+        ahead: Iterable[Permit],
     ) -> None:
-        """Let the window of a request's server learn from the time to its first token."""
+        """Let the window of a request's server learn from the time to its first token.
+
+        Args:
+            ahead: the hidden permits whose prefills this token has shown to be over.
+        """
+        unstreamed = (each for each in ahead if each.resource != each.endpoint)
         self._window_of(waiter).record_first_token(
             permit.granted_at,
             now,
@@ -71,6 +83,7 @@ class ServerWindows:
             itl_slo_seconds(rules),
             was_alone=permit.was_alone,
             has_waiters=has_waiters,
+            hidden_permits=sum(min(each.uncached_bytes / PERMIT_BYTES, 1.0) for each in unstreamed),
             # Behind hidden prefills, even the fastest first token may have queued, so it is no yardstick.
             longest_seconds=first_token_slo_seconds(rules) if permit.follows_hidden else inf,
         )

@@ -6,8 +6,9 @@ Each gateway judges by its own requests, because shares, unlike counts, are abou
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from dataclasses import dataclass
-from math import inf
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from math import exp, inf
 
 ACTIVE_SECONDS = 30.0
 """A tenant counts for this long after its last request. A longer time protects a rare caller, and slows a busy one."""
@@ -23,22 +24,43 @@ MAX_EXPECTED_RETRIES = 10_000
 """Bounds the memory for refused requests that still count."""
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True)
+class _RecentBytes:
+    """A sum of prompt sizes that fades within about `ACTIVE_SECONDS`."""
+
+    total: float = 0.0
+    updated_at: float = -inf
+
+    def at(self, now: float) -> float:
+        """Return the sum as of `now`."""
+        return self.total * exp((self.updated_at - now) / ACTIVE_SECONDS)
+
+    def add(self, size_bytes: int, now: float) -> None:
+        """Count a prompt."""
+        self.total = self.at(now) + size_bytes
+        self.updated_at = now
+
+
+@dataclass(slots=True, eq=False, weakref_slot=True)
 class Tenant:
     """One tenant at one gateway.
 
     Attributes:
         name: from `Request.tenant`.
         open_requests: those that wait, are in flight, or were just told to retry.
-        waiting_requests: those that wait for a permit.
         work: their uncached bytes, with `REQUEST_BYTES` for each.
+        waiting_bytes: the sum of `Waiter.backlog_bytes` of those that wait for a permit.
+        recent_bytes: the uncached text that it has lately sent.
+        refusals: the requests that were refused while they yielded.
         floods_until: the monotonic time until which it is known to want more than the servers have room for.
     """
 
     name: str
     open_requests: int = 0
-    waiting_requests: int = 0
     work: int = 0
+    waiting_bytes: int = 0
+    recent_bytes: _RecentBytes = field(default_factory=_RecentBytes)
+    refusals: int = 0
     seen_at: float = -inf
     floods_until: float = -inf
 
@@ -55,6 +77,7 @@ class Tenants:
         self._idle: OrderedDict[str, Tenant] = OrderedDict()
         self._retries: deque[tuple[float, Tenant, int]] = deque()
         self._work = 0
+        self._recent_bytes = _RecentBytes()
 
     def __len__(self) -> int:
         return len(self._busy) + len(self._idle)
@@ -63,11 +86,17 @@ class Tenants:
         """Count a new request. The caller must call `leave` when it ends."""
         tenant = self._busy[name] = self._busy.get(name) or self._idle.pop(name, None) or Tenant(name)
         tenant.open_requests += 1
-        self.add_work(tenant, REQUEST_BYTES)
+        self._add_work(tenant, REQUEST_BYTES)
         return tenant
 
-    def add_work(self, tenant: Tenant, uncached_bytes: int) -> None:
-        """Count an open request's prompt."""
+    def add_prompt(self, tenant: Tenant, uncached_bytes: int, now: float) -> None:
+        """Count a new request's prompt."""
+        self._add_work(tenant, uncached_bytes)
+        tenant.recent_bytes.add(uncached_bytes, now)
+        self._recent_bytes.add(uncached_bytes, now)
+
+    def _add_work(self, tenant: Tenant, uncached_bytes: int) -> None:
+        """Change a tenant's open work."""
         tenant.work += uncached_bytes
         self._work += uncached_bytes
 
@@ -75,7 +104,7 @@ class Tenants:
         """Stop counting a request and its prompt."""
         tenant.open_requests -= 1
         tenant.seen_at = now
-        self.add_work(tenant, -REQUEST_BYTES - uncached_bytes)
+        self._add_work(tenant, -REQUEST_BYTES - uncached_bytes)
         if not tenant.open_requests:
             self._idle[tenant.name] = self._busy.pop(tenant.name)
             if len(self._idle) > MAX_IDLE_TENANTS:
@@ -83,9 +112,10 @@ class Tenants:
 
     def expect_retry(self, tenant: Tenant, uncached_bytes: int, retry_at: float) -> None:
         """Count a refused request until its retry. Otherwise, a flood that backs off would seem the smaller tenant."""
+        tenant.refusals += 1
         if len(self._retries) < MAX_EXPECTED_RETRIES:
             same_tenant = self.arrive(tenant.name)
-            self.add_work(same_tenant, uncached_bytes)
+            self._add_work(same_tenant, uncached_bytes)
             self._retries.append((retry_at, same_tenant, uncached_bytes))
 
     def flooding(self, now: float) -> list[Tenant]:
@@ -93,14 +123,30 @@ class Tenants:
         return [tenant for tenant in self._busy.values() if now < tenant.floods_until]
 
     def exceeds_share(self, tenant: Tenant, min_requests: float, now: float) -> bool:
-        """Return whether a tenant has over an even share of the open work, far more than another, and many requests."""
+        """Return whether a tenant has many requests, and more than its share of the open work or of the recent text.
+
+        A tenant with short responses has little open work, even if it takes most of the prefill time.
+        """
         while self._retries and self._retries[0][0] <= now:
             retry_at, refused, uncached_bytes = self._retries.popleft()
             self.leave(refused, uncached_bytes, retry_at)
         while self._idle and now - next(iter(self._idle.values())).seen_at > ACTIVE_SECONDS:
             self._idle.popitem(last=False)
-        if tenant.open_requests <= min_requests or tenant.work * len(self) <= self._work:
+        if tenant.open_requests <= min_requests or len(self) == 1:
+            return False
+        if self._dominates(tenant, lambda each: each.work, self._work, now):
+            return True
+        return self._dominates(tenant, lambda each: each.recent_bytes.at(now), self._recent_bytes.at(now), now)
+
+    def sends_most_text(self, tenant: Tenant, now: float) -> bool:
+        """Return whether a tenant has lately sent more uncached text than all others together."""
+        return 2 * tenant.recent_bytes.at(now) > self._recent_bytes.at(now)
+
+    def _dominates(self, tenant: Tenant, usage_of: Callable[[Tenant], float], total: float, now: float) -> bool:
+        """Return whether a tenant has over an even share of a total, and far more than some other tenant."""
+        usage = usage_of(tenant)
+        if usage * len(self) <= total:
             return False
         if self._idle or now < tenant.floods_until:
             return True
-        return any(MIN_WORK_RATIO * other.work < tenant.work for other in self._busy.values())
+        return any(MIN_WORK_RATIO * usage_of(other) < usage for other in self._busy.values())

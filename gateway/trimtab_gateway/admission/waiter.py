@@ -10,7 +10,7 @@ from typing import Protocol
 from trimtab.balancer.prompt import Prompt
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.permits import HIDDEN_SUFFIX, Permit
-from trimtab_gateway.admission.tenants import Tenant
+from trimtab_gateway.admission.tenants import REQUEST_BYTES, Tenant
 from trimtab_gateway.admission.timing import Need
 from trimtab_gateway.pool.pool import Server, Tier
 from trimtab_gateway.request.headers import Request
@@ -102,6 +102,11 @@ class Waiter:
     def is_gated(self) -> bool:
         """Whether it may go only to an engine with spare capacity."""
         return self.yield_reason is not None or self.cache_share is not None
+
+    @property
+    def backlog_bytes(self) -> int:
+        """What it adds to its tenant's backlog while it waits. A gated request waits although there is room."""
+        return 0 if self.is_gated or self.need is Need.SLOT else max(self.tenant_bytes, REQUEST_BYTES)
 
     def describe_refusal(self, reason: Refusal) -> str:
         """Return why the service has refused the request, as a clause for its client."""

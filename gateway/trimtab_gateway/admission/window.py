@@ -9,7 +9,10 @@ Sizes are in permits of `PERMIT_BYTES`, and delays in ITL targets, so that no co
 
 from __future__ import annotations
 
+from collections import deque
 from math import ceil, inf
+
+from trimtab_gateway.pool.speed import lower_quartile
 
 PERMIT_BYTES = 8192
 """The uncached text that takes one permit, which is the smallest window. It is about 2,048 tokens."""
@@ -28,7 +31,7 @@ GROWTH = 0.5
 MAX_OVERTAKEN_SHARE = 0.08
 """The window stays open while more of the first tokens are overtaken. With less, a few slow downloads open it."""
 RECENT_TOKENS = 32
-"""The first tokens over which that share is averaged."""
+"""The first tokens over which that share is averaged, and among which a fast one may be an outlier."""
 IDLE_SECONDS = 30.0
 """A window that has seen no first token for this long starts over, because the overload that closed it has ended."""
 
@@ -42,9 +45,9 @@ class Window:
         "_newest_sent_at",
         "_overtaken_share",
         "_permit_seconds",
+        "_recent_seconds",
         "_seen_at",
         "_size",
-        "_tokens",
     )
 
     def __init__(self) -> None:
@@ -55,7 +58,7 @@ class Window:
         self._size = OPEN_PERMITS
         self._fastest_seconds = self._permit_seconds = self._seen_at = inf
         self._newest_sent_at = self._changed_at = -inf
-        self._tokens = 0
+        self._recent_seconds: deque[float] = deque(maxlen=RECENT_TOKENS)
         self._overtaken_share = 0.0
 
     def share_for(self, permits: float, now: float) -> float:
@@ -79,6 +82,7 @@ class Window:
         *,
         was_alone: bool,
         has_waiters: bool,
+        hidden_permits: float = 0.0,
         longest_seconds: float = inf,
     ) -> None:
         """Learn from the first token of a prompt of this size.
@@ -86,12 +90,16 @@ class Window:
         Args:
             was_alone: whether the server had no other request without a first token, so that no queue delayed this one.
             has_waiters: whether the gateway is holding requests back.
+            hidden_permits: the prompts ahead of it that are not streamed. It stands in for their first tokens.
             longest_seconds: a later first token is never timely.
         """
         seconds = now - sent_at
         margin_seconds = MARGIN_ITLS * itl_seconds
         self._seen_at = now
-        self._fastest_seconds = min(self._fastest_seconds, seconds)
+        self._recent_seconds.append(seconds)
+        # An outlier is no yardstick: it may be a rare prompt that needs no download.
+        if seconds < self._fastest_seconds and seconds + itl_seconds >= lower_quartile(self._recent_seconds):
+            self._fastest_seconds = seconds
         self._permit_seconds = min(self._permit_seconds, seconds / max(permits, 1.0))
         is_out_of_order = self._record_order(sent_at, margin_seconds)
         if is_out_of_order:
@@ -102,7 +110,7 @@ class Window:
         limit_seconds = min(limit_seconds, longest_seconds)
         if seconds <= limit_seconds or is_out_of_order:
             if has_waiters or not is_open:
-                self._size += GROWTH * min(max(permits, MIN_PERMITS), 1.0)
+                self._size += GROWTH * (min(max(permits, MIN_PERMITS), 1.0) + hidden_permits)
             self._changed_at = now
         elif is_open:
             if not was_alone and now - self._changed_at > PATIENCE_ITLS * itl_seconds:
@@ -121,6 +129,5 @@ class Window:
         """
         self._newest_sent_at = max(self._newest_sent_at, sent_at)
         is_overtaken = self._newest_sent_at - sent_at > margin_seconds
-        self._tokens = min(self._tokens + 1, RECENT_TOKENS)
-        self._overtaken_share += (is_overtaken - self._overtaken_share) / self._tokens
+        self._overtaken_share += (is_overtaken - self._overtaken_share) / len(self._recent_seconds)
         return self._overtaken_share > MAX_OVERTAKEN_SHARE

@@ -123,7 +123,13 @@ class Request:
     @property
     def is_retry(self) -> bool:
         """Whether the client says that it has sent this request before."""
-        return self.headers.get(RETRY_COUNT_HEADER, "0") != "0"
+        return self.retry_count > 0
+
+    @property
+    def retry_count(self) -> int:
+        """How often the client says that it has sent this request before; 1 if that is not a plausible number."""
+        text = self.headers.get(RETRY_COUNT_HEADER, "0")
+        return int(text) if text.isdecimal() and len(text) < 10 else 1
 
     @property
     def calls_generation_api(self) -> bool:

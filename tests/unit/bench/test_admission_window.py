@@ -6,8 +6,8 @@ from bench.simulated_gateway.scenes import SCENES, Scene, Traffic, steady, tool_
 from bench.simulated_gateway.simulation import Simulation
 
 
-def play(scene, *, has_admission=True):
-    return Simulation(scene, seed=7, has_admission=has_admission).play()
+def play(scene, *, seed=7, has_admission=True):
+    return Simulation(scene, seed, has_admission=has_admission).play()
 
 
 @pytest.mark.parametrize(
@@ -33,5 +33,6 @@ def test_an_overloaded_fleet_keeps_serving_at_its_capacity_within_both_targets()
     assert play(scene).goodput_rps > 50
 
 
-def test_a_non_streaming_batch_of_low_priority_leaves_room_for_streams():
-    assert play(SCENES["beside a batch of low priority"]).within_slo >= 0.9
+@pytest.mark.parametrize("seed", [1, 3, 7])
+def test_a_non_streaming_batch_of_low_priority_leaves_room_for_streams(seed):
+    assert play(SCENES["beside a batch of low priority"], seed=seed).within_slo >= 0.9

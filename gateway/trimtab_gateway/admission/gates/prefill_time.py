@@ -8,13 +8,15 @@ gateways, and a yielding request goes only to an engine that is not booked.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
+from operator import attrgetter
 from statistics import median_low
 from weakref import WeakKeyDictionary
 
-from trimtab_gateway.admission.permits import BOOKING_SLACK_SECONDS
+from trimtab_gateway.admission.permits import BOOKING_SLACK_SECONDS, Permit
 from trimtab_gateway.admission.window import PERMIT_BYTES
 from trimtab_gateway.pool.pool import Server
 from trimtab_gateway.pool.speed import lower_quartile
@@ -23,8 +25,23 @@ MAX_PREFILL_SHARE = 0.6
 """The share of an engine's time up to which yielding requests add prefills. More slows down all running responses."""
 DEFAULT_SECONDS_PER_BYTE = 25e-6
 """Stands in for the prefill time until a stream has shown it. It is 10,000 tokens/s, as for a large model."""
+MAX_RISE = 2.0
+"""A first token that may have queued at most multiplies an estimate by this. More lets one block an engine for long."""
 SAMPLES = 16
 """The first tokens that are kept for long prompts, and for short ones. More follow a change later."""
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """A time in which an engine has prefilled at least this much text."""
+
+    seconds: float
+    prefilled_bytes: int
+
+    @property
+    def seconds_per_byte(self) -> float:
+        """An upper bound of the engine's prefill time."""
+        return self.seconds / max(self.prefilled_bytes, 1)
 
 
 @dataclass(slots=True)
@@ -54,14 +71,27 @@ class PrefillTime:
         rates = [samples.seconds_per_byte for samples in self._samples.values()]
         return median_low(rates or [DEFAULT_SECONDS_PER_BYTE]) * uncached_bytes
 
-    def record_first_token(self, engine: Server, seconds: float, prefilled_bytes: int) -> None:
-        """Learn from the time to a first token, in which the engine has prefilled at least this much text.
+    def record_first_token(self, engine: Server, sample: Sample, *, was_alone: bool) -> None:
+        """Learn from the time to a first token.
 
         The lower quartile leaves out both the requests that have waited, and the few unexpected cache hits.
         """
+        highest = inf if was_alone else MAX_RISE * self.seconds_for(engine, 1)
         samples = self._samples.setdefault(engine, _Samples())
-        (samples.long if prefilled_bytes >= PERMIT_BYTES else samples.short).append(seconds / max(prefilled_bytes, 1))
-        samples.seconds_per_byte = min(lower_quartile(rates) for rates in (samples.long, samples.short) if rates)
+        (samples.long if sample.prefilled_bytes >= PERMIT_BYTES else samples.short).append(sample.seconds_per_byte)
+        estimate = min(lower_quartile(rates) for rates in (samples.long, samples.short) if rates)
+        samples.seconds_per_byte = min(estimate, highest)
+
+
+def measure(permit: Permit, hidden_ahead: Iterable[Permit], now: float) -> Sample:
+    """Return the fastest prefill that a first token proves.
+
+    A hidden permit outlasts its prefill, so its text counts only together with all the time since it was sent.
+    """
+    samples = [Sample(now - permit.granted_at, permit.uncached_bytes + permit.queued_bytes)]
+    for hidden in sorted(hidden_ahead, key=attrgetter("granted_at"), reverse=True):
+        samples.append(Sample(now - hidden.granted_at, samples[-1].prefilled_bytes + hidden.uncached_bytes))
+    return min(samples, key=attrgetter("seconds_per_byte"))
 
 
 def keep(engines: Sequence[Server], booked_until: Mapping[str, float], now: float) -> Sequence[Server]:
