@@ -70,7 +70,7 @@ class FloodDetector:
         self._admitted_bytes = DecayingRatio(SATURATION_SECONDS)
         self._reviews: WeakKeyDictionary[Tenant, _Review] = WeakKeyDictionary()
         self._samples: deque[tuple[str | None, Sample]] = deque(maxlen=2 * SAMPLES)
-        """The latest first tokens, with their tenants. None of those has more than half."""
+        """The latest first tokens, with their tenants. No tenant has more than half of the entries."""
 
     @property
     def min_requests(self) -> float:
@@ -134,7 +134,7 @@ class FloodDetector:
         fixed_seconds = min(sample.seconds for _, sample in self._samples)
         if seconds_per_byte * self._admitted_bytes.value <= max(fixed_seconds, itl_slo_seconds(rules)):
             return False
-        recent_bytes, _ = self._admitted_bytes.sums(now)
+        recent_bytes = self._admitted_bytes.total(now)
         prefill_share = seconds_per_byte * recent_bytes / (SATURATION_SECONDS * self._own_engines)
         return prefill_share > SATURATED_SHARE and self._tenants.sends_most_text(tenant, now)
 

@@ -44,7 +44,7 @@ class Gatekeeper:
         self._floods = FloodDetector(pool, ledger, self._batch_slots, self.tenants)
 
     def protects_requests(self, now: float) -> bool:
-        """Return whether this gateway has lately had a request that does not yield."""
+        """Return whether this gateway has recently had a request that does not yield."""
         return now - self._protected_at < ACTIVE_SECONDS
 
     def exceeds_share(self, waiter: Waiter, now: float) -> bool:
@@ -74,7 +74,7 @@ class Gatekeeper:
     def _set_cache_share(self, waiter: Waiter, slo_seconds: float) -> None:
         """Limit a new or evicted session to a part of a cache, while sessions are long and a miss is expensive."""
         engine = waiter.server
-        assert engine is not None  # noqa: S101 - the request has just chosen it
+        assert engine is not None  # noqa: S101 - narrows the type; `enqueue` sets it before `classify`
         cheap_seconds = EXPENSIVE_MISS_SHARE * slo_seconds
         session_bytes = self._working_set.session_bytes
         if waiter.prompt is None or self._prefill_time.seconds_for(engine, session_bytes) <= cheap_seconds:
@@ -145,19 +145,19 @@ class Gatekeeper:
             self._working_set.record(engine, waiter.prompt, now, is_later_turn=waiter.request.is_later_turn)
 
     def record_first_token(
-        self, engine: Server, permit: Permit, ahead: Iterable[Permit], rules: Admission, now: float
+        self, engine: Server, permit: Permit, freed_permits: Iterable[Permit], rules: Admission, now: float
     ) -> None:
         """Learn an engine's prefill time and batch size from a first token that cannot have been withheld.
 
         Args:
-            ahead: the hidden permits whose prefills this token has shown to be over.
+            freed_permits: the hidden permits whose prefills this token has shown to be over.
         """
         seconds = now - permit.granted_at
         margin_seconds = PATIENCE_SHARE * first_token_slo_seconds(rules)
         is_late = seconds > permit.backlog_seconds + 2 * permit.prefill_seconds + margin_seconds
         if self._prefill_time.is_known:
             self._batch_slots.record_first_token(engine, permit.met_requests, now, is_late=is_late)
-        sample = prefill_time.measure(permit, ahead, now)
+        sample = prefill_time.measure(permit, freed_permits, now)
         self._prefill_time.record_first_token(engine, sample, was_alone=permit.was_alone)
         self._floods.record_first_token(permit, sample)
 

@@ -193,10 +193,12 @@ class HoldQueue:
         if not (permit.is_hidden and now > permit.expires_at):  # such a token was probably withheld
             self._planner.record_first_token(now - permit.granted_at, waiter.uncached_bytes, now)
         rules = self.rules or Admission()
-        ahead = self.ledger.remove_hidden_before(permit)
-        self._windows.record_first_token(waiter, permit, rules, now, has_waiters=self.is_backed_up, ahead=ahead)
+        freed_permits = self.ledger.remove_hidden_before(permit)
+        self._windows.record_first_token(
+            waiter, permit, rules, now, has_waiters=self.is_backed_up, freed_permits=freed_permits
+        )
         if waiter.server is not None and not permit.is_hidden:
-            self.gatekeeper.record_first_token(waiter.server, permit, ahead, rules, now)
+            self.gatekeeper.record_first_token(waiter.server, permit, freed_permits, rules, now)
         missed_slo = self._count_if_late(waiter, permit, now)
         if not (waiter.exceeds_slo or waiter.had_cold_start or waiter.is_gated):
             self._record_outcome(missed_slo=missed_slo)

@@ -91,7 +91,7 @@ class PermitLedger:
         held_elsewhere: the part of each server's window that other gateways hold.
         stalled_elsewhere: the servers on which other gateways have an overdue request.
         booked_until: the monotonic time until which all gateways have booked each engine.
-        protects_elsewhere: whether another gateway has lately had a request that does not yield.
+        protects_elsewhere: whether another gateway has recently had a request that does not yield.
     """
 
     def __init__(self) -> None:

@@ -68,14 +68,15 @@ class ServerWindows:
         now: float,
         *,
         has_waiters: bool,
-        ahead: Iterable[Permit],
+        freed_permits: Iterable[Permit],
     ) -> None:
         """Let the window of a request's server learn from the time to its first token.
 
         Args:
-            ahead: the hidden permits whose prefills this token has shown to be over.
+            freed_permits: the hidden permits whose prefills this token has shown to be over.
         """
-        unstreamed = (each for each in ahead if each.resource != each.endpoint)
+        unstreamed = (each for each in freed_permits if each.resource.endswith(HIDDEN_SUFFIX))
+        hidden_permits = sum(min(each.uncached_bytes / PERMIT_BYTES, 1.0) for each in unstreamed)
         self._window_of(waiter).record_first_token(
             permit.granted_at,
             now,
@@ -83,7 +84,7 @@ class ServerWindows:
             itl_slo_seconds(rules),
             was_alone=permit.was_alone,
             has_waiters=has_waiters,
-            hidden_permits=sum(min(each.uncached_bytes / PERMIT_BYTES, 1.0) for each in unstreamed),
+            hidden_permits=hidden_permits,
             # Behind hidden prefills, even the fastest first token may have queued, so it is no yardstick.
             longest_seconds=first_token_slo_seconds(rules) if permit.follows_hidden else inf,
         )

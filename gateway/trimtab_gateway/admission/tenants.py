@@ -8,7 +8,10 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from math import exp, inf
+from functools import partial
+from math import inf
+
+from trimtab_gateway.admission.timing import DecayingRatio
 
 ACTIVE_SECONDS = 30.0
 """A tenant counts for this long after its last request. A longer time protects a rare caller, and slows a busy one."""
@@ -24,23 +27,6 @@ MAX_EXPECTED_RETRIES = 10_000
 """Bounds the memory for refused requests that still count."""
 
 
-@dataclass(slots=True)
-class _RecentBytes:
-    """A sum of prompt sizes that fades within about `ACTIVE_SECONDS`."""
-
-    total: float = 0.0
-    updated_at: float = -inf
-
-    def at(self, now: float) -> float:
-        """Return the sum as of `now`."""
-        return self.total * exp((self.updated_at - now) / ACTIVE_SECONDS)
-
-    def add(self, size_bytes: int, now: float) -> None:
-        """Count a prompt."""
-        self.total = self.at(now) + size_bytes
-        self.updated_at = now
-
-
 @dataclass(slots=True, eq=False, weakref_slot=True)
 class Tenant:
     """One tenant at one gateway.
@@ -50,7 +36,7 @@ class Tenant:
         open_requests: those that wait, are in flight, or were just told to retry.
         work: their uncached bytes, with `REQUEST_BYTES` for each.
         waiting_bytes: the sum of `Waiter.backlog_bytes` of those that wait for a permit.
-        recent_bytes: the uncached text that it has lately sent.
+        recent_bytes: the uncached bytes of its prompts, with exponential decay.
         refusals: the requests that were refused while they yielded.
         floods_until: the monotonic time until which it is known to want more than the servers have room for.
     """
@@ -59,7 +45,7 @@ class Tenant:
     open_requests: int = 0
     work: int = 0
     waiting_bytes: int = 0
-    recent_bytes: _RecentBytes = field(default_factory=_RecentBytes)
+    recent_bytes: DecayingRatio = field(default_factory=partial(DecayingRatio, ACTIVE_SECONDS))
     refusals: int = 0
     seen_at: float = -inf
     floods_until: float = -inf
@@ -77,7 +63,7 @@ class Tenants:
         self._idle: OrderedDict[str, Tenant] = OrderedDict()
         self._retries: deque[tuple[float, Tenant, int]] = deque()
         self._work = 0
-        self._recent_bytes = _RecentBytes()
+        self._recent_bytes = DecayingRatio(ACTIVE_SECONDS)
 
     def __len__(self) -> int:
         return len(self._busy) + len(self._idle)
@@ -92,8 +78,8 @@ class Tenants:
     def add_prompt(self, tenant: Tenant, uncached_bytes: int, now: float) -> None:
         """Count a new request's prompt."""
         self._add_work(tenant, uncached_bytes)
-        tenant.recent_bytes.add(uncached_bytes, now)
-        self._recent_bytes.add(uncached_bytes, now)
+        tenant.recent_bytes.add(uncached_bytes, 1.0, now)
+        self._recent_bytes.add(uncached_bytes, 1.0, now)
 
     def _add_work(self, tenant: Tenant, uncached_bytes: int) -> None:
         """Change a tenant's open work."""
@@ -119,7 +105,7 @@ class Tenants:
             self._retries.append((retry_at, same_tenant, uncached_bytes))
 
     def flooding(self, now: float) -> list[Tenant]:
-        """Return the tenants with open requests that have lately had to yield."""
+        """Return the tenants with open requests that have recently had to yield."""
         return [tenant for tenant in self._busy.values() if now < tenant.floods_until]
 
     def exceeds_share(self, tenant: Tenant, min_requests: float, now: float) -> bool:
@@ -136,11 +122,11 @@ class Tenants:
             return False
         if self._dominates(tenant, lambda each: each.work, self._work, now):
             return True
-        return self._dominates(tenant, lambda each: each.recent_bytes.at(now), self._recent_bytes.at(now), now)
+        return self._dominates(tenant, lambda each: each.recent_bytes.total(now), self._recent_bytes.total(now), now)
 
     def sends_most_text(self, tenant: Tenant, now: float) -> bool:
-        """Return whether a tenant has lately sent more uncached text than all others together."""
-        return 2 * tenant.recent_bytes.at(now) > self._recent_bytes.at(now)
+        """Return whether a tenant has recently sent more uncached text than all others together."""
+        return 2 * tenant.recent_bytes.total(now) > self._recent_bytes.total(now)
 
     def _dominates(self, tenant: Tenant, usage_of: Callable[[Tenant], float], total: float, now: float) -> bool:
         """Return whether a tenant has over an even share of a total, and far more than some other tenant."""

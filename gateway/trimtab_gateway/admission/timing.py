@@ -67,6 +67,10 @@ class DecayingRatio:
         decay = exp(min(self._updated_at - now, 0.0) / self._memory_seconds)
         return self._numerator * decay, self._denominator * decay
 
+    def total(self, now: float) -> float:
+        """Return the numerator's sum as of `now`."""
+        return self.sums(now)[0]
+
     @property
     def value(self) -> float:
         """The ratio, or 0 before the first term."""

@@ -97,7 +97,7 @@ class Window:
         margin_seconds = MARGIN_ITLS * itl_seconds
         self._seen_at = now
         self._recent_seconds.append(seconds)
-        # An outlier is no yardstick: it may be a rare prompt that needs no download.
+        # An outlier must not set the baseline: it may be a rare prompt that needs no download.
         if seconds < self._fastest_seconds and seconds + itl_seconds >= lower_quartile(self._recent_seconds):
             self._fastest_seconds = seconds
         self._permit_seconds = min(self._permit_seconds, seconds / max(permits, 1.0))

@@ -26,7 +26,9 @@ MAX_PREFILL_SHARE = 0.6
 DEFAULT_SECONDS_PER_BYTE = 25e-6
 """Stands in for the prefill time until a stream has shown it. It is 10,000 tokens/s, as for a large model."""
 MAX_RISE = 2.0
-"""A first token that may have queued at most multiplies an estimate by this. More lets one block an engine for long."""
+"""The largest factor by which a first token that may have queued raises an estimate. With more, one delayed token
+books its engine for far too long.
+"""
 SAMPLES = 16
 """The first tokens that are kept for long prompts, and for short ones. More follow a change later."""
 
@@ -78,18 +80,19 @@ class PrefillTime:
         """
         highest = inf if was_alone else MAX_RISE * self.seconds_for(engine, 1)
         samples = self._samples.setdefault(engine, _Samples())
-        (samples.long if sample.prefilled_bytes >= PERMIT_BYTES else samples.short).append(sample.seconds_per_byte)
+        same_size = samples.long if sample.prefilled_bytes >= PERMIT_BYTES else samples.short
+        same_size.append(sample.seconds_per_byte)
         estimate = min(lower_quartile(rates) for rates in (samples.long, samples.short) if rates)
         samples.seconds_per_byte = min(estimate, highest)
 
 
-def measure(permit: Permit, hidden_ahead: Iterable[Permit], now: float) -> Sample:
+def measure(permit: Permit, freed_permits: Iterable[Permit], now: float) -> Sample:
     """Return the fastest prefill that a first token proves.
 
     A hidden permit outlasts its prefill, so its text counts only together with all the time since it was sent.
     """
     samples = [Sample(now - permit.granted_at, permit.uncached_bytes + permit.queued_bytes)]
-    for hidden in sorted(hidden_ahead, key=attrgetter("granted_at"), reverse=True):
+    for hidden in sorted(freed_permits, key=attrgetter("granted_at"), reverse=True):
         samples.append(Sample(now - hidden.granted_at, samples[-1].prefilled_bytes + hidden.uncached_bytes))
     return min(samples, key=attrgetter("seconds_per_byte"))
 
