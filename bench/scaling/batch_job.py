@@ -9,19 +9,20 @@ from __future__ import annotations
 import argparse
 import random
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import product
 from math import ceil, inf
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from bench.report import Report
+from bench.report import Cell, Report
 from bench.scaling.gates import EngineGates
 from bench.scaling.gateway import AdmittingService
 from bench.scaling.profiles import PROFILES
 from bench.scaling.scalers import Trimtab
-from bench.scaling.service import SYNC_SECONDS, Observation, simulate_scaling
+from bench.scaling.service import SYNC_SECONDS, Observation, generate_requests, simulate_scaling
 from bench.scaling.traces import Trace
 from lab.sim.profile import ServerProfile
 from lab.sim.server import Request, Server
@@ -30,9 +31,6 @@ from trimtab_controller.model.snapshot import AdmissionCounters, Known
 
 FLEETS = ("cache", "slots", "few", "computing", "room")
 REPLICAS = 4
-BASE_LOAD = 0.6
-PEAK_LOAD = 2.0
-"""Both are multiples of the capacity of `REPLICAS`."""
 HISTORY_SECONDS = 2400.0
 """A run with history first has this long without the job, including an overload from which it learns the capacity."""
 PHASE_SECONDS = {"before": 1500.0, "peak": 900.0, "after": 1500.0}
@@ -40,6 +38,19 @@ PACING_SECONDS = 0.2
 """A server gets at most one of the job's requests in this time. It saves CPU time; the gateway has no such limit."""
 BYTES_PER_TOKEN = 4
 JOB_WAITING = 500
+CONTROL_JITTER = 0.01
+"""A control run has no job, and changes each response's length by up to this fraction."""
+
+
+class Rise(NamedTuple):
+    """The interactive load, in multiples of the capacity of `REPLICAS`."""
+
+    base_load: float = 0.6
+    peak_load: float = 2.0
+    ramp_seconds: float = 1.0
+
+
+STEP = Rise()
 
 
 class Job(NamedTuple):
@@ -127,10 +138,19 @@ def _count_batch_requests(server: Server) -> int:
 
 
 class Run(NamedTuple):
-    """The replicas at each sync, by phase, and the job's requests that were served."""
+    """The result of one simulation.
+
+    Args:
+        replicas: the replicas at each sync, by phase.
+        batch_requests: the job's requests that were served.
+        needed_replicas: the replicas whose capacity covers the peak load.
+        refused_requests: the interactive requests that the gateway refused.
+    """
 
     replicas: dict[str, list[int]]
     batch_requests: int
+    needed_replicas: int
+    refused_requests: int
 
     def seconds_until(self, replicas: int) -> float:
         """Return how long after the rise this many replicas were requested."""
@@ -145,7 +165,7 @@ class Run(NamedTuple):
     @property
     def enough_seconds(self) -> float:
         """How long after the rise enough replicas for it were requested."""
-        return self.seconds_until(ceil(REPLICAS * PEAK_LOAD))
+        return self.seconds_until(self.needed_replicas)
 
 
 def run_job(
@@ -156,12 +176,15 @@ def run_job(
     has_history: bool,
     reports: bool = True,
     phases: Mapping[str, float] = PHASE_SECONDS,
+    rise: Rise = STEP,
+    jitter: float = 0.0,
 ) -> Run:
     """Simulate a fleet through the phases.
 
     Args:
         reports: whether the controller sees the low-priority counters.
         phases: the seconds before, during and after the peak.
+        jitter: the largest fraction by which a response's length is changed.
     """
     profile = PROFILES[fleet]
     job_at = HISTORY_SECONDS if has_history else 0.0
@@ -179,26 +202,41 @@ def run_job(
         trimtab.admission = Known(counters)
         return trimtab(observation)
 
-    trace = _load_trace(profile, job_at, phases)
-    outcome = simulate_scaling(trace, profile, scale, initial_replicas=REPLICAS, seed=seed, service=service)
+    trace = _load_trace(profile, job_at, phases, rise)
+    requests = _jitter_lengths(generate_requests(trace, profile, seed), jitter, seed)
+    outcome = simulate_scaling(trace, profile, scale, initial_replicas=REPLICAS, service=service, requests=requests)
     replicas = {}
     start = round(job_at / SYNC_SECONDS)
     for phase, seconds in phases.items():
         end = start + round(seconds / SYNC_SECONDS)
         replicas[phase] = outcome.replicas[start:end]
         start = end
-    return Run(replicas, service.counters().low_priority_admitted)
+    totals = service.counters()
+    return Run(replicas, totals.low_priority_admitted, ceil(REPLICAS * rise.peak_load), totals.refused)
 
 
-def _load_trace(profile: ServerProfile, job_at: float, phases: Mapping[str, float]) -> Trace:
+def _jitter_lengths(requests: Iterable[Request], jitter: float, seed: int) -> Iterator[Request]:
+    """Yield the requests with each response's length changed by up to the fraction `jitter`."""
+    rng = random.Random(f"{seed}:jitter")
+    for request in requests:
+        tokens = request.output_tokens * (1.0 + rng.uniform(-jitter, jitter))
+        yield Request(request.at, request.input_tokens, tokens, tokens)
+
+
+def _load_trace(profile: ServerProfile, job_at: float, phases: Mapping[str, float], rise: Rise) -> Trace:
     """Return the interactive load: any history, then the phases."""
-    history = [(300.0, BASE_LOAD), (600.0, PEAK_LOAD), (job_at - 900.0, BASE_LOAD)] if job_at else []
-    steps = zip(phases.values(), (BASE_LOAD, PEAK_LOAD, BASE_LOAD), strict=True)
+    history = [(300.0, rise.base_load, 1.0), (600.0, STEP.peak_load, 1.0), (job_at - 900.0, rise.base_load, 1.0)]
+    steps = [
+        *(history if job_at else ()),
+        (phases["before"], rise.base_load, 1.0),
+        (phases["peak"], rise.peak_load, rise.ramp_seconds),
+        (phases["after"], rise.base_load, 1.0),
+    ]
     times: list[float] = []
     loads: list[float] = []
     at = 0.0
-    for seconds, load in (*history, *steps):
-        times += [at + 1.0 if at else 0.0, at + seconds]
+    for seconds, load, ramp_seconds in steps:
+        times += [at + ramp_seconds if at else 0.0, at + seconds]
         loads += [load, load]
         at += seconds
     return Trace("step", times, loads, REPLICAS * profile.knee.rps)
@@ -220,27 +258,80 @@ def _compare_runs(without: Run, beside: Run) -> dict[str, str]:
         "most": f"{max(without.replicas['peak'])} -> {max(beside.replicas['peak'])}",
         "first_s": f"{without.first_seconds:g} -> {beside.first_seconds:g}",
         "enough_s": f"{without.enough_seconds:g} -> {beside.enough_seconds:g}",
+        "refused": f"{without.refused_requests} -> {beside.refused_requests}",
     }
 
 
-def main(argv: list[str]) -> int:
-    """Run each fleet with and without each job, and return the exit code."""
+def _summarize_pairs(pairs: list[tuple[Run, Run]]) -> dict[str, Cell]:
+    """Return the report's cells for the mean difference within pairs of runs, and for how many miss each check."""
+    return {
+        "pairs": len(pairs),
+        "mean_added_to_peak": fmean(max(b.replicas["peak"]) - max(a.replicas["peak"]) for a, b in pairs),
+        "adds_over_one": sum(added_replicas(a, b, max) > 1 for a, b in pairs),
+        "first_later": sum(b.first_seconds > a.first_seconds for a, b in pairs),
+        "enough_later": sum(b.enough_seconds > a.enough_seconds for a, b in pairs),
+        "enough_earlier": sum(b.enough_seconds < a.enough_seconds for a, b in pairs),
+    }
+
+
+def _parse_options(argv: list[str]) -> argparse.Namespace:
+    """Parse and validate the command line."""
     parser = argparse.ArgumentParser("python -m bench scaling-batch", description=__doc__)
     parser.add_argument("--fleets", nargs="+", choices=FLEETS, default=FLEETS)
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=DEFAULT_JOBS)
     parser.add_argument("--history", action="store_true", help="let the policy see a peak before the job starts")
     parser.add_argument("--seeds", nargs="+", type=int, default=(1,), metavar="N", help="default: 1")
+    load_help = f"a multiple of the capacity of {REPLICAS} replicas; default: %(default)s"
+    parser.add_argument("--base-load", type=float, default=STEP.base_load, help=load_help)
+    parser.add_argument("--peak-load", type=float, default=STEP.peak_load, help=load_help)
+    parser.add_argument("--ramp", type=float, default=STEP.ramp_seconds, help="the seconds that the rise takes")
+    parser.add_argument(
+        "--phases",
+        nargs=3,
+        type=float,
+        default=tuple(PHASE_SECONDS.values()),
+        metavar=("BEFORE", "PEAK", "AFTER"),
+        help="in seconds; default: %(default)s",
+    )
+    parser.add_argument("--control", action="store_true", help="measure noise with a perturbed run without a job")
     options = parser.parse_args(argv)
+    options.phases = dict(zip(PHASE_SECONDS, options.phases, strict=True))
+    if not 0.0 < options.base_load < options.peak_load < inf:
+        parser.error("--base-load must be above 0 and below --peak-load")
+    if not all(SYNC_SECONDS <= seconds < inf for seconds in options.phases.values()):
+        parser.error(f"each of --phases must be at least {SYNC_SECONDS:g} seconds")
+    if not 0.0 < options.ramp < options.phases["peak"]:
+        parser.error("--ramp must be above 0 and shorter than the peak")
+    return options
+
+
+def main(argv: list[str]) -> int:
+    """Run each fleet with and without each job, and return the exit code."""
+    options = _parse_options(argv)
+    rise = Rise(options.base_load, options.peak_load, options.ramp)
+    run = partial(run_job, has_history=options.history, phases=options.phases, rise=rise)
     report = Report("autoscaling without -> with a batch job")
-    pairs = []
-    has_history = options.history
+    pairs_by_job = defaultdict(list)
     for fleet, seed in product(options.fleets, options.seeds):
-        without = run_job(fleet, None, seed, has_history=has_history)
-        for name in options.jobs:
-            beside = run_job(fleet, JOBS[name], seed, has_history=has_history)
-            pairs.append((without, beside))
+        without = run(fleet, None, seed)
+        runs = {name: run(fleet, JOBS[name], seed) for name in options.jobs}
+        if options.control:
+            runs["control"] = run(fleet, None, seed, jitter=CONTROL_JITTER)
+        for name, beside in runs.items():
+            pairs_by_job[name].append((without, beside))
             cells = _compare_runs(without, beside)
-            report.row(fleet=fleet, history=has_history, seed=seed, job=name, **cells, served=beside.batch_requests)
+            report.row(fleet=fleet, history=options.history, seed=seed, job=name, **cells, served=beside.batch_requests)
+    _add_checks(report, [pair for name in options.jobs for pair in pairs_by_job[name]])
+    exit_code = report.finish()
+    summary = Report("paired differences by job")
+    for name, pairs in pairs_by_job.items():
+        summary.row(job=name, **_summarize_pairs(pairs))
+    print(f"\n{summary.table()}")
+    return exit_code
+
+
+def _add_checks(report: Report, pairs: list[tuple[Run, Run]]) -> None:
+    """Check that no job adds more than one replica or delays a scale-up."""
     for what, measure in (("mean", fmean), ("maximum", max)):
         added = max(added_replicas(*pair, measure) for pair in pairs)
         report.check(f"most replicas that a job adds to a phase's {what}", round(added, 1), "<= 1", added <= 1.0)
@@ -249,4 +340,3 @@ def main(argv: list[str]) -> int:
     for what, delays in (("the first new replica", first_delays), ("enough replicas", enough_delays)):
         later = sum(delay > 0.0 for delay in delays)
         report.check(f"cases of {len(delays)} in which a job delays {what}", later, "0", not later)
-    return report.finish()

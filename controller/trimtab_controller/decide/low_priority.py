@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 from enum import Enum, auto
 from math import fsum, inf, sqrt
+from statistics import fmean
 
 from trimtab_controller.decide.admission import AdmissionView, AdmissionWindow, counter_increases
 from trimtab_controller.decide.instance_arrivals import instance_arrivals
@@ -33,6 +34,10 @@ RISE_DEVIATIONS = 3.0
 """Arrivals within this many standard deviations of their mean are noise. More also hides a small rise in load."""
 RAMP_READINGS = 4
 """The readings that are pooled to detect a gradual rise. More detect a slower one, but later."""
+PLATEAU_READINGS = 3
+"""The readings that are pooled to detect the end of a rise. Fewer mistake noise on a ramp for it."""
+PLATEAU_RISE_SHARE = 0.2
+"""A rise has ended once it slows to this share of its pace. Lower learns the capacity later, which costs replicas."""
 MAX_LATENCY_SLO_SHARE = 0.7
 """The highest latency of a fleet with spare capacity, as a share of the SLO. Higher probes the capacity more slowly
 than without a batch job, which costs replicas. Lower probes beyond the room that `SUBSTANTIAL_SHARE` proves.
@@ -88,6 +93,11 @@ class LowPriorityView:
     def has_spare_capacity(self) -> bool:
         """Return whether low-priority requests prove that the fleet has room for the others."""
         return self.spare_capacity is SpareCapacity.PROVEN
+
+    @property
+    def has_lasting_spare_capacity(self) -> bool:
+        """Return whether there is such room, and no rise in load is using it up."""
+        return self.has_spare_capacity and not self.is_load_rising
 
 
 def track_priority_mix(
@@ -145,7 +155,7 @@ def measure_low_priority(
         work_share=_work_share(mean),
         is_substantial=_capacity_share(mean) >= SUBSTANTIAL_SHARE,
         latest_slot_share=_slot_share(latest),
-        is_load_rising=_rise_factor(readings, 1) > 1.0 or _rise_factor(readings, RAMP_READINGS) > 1.0,
+        is_load_rising=_is_load_rising(readings),
         spare_capacity=_judge_spare_capacity(readings),
     )
 
@@ -313,6 +323,23 @@ def _rise_factor(mixes: Sequence[PriorityMix], readings: int) -> float:
     return arrived / expected if arrived > expected + RISE_DEVIATIONS * deviation else 1.0
 
 
+def _is_load_rising(mixes: Sequence[PriorityMix]) -> bool:
+    """Return whether the others' arrivals have risen, and have not levelled off since."""
+    has_risen = _rise_factor(mixes, 1) > 1.0 or _rise_factor(mixes, RAMP_READINGS) > 1.0
+    return has_risen and not _has_levelled_off(mixes)
+
+
+def _has_levelled_off(mixes: Sequence[PriorityMix]) -> bool:
+    """Return whether most of a rise came before the last readings, as after a step. A ramp continues within them."""
+    rates = [mix.arrived_rps for mix in mixes]
+    if len(rates) <= 2 * PLATEAU_READINGS:
+        return False
+    earlier_rps = fmean(rates[-3 * PLATEAU_READINGS : -2 * PLATEAU_READINGS])
+    middle_rps = fmean(rates[-2 * PLATEAU_READINGS : -PLATEAU_READINGS])
+    recent_rps = fmean(rates[-PLATEAU_READINGS:])
+    return recent_rps - middle_rps < PLATEAU_RISE_SHARE * (middle_rps - earlier_rps)
+
+
 def _judge_spare_capacity(mixes: Sequence[PriorityMix]) -> SpareCapacity:
     """Return what low-priority requests show about the capacity that the others' latest load leaves."""
     latest = mixes[-1]
@@ -327,7 +354,7 @@ def _judge_spare_capacity(mixes: Sequence[PriorityMix]) -> SpareCapacity:
         spare_share = 1.0 - rise_factor * (1.0 - earlier_share)
     if spare_share < 0.0 and earlier_share >= MIN_SERVED_SHARE and latest.low_priority_waiting:
         return SpareCapacity.EXHAUSTED
-    min_share = DISPLACED_SHARE * earlier_share if rise_factor > 1.0 else MIN_SERVED_SHARE
+    min_share = min(DISPLACED_SHARE * earlier_share, SUBSTANTIAL_SHARE) if rise_factor > 1.0 else MIN_SERVED_SHARE
     is_proven = spare_share >= SUBSTANTIAL_SHARE and latest_share >= min_share
     return SpareCapacity.PROVEN if is_proven else SpareCapacity.UNKNOWN
 

@@ -8,18 +8,9 @@ from math import inf
 
 import pytest
 
-from bench.scaling.batch_job import JOBS, added_replicas, run_job
+from bench.scaling.batch_job import JOBS, Rise, added_replicas, main, run_job
 
 PHASES = {"before": 420.0, "peak": 90.0, "after": 30.0}
-ROOM = pytest.param(
-    "room",
-    "prompts",
-    marks=pytest.mark.xfail(
-        reason="known miss: the peak ends before the run without the job, which has a surplus replica, has scaled up",
-        raises=AssertionError,
-        strict=True,
-    ),
-)
 CASES = [("few", "small"), ("few", "large"), ("cache", "prompts"), ("slots", "prompts"), ("computing", "large")]
 
 
@@ -28,7 +19,7 @@ def run(fleet, job=None, *, reports=True):
     return run_job(fleet, JOBS.get(job), 1, has_history=False, reports=reports, phases=PHASES)
 
 
-@pytest.mark.parametrize(("fleet", "job"), [*CASES, ROOM])
+@pytest.mark.parametrize(("fleet", "job"), CASES)
 def test_an_endless_batch_job_adds_at_most_one_replica(fleet, job):
     assert run(fleet, job).batch_requests > 100
     assert added_replicas(run(fleet), run(fleet, job), max) <= 1
@@ -54,9 +45,11 @@ def test_a_batch_job_does_not_delay_the_scale_up_for_a_rise_between_two_evaluati
     assert beside.enough_seconds <= without.enough_seconds < inf
 
 
-def test_from_the_same_fleet_size_a_batch_job_does_not_change_the_scale_up_of_servers_with_large_batches():
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_from_the_same_fleet_size_a_batch_job_does_not_change_the_scale_up_of_servers_with_large_batches(seed):
+    # Any earlier, the run without the job has surplus replicas from its start, which postpone its scale-up.
     phases = {**PHASES, "before": 900.0}
-    without, beside = (run_job("room", job, 1, has_history=False, phases=phases) for job in (None, JOBS["prompts"]))
+    without, beside = (run_job("room", job, seed, has_history=False, phases=phases) for job in (None, JOBS["prompts"]))
     assert beside.replicas["before"][-1] == without.replicas["before"][-1]
     assert added_replicas(without, beside, max) <= 1
     assert beside.first_seconds <= without.first_seconds
@@ -65,3 +58,30 @@ def test_from_the_same_fleet_size_a_batch_job_does_not_change_the_scale_up_of_se
 
 def test_without_the_low_priority_counters_a_batch_job_delays_the_scale_up():
     assert run("few", "small", reports=False).enough_seconds > run("few").enough_seconds
+
+
+@pytest.mark.parametrize(
+    ("fleet", "job", "seed", "before_seconds", "rise"),
+    [
+        pytest.param("computing", "answers", 2, 724.0, Rise(0.2, 0.6), id="throughput-lags-admissions"),
+        pytest.param("computing", "small", 2, 724.0, Rise(0.6, 0.95), id="job-saturates-the-servers"),
+        pytest.param("slots", "large", 3, 900.0, Rise(0.2, 0.6), id="job-keeps-a-substantial-share"),
+    ],
+)
+def test_a_batch_job_adds_at_most_one_replica_to_a_rise_that_fits_the_fleet(fleet, job, seed, before_seconds, rise):
+    phases = {**PHASES, "before": before_seconds, "peak": 300.0}
+    runs = (run_job(fleet, one, seed, has_history=False, phases=phases, rise=rise) for one in (None, JOBS[job]))
+    assert added_replicas(*runs, max) <= 1
+
+
+def test_the_control_run_is_reported_but_not_checked(capsys):
+    main(["--fleets", "few", "--jobs", "small", "--phases", "60", "30", "15", "--control"])
+    output = capsys.readouterr().out
+    assert "cases of 1 in which" in output
+    assert output.splitlines()[-1].startswith("control")
+
+
+@pytest.mark.parametrize("arguments", ["--peak-load 0.5", "--ramp 900", "--phases 420 90 0"])
+def test_an_impossible_rise_is_rejected(arguments):
+    with pytest.raises(SystemExit):
+        main(arguments.split())

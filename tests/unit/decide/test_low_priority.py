@@ -23,12 +23,14 @@ IDLE_POLICY = policy(scaling={**SCALING, "minReplicas": 0, "idleAfter": "1m"}, *
 class Service:
     """Four servers behind a gateway. Each request takes a second, and the servers count all priorities alike."""
 
-    def __init__(self, rules, prompt_bytes=1000):
+    def __init__(self, rules, prompt_bytes=1000, cpu=0.5):
+        self.cpu = cpu
         self.rules = rules
         self.prompt_bytes = prompt_bytes
         self.memory = NOTHING
         self.counters = AdmissionCounters(since=0.0)
         self.at = 1000.0
+        self.names = "abcd"
 
     def tick(self, *, rps=40, batch_rps=0, direct_rps=0, refused_rps=0, latency=0.1, gauges=None, **readings):
         before = self.counters
@@ -45,7 +47,8 @@ class Service:
         )
         counters = replace(self.counters, **gauges or {})
         self.at += INTERVAL
-        servers = [instance(name, rate=(rps + batch_rps + direct_rps) / 4, latency=latency) for name in "abcd"]
+        server_rps = (rps + batch_rps + direct_rps) / 4
+        servers = [instance(name, rate=server_rps, cpu=self.cpu, latency=latency) for name in self.names]
         readings = {"admission": Known(counters), "hpa": hpa(4, 40), "scale": scale(4), **readings}
         plan, self.memory = decide(self.rules, snapshot(servers, self.at, **readings), self.memory)
         return plan
@@ -92,11 +95,45 @@ def test_a_rise_that_fits_into_the_share_of_a_batch_job_adds_at_most_one_replica
 
 
 def test_a_batch_job_does_not_inflate_the_learned_capacity_during_a_ramp():
-    service = Service(demand_policy(40, **GATEWAY))
+    service = Service(demand_policy(40, **GATEWAY), cpu=None)
     service.run(30, batch_rps=120, latency=30.0)
     for rps in range(44, 84, 4):
         service.tick(rps=rps, batch_rps=160 - rps, latency=30.0)
     assert service.memory.replicas.capacity.safe_throughput <= 80 / 4
+
+
+def test_the_latency_beside_a_batch_job_does_not_enlarge_the_capacity_probe():
+    service = Service(policy(scaling=SCALING, slo={"latency": "1s"}, **GATEWAY), cpu=None)
+    service.run(60, batch_rps=120, latency=30.0)
+    assert service.memory.replicas.capacity.safe_throughput == pytest.approx(1.25 * 40 / 4)
+
+
+def test_losing_replicas_beside_a_batch_job_does_not_raise_the_learned_capacity():
+    service = Service(demand_policy(40, **GATEWAY), cpu=None)
+    before = service.run(30, batch_rps=120)
+    service.names = "ab"
+    assert service.tick(batch_rps=120).capacity == before.capacity
+
+
+def test_an_overload_requests_no_replicas_for_the_slots_that_a_batch_job_is_about_to_free():
+    without, beside = (Service(policy(scaling=SCALING, **GATEWAY)) for _ in range(2))
+    without.run(30)
+    beside.run(30, batch_rps=40)
+    expected = without.run(2, rps=80, refused_rps=80)
+    plan = beside.run(2, refused_rps=120, gauges={"low_priority_in_flight": 40})
+    assert change(plan, "minReplicas") is not None
+    assert plan.desired_replicas <= expected.desired_replicas + 1
+
+
+def test_the_ceiling_after_a_saturation_includes_the_throughput_of_a_batch_job():
+    ceilings = []
+    for batch_rps in (0, 15):
+        service = Service(policy(scaling=SCALING, slo={"latency": "1s"}, **GATEWAY))
+        load = {"rps": 100 - batch_rps, "batch_rps": batch_rps}
+        service.run(12, **load)
+        service.run(4, latency=3.0, gauges={"waiting": 1}, **load)
+        ceilings.append(service.memory.replicas.capacity.throughput_ceiling)
+    assert ceilings == pytest.approx([0.85 * 100 / 4] * 2)
 
 
 @pytest.mark.parametrize("gauge", ["low_priority_waiting", "low_priority_in_flight"])

@@ -65,6 +65,8 @@ def overload_floor(view: ServiceView) -> Floor | None:
     if view.admission is None or overload is None or not view.admission.warm.admitted:
         return None
     factor, replicas = _load_factor(view), view.admission.warm.replicas
+    if view.low_priority is not None:  # the replicas serve more once a batch job's remaining requests have finished
+        factor = max(factor * (1.0 - view.low_priority.latest_slot_share), 1.0)
     needed = ceil(replicas * factor / UTILISATION_TARGET)
     return Floor(needed, overload.and_(Code.OfferedLoad(factor=factor, replicas=replicas, needed=needed)))
 

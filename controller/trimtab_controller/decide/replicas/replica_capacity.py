@@ -96,7 +96,7 @@ def learn_capacity(
     slo_share = view.level.latency / view.policy.spec.slo.latency
     if state is None:
         state = _initial_state(view.now, load, slo_share, replicas_would_help=replicas_would_help)
-        return _credit_batch_load(view, state, _admitted_throughput(view, load))
+        return _credit_batch_load(view, state, load)
     if state.tokens_per_request == 1.0 and load.tokens_per_request != 1.0:
         state = _convert_to_tokens(state, load.tokens_per_request)  # a warm start counts only requests
     elapsed_seconds = min(view.now - state.at, view.policy.spec.signals.window)
@@ -104,33 +104,42 @@ def learn_capacity(
         return state
     state = _follow_revision(state, serving_revision(view), load)
     updated = _update_averages(view, state, load, slo_share, elapsed_seconds)
-    updated = _credit_batch_load(view, updated, load.throughput)
+    updated = _credit_batch_load(view, updated, load)
     if updated.safe_throughput and replicas_would_help:
         updated = _raise_to(updated, SATURATED_SHARE * load.throughput)
     return _probe_or_back_off(view, state, updated, load, elapsed_seconds, replicas_would_help=replicas_would_help)
 
 
-def _credit_batch_load(view: ServiceView, state: CapacityState, throughput: float) -> CapacityState:
+def _credit_batch_load(view: ServiceView, state: CapacityState, load: _Load) -> CapacityState:
     """Raise the lower bound above the other requests' throughput at once while a batch job is served."""
     headroom = measure_headroom(view, state.errors)
     # A rise uses up the room that the job has shown, so crediting it would lift the bound beyond the capacity.
-    if view.low_priority is not None and not view.low_priority.is_load_rising:
+    if view.low_priority is not None and view.low_priority.has_lasting_spare_capacity:
         headroom = credit_spare_capacity(view, headroom)
     if not view.has_batch_load or headroom is not Headroom.AMPLE or is_capacity_measured(state, view):
         return state
-    return _raise_to(state, AMPLE_PROBE_FACTOR * throughput)
+    return _raise_to(state, AMPLE_PROBE_FACTOR * _admitted_throughput(view, state, load))
 
 
-def _admitted_throughput(view: ServiceView, load: _Load) -> float:
+def _admitted_throughput(view: ServiceView, state: CapacityState, load: _Load) -> float:
     """Return the throughput per replica that the requests admitted beside a batch job amount to.
 
-    A job that starts slows the other requests down. They accumulate in the batches for minutes, in which their measured
-    throughput understates the load that the fleet already carries.
+    A job slows the other requests down. After it starts or their rate rises, they accumulate in the batches for
+    minutes, in which their measured throughput understates the load that the fleet already carries.
     """
-    if view.low_priority is None or not view.low_priority.has_spare_capacity:
+    low_priority = view.low_priority
+    if view.admission is None or low_priority is None or not low_priority.has_lasting_spare_capacity:
         return load.throughput
-    admitted_rps = view.low_priority.admitted_rps / len(view.serving)
-    return max(admitted_rps * load.tokens_per_request, load.throughput)
+    # Replicas that have just left served a part of those requests.
+    replicas = max(totals.replicas for totals in view.admission.state.totals)
+    admitted_rps = low_priority.admitted_rps / replicas
+    return max(admitted_rps * state.tokens_per_request, load.throughput)
+
+
+def _total_throughput(view: ServiceView, load: _Load) -> float:
+    """Return the throughput per replica including low-priority requests, which take part in saturating it."""
+    other_share = 1.0 if view.low_priority is None else 1.0 - view.low_priority.slot_share
+    return load.throughput / other_share if other_share else load.throughput
 
 
 def _probe_or_back_off(
@@ -159,7 +168,7 @@ def _probe_or_back_off(
     elif overload_reason(view) is not None:
         state = _back_off_for_admission(state, view)
     elif slo_share > 1.0 and replicas_would_help and not is_load_rising and not _is_slow_for_its_prompts(view):
-        state = _back_off_from_peak(state)
+        state = _back_off_from_peak(state, _total_throughput(view, load))
     return state
 
 
@@ -261,7 +270,7 @@ def without_ceiling(state: CapacityState) -> CapacityState:
     return replace(state, throughput_ceiling=None, has_saturated=False)
 
 
-def _back_off_from_peak(state: CapacityState, current_throughput: float = 0.0) -> CapacityState:
+def _back_off_from_peak(state: CapacityState, current_throughput: float) -> CapacityState:
     """Back off from the highest recent throughput, but not far below the typical one."""
     peak = max(_peak_throughput(state), current_throughput)
     return _back_off(state, max(BACKOFF_FACTOR * peak, MIN_CEILING_SHARE * state.typical_throughput))
@@ -285,7 +294,8 @@ def _probe_upwards(view: ServiceView, state: CapacityState, headroom: Headroom, 
     factor = PROBE_FACTOR if reports_utilisation(view) else AMPLE_PROBE_FACTOR
     latency = view.level.latency or 0.0
     slo_seconds = view.policy.spec.slo.latency
-    if latency >= AMPLE_SLO_SHARE * slo_seconds:
+    # Beside a batch job, the latency is only an estimate, which does not justify a larger step.
+    if latency >= AMPLE_SLO_SHARE * slo_seconds and not view.has_batch_load:
         factor = max(PROBE_FACTOR, min(SOME_SLO_SHARE / (latency / slo_seconds), MAX_PROBE_FACTOR))
     safe_throughput = state.safe_throughput + weight * max(factor * peak - state.safe_throughput, 0.0)
     state = replace(state, safe_throughput=safe_throughput)
