@@ -9,7 +9,7 @@ import argparse
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 from random import Random
 from statistics import fmean
@@ -18,6 +18,7 @@ from typing import Any
 from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths, Turn, User, Workload
 from bench.report import Report
 from bench.simulated_gateway.fleets import Fleet, Result, Sender
+from lab.llm.profile import PROFILE
 from lab.llm.prompts import BLOCK_TOKENS, chain_blocks
 
 FLOOD = Sender("background", retries=True)
@@ -29,6 +30,12 @@ BACKGROUNDS = {
     "200 in, 1,500 out": (700, 200, 1500),
 }
 """The workers of each background, and their input and output tokens."""
+TWO_SERVERS = replace(WORKLOADS["flood"], seconds=600.0, warm_up_share=1 / 6, speeds=(1.0, 1.0), load=0.5)
+TWO_SERVER_VARIANTS = {
+    "streams": {},
+    "ITL of 50 ms": {"profile": replace(PROFILE, itl_slo_seconds=0.05)},
+    "no streams": {"is_streaming": False},
+}
 LOADS_ON_FOUR = {"chats": (0.6, 2.0), "system-prompts": (4.0, 8.0), "agents": (20, 42)}
 """For each workload, a load that four servers can take, and one that they cannot."""
 
@@ -101,6 +108,26 @@ def compare_backgrounds(report: Report, play: Play) -> None:
                 report.check(f"{scene}: within the SLO", result.within_slo, ">= 0.9", result.within_slo >= 0.9)
 
 
+def compare_two_servers(report: Report, play: Play) -> None:
+    senders = {"flood": FLOOD, "batch": BATCH}
+    for variant, size, kind, gateways in product(TWO_SERVER_VARIANTS, BACKGROUNDS, senders, (1, 3)):
+        options = TWO_SERVER_VARIANTS[variant]
+        has_streams = options.get("is_streaming", True)
+        sender = senders[kind] if has_streams else senders[kind]._replace(is_streaming=False)
+        workers_on_eight, *tokens = BACKGROUNDS[size]
+        shape = (workers_on_eight // 4, *tokens, 50.0)
+        result = play(TWO_SERVERS, shape, sender, gateways=gateways, tenants=2, **options)
+        scene = f"{variant}, {kind}, {size}, {gateways} gateways"
+        report.row(
+            scene=scene,
+            in_slo_pct=100 * result.within_slo,
+            in_deadline_pct=100 * result.within_deadline,
+            background_rps=result.background_rps,
+        )
+        share = result.within_slo if has_streams else result.within_deadline
+        report.check(f"{scene}: within the {'SLO' if has_streams else 'deadline'}", share, ">= 0.9", share >= 0.9)
+
+
 def compare_tenants(report: Report, play: Play) -> None:
     for name, load in (("system-prompts", 20.0), ("chats", 2.5)):
         workload = replace(WORKLOADS[name], load=load)
@@ -123,6 +150,7 @@ COMPARISONS = {
     "ranks": compare_ranks,
     "speeds": compare_speeds,
     "backgrounds": compare_backgrounds,
+    "two-servers": compare_two_servers,
     "tenants": compare_tenants,
     "day": compare_day,
 }

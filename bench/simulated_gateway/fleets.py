@@ -20,11 +20,14 @@ from lab.sim.server import Server
 from trimtab.balancer.prefix_router import BYTES_PER_TOKEN
 from trimtab.balancer.prompt import BLOCK_ENDS, Prompt
 from trimtab.contract import Admission
+from trimtab_gateway.envoy.token_counts import REPORTED_EVENTS
 from trimtab_gateway.pool.membership import Member
 from trimtab_gateway.request.headers import Request
 
 DRAIN_SECONDS = 120.0
 """How long the requests that were sent during a run may take to end."""
+PROGRESS_POLL_SECONDS = 0.2
+"""How often a timed stream's tokens are counted, since the engine has no event for each."""
 CLIENT_RETRIES = 2
 """A session fails when a later turn is refused more often than this, as with OpenAI's client."""
 
@@ -40,10 +43,16 @@ class Sender(NamedTuple):
 
 
 class Result(NamedTuple):
-    """The requests that were first sent after the warm-up. All but the last two fields leave out the background."""
+    """The requests that were first sent after the warm-up. All but the last two fields leave out the background.
+
+    Attributes:
+        within_deadline: those that ended within the TTFT target plus one ITL target for each token. A client that does
+            not stream sees nothing else.
+    """
 
     goodput_rps: float
     within_slo: float
+    within_deadline: float
     failed_sessions: int
     background_rps: float
     tokens_per_second: float
@@ -60,6 +69,7 @@ class _Call:
     refusals: int = 0
     ended_at: float = inf
     is_within_slo: bool = False
+    is_within_deadline: bool = False
 
 
 class _Attempt:
@@ -99,7 +109,20 @@ class _Attempt:
             self._assignment.on_first_token()
             self._service.hold_queue.on_first_token(self._waiter)
 
+    def report_progress(self, engine: Server, request: EngineRequest, reported: int = 1) -> None:
+        """Poll a timed stream's tokens, and report them as Envoy does."""
+        due = next((events for events in REPORTED_EVENTS if events > reported), None)
+        if due is None or request.finished_at or self._waiter.progress is None or not self._request.is_streaming:
+            return
+        timeline = self._fleet.timeline
+        if (tokens := engine.tokens_of(request, timeline.monotonic())) >= due:
+            self._service.hold_queue.on_tokens(self._waiter, tokens)
+            reported = tokens
+        timeline.call_later(PROGRESS_POLL_SECONDS, partial(self.report_progress, engine, request, reported))
+
     def on_finish(self, request: EngineRequest) -> None:
+        if not self._request.is_streaming:
+            self._service.hold_queue.on_tokens(self._waiter, self._call.turn.output_tokens)
         self._assignment.status = 200
         self._assignment.finish()
         self._service.hold_queue.leave(self._waiter, succeeded=True)
@@ -108,6 +131,8 @@ class _Attempt:
         itl_seconds = (request.finished_at - request.first_token_at) / request.output_tokens
         meets_ttft = request.first_token_at - call.sent_at <= profile.ttft_slo_seconds
         call.is_within_slo = meets_ttft and itl_seconds <= profile.itl_slo_seconds
+        deadline = call.sent_at + profile.ttft_slo_seconds + request.output_tokens * profile.itl_slo_seconds
+        call.is_within_deadline = request.finished_at <= deadline
         call.ended_at = request.finished_at
         self._fleet.schedule(call.user, call.sender)
 
@@ -117,6 +142,7 @@ class Fleet:
 
     Args:
         tenants: the equal tenants that share the measured requests.
+        is_streaming: whether the measured requests are streamed.
         announces_ranks: whether the gateways know the servers' ranks.
     """
 
@@ -127,6 +153,7 @@ class Fleet:
         has_admission: bool = True,
         gateways: int = 1,
         tenants: int = 1,
+        is_streaming: bool = True,
         announces_ranks: bool = True,
         profile: ServerProfile = PROFILE,
         engine_type: type[Server] = Server,
@@ -138,7 +165,7 @@ class Fleet:
         self.timeline = Timeline()
         self.random = Random(run.name)
         self.tenant_random = Random(f"tenants of {run.name}")
-        self._tenants = tenants
+        self._main = Sender(is_streaming=is_streaming, retries=run.workload.has_agents, tenants=tenants)
         workload = run.workload
         self.profile = profile = replace(profile, kv_cache_tokens=workload.kv_cache_tokens)
         callbacks = {"on_first_token": self._on_first_token, "on_finish": self._on_finish}
@@ -157,7 +184,7 @@ class Fleet:
         workload = self._run.workload
         is_batch = workload.background is not None and workload.background.is_batch
         default_sender = Sender("background", "low" if is_batch else "normal", not is_batch, retries=True)
-        main = Sender(retries=workload.has_agents, tenants=self._tenants)
+        main = self._main
         for user in self._run.users():
             self.schedule(user, main)
         for user in self._run.background_users() if background is None else background:
@@ -171,6 +198,7 @@ class Fleet:
         return Result(
             goodput_rps=good / seconds,
             within_slo=good / len(measured),
+            within_deadline=sum(call.is_within_deadline for call in measured) / len(measured),
             failed_sessions=sum(call.turn.is_later_turn and call.refusals > CLIENT_RETRIES for call in measured),
             background_rps=sum(call.sender is not main for call in ended) / seconds,
             tokens_per_second=sum(call.turn.input_tokens + call.turn.output_tokens for call in ended) / seconds,
@@ -194,6 +222,7 @@ class Fleet:
         self._attempts[id(request)] = attempt
         engine.advance_to(now)
         engine.submit(request)
+        attempt.report_progress(engine, request)
         self._set_timer(engine)
 
     def _set_timer(self, engine: Server) -> None:

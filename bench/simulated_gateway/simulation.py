@@ -12,6 +12,7 @@ from bench.simulated_gateway.scenes import Scene, Traffic
 from lab.sim.step_engine import Sequence, StepEngine
 from trimtab.balancer.prompt import Prompt
 from trimtab.contract import Admission
+from trimtab_gateway.envoy.token_counts import REPORTED_EVENTS
 from trimtab_gateway.pool.membership import Member
 from trimtab_gateway.request.headers import RETRY_COUNT_HEADER, Request
 
@@ -39,6 +40,7 @@ class Call:
         self._delay_seconds = FRONTEND_SECONDS + traffic.delay_seconds * (random.random() < traffic.delayed_share)
         is_withheld = random.random() < traffic.withheld_share
         self._shown_token = max(round(traffic.withheld_part * self._output_tokens), 1) if is_withheld else 1
+        self._reported_events = {self._shown_token + events - 1: events for events in REPORTED_EVENTS}
         headers = {":method": "POST", ":path": "/v1/responses", "x-trimtab-priority": traffic.priority}
         headers["x-trimtab-tenant"] = traffic.tenant
         self._request = Request(headers, True, is_streaming=traffic.is_streaming, may_withhold_output=traffic.has_tools)
@@ -68,7 +70,7 @@ class Call:
 
     def _reach_engine(self) -> None:
         engine = min(self._simulation.engines[self._assignment.address], key=lambda engine: engine.load)
-        reported = frozenset({1, self._shown_token, self._output_tokens})
+        reported = frozenset({1, self._shown_token, self._output_tokens, *self._reported_events})
         engine.submit(Sequence(self._input_tokens, self._output_tokens, self._on_token, reported))
 
     def _on_token(self, number: int) -> None:
@@ -80,7 +82,11 @@ class Call:
             if self._request.is_streaming:
                 self._assignment.on_first_token(may_be_withheld=self._request.may_withhold_output)
             queue.on_first_token(self._waiter)
+        if self._request.is_streaming and number in self._reported_events:
+            queue.on_tokens(self._waiter, self._reported_events[number])
         if number == self._output_tokens:
+            if not self._request.is_streaming:
+                queue.on_tokens(self._waiter, number)
             self._assignment.status = 200
             self._assignment.finish()
             queue.leave(self._waiter, succeeded=True)

@@ -177,6 +177,15 @@ class Server:
         event_step, step_seconds = self._next_event()
         return self.at + (event_step - self._step) * step_seconds
 
+    def tokens_of(self, request: Request, now: float) -> int:
+        """Return a running request's output tokens at a time before the next event; 0 if it is not running."""
+        last_step = next((step for step, _, running in self.batch if running is request), None)
+        if last_step is None:
+            return 0
+        _, step_seconds = self._next_event()
+        step = self._step + (now - self.at) / step_seconds
+        return int(request.output_tokens - (last_step - step))
+
     def scrape(self) -> ServerMetrics:
         """Return the metrics at the server's current time."""
         return ServerMetrics(

@@ -9,15 +9,17 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
+from math import inf
 from weakref import WeakKeyDictionary
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission.gates.batch_slots import BatchSlots
 from trimtab_gateway.admission.gates.prefill_time import DEFAULT_SECONDS_PER_BYTE, Sample
+from trimtab_gateway.admission.interference import DECODE_SHARE, Interference
 from trimtab_gateway.admission.permits import Permit, PermitLedger
 from trimtab_gateway.admission.server_windows import PATIENCE_SHARE
 from trimtab_gateway.admission.tenants import ACTIVE_SECONDS, Tenant, Tenants
-from trimtab_gateway.admission.timing import DecayingRatio, first_token_slo_seconds, itl_slo_seconds
+from trimtab_gateway.admission.timing import first_token_slo_seconds
 from trimtab_gateway.pool.pool import Pool
 
 MIN_FLOOD_REQUESTS = 2
@@ -26,14 +28,12 @@ SAMPLES = 64
 """The first tokens that are kept for a tenant. Fewer may all have queued behind the prompts of other gateways."""
 RATE_QUANTILE = 0.05
 """Picks the prefill time from recent first tokens. More counts queueing too; 0 trusts one unexpected cache hit."""
-SATURATED_SHARE = 0.8
-"""Prefills that take this share of the time slow down responses fivefold. Less holds back a bearable load."""
-SATURATION_SECONDS = 10.0
-"""The time constant of that share. A shorter one mistakes a few long prompts for saturation."""
 REVIEW_SLOS = 4.0
 """The interval of reviews, in first-token targets. Less mistakes the pause before a retry for a flood's end."""
 RESUME_SLOS = 2 * REVIEW_SLOS
 """A flood that starts this soon after the last one has resumed. Its retries yield for half of that time."""
+DETECTION_SECONDS = 60.0
+"""Extends that time by what slow responses need to show. With less, a few workers are let back in at every review."""
 REVIEW_BACKOFF = 4.0
 """Multiplies that interval when a flood resumes. With less, it delays the other tenants more often."""
 MAX_REVIEW_SECONDS = 300.0
@@ -61,13 +61,16 @@ class _Review:
 class FloodDetector:
     """Judges one service by this gateway's requests. Times are monotonic."""
 
-    def __init__(self, pool: Pool, ledger: PermitLedger, batch_slots: BatchSlots, tenants: Tenants) -> None:
+    def __init__(
+        self, pool: Pool, ledger: PermitLedger, batch_slots: BatchSlots, interference: Interference, tenants: Tenants
+    ) -> None:
         self._tenants = tenants
         self._pool = pool
         self._ledger = ledger
         self._batch_slots = batch_slots
+        self._interference = interference
         self._offered_bytes = 0
-        self._admitted_bytes = DecayingRatio(SATURATION_SECONDS)
+        self._late_response_at = -inf
         self._reviews: WeakKeyDictionary[Tenant, _Review] = WeakKeyDictionary()
         self._samples: deque[tuple[str | None, Sample]] = deque(maxlen=2 * SAMPLES)
         """The latest first tokens, with their tenants. No tenant has more than half of the entries."""
@@ -87,10 +90,9 @@ class FloodDetector:
         if not 0 < retry_count <= SDK_RETRIES:
             self._offered_bytes += uncached_bytes
 
-    def record_admission(self, permit: Permit, now: float) -> None:
-        """Count a prompt that is sent to an engine, unless it has low priority."""
-        if permit.tenant is not None:
-            self._admitted_bytes.add(permit.uncached_bytes, 1.0, now)
+    def record_late_response(self, now: float) -> None:
+        """Note that a response that was not streamed has waited for a batch slot."""
+        self._late_response_at = now
 
     def record_first_token(self, permit: Permit, sample: Sample) -> None:
         """Learn how fast the engines prefill, assuming that each gateway had queued as much text as this one."""
@@ -104,15 +106,15 @@ class FloodDetector:
     def must_yield(self, tenant: Tenant, rules: Admission, now: float, *, is_retry: bool) -> bool:
         """Start or end the flood of a tenant above its share, and return whether its new request has to yield."""
         slo_seconds = first_token_slo_seconds(rules)
-        rates = sorted(sample.seconds_per_byte for _, sample in self._samples) or [DEFAULT_SECONDS_PER_BYTE]
-        seconds_per_byte = rates[int(RATE_QUANTILE * len(rates))]
+        seconds_per_byte = self._seconds_per_byte()
         # A tenant's first tokens may be withheld, so only those of others show what its requests in flight cost.
         has_reference = any(name != tenant.name for name, _ in self._samples)
         pending_bytes = self._ledger.pending_bytes(tenant.name) if has_reference else 0
         backlog_seconds = seconds_per_byte * (tenant.waiting_bytes + pending_bytes) / self._own_engines
         is_overloading = (
             backlog_seconds > slo_seconds
-            or (has_reference and self._stalls_responses(tenant, seconds_per_byte, rules, now))
+            # A few workers with long prompts and short responses stall the others without building a queue.
+            or (self._interference.is_saturated(now) and self._tenants.sends_most_text(tenant, now))
             or self._fills_batches(tenant, slo_seconds, now)
         )
         if now < tenant.floods_until:
@@ -125,18 +127,11 @@ class FloodDetector:
         retry_seconds = REVIEW_SLOS * slo_seconds if is_retry else 0.0
         return now < tenant.floods_until + retry_seconds
 
-    def _stalls_responses(self, tenant: Tenant, seconds_per_byte: float, rules: Admission, now: float) -> bool:
-        """Return whether long prefills, most of them a tenant's, leave the engines little time for decoding.
-
-        A few workers with long prompts and short responses do that without building a queue.
-        """
-        # The time that even the fastest first token takes may be spent outside the engine.
-        fixed_seconds = min(sample.seconds for _, sample in self._samples)
-        if seconds_per_byte * self._admitted_bytes.value <= max(fixed_seconds, itl_slo_seconds(rules)):
-            return False
-        recent_bytes = self._admitted_bytes.total(now)
-        prefill_share = seconds_per_byte * recent_bytes / (SATURATION_SECONDS * self._own_engines)
-        return prefill_share > SATURATED_SHARE and self._tenants.sends_most_text(tenant, now)
+    def _seconds_per_byte(self) -> float:
+        """Return an optimistic estimate of the prefill time, from first tokens if there are any."""
+        if rates := sorted(sample.seconds_per_byte for _, sample in self._samples):
+            return rates[int(RATE_QUANTILE * len(rates))]
+        return min(DEFAULT_SECONDS_PER_BYTE, self._interference.max_seconds_per_byte)
 
     def _fills_batches(self, tenant: Tenant, slo_seconds: float, now: float) -> bool:
         """Return whether a tenant has more requests than the engines are known to run, at the expense of others."""
@@ -148,12 +143,15 @@ class FloodDetector:
         has_flooded = now - tenant.floods_until < ACTIVE_SECONDS
         if has_flooded and sum(engine.stats.fleet_requests() for engine in engines) >= slots:
             return True
+        if now - self._late_response_at < ACTIVE_SECONDS and self._tenants.has_most_work(tenant):
+            return True
         return self._ledger.longest_wait_of_others(tenant.name, now) > PATIENCE_SHARE * slo_seconds
 
     def _first_interval(self, tenant: Tenant, slo_seconds: float, now: float) -> float:
         """Return the time until a flood's first review, which is longer if the last one has ended it too early."""
         last = self._reviews.get(tenant)
-        if last is not None and last.has_ended_flood and now - tenant.floods_until < RESUME_SLOS * slo_seconds:
+        resume_seconds = RESUME_SLOS * slo_seconds + DETECTION_SECONDS
+        if last is not None and last.has_ended_flood and now - tenant.floods_until < resume_seconds:
             return min(REVIEW_BACKOFF * last.interval_seconds, MAX_REVIEW_SECONDS)
         return min(REVIEW_SLOS * slo_seconds, MAX_REVIEW_SECONDS)
 
@@ -168,8 +166,10 @@ class FloodDetector:
         elapsed_seconds = now - review.started_at
         if elapsed_seconds < review.interval_seconds:
             return
-        prefill_seconds = review.seconds_per_byte * (self._offered_bytes - review.offered_bytes) / self._own_engines
-        if may_end and tenant.refusals > review.refusals and prefill_seconds < elapsed_seconds:
+        bytes_per_second = (self._offered_bytes - review.offered_bytes) / (self._own_engines * elapsed_seconds)
+        delay_share = bytes_per_second * (self._interference.seconds_per_byte(now) or 0.0)
+        fits_fleet = bytes_per_second * review.seconds_per_byte < 1.0 and delay_share < 1.0 - DECODE_SHARE
+        if may_end and tenant.refusals > review.refusals and fits_fleet:
             tenant.floods_until = now
             review.has_ended_flood = True
         else:

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from math import inf
 
 from trimtab.balancer.prompt import least_uncached_bytes
 from trimtab.contract import Admission
 from trimtab_gateway.admission.floods import FloodDetector
-from trimtab_gateway.admission.gates import prefill_time, working_set
-from trimtab_gateway.admission.gates.batch_slots import BatchSlots
+from trimtab_gateway.admission.gates import long_prefill, prefill_time, working_set
+from trimtab_gateway.admission.gates.batch_slots import INITIAL_REQUESTS, BatchSlots
+from trimtab_gateway.admission.interference import Interference
 from trimtab_gateway.admission.permits import HIDDEN_SUFFIX, Permit, PermitLedger
 from trimtab_gateway.admission.server_queues import CLAIMS_PER_ROUND, ServerQueues
 from trimtab_gateway.admission.server_windows import PATIENCE_SHARE
@@ -38,14 +40,20 @@ class Gatekeeper:
         self._server_queues = server_queues
         self._prefill_time = prefill_time.PrefillTime()
         self._batch_slots = BatchSlots()
+        self.interference = Interference(pool)
         self._working_set = working_set.WorkingSet(pool)
         self._protected_at = self._yielded_at = -inf
+        self._stalled: set[Server] = set()
         self.tenants = Tenants()
-        self._floods = FloodDetector(pool, ledger, self._batch_slots, self.tenants)
+        self._floods = FloodDetector(pool, ledger, self._batch_slots, self.interference, self.tenants)
 
     def protects_requests(self, now: float) -> bool:
         """Return whether this gateway has recently had a request that does not yield."""
         return now - self._protected_at < ACTIVE_SECONDS
+
+    def _is_shared(self, now: float) -> bool:
+        """Return whether any gateway has recently had a request that does not yield."""
+        return self.protects_requests(now) or self._ledger.protects_elsewhere
 
     def exceeds_share(self, waiter: Waiter, now: float) -> bool:
         """Return whether a request's tenant has more than its share."""
@@ -89,11 +97,14 @@ class Gatekeeper:
                 working_set.YIELDING_SHARE if waiter.yield_reason else working_set.EVICTED_SESSION_SHARE
             )
 
-    def let_pass(self, waiters: Sequence[Waiter], taken: Mapping[str, float], now: float) -> set[Waiter]:
+    def let_pass(
+        self, waiters: Sequence[Waiter], taken: Mapping[str, float], rules: Admission, now: float
+    ) -> set[Waiter]:
         """Move the gated requests, given in the order of their rank, to engines with room. Return those that fit."""
         booked_until = dict(self._ledger.booked_until)
         claimed: Counter[str] = Counter()
         engines = [engine for engine in self._pool.serving_engines() if engine.tier is not Tier.STALLED]
+        slo_seconds = first_token_slo_seconds(rules)
         passed = set()
         searches = 0
         spare: tuple[Sequence[Server], Gate] | None = None
@@ -107,6 +118,11 @@ class Gatekeeper:
                 if not candidates:
                     continue
                 candidates = [engine for engine in candidates if taken.get(waiter.resource_at(engine), 0.0) < 1.0]
+                if self._is_shared(now):
+                    cost_on = partial(self._cost_seconds, waiter, now)
+                    candidates = long_prefill.keep(
+                        candidates, engines, cost_on, booked_until, now, slo_seconds=slo_seconds
+                    )
             searches += 1
             if engine := self._choose_engine(waiter, candidates, claimed, now):
                 passed.add(waiter)
@@ -123,10 +139,14 @@ class Gatekeeper:
     def booking_seconds(self, waiter: Waiter, now: float) -> float:
         """Return for how long a request books its engine. While all requests yield, none needs a gap."""
         assert waiter.server is not None  # noqa: S101 - it is set before any claim
+        if self._is_shared(now):
+            return self._cost_seconds(waiter, now, waiter.server) / prefill_time.MAX_PREFILL_SHARE
         seconds = self._prefill_time.seconds_for(waiter.server, waiter.uncached_bytes)
-        if self.protects_requests(now) or self._ledger.protects_elsewhere:
-            return seconds / prefill_time.MAX_PREFILL_SHARE
         return seconds if self._prefill_time.is_known else 0.0
+
+    def _cost_seconds(self, waiter: Waiter, now: float, engine: Server) -> float:
+        """Return for how long a request's prompt would delay the responses on an engine."""
+        return self._prefill_time.cost_seconds(engine, waiter.uncached_bytes, self.interference, now)
 
     def record_admission(self, waiter: Waiter, permit: Permit, taken: Mapping[str, float], now: float) -> None:
         """Note what a request meets on its engine, given the shares of the windows that were `taken` before it."""
@@ -140,7 +160,12 @@ class Gatekeeper:
         permit.queued_bytes = sum(each.uncached_bytes for each in queued if not each.is_hidden)
         permit.prefill_seconds = self._prefill_time.seconds_for(engine, waiter.uncached_bytes)
         permit.backlog_seconds = max(self._backlog_seconds(engine, taken), self._booked_seconds(engine, now))
-        self._floods.record_admission(permit, now)
+        if waiter.is_low_priority:
+            self.tenants.add_low_priority_prompt(waiter.uncached_bytes, now)
+        is_bulk = waiter.tenant is None or self.tenants.sends_most_text(waiter.tenant, now)
+        waiter.progress = self.interference.record_admission(
+            waiter.uncached_bytes, now, is_streaming=waiter.request.is_streaming, is_bulk=is_bulk
+        )
         if waiter.prompt is not None and not waiter.is_low_priority:
             self._working_set.record(engine, waiter.prompt, now, is_later_turn=waiter.request.is_later_turn)
 
@@ -155,15 +180,47 @@ class Gatekeeper:
         seconds = now - permit.granted_at
         margin_seconds = PATIENCE_SHARE * first_token_slo_seconds(rules)
         is_late = seconds > permit.backlog_seconds + 2 * permit.prefill_seconds + margin_seconds
-        if self._prefill_time.is_known:
+        if self._prefill_time.is_known and (is_late or self._may_grow_batches(now)):
             self._batch_slots.record_first_token(engine, permit.met_requests, now, is_late=is_late)
         sample = prefill_time.measure(permit, freed_permits, now)
         self._prefill_time.record_first_token(engine, sample, was_alone=permit.was_alone)
         self._floods.record_first_token(permit, sample)
 
+    def record_tokens(self, waiter: Waiter, tokens: int, rules: Admission, now: float) -> None:
+        """Learn from the number of output tokens that a timed response has reached."""
+        engine = waiter.server
+        last = waiter.progress
+        if engine is None or last is None or tokens <= last.tokens:
+            return
+        if waiter.request.is_streaming:
+            waiter.progress = self.interference.record_stream(engine, last, tokens, rules, now)
+        elif waiter.permit is not None:
+            waiter.progress = None
+            self.interference.record_response(engine, last, tokens, rules, now, permit=waiter.permit)
+            met_requests = waiter.permit.met_requests
+            if met_requests > INITIAL_REQUESTS and self.interference.has_waited_for_slot(last, tokens, rules, now):
+                self._batch_slots.record_first_token(engine, met_requests, now, is_late=True)
+                self._floods.record_late_response(now)
+
     def record_response(self, engine: Server, now: float) -> None:
         """Note that a request that was not streamed has succeeded."""
-        self._batch_slots.record_response(engine, now)
+        if self._may_grow_batches(now):
+            self._batch_slots.record_response(engine, now)
+
+    def _may_grow_batches(self, now: float) -> bool:
+        """Return whether the responses leave room for larger batches, which lengthen every engine step."""
+        is_contended = self._is_shared(now) and now - self._yielded_at < ACTIVE_SECONDS
+        return not is_contended or self.interference.delay_share(now) < prefill_time.MAX_PREFILL_SHARE
+
+    def record_stalls(self, names: Iterable[str], now: float) -> None:
+        """Learn that an engine's batch is full from a first token that is overdue at any gateway without a prefill."""
+        engines = filter(None, map(self._pool.engine, names))
+        stalled = {
+            engine for engine in engines if self._prefill_time.is_known and not self._booked_seconds(engine, now)
+        }
+        for engine in stalled - self._stalled:  # only once, or the limit would follow a draining engine down
+            self._batch_slots.record_first_token(engine, engine.stats.fleet_requests(), now, is_late=True)
+        self._stalled = stalled
 
     def _avoid_long_prefills(self, waiter: Waiter, slo_seconds: float, now: float) -> None:
         """Move a request that would miss the SLO behind a long prompt, even if it loses its cached prefix."""
@@ -177,14 +234,14 @@ class Gatekeeper:
             self._server_queues.move_within(waiter, engines, max_detour_factor=inf)
 
     def _booked_seconds(self, engine: Server, now: float) -> float:
-        """Return an upper bound of the prefill time that all gateways have booked on an engine."""
-        return prefill_time.MAX_PREFILL_SHARE * max(self._ledger.booked_until.get(engine.name, now) - now, 0.0)
+        """Return the prefill time that was booked on an engine as of the last round."""
+        return prefill_time.booked_seconds(engine, self._ledger.booked_until, now)
 
     def _with_spare_capacity(
         self, engines: Sequence[Server], booked_until: Mapping[str, float], claimed: Mapping[str, int], now: float
     ) -> tuple[Sequence[Server], Gate]:
         """Return the engines that may get a yielding request, and the gate that keeps it from the others."""
-        with_slots = self._batch_slots.keep(engines, claimed)
+        with_slots = self._batch_slots.keep(engines, claimed, now, is_shared=self._is_shared(now))
         return prefill_time.keep(with_slots, booked_until, now), Gate.PREFILL_TIME if with_slots else Gate.BATCH_SLOTS
 
     def _choose_engine(

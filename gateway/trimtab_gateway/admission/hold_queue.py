@@ -204,6 +204,10 @@ class HoldQueue:
             self._record_outcome(missed_slo=missed_slo)
         self._give_up_permits(waiter)
 
+    def on_tokens(self, waiter: Waiter, tokens: int) -> None:
+        """Learn from the number of output tokens that a response has reached."""
+        self.gatekeeper.record_tokens(waiter, tokens, self.rules or Admission(), self._clock.monotonic())
+
     def leave(self, waiter: Waiter, *, succeeded: bool) -> None:
         """Remove a request whose response has ended or whose client has hung up, and free its permit."""
         now = self._clock.monotonic()
@@ -264,7 +268,9 @@ class HoldQueue:
             for waiter in list(self._awaiting_permits):
                 self._release(waiter, "")
         now = self._clock.monotonic()
-        self._pool.record_stalls(self.ledger.stalled(now) | self.ledger.stalled_elsewhere, now)
+        stalled = self.ledger.stalled(now) | self.ledger.stalled_elsewhere
+        self._pool.record_stalls(stalled, now)
+        self.gatekeeper.record_stalls(stalled, now)
         # Under overload, such a prompt would delay others and evict their caches, only to miss the SLO itself.
         is_shedding = self._planner.is_shedding(now)
         taken = self.ledger.taken(now)
@@ -363,7 +369,7 @@ class HoldQueue:
     def _without_gated(self, ranked: Sequence[Waiter], taken: Mapping[str, float], now: float) -> Sequence[Waiter]:
         """Leave out the requests for which no engine has spare capacity."""
         gated = [w for w in ranked if w.is_gated and self._server_queues.keep_enqueued(w, taken)]
-        held = set(gated) - self.gatekeeper.let_pass(gated, taken, now) if gated else ()
+        held = set(gated) - self.gatekeeper.let_pass(gated, taken, self.rules or Admission(), now) if gated else ()
         return [waiter for waiter in ranked if waiter not in held] if held else ranked
 
     def _claim_of(self, now: float, waiter: Waiter) -> Claim:

@@ -64,6 +64,7 @@ class Tenants:
         self._retries: deque[tuple[float, Tenant, int]] = deque()
         self._work = 0
         self._recent_bytes = DecayingRatio(ACTIVE_SECONDS)
+        self._low_priority_bytes = DecayingRatio(ACTIVE_SECONDS)
 
     def __len__(self) -> int:
         return len(self._busy) + len(self._idle)
@@ -80,6 +81,10 @@ class Tenants:
         self._add_work(tenant, uncached_bytes)
         tenant.recent_bytes.add(uncached_bytes, 1.0, now)
         self._recent_bytes.add(uncached_bytes, 1.0, now)
+
+    def add_low_priority_prompt(self, uncached_bytes: int, now: float) -> None:
+        """Count text that belongs to no tenant, so that none is blamed for the delay that it causes."""
+        self._low_priority_bytes.add(uncached_bytes, 1.0, now)
 
     def _add_work(self, tenant: Tenant, uncached_bytes: int) -> None:
         """Change a tenant's open work."""
@@ -126,7 +131,11 @@ class Tenants:
 
     def sends_most_text(self, tenant: Tenant, now: float) -> bool:
         """Return whether a tenant has recently sent more uncached text than all others together."""
-        return 2 * tenant.recent_bytes.total(now) > self._recent_bytes.total(now)
+        return 2 * tenant.recent_bytes.total(now) > self._recent_bytes.total(now) + self._low_priority_bytes.total(now)
+
+    def has_most_work(self, tenant: Tenant) -> bool:
+        """Return whether a tenant has more open work than all others together."""
+        return 2 * tenant.work > self._work
 
     def _dominates(self, tenant: Tenant, usage_of: Callable[[Tenant], float], total: float, now: float) -> bool:
         """Return whether a tenant has over an even share of a total, and far more than some other tenant."""

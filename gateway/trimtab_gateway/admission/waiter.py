@@ -9,6 +9,7 @@ from typing import Protocol
 
 from trimtab.balancer.prompt import Prompt
 from trimtab_gateway.admission.counters import Refusal
+from trimtab_gateway.admission.interference import Progress
 from trimtab_gateway.admission.permits import HIDDEN_SUFFIX, Permit
 from trimtab_gateway.admission.tenants import REQUEST_BYTES, Tenant
 from trimtab_gateway.admission.timing import Need
@@ -68,6 +69,7 @@ class Waiter:
         cache_wait_ends_at: the time from which any will do.
         gate: the last gate that has held it.
         gated_until: the time at which it tries the gates again.
+        progress: the last known state of its response; None if that is not timed.
     """
 
     held: HeldRequest
@@ -97,6 +99,7 @@ class Waiter:
     cache_wait_ends_at: float = inf
     gate: Gate | None = None
     gated_until: float = -inf
+    progress: Progress | None = None
 
     @property
     def is_gated(self) -> bool:

@@ -40,6 +40,8 @@ PATH = b"/envoy.service.ext_proc.v3.ExternalProcessor/Process"
 SERVED = "x-gateway-destination-endpoint-served"
 UPLOAD_NAMESPACE = "trimtab.upload"
 """Metadata in which the bundled Envoy names a body that has no length, for its reports of the size."""
+USAGE_NAMESPACE = "trimtab.usage"
+"""Metadata in which the bundled Envoy gives the output tokens of a timed response that is not streamed."""
 SUBSET = "x-gateway-destination-endpoint-subset"
 LISTING_WAIT_SECONDS = 1.2 * MIN_REFRESH_SECONDS
 """How long a request for the models waits for new lists. A server that hangs delays it by this much."""
@@ -461,10 +463,25 @@ class ExtProcStream(BodyReader):
         report: replies.Report = "response-id" if tracks_id else "hang-up" if is_llm else ""
         route = self._route_to(assignment.address, assignment.rank)
         may_retry = assignment.may_retry and self._fits_other_servers(assignment)
-        self.send(replies.route(self.phase, route, assignment.id, may_retry=may_retry, report=report, marker=marker))
+        timing = self._start_timing(self._response)
+        reply = replies.route(
+            self.phase, route, assignment.id, may_retry=may_retry, report=report, marker=marker, timing=timing
+        )
+        self.send(reply)
         self.return_body()
         if service.pool.models.servers_differ:
             service.spread_adapter(self._request.model)
+
+    def _start_timing(self, response: ResponseTracker) -> replies.Timing:
+        """Have a response's tokens counted if admission wants that, and return what the proxy should look for."""
+        if self._waiter.progress is None:
+            return ""
+        on_tokens = partial(self._service.hold_queue.on_tokens, self._waiter)
+        response.count_tokens(on_tokens, is_streaming=self._request.is_streaming)
+        if not self._request.is_streaming:
+            return "usage"
+        self.picker.timed_streams[response.assignment.id] = on_tokens
+        return "events"
 
     def _fits_other_servers(self, assignment: Assignment) -> bool:
         """Return whether a retry is safe from a shorter context, which would turn a 429 or 503 into a final 400."""
@@ -511,6 +528,8 @@ class ExtProcStream(BodyReader):
             response.on_headers(headers, status if is_from_server else 0, served_by, has_body=has_body)
             if response.awaits_id_report:
                 self.picker.awaiting_response_id.add(response.assignment.id)
+            if tokens := as_integer(metadata_string(message.metadata_context, USAGE_NAMESPACE, "output_tokens")):
+                self._service.hold_queue.on_tokens(self._waiter, tokens)
             self._learn_models(status)
         if response is not None and is_from_server and self._request.origin:
             self._learn_cors(headers)
@@ -556,6 +575,7 @@ class ExtProcStream(BodyReader):
         response = self._response
         if response is not None:
             self.picker.awaiting_first_token.pop(response.assignment.id, None)
+            self.picker.timed_streams.pop(response.assignment.id, None)
             self.picker.awaiting_response_id.discard(response.assignment.id)
             response.on_closed()
         if self._has_service:

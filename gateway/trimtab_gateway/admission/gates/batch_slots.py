@@ -2,6 +2,7 @@
 
 No server reports its largest batch, so the limit is learned. It grows while requests succeed. A first token that is
 later than the prefills explain has waited for a slot, and sets the limit below the requests that were in flight.
+That attempt fills the batch until a response ends, so one engine stays below the others.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ GROWTH = 1.1
 BACKOFF = 0.75
 """The share of those requests that a late first token allows. The rest of the batch stays free for the others."""
 HOLD_SECONDS = 300.0
-"""How long the limit then stays. Each later attempt to raise it may delay a few requests."""
+"""How long that ceiling stays. Each later attempt to raise it may delay a few requests."""
 
 
 @dataclass(slots=True)
@@ -28,7 +29,20 @@ class _Limit:
     """The requests in flight up to which an engine takes yielding ones."""
 
     requests: float = INITIAL_REQUESTS
+    ceiling: float = inf
     lowered_at: float = -inf
+
+    def ceiling_at(self, now: float) -> float:
+        """Return the bound that a recent late first token has set; infinity if there was none."""
+        return self.ceiling if now - self.lowered_at <= HOLD_SECONDS else inf
+
+    def raise_to(self, requests: float, now: float) -> None:
+        """Raise the limit, at most to its ceiling."""
+        self.requests = max(self.requests, min(requests, self.ceiling_at(now)))
+
+    def safe_requests(self, now: float) -> float:
+        """Return a number of requests that leaves room in the batch, even if the limit has just outgrown it."""
+        return self.requests if self.ceiling_at(now) < inf else BACKOFF * self.requests
 
 
 class BatchSlots:
@@ -37,9 +51,16 @@ class BatchSlots:
     def __init__(self) -> None:
         self._limits: WeakKeyDictionary[Server, _Limit] = WeakKeyDictionary()
 
-    def keep(self, engines: Sequence[Server], claimed: Mapping[str, int]) -> Sequence[Server]:
+    def keep(
+        self, engines: Sequence[Server], claimed: Mapping[str, int], now: float, *, is_shared: bool
+    ) -> Sequence[Server]:
         """Drop the engines that are at their limit, with the requests that are about to be sent to them."""
-        return [e for e in engines if e.stats.fleet_requests() + claimed.get(e.name, 0) < self._limit_of(e).requests]
+        limits = {engine: self._limit_of(engine).requests for engine in engines}
+        if is_shared and len(engines) > 1:
+            reserve = max(engines, key=lambda engine: engine.name)  # all gateways choose the same one
+            safe = max(self._limit_of(engine).safe_requests(now) for engine in engines if engine is not reserve)
+            limits[reserve] = min(limits[reserve], max(safe, INITIAL_REQUESTS))
+        return [each for each in engines if each.stats.fleet_requests() + claimed.get(each.name, 0) < limits[each]]
 
     def total(self, engines: Sequence[Server]) -> float:
         """Return the sum of the engines' limits."""
@@ -49,16 +70,17 @@ class BatchSlots:
         """Learn from the first token of a request that met this many others."""
         limit = self._limit_of(engine)
         if is_late:
-            limit.requests = max(min(limit.requests, BACKOFF * in_flight), 1.0)
+            limit.ceiling = max(min(limit.ceiling_at(now), BACKOFF * in_flight), 1.0)
+            limit.requests = min(limit.requests, limit.ceiling)
             limit.lowered_at = now
-        elif now - limit.lowered_at > HOLD_SECONDS:
-            limit.requests = max(limit.requests, GROWTH * in_flight + 1)
+        else:
+            limit.raise_to(GROWTH * in_flight + 1, now)
 
     def record_response(self, engine: Server, now: float) -> None:
         """Raise a limit that is in use after a response that was not streamed, since no first token may ever come."""
         limit = self._limit_of(engine)
-        if now - limit.lowered_at > HOLD_SECONDS and engine.stats.fleet_requests() + 2 >= limit.requests:
-            limit.requests += 1
+        if engine.stats.fleet_requests() + 2 >= limit.requests:
+            limit.raise_to(limit.requests + 1, now)
 
     def _limit_of(self, engine: Server) -> _Limit:
         """Return an engine's limit."""

@@ -16,6 +16,7 @@ from operator import attrgetter
 from statistics import median_low
 from weakref import WeakKeyDictionary
 
+from trimtab_gateway.admission.interference import Interference
 from trimtab_gateway.admission.permits import BOOKING_SLACK_SECONDS, Permit
 from trimtab_gateway.admission.window import PERMIT_BYTES
 from trimtab_gateway.pool.pool import Server
@@ -29,6 +30,14 @@ MAX_RISE = 2.0
 """The largest factor by which a first token that may have queued raises an estimate. With more, one delayed token
 books its engine for far too long.
 """
+MAX_COST_FACTOR = 16.0
+"""The most by which measured delay lengthens a booking. With more, a delay with another cause starves a batch job."""
+SLOW_START_SHARE = 0.25
+"""Without first tokens, a prompt costs at least this part of its upper bound, which allows 2.4 times the throughput
+seen so far. With less, a batch job starts with a burst.
+"""
+MAX_SLOW_START_SECONDS = 3.0
+"""The limit of that cost, since a quiet fleet has shown little throughput. More delays the start of a batch job."""
 SAMPLES = 16
 """The first tokens that are kept for long prompts, and for short ones. More follow a change later."""
 
@@ -73,6 +82,18 @@ class PrefillTime:
         rates = [samples.seconds_per_byte for samples in self._samples.values()]
         return median_low(rates or [DEFAULT_SECONDS_PER_BYTE]) * uncached_bytes
 
+    def cost_seconds(self, engine: Server, uncached_bytes: int, interference: Interference, now: float) -> float:
+        """Return a prompt's prefill time, corrected by the delay that was measured in responses."""
+        seconds = self.seconds_for(engine, uncached_bytes)
+        delay_per_byte = interference.seconds_per_byte(now)
+        if delay_per_byte is None:
+            return seconds
+        delay_seconds = delay_per_byte * uncached_bytes
+        if not self.is_known:
+            slow_start_seconds = SLOW_START_SHARE * interference.max_seconds_per_byte * max(uncached_bytes, 1)
+            return max(delay_seconds, min(slow_start_seconds, MAX_SLOW_START_SECONDS))
+        return min(max(delay_seconds, seconds), MAX_COST_FACTOR * seconds)
+
     def record_first_token(self, engine: Server, sample: Sample, *, was_alone: bool) -> None:
         """Learn from the time to a first token.
 
@@ -95,6 +116,11 @@ def measure(permit: Permit, freed_permits: Iterable[Permit], now: float) -> Samp
     for hidden in sorted(freed_permits, key=attrgetter("granted_at"), reverse=True):
         samples.append(Sample(now - hidden.granted_at, samples[-1].prefilled_bytes + hidden.uncached_bytes))
     return min(samples, key=attrgetter("seconds_per_byte"))
+
+
+def booked_seconds(engine: Server, booked_until: Mapping[str, float], now: float) -> float:
+    """Return an upper bound of the prefill time that all gateways have booked on an engine."""
+    return MAX_PREFILL_SHARE * max(booked_until.get(engine.name, now) - now, 0.0)
 
 
 def keep(engines: Sequence[Server], booked_until: Mapping[str, float], now: float) -> Sequence[Server]:

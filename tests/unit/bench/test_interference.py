@@ -1,0 +1,60 @@
+"""Floods and batch jobs on small fleets, with tight targets and without streams, in virtual time."""
+
+from dataclasses import replace
+
+import pytest
+
+from bench.llm_routing.workloads import Run, TracePaths
+from bench.simulated_gateway.comparisons import BATCH, FLOOD, TWO_SERVER_VARIANTS, TWO_SERVERS, workers
+from bench.simulated_gateway.fleets import Fleet
+from bench.simulated_gateway.scenes import SCENES, Scene, steady
+from bench.simulated_gateway.simulation import Simulation
+from lab.sim.step_engine import StepProfile
+
+UNSTREAMED_FLOOD = FLOOD._replace(is_streaming=False)
+
+
+def play(variant, background, sender, gateways=1):
+    workload = replace(TWO_SERVERS, seconds=400.0, warm_up_share=0.25)
+    fleet = Fleet(Run(workload, 2, TracePaths()), gateways=gateways, tenants=2, **TWO_SERVER_VARIANTS[variant])
+    return fleet.play(background, sender)
+
+
+@pytest.mark.parametrize("start_at", [0.0, 50.0], ids=["from the start", "later"])
+@pytest.mark.parametrize(("sender", "gateways"), [(UNSTREAMED_FLOOD, 1), (BATCH, 3)], ids=["flood", "batch"])
+def test_a_background_yields_although_no_client_streams(sender, gateways, start_at):
+    result = play("no streams", workers(32, 8000, 300, start_at), sender, gateways)
+    assert result.within_slo >= 0.9
+    assert result.background_rps > 0.5
+
+
+@pytest.mark.parametrize(
+    ("variant", "shape", "sender", "gateways", "least_rps"),
+    [
+        pytest.param("ITL of 50 ms", (32, 8000, 300), BATCH, 1, 0.1, id="a tight ITL target"),
+        pytest.param("streams", (16, 40_000, 100), BATCH, 1, 0.06, id="prefills longer than the SLO"),
+        pytest.param("streams", (176, 200, 1500), BATCH, 3, 1.2, id="long responses"),
+        pytest.param("streams", (10, 2500, 20), UNSTREAMED_FLOOD, 3, 1.2, id="a few workers that do not stream"),
+    ],
+)
+def test_two_servers_keep_the_slo_beside_a_background(variant, shape, sender, gateways, least_rps):
+    result = play(variant, workers(*shape, 50.0), sender, gateways)
+    assert result.within_slo >= 0.9
+    assert result.background_rps > least_rps
+
+
+def test_a_batch_job_with_long_contexts_does_not_lengthen_the_steps_beyond_the_itl_target():
+    job = steady(6, 90, input_tokens=(4000, 4000), output_tokens=(1500, 2500), priority="low")
+    scene = Scene(steady(1, 90), job, itl_slo_seconds=0.03, warm_up_seconds=30)
+    assert Simulation(scene, 1, has_admission=True).play().within_slo >= 0.9
+
+
+def test_a_tenant_near_the_capacity_is_not_refused_while_responses_are_fast():
+    assert Simulation(SCENES["two tenants, long prompts, 3 gateways"], 1, has_admission=True).play().refused == 0
+
+
+@pytest.mark.parametrize("is_streaming", [True, False], ids=["streams", "no streams"])
+def test_servers_that_are_too_slow_for_the_itl_target_do_not_keep_a_tenant_yielding(is_streaming):
+    busy, rare = (steady(rate, 200, tenant=f"{rate}", is_streaming=is_streaming) for rate in (3, 0.5))
+    scene = Scene(busy, rare, profile=StepProfile(weights_seconds=0.15), warm_up_seconds=60)
+    assert Simulation(scene, 1, has_admission=True).play().refused == 0
