@@ -18,7 +18,7 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from bench.report import Cell, Report
-from bench.scaling.gates import EngineGates
+from bench.scaling.gates import FleetGates, prompt_bytes
 from bench.scaling.gateway import AdmittingService
 from bench.scaling.profiles import PROFILES
 from bench.scaling.scalers import Trimtab
@@ -36,7 +36,6 @@ HISTORY_SECONDS = 2400.0
 PHASE_SECONDS = {"before": 1500.0, "peak": 900.0, "after": 1500.0}
 PACING_SECONDS = 0.2
 """A server gets at most one of the job's requests in this time. It saves CPU time; the gateway has no such limit."""
-BYTES_PER_TOKEN = 4
 JOB_WAITING = 500
 CONTROL_JITTER = 0.01
 """A control run has no job, and changes each response's length by up to this fraction."""
@@ -78,7 +77,13 @@ class BatchService(AdmittingService):
         self._paced_at = inf if job is None else job_at
         self._job_at = self._paced_at
         self._job_rng = random.Random(f"{seed}:job")
-        self._gates: dict[Server, EngineGates] = defaultdict(lambda: EngineGates(profile))
+        self._next_request: BatchRequest | None = None
+        self._gates = FleetGates(profile, job_at)
+
+    def update_ready(self, at: float) -> None:
+        """Refresh the ready pods, also at the gates."""
+        super().update_ready(at)
+        self._gates.set_replicas(self.ready)
 
     def counters(self) -> AdmissionCounters:
         """Return what the gateways would have written to Redis, with the job's requests counted apart."""
@@ -97,38 +102,42 @@ class BatchService(AdmittingService):
             at = self._paced_at
             super()._run_until(at)
             self._admit(at)
-            for pod in () if self._waiting else self.ready:
-                has_permit = pod.server.in_flight == pod.server.batch_size
-                if has_permit and self._gates[pod.server].is_open(pod.server.in_flight, at):
-                    self._submit_batch_request(pod.server, at)
+            self._gates.poll(at)
+            if not self._waiting:
+                self._submit_batch_requests(at)
             self._paced_at += PACING_SECONDS
         super()._run_until(until)
 
     def _submit(self, server: Server, request: Request) -> None:
         """Send an interactive request, and count its prefill."""
-        prefill_bytes = self._totals.prefill_bytes + self._record_prefill(server, request)
-        self._totals = replace(self._totals, prefill_bytes=prefill_bytes)
+        self._totals["prefill_bytes"] += prompt_bytes(request)
+        if self._job is not None:
+            self._gates.poll(request.at)
+            self._gates.record_admission(server, request, is_low_priority=False)
         super()._submit(server, request)
 
-    def _submit_batch_request(self, server: Server, at: float) -> None:
-        """Send the job's next request."""
+    def _submit_batch_requests(self, at: float) -> None:
+        """Send the job's next requests, one to each server whose gates are open."""
+        servers = self._gates.open_servers(at)
+        while servers:
+            request = self._next_request = self._next_request or self._draw_batch_request(at)
+            request.at = at
+            server = self._gates.choose_server(servers, request)
+            if server is None:
+                return
+            servers.remove(server)
+            self._next_request = None
+            self._totals["low_priority_admitted"] += 1
+            self._totals["low_priority_prefill_bytes"] += prompt_bytes(request)
+            self._gates.record_admission(server, request, is_low_priority=True)
+            server.submit(request)
+
+    def _draw_batch_request(self, at: float) -> BatchRequest:
+        """Return a request of the job with random lengths."""
         assert self._job is not None
         input_tokens = self._job.input_factor * self._profile.input_tokens * self._job_rng.uniform(0.5, 1.5)
         output_tokens = self._job.output_factor * self._profile.output_tokens * self._job_rng.uniform(0.5, 1.5)
-        request = BatchRequest(at, input_tokens, output_tokens, output_tokens)
-        totals = self._totals
-        self._totals = replace(
-            totals,
-            low_priority_admitted=totals.low_priority_admitted + 1,
-            low_priority_prefill_bytes=totals.low_priority_prefill_bytes + self._record_prefill(server, request),
-        )
-        server.submit(request)
-
-    def _record_prefill(self, server: Server, request: Request) -> int:
-        """Book a request's server at the gates, and return its prompt's bytes."""
-        if request.at >= self._job_at:
-            self._gates[server].record_admission(request, server.in_flight)
-        return round(BYTES_PER_TOKEN * request.input_tokens)
+        return BatchRequest(at, input_tokens, output_tokens, output_tokens)
 
 
 def _count_batch_requests(server: Server) -> int:

@@ -7,7 +7,7 @@ reported as late, so the controller sees less of an overload than behind the rea
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from dataclasses import replace
 from math import inf
 
@@ -32,13 +32,13 @@ class AdmittingService(Service):
         self._per_instance = per_instance
         self._slo_seconds = min(profile.ttft_slo_seconds, profile.latency_slo_seconds)
         self._waiting: deque[Request] = deque()
-        self._totals = AdmissionCounters(since=0.0)
+        self._totals: Counter[str] = Counter()
         self._at = 0.0
 
     def send(self, request: Request) -> None:
         """Queue a request, and admit it at once if the fleet has room."""
         self._run_until(request.at)
-        self._totals = replace(self._totals, arrived=self._totals.arrived + 1)
+        self._totals["arrived"] += 1
         self._waiting.append(request)
         self._admit(request.at)
 
@@ -53,11 +53,11 @@ class AdmittingService(Service):
     def counters(self) -> AdmissionCounters:
         """Return what the gateways would have written to Redis."""
         in_flight = sum(pod.server.in_flight for pod in self.ready)
-        return replace(self._totals, waiting=len(self._waiting), in_flight=in_flight)
+        return AdmissionCounters(since=0.0, waiting=len(self._waiting), in_flight=in_flight, **self._totals)
 
     def slo_violations(self, at: float) -> int:
         """Count the servers' SLO violations and the refused requests."""
-        return super().slo_violations(at) + self._totals.refused
+        return super().slo_violations(at) + self._totals["refused"]
 
     def _run_until(self, until: float) -> None:
         """Admit or refuse waiting requests at each of the servers' events up to this time."""
@@ -81,13 +81,13 @@ class AdmittingService(Service):
     def _submit(self, server: Server, request: Request) -> None:
         """Send an admitted request to its server."""
         server.submit(request)
-        self._totals = replace(self._totals, admitted=self._totals.admitted + 1)
+        self._totals["admitted"] += 1
 
     def _refuse_expired(self, at: float) -> None:
         """Refuse the requests that have waited for too long."""
         while self._waiting and at - self._waiting[0].at > MAX_WAIT_SLO_SHARE * self._slo_seconds:
             self._waiting.popleft()
-            self._totals = replace(self._totals, refused=self._totals.refused + 1)
+            self._totals["refused"] += 1
 
     def _free_server(self) -> Server | None:
         """Return the least loaded server that may take a request now, or None."""
