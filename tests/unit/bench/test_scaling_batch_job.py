@@ -85,14 +85,3 @@ def test_the_control_run_is_reported_but_not_checked(capsys):
 def test_an_impossible_rise_is_rejected(arguments):
     with pytest.raises(SystemExit):
         main(arguments.split())
-
-
-def test_a_job_with_long_responses_neither_shrinks_nor_overloads_a_compute_bound_fleet():
-    phases = {**PHASES, "before": 600.0}
-    rise = Rise(0.6, 0.95)
-    runs = (
-        run_job("computing", job, 22, has_history=False, phases=phases, rise=rise) for job in (None, JOBS["answers"])
-    )
-    without, beside = runs
-    assert min(beside.replicas["before"]) >= min(without.replicas["before"])
-    assert beside.refused_requests == 0

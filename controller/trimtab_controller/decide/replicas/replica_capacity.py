@@ -41,14 +41,6 @@ AMPLE_PROBE_FACTOR = 1.25
 """The same far from the SLO, without a utilisation. Higher learns sooner, but a server may saturate without warning."""
 MAX_PROBE_FACTOR = 1.4
 """The most that it aims at when the latency shows how much headroom is left."""
-BATCH_PROBE_FACTOR = 1.33
-"""The most that the lower bound rises above the admitted rate beside a batch job: about what it reaches without one.
-Higher shrinks the fleet further than without the job; lower starts more replicas for a rise.
-"""
-EARLIER_PEAK_FACTOR = 2.0
-"""A lower bound above this multiple of the load stems from an earlier peak. Higher lets noise beside a batch job erode
-such a bound; lower mistakes a short lull for the end of a peak.
-"""
 SATURATED_SHARE = 0.6
 """A replica without headroom is assumed to sustain at least this share of its throughput within the SLO. Higher starts
 fewer replicas for an overload, but may start too few for a tight SLO.
@@ -115,25 +107,7 @@ def learn_capacity(
     updated = _credit_batch_load(view, updated, load)
     if updated.safe_throughput and replicas_would_help:
         updated = _raise_to(updated, SATURATED_SHARE * load.throughput)
-    updated = _probe_or_back_off(view, state, updated, load, elapsed_seconds, replicas_would_help=replicas_would_help)
-    return _limit_to_admissions(view, state, updated)
-
-
-def _limit_to_admissions(view: ServiceView, before: CapacityState, state: CapacityState) -> CapacityState:
-    """Let the lower bound in requests/s rise beside a batch job only as far as the admitted requests justify.
-
-    The other requests' tokens are then an estimate. The bound keeps its highest value and is divided by its mean, so
-    any error would raise the target and shrink the fleet. Admissions are counted exactly.
-    """
-    low_priority = view.low_priority
-    if low_priority is None or not low_priority.has_lasting_spare_capacity or is_capacity_measured(state, view):
-        return state
-    admitted_rps = low_priority.admitted_rps / len(view.serving)
-    known_rps = before.safe_throughput / before.tokens_per_request
-    if known_rps > EARLIER_PEAK_FACTOR * admitted_rps:
-        return state
-    max_rps = max(known_rps, BATCH_PROBE_FACTOR * admitted_rps)
-    return replace(state, safe_throughput=min(state.safe_throughput, max_rps * state.tokens_per_request))
+    return _probe_or_back_off(view, state, updated, load, elapsed_seconds, replicas_would_help=replicas_would_help)
 
 
 def _credit_batch_load(view: ServiceView, state: CapacityState, load: _Load) -> CapacityState:
