@@ -458,10 +458,17 @@ class Selector:
             elif is_rejection_outlier(endpoint, self.table.serving + self.neighbours):
                 endpoint.rejections_counted += 1.0
                 self.release(ticket, False, None)
-            else:
-                if ticket.placement is not None and status != _CLIENT_CLOSED_STATUS:
-                    self.prefixes.retract(ticket.engine, ticket.placement)
+            elif status == _CLIENT_CLOSED_STATUS:
                 self.release(ticket, None, None)
+            else:
+                self.release_invalid(ticket)
+
+    def release_invalid(self, ticket: Ticket) -> None:
+        """Release the ticket of a request that was rejected through its caller's fault, and so was not cached."""
+        with self._lock:
+            if ticket.open and ticket.placement is not None:
+                self.prefixes.retract(ticket.engine, ticket.placement)
+            self.release(ticket, None, None)
 
     def release_unanswered(self, ticket: Ticket) -> None:
         """Release the ticket of a request whose client gave up before the first byte of the response.

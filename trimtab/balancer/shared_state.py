@@ -199,6 +199,10 @@ class SharedState(AsyncBalancer):
         """Release the ticket of a request whose client gave up before the first byte of the response."""
         self._selector.release_unanswered(ticket)
 
+    def release_invalid(self, ticket: Ticket) -> None:
+        """Release the ticket of a request that any server would have rejected."""
+        self._selector.release_invalid(ticket)
+
     # Prompts and stored responses
 
     def read_prompt(self, source: PromptSource) -> Prompt | None:

@@ -7,7 +7,9 @@ from trimtab.balancer.prompt import least_uncached_bytes
 from trimtab.balancer.shared_state import REFUSAL_STATUSES
 from trimtab_gateway import http_status
 from trimtab_gateway.pool.pool import Pool, Server, Tier
+from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.context import Prompts
+from trimtab_gateway.scheduling.filters.context_length import is_last_resort
 from trimtab_gateway.scheduling.metrics import Failure, Histogram, PickerMetrics, metrics_of
 
 ABORTED_STATUS = 499
@@ -30,6 +32,7 @@ class Assignment:
         "_is_timed",
         "_metrics",
         "_prompts",
+        "_request",
         "_server",
         "_server_metrics",
         "address",
@@ -44,6 +47,7 @@ class Assignment:
         self,
         request_id: str,
         server: Server,
+        request: Request,
         prompts: Prompts,
         *,
         has_alternative: bool,
@@ -54,6 +58,7 @@ class Assignment:
         self._assignments = assignments
         self._clock = clock
         self._metrics = metrics
+        self._request = request
         self._prompts = prompts
         self._start_on(server)
         self._is_timed = True
@@ -147,6 +152,9 @@ class Assignment:
         self._assignments.pop(self.id, None)
         if not is_complete:
             self.ticket.release_with_status(ABORTED_STATUS)
+        elif self.status == http_status.BAD_REQUEST and is_last_resort(self._server, self._request, self._prompts):
+            # The largest server gets all prompts that are too long, which would make it an outlier.
+            self._server.pool.state.release_invalid(self.ticket)
         elif self.status:
             self._record_elapsed(self._server_metrics.latency_seconds)
             self.ticket.release_with_status(self.status)

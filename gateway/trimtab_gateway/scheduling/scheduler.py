@@ -92,6 +92,7 @@ class Scheduler:
         assignment = Assignment(
             f"{next(self._ids):016x}",
             server,
+            request,
             prompts,
             has_alternative=request.has_several_services or len(pool.serving()) > 1,
             assignments=self._assignments,

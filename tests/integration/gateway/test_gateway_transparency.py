@@ -206,6 +206,18 @@ def test_the_admin_port_serves_only_reads(shared, path, status):
     assert "downstream connections" not in gateway.envoy.log.read_text()
 
 
+@pytest.mark.parametrize("service_of_large", ["chat", "long"], ids=["one service", "two services"])
+def test_prompts_that_fit_nowhere_do_not_take_the_largest_server_out_of_use(fleet, service_of_large):
+    services = {"chat": [start(fleet, "small", adapters=["sql"])]}
+    services.setdefault(service_of_large, []).append(start(fleet, "large", adapters=["poem"], context=100_000))
+    for name, servers in services.items():
+        fleet.publish(name, servers, **LLM)
+    gateway = fleet.gateway()
+    eventually(lambda: {"sql", "poem"} <= set(listed(gateway)))
+    assert servers_of(gateway, model="base", max_tokens=200_000) == {400}
+    assert servers_of(gateway, model="base") == {"small", "large"}
+
+
 def test_a_long_prompt_is_not_retried_on_a_server_that_is_too_small(fleet):
     large = start(fleet, "large", context=100_000)
     fleet.publish("chat", [start(fleet, "small")], **LLM)

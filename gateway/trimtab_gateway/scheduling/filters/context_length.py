@@ -31,6 +31,13 @@ def keep(servers: Sequence[Server], context: Context) -> Sequence[Server]:
     return [server for server, limit in zip(servers, limits, strict=True) if limit >= needed]
 
 
+def is_last_resort(server: Server, request: Request, prompts: Prompts) -> bool:
+    """Return whether a request may not fit its server, and got it because other servers are smaller still."""
+    pool = server.pool
+    limit = pool.models.context_tokens(server.endpoint, request.model)
+    return estimate_tokens(request, prompts) > limit and not fits_everywhere(limit, (pool, *pool.neighbours))
+
+
 def estimate_tokens(request: Request, prompts: Prompts, bytes_per_token: int = MIN_BYTES_PER_TOKEN) -> int:
     """Estimate the context length that a request needs, from its prompt's text or else from its whole body."""
     prompt = next(iter(prompts.values()), None)
@@ -38,6 +45,6 @@ def estimate_tokens(request: Request, prompts: Prompts, bytes_per_token: int = M
     return size_bytes // bytes_per_token + TEMPLATE_TOKENS + request.max_output_tokens
 
 
-def fits_everywhere(tokens: int, pools: Iterable[Pool]) -> bool:
+def fits_everywhere(tokens: float, pools: Iterable[Pool]) -> bool:
     """Return whether no server of these pools has a shorter context."""
     return all(tokens <= pool.models.shortest_context_tokens for pool in pools)
