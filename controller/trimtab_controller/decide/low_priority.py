@@ -30,6 +30,10 @@ MIN_SERVED_SHARE = 0.1
 """Below this share, a job says nothing about the capacity. Higher takes a single burst for a full fleet."""
 DISPLACED_SHARE = 0.5
 """A job counts as displaced at this fraction of its admissions or share. Higher reacts sooner, but also to bursts."""
+MIN_ADMITTED_SHARE = 0.8
+"""A rise of which less is admitted does not fit, whatever share a job still holds. Higher also reacts to the wait for a
+job's last requests; lower delays a scale-up by an evaluation.
+"""
 RISE_DEVIATIONS = 3.0
 """Arrivals within this many standard deviations of their mean are noise. More also hides a small rise in load."""
 RAMP_READINGS = 4
@@ -355,7 +359,8 @@ def _judge_spare_capacity(mixes: Sequence[PriorityMix]) -> SpareCapacity:
     if spare_share < 0.0 and earlier_share >= MIN_SERVED_SHARE and latest.low_priority_waiting:
         return SpareCapacity.EXHAUSTED
     min_share = min(DISPLACED_SHARE * earlier_share, SUBSTANTIAL_SHARE) if rise_factor > 1.0 else MIN_SERVED_SHARE
-    is_proven = spare_share >= SUBSTANTIAL_SHARE and latest_share >= min_share
+    admits_rise = rise_factor == 1.0 or latest.admitted_rps >= MIN_ADMITTED_SHARE * latest.arrived_rps
+    is_proven = spare_share >= SUBSTANTIAL_SHARE and latest_share >= min_share and admits_rise
     return SpareCapacity.PROVEN if is_proven else SpareCapacity.UNKNOWN
 
 

@@ -99,6 +99,12 @@ class ServiceView:
         """Return whether the load rises while low-priority requests hide its effect on the servers' metrics."""
         return self.low_priority is not None and self.has_batch_load and self.low_priority.is_load_rising
 
+    @property
+    def is_displacing_batch_load(self) -> bool:
+        """Return whether such a rise uses up the spare capacity, so that the servers' metrics understate the load."""
+        has_spare_capacity = self.low_priority is not None and self.low_priority.has_spare_capacity
+        return self.is_rising_beside_batch_load and not has_spare_capacity
+
     def without_low_priority(self) -> ServiceView:
         """Return the view with the load and latency that the service would have without low-priority requests."""
         if self.low_priority is None:

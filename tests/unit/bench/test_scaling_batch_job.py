@@ -74,6 +74,35 @@ def test_a_batch_job_adds_at_most_one_replica_to_a_rise_that_fits_the_fleet(flee
     assert added_replicas(*runs, max) <= 1
 
 
+@pytest.mark.parametrize(("fleet", "job"), [("slots", None), ("slots", "small"), ("room", "large")])
+def test_an_overload_after_a_quiet_start_requests_less_than_twice_the_needed_replicas(fleet, job):
+    phases = {**PHASES, "peak": 180.0}
+    result = run_job(fleet, JOBS.get(job), 1, has_history=False, phases=phases, rise=Rise(0.3, 1.5))
+    assert result.needed_replicas <= max(result.replicas["peak"]) < 2 * result.needed_replicas
+
+
+def test_a_job_with_long_responses_neither_shrinks_nor_overloads_a_compute_bound_fleet():
+    phases = {**PHASES, "before": 700.0}
+    rise = Rise(0.6, 0.95)
+    beside = run_job("computing", JOBS["answers"], 68, has_history=False, phases=phases, rise=rise)
+    assert min(beside.replicas["before"]) == beside.needed_replicas
+    assert beside.refused_requests == 0
+
+
+@pytest.mark.parametrize(
+    ("fleet", "seed", "before_seconds", "peak_seconds", "rise"),
+    [
+        pytest.param("cache", 65, 700.0, 90.0, Rise(), id="step"),
+        pytest.param("slots", 66, 886.0, 315.0, Rise(0.5, 2.0, 300.0), id="ramp"),
+    ],
+)
+def test_a_job_that_leaves_its_slots_slowly_does_not_delay_a_scale_up(fleet, seed, before_seconds, peak_seconds, rise):
+    phases = {**PHASES, "before": before_seconds, "peak": peak_seconds}
+    runs = (run_job(fleet, job, seed, has_history=False, phases=phases, rise=rise) for job in (None, JOBS["answers"]))
+    without, beside = runs
+    assert beside.enough_seconds <= without.enough_seconds < inf
+
+
 def test_the_control_run_is_reported_but_not_checked(capsys):
     main(["--fleets", "few", "--jobs", "small", "--phases", "60", "30", "15", "--control"])
     output = capsys.readouterr().out

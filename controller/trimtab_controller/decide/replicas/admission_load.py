@@ -64,11 +64,16 @@ def overload_floor(view: ServiceView) -> Floor | None:
     overload = overload_reason(view)
     if view.admission is None or overload is None or not view.admission.warm.admitted:
         return None
-    factor, replicas = _load_factor(view), view.admission.warm.replicas
-    if view.low_priority is not None:  # the replicas serve more once a batch job's remaining requests have finished
-        factor = max(factor * (1.0 - view.low_priority.latest_slot_share), 1.0)
+    factor = overload_factor(view)
+    replicas = view.admission.warm.replicas
     needed = ceil(replicas * factor / UTILISATION_TARGET)
     return Floor(needed, overload.and_(Code.OfferedLoad(factor=factor, replicas=replicas, needed=needed)))
+
+
+def overload_factor(view: ServiceView) -> float:
+    """Return the offered load as a multiple of what the servers take once a batch job has left them; at least 1."""
+    free_share = 1.0 if view.low_priority is None else 1.0 - view.low_priority.latest_slot_share
+    return max(_load_factor(view) * free_share, 1.0)
 
 
 def surge_rps(view: ServiceView, mean_rps: float) -> float:

@@ -9,21 +9,36 @@ from __future__ import annotations
 from math import inf
 
 from trimtab_controller.decide.low_priority import SpareCapacity
+from trimtab_controller.decide.replicas.admission_load import overload_factor, overload_reason
 from trimtab_controller.decide.replicas.headroom import Headroom, credit_spare_capacity, measure_headroom
-from trimtab_controller.decide.replicas.replica_capacity import is_capacity_measured, reports_utilisation
+from trimtab_controller.decide.replicas.replica_capacity import (
+    SATURATED_SHARE,
+    is_capacity_measured,
+    reports_utilisation,
+)
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.replicas_state import CapacityState
 
 CAUTIOUS_GROWTH = 1.5
 """The factor by which a fleet may grow meanwhile, if it may need to. Higher ends an overload sooner, but overshoots."""
+DISPLACEMENT_GROWTH = 2.0
+"""The same for a rise that needs more than a batch job's share. Lower adds replicas later than without the job."""
 
 
 def growth_factor(view: ServiceView, capacity: CapacityState | None) -> float:
     """Return the multiple of the serving replicas that a new rise may ask for."""
     if reports_utilisation(view):
         return inf
-    if view.low_priority is not None and view.low_priority.spare_capacity is SpareCapacity.EXHAUSTED:
-        return inf  # the job has shown how much capacity was spare, and the rise needs more
+    if overload_reason(view) is None:
+        growth = _growth_for_headroom(view, capacity)
+    else:  # the gateways show at once what full replicas take, which may be far above the learned capacity
+        growth = overload_factor(view) / SATURATED_SHARE
+    is_exhausted = view.low_priority is not None and view.low_priority.spare_capacity is SpareCapacity.EXHAUSTED
+    return max(growth, DISPLACEMENT_GROWTH) if is_exhausted else growth
+
+
+def _growth_for_headroom(view: ServiceView, capacity: CapacityState | None) -> float:
+    """Return the limit that the servers' own metrics justify."""
     headroom = measure_headroom(view, 0.0 if capacity is None else capacity.errors)
     if is_capacity_measured(capacity, view):
         return inf if headroom <= Headroom.NONE else CAUTIOUS_GROWTH

@@ -95,6 +95,7 @@ def learn_capacity(
         return state
     slo_share = view.level.latency / view.policy.spec.slo.latency
     if state is None:
+        load = _count_in_requests(view, load, load.tokens_per_request)
         state = _initial_state(view.now, load, slo_share, replicas_would_help=replicas_would_help)
         return _credit_batch_load(view, state, load)
     if state.tokens_per_request == 1.0 and load.tokens_per_request != 1.0:
@@ -102,11 +103,15 @@ def learn_capacity(
     elapsed_seconds = min(view.now - state.at, view.policy.spec.signals.window)
     if elapsed_seconds <= 0.0:
         return state
+    if view.has_batch_load and not state.has_saturated:
+        state = _convert_to_tokens(state, _mean_tokens_per_request(state, load, elapsed_seconds))
+        load = _count_in_requests(view, load, state.tokens_per_request)
     state = _follow_revision(state, serving_revision(view), load)
     updated = _update_averages(view, state, load, slo_share, elapsed_seconds)
     updated = _credit_batch_load(view, updated, load)
     if updated.safe_throughput and replicas_would_help:
-        updated = _raise_to(updated, SATURATED_SHARE * load.throughput)
+        throughput = max(load.throughput, _saturated_throughput(view, updated) or 0.0)
+        updated = _raise_to(updated, SATURATED_SHARE * throughput)
     return _probe_or_back_off(view, state, updated, load, elapsed_seconds, replicas_would_help=replicas_would_help)
 
 
@@ -118,22 +123,30 @@ def _credit_batch_load(view: ServiceView, state: CapacityState, load: _Load) -> 
         headroom = credit_spare_capacity(view, headroom)
     if not view.has_batch_load or headroom is not Headroom.AMPLE or is_capacity_measured(state, view):
         return state
-    return _raise_to(state, AMPLE_PROBE_FACTOR * _admitted_throughput(view, state, load))
+    return _raise_to(state, AMPLE_PROBE_FACTOR * load.throughput)
 
 
-def _admitted_throughput(view: ServiceView, state: CapacityState, load: _Load) -> float:
-    """Return the throughput per replica that the requests admitted beside a batch job amount to.
+def _count_in_requests(view: ServiceView, load: _Load, tokens_per_request: float) -> _Load:
+    """Return the load beside a batch job from the gateways' count of the other requests.
 
-    A job slows the other requests down. After it starts or their rate rises, they accumulate in the batches for
-    minutes, in which their measured throughput understates the load that the fleet already carries.
+    Their tokens can only be estimated, and lag while the job slows them down. The lower bound keeps its highest value,
+    so each error would raise it, and the fleet would shrink further than without the job.
     """
     low_priority = view.low_priority
-    if view.admission is None or low_priority is None or not low_priority.has_lasting_spare_capacity:
-        return load.throughput
+    if view.admission is None or low_priority is None or not view.has_batch_load:
+        return load
     # Replicas that have just left served a part of those requests.
-    replicas = max(totals.replicas for totals in view.admission.state.totals)
-    admitted_rps = low_priority.admitted_rps / replicas
-    return max(admitted_rps * state.tokens_per_request, load.throughput)
+    replicas = max(len(view.serving), *(totals.replicas for totals in view.admission.state.totals))
+    rps = low_priority.admitted_rps / replicas
+    if not low_priority.has_lasting_spare_capacity:  # the servers may admit more than they can finish
+        rps = min(rps, load.throughput / load.tokens_per_request)
+    return _Load(rps * tokens_per_request, tokens_per_request)
+
+
+def _mean_tokens_per_request(state: CapacityState, load: _Load, elapsed_seconds: float) -> float:
+    """Return the moving average of the output length, including this tick's."""
+    length_change = load.tokens_per_request - state.tokens_per_request
+    return state.tokens_per_request + _probe_weight(elapsed_seconds) * length_change
 
 
 def _total_throughput(view: ServiceView, load: _Load) -> float:
@@ -158,15 +171,17 @@ def _probe_or_back_off(
     is_busy = load.throughput >= before.typical_throughput  # a broken server serves less than usual, a full one more
     is_near_capacity = is_busy and MAX_PROBE_FACTOR * load.throughput >= before.safe_throughput
     headroom = measure_headroom(view, before.errors)
+    has_headroom = headroom > Headroom.NONE and not view.is_displacing_batch_load
     # While the load still rises, the peak throughput of a saturated replica is not known yet.
     is_load_rising = not before.recent or load.throughput > before.recent[0][1]
     is_refusing = is_near_capacity and excess_errors > slo.max_error_ratio
     if is_refusing and (state.has_saturated or not is_load_rising):
         state = _back_off(state, BACKOFF_FACTOR * load.throughput)
-    elif headroom > Headroom.NONE and _has_recovered(state, _peak_window_seconds(view)):
+    elif has_headroom and _has_recovered(state, _peak_window_seconds(view)):
         state = _probe_upwards(view, state, headroom, _probe_weight(elapsed_seconds))
     elif overload_reason(view) is not None:
-        state = _back_off_for_admission(state, view)
+        if (saturated_throughput := _saturated_throughput(view, state)) is not None:
+            state = _back_off_from_peak(state, saturated_throughput)
     elif slo_share > 1.0 and replicas_would_help and not is_load_rising and not _is_slow_for_its_prompts(view):
         state = _back_off_from_peak(state, _total_throughput(view, load))
     return state
@@ -218,12 +233,11 @@ def _update_averages(
     # The ceiling grows by the share by which the averages decay, but a quiet night says nothing about it.
     is_near_ceiling = CONTRADICTION_FACTOR * load.throughput >= (state.throughput_ceiling or inf)
     ceiling_growth = 2.0 - decay if is_near_ceiling else 1.0
-    length_change = load.tokens_per_request - state.tokens_per_request
     excess_errors = (view.level.errors or 0.0) - state.errors
     return replace(
         state,
         at=view.now,
-        tokens_per_request=state.tokens_per_request + _probe_weight(elapsed_seconds) * length_change,
+        tokens_per_request=_mean_tokens_per_request(state, load, elapsed_seconds),
         typical_throughput=decay * state.typical_throughput + (1.0 - decay) * load.throughput,
         # The violation that set the ceiling may have had another cause.
         throughput_ceiling=state.throughput_ceiling and state.throughput_ceiling * ceiling_growth,
@@ -276,13 +290,13 @@ def _back_off_from_peak(state: CapacityState, current_throughput: float) -> Capa
     return _back_off(state, max(BACKOFF_FACTOR * peak, MIN_CEILING_SHARE * state.typical_throughput))
 
 
-def _back_off_for_admission(state: CapacityState, view: ServiceView) -> CapacityState:
-    """Back off from the throughput that gateways admit to a full fleet, once they have done so for an interval.
+def _saturated_throughput(view: ServiceView, state: CapacityState) -> float | None:
+    """Return the throughput per replica that gateways admit to a fleet that has been full for an interval, or None.
 
     The servers' own rates still average over the time before the overload, and would understate the capacity.
     """
     saturated_rps = None if view.admission is None else view.admission.saturated_rps
-    return state if saturated_rps is None else _back_off_from_peak(state, saturated_rps * state.tokens_per_request)
+    return None if saturated_rps is None else saturated_rps * state.tokens_per_request
 
 
 def _probe_upwards(view: ServiceView, state: CapacityState, headroom: Headroom, weight: float) -> CapacityState:
@@ -321,14 +335,15 @@ def _is_slow_for_its_prompts(view: ServiceView) -> bool:
 
 
 def _convert_to_tokens(state: CapacityState, tokens_per_request: float) -> CapacityState:
-    """Convert a state that was learned in requests/s to tokens/s."""
+    """Convert a state to another output length, so that it stays the same in requests/s."""
+    factor = tokens_per_request / state.tokens_per_request
     return replace(
         state,
         tokens_per_request=tokens_per_request,
-        safe_throughput=state.safe_throughput * tokens_per_request,
-        typical_throughput=state.typical_throughput * tokens_per_request,
-        throughput_ceiling=state.throughput_ceiling and state.throughput_ceiling * tokens_per_request,
-        recent=tuple((at, throughput * tokens_per_request) for at, throughput in state.recent),
+        safe_throughput=state.safe_throughput * factor,
+        typical_throughput=state.typical_throughput * factor,
+        throughput_ceiling=state.throughput_ceiling and state.throughput_ceiling * factor,
+        recent=tuple((at, throughput * factor) for at, throughput in state.recent),
     )
 
 
