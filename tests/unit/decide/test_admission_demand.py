@@ -89,6 +89,20 @@ def test_the_capacity_is_not_taken_from_server_rates_that_lag_behind_a_step():
     assert service.memory.replicas.capacity.throughput_ceiling == pytest.approx(17.0, rel=0.01)
 
 
+@pytest.mark.parametrize(
+    ("names", "least_rps", "most_rps"),
+    [("abcd", 24.0, 24.0), ("abcdefgh", 0.0, 12.5), ("ab", 0.0, 12.5)],
+    ids=["same replicas", "replicas join", "replicas leave"],
+)
+def test_admissions_raise_the_capacity_of_an_overloaded_fleet_only_while_its_size_is_steady(names, least_rps, most_rps):
+    service = Service(demand_policy(40, **GATEWAY))
+    service.run(8)
+    service.run(2, refused_rps=40)
+    instances = [instance(name, rate=10.0, cpu=0.5) for name in names]
+    service.tick(admitted_rps=160, refused_rps=40, instances=instances)
+    assert least_rps <= service.memory.replicas.capacity.safe_throughput <= most_rps
+
+
 def test_a_few_requests_that_wait_for_a_cold_start_add_no_replica():
     learned_at_light_load = ReplicasState(sampled=True, capacity=CapacityState(START, safe_throughput=0.01))
     scaling = {**SCALING, "minReplicas": 0, "idleAfter": "10m", "demand": {}}

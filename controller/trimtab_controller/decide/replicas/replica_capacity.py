@@ -110,8 +110,7 @@ def learn_capacity(
     updated = _update_averages(view, state, load, slo_share, elapsed_seconds)
     updated = _credit_batch_load(view, updated, load)
     if updated.safe_throughput and replicas_would_help:
-        throughput = max(load.throughput, _saturated_throughput(view, updated) or 0.0)
-        updated = _raise_to(updated, SATURATED_SHARE * throughput)
+        updated = _raise_to(updated, SATURATED_SHARE * _full_throughput(view, updated, load))
     return _probe_or_back_off(view, state, updated, load, elapsed_seconds, replicas_would_help=replicas_would_help)
 
 
@@ -297,6 +296,16 @@ def _saturated_throughput(view: ServiceView, state: CapacityState) -> float | No
     """
     saturated_rps = None if view.admission is None else view.admission.saturated_rps
     return None if saturated_rps is None else saturated_rps * state.tokens_per_request
+
+
+def _full_throughput(view: ServiceView, state: CapacityState, load: _Load) -> float:
+    """Return the throughput of a replica without headroom, by the gateways' count where that is more recent."""
+    # That count includes the requests of a canary and of replicas that have left, and a new replica's first batch.
+    if view.admission is None or view.service.others:
+        return load.throughput
+    if any(totals.replicas != len(view.serving) for totals in view.admission.state.totals):
+        return load.throughput
+    return max(load.throughput, _saturated_throughput(view, state) or 0.0)
 
 
 def _probe_upwards(view: ServiceView, state: CapacityState, headroom: Headroom, weight: float) -> CapacityState:
