@@ -173,7 +173,8 @@ def exclude_from_metrics(
         latency: the fleet's measured latency, on the scale of `slo.latency`.
     """
     latency_factor = 1.0 - low_priority.work_share
-    if latency and low_priority.is_substantial:
+    # A job that has just started shows in a latency quantile before it has a substantial share of the window.
+    if latency and (low_priority.is_substantial or low_priority.has_spare_capacity):
         latency_factor = min(latency_factor, MAX_LATENCY_SLO_SHARE * spec.slo.latency / latency)
     factors = {
         Signal.RATE: 1.0 - low_priority.finished_share,

@@ -103,6 +103,12 @@ def test_a_job_that_leaves_its_slots_slowly_does_not_delay_a_scale_up(fleet, see
     assert beside.enough_seconds <= without.enough_seconds < inf
 
 
+def test_the_start_of_a_batch_job_adds_no_replica_to_a_fleet_with_a_measured_capacity():
+    phases = {**PHASES, "before": 240.0, "peak": 15.0}
+    replicas = run_job("cache", JOBS["prompts"], 1, has_history=True, phases=phases).replicas["before"]
+    assert max(replicas) == replicas[0]
+
+
 def test_the_control_run_is_reported_but_not_checked(capsys):
     main(["--fleets", "few", "--jobs", "small", "--phases", "60", "30", "15", "--control"])
     output = capsys.readouterr().out
