@@ -24,6 +24,8 @@ from trimtab_gateway.pool.pool import Pool
 
 MIN_FLOOD_REQUESTS = 2
 """A tenant with at most this many open requests for each engine never floods, so that it cannot be starved."""
+FLOOD_SECONDS = 10.0
+"""A flooding tenant yields for this long after one of its requests had to wait. Less lets it burst in more often."""
 SAMPLES = 64
 """The first tokens that are kept for a tenant. Fewer may all have queued behind the prompts of other gateways."""
 RATE_QUANTILE = 0.05
@@ -33,7 +35,9 @@ REVIEW_SLOS = 4.0
 RESUME_SLOS = 2 * REVIEW_SLOS
 """A flood that starts this soon after the last one has resumed. Its retries yield for half of that time."""
 DETECTION_SECONDS = 60.0
-"""Extends that time by what slow responses need to show. With less, a few workers are let back in at every review."""
+"""How long a flood takes to show in slow responses. With less, a few workers are let back in at every review, or after
+every pause. With more, a tenant yields for longer after a burst.
+"""
 REVIEW_BACKOFF = 4.0
 """Multiplies that interval when a flood resumes. With less, it delays the other tenants more often."""
 MAX_REVIEW_SECONDS = 300.0
@@ -94,6 +98,13 @@ class FloodDetector:
         """Note that a response that was not streamed has waited for a batch slot."""
         self._late_response_at = now
 
+    def record_wait(self, tenant: Tenant, now: float) -> None:
+        """Note that the servers had no room for one of a flooding tenant's requests.
+
+        Without first tokens, a flood that resumes fills the servers before it shows, so it must outlast a pause.
+        """
+        tenant.floods_until = now + (FLOOD_SECONDS if self._samples else DETECTION_SECONDS)
+
     def record_first_token(self, permit: Permit, sample: Sample) -> None:
         """Learn how fast the engines prefill, assuming that each gateway had queued as much text as this one."""
         queued_bytes = sample.prefilled_bytes - permit.uncached_bytes
@@ -122,7 +133,7 @@ class FloodDetector:
         elif is_overloading:
             self._start_review(tenant, self._first_interval(tenant, slo_seconds, now), seconds_per_byte, now)
         if is_overloading:
-            tenant.record_wait(now)
+            self.record_wait(tenant, now)
         # The retries of all that a flood has lost would start the next one.
         retry_seconds = REVIEW_SLOS * slo_seconds if is_retry else 0.0
         return now < tenant.floods_until + retry_seconds

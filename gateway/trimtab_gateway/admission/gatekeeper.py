@@ -133,7 +133,7 @@ class Gatekeeper:
         for waiter in waiters:
             is_held = waiter.yield_reason is YieldReason.FLOOD and waiter not in passed
             if is_held and waiter.tenant is not None and now < waiter.tenant.floods_until:
-                waiter.tenant.record_wait(now)
+                self._floods.record_wait(waiter.tenant, now)
         return passed
 
     def booking_seconds(self, waiter: Waiter, now: float) -> float:

@@ -15,8 +15,6 @@ from trimtab_gateway.admission.timing import DecayingRatio
 
 ACTIVE_SECONDS = 30.0
 """A tenant counts for this long after its last request. A longer time protects a rare caller, and slows a busy one."""
-FLOOD_SECONDS = 10.0
-"""A flooding tenant yields for this long after one of its requests had to wait. Less lets it burst in more often."""
 MIN_WORK_RATIO = 1.5
 """A tenant is above its share only with this many times the work of some other. Equal ones differ by less by chance."""
 REQUEST_BYTES = 4096
@@ -49,10 +47,6 @@ class Tenant:
     refusals: int = 0
     seen_at: float = -inf
     floods_until: float = -inf
-
-    def record_wait(self, now: float) -> None:
-        """Note that the servers had no room for one of its requests."""
-        self.floods_until = now + FLOOD_SECONDS
 
 
 class Tenants:

@@ -9,6 +9,7 @@ from support.gateway_pools import endpoint
 
 from trimtab.contract import Admission, Endpoint, ranking_document
 from trimtab_gateway.admission.counters import Refusal
+from trimtab_gateway.admission.floods import FLOOD_SECONDS
 from trimtab_gateway.dashboard.data import DashboardData
 from trimtab_gateway.pool.models import parse_cards
 
@@ -58,7 +59,7 @@ def test_an_llm_shows_its_slo_its_queue_and_each_servers_figures(gateway, render
 
 def test_a_flooding_tenant_is_listed_as_yielding_and_its_name_stays_text(gateway, render, clock):
     service = gateway.add("chat", [1], llm=True, prefix_aware=True, admission=Admission())
-    service.hold_queue.gatekeeper.tenants.arrive(MARKUP).record_wait(clock.monotonic())
+    service.hold_queue.gatekeeper.tenants.arrive(MARKUP).floods_until = clock.monotonic() + FLOOD_SECONDS
     page = render()
     assert cells(page, "why") == ["has more than its share"]
     assert "&lt;img" in page

@@ -14,9 +14,9 @@ from lab.sim.step_engine import StepProfile
 UNSTREAMED_FLOOD = FLOOD._replace(is_streaming=False)
 
 
-def play(variant, background, sender, gateways=1):
-    workload = replace(TWO_SERVERS, seconds=400.0, warm_up_share=0.25)
-    fleet = Fleet(Run(workload, 2, TracePaths()), gateways=gateways, tenants=2, **TWO_SERVER_VARIANTS[variant])
+def play(variant, background, sender, gateways=1, seed=2, seconds=400.0):
+    workload = replace(TWO_SERVERS, seconds=seconds, warm_up_share=100.0 / seconds)
+    fleet = Fleet(Run(workload, seed, TracePaths()), gateways=gateways, tenants=2, **TWO_SERVER_VARIANTS[variant])
     return fleet.play(background, sender)
 
 
@@ -26,6 +26,12 @@ def test_a_background_yields_although_no_client_streams(sender, gateways, start_
     result = play("no streams", workers(32, 8000, 300, start_at), sender, gateways)
     assert result.within_slo >= 0.9
     assert result.background_rps > 0.5
+
+
+def test_a_flood_without_streams_keeps_yielding_at_a_gateway_that_its_workers_miss_for_a_while():
+    result = play("no streams", workers(16, 40_000, 100, 50.0), UNSTREAMED_FLOOD, gateways=3, seed=1, seconds=600.0)
+    assert result.within_deadline >= 0.9
+    assert result.background_rps > 0.1
 
 
 @pytest.mark.parametrize(
