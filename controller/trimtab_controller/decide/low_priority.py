@@ -39,7 +39,7 @@ RISE_DEVIATIONS = 3.0
 RAMP_READINGS = 4
 """The readings that are pooled to detect a gradual rise. More detect a slower one, but later."""
 PLATEAU_READINGS = 3
-"""The readings that are pooled to detect the end of a rise. Fewer mistake noise on a ramp for it."""
+"""The readings that are pooled to measure a rise's level, and to detect its end. Fewer mistake noise for either."""
 PLATEAU_RISE_SHARE = 0.2
 """A rise has ended once it slows to this share of its pace. Lower learns the capacity later, which costs replicas."""
 MAX_LATENCY_SLO_SHARE = 0.7
@@ -74,6 +74,7 @@ class LowPriorityView:
     Args:
         arrivals: the other requests since the last tick; None until the gateways' counters have been read twice.
         admitted_rps: the rate at which those reached the servers, over the rate window.
+        recent_admitted_rps: the same over the last `PLATEAU_READINGS`.
         finished_share: the share of the finished requests that have low priority.
         slot_share: the share of the requests in flight that have low priority.
         work_share: the mean of that and of their share of the prefill, since either may limit a server.
@@ -85,6 +86,7 @@ class LowPriorityView:
 
     arrivals: float | None
     admitted_rps: float
+    recent_admitted_rps: float
     finished_share: float
     slot_share: float
     work_share: float
@@ -154,6 +156,7 @@ def measure_low_priority(
     return LowPriorityView(
         arrivals=arriving_rps * (now - (last_tick_at or now)) if latest.seconds else None,
         admitted_rps=mean.admitted_rps + mean.direct_rps,
+        recent_admitted_rps=fmean(mix.admitted_rps + mix.direct_rps for mix in readings[-PLATEAU_READINGS:]),
         finished_share=_finished_share(scraped),
         slot_share=_slot_share(mean),
         work_share=_work_share(mean),

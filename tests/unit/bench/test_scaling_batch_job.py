@@ -103,6 +103,37 @@ def test_a_job_that_leaves_its_slots_slowly_does_not_delay_a_scale_up(fleet, see
     assert beside.enough_seconds <= without.enough_seconds < inf
 
 
+@pytest.mark.parametrize(
+    ("job", "seed", "before_seconds"),
+    [
+        pytest.param("prompts", 6, 822.0, id="the job is displaced before the rate window shows the load"),
+        pytest.param("answers", 7, 859.0, id="the job distorts the output length"),
+    ],
+)
+def test_a_batch_job_adds_at_most_one_replica_to_a_ramp_on_compute_bound_servers(job, seed, before_seconds):
+    phases = {"before": before_seconds, "peak": 480.0, "after": 15.0}
+    ramp = Rise(0.5, 2.0, 300.0)
+    runs = (run_job("computing", one, seed, has_history=False, phases=phases, rise=ramp) for one in (None, JOBS[job]))
+    assert added_replicas(*runs, max) <= 1
+
+
+@pytest.mark.parametrize(
+    ("fleet", "job", "seed", "before_seconds", "rise"),
+    [
+        pytest.param("cache", "large", 6, 822.0, Rise(), id="the job has a small share"),
+        pytest.param("computing", "answers", 5, 1207.0, Rise(0.3, 1.5, 300.0), id="the job distorts the output length"),
+        pytest.param("room", "answers", 5, 1207.0, Rise(0.3, 1.5), id="its slots suggest a higher capacity"),
+        pytest.param("room", "answers", 6, 822.0, Rise(0.3, 1.5), id="its slots suggest a smaller overload"),
+    ],
+)
+def test_a_batch_job_does_not_delay_a_fleet_with_a_measured_capacity(fleet, job, seed, before_seconds, rise):
+    phases = {"before": before_seconds, "peak": rise.ramp_seconds + 60.0, "after": 15.0}
+    runs = (run_job(fleet, one, seed, has_history=True, phases=phases, rise=rise) for one in (None, JOBS[job]))
+    without, beside = runs
+    assert beside.first_seconds <= without.first_seconds
+    assert beside.enough_seconds <= without.enough_seconds < inf
+
+
 def test_the_start_of_a_batch_job_adds_no_replica_to_a_fleet_with_a_measured_capacity():
     phases = {**PHASES, "before": 240.0, "peak": 15.0}
     replicas = run_job("cache", JOBS["prompts"], 1, has_history=True, phases=phases).replicas["before"]

@@ -50,7 +50,7 @@ def with_callers_latency(view: ServiceView) -> ServiceView:
     slo, level = view.policy.spec.slo, view.level
     overload = overload_reason(view)
     if overload is not None:
-        slo_share = max(_load_factor(view), MIN_OVERLOAD_LATENCY_SHARE)
+        slo_share = max(load_factor(view), MIN_OVERLOAD_LATENCY_SHARE)
     elif view.admission.warm.violation_ratio > NEAR_SLO_VIOLATION_SHARE * (1.0 - slo.quantile):
         slo_share = NEAR_SLO_LATENCY_SHARE
     else:
@@ -73,7 +73,7 @@ def overload_floor(view: ServiceView) -> Floor | None:
 def overload_factor(view: ServiceView) -> float:
     """Return the offered load as a multiple of what the servers take once a batch job has left them; at least 1."""
     free_share = 1.0 if view.low_priority is None else 1.0 - view.low_priority.latest_slot_share
-    return max(_load_factor(view) * free_share, 1.0)
+    return max(load_factor(view) * free_share, 1.0)
 
 
 def surge_rps(view: ServiceView, mean_rps: float) -> float:
@@ -86,7 +86,9 @@ def surge_rps(view: ServiceView, mean_rps: float) -> float:
     latest = view.admission.latest
     expected = mean_rps * latest.seconds
     is_surge = latest.arrived > expected + SURGE_DEVIATIONS * sqrt(max(expected, 1.0))
-    return latest.per_second(latest.arrived) if is_surge or view.is_rising_beside_batch_load else 0.0
+    # Beside low-priority requests, the mean comes from the same counters, so it already includes a part of the rise.
+    is_rising = view.low_priority is not None and view.low_priority.is_load_rising
+    return latest.per_second(latest.arrived) if is_surge or is_rising else 0.0
 
 
 def cold_start_ceiling(view: ServiceView) -> int | None:
@@ -105,7 +107,7 @@ def cold_start_ceiling(view: ServiceView) -> int | None:
     return max(ceil(requests / slots), len(view.serving), 1)
 
 
-def _load_factor(view: ServiceView) -> float:
+def load_factor(view: ServiceView) -> float:
     """Return the ratio of the offered load to the load that the servers take, from 1 to `MAX_LOAD_FACTOR`."""
     if view.admission is None:
         return 1.0

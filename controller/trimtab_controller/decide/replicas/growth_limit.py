@@ -9,7 +9,7 @@ from __future__ import annotations
 from math import inf
 
 from trimtab_controller.decide.low_priority import SpareCapacity
-from trimtab_controller.decide.replicas.admission_load import overload_factor, overload_reason
+from trimtab_controller.decide.replicas.admission_load import load_factor, overload_factor, overload_reason
 from trimtab_controller.decide.replicas.headroom import Headroom, credit_spare_capacity, measure_headroom
 from trimtab_controller.decide.replicas.replica_capacity import (
     SATURATED_SHARE,
@@ -32,7 +32,9 @@ def growth_factor(view: ServiceView, capacity: CapacityState | None) -> float:
     if overload_reason(view) is None:
         growth = _growth_for_headroom(view, capacity)
     else:  # the gateways show at once what full replicas take, which may be far above the learned capacity
-        growth = overload_factor(view) / SATURATED_SHARE
+        # A measured capacity is not far too low, so the scale-up need not wait for a batch job to free its slots.
+        factor = load_factor(view) if is_capacity_measured(capacity, view) else overload_factor(view)
+        growth = factor / SATURATED_SHARE
     is_exhausted = view.low_priority is not None and view.low_priority.spare_capacity is SpareCapacity.EXHAUSTED
     return max(growth, DISPLACEMENT_GROWTH) if is_exhausted else growth
 

@@ -13,6 +13,7 @@ from dataclasses import replace
 from math import fsum, inf
 from typing import NamedTuple
 
+from trimtab_controller.decide.admission import AdmissionView
 from trimtab_controller.decide.replicas.admission_load import overload_reason
 from trimtab_controller.decide.replicas.arrival_rate import RATE_WINDOW_SECONDS
 from trimtab_controller.decide.replicas.headroom import (
@@ -44,6 +45,10 @@ MAX_PROBE_FACTOR = 1.4
 SATURATED_SHARE = 0.6
 """A replica without headroom is assumed to sustain at least this share of its throughput within the SLO. Higher starts
 fewer replicas for an overload, but may start too few for a tight SLO.
+"""
+RISING_LOAD_SHARE = 0.9
+"""The share of a rising load that a replica is known to sustain while a batch job still fits beside it. Higher delays
+the scale-up on a ramp, because the job's long responses outlast its room. Lower overshoots.
 """
 CONTRADICTION_FACTOR = 1.3
 """A ceiling is wrong if replicas have headroom at this multiple of it. Lower mistakes a short peak for that."""
@@ -103,8 +108,9 @@ def learn_capacity(
     elapsed_seconds = min(view.now - state.at, view.policy.spec.signals.window)
     if elapsed_seconds <= 0.0:
         return state
-    if view.has_batch_load and not state.has_saturated:
-        state = _convert_to_tokens(state, _mean_tokens_per_request(state, load, elapsed_seconds))
+    if view.has_batch_load:
+        if not state.has_saturated:  # the estimate improves as a rise displaces the job, so only the last one counts
+            state = _convert_to_tokens(state, load.tokens_per_request)
         load = _count_in_requests(view, load, state.tokens_per_request)
     state = _follow_revision(state, serving_revision(view), load)
     updated = _update_averages(view, state, load, slo_share, elapsed_seconds)
@@ -116,36 +122,38 @@ def learn_capacity(
 
 def _credit_batch_load(view: ServiceView, state: CapacityState, load: _Load) -> CapacityState:
     """Raise the lower bound above the other requests' throughput at once while a batch job is served."""
-    headroom = measure_headroom(view, state.errors)
-    # A rise uses up the room that the job has shown, so crediting it would lift the bound beyond the capacity.
-    if view.low_priority is not None and view.low_priority.has_lasting_spare_capacity:
-        headroom = credit_spare_capacity(view, headroom)
-    if not view.has_batch_load or headroom is not Headroom.AMPLE or is_capacity_measured(state, view):
+    low_priority = view.low_priority
+    if low_priority is None or not view.has_batch_load or is_capacity_measured(state, view):
         return state
-    return _raise_to(state, AMPLE_PROBE_FACTOR * load.throughput)
+    headroom = measure_headroom(view, state.errors)
+    if low_priority.has_lasting_spare_capacity:
+        headroom = credit_spare_capacity(view, headroom)
+    elif low_priority.has_spare_capacity and view.admission is not None:
+        # A rise uses up the room that the job has shown, so only the load itself is credited. By the time the rate
+        # window shows that load, the job is displaced and proves nothing.
+        rps = low_priority.recent_admitted_rps / _admitting_replicas(view, view.admission)
+        state = _raise_to(state, RISING_LOAD_SHARE * rps * state.tokens_per_request)
+    return _raise_to(state, AMPLE_PROBE_FACTOR * load.throughput) if headroom is Headroom.AMPLE else state
 
 
 def _count_in_requests(view: ServiceView, load: _Load, tokens_per_request: float) -> _Load:
     """Return the load beside a batch job from the gateways' count of the other requests.
 
-    Their tokens can only be estimated, and lag while the job slows them down. The lower bound keeps its highest value,
-    so each error would raise it, and the fleet would shrink further than without the job.
+    Their tokens can only be estimated. They lag while the job slows them down, and seem fewer if it holds many slots on
+    a few slow replicas. Such errors would raise the capacity, and the fleet would shrink further than without the job.
     """
     low_priority = view.low_priority
     if view.admission is None or low_priority is None or not view.has_batch_load:
         return load
-    # Replicas that have just left served a part of those requests.
-    replicas = max(len(view.serving), *(totals.replicas for totals in view.admission.state.totals))
-    rps = low_priority.admitted_rps / replicas
+    rps = low_priority.admitted_rps / _admitting_replicas(view, view.admission)
     if not low_priority.has_lasting_spare_capacity:  # the servers may admit more than they can finish
         rps = min(rps, load.throughput / load.tokens_per_request)
     return _Load(rps * tokens_per_request, tokens_per_request)
 
 
-def _mean_tokens_per_request(state: CapacityState, load: _Load, elapsed_seconds: float) -> float:
-    """Return the moving average of the output length, including this tick's."""
-    length_change = load.tokens_per_request - state.tokens_per_request
-    return state.tokens_per_request + _probe_weight(elapsed_seconds) * length_change
+def _admitting_replicas(view: ServiceView, admission: AdmissionView) -> int:
+    """Return the replicas that have shared the recent admissions, including any that have just left."""
+    return max(len(view.serving), *(totals.replicas for totals in admission.state.totals))
 
 
 def _total_throughput(view: ServiceView, load: _Load) -> float:
@@ -233,10 +241,11 @@ def _update_averages(
     is_near_ceiling = CONTRADICTION_FACTOR * load.throughput >= (state.throughput_ceiling or inf)
     ceiling_growth = 2.0 - decay if is_near_ceiling else 1.0
     excess_errors = (view.level.errors or 0.0) - state.errors
+    length_change = load.tokens_per_request - state.tokens_per_request
     return replace(
         state,
         at=view.now,
-        tokens_per_request=_mean_tokens_per_request(state, load, elapsed_seconds),
+        tokens_per_request=state.tokens_per_request + _probe_weight(elapsed_seconds) * length_change,
         typical_throughput=decay * state.typical_throughput + (1.0 - decay) * load.throughput,
         # The violation that set the ceiling may have had another cause.
         throughput_ceiling=state.throughput_ceiling and state.throughput_ceiling * ceiling_growth,
@@ -305,7 +314,12 @@ def _full_throughput(view: ServiceView, state: CapacityState, load: _Load) -> fl
         return load.throughput
     if any(totals.replicas != len(view.serving) for totals in view.admission.state.totals):
         return load.throughput
-    return max(load.throughput, _saturated_throughput(view, state) or 0.0)
+    throughput = _saturated_throughput(view, state) or 0.0
+    if view.low_priority is not None and state.throughput_ceiling is not None:
+        # What a replica would admit in the slots of a batch job is an extrapolation, which must not lift a ceiling.
+        admitted = throughput * (1.0 - view.low_priority.latest_slot_share)
+        throughput = max(admitted, min(throughput, state.throughput_ceiling / SATURATED_SHARE))
+    return max(load.throughput, throughput)
 
 
 def _probe_upwards(view: ServiceView, state: CapacityState, headroom: Headroom, weight: float) -> CapacityState:
