@@ -122,7 +122,7 @@ def test_a_batch_job_adds_at_most_one_replica_to_a_ramp_on_compute_bound_servers
     [
         pytest.param("cache", "large", 6, 822.0, Rise(), id="the job has a small share"),
         pytest.param("computing", "answers", 5, 1207.0, Rise(0.3, 1.5, 300.0), id="the job distorts the output length"),
-        pytest.param("room", "answers", 5, 1207.0, Rise(0.3, 1.5), id="its slots suggest a higher capacity"),
+        pytest.param("computing", "answers", 5, 1207.0, Rise(), id="its slots suggest a higher capacity"),
         pytest.param("room", "answers", 6, 822.0, Rise(0.3, 1.5), id="its slots suggest a smaller overload"),
     ],
 )
