@@ -111,7 +111,7 @@ def test_a_job_that_leaves_its_slots_slowly_does_not_delay_a_scale_up(fleet, see
     ],
 )
 def test_a_batch_job_adds_at_most_one_replica_to_a_ramp_on_compute_bound_servers(job, seed, before_seconds):
-    phases = {"before": before_seconds, "peak": 480.0, "after": 15.0}
+    phases = {"before": before_seconds, "peak": 600.0, "after": 15.0}
     ramp = Rise(0.5, 2.0, 300.0)
     runs = (run_job("computing", one, seed, has_history=False, phases=phases, rise=ramp) for one in (None, JOBS[job]))
     assert added_replicas(*runs, max) <= 1
