@@ -34,7 +34,8 @@ def growth_factor(view: ServiceView, capacity: CapacityState | None) -> float:
     else:  # the gateways show at once what full replicas take, which may be far above the learned capacity
         # Only a capacity from an earlier overload is good enough to scale up before a batch job has freed its slots.
         is_new_overload = view.admission is not None and view.admission.saturated_rps is None
-        factor = load_factor(view) if is_new_overload and is_capacity_measured(capacity, view) else overload_factor(view)
+        was_measured = is_new_overload and is_capacity_measured(capacity, view)
+        factor = load_factor(view) if was_measured else overload_factor(view)
         growth = factor / SATURATED_SHARE
     is_exhausted = view.low_priority is not None and view.low_priority.spare_capacity is SpareCapacity.EXHAUSTED
     return max(growth, DISPLACEMENT_GROWTH) if is_exhausted else growth
