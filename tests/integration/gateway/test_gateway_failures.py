@@ -72,3 +72,15 @@ def test_only_a_refusal_is_retried_once_and_on_another_server(stage, status, exp
 def test_retries_stop_at_the_budget_when_every_server_refuses(stage):
     assert {post(stage, "/status/429").status_code for _ in range(50)} == {429}
     assert 50 + 10 <= attempts(stage) <= 50 + 10 + 50 * 0.2
+
+
+@pytest.mark.usefixtures("full_budget")
+def test_a_retry_avoids_the_refusing_server_although_the_other_one_is_busier(stage):
+    with post(stage, "/stream", stream=True):
+        for _ in range(60):
+            for _ in range(5):  # earns one retry
+                post(stage, "/status/400")
+            for model in stage.models:
+                model.seen.clear()
+            post(stage, "/status/429")
+            assert [len(model.seen) for model in stage.models] == [1, 1]
