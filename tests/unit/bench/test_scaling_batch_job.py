@@ -124,6 +124,15 @@ def test_a_batch_job_adds_at_most_one_replica_to_a_ramp_on_compute_bound_servers
         pytest.param("computing", "answers", 5, 1207.0, Rise(0.3, 1.5, 300.0), id="the job distorts the output length"),
         pytest.param("computing", "answers", 5, 1207.0, Rise(), id="its slots suggest a higher capacity"),
         pytest.param("room", "answers", 6, 822.0, Rise(0.3, 1.5), id="its slots suggest a smaller overload"),
+        pytest.param(
+            "room",
+            "answers",
+            5,
+            1207.0,
+            Rise(0.3, 1.5),
+            id="its slots limit the growth later in the overload",
+            marks=pytest.mark.xfail(strict=True, reason="enough replicas are requested one evaluation late"),
+        ),
     ],
 )
 def test_a_batch_job_does_not_delay_a_fleet_with_a_measured_capacity(fleet, job, seed, before_seconds, rise):
