@@ -1,23 +1,21 @@
-"""Separate low-priority requests from the load that scaling and the concurrency limit act on.
+"""Measure the part of low-priority requests in a fleet's load, and what it shows about the spare capacity.
 
-A batch job fills the spare capacity of every replica, and the servers count its requests like any others. On their
-metrics alone, the fleet would always look full. The gateways count both kinds, so while there are low-priority
-requests, each server's metrics are reduced to the part of the others.
+A batch job fills the spare capacity of every replica, and the servers count its requests like any others. Only the
+gateways count both kinds apart.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import astuple, dataclass, replace
 from enum import Enum, auto
 from math import fsum, inf, sqrt
 from statistics import fmean
 
-from trimtab_controller.decide.admission import AdmissionView, AdmissionWindow, counter_increases
+from trimtab_controller.decide.admission import AdmissionView, counter_increases
 from trimtab_controller.decide.instance_arrivals import instance_arrivals
-from trimtab_controller.decide.instances import Member, instance_metrics
+from trimtab_controller.decide.instances import Member
 from trimtab_controller.model.replicas_state import LowPriorityState, PriorityMix
-from trimtab_controller.model.sample import Fresh, Sample, Signal, Stale
 from trimtab_controller.model.snapshot import AdmissionCounters, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import Spec
@@ -42,18 +40,11 @@ PLATEAU_READINGS = 3
 """The readings that are pooled to measure a rise's level, and to detect its end. Fewer mistake noise for either."""
 PLATEAU_RISE_SHARE = 0.2
 """A rise has ended once it slows to this share of its pace. Lower learns the capacity later, which costs replicas."""
-MAX_LATENCY_SLO_SHARE = 0.7
-"""The highest latency of a fleet with spare capacity, as a share of the SLO. Higher probes the capacity more slowly
-than without a batch job, which costs replicas. Lower probes beyond the room that `SUBSTANTIAL_SHARE` proves.
-"""
 MAX_SCRAPE_LAG_SECONDS = 60.0
 """How much longer than one rate window a finished request may still show in the servers' metrics."""
 MAX_OUTAGE_SECONDS = 300.0
 """How long the last mix is assumed while Redis does not answer. After that, all requests count as demand."""
 COUNTERS = ("arrived", "admitted", "low_priority_admitted", "prefill_bytes", "low_priority_prefill_bytes")
-LATENCY_SIGNALS = (Signal.LATENCY, Signal.LATENCY_QUANTILE, Signal.TTFT, Signal.ITL, Signal.ITL_MEAN)
-SLOT_SIGNALS = (Signal.IN_FLIGHT, Signal.QUEUE, Signal.TOKENS, Signal.UTILISATION, Signal.CPU)
-"""The signals that grow with the requests in flight. Each running request gets one token per step."""
 
 
 class SpareCapacity(Enum):
@@ -164,47 +155,6 @@ def measure_low_priority(
         latest_slot_share=_slot_share(latest),
         is_load_rising=_is_load_rising(readings),
         spare_capacity=_judge_spare_capacity(readings),
-    )
-
-
-def exclude_from_metrics(
-    spec: Spec, fleet: Sequence[Member], low_priority: LowPriorityView, latency: float | None
-) -> tuple[Member, ...]:
-    """Return the members with the metrics that they would have without low-priority requests.
-
-    Args:
-        latency: the fleet's measured latency, on the scale of `slo.latency`.
-    """
-    latency_factor = 1.0 - low_priority.work_share
-    # A job that has just started shows in a latency quantile before it has a substantial share of the window.
-    if latency and (low_priority.is_substantial or low_priority.has_spare_capacity):
-        latency_factor = min(latency_factor, MAX_LATENCY_SLO_SHARE * spec.slo.latency / latency)
-    factors = {
-        Signal.RATE: 1.0 - low_priority.finished_share,
-        **dict.fromkeys(SLOT_SIGNALS, 1.0 - low_priority.slot_share),
-        **dict.fromkeys(LATENCY_SIGNALS, latency_factor),
-    }
-    return tuple(_scale_metrics(spec, member, factors) for member in fleet)
-
-
-def exclude_from_admission(admission: AdmissionView | None, low_priority: LowPriorityView) -> AdmissionView | None:
-    """Return the gateways' figures without violations while there is spare capacity.
-
-    A batch job would fill another replica too, so that replica would not end the violations that the job causes.
-    """
-    if admission is None:
-        return None
-    if not low_priority.has_spare_capacity:
-        # A full replica admits more once the job's remaining requests have finished.
-        free_share = 1.0 - low_priority.latest_slot_share
-        saturated_rps = admission.saturated_rps
-        return replace(admission, saturated_rps=saturated_rps / free_share if saturated_rps and free_share else None)
-    return replace(
-        admission,
-        recent=_without_violations(admission.recent),
-        warm=_without_violations(admission.warm),
-        latest=_without_violations(admission.latest),
-        saturated_rps=None,
     )
 
 
@@ -371,26 +321,3 @@ def _judge_spare_capacity(mixes: Sequence[PriorityMix]) -> SpareCapacity:
 def _share(part: float, rest: float) -> float:
     """Return a part's share of the whole, or 0 if both are 0."""
     return part / (part + rest) if part else 0.0
-
-
-def _scale_metrics(spec: Spec, member: Member, factors: Mapping[Signal, float]) -> Member:
-    """Return a member with each of these signals multiplied by its factor."""
-    seen = member.seen
-    if seen is None:
-        return member
-    signals = {signal: _scale_sample(sample, factors.get(signal, 1.0)) for signal, sample in seen.signals.items()}
-    optional = {signal: value * factors.get(signal, 1.0) for signal, value in seen.optional_signals.items()}
-    seen = replace(seen, signals=signals, optional_signals=optional)
-    slots = None if spec.concurrency is None else spec.concurrency.perInstance
-    facts = instance_metrics(seen, slots, member.memory.known, spec.slo if spec.slo.tokens else None)
-    return member._replace(seen=seen, facts=replace(facts, gaps=member.facts.gaps))
-
-
-def _scale_sample(sample: Sample, factor: float) -> Sample:
-    """Multiply a sample's value, if it has one."""
-    return replace(sample, value=sample.value * factor) if isinstance(sample, Fresh | Stale) else sample
-
-
-def _without_violations(window: AdmissionWindow) -> AdmissionWindow:
-    """Return the counts without refused and late requests, which remain arrivals."""
-    return replace(window, refused=0, late=0)

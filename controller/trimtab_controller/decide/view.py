@@ -7,13 +7,8 @@ from dataclasses import dataclass, replace
 
 from trimtab_controller.decide.admission import AdmissionView, add_to_service_level, measure_admission
 from trimtab_controller.decide.instances import Member, build_members, learn_capacities
-from trimtab_controller.decide.low_priority import (
-    LowPriorityView,
-    exclude_from_admission,
-    exclude_from_metrics,
-    measure_low_priority,
-    track_priority_mix,
-)
+from trimtab_controller.decide.low_priority import LowPriorityView, measure_low_priority, track_priority_mix
+from trimtab_controller.decide.low_priority_exclusion import exclude_from_admission, exclude_from_metrics
 from trimtab_controller.decide.outliers import find_faults
 from trimtab_controller.decide.slo import adapt_assumed_slo, measure_service_level
 from trimtab_controller.decide.token_speed import learn_speeds, measure_slowdowns
