@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass, replace
 from enum import Enum, auto
+from itertools import pairwise
 from math import fsum, inf, sqrt
 from statistics import fmean
 
-from trimtab_controller.decide.admission import AdmissionView, counter_increases
+from trimtab_controller.decide.admission import OVERLOAD_WINDOW_SECONDS, AdmissionView, counter_increases
 from trimtab_controller.decide.instance_arrivals import instance_arrivals
 from trimtab_controller.decide.instances import Member
 from trimtab_controller.model.replicas_state import LowPriorityState, PriorityMix
@@ -31,6 +32,10 @@ DISPLACED_SHARE = 0.5
 MIN_ADMITTED_SHARE = 0.8
 """A rise of which less is admitted does not fit, whatever share a job still holds. Higher also reacts to the wait for a
 job's last requests; lower delays a scale-up by an evaluation.
+"""
+MAX_SHORTFALL_SHARE = 0.25
+"""A projected load may exceed the capacity by this share and still fit, since a job leaves some of it unused. Lower
+adds replicas for a rise that the fleet could serve; higher delays a scale-up by an evaluation.
 """
 RISE_DEVIATIONS = 3.0
 """Arrivals within this many standard deviations of their mean are noise. More also hides a small rise in load."""
@@ -55,7 +60,7 @@ class SpareCapacity(Enum):
     UNKNOWN = auto()
     """The job gets too little to prove anything, so latency and refusals decide."""
     EXHAUSTED = auto()
-    """A rise in load displaces the job, and needs more than its whole share."""
+    """A rise in load displaces the job, and needs clearly more than its whole share."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +76,9 @@ class LowPriorityView:
         work_share: the mean of that and of their share of the prefill, since either may limit a server.
         is_substantial: whether low-priority requests shape the servers' metrics.
         latest_slot_share: `slot_share` at the last reading, instead of over the rate window.
+        held_slot_share: the same over the time in which an overload is judged.
         is_load_rising: whether the other requests' arrivals have clearly risen, in a step or on a ramp.
+        projected_utilisation: the share of the capacity that those arrivals need, judged by the share of the job.
         spare_capacity: what low-priority requests show about the capacity that those arrivals leave.
     """
 
@@ -83,7 +90,9 @@ class LowPriorityView:
     work_share: float
     is_substantial: bool
     latest_slot_share: float
+    held_slot_share: float
     is_load_rising: bool
+    projected_utilisation: float
     spare_capacity: SpareCapacity
 
     @property
@@ -153,7 +162,9 @@ def measure_low_priority(
         work_share=_work_share(mean),
         is_substantial=_capacity_share(mean) >= SUBSTANTIAL_SHARE,
         latest_slot_share=_slot_share(latest),
+        held_slot_share=_held_slot_share(readings),
         is_load_rising=_is_load_rising(readings),
+        projected_utilisation=_project_utilisation(readings),
         spare_capacity=_judge_spare_capacity(readings),
     )
 
@@ -255,6 +266,13 @@ def _slot_share(mix: PriorityMix) -> float:
     return _share(mix.low_priority_in_flight, mix.in_flight + direct)
 
 
+def _held_slot_share(mixes: Sequence[PriorityMix]) -> float:
+    """Return the mean low-priority share of the requests in flight within the overload window."""
+    start = mixes[-1].at - OVERLOAD_WINDOW_SECONDS
+    shares = [fmean(map(_slot_share, interval)) for interval in pairwise(mixes) if interval[1].at > start]
+    return fmean(shares) if shares else _slot_share(mixes[-1])
+
+
 def _work_share(mix: PriorityMix) -> float:
     """Return the low-priority share of the servers' work."""
     slot_share = _slot_share(mix)
@@ -298,19 +316,26 @@ def _has_levelled_off(mixes: Sequence[PriorityMix]) -> bool:
     return recent_rps - middle_rps < PLATEAU_RISE_SHARE * (middle_rps - earlier_rps)
 
 
+def _project_utilisation(mixes: Sequence[PriorityMix]) -> float:
+    """Return the share of the capacity that the others' latest load needs, taking a job's share as all the rest."""
+    latest = mixes[-1]
+    earlier = _mean_mix(mixes[:-1] or mixes)
+    rise_factor = _rise_factor(mixes, 1)
+    # Without a rise, gateways hold back a job that has filled the batches, and the violations are the job's.
+    if rise_factor > 1.0 and latest.low_priority_rps <= DISPLACED_SHARE * earlier.low_priority_rps:
+        # The job's requests stay in flight after the rise has claimed their place.
+        return rise_factor * (1.0 - _capacity_share(earlier))
+    return 1.0 - max(_capacity_share(latest), _capacity_share(earlier))
+
+
 def _judge_spare_capacity(mixes: Sequence[PriorityMix]) -> SpareCapacity:
     """Return what low-priority requests show about the capacity that the others' latest load leaves."""
     latest = mixes[-1]
-    earlier = _mean_mix(mixes[:-1] or mixes)
     latest_share = _capacity_share(latest)
-    earlier_share = _capacity_share(earlier)
+    earlier_share = _capacity_share(_mean_mix(mixes[:-1] or mixes))
     rise_factor = _rise_factor(mixes, 1)
-    spare_share = max(latest_share, earlier_share)
-    # Without a rise, gateways hold back a job that has filled the batches, and the violations are the job's.
-    if rise_factor > 1.0 and latest.low_priority_rps <= DISPLACED_SHARE * earlier.low_priority_rps:
-        # The job's requests stay in flight after the rise has claimed their place, so project the others' share.
-        spare_share = 1.0 - rise_factor * (1.0 - earlier_share)
-    if spare_share < 0.0 and earlier_share >= MIN_SERVED_SHARE and latest.low_priority_waiting:
+    spare_share = 1.0 - _project_utilisation(mixes)
+    if spare_share < -MAX_SHORTFALL_SHARE and earlier_share >= MIN_SERVED_SHARE and latest.low_priority_waiting:
         return SpareCapacity.EXHAUSTED
     min_share = min(DISPLACED_SHARE * earlier_share, SUBSTANTIAL_SHARE) if rise_factor > 1.0 else MIN_SERVED_SHARE
     admits_rise = rise_factor == 1.0 or latest.admitted_rps >= MIN_ADMITTED_SHARE * latest.arrived_rps

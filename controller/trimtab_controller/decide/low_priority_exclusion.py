@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from trimtab_controller.decide.admission import AdmissionView, AdmissionWindow
 from trimtab_controller.decide.instances import Member, instance_metrics
-from trimtab_controller.decide.low_priority import LowPriorityView
+from trimtab_controller.decide.low_priority import MIN_ADMITTED_SHARE, LowPriorityView, SpareCapacity
 from trimtab_controller.model.sample import Fresh, Sample, Signal, Stale
 from trimtab_controller.policy.schema import Spec
 
@@ -45,13 +45,13 @@ def exclude_from_metrics(
 
 
 def exclude_from_admission(admission: AdmissionView | None, low_priority: LowPriorityView) -> AdmissionView | None:
-    """Return the gateways' figures without violations while there is spare capacity.
+    """Return the gateways' figures without the violations that a batch job causes.
 
-    A batch job would fill another replica too, so that replica would not end the violations that the job causes.
+    The job would fill another replica too, so that replica would not end them.
     """
     if admission is None:
         return None
-    if not low_priority.has_spare_capacity:
+    if not low_priority.has_spare_capacity and not _explains_violations(low_priority, admission):
         # A full replica admits more once the job's remaining requests have finished.
         free_share = 1.0 - low_priority.latest_slot_share
         saturated_rps = admission.saturated_rps
@@ -63,6 +63,18 @@ def exclude_from_admission(admission: AdmissionView | None, low_priority: LowPri
         latest=_without_violations(admission.latest),
         saturated_rps=None,
     )
+
+
+def _explains_violations(low_priority: LowPriorityView, admission: AdmissionView) -> bool:
+    """Return whether the slots that a job has held would have served the refused and late requests.
+
+    Its running requests are not interrupted, so even a rise that fits the fleet meets refusals until they finish.
+    """
+    latest = admission.latest
+    admits_most = latest.admitted >= MIN_ADMITTED_SHARE * latest.arrived
+    may_fit = admits_most and low_priority.spare_capacity is not SpareCapacity.EXHAUSTED
+    violation_ratio = max(admission.warm.violation_ratio, latest.violation_ratio)
+    return low_priority.is_substantial and may_fit and violation_ratio <= low_priority.held_slot_share
 
 
 def _scale_metrics(spec: Spec, member: Member, factors: Mapping[Signal, float]) -> Member:

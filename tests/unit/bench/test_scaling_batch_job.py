@@ -74,6 +74,32 @@ def test_a_batch_job_adds_at_most_one_replica_to_a_rise_that_fits_the_fleet(flee
     assert added_replicas(*runs, max) <= 1
 
 
+@pytest.mark.parametrize(
+    ("fleet", "job", "seed", "before_seconds", "rise"),
+    [
+        pytest.param("few", "large", 11, 707.0, Rise(0.6, 1.3), id="its running requests cause refusals"),
+        pytest.param("few", "small", 13, 781.0, Rise(0.6, 1.3), id="the rise needs just its share"),
+        pytest.param("few", "large", 13, 781.0, Rise(0.6, 1.3), id="first tokens wait for its slots"),
+        pytest.param("few", "prompts", 13, 781.0, Rise(0.3, 1.5), id="the rise needs little more than its share"),
+        pytest.param("computing", "small", 12, 744.0, Rise(0.6, 1.3), id="it takes part in the overload"),
+    ],
+)
+def test_a_batch_job_adds_at_most_one_replica_to_a_rise_that_fills_the_fleet(fleet, job, seed, before_seconds, rise):
+    phases = {"before": before_seconds, "peak": 240.0, "after": 15.0}
+    runs = (run_job(fleet, one, seed, has_history=False, phases=phases, rise=rise) for one in (None, JOBS[job]))
+    without, beside = runs
+    assert added_replicas(without, beside, max) <= 1
+    assert beside.first_seconds <= without.first_seconds
+
+
+def test_a_batch_job_adds_at_most_one_replica_for_a_burst_before_the_capacity_is_known():
+    phases = {"before": 120.0, "peak": 15.0, "after": 15.0}
+    rise = Rise(0.6, 0.95)
+    runs = (run_job("cache", job, 21, has_history=False, phases=phases, rise=rise) for job in (None, JOBS["large"]))
+    without, beside = runs
+    assert max(beside.replicas["before"]) <= max(without.replicas["before"]) + 1
+
+
 @pytest.mark.parametrize(("fleet", "job"), [("slots", None), ("slots", "small"), ("room", "large")])
 def test_an_overload_after_a_quiet_start_requests_less_than_twice_the_needed_replicas(fleet, job):
     phases = {**PHASES, "peak": 180.0}

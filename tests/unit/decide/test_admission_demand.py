@@ -167,3 +167,11 @@ def test_stale_gauges_mean_zero(age_seconds, waiting):
 def test_a_counter_that_is_no_count_is_rejected(text):
     with pytest.raises(ValueError, match="refused is not a number"):
         parse_admission_counters([text if name == "refused" else "1" for name in FIELDS], 0.0)
+
+
+def test_an_overload_soon_after_a_scale_down_raises_the_capacity_to_a_share_of_the_admitted_load():
+    service = Service(demand_policy(40, **GATEWAY))
+    service.run(20, instances=[instance(name, rate=8.0, cpu=None) for name in "abcde"], scale=scale(5))
+    servers = [instance(name, rate=10.0, cpu=None) for name in "abcd"]
+    plan = service.run(2, admitted_rps=160, refused_rps=20, instances=servers)
+    assert plan.capacity.rps == pytest.approx(0.6 * 160 / 4)

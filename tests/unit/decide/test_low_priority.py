@@ -187,3 +187,9 @@ def test_the_mix_of_priorities_survives_a_restart():
 def test_stale_low_priority_gauges_mean_zero(age_seconds, waiting):
     stored = {"since": "1000", "low_priority_waiting": "9", "at": str((5000 - age_seconds) * 1000)}
     assert parse_admission_counters([stored.get(name) for name in FIELDS], 5000.0).low_priority_waiting == waiting
+
+
+def test_lasting_refusals_add_replicas_beside_a_batch_job_with_a_small_share():
+    service = Service(policy(scaling=SCALING, **GATEWAY))
+    service.run(12, batch_rps=6)
+    assert service.run(4, batch_rps=6, refused_rps=4).desired_replicas > 4

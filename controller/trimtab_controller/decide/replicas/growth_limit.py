@@ -9,7 +9,12 @@ from __future__ import annotations
 from math import inf
 
 from trimtab_controller.decide.low_priority import SpareCapacity
-from trimtab_controller.decide.replicas.admission_load import load_factor, overload_factor, overload_reason
+from trimtab_controller.decide.replicas.admission_load import (
+    UTILISATION_TARGET,
+    load_factor,
+    overload_factor,
+    overload_reason,
+)
 from trimtab_controller.decide.replicas.headroom import Headroom, credit_spare_capacity, measure_headroom
 from trimtab_controller.decide.replicas.replica_capacity import (
     SATURATED_SHARE,
@@ -21,8 +26,8 @@ from trimtab_controller.model.replicas_state import CapacityState
 
 CAUTIOUS_GROWTH = 1.5
 """The factor by which a fleet may grow meanwhile, if it may need to. Higher ends an overload sooner, but overshoots."""
-DISPLACEMENT_GROWTH = 2.0
-"""The same for a rise that needs more than a batch job's share. Lower adds replicas later than without the job."""
+MAX_DISPLACEMENT_GROWTH = 2.0
+"""The most for a rise that needs more than a batch job's share. Lower adds replicas later than without the job."""
 
 
 def growth_factor(view: ServiceView, capacity: CapacityState | None) -> float:
@@ -37,8 +42,10 @@ def growth_factor(view: ServiceView, capacity: CapacityState | None) -> float:
         was_measured = is_new_overload and is_capacity_measured(capacity, view)
         factor = load_factor(view) if was_measured else overload_factor(view)
         growth = factor / SATURATED_SHARE
-    is_exhausted = view.low_priority is not None and view.low_priority.spare_capacity is SpareCapacity.EXHAUSTED
-    return max(growth, DISPLACEMENT_GROWTH) if is_exhausted else growth
+    if view.low_priority is None or view.low_priority.spare_capacity is not SpareCapacity.EXHAUSTED:
+        return growth
+    displacement_growth = view.low_priority.projected_utilisation / UTILISATION_TARGET
+    return max(growth, min(displacement_growth, MAX_DISPLACEMENT_GROWTH))
 
 
 def _growth_for_headroom(view: ServiceView, capacity: CapacityState | None) -> float:
@@ -46,8 +53,10 @@ def _growth_for_headroom(view: ServiceView, capacity: CapacityState | None) -> f
     headroom = measure_headroom(view, 0.0 if capacity is None else capacity.errors)
     if is_capacity_measured(capacity, view):
         return inf if headroom <= Headroom.NONE else CAUTIOUS_GROWTH
-    if headroom is Headroom.OVERLOADED and _is_within_lower_bound(capacity):
-        return inf  # the replicas are full at that bound, so it is not far too low
+    if headroom is Headroom.OVERLOADED and _is_within_lower_bound(capacity) and view.low_priority is None:
+        return inf  # this load alone fills the replicas at that bound, so it is not far too low
+    if capacity is None and view.has_batch_load and headroom is Headroom.SOME:
+        return 1.0  # the latency is the job's, and the spare capacity has not been credited yet
     return 1.0 if credit_spare_capacity(view, headroom) is Headroom.AMPLE else CAUTIOUS_GROWTH
 
 

@@ -6,6 +6,7 @@ from enum import IntEnum
 from math import fsum
 
 from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.objective import ERRORS
 from trimtab_controller.model.sample import Signal
 
 AMPLE_SLO_SHARE = 0.5
@@ -34,7 +35,8 @@ def measure_headroom(view: ServiceView, usual_error_ratio: float = 0.0) -> Headr
     has_excess_errors = (level.errors or 0.0) - usual_error_ratio > slo.errors
     if level.latency is None or level.latency > SOME_SLO_SHARE * slo.latency or has_excess_errors:
         return Headroom.NONE
-    return Headroom.AMPLE if level.latency < AMPLE_SLO_SHARE * slo.latency else Headroom.SOME
+    is_ample = level.latency < AMPLE_SLO_SHARE * slo.latency or _is_only_waiting_for_batch_load(view)
+    return Headroom.AMPLE if is_ample else Headroom.SOME
 
 
 def credit_spare_capacity(view: ServiceView, headroom: Headroom) -> Headroom:
@@ -47,6 +49,16 @@ def waiting_in_servers(view: ServiceView) -> float | None:
     """Return how many requests wait in the servers' own queues; None unless every server reports that."""
     counts = [member.seen and member.seen.fresh_value(Signal.QUEUE) for member in view.serving]
     return None if None in counts else fsum(count or 0.0 for count in counts)
+
+
+def _is_only_waiting_for_batch_load(view: ServiceView) -> bool:
+    """Return whether only first tokens are slow beside a batch job, whose running requests they have to wait for."""
+    slo_shares = [
+        objective.measured / objective.target
+        for objective in view.level.objectives
+        if objective.measured is not None and objective.name not in {Signal.TTFT, ERRORS}
+    ]
+    return view.has_batch_load and max(slo_shares, default=1.0) < AMPLE_SLO_SHARE
 
 
 def _has_backlog(view: ServiceView) -> bool:

@@ -312,7 +312,10 @@ def _full_throughput(view: ServiceView, state: CapacityState, load: _Load) -> fl
     # That count includes the requests of a canary and of replicas that have left, and a new replica's first batch.
     if view.admission is None or view.service.others:
         return load.throughput
-    if any(totals.replicas != len(view.serving) for totals in view.admission.state.totals):
+    replicas = [totals.replicas for totals in view.admission.state.totals]
+    has_grown = min(replicas) < len(view.serving)
+    has_just_shrunk = max(replicas[-2:]) > len(view.serving)
+    if has_grown or has_just_shrunk:
         return load.throughput
     throughput = _saturated_throughput(view, state) or 0.0
     if view.low_priority is not None and state.throughput_ceiling is not None:
