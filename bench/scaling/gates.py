@@ -160,6 +160,9 @@ class FleetGates:
             return
         tokens = stream.server.tokens_of(stream.request, now)
         if any(stream.progress.tokens < due <= tokens for due in REPORTED_EVENTS):
+            if now >= self._job_at:
+                delay_share = self._interference.response_delay_share(stream.progress, tokens, self._rules, now)
+                self._batch_slots.record_delay(engine, delay_share)
             stream.progress = self._interference.record_stream(engine, stream.progress, tokens, self._rules, now)
         if next_due := next((due for due in REPORTED_EVENTS if due > tokens), None):
             stream.poll_at = now + (next_due - tokens) * self._profile.step_seconds[1]
@@ -169,6 +172,9 @@ class FleetGates:
         """Lower the batch limit after a late first token. Raise it after a timely one, unless responses are slow."""
         at = permit.request.first_token_at
         is_late = at > permit.late_at
-        may_grow = at < self._job_at or self._interference.delay_share(at) < prefill_time.MAX_PREFILL_SHARE
+        is_contended = at >= self._job_at
+        may_grow = not is_contended or self._interference.delay_share(at) < prefill_time.MAX_PREFILL_SHARE
         if is_late or may_grow:
-            self._batch_slots.record_first_token(engine, permit.met_requests, at, is_late=is_late)
+            self._batch_slots.record_first_token(
+                engine, permit.met_requests, at, is_late=is_late, is_paced=is_contended
+            )

@@ -17,6 +17,7 @@ from typing import Any
 
 from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths, Turn, User, Workload
 from bench.report import Report
+from bench.scaling.profiles import LLAMA_8B
 from bench.simulated_gateway.fleets import Fleet, Result, Sender
 from lab.llm.profile import PROFILE
 from lab.llm.prompts import BLOCK_TOKENS, chain_blocks
@@ -36,6 +37,8 @@ TWO_SERVER_VARIANTS = {
     "ITL of 50 ms": {"profile": replace(PROFILE, itl_slo_seconds=0.05)},
     "no streams": {"is_streaming": False},
 }
+COMPUTE_BOUND = replace(PROFILE, step_curve=LLAMA_8B, max_batch_size=256, prefill_seconds_per_token=40e-6)
+"""A server that misses the ITL target with half of its batch slots in use."""
 LOADS_ON_FOUR = {"chats": (0.6, 2.0), "system-prompts": (4.0, 8.0), "agents": (20, 42)}
 """For each workload, a load that four servers can take, and one that they cannot."""
 
@@ -128,6 +131,20 @@ def compare_two_servers(report: Report, play: Play) -> None:
         report.check(f"{scene}: within the {'SLO' if has_streams else 'deadline'}", share, ">= 0.9", share >= 0.9)
 
 
+def compare_compute_bound(report: Report, play: Play) -> None:
+    senders = {"flood": FLOOD, "batch": BATCH}
+    for has_streams, output_tokens, kind, gateways in product((True, False), (300, 1500), senders, (1, 3)):
+        sender = senders[kind] if has_streams else senders[kind]._replace(is_streaming=False)
+        shape = (600, 200, output_tokens, 50.0)
+        options = {"profile": COMPUTE_BOUND, "is_streaming": has_streams}
+        result = play(TWO_SERVERS, shape, sender, gateways=gateways, tenants=2, **options)
+        scene = (
+            f"compute-bound, {'' if has_streams else 'no '}streams, {kind}, {output_tokens} out, {gateways} gateways"
+        )
+        report.row(scene=scene, in_slo_pct=100 * result.within_slo, background_rps=result.background_rps)
+        report.check(f"{scene}: within the SLO", result.within_slo, ">= 0.9", result.within_slo >= 0.9)
+
+
 def compare_tenants(report: Report, play: Play) -> None:
     for name, load in (("system-prompts", 20.0), ("chats", 2.5)):
         workload = replace(WORKLOADS[name], load=load)
@@ -151,6 +168,7 @@ COMPARISONS = {
     "speeds": compare_speeds,
     "backgrounds": compare_backgrounds,
     "two-servers": compare_two_servers,
+    "compute-bound": compare_compute_bound,
     "tenants": compare_tenants,
     "day": compare_day,
 }

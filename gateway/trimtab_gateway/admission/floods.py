@@ -154,7 +154,9 @@ class FloodDetector:
         has_flooded = now - tenant.floods_until < ACTIVE_SECONDS
         if has_flooded and sum(engine.stats.fleet_requests() for engine in engines) >= slots:
             return True
-        if now - self._late_response_at < ACTIVE_SECONDS and self._tenants.has_most_work(tenant):
+        # A compute-bound engine has a slot for every request, and its responses get slow instead of late.
+        are_delayed = now - self._late_response_at < ACTIVE_SECONDS or self._interference.is_saturated(now)
+        if are_delayed and self._tenants.has_most_work(tenant):
             return True
         return self._ledger.longest_wait_of_others(tenant.name, now) > PATIENCE_SHARE * slo_seconds
 

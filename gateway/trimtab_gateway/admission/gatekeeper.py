@@ -42,7 +42,7 @@ class Gatekeeper:
         self._batch_slots = BatchSlots()
         self.interference = Interference(pool)
         self._working_set = working_set.WorkingSet(pool)
-        self._protected_at = self._yielded_at = -inf
+        self._protected_at = self._yielded_at = self._low_priority_at = -inf
         self._stalled: set[Server] = set()
         self.tenants = Tenants()
         self._floods = FloodDetector(pool, ledger, self._batch_slots, self.interference, self.tenants)
@@ -54,6 +54,10 @@ class Gatekeeper:
     def _is_shared(self, now: float) -> bool:
         """Return whether any gateway has recently had a request that does not yield."""
         return self.protects_requests(now) or self._ledger.protects_elsewhere
+
+    def _is_contended(self, now: float) -> bool:
+        """Return whether yielding requests have recently competed with others."""
+        return self._is_shared(now) and now - self._yielded_at < ACTIVE_SECONDS
 
     def exceeds_share(self, waiter: Waiter, now: float) -> bool:
         """Return whether a request's tenant has more than its share."""
@@ -71,6 +75,7 @@ class Gatekeeper:
                 waiter.yield_reason = YieldReason.FLOOD
         if waiter.is_low_priority:
             waiter.yield_reason = YieldReason.LOW_PRIORITY
+            self._low_priority_at = now
         if waiter.yield_reason is not None:
             self._yielded_at = now
         else:
@@ -181,7 +186,9 @@ class Gatekeeper:
         margin_seconds = PATIENCE_SHARE * first_token_slo_seconds(rules)
         is_late = seconds > permit.backlog_seconds + 2 * permit.prefill_seconds + margin_seconds
         if self._prefill_time.is_known and (is_late or self._may_grow_batches(now)):
-            self._batch_slots.record_first_token(engine, permit.met_requests, now, is_late=is_late)
+            self._batch_slots.record_first_token(
+                engine, permit.met_requests, now, is_late=is_late, is_paced=self._paces_growth(now)
+            )
         sample = prefill_time.measure(permit, freed_permits, now)
         self._prefill_time.record_first_token(engine, sample, was_alone=permit.was_alone)
         self._floods.record_first_token(permit, sample)
@@ -201,16 +208,21 @@ class Gatekeeper:
             if met_requests > INITIAL_REQUESTS and self.interference.has_waited_for_slot(last, tokens, rules, now):
                 self._batch_slots.record_first_token(engine, met_requests, now, is_late=True)
                 self._floods.record_late_response(now)
+        if self._is_contended(now):
+            self._batch_slots.record_delay(engine, self.interference.response_delay_share(last, tokens, rules, now))
 
     def record_response(self, engine: Server, now: float) -> None:
         """Note that a request that was not streamed has succeeded."""
         if self._may_grow_batches(now):
-            self._batch_slots.record_response(engine, now)
+            self._batch_slots.record_response(engine, now, is_paced=self._paces_growth(now))
 
     def _may_grow_batches(self, now: float) -> bool:
         """Return whether the responses leave room for larger batches, which lengthen every engine step."""
-        is_contended = self._is_shared(now) and now - self._yielded_at < ACTIVE_SECONDS
-        return not is_contended or self.interference.delay_share(now) < prefill_time.MAX_PREFILL_SHARE
+        return not self._is_contended(now) or self.interference.delay_share(now) < prefill_time.MAX_PREFILL_SHARE
+
+    def _paces_growth(self, now: float) -> bool:
+        """Return whether a batch job competes with others. A tenant that yields after a burst needs slots at once."""
+        return self._is_shared(now) and now - self._low_priority_at < ACTIVE_SECONDS
 
     def record_stalls(self, names: Iterable[str], now: float) -> None:
         """Learn that an engine's batch is full from a first token that is overdue at any gateway without a prefill."""

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from bench.llm_routing.workloads import Run, TracePaths
-from bench.simulated_gateway.comparisons import BATCH, FLOOD, TWO_SERVER_VARIANTS, TWO_SERVERS, workers
+from bench.simulated_gateway.comparisons import BATCH, COMPUTE_BOUND, FLOOD, TWO_SERVER_VARIANTS, TWO_SERVERS, workers
 from bench.simulated_gateway.fleets import Fleet
 from bench.simulated_gateway.scenes import SCENES, Scene, steady
 from bench.simulated_gateway.simulation import Simulation
@@ -64,3 +64,26 @@ def test_servers_that_are_too_slow_for_the_itl_target_do_not_keep_a_tenant_yield
     busy, rare = (steady(rate, 200, tenant=f"{rate}", is_streaming=is_streaming) for rate in (3, 0.5))
     scene = Scene(busy, rare, profile=StepProfile(weights_seconds=0.15), warm_up_seconds=60)
     assert Simulation(scene, 1, has_admission=True).play().refused == 0
+
+
+def play_compute_bound(background, sender, seconds, warm_up_seconds, *, is_streaming=True):
+    workload = replace(TWO_SERVERS, seconds=seconds, warm_up_share=warm_up_seconds / seconds)
+    options = {"profile": COMPUTE_BOUND, "is_streaming": is_streaming}
+    return Fleet(Run(workload, 1, TracePaths()), tenants=2, **options).play(background, sender)
+
+
+def test_a_batch_job_with_long_responses_does_not_fill_compute_bound_servers_beyond_the_itl_target():
+    result = play_compute_bound(workers(600, 200, 1500, 50.0), BATCH, 200.0, 50.0)
+    assert result.within_slo >= 0.95
+    assert result.tokens_per_second > 1000
+
+
+def test_compute_bound_servers_stay_within_the_slo_after_the_onset_of_a_flood():
+    result = play_compute_bound(workers(600, 200, 300, 50.0), FLOOD, 600.0, 150.0)
+    assert result.within_slo >= 0.99
+    assert result.background_rps > 5
+
+
+def test_a_flood_of_short_prompts_without_streams_yields_once_responses_are_slow():
+    result = play_compute_bound(workers(600, 200, 300, 50.0), UNSTREAMED_FLOOD, 400.0, 250.0, is_streaming=False)
+    assert result.within_slo >= 0.9
