@@ -46,7 +46,7 @@ SATURATED_SHARE = 0.6
 """A replica without headroom is assumed to sustain at least this share of its throughput within the SLO. Higher starts
 fewer replicas for an overload, but may start too few for a tight SLO.
 """
-RISING_LOAD_SHARE = 0.9
+RISING_LOAD_SHARE = 0.8
 """The share of a rising load that a replica is known to sustain while a batch job still fits beside it. Higher delays
 the scale-up on a ramp, because the job's long responses outlast its room. Lower overshoots.
 """
