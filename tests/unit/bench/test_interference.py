@@ -85,5 +85,5 @@ def test_compute_bound_servers_stay_within_the_slo_after_the_onset_of_a_flood():
 
 
 def test_a_flood_of_short_prompts_without_streams_yields_once_responses_are_slow():
-    result = play_compute_bound(workers(600, 200, 300, 50.0), UNSTREAMED_FLOOD, 400.0, 250.0, is_streaming=False)
+    result = play_compute_bound(workers(600, 200, 300, 50.0), UNSTREAMED_FLOOD, 600.0, 100.0, is_streaming=False)
     assert result.within_slo >= 0.9
