@@ -46,6 +46,7 @@ class _LoopClient:
         self.connection_pool: Any = client.connection_pool
         self._owned = owned
         self._idle: list[Any] = []
+        self._is_closed = False
 
     async def get(self) -> Any:
         """Return the cached connection, or check one out of the pool."""
@@ -53,7 +54,9 @@ class _LoopClient:
 
     async def release(self, connection: Any) -> None:
         """Cache a healthy connection for the next call, or return it to the pool."""
-        if self._owned and not self._idle:
+        if self._is_closed:  # it was still connecting then, so nothing else would close it
+            await self.drop(connection)
+        elif self._owned and not self._idle:
             self._idle.append(connection)
         else:
             await self.connection_pool.release(connection)
@@ -66,6 +69,7 @@ class _LoopClient:
 
     async def aclose(self) -> None:
         """Close the client if we own it; otherwise close only its idle connections."""
+        self._is_closed = True
         await (self.client.aclose() if self._owned else disconnect_idle(self.client))
 
 

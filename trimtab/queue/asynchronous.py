@@ -83,6 +83,7 @@ class AsyncRequestQueue(PickledByArguments):
         self._lease_renewer = LeaseRenewer(self.protocol, keeper if keeper is not None else str(redis), _clock)
         self._subscriber = ResultSubscriber(self._link, f"{self.protocol.keys.waiters}:", timeout_seconds)
         self._cancels: set[asyncio.Task[bool]] = set()
+        self._close_count = 0
 
     # Producers
 
@@ -284,14 +285,19 @@ class AsyncRequestQueue(PickledByArguments):
         Raises:
             QueueError: `concurrency` + 100 handlers are still running after they timed out.
         """
-        await work(
-            self,
-            handler,
-            concurrency=concurrency,
-            stop=stop or asyncio.Event(),
-            signals=signals,
-            timeout_seconds=timeout_seconds,
-        )
+        close_count = self._close_count
+        try:
+            await work(
+                self,
+                handler,
+                concurrency=concurrency,
+                stop=stop or asyncio.Event(),
+                signals=signals,
+                timeout_seconds=timeout_seconds,
+            )
+        finally:
+            if self._close_count != close_count:  # this worker's last steps may have started the threads again
+                self._lease_renewer.close()
 
     # Operators
 
@@ -341,6 +347,7 @@ class AsyncRequestQueue(PickledByArguments):
 
     async def close(self) -> None:
         """Stop renewing leases and close the connections. Unsettled jobs are left to expire."""
+        self._close_count += 1
         self._lease_renewer.close()
         await self._subscriber.close()
         await self._link.close()

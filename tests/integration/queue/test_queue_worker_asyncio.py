@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import threading
 
 import pytest
 from support.eventually import PATIENCE_SECONDS
@@ -75,3 +76,27 @@ def test_cancelled_handler_frees_its_slot(server, policy):
             await asyncio.gather(worker, return_exceptions=True)
 
     asyncio.run(service())
+
+
+def test_worker_that_ends_after_close_leaves_no_threads(server, policy):
+    """A worker that is cancelled but not awaited can take one more step after `close`."""
+
+    async def answer(_):
+        return b"ok"
+
+    async def service():
+        queue = AsyncRequestQueue(policy, redis=server.url)
+        worker = asyncio.create_task(queue.work(answer))
+        await asyncio.sleep(0)
+        await queue.close()
+        async with AsyncRequestQueue(policy, redis=server.url) as producer:
+            assert await producer.wait(await producer.enqueue(b"x"), timeout_seconds=PATIENCE_SECONDS) == b"ok"
+        worker.cancel()
+        await asyncio.gather(worker, return_exceptions=True)
+
+    before = set(threading.enumerate())
+    asyncio.run(service())
+    started = [thread for thread in set(threading.enumerate()) - before if thread.name.startswith("trimtab")]
+    for thread in started:
+        thread.join(PATIENCE_SECONDS)
+    assert [thread.name for thread in started if thread.is_alive()] == []
