@@ -1,6 +1,6 @@
 """A model of the gates that a low-priority request must pass, for one gateway with streamed traffic of one tenant.
 
-It runs the gateway's `batch_slots`, `prefill_time`, `long_prefill` and `Interference`, connected as in `Gatekeeper`.
+It runs the gateway's `Interference` and its gates except for `working_set`, connected as in `Gatekeeper`.
 It knows each prompt's prefill time, which the gateway has to estimate. It sees tokens only when it is polled, and
 learns from a late first token when that arrives, whereas the gateway already does when it is overdue.
 """
@@ -20,6 +20,7 @@ from lab.sim.server import Request, Server
 from trimtab.contract import Admission
 from trimtab_gateway.admission.gates import long_prefill, prefill_time
 from trimtab_gateway.admission.gates.batch_slots import BatchSlots
+from trimtab_gateway.admission.gates.decode_capacity import DecodeCapacity
 from trimtab_gateway.admission.interference import Interference, Progress
 from trimtab_gateway.admission.permits import Claim, book
 from trimtab_gateway.admission.server_windows import PATIENCE_SHARE
@@ -76,6 +77,7 @@ class _Stream:
     server: Server = field(compare=False)
     request: Request = field(compare=False)
     progress: Progress = field(compare=False)
+    batch_size: int = field(compare=False)
 
 
 class FleetGates:
@@ -90,6 +92,7 @@ class FleetGates:
         self._interference = Interference(cast("Pool", self._pool))
         self._prefill_time = _KnownPrefillTime(profile)
         self._batch_slots = BatchSlots()
+        self._decode_capacity = DecodeCapacity()
         self._booked_until: dict[str, float] = {}
         self._permits: dict[Engine, deque[_Permit]] = {}
         self._streams: list[_Stream] = []
@@ -113,7 +116,7 @@ class FleetGates:
     def open_servers(self, now: float) -> list[Server]:
         """Return the servers that have a permit, a batch slot and prefill time for a low-priority request."""
         with_slots = self._batch_slots.keep(self._pool.engines, {}, now, is_shared=True)
-        spare = prefill_time.keep(with_slots, self._booked_until, now)
+        spare = prefill_time.keep(self._decode_capacity.keep(with_slots, {}, now), self._booked_until, now)
         servers = (server for server, engine in self._engines.items() if engine in spare)
         return [server for server in servers if server.in_flight == server.batch_size]
 
@@ -147,7 +150,7 @@ class FleetGates:
         self._interactive_text_share.add(interactive_bytes, size_bytes, now)
         is_bulk = is_low_priority or self._interactive_text_share.value > 0.5
         if progress := self._interference.record_admission(size_bytes, now, is_streaming=True, is_bulk=is_bulk):
-            heappush(self._streams, _Stream(now, server, request, progress))
+            heappush(self._streams, _Stream(now, server, request, progress, server.in_flight + 1))
 
     def _cost_seconds(self, engine: Engine, request: Request) -> float:
         """Return for how long a prompt would delay the responses on an engine."""
@@ -160,21 +163,24 @@ class FleetGates:
             return
         tokens = stream.server.tokens_of(stream.request, now)
         if any(stream.progress.tokens < due <= tokens for due in REPORTED_EVENTS):
-            if now >= self._job_at:
-                delay_share = self._interference.response_delay_share(stream.progress, tokens, self._rules, now)
-                self._batch_slots.record_delay(engine, delay_share)
-            stream.progress = self._interference.record_stream(engine, stream.progress, tokens, self._rules, now)
+            self._record_tokens(engine, stream, tokens, now)
         if next_due := next((due for due in REPORTED_EVENTS if due > tokens), None):
             stream.poll_at = now + (next_due - tokens) * self._profile.step_seconds[1]
             heappush(self._streams, stream)
+
+    def _record_tokens(self, engine: Engine, stream: _Stream, tokens: int, now: float) -> None:
+        """Learn the delay and the decode capacity from a stream's tokens since its last report."""
+        last = stream.progress
+        stream.progress = self._interference.record_stream(engine, last, tokens, self._rules, now)
+        if last.tokens:
+            target_seconds = (tokens - last.tokens) * self._interference.target_token_seconds(self._rules)
+            batch_size = min(stream.batch_size, stream.server.in_flight)
+            self._decode_capacity.record(engine, batch_size, now - last.at, target_seconds, now)
 
     def _record_first_token(self, engine: Engine, permit: _Permit) -> None:
         """Lower the batch limit after a late first token. Raise it after a timely one, unless responses are slow."""
         at = permit.request.first_token_at
         is_late = at > permit.late_at
-        is_contended = at >= self._job_at
-        may_grow = not is_contended or self._interference.delay_share(at) < prefill_time.MAX_PREFILL_SHARE
+        may_grow = at < self._job_at or self._interference.delay_share(at) < prefill_time.MAX_PREFILL_SHARE
         if is_late or may_grow:
-            self._batch_slots.record_first_token(
-                engine, permit.met_requests, at, is_late=is_late, is_paced=is_contended
-            )
+            self._batch_slots.record_first_token(engine, permit.met_requests, at, is_late=is_late)

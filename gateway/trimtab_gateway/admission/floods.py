@@ -74,7 +74,7 @@ class FloodDetector:
         self._batch_slots = batch_slots
         self._interference = interference
         self._offered_bytes = 0
-        self._late_response_at = -inf
+        self._delayed_at = -inf
         self._reviews: WeakKeyDictionary[Tenant, _Review] = WeakKeyDictionary()
         self._samples: deque[tuple[str | None, Sample]] = deque(maxlen=2 * SAMPLES)
         """The latest first tokens, with their tenants. No tenant has more than half of the entries."""
@@ -94,9 +94,9 @@ class FloodDetector:
         if not 0 < retry_count <= SDK_RETRIES:
             self._offered_bytes += uncached_bytes
 
-    def record_late_response(self, now: float) -> None:
-        """Note that a response that was not streamed has waited for a batch slot."""
-        self._late_response_at = now
+    def record_delay(self, now: float) -> None:
+        """Note that a whole response has waited for a batch slot, or that a smaller tenant could not get one."""
+        self._delayed_at = now
 
     def record_wait(self, tenant: Tenant, now: float) -> None:
         """Note that the servers had no room for one of a flooding tenant's requests.
@@ -154,9 +154,7 @@ class FloodDetector:
         has_flooded = now - tenant.floods_until < ACTIVE_SECONDS
         if has_flooded and sum(engine.stats.fleet_requests() for engine in engines) >= slots:
             return True
-        # A compute-bound engine has a slot for every request, and its responses get slow instead of late.
-        are_delayed = now - self._late_response_at < ACTIVE_SECONDS or self._interference.is_saturated(now)
-        if are_delayed and self._tenants.has_most_work(tenant):
+        if now - self._delayed_at < ACTIVE_SECONDS and self._tenants.has_most_work(tenant):
             return True
         return self._ledger.longest_wait_of_others(tenant.name, now) > PATIENCE_SHARE * slo_seconds
 

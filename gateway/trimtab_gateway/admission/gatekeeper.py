@@ -1,7 +1,8 @@
 """Decides which LLM requests may use only spare capacity, and finds engines that have some. This module does no I/O.
 
 A request *yields* if its priority is negative, or if its tenant floods the service. It must pass all filters in
-`gates/`. A new session, or one whose history was evicted, must pass only `working_set`.
+`gates/`. A new session, or one whose history was evicted, must pass only `working_set`. A tenant's *burst* may be
+load that the servers can take, so it must pass only `decode_capacity`.
 """
 
 from __future__ import annotations
@@ -16,11 +17,12 @@ from trimtab.contract import Admission
 from trimtab_gateway.admission.floods import FloodDetector
 from trimtab_gateway.admission.gates import long_prefill, prefill_time, working_set
 from trimtab_gateway.admission.gates.batch_slots import INITIAL_REQUESTS, BatchSlots
+from trimtab_gateway.admission.gates.decode_capacity import DecodeCapacity
 from trimtab_gateway.admission.interference import Interference
 from trimtab_gateway.admission.permits import HIDDEN_SUFFIX, Permit, PermitLedger
 from trimtab_gateway.admission.server_queues import CLAIMS_PER_ROUND, ServerQueues
 from trimtab_gateway.admission.server_windows import PATIENCE_SHARE
-from trimtab_gateway.admission.tenants import ACTIVE_SECONDS, Tenants
+from trimtab_gateway.admission.tenants import ACTIVE_SECONDS, Tenant, Tenants
 from trimtab_gateway.admission.timing import first_token_slo_seconds
 from trimtab_gateway.admission.waiter import Gate, Waiter, YieldReason
 from trimtab_gateway.pool.pool import Pool, Server, Tier
@@ -40,9 +42,10 @@ class Gatekeeper:
         self._server_queues = server_queues
         self._prefill_time = prefill_time.PrefillTime()
         self._batch_slots = BatchSlots()
+        self._decode_capacity = DecodeCapacity()
         self.interference = Interference(pool)
         self._working_set = working_set.WorkingSet(pool)
-        self._protected_at = self._yielded_at = self._low_priority_at = -inf
+        self._protected_at = self._yielded_at = -inf
         self._stalled: set[Server] = set()
         self.tenants = Tenants()
         self._floods = FloodDetector(pool, ledger, self._batch_slots, self.interference, self.tenants)
@@ -55,13 +58,12 @@ class Gatekeeper:
         """Return whether any gateway has recently had a request that does not yield."""
         return self.protects_requests(now) or self._ledger.protects_elsewhere
 
-    def _is_contended(self, now: float) -> bool:
-        """Return whether yielding requests have recently competed with others."""
-        return self._is_shared(now) and now - self._yielded_at < ACTIVE_SECONDS
-
     def exceeds_share(self, waiter: Waiter, now: float) -> bool:
         """Return whether a request's tenant has more than its share."""
-        return waiter.tenant is not None and self.tenants.exceeds_share(waiter.tenant, self._floods.min_requests, now)
+        if waiter.tenant is None:
+            return False
+        gateways = self._pool.state.client_count
+        return self.tenants.exceeds_share(waiter.tenant, self._floods.min_requests, now, gateways=gateways)
 
     def classify(self, waiter: Waiter, rules: Admission, now: float) -> None:
         """Set why a request that has just chosen its engine yields, and which part of a cache it may use."""
@@ -73,9 +75,11 @@ class Gatekeeper:
             may_flood = self.exceeds_share(waiter, now)
             if may_flood and self._floods.must_yield(waiter.tenant, rules, now, is_retry=waiter.request.is_retry):
                 waiter.yield_reason = YieldReason.FLOOD
+            elif may_flood:
+                open_requests = self._pool.state.client_count * waiter.tenant.open_requests
+                waiter.is_burst = self._decode_capacity.is_burst(self._pool.engines, open_requests, now)
         if waiter.is_low_priority:
             waiter.yield_reason = YieldReason.LOW_PRIORITY
-            self._low_priority_at = now
         if waiter.yield_reason is not None:
             self._yielded_at = now
         else:
@@ -113,6 +117,7 @@ class Gatekeeper:
         passed = set()
         searches = 0
         spare: tuple[Sequence[Server], Gate] | None = None
+        with_capacity: Sequence[Server] | None = None
         for waiter in waiters:
             if now < waiter.gated_until or searches >= CLAIMS_PER_ROUND:
                 continue
@@ -128,18 +133,29 @@ class Gatekeeper:
                     candidates = long_prefill.keep(
                         candidates, engines, cost_on, booked_until, now, slo_seconds=slo_seconds
                     )
+            elif waiter.is_burst:
+                if with_capacity is None:
+                    with_capacity = self._decode_capacity.keep(engines, claimed, now)
+                candidates = with_capacity
+                waiter.gate = Gate.BATCH_SLOTS
+                if not candidates:
+                    continue
             searches += 1
             if engine := self._choose_engine(waiter, candidates, claimed, now):
                 passed.add(waiter)
                 claimed[engine.name] += 1
                 booked_from = max(booked_until.get(engine.name, now), now)
                 booked_until[engine.name] = booked_from + self.booking_seconds(waiter, now)
-                spare = None
-        for waiter in waiters:
-            is_held = waiter.yield_reason is YieldReason.FLOOD and waiter not in passed
-            if is_held and waiter.tenant is not None and now < waiter.tenant.floods_until:
-                self._floods.record_wait(waiter.tenant, now)
+                spare = with_capacity = None
+        self._extend_floods((waiter for waiter in waiters if waiter not in passed), now)
         return passed
+
+    def _extend_floods(self, held: Iterable[Waiter], now: float) -> None:
+        """Keep the tenants of these requests yielding, if they do, because the servers have no room for them."""
+        for waiter in held:
+            tenant = waiter.tenant
+            if waiter.yield_reason is YieldReason.FLOOD and tenant is not None and now < tenant.floods_until:
+                self._floods.record_wait(tenant, now)
 
     def booking_seconds(self, waiter: Waiter, now: float) -> float:
         """Return for how long a request books its engine. While all requests yield, none needs a gap."""
@@ -168,6 +184,7 @@ class Gatekeeper:
         if waiter.is_low_priority:
             self.tenants.add_low_priority_prompt(waiter.uncached_bytes, now)
         is_bulk = waiter.tenant is None or self.tenants.sends_most_text(waiter.tenant, now)
+        waiter.batch_size = permit.met_requests + 1
         waiter.progress = self.interference.record_admission(
             waiter.uncached_bytes, now, is_streaming=waiter.request.is_streaming, is_bulk=is_bulk
         )
@@ -186,9 +203,7 @@ class Gatekeeper:
         margin_seconds = PATIENCE_SHARE * first_token_slo_seconds(rules)
         is_late = seconds > permit.backlog_seconds + 2 * permit.prefill_seconds + margin_seconds
         if self._prefill_time.is_known and (is_late or self._may_grow_batches(now)):
-            self._batch_slots.record_first_token(
-                engine, permit.met_requests, now, is_late=is_late, is_paced=self._paces_growth(now)
-            )
+            self._batch_slots.record_first_token(engine, permit.met_requests, now, is_late=is_late)
         sample = prefill_time.measure(permit, freed_permits, now)
         self._prefill_time.record_first_token(engine, sample, was_alone=permit.was_alone)
         self._floods.record_first_token(permit, sample)
@@ -207,22 +222,26 @@ class Gatekeeper:
             met_requests = waiter.permit.met_requests
             if met_requests > INITIAL_REQUESTS and self.interference.has_waited_for_slot(last, tokens, rules, now):
                 self._batch_slots.record_first_token(engine, met_requests, now, is_late=True)
-                self._floods.record_late_response(now)
-        if self._is_contended(now):
-            self._batch_slots.record_delay(engine, self.interference.response_delay_share(last, tokens, rules, now))
+                self._floods.record_delay(now)
+        if last.tokens or not waiter.request.is_streaming:
+            batch_size = min(waiter.batch_size, engine.stats.fleet_requests())
+            target_seconds = (tokens - last.tokens) * self.interference.target_token_seconds(rules)
+            self._decode_capacity.record(engine, batch_size, now - last.at, target_seconds, now)
+
+    def record_timeout(self, tenant: Tenant, now: float) -> None:
+        """Note that a request could not start in time. If a flood has filled the engines, nothing else may show it."""
+        if not self.tenants.has_most_work(tenant):
+            self._floods.record_delay(now)
 
     def record_response(self, engine: Server, now: float) -> None:
         """Note that a request that was not streamed has succeeded."""
         if self._may_grow_batches(now):
-            self._batch_slots.record_response(engine, now, is_paced=self._paces_growth(now))
+            self._batch_slots.record_response(engine, now)
 
     def _may_grow_batches(self, now: float) -> bool:
         """Return whether the responses leave room for larger batches, which lengthen every engine step."""
-        return not self._is_contended(now) or self.interference.delay_share(now) < prefill_time.MAX_PREFILL_SHARE
-
-    def _paces_growth(self, now: float) -> bool:
-        """Return whether a batch job competes with others. A tenant that yields after a burst needs slots at once."""
-        return self._is_shared(now) and now - self._low_priority_at < ACTIVE_SECONDS
+        is_contended = self._is_shared(now) and now - self._yielded_at < ACTIVE_SECONDS
+        return not is_contended or self.interference.delay_share(now) < prefill_time.MAX_PREFILL_SHARE
 
     def record_stalls(self, names: Iterable[str], now: float) -> None:
         """Learn that an engine's batch is full from a first token that is overdue at any gateway without a prefill."""
@@ -254,6 +273,8 @@ class Gatekeeper:
     ) -> tuple[Sequence[Server], Gate]:
         """Return the engines that may get a yielding request, and the gate that keeps it from the others."""
         with_slots = self._batch_slots.keep(engines, claimed, now, is_shared=self._is_shared(now))
+        if self._is_shared(now):
+            with_slots = self._decode_capacity.keep(with_slots, claimed, now)
         return prefill_time.keep(with_slots, booked_until, now), Gate.PREFILL_TIME if with_slots else Gate.BATCH_SLOTS
 
     def _choose_engine(

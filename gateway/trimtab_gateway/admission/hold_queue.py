@@ -234,6 +234,8 @@ class HoldQueue:
         seconds = self._retry_after(waiter, reason)
         if waiter.tenant is not None and waiter.yield_reason is YieldReason.FLOOD:
             self.gatekeeper.tenants.expect_retry(waiter.tenant, waiter.tenant_bytes, self._clock.monotonic() + seconds)
+        elif waiter.tenant is not None and reason is Refusal.TIMEOUT:
+            self.gatekeeper.record_timeout(waiter.tenant, self._clock.monotonic())
         waiter.held.on_refused(reason, seconds)
 
     # Events
@@ -484,6 +486,6 @@ class HoldQueue:
 
 def _refusal_at_deadline(waiter: Waiter) -> Refusal:
     """Return why a request could not be admitted in time."""
-    if waiter.yield_reason is not None:
+    if waiter.yield_reason is not None or waiter.gate is Gate.BATCH_SLOTS:
         return Refusal.YIELDED
     return Refusal.CACHE_FULL if waiter.gate is Gate.WORKING_SET else Refusal.TIMEOUT

@@ -29,8 +29,6 @@ gateway sets the best time per token. With less, a busy fleet that decodes slowl
 """
 USUAL_SPREAD = 1.5
 """A response may be this much slower than the mean by chance. With more, a wait for a batch slot goes unnoticed."""
-MIN_JUDGED_TOKENS = 32
-"""The delay of a single response is judged only over this many tokens. In fewer, a single prefill decides."""
 SATURATION_SECONDS = 15.0
 """The time constant of the delay's share. A shorter one mistakes a few long prompts for saturation."""
 COST_SECONDS = 90.0
@@ -115,6 +113,10 @@ class Interference:
             return max(best_seconds, DECODE_SHARE * DEFAULT_ITL_SECONDS)
         return max(MIN_DECODE_SHARE * best_seconds, DECODE_SHARE * itl_seconds)
 
+    def target_token_seconds(self, rules: Admission) -> float:
+        """Return the ITL target, or what stands in for one that is missing or that the engines cannot meet."""
+        return self._decode_seconds(rules) / DECODE_SHARE
+
     def record_admission(
         self, uncached_bytes: int, now: float, *, is_streaming: bool, is_bulk: bool
     ) -> Progress | None:
@@ -159,15 +161,6 @@ class Interference:
         budget_seconds = first_token_slo_seconds(rules) + USUAL_SPREAD * usual_seconds
         has_little_text = self._engine_bytes(start) <= LIGHT_BYTES_PER_SECOND * seconds
         return seconds > budget_seconds and has_little_text and not self.is_saturated(now)
-
-    def response_delay_share(self, since: Progress, tokens: int, rules: Admission, now: float) -> float:
-        """Return the part of the time for one response's new tokens that is known to be delay."""
-        new_tokens = tokens - since.tokens
-        first_token_seconds = 0.0 if since.tokens else first_token_slo_seconds(rules)
-        seconds = now - since.at - first_token_seconds
-        if new_tokens < MIN_JUDGED_TOKENS or seconds <= 0.0:
-            return 0.0
-        return 1.0 - new_tokens * self._decode_seconds(rules) / seconds
 
     def _engine_bytes(self, since: Progress) -> float:
         """Return the text that the mean engine has got, assuming that each gateway has admitted as much as this one."""

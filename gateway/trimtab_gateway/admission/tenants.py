@@ -107,15 +107,18 @@ class Tenants:
         """Return the tenants with open requests that have recently had to yield."""
         return [tenant for tenant in self._busy.values() if now < tenant.floods_until]
 
-    def exceeds_share(self, tenant: Tenant, min_requests: float, now: float) -> bool:
+    def exceeds_share(self, tenant: Tenant, min_requests: float, now: float, *, gateways: int = 1) -> bool:
         """Return whether a tenant has many requests, and more than its share of the open work or of the recent text.
 
         A tenant with short responses has little open work, even if it takes most of the prefill time.
+
+        Args:
+            gateways: each sees only its part of a rare caller's requests, so it remembers that caller for longer.
         """
         while self._retries and self._retries[0][0] <= now:
             retry_at, refused, uncached_bytes = self._retries.popleft()
             self.leave(refused, uncached_bytes, retry_at)
-        while self._idle and now - next(iter(self._idle.values())).seen_at > ACTIVE_SECONDS:
+        while self._idle and now - next(iter(self._idle.values())).seen_at > gateways * ACTIVE_SECONDS:
             self._idle.popitem(last=False)
         if tenant.open_requests <= min_requests or len(self) == 1:
             return False

@@ -64,12 +64,14 @@ class Waiter:
         tenant: the tenant for which it counts; None for a request of low priority, which takes no share.
         tenant_bytes: the uncached text that was added to that tenant's work.
         is_low_priority: whether it is an LLM request with a negative priority.
+        is_burst: whether it must wait for decode capacity, because its tenant exceeds that without being a flood.
         is_running_session: whether it is a later turn while the caches are guarded, so that it should not be refused.
         cache_share: the share of a cache into which its prompt and the working set must fit; None if any will do.
         cache_wait_ends_at: the time from which any will do.
         gate: the last gate that has held it.
         gated_until: the time at which it tries the gates again.
         progress: the last known state of its response; None if that is not timed.
+        batch_size: the requests on its engine once it was sent. Later ones may still be queued while it is decoded.
     """
 
     held: HeldRequest
@@ -94,17 +96,19 @@ class Waiter:
     tenant_bytes: int = 0
     is_low_priority: bool = False
     yield_reason: YieldReason | None = None
+    is_burst: bool = False
     is_running_session: bool = False
     cache_share: float | None = None
     cache_wait_ends_at: float = inf
     gate: Gate | None = None
     gated_until: float = -inf
     progress: Progress | None = None
+    batch_size: float = 0.0
 
     @property
     def is_gated(self) -> bool:
         """Whether it may go only to an engine with spare capacity."""
-        return self.yield_reason is not None or self.cache_share is not None
+        return self.yield_reason is not None or self.cache_share is not None or self.is_burst
 
     @property
     def backlog_bytes(self) -> int:

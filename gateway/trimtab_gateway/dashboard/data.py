@@ -124,6 +124,8 @@ def _describe_yielding(queue: HoldQueue, now: float) -> list[dict[str, Any]]:
     for waiter in queue.waiters:
         if waiter.yield_reason is YieldReason.FLOOD and waiter.tenant is not None:
             gates[YieldReason.FLOOD, waiter.tenant.name][waiter.gate] += 1
+        elif waiter.is_burst and waiter.tenant is not None:
+            gates["burst", waiter.tenant.name][waiter.gate] += 1
         elif waiter.is_gated:
             session = "evicted_session" if waiter.is_running_session else "new_session"
             gates[waiter.yield_reason or session, None][waiter.gate] += 1

@@ -1,6 +1,7 @@
 """When a busy tenant starts and stops yielding, through the gateway's code in virtual time."""
 
 from dataclasses import replace
+from math import inf
 
 import pytest
 
@@ -10,6 +11,7 @@ from bench.simulated_gateway.fleets import Fleet
 from bench.simulated_gateway.scenes import Scene, after_burst, steady
 from bench.simulated_gateway.simulation import Simulation
 from lab.sim.step_engine import StepProfile
+from trimtab_gateway.admission.gates import decode_capacity
 from trimtab_gateway.admission.waiter import YieldReason
 
 LARGE_MODEL = StepProfile(weights_seconds=0.02, token_seconds=160e-6, max_step_tokens=2048)
@@ -22,18 +24,25 @@ def play(scene):
     return result, sum(each.hold_queue.counters.yielded[YieldReason.FLOOD] for each in simulation.gateways.services)
 
 
-@pytest.mark.parametrize(
-    "options",
-    [
-        pytest.param({"retries": 2}, id="retries"),
-        pytest.param({"delayed_share": 1.0}, id="downloads"),
-        pytest.param({"is_streaming": False}, id="not streamed"),
-        pytest.param({"gateways": 3}, id="three gateways"),
-    ],
-)
-def test_a_tenant_stops_yielding_once_its_load_fits_the_fleet_again(options):
+BURSTS = [
+    pytest.param({"retries": 2}, id="retries"),
+    pytest.param({"delayed_share": 1.0}, id="downloads"),
+    pytest.param({"is_streaming": False}, id="not streamed"),
+    pytest.param({"gateways": 3}, id="three gateways"),
+]
+
+
+@pytest.mark.parametrize("options", BURSTS)
+def test_a_tenant_stops_yielding_once_its_load_fits_the_fleet_again(options, monkeypatch):
+    monkeypatch.setattr(decode_capacity, "BURST_REQUESTS", inf)  # so that every burst becomes a flood
     result, yielded = play(after_burst(**options))
     assert yielded > 500
+    assert result.within_slo > 0.99
+
+
+@pytest.mark.parametrize("options", BURSTS)
+def test_a_tenant_is_served_in_full_after_its_burst(options):
+    result, _ = play(after_burst(**options))
     assert result.within_slo > 0.99
 
 

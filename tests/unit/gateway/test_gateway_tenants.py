@@ -49,6 +49,14 @@ def test_a_tenant_exceeds_its_share_only_while_another_is_active():
     assert not tenants.exceeds_share(busy, 2, ACTIVE_SECONDS + 1.0)
 
 
+def test_one_of_several_gateways_remembers_a_rare_tenant_for_longer():
+    tenants = Tenants()
+    *_, busy = (tenants.arrive("busy") for _ in range(10))
+    tenants.leave(tenants.arrive("rare"), 0, 0.0)
+    assert tenants.exceeds_share(busy, 2, 3 * ACTIVE_SECONDS - 1.0, gateways=3)
+    assert not tenants.exceeds_share(busy, 2, 3 * ACTIVE_SECONDS + 1.0, gateways=3)
+
+
 @pytest.mark.parametrize(("requests", "exceeds"), [(24, False), (40, True)], ids=["by chance", "far more"])
 def test_a_tenant_exceeds_its_share_only_with_far_more_than_another(requests, exceeds):
     tenants = Tenants()

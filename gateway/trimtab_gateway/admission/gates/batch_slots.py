@@ -3,9 +3,6 @@
 No server reports its largest batch, so the limit is learned. It grows while requests succeed. A first token that is
 later than the prefills explain has waited for a slot, and sets the limit below the requests that were in flight.
 That attempt fills the batch until a response ends, so one engine stays below the others.
-
-A compute-bound engine has a slot for every request, but each one lengthens its steps. So the limit also falls after
-a response that comes close to the ITL target, and grows slowly enough for that to show.
 """
 
 from __future__ import annotations
@@ -15,17 +12,12 @@ from dataclasses import dataclass
 from math import inf
 from weakref import WeakKeyDictionary
 
-from trimtab_gateway.admission.gates.prefill_time import MAX_PREFILL_SHARE
 from trimtab_gateway.pool.pool import Server
 
 INITIAL_REQUESTS = 16.0
 """The limit of an engine that has shown nothing yet. A lower one starts a batch job more slowly."""
 GROWTH = 1.1
 """A timely first token allows this multiple of the requests that were in flight. More overshoots the batch size."""
-GROWTH_SECONDS = 5.0
-"""While a batch job competes with others, the limit grows by that factor at most once in this time. With less,
-long responses fill a batch before their delay is measured. With more, a batch job starts more slowly.
-"""
 BACKOFF = 0.75
 """The share of those requests that a late first token allows. The rest of the batch stays free for the others."""
 HOLD_SECONDS = 300.0
@@ -39,21 +31,14 @@ class _Limit:
     requests: float = INITIAL_REQUESTS
     ceiling: float = inf
     lowered_at: float = -inf
-    raised_at: float = -inf
 
     def ceiling_at(self, now: float) -> float:
         """Return the bound that a recent late first token has set; infinity if there was none."""
         return self.ceiling if now - self.lowered_at <= HOLD_SECONDS else inf
 
-    def raise_to(self, requests: float, now: float, *, is_paced: bool) -> None:
-        """Raise the limit, at most to its ceiling, and only gradually if `is_paced`."""
-        requests = min(requests, self.ceiling_at(now))
-        if is_paced:
-            elapsed_share = min((now - self.raised_at) / GROWTH_SECONDS, 1.0)
-            requests = min(requests, self.requests * GROWTH**elapsed_share)
-        if requests > self.requests:
-            self.requests = requests
-            self.raised_at = now
+    def raise_to(self, requests: float, now: float) -> None:
+        """Raise the limit, at most to its ceiling."""
+        self.requests = max(self.requests, min(requests, self.ceiling_at(now)))
 
     def safe_requests(self, now: float) -> float:
         """Return a number of requests that leaves room in the batch, even if the limit has just outgrown it."""
@@ -81,9 +66,7 @@ class BatchSlots:
         """Return the sum of the engines' limits."""
         return sum(self._limit_of(engine).requests for engine in engines)
 
-    def record_first_token(
-        self, engine: Server, in_flight: float, now: float, *, is_late: bool, is_paced: bool = False
-    ) -> None:
+    def record_first_token(self, engine: Server, in_flight: float, now: float, *, is_late: bool) -> None:
         """Learn from the first token of a request that met this many others."""
         limit = self._limit_of(engine)
         if is_late:
@@ -91,21 +74,13 @@ class BatchSlots:
             limit.requests = min(limit.requests, limit.ceiling)
             limit.lowered_at = now
         else:
-            limit.raise_to(GROWTH * in_flight + 1, now, is_paced=is_paced)
+            limit.raise_to(GROWTH * in_flight + 1, now)
 
-    def record_response(self, engine: Server, now: float, *, is_paced: bool) -> None:
+    def record_response(self, engine: Server, now: float) -> None:
         """Raise a limit that is in use after a response that was not streamed, since no first token may ever come."""
         limit = self._limit_of(engine)
         if engine.stats.fleet_requests() + 2 >= limit.requests:
-            limit.raise_to(limit.requests + 1, now, is_paced=is_paced)
-
-    def record_delay(self, engine: Server, delay_share: float) -> None:
-        """Lower a limit in proportion to a response's excess delay, so that the batch shrinks as responses end."""
-        if delay_share <= MAX_PREFILL_SHARE:
-            return
-        requests = engine.stats.fleet_requests() * (1.0 - delay_share) / (1.0 - MAX_PREFILL_SHARE)
-        limit = self._limit_of(engine)
-        limit.requests = min(limit.requests, max(requests, INITIAL_REQUESTS))
+            limit.raise_to(limit.requests + 1, now)
 
     def _limit_of(self, engine: Server) -> _Limit:
         """Return an engine's limit."""

@@ -24,6 +24,7 @@ const REFUSALS = {
 const YIELDING = {
   low_priority: ["batch requests", "their priority is low"],
   flood: ["requests without a tenant or API key", "has more than its share"],
+  burst: ["requests without a tenant or API key", "has more requests than the servers are known to decode in time"],
   new_session: ["new sessions", "running sessions go first"],
   evicted_session: ["evicted sessions", "cached sessions go first"],
 };
