@@ -30,6 +30,7 @@ class Code(Enum):
     )
     RecentDemand = "{replicas} were needed, or nearly, within the last {minutes:.0f} minutes"
     LowPriorityExcluded = "low-priority requests, {share:.0%} of the servers' work, are not counted"
+    ServedBesideBatch = "at most {replicas}, judging by what the replicas have served beside low-priority requests"
     RollingOut = "keeping {replicas} replicas until the rollout has ended"
     HitRateFell = "the cache hit rate has fallen from {learned:.0%} to {current:.0%}, so a replica serves less"
     ColdStartRequests = "{replicas} replicas can take all requests of the cold start at once"

@@ -118,6 +118,7 @@ class CapacityState:
         violated_at: when the SLO was last violated.
         has_saturated: whether a replica was seen to saturate at the ceiling. Releases up to 0.3 set one without that.
         revision: the pod template for which this was learned; None if it is unknown.
+        shared_throughput: the most that was served beside a batch job, whose latency says nothing about it. It fades.
     """
 
     at: float
@@ -131,6 +132,7 @@ class CapacityState:
     violated_at: Annotated[float, stored_as("broken_at")] = 0.0
     has_saturated: bool = False
     revision: str | None = None
+    shared_throughput: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

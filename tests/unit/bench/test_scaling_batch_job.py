@@ -65,6 +65,7 @@ def test_without_the_low_priority_counters_a_batch_job_delays_the_scale_up():
     [
         pytest.param("computing", "answers", 2, 724.0, Rise(0.2, 0.6), id="throughput-lags-admissions"),
         pytest.param("computing", "small", 2, 724.0, Rise(0.6, 0.95), id="job-saturates-the-servers"),
+        pytest.param("computing", "large", 13, 781.0, Rise(0.6, 0.95), id="job-leaves-a-backlog"),
         pytest.param("slots", "large", 3, 900.0, Rise(0.2, 0.6), id="job-keeps-a-substantial-share"),
     ],
 )
@@ -90,6 +91,13 @@ def test_a_batch_job_adds_at_most_one_replica_to_a_rise_that_fills_the_fleet(fle
     without, beside = runs
     assert added_replicas(without, beside, max) <= 1
     assert beside.first_seconds <= without.first_seconds
+
+
+def test_slow_first_tokens_beside_a_job_with_long_prompts_do_not_grow_a_fleet_under_steady_load():
+    phases = {"before": 1207.0, "peak": 600.0, "after": 15.0}
+    rise = Rise(0.6, 0.95)
+    runs = (run_job("slots", job, 5, has_history=False, phases=phases, rise=rise) for job in (None, JOBS["prompts"]))
+    assert added_replicas(*runs, max) <= 1
 
 
 def test_a_batch_job_adds_at_most_one_replica_for_a_burst_before_the_capacity_is_known():
@@ -134,6 +142,7 @@ def test_a_job_that_leaves_its_slots_slowly_does_not_delay_a_scale_up(fleet, see
     [
         pytest.param("prompts", 6, 822.0, id="the job is displaced before the rate window shows the load"),
         pytest.param("answers", 7, 859.0, id="the job distorts the output length"),
+        pytest.param("large", 14, 818.0, id="the job hides the headroom throughout the ramp"),
     ],
 )
 def test_a_batch_job_adds_at_most_one_replica_to_a_ramp_on_compute_bound_servers(job, seed, before_seconds):

@@ -10,7 +10,7 @@ Each tick runs these steps, in `controller.decide`:
    and how long a pod takes to start (`warmup`).
 2. Compute a floor. `demand` divides the forecast arrival rate (`forecast`) by the capacity of one replica.
    `growth_limit` waits for the effect of a new load, and `stabilization` keeps the count from flapping.
-   `error_budget` keeps replicas for load that returns faster than they start.
+   `error_budget` keeps replicas for load that returns faster than they start. `batch_limit` bounds these margins.
    `schedule` and `due_jobs` give floors of their own, and the highest one counts.
 3. Check that the HPA may be changed at all (`preconditions`).
 4. Propose bounds (`bounds`). minReplicas rises to the floor, or by one step under SLO pressure (`saturation`) when

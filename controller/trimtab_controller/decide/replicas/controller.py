@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from trimtab_controller.decide.replicas import admission_load, hit_rate, hpa_plan, preconditions, warmup
+from trimtab_controller.decide.replicas import admission_load, batch_limit, hit_rate, hpa_plan, preconditions, warmup
 from trimtab_controller.decide.replicas.bounds import (
     ScalingSignals,
 )
@@ -58,6 +58,7 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     rps_per_replica, why_reduced = hit_rate.limit_capacity(view, state.hit_rate, state.capacity, rps_per_replica)
     is_measured = is_capacity_measured(state.capacity, view)
     max_growth = growth_factor(view, state.capacity)
+    min_rps = 0.0 if why_reduced else batch_limit.min_rps_per_replica(view, state.capacity, rps_per_replica)
     demand = estimate_demand(
         view,
         arrivals,
@@ -66,6 +67,7 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
         warm_up_seconds,
         capacity_reason=why_reduced,
         max_growth=max_growth,
+        min_rps_per_replica=min_rps,
     )
     scale_in_floor = hit_rate.scale_in_floor(view, state.hit_rate)
     state = replace(state, recent_demand=demand.state)

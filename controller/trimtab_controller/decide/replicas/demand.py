@@ -71,6 +71,7 @@ def estimate_demand(
     *,
     capacity_reason: Reason | None = None,
     max_growth: float = inf,
+    min_rps_per_replica: float = 0.0,
 ) -> DemandEstimate:
     """Estimate the replicas that the forecast load needs, and update the stabilization window.
 
@@ -79,6 +80,7 @@ def estimate_demand(
         warm_up_seconds: how long a new replica takes to become ready.
         capacity_reason: why `rps_per_replica` is lower than what was learned, if it is.
         max_growth: the multiple of the serving replicas that a rise within the last minute may ask for.
+        min_rps_per_replica: the least share of the peak load that each replica must get, whatever the margins.
     """
     missing = _missing_data(view, arrivals)
     current_rps = arrival_rps(arrivals)
@@ -109,6 +111,11 @@ def estimate_demand(
     cold_ceiling = cold_start_ceiling(view)
     settled = reserve.headroom * earlier_rps + queue_rps
     ceiling = cold_ceiling or _growth_ceiling(view, max_growth, _replicas_for(settled, rps_per_replica, inf))
+    limit_reason = Code.ColdStartRequests(replicas=ceiling) if cold_ceiling else Code.NewLoad(replicas=ceiling)
+    peak_load_rps = max(reserved_rps + queue_rps, surge_rps(view, current_rps))
+    if 0 < (batch_ceiling := _replicas_for(peak_load_rps, min_rps_per_replica, inf)) < ceiling:
+        ceiling = batch_ceiling
+        limit_reason = Code.ServedBesideBatch(replicas=ceiling)
     needed = max(min(for_forecast, ceiling), due_replicas)
     reserved = min(_replicas_for(reserve.headroom * reserved_rps, rps_per_replica, occupied_seconds), ceiling)
     with_margin = _replicas_for(SCALE_DOWN_MARGIN * reserved_rps, rps_per_replica, occupied_seconds)
@@ -119,7 +126,6 @@ def estimate_demand(
     )
     if view.low_priority is not None:
         reason = reason.and_(Code.LowPriorityExcluded(share=view.low_priority.work_share))
-    limit_reason = Code.ColdStartRequests(replicas=ceiling) if cold_ceiling else Code.NewLoad(replicas=ceiling)
     reason = reason.and_(capacity_reason, limit_reason if for_forecast > ceiling else None)
     reason = reason.and_(None if due_floor is None else due_floor.reason, Code.WarmUp(seconds=warm_up_seconds))
     stabilization_reason = stabilized.reason if needed < stabilized.replicas else None

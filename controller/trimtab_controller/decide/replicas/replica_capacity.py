@@ -46,7 +46,7 @@ SATURATED_SHARE = 0.6
 """A replica without headroom is assumed to sustain at least this share of its throughput within the SLO. Higher starts
 fewer replicas for an overload, but may start too few for a tight SLO.
 """
-RISING_LOAD_SHARE = 0.8
+RISING_LOAD_SHARE = 0.9
 """The share of a rising load that a replica is known to sustain while a batch job still fits beside it. Higher delays
 the scale-up on a ramp, because the job's long responses outlast its room. Lower overshoots.
 """
@@ -114,7 +114,7 @@ def learn_capacity(
         load = _count_in_requests(view, load, state.tokens_per_request)
     state = _follow_revision(state, serving_revision(view), load)
     updated = _update_averages(view, state, load, slo_share, elapsed_seconds)
-    updated = _credit_batch_load(view, updated, load)
+    updated = _record_shared_load(view, _credit_batch_load(view, updated, load), load)
     if updated.safe_throughput and replicas_would_help:
         updated = _raise_to(updated, SATURATED_SHARE * _full_throughput(view, updated, load))
     return _probe_or_back_off(view, state, updated, load, elapsed_seconds, replicas_would_help=replicas_would_help)
@@ -134,6 +134,17 @@ def _credit_batch_load(view: ServiceView, state: CapacityState, load: _Load) -> 
         rps = low_priority.recent_admitted_rps / _admitting_replicas(view, view.admission)
         state = _raise_to(state, RISING_LOAD_SHARE * rps * state.tokens_per_request)
     return _raise_to(state, AMPLE_PROBE_FACTOR * load.throughput) if headroom is Headroom.AMPLE else state
+
+
+def _record_shared_load(view: ServiceView, state: CapacityState, load: _Load) -> CapacityState:
+    """Remember the other requests' latest load, as far as it fits into what a replica serves with a batch job."""
+    if view.low_priority is None or view.admission is None or not view.has_batch_load:
+        return state
+    if is_capacity_measured(state, view) or overload_reason(view) is not None:
+        return state
+    rps = view.low_priority.recent_admitted_rps / _admitting_replicas(view, view.admission)
+    throughput = min(rps * state.tokens_per_request, _total_throughput(view, load))
+    return replace(state, shared_throughput=max(state.shared_throughput, throughput))
 
 
 def _count_in_requests(view: ServiceView, load: _Load, tokens_per_request: float) -> _Load:
@@ -158,7 +169,8 @@ def _admitting_replicas(view: ServiceView, admission: AdmissionView) -> int:
 
 def _total_throughput(view: ServiceView, load: _Load) -> float:
     """Return the throughput per replica including low-priority requests, which take part in saturating it."""
-    other_share = 1.0 if view.low_priority is None else 1.0 - view.low_priority.slot_share
+    low_priority = view.low_priority
+    other_share = 1.0 if low_priority is None else 1.0 - max(low_priority.slot_share, low_priority.work_share)
     return load.throughput / other_share if other_share else load.throughput
 
 
@@ -247,6 +259,7 @@ def _update_averages(
         at=view.now,
         tokens_per_request=state.tokens_per_request + _probe_weight(elapsed_seconds) * length_change,
         typical_throughput=decay * state.typical_throughput + (1.0 - decay) * load.throughput,
+        shared_throughput=decay * state.shared_throughput,
         # The violation that set the ceiling may have had another cause.
         throughput_ceiling=state.throughput_ceiling and state.throughput_ceiling * ceiling_growth,
         recent=sliding_window_max(state.recent, load.throughput, view.now, _peak_window_seconds(view)),
@@ -283,6 +296,7 @@ def _back_off(state: CapacityState, throughput: float) -> CapacityState:
         state,
         safe_throughput=min(state.safe_throughput or inf, throughput),
         throughput_ceiling=min(confirmed_ceiling or inf, throughput),
+        shared_throughput=min(state.shared_throughput, throughput / BACKOFF_FACTOR),
         has_saturated=True,
     )
 
@@ -368,6 +382,7 @@ def _convert_to_tokens(state: CapacityState, tokens_per_request: float) -> Capac
         tokens_per_request=tokens_per_request,
         safe_throughput=state.safe_throughput * factor,
         typical_throughput=state.typical_throughput * factor,
+        shared_throughput=state.shared_throughput * factor,
         throughput_ceiling=state.throughput_ceiling and state.throughput_ceiling * factor,
         recent=tuple((at, throughput * factor) for at, throughput in state.recent),
     )
