@@ -185,7 +185,8 @@ class Gateway:
                 change=change,
                 source=source,
             )
-        except BaseException:
+        except BaseException as error:  # Envoy is not ready without the picker, so the cause may be in its log
+            error.add_note("\n  ".join(["the picker's last lines:", *self.picker.last_lines()]))
             self.picker.kill()
             raise
 

@@ -26,7 +26,8 @@ from lab.cluster.kubelet import NODE, Hooks, Kubelet
 from lab.cluster.metrics import EXTERNAL, ROOT, External, MetricsServer
 from lab.cluster.plane import ControlPlane
 from lab.cluster.pod_usage import PodUsageTable
-from lab.cluster.processes import Processes, StartError, free_ports
+from lab.cluster.processes import Processes, StartError
+from lab.ports import free_port
 from lab.process import READY_WITHIN_SECONDS
 
 ETCD, API_SERVER, CONTROLLERS = "etcd", "kube-apiserver", "kube-controller-manager"
@@ -76,7 +77,7 @@ class Cluster(ControlPlane):
         write_certificates(self._pki)
         self._processes = Processes(self.folder / "logs", remove=[self._run])
         self._closing.append(self._processes.stop)
-        self._etcd_port, self._peer_port, self._port = free_ports(3)
+        self._etcd_port, self._peer_port, self._port = free_port(), free_port(), free_port()
         self.server = f"https://127.0.0.1:{self._port}"
         self.kubeconfig = self._kubeconfig("admin", {"client-certificate": "admin.crt", "client-key": "admin.key"})
         self._admin = self.api()

@@ -6,7 +6,7 @@ from redis import RedisCluster
 from redis.cluster import ClusterNode
 from redis.crc import key_slot
 from redis.sentinel import Sentinel
-from support.redis_lab import RedisServer, free_cluster_port, until
+from support.redis_lab import RedisServer, until
 
 SLOTS = 16384
 SHARDS = 3
@@ -33,7 +33,7 @@ def three_shards(folder, replicas=SHARDS, first_port=None, program="redis-server
     with contextlib.ExitStack() as stack:
         servers, nodes = [], []
         for number in range(SHARDS + replicas):
-            port = first_port if first_port and not number else free_cluster_port()
+            port = first_port if number == 0 else None
             server = RedisServer(folder / str(number), *options, port=port, program=program)
             servers.append(stack.enter_context(server))
             nodes.append(stack.enter_context(server.client(decode_responses=True)))

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 from bullmq import Queue, Worker
 from support.eventually import PATIENCE_SECONDS, eventually
-from support.redis_lab import RedisServer, free_port
+from support.redis_lab import RedisServer
 
+from lab.ports import free_port
 from trimtab_controller.act.actor import Actor
 from trimtab_controller.act.bullmq import OutputWriter
 from trimtab_controller.clients.deadline import Deadline

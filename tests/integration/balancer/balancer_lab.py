@@ -4,7 +4,6 @@ import json
 import os
 import re
 import signal
-import socket
 import subprocess
 import threading
 import time
@@ -16,26 +15,21 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 from support.eventually import PATIENCE_SECONDS
-from support.redis_lab import free_cluster_port, oldest_redis
+from support.redis_lab import oldest_redis
 from support.redis_lab import until as eventually
 
+from lab.ports import free_port
 from trimtab import AsyncBalancer
 from trimtab.contract import Endpoint, Keys, ranking_document
 
 POLICY = "models/model-service"
 
 
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
-
-
 class RedisLab:
     """One redis-server process on one port."""
 
     def __init__(self, folder):
-        self.folder, self.port, self.process = folder, free_cluster_port(), None
+        self.folder, self.port, self.process = folder, free_port(), None
         self.keys = Keys(POLICY)
         self.client = redis.Redis(
             port=self.port,

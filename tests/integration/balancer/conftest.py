@@ -4,10 +4,11 @@ from functools import partial
 import pytest
 import redis
 import redis.asyncio
-from balancer_lab import POLICY, BlockingBalancer, ModelServer, RedisLab, free_port
+from balancer_lab import POLICY, BlockingBalancer, ModelServer, RedisLab
 from support.eventually import PATIENCE_SECONDS
 from support.queue_forms import FORMS, LoopThread
 
+from lab.ports import free_port
 from trimtab import Balancer
 from trimtab.balancer import base, session
 

@@ -1,6 +1,5 @@
 """A real redis-server on a free loopback port, stopped whatever happens."""
 
-import socket
 import subprocess
 import time
 from contextlib import contextmanager
@@ -9,11 +8,7 @@ import pytest
 import redis
 from support.eventually import PATIENCE_SECONDS
 
-
-def free_port():
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        return sock.getsockname()[1]
+from lab.ports import free_port
 
 
 @contextmanager

@@ -13,9 +13,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
-from redis_server import free_port, redis_server
+from redis_server import redis_server
 from support.eventually import PATIENCE_SECONDS
 
+from lab.ports import free_port
 from trimtab_controller.clients.redis import connect, redis_errors, translate_redis_error
 from trimtab_controller.errors import ConfigError, Denied, Rejected, TimedOut, Unreachable
 from trimtab_controller.settings import Settings

@@ -9,9 +9,10 @@ from redis import Redis
 from support.daemon import trimtab
 from support.eventually import PATIENCE_SECONDS
 from support.queue_forms import FORMS, open_queue
-from support.redis_lab import RedisServer, free_cluster_port, free_port, until
+from support.redis_lab import RedisServer, until
 from support.redis_topology import shard_of, three_shards
 
+from lab.ports import free_port
 from trimtab import Balancer, QueueUnavailable, RequestQueue
 from trimtab.contract import Keys, ranking_document
 from trimtab_controller.clients.redis import connect, redis_errors
@@ -171,7 +172,7 @@ def test_a_sentinel_needs_no_password_where_its_master_has_one(form, tmp_path):
 
 @both_forms
 def test_a_server_that_becomes_a_cluster_is_followed(form, tmp_path):
-    server = RedisServer(tmp_path / "alone", port=free_cluster_port())
+    server = RedisServer(tmp_path / "alone")
     with open_queue(form, POLICIES[2], redis=server.url, timeout_seconds=PATIENCE_SECONDS) as queue:
         with server:
             assert queue.enqueue(b"x")

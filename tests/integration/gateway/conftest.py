@@ -5,10 +5,11 @@ import pytest
 import requests
 from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingRequest
 from envoy.service.ext_proc.v3.external_processor_pb2_grpc import ExternalProcessorStub
-from integration.balancer.balancer_lab import POLICY, ModelServer, RedisLab, eventually, free_port
+from integration.balancer.balancer_lab import POLICY, ModelServer, RedisLab, eventually
 from support.eventually import PATIENCE_SECONDS
 
 from lab.gateway import Gateway, set_picker_timeouts
+from lab.ports import free_port
 
 
 class Stage:

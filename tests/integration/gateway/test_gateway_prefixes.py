@@ -7,11 +7,12 @@ from itertools import count
 
 import pytest
 import requests
-from integration.balancer.balancer_lab import POLICY, eventually, free_port
+from integration.balancer.balancer_lab import POLICY, eventually
 from prometheus_client.parser import text_string_to_metric_families
 from support.eventually import PATIENCE_SECONDS
 
 from lab.gateway import Gateway
+from lab.ports import free_port
 from trimtab.balancer.prompt import MAX_BODY_BYTES
 
 pytestmark = pytest.mark.integration

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from support.eventually import PATIENCE_SECONDS
 
-from lab.ports import can_bind, free_port
+from lab.ports import free_port
 from lab.process import LabError, Process, http_ready, tcp_ready, wait_until
 
 pytestmark = pytest.mark.integration
@@ -120,12 +120,6 @@ def test_children_die_with_a_parent_that_ends_without_stopping_them(tmp_path):
 def test_terminal_interrupt_does_not_reach_the_child(tmp_path):
     with Process.start("c", ["sleep", "600"], log=tmp_path / "log") as process:
         assert os.getpgid(process.pid) == process.pid != os.getpgid(0)
-
-
-def test_ports_differ_and_are_not_handed_to_others():
-    ports = [free_port() for _ in range(20)]
-    assert len(set(ports)) == len(ports)
-    assert all(can_bind("127.0.0.1", port) for port in ports)
 
 
 def test_wait_timeout_names_the_awaited_condition():

@@ -8,7 +8,7 @@ import sys
 import pytest
 from support.eventually import eventually
 
-from lab.cluster.processes import Processes, StartError, free_ports
+from lab.cluster.processes import Processes, StartError
 
 pytestmark = pytest.mark.integration
 
@@ -85,7 +85,3 @@ def test_a_program_that_cannot_be_run_is_a_clear_error(tmp_path):
             processes.start("nonesuch", ["/nonesuch/program"])
     finally:
         processes.stop()
-
-
-def test_free_ports_differ():
-    assert len(set(free_ports(20))) == 20

@@ -15,7 +15,6 @@ import pytest
 import redis
 from support import past
 from support.eventually import PATIENCE_SECONDS
-from support.redis_lab import free_cluster_port
 from support.refusing import refusing_socket
 
 from lab.ports import free_port
@@ -170,7 +169,7 @@ def redis_server(tmp_path):
     with contextlib.ExitStack() as stack:
 
         def start(*flags):
-            port = free_cluster_port() if "--cluster-enabled" in flags else free_port()
+            port = free_port()
             flags = ("--save", "", "--bind", "127.0.0.1", "--port", str(port), *flags)
             stack.enter_context(process("redis-server", *flags, cwd=tmp_path))
             with redis.Redis(port=port, socket_timeout=PATIENCE_SECONDS) as client:

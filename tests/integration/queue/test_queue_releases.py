@@ -7,7 +7,7 @@ import socket
 
 import pytest
 from support.eventually import PATIENCE_SECONDS
-from support.redis_lab import RedisServer, free_cluster_port, oldest_redis, until
+from support.redis_lab import RedisServer, oldest_redis, until
 from support.releases import EARLIER, SAME_FORMAT, TODAY, Program, Raised
 from support.virtual_redis import VirtualRedis
 
@@ -162,7 +162,7 @@ def elsewhere(request, tmp_path):
     if request.param == "few rights":
         (tmp_path / "users.acl").write_text(USERS)
         options = ["--aclfile", str(tmp_path / "users.acl")]
-    server = Reachable(tmp_path / "redis", *options, port=free_cluster_port())
+    server = Reachable(tmp_path / "redis", *options)
     try:
         server.start()
         if request.param == "cluster":

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from integration.queue.test_queue_topologies import cluster_queue
 from support.eventually import PATIENCE_SECONDS
-from support.redis_lab import RedisServer, free_cluster_port, until
+from support.redis_lab import RedisServer, until
 from support.redis_topology import info
 
 from trimtab._redis_topology import slot_of
@@ -18,10 +18,7 @@ pytestmark = pytest.mark.integration
 def nodes(tmp_path_factory):
     """Yield the server that has all slots, a client of it, and a client of a second, empty node."""
     with contextlib.ExitStack() as stack:
-        servers = [
-            RedisServer(tmp_path_factory.mktemp("node"), "--cluster-enabled", "yes", port=free_cluster_port())
-            for _ in range(2)
-        ]
+        servers = [RedisServer(tmp_path_factory.mktemp("node"), "--cluster-enabled", "yes") for _ in range(2)]
         old, new = (stack.enter_context(stack.enter_context(one).client(decode_responses=True)) for one in servers)
         old.execute_command("CLUSTER ADDSLOTSRANGE", 0, 16383)
         new.execute_command("CLUSTER MEET", "127.0.0.1", servers[0].port)

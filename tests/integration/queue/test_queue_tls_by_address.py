@@ -5,8 +5,9 @@ import subprocess
 
 import pytest
 from redis import Redis
-from support.redis_lab import RedisServer, free_port, until
+from support.redis_lab import RedisServer, until
 
+from lab.ports import free_port
 from trimtab import QueueUnavailable
 
 pytestmark = pytest.mark.integration

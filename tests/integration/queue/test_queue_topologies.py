@@ -13,7 +13,7 @@ from redis.exceptions import RedisClusterException
 from redis.sentinel import Sentinel
 from support.eventually import PATIENCE_SECONDS
 from support.queue_forms import LoopThread, open_queue
-from support.redis_lab import RedisServer, free_cluster_port, until
+from support.redis_lab import RedisServer, until
 from support.redis_topology import watched_pair
 
 from trimtab import QueueUnavailable, RequestQueue
@@ -36,7 +36,7 @@ def one_request(queue):
 @pytest.fixture(scope="module")
 def redis_cluster(tmp_path_factory):
     folder = tmp_path_factory.mktemp("cluster")
-    with RedisServer(folder, "--cluster-enabled", "yes", port=free_cluster_port()) as server:
+    with RedisServer(folder, "--cluster-enabled", "yes") as server:
         with server.client() as client:
             client.execute_command("CLUSTER", "ADDSLOTS", *range(16384))
             until(lambda: client.cluster("info")["cluster_state"] == "ok")
