@@ -89,6 +89,7 @@ class RequestQueue(PickledByArguments):
         self.protocol = Protocol(policy, name, self.settings)
         self._link = connect(redis, self.protocol.all_keys)
         self._lease_renewer = LeaseRenewer(self.protocol, redis, _clock)
+        self._close_count = 0
 
     # Producers
 
@@ -321,15 +322,20 @@ class RequestQueue(PickledByArguments):
         Raises:
             QueueError: `threads` + 100 handlers are still running after they timed out.
         """
-        work(
-            self,
-            handler,
-            threads=threads,
-            batch=batch,
-            stop=stop or threading.Event(),
-            signals=signals,
-            timeout_seconds=timeout_seconds,
-        )
+        close_count = self._close_count
+        try:
+            work(
+                self,
+                handler,
+                threads=threads,
+                batch=batch,
+                stop=stop or threading.Event(),
+                signals=signals,
+                timeout_seconds=timeout_seconds,
+            )
+        finally:
+            if self._close_count != close_count:  # this worker's last steps may have started the threads again
+                self._lease_renewer.close()
 
     # Operators
 
@@ -379,6 +385,7 @@ class RequestQueue(PickledByArguments):
 
     def close(self) -> None:
         """Stop renewing leases and close the connections. Unsettled jobs are left to expire."""
+        self._close_count += 1
         self._lease_renewer.close()
         self._link.close()
 
