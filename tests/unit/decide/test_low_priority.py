@@ -193,3 +193,12 @@ def test_lasting_refusals_add_replicas_beside_a_batch_job_with_a_small_share():
     service = Service(policy(scaling=SCALING, **GATEWAY))
     service.run(12, batch_rps=6)
     assert service.run(4, batch_rps=6, refused_rps=4).desired_replicas > 4
+
+
+def test_the_throughput_that_was_served_beside_a_batch_job_fades():
+    service = Service(policy(scaling=SCALING, **GATEWAY), cpu=None)
+    service.run(12, rps=80, batch_rps=40)
+    service.run(12)
+    before = service.memory.replicas.capacity.shared_throughput
+    service.run(3600 // INTERVAL)
+    assert 0 < service.memory.replicas.capacity.shared_throughput < 0.9 * before
