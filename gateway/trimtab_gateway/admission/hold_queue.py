@@ -21,7 +21,7 @@ from trimtab_gateway.admission.routes import is_inference
 from trimtab_gateway.admission.server_queues import CLAIMS_PER_ROUND, ServerQueues
 from trimtab_gateway.admission.server_windows import ServerWindows
 from trimtab_gateway.admission.timing import MEMORY_SECONDS, Need, WaitPlanner, longest_wait_seconds, slo_for
-from trimtab_gateway.admission.waiter import Gate, HeldRequest, Waiter, YieldReason
+from trimtab_gateway.admission.waiter import BURST, Gate, HeldRequest, Waiter, YieldReason
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.scheduler import Scheduler
 
@@ -179,6 +179,8 @@ class HoldQueue:
                 waiter.server = None  # it chooses again when it has its slot
             if waiter.yield_reason is not None:
                 self.counters.yielded[waiter.yield_reason] += 1
+            elif waiter.is_burst:
+                self.counters.yielded[BURST] += 1
         has_room = not self._takes_slot(need) and not (self._is_full(taken) or self._planner.is_overloaded(now))
         self._plan_wait(waiter, rules, now, has_room=has_room)
         self._hold(waiter, self._awaiting_permits)

@@ -24,6 +24,10 @@ class YieldReason(StrEnum):
     FLOOD = "flood"
 
 
+BURST = "burst"
+"""Reported beside the `YieldReason`s, for a request that has to wait only for decode capacity."""
+
+
 class Gate(StrEnum):
     """The filters in `gates/`, as what a request is waiting for."""
 

@@ -12,7 +12,7 @@ from typing import Any
 from trimtab.contract import Admission
 from trimtab_gateway.admission.counters import WAIT_SECONDS_BUCKETS
 from trimtab_gateway.admission.hold_queue import HoldQueue
-from trimtab_gateway.admission.waiter import Gate, YieldReason
+from trimtab_gateway.admission.waiter import BURST, Gate, YieldReason
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.pool import Server, Tier
 from trimtab_gateway.scheduling.metrics import NO_REQUESTS, Histogram, ServerMetrics, metrics_of
@@ -125,7 +125,7 @@ def _describe_yielding(queue: HoldQueue, now: float) -> list[dict[str, Any]]:
         if waiter.yield_reason is YieldReason.FLOOD and waiter.tenant is not None:
             gates[YieldReason.FLOOD, waiter.tenant.name][waiter.gate] += 1
         elif waiter.is_burst and waiter.tenant is not None:
-            gates["burst", waiter.tenant.name][waiter.gate] += 1
+            gates[BURST, waiter.tenant.name][waiter.gate] += 1
         elif waiter.is_gated:
             session = "evicted_session" if waiter.is_running_session else "new_session"
             gates[waiter.yield_reason or session, None][waiter.gate] += 1
