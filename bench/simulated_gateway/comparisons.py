@@ -111,6 +111,16 @@ def compare_backgrounds(report: Report, play: Play) -> None:
                 report.check(f"{scene}: within the SLO", result.within_slo, ">= 0.9", result.within_slo >= 0.9)
 
 
+def compare_redis_outage(report: Report, play: Play) -> None:
+    workload = replace(WORKLOADS["flood"], seconds=300.0)
+    senders = {"flood": FLOOD, "batch": BATCH}
+    for size, kind in product(BACKGROUNDS, senders):
+        result = play(workload, (*BACKGROUNDS[size], 50.0), senders[kind], gateways=3, tenants=4, redis_fails_at=20.0)
+        scene = f"without Redis, {kind}, {size}, 3 gateways"
+        report.row(scene=scene, in_slo_pct=100 * result.within_slo, background_rps=result.background_rps)
+        report.check(f"{scene}: within the SLO", result.within_slo, ">= 0.9", result.within_slo >= 0.9)
+
+
 def compare_two_servers(report: Report, play: Play) -> None:
     senders = {"flood": FLOOD, "batch": BATCH}
     for variant, size, kind, gateways in product(TWO_SERVER_VARIANTS, BACKGROUNDS, senders, (1, 3)):
@@ -145,6 +155,17 @@ def compare_compute_bound(report: Report, play: Play) -> None:
         report.check(f"{scene}: within the SLO", result.within_slo, ">= 0.9", result.within_slo >= 0.9)
 
 
+def compare_slow_decoding(report: Report, play: Play) -> None:
+    profile = replace(COMPUTE_BOUND, step_curve=tuple((size, 2 * seconds) for size, seconds in LLAMA_8B))
+    for output_tokens, gateways in product((300, 1500), (1, 3)):
+        result = play(
+            TWO_SERVERS, (600, 200, output_tokens, 50.0), FLOOD, gateways=gateways, tenants=2, profile=profile
+        )
+        scene = f"compute-bound at half the speed, flood, {output_tokens} out, {gateways} gateways"
+        report.row(scene=scene, in_slo_pct=100 * result.within_slo, background_rps=result.background_rps)
+        report.check(f"{scene}: within the SLO", result.within_slo, ">= 0.9", result.within_slo >= 0.9)
+
+
 def compare_tenants(report: Report, play: Play) -> None:
     for name, load in (("system-prompts", 20.0), ("chats", 2.5)):
         workload = replace(WORKLOADS[name], load=load)
@@ -167,8 +188,10 @@ COMPARISONS = {
     "ranks": compare_ranks,
     "speeds": compare_speeds,
     "backgrounds": compare_backgrounds,
+    "redis-outage": compare_redis_outage,
     "two-servers": compare_two_servers,
     "compute-bound": compare_compute_bound,
+    "slow-decoding": compare_slow_decoding,
     "tenants": compare_tenants,
     "day": compare_day,
 }

@@ -144,6 +144,7 @@ class Fleet:
         tenants: the equal tenants that share the measured requests.
         is_streaming: whether the measured requests are streamed.
         announces_ranks: whether the gateways know the servers' ranks.
+        redis_fails_at: the time from which the gateways share nothing.
     """
 
     def __init__(
@@ -155,6 +156,7 @@ class Fleet:
         tenants: int = 1,
         is_streaming: bool = True,
         announces_ranks: bool = True,
+        redis_fails_at: float = inf,
         profile: ServerProfile = PROFILE,
         engine_type: type[Server] = Server,
     ) -> None:
@@ -178,6 +180,7 @@ class Fleet:
         members = [Member(f"http://{name}", cache_tokens=cache_tokens, engines=engines) for name in self.engines]
         rules = Admission(profile.ttft_slo_seconds, inter_token_seconds=profile.itl_slo_seconds)
         self.gateways = Gateways(self.timeline, members, rules if has_admission else None, gateways, run.seed)
+        self.gateways.redis_fails_at = redis_fails_at
 
     def play(self, background: Sequence[User] | None = None, background_sender: Sender | None = None) -> Result:
         """Play the workload, beside its own background or another."""

@@ -13,6 +13,7 @@ from random import Random
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Admission, GatewaySettings
 from trimtab_gateway.admission.exchange import RECHECK_SECONDS
+from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.admission.permits import book
 from trimtab_gateway.pool.membership import Member, StaticMembership
 from trimtab_gateway.services.service import Service, Shared
@@ -46,19 +47,24 @@ class Timeline:
 
 
 class Gateways:
-    """Some gateways for one service. A round grants the claims of all of them by rank, as the script in Redis does."""
+    """Some gateways for one service. A round grants the claims of all of them by rank, as the script in Redis does.
+
+    Attributes:
+        redis_fails_at: the time from which each gateway decides alone, and learns nothing from the others.
+    """
 
     def __init__(
         self, timeline: Timeline, members: Sequence[Member], rules: Admission | None, count: int, seed: int
     ) -> None:
         self._timeline = timeline
         self._round_at = inf
+        self.redis_fails_at = inf
         self._booked_until: dict[str, float] = {}
         self.services = [self._start(members, rules, Random(f"{seed} {number}")) for number in range(count)]
 
     def share_state(self, until: float) -> None:
         """Tell each gateway the others' load and prompts, as the heartbeat does, regularly until a time."""
-        if len(self.services) == 1:
+        if len(self.services) == 1 or self._timeline.monotonic() >= self.redis_fails_at:
             return
         selectors = [service.pool.state._selector for service in self.services]  # noqa: SLF001 - stands in for Redis
         counts = [Counter(selector.in_flight()) for selector in selectors]
@@ -95,6 +101,17 @@ class Gateways:
         self._round_at = inf
         now = self._timeline.monotonic()
         queues = [service.hold_queue for service in self.services]
+        if now < self.redis_fails_at:
+            self._decide_together(queues, now)
+        else:
+            for service in self.services:
+                _decide_alone(service, now)
+        if any(queue.needs_another_round for queue in queues):
+            self._schedule_round(ROUND_SECONDS)
+        elif (deadline := min(queue.next_deadline() for queue in queues)) < inf:
+            self._schedule_round(min(RECHECK_SECONDS, max(deadline - now, ROUND_SECONDS)))
+
+    def _decide_together(self, queues: Sequence[HoldQueue], now: float) -> None:
         held = {queue: Counter(queue.ledger.held(now)) for queue in queues}
         stalled = {queue: queue.ledger.stalled(now) for queue in queues}
         for queue in queues:
@@ -112,7 +129,12 @@ class Gateways:
                 granted.add(waiter)
         for queue, bids in rounds.items():
             queue.settle(bids, [waiter in granted for waiter, _ in bids], now)
-        if any(queue.needs_another_round for queue in queues):
-            self._schedule_round(ROUND_SECONDS)
-        elif (deadline := min(queue.next_deadline() for queue in queues)) < inf:
-            self._schedule_round(min(RECHECK_SECONDS, max(deadline - now, ROUND_SECONDS)))
+
+
+def _decide_alone(service: Service, now: float) -> None:
+    queue = service.hold_queue
+    queue.ledger.forget_others()
+    bids = queue.claims()
+    claims = [claim for _, claim in bids]
+    granted = queue.ledger.grant_locally(claims, queue.limit, now, gateways=service.pool.state.client_count)
+    queue.settle(bids, granted, now)

@@ -95,7 +95,8 @@ class PermitExchange:
             claims = [claim for _, claim in bids]
             granted = None if self.error else await self._call(claims)
             if granted is None:
-                granted = queue.ledger.grant_locally(claims, queue.limit, self._clock.monotonic())
+                now = self._clock.monotonic()
+                granted = queue.ledger.grant_locally(claims, queue.limit, now, gateways=self._state.client_count)
             queue.settle(bids, granted, started_at)
             if queue.needs_another_round:
                 self._wake.set()
@@ -126,8 +127,7 @@ class PermitExchange:
                 reply = await self._script(keys=[self._keys.admission], args=arguments)
             flags, own_slots, stalled, held, booked, protects = reply
         except Exception as error:  # noqa: BLE001 - requests must be decided whatever the client raises
-            ledger.stalled_elsewhere = frozenset()
-            ledger.held_elsewhere = {}
+            ledger.forget_others()
             self._on_failure(error)
             return None
         if self.error:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 
 from trimtab_gateway.admission.tenants import REQUEST_BYTES
@@ -180,15 +180,26 @@ class PermitLedger:
         """Return the servers on which this gateway has an overdue request."""
         return {permit.resource for permit in self._prefills if now >= permit.overdue_at}
 
-    def grant_locally(self, claims: Sequence[Claim], limit: int | None, now: float) -> list[bool]:
-        """Decide on claims without Redis, from this gateway's own permits and its last share of the limit."""
+    def forget_others(self) -> None:
+        """Forget the other gateways' permits, because Redis cannot report when they end."""
+        self.stalled_elsewhere = frozenset()
+        self.held_elsewhere = {}
+
+    def grant_locally(self, claims: Sequence[Claim], limit: int | None, now: float, *, gateways: int) -> list[bool]:
+        """Decide on claims without Redis, from this gateway's own permits and its last share of the limit.
+
+        Args:
+            gateways: how many were last known. Each is assumed to book the engines as much as this one does, or else
+                each would give all the spare prefill time to yielding requests.
+        """
         held = self.held(now)
         slots = limit if self.own_slots is None else self.own_slots
         self.booked_until = {name: until for name, until in self.booked_until.items() if until > now}
         granted = []
         for claim in claims:
             capacity = 1 if claim.resource != SLOTS else slots or inf
-            has_room = held[claim.resource] < capacity and book(self.booked_until, claim, now)
+            for_all = replace(claim, booking_seconds=gateways * claim.booking_seconds)
+            has_room = held[claim.resource] < capacity and book(self.booked_until, for_all, now)
             held[claim.resource] += claim.weight * has_room
             granted.append(has_room)
         return granted

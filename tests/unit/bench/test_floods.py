@@ -6,7 +6,7 @@ from math import inf
 import pytest
 
 from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths
-from bench.simulated_gateway.comparisons import FLOOD, workers
+from bench.simulated_gateway.comparisons import BATCH, COMPUTE_BOUND, FLOOD, TWO_SERVERS, workers
 from bench.simulated_gateway.fleets import Fleet
 from bench.simulated_gateway.scenes import Scene, after_burst, steady
 from bench.simulated_gateway.simulation import Simulation
@@ -70,3 +70,20 @@ def test_a_few_workers_with_short_responses_yield_to_a_tenant_with_more_open_req
     result = Fleet(Run(workload, 1, TracePaths()), gateways=gateways).play(workers(*shape, 50.0), FLOOD)
     assert result.within_slo >= 0.9
     assert result.background_rps > 0.3
+
+
+@pytest.mark.parametrize("sender", [FLOOD, BATCH], ids=["flood", "batch job"])
+def test_three_gateways_without_redis_divide_the_spare_prefill_time(sender):
+    workload = replace(WORKLOADS["flood"], seconds=160.0)
+    fleet = Fleet(Run(workload, 1, TracePaths()), gateways=3, tenants=4, redis_fails_at=20.0)
+    result = fleet.play(workers(48, 2500, 20, 50.0), sender)
+    assert result.within_slo >= 0.9
+    assert result.background_rps > 2
+
+
+def test_a_burst_that_must_wait_for_decode_capacity_is_counted():
+    workload = replace(TWO_SERVERS, seconds=80.0)
+    fleet = Fleet(Run(workload, 1, TracePaths()), tenants=2, profile=COMPUTE_BOUND)
+    fleet.play(workers(600, 200, 300, 50.0), FLOOD)
+    (service,) = fleet.gateways.services
+    assert service.hold_queue.counters.yielded["burst"] > 0
