@@ -8,6 +8,7 @@ import ipaddress
 import json
 import socket
 import ssl
+import threading
 import time
 from types import SimpleNamespace
 
@@ -283,8 +284,13 @@ def test_failing_server_is_queried_twice_and_then_once_per_tick(serve, policy):
 def test_a_failure_that_took_the_whole_tick_is_named_as_the_cause(serve, policy):
     server = serve(lambda h: h.reply(b"", 503))
     reader = MetricsReader(settings(server.url))
-    clock = SimpleNamespace(monotonic=lambda: PATIENCE_SECONDS * len(server.requests))
-    over_after_one_call = Deadline(PATIENCE_SECONDS, clock)
+    caller = threading.current_thread()
+
+    def monotonic():
+        """Let time pass only for the queries, or the caller could give up before they have reported their failure."""
+        return 0.0 if threading.current_thread() is caller else PATIENCE_SECONDS * len(server.requests)
+
+    over_after_one_call = Deadline(PATIENCE_SECONDS, SimpleNamespace(monotonic=monotonic))
     assert reader.read([policy()], AT, over_after_one_call).problems == [f"Prometheus: {server.url}: HTTP 503"]
     reader.close()
 
