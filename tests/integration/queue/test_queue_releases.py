@@ -41,8 +41,9 @@ def test_each_request_ends_once_while_old_and_new_run_side_by_side(start, earlie
     """A rolling upgrade: what the old ones left, then old producers and workers beside new ones, all in one limit."""
     old, new = start(earlier, job_seconds=0.01), start(TODAY, job_seconds=0.01)
     names = [old.enqueue(f"left {n}", id=f"left-{n}", priority=n % 3, deadline=3600) for n in range(30)]
-    old.work(threads=6)
     new.work(threads=6)
+    until(lambda: ran(redis, policy))  # new workers store results for old clients once they have seen an old request
+    old.work(threads=6)
     for n in range(40):
         names += [old.enqueue(f"old {n}", id=f"old-{n}"), new.enqueue(f"new {n}", id=f"new-{n}"), old.enqueue("plain")]
     names.append(old.enqueue("fails at first", id="again"))
