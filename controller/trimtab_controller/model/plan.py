@@ -317,6 +317,37 @@ class ReplicaCapacity:
 
 
 @dataclass(frozen=True, slots=True)
+class DemandCalculation:
+    """How the demand becomes replicas: `arriving * margin / capacity`, rounded up.
+
+    Args:
+        unit: of work: `tokens/s`, which are output tokens plus weighted uncached input tokens, or `requests/s`.
+        arriving: the work that arrives now. While none does, it is the recent peak.
+        margin: the factor for the recent peak, the trend, the backlog and the reserve.
+        capacity: the work that one replica sustains within the SLO.
+        replicas: the result, before the policy's bounds, the other floors and the scale-down delay.
+    """
+
+    unit: str
+    arriving: float
+    margin: float
+    capacity: float
+    replicas: int
+
+    def __str__(self) -> str:
+        """State the calculation in one line."""
+        return (
+            f"{_three_digits(self.arriving)} {self.unit} arriving x {self.margin:.2f} margin"
+            f" / {_three_digits(self.capacity)} {self.unit} per replica = {self.replicas} replicas"
+        )
+
+
+def _three_digits(value: float) -> str:
+    """Format a number with three significant digits and no exponent."""
+    return f"{float(f'{value:.3g}'):,.10g}"
+
+
+@dataclass(frozen=True, slots=True)
 class Plan:
     """What one tick intends for one policy.
 
@@ -348,6 +379,8 @@ class Plan:
     """What to protect until the next tick; None while Trimtab does not steer the HPA."""
     capacity: ReplicaCapacity | None = None
     """What one replica is planned to serve; None without `scaling`, or while nothing is known about it."""
+    demand: DemandCalculation | None = None
+    """How the demand becomes replicas; None whenever `capacity` is."""
 
     def as_dict(self) -> dict[str, Any]:
         """Convert the plan to plain JSON types for `-o json`, without the internal breakdown and guard."""

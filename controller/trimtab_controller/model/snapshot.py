@@ -411,6 +411,8 @@ class ServiceSnapshot:
         ready_pods: the service's ready pods according to Kubernetes, if known.
         client_errors: by endpoint, the error ratio that gateways and clients report; only for those that clearly fail.
         admission: the gateways' counters, for a policy with `admission`; `Known(None)` before their first request.
+        fleet_quantiles: `ttft`, `itl` and `latencyQuantile` from the sum of all instances' histograms. A signal is left
+            out if it is not read from a histogram, or has no sample in the window.
     """
 
     policy: str
@@ -428,6 +430,7 @@ class ServiceSnapshot:
     callers: Reading[Callers] = field(default_factory=NotAsked)
     client_errors: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
     admission: Reading[AdmissionCounters | None] = field(default_factory=NotAsked)
+    fleet_quantiles: Mapping[Signal, float] = field(default_factory=lambda: NO_OPTIONAL_SIGNALS)
 
 
 @dataclass(frozen=True, slots=True)

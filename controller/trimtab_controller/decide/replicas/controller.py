@@ -80,6 +80,7 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
         plan,
         hpa_name=rules.scaleTargetRef.name if view.hpa is None else view.hpa.name,
         capacity=ReplicaCapacity(rps_per_replica, is_measured) if rps_per_replica else None,
+        demand=demand.calculation,
         hpa_seen=preconditions.hpa_fingerprint_to_store(view),
         desired_replicas=desired_replicas(view, rules, demand, required, scale_in_floor, under_pressure=under_pressure),
     )

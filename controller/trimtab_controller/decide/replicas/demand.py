@@ -22,6 +22,7 @@ from trimtab_controller.decide.replicas.stabilization import SCALE_DOWN_MARGIN, 
 from trimtab_controller.decide.slo import list_instances
 from trimtab_controller.decide.stats import sliding_window_max
 from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.plan import DemandCalculation
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ArrivalsState, RecentDemandState
 from trimtab_controller.model.snapshot import Unknown
@@ -55,6 +56,7 @@ class DemandEstimate:
     stabilization_reason: Reason | None = None
     in_flight_target: float | None = None
     due_jobs_floor: Floor | None = None
+    calculation: DemandCalculation | None = None
 
     @property
     def is_complete(self) -> bool:
@@ -133,7 +135,12 @@ def estimate_demand(
     if reserved > needed and (evidence := reserve_reason(reserve, reserved, reserved_rps, warm_up_seconds)):
         floor = Floor(reserved, evidence)
         stabilization_reason = Code.RecentDemand(replicas=reserved, minutes=reserve.window_seconds / 60).and_(evidence)
+    calculation = None
+    if rps_per_replica and current_rps:
+        margin = max(expected_rps, reserve.headroom * reserved_rps) / current_rps
+        calculation = DemandCalculation("requests/s", current_rps, margin, rps_per_replica, floor.replicas)
     return DemandEstimate(
+        calculation=calculation,
         floor=floor,
         missing=missing,
         state=RecentDemandState(recent_rates, stabilized.replicas, reserve, stabilized.raised_at),
