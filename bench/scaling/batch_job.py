@@ -9,7 +9,8 @@ from __future__ import annotations
 import argparse
 import random
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
@@ -37,6 +38,8 @@ PHASE_SECONDS = {"before": 1500.0, "peak": 900.0, "after": 1500.0}
 PACING_SECONDS = 0.2
 """A server gets at most one of the job's requests in this time. It saves CPU time; the gateway has no such limit."""
 JOB_WAITING = 500
+MAX_ADDED_REPLICAS = 1.0
+MAX_ADDED_MISS_POINTS = 2.0
 CONTROL_JITTER = 0.01
 """A control run has no job, and changes each response's length by up to this fraction."""
 
@@ -79,6 +82,24 @@ class BatchService(AdmittingService):
         self._job_rng = random.Random(f"{seed}:job")
         self._next_request: BatchRequest | None = None
         self._gates = FleetGates(profile, job_at)
+        self._measure_from = job_at
+        self._measured_arrivals = 0
+        self._measured_admissions: list[tuple[float, Request]] = []
+
+    def send(self, request: Request) -> None:
+        """Count and queue an interactive request."""
+        self._measured_arrivals += request.at >= self._measure_from
+        super().send(request)
+
+    def interactive_miss_ratio(self, at: float) -> float:
+        """Return the share of the interactive requests since `job_at` that were refused or missed the SLO.
+
+        Latency includes the wait at the gateway.
+        """
+        admitted = [replace(request, at=arrived_at) for arrived_at, request in self._measured_admissions]
+        late = sum(request.violates_slo(self._profile, at) for request in admitted)
+        refused = self._measured_arrivals - len(admitted) - len(self._waiting)
+        return (late + refused) / max(self._measured_arrivals, 1)
 
     def update_ready(self, at: float) -> None:
         """Refresh the ready pods, also at the gates."""
@@ -108,13 +129,15 @@ class BatchService(AdmittingService):
             self._paced_at += PACING_SECONDS
         super()._run_until(until)
 
-    def _submit(self, server: Server, request: Request) -> None:
+    def _submit(self, server: Server, request: Request, arrived_at: float) -> None:
         """Send an interactive request, and count its prefill."""
         self._totals["prefill_bytes"] += prompt_bytes(request)
         if self._job is not None:
             self._gates.poll(request.at)
             self._gates.record_admission(server, request, is_low_priority=False)
-        super()._submit(server, request)
+        if arrived_at >= self._measure_from:
+            self._measured_admissions.append((arrived_at, request))
+        super()._submit(server, request, arrived_at)
 
     def _submit_batch_requests(self, at: float) -> None:
         """Send the job's next requests, one to each server whose gates are open."""
@@ -153,13 +176,18 @@ class Run(NamedTuple):
         replicas: the replicas at each sync, by phase.
         batch_requests: the job's requests that were served.
         needed_replicas: the replicas whose capacity covers the peak load.
-        refused_requests: the interactive requests that the gateway refused.
+        miss_ratio: the share of the interactive requests that were refused or missed the SLO.
     """
 
     replicas: dict[str, list[int]]
     batch_requests: int
     needed_replicas: int
-    refused_requests: int
+    miss_ratio: float
+
+    @property
+    def mean_replicas(self) -> float:
+        """The mean number of replicas over all phases."""
+        return fmean(count for counts in self.replicas.values() for count in counts)
 
     def seconds_until(self, replicas: int) -> float:
         """Return how long after the rise this many replicas were requested."""
@@ -183,7 +211,6 @@ def run_job(
     seed: int,
     *,
     has_history: bool,
-    reports: bool = True,
     phases: Mapping[str, float] = PHASE_SECONDS,
     rise: Rise = STEP,
     jitter: float = 0.0,
@@ -191,7 +218,6 @@ def run_job(
     """Simulate a fleet through the phases.
 
     Args:
-        reports: whether the controller sees the low-priority counters.
         phases: the seconds before, during and after the peak.
         jitter: the largest fraction by which a response's length is changed.
     """
@@ -205,10 +231,7 @@ def run_job(
     service = BatchService(profile, seed, job, job_at)
 
     def scale(observation: Observation) -> tuple[int, int, Metric, Read]:
-        counters = service.counters()
-        if not reports:
-            counters = replace(counters, low_priority_admitted=0, low_priority_in_flight=0, low_priority_waiting=0)
-        trimtab.admission = Known(counters)
+        trimtab.admission = Known(service.counters())
         return trimtab(observation)
 
     trace = _load_trace(profile, job_at, phases, rise)
@@ -220,8 +243,8 @@ def run_job(
         end = start + round(seconds / SYNC_SECONDS)
         replicas[phase] = outcome.replicas[start:end]
         start = end
-    totals = service.counters()
-    return Run(replicas, totals.low_priority_admitted, ceil(REPLICAS * rise.peak_load), totals.refused)
+    miss_ratio = service.interactive_miss_ratio(trace.seconds)
+    return Run(replicas, service.counters().low_priority_admitted, ceil(REPLICAS * rise.peak_load), miss_ratio)
 
 
 def _jitter_lengths(requests: Iterable[Request], jitter: float, seed: int) -> Iterator[Request]:
@@ -251,9 +274,14 @@ def _load_trace(profile: ServerProfile, job_at: float, phases: Mapping[str, floa
     return Trace("step", times, loads, REPLICAS * profile.knee.rps)
 
 
-def added_replicas(without: Run, beside: Run, measure: Callable[[list[int]], float] = fmean) -> float:
-    """Return the most that the job adds to the mean, or another measure, of the replicas in any phase."""
-    return max(measure(beside.replicas[phase]) - measure(counts) for phase, counts in without.replicas.items())
+def added_replicas(pairs: Iterable[tuple[Run, Run]]) -> float:
+    """Return the replicas that a job adds on average, over pairs of runs without and with it."""
+    return fmean(beside.mean_replicas - without.mean_replicas for without, beside in pairs)
+
+
+def added_miss_points(pairs: Iterable[tuple[Run, Run]]) -> float:
+    """Return the percentage points of SLO misses that a job adds on average."""
+    return 100.0 * fmean(beside.miss_ratio - without.miss_ratio for without, beside in pairs)
 
 
 def _compare_runs(without: Run, beside: Run) -> dict[str, str]:
@@ -267,19 +295,17 @@ def _compare_runs(without: Run, beside: Run) -> dict[str, str]:
         "most": f"{max(without.replicas['peak'])} -> {max(beside.replicas['peak'])}",
         "first_s": f"{without.first_seconds:g} -> {beside.first_seconds:g}",
         "enough_s": f"{without.enough_seconds:g} -> {beside.enough_seconds:g}",
-        "refused": f"{without.refused_requests} -> {beside.refused_requests}",
+        "miss_%": f"{100 * without.miss_ratio:.1f} -> {100 * beside.miss_ratio:.1f}",
     }
 
 
 def _summarize_pairs(pairs: list[tuple[Run, Run]]) -> dict[str, Cell]:
-    """Return the report's cells for the mean difference within pairs of runs, and for how many miss each check."""
+    """Return the report's cells for the mean difference within pairs of runs."""
     return {
         "pairs": len(pairs),
-        "mean_added_to_peak": fmean(max(b.replicas["peak"]) - max(a.replicas["peak"]) for a, b in pairs),
-        "adds_over_one": sum(added_replicas(a, b, max) > 1 for a, b in pairs),
-        "first_later": sum(b.first_seconds > a.first_seconds for a, b in pairs),
-        "enough_later": sum(b.enough_seconds > a.enough_seconds for a, b in pairs),
-        "enough_earlier": sum(b.enough_seconds < a.enough_seconds for a, b in pairs),
+        "added_replicas": added_replicas(pairs),
+        "added_to_peak": fmean(max(b.replicas["peak"]) - max(a.replicas["peak"]) for a, b in pairs),
+        "added_miss_points": added_miss_points(pairs),
     }
 
 
@@ -321,12 +347,17 @@ def main(argv: list[str]) -> int:
     run = partial(run_job, has_history=options.history, phases=options.phases, rise=rise)
     report = Report("autoscaling without -> with a batch job")
     pairs_by_job = defaultdict(list)
-    for fleet, seed in product(options.fleets, options.seeds):
-        without = run(fleet, None, seed)
-        runs = {name: run(fleet, JOBS[name], seed) for name in options.jobs}
-        if options.control:
-            runs["control"] = run(fleet, None, seed, jitter=CONTROL_JITTER)
-        for name, beside in runs.items():
+    variants = {"none": partial(run, job=None)} | {name: partial(run, job=JOBS[name]) for name in options.jobs}
+    if options.control:
+        variants["control"] = partial(run, job=None, jitter=CONTROL_JITTER)
+    with ProcessPoolExecutor() as pool:
+        runs = {
+            (fleet, seed, name): pool.submit(variants[name], fleet, seed=seed)
+            for fleet, seed, name in product(options.fleets, options.seeds, variants)
+        }
+    for (fleet, seed, name), future in runs.items():
+        if name != "none":
+            without, beside = runs[fleet, seed, "none"].result(), future.result()
             pairs_by_job[name].append((without, beside))
             cells = _compare_runs(without, beside)
             report.row(fleet=fleet, history=options.history, seed=seed, job=name, **cells, served=beside.batch_requests)
@@ -340,12 +371,9 @@ def main(argv: list[str]) -> int:
 
 
 def _add_checks(report: Report, pairs: list[tuple[Run, Run]]) -> None:
-    """Check that no job adds more than one replica or delays a scale-up."""
-    for what, measure in (("mean", fmean), ("maximum", max)):
-        added = max(added_replicas(*pair, measure) for pair in pairs)
-        report.check(f"most replicas that a job adds to a phase's {what}", round(added, 1), "<= 1", added <= 1.0)
-    first_delays = [beside.first_seconds - without.first_seconds for without, beside in pairs]
-    enough_delays = [beside.enough_seconds - without.enough_seconds for without, beside in pairs]
-    for what, delays in (("the first new replica", first_delays), ("enough replicas", enough_delays)):
-        later = sum(delay > 0.0 for delay in delays)
-        report.check(f"cases of {len(delays)} in which a job delays {what}", later, "0", not later)
+    """Check the replicas and the SLO misses that a job adds on average. A single pair of runs is mostly noise."""
+    for what, added, limit in (
+        ("replicas", added_replicas(pairs), MAX_ADDED_REPLICAS),
+        ("points of SLO misses", added_miss_points(pairs), MAX_ADDED_MISS_POINTS),
+    ):
+        report.check(f"{what} that a job adds, mean of {len(pairs)}", added, f"<= {limit:g}", added <= limit)

@@ -76,10 +76,11 @@ class AdmittingService(Service):
         for pod in self.ready:
             pod.server.advance_to(at)
         while self._waiting and (server := self._free_server()):
-            self._submit(server, replace(self._waiting.popleft(), at=at))
+            request = self._waiting.popleft()
+            self._submit(server, replace(request, at=at), request.at)
 
-    def _submit(self, server: Server, request: Request) -> None:
-        """Send an admitted request to its server."""
+    def _submit(self, server: Server, request: Request, arrived_at: float) -> None:  # noqa: ARG002 - for subclasses
+        """Send an admitted request, which reached the gateway at `arrived_at`, to its server."""
         server.submit(request)
         self._totals["admitted"] += 1
 

@@ -24,6 +24,12 @@ def latest_scrapes(pods: Iterable[Replica], at: float) -> list[ServerMetrics]:
     return [pod.scrapes[-1] for pod in pods if pod.scrapes and pod.scrapes[-1].at > at - LOOKBACK_SECONDS]
 
 
+def scrapes_in_window(pod: Replica, at: float, window: float) -> list[ServerMetrics]:
+    """Return a pod's scrapes within the window, as a range vector would."""
+    start = at - window
+    return [scrape for scrape in pod.scrapes if start < scrape.at <= at]
+
+
 def rate_extrapolation_factor(scrapes: Sequence[ServerMetrics], at: float, window: float) -> float:
     """Return the factor that turns a counter's increase across these scrapes into its `rate()` over the window.
 
@@ -76,7 +82,7 @@ def query_signals(pod: Replica, at: float, config: Signals, profile: ServerProfi
         Signal.IN_FLIGHT: in_flight,
         Signal.ARRIVED: last.finished + last.rejected + (0 if profile.cpu_cores else in_flight),
     }
-    recent = [scrape for scrape in pod.scrapes if at - window < scrape.at <= at]
+    recent = scrapes_in_window(pod, at, window)
     if len(recent) > 1:
         first, per_second = recent[0], rate_extrapolation_factor(recent, at, window)
         finished, rejected = last.finished - first.finished, last.rejected - first.rejected
@@ -99,7 +105,7 @@ def query_signals(pod: Replica, at: float, config: Signals, profile: ServerProfi
         values[Signal.ITL] = (
             histogram_quantile(0.95, ITL_BUCKETS, first.itl_buckets, last.itl_buckets) if tokens else None
         )
-    recent = [scrape for scrape in pod.scrapes if at - CPU_WINDOW_SECONDS < scrape.at <= at]
+    recent = scrapes_in_window(pod, at, CPU_WINDOW_SECONDS)
     if profile.cpu_cores and at - pod.ready_at >= CPU_WINDOW_SECONDS and len(recent) > 1:
         first = recent[0]
         values[Signal.CPU] = (last.cpu_seconds - first.cpu_seconds) / (last.at - first.at) / profile.cpu_cores
@@ -107,6 +113,50 @@ def query_signals(pod: Replica, at: float, config: Signals, profile: ServerProfi
         signal: NO_SERIES if signal not in values else _sample(values[signal], at - last.at, config.freshFor)
         for signal in defined
     }
+
+
+def query_optional_signals(pod: Replica, at: float, config: Signals, profile: ServerProfile) -> dict[Signal, float]:
+    """Return an LLM server's uncached prompt tokens per second, and its hit rate once it has had a cache hit."""
+    if profile.ttft_slo_seconds == inf:
+        return {}
+    recent = scrapes_in_window(pod, at, config.window)
+    if len(recent) < 2 or at - recent[-1].at > config.freshFor:
+        return {}
+    first, last = recent[0], recent[-1]
+    prompt_tokens = last.prompt_tokens - first.prompt_tokens
+    prefill_tokens = last.prefill_tokens - first.prefill_tokens
+    values = {Signal.PREFILL_TOKENS: prefill_tokens * rate_extrapolation_factor(recent, at, config.window)}
+    if prompt_tokens and last.prefill_tokens < last.prompt_tokens:
+        values[Signal.CACHE_HIT_RATE] = max(1.0 - prefill_tokens / prompt_tokens, 0.0)
+    return values
+
+
+def query_fleet_quantiles(observation: Observation, config: Signals, profile: ServerProfile) -> dict[Signal, float]:
+    """Return the p95 of the sum of the pods' histograms, for each histogram that has a sample in the window."""
+    latency_rates, itl_rates = [], []
+    for pod in observation.pods:
+        recent = scrapes_in_window(pod, observation.at, config.window)
+        if len(recent) > 1:
+            per_second = rate_extrapolation_factor(recent, observation.at, config.window)
+            latency_rates.append(_bucket_rates(recent[0].latency_buckets, recent[-1].latency_buckets, per_second))
+            itl_rates.append(_bucket_rates(recent[0].itl_buckets, recent[-1].itl_buckets, per_second))
+    if profile.ttft_slo_seconds == inf:
+        quantiles = {Signal.LATENCY_QUANTILE: _pooled_p95(TTFT_BUCKETS, latency_rates)}
+    else:
+        quantiles = {
+            Signal.TTFT: _pooled_p95(TTFT_BUCKETS, latency_rates),
+            Signal.ITL: _pooled_p95(ITL_BUCKETS, itl_rates),
+        }
+    return {signal: value for signal, value in quantiles.items() if value is not None}
+
+
+def _bucket_rates(before: Sequence[float], after: Sequence[float], per_second: float) -> list[float]:
+    return [(b - a) * per_second for a, b in zip(before, after, strict=True)]
+
+
+def _pooled_p95(bounds: Sequence[float], histograms: Iterable[Sequence[float]]) -> float | None:
+    totals = [sum(bucket) for bucket in zip(*histograms, strict=True)]
+    return histogram_quantile(0.95, bounds, [0.0] * len(totals), totals) if any(totals) else None
 
 
 def _sample(value: float | None, age: float, fresh_seconds: float) -> Sample:
@@ -126,6 +176,7 @@ def observe_instances(observation: Observation, config: Signals, profile: Server
             revision=pod.revision,
             created_at=pod.created_at,
             ready_at=pod.ready_at if pod.ready_at <= at else None,
+            optional_signals=query_optional_signals(pod, at, config, profile),
         )
         for pod in observation.pods
     )

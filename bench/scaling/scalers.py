@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from bench.scaling.prometheus import latest_scrapes, observe_instances
+from bench.scaling.prometheus import latest_scrapes, observe_instances, query_fleet_quantiles
 from bench.scaling.service import (
     BUSY_CORES,
     COLD_START_SECONDS,
@@ -174,6 +174,9 @@ class Trimtab:
             queue=self.queue,
             admission=self.admission,
         )
+        if hasattr(service, "fleet_quantiles"):  # the controller may be that of an earlier release
+            quantiles = query_fleet_quantiles(observation, self._policy.spec.signals, self._profile)
+            service = replace(service, fleet_quantiles=quantiles)
         plan, self._state = decide(self._policy, service, self._state)
         self.desired_replicas = plan.desired_replicas
         self.reasons += [

@@ -230,7 +230,7 @@ def simulate_scaling(
     outcome = Outcome()
     history = History()
     service.down = down or service.down
-    service.resize(initial_replicas, -2.0 * COLD_START_SECONDS, warm_seconds)
+    service.resize(initial_replicas, -2.0 * max(warm_seconds, COLD_START_SECONDS), warm_seconds)
     service.update_ready(0.0)
     arrivals = generate_requests(trace, profile, seed) if requests is None else iter(requests)
     earlier_violations = 0

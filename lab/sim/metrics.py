@@ -41,6 +41,8 @@ class ServerMetrics:
             end-to-end latency if the profile has no TTFT SLO.
         itl_buckets: tokens per bucket of `ITL_BUCKETS`, not cumulative.
         cache: None without prefix caching.
+        prompt_tokens: input tokens of the requests that have started.
+        prefill_tokens: those of them that were not cached.
     """
 
     at: float
@@ -55,6 +57,8 @@ class ServerMetrics:
     itl_buckets: tuple[float, ...]
     rejected: int = 0
     cache: CacheMetrics | None = None
+    prompt_tokens: float = 0.0
+    prefill_tokens: float = 0.0
 
 
 def format_vllm_metrics(metrics: ServerMetrics, labels: str, speedup: float = 1.0) -> Iterator[tuple[str, str]]:

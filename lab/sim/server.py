@@ -41,7 +41,8 @@ class Request:
         remaining_tokens: tokens left to generate when the request next joins the batch.
         first_token_at: time of the first token, or 0 before it.
         blocks: IDs of the prompt's whole blocks; see `PrefixCache`. Needed only for prefix caching.
-        cached_tokens: input tokens that were found in the prefix cache when the request first started.
+        cached_tokens: input tokens that were found in the prefix cache when the request first started. A server that
+            simulates no prefix cache takes this value as given.
         finished_at: time of the last token, or 0 before it.
     """
 
@@ -57,6 +58,16 @@ class Request:
     def __lt__(self, other: Request) -> bool:
         """Order by arrival, which breaks the tie between requests that join and leave the batch in the same steps."""
         return self.at < other.at
+
+    def violates_slo(self, profile: ServerProfile, now: float) -> bool:
+        """Return whether its TTFT, mean inter-token latency or end-to-end latency has exceeded the SLO by now."""
+        first_token_at = self.first_token_at or now
+        finished_at = self.finished_at or now
+        return (
+            first_token_at - self.at > profile.ttft_slo_seconds
+            or finished_at - first_token_at > profile.itl_slo_seconds * self.output_tokens
+            or finished_at - self.at > profile.latency_slo_seconds
+        )
 
 
 class Server:
@@ -201,6 +212,8 @@ class Server:
             itl_buckets=tuple(self.itl_buckets),
             rejected=self.rejected,
             cache=self._scrape_cache(),
+            prompt_tokens=self.cache_query_tokens,
+            prefill_tokens=self.cache_query_tokens - self.cache_hit_tokens,
         )
 
     def _scrape_cache(self) -> CacheMetrics | None:
@@ -285,11 +298,11 @@ class Server:
     def _pin_prompt(self, request: Request) -> float:
         """Pin the prompt's blocks in the prefix cache, and return the number of tokens that were already there."""
         cache = self._prefix_cache
-        if cache is None:
-            return 0.0
-        cache.evict_to_fit(self.profile.kv_cache_tokens - self.kv_cache_used)
-        cached_tokens = cache.cached_tokens(request.blocks)
-        cache.pin(request.blocks)
+        cached_tokens = request.cached_tokens
+        if cache is not None:
+            cache.evict_to_fit(self.profile.kv_cache_tokens - self.kv_cache_used)
+            cached_tokens = cache.cached_tokens(request.blocks)
+            cache.pin(request.blocks)
         if not request.first_token_at:  # as in vLLM, resuming after a preemption does not count as a query
             request.cached_tokens = cached_tokens
             self.cache_query_tokens += request.input_tokens
@@ -328,20 +341,11 @@ class Server:
         self._release_kv_cache(request, request.input_tokens + last_step - first_step)
         self.finished += 1
         self.latency_seconds_sum += latency
-        self.slo_violations += self._violates_slo(request, at)
+        self.slo_violations += request.violates_slo(self.profile, at)
         if self.profile.ttft_slo_seconds == inf:
             self.latency_buckets[bisect_left(TTFT_BUCKETS, latency)] += 1
         if self._on_finish is not None:
             self._on_finish(request)
-
-    def _violates_slo(self, request: Request, finished_at: float) -> bool:
-        """Return whether the request's TTFT, mean inter-token latency or end-to-end latency exceeds the SLO."""
-        profile = self.profile
-        return (
-            request.first_token_at - request.at > profile.ttft_slo_seconds
-            or finished_at - request.first_token_at > profile.itl_slo_seconds * request.output_tokens
-            or finished_at - request.at > profile.latency_slo_seconds
-        )
 
     def _preempt_newest(self) -> None:
         """Evict the request that joined the batch last, and put it at the head of the queue to be recomputed."""
