@@ -1,4 +1,4 @@
-"""The picker works with the `envoy.yaml` and the Redis data of the release 8760708, as in the middle of an upgrade."""
+"""The picker works with the `envoy.yaml` and the Redis data of earlier releases, as in the middle of an upgrade."""
 
 import json
 import re
@@ -16,7 +16,6 @@ from lab import gateway as lab_gateway
 from lab.ports import free_port
 from trimtab.contract import Keys, policy_index_key
 
-FOLDER = stored_data.FOLDER / "8760708"
 KEYS = Keys("default/llm")
 MODEL = "simulated"
 LIMIT = 4
@@ -38,11 +37,16 @@ METRICS = {
 }
 
 
+@pytest.fixture(scope="module", params=["8760708", "2843da6"])
+def release_folder(request):
+    return stored_data.FOLDER / request.param
+
+
 @pytest.fixture(scope="module")
-def fleet(tmp_path_factory):
+def fleet(release_folder, tmp_path_factory):
     """Two servers in place of the recorded ones. They list no models, so only the stored list names the model."""
     with Fleet(tmp_path_factory.mktemp("upgrade")) as fleet:
-        dump = (FOLDER / "redis.json").read_text()
+        dump = (release_folder / "redis.json").read_text()
         for row in json.loads(json.loads(dump)["keys"][KEYS.ranking]["value"])["endpoints"]:
             server = fleet.server(row["instance"])
             dump = dump.replace(row["instance"], server.url.removeprefix("http://"))
@@ -59,10 +63,10 @@ def metrics_port():
 
 
 @pytest.fixture(scope="module")
-def gateway(fleet, metrics_port):
+def gateway(release_folder, fleet, metrics_port):
     flags = [f"--redis-timeout-seconds={PATIENCE_SECONDS}", f"--metrics-listen=127.0.0.1:{metrics_port}"]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(lab_gateway, "CONFIG", FOLDER / "envoy.yaml")
+        patch.setattr(lab_gateway, "CONFIG", release_folder / "envoy.yaml")
         started = lab_gateway.Gateway(
             fleet.folder / "gateway", "--namespace=default", fleet.redis_server.url, change=be_patient, flags=flags
         )
