@@ -17,6 +17,9 @@ SCENARIOS = {
     "simulated-fleets": ("simulated_gateway.comparisons", "ranks, mixed GPUs, floods and batch jobs in virtual time"),
     "gateway-latency": ("gateway_latency", "latency of a service that is not an LLM, beside Envoy least-request"),
     "scaling": ("scaling.comparison", "SLO violations and cost beside KEDA and CPU targets, also on the first day"),
+    "scaling-random": ("scaling.random_scenes", "random servers and traffic, beside a clairvoyant and a fixed fleet"),
+    "scaling-days": ("scaling.days", "days of a real trace, beside a clairvoyant and a fixed fleet"),
+    "scaling-situations": ("scaling.situations", "changing request costs, long requests and an hourly peak"),
     "scaling-rules": ("scaling.rules", "each scaling rule beside its absence"),
     "scaling-admission": ("scaling.admission", "how soon a fleet scales up with and without admission control"),
     "scaling-batch": ("scaling.batch_job", "autoscaling beside an endless batch job"),
@@ -32,7 +35,7 @@ def main(argv: list[str]) -> int:
         "python -m bench",
         usage="%(prog)s SCENARIO [flags]",
         description="Run a benchmark. It exits with 1 if a target is missed. SCENARIO --help lists its flags.",
-        epilog="scenarios:\n" + "\n".join(f"  {name:19}{summary}" for name, (_, summary) in SCENARIOS.items()),
+        epilog="scenarios:\n" + "\n".join(f"  {name:20}{summary}" for name, (_, summary) in SCENARIOS.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("scenario", choices=SCENARIOS, metavar="SCENARIO", help="one of those below")

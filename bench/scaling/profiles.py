@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from math import inf
 
-from lab.sim.profile import Knee, ServerProfile
+from lab.sim.profile import UNKNOWN_KNEE, Knee, ServerProfile
 
 LLAMA_70B = ((1, 0.0191), (25, 0.0220), (100, 0.0318), (250, 0.0498))
 """Llama 3.3 70B with NIM 1.5: docs.nvidia.com/nim/benchmarking/llm, performance tables."""
@@ -67,3 +67,45 @@ PROFILES = {
     ),
 }
 """By the names that `--fleets` accepts."""
+
+FASTAPI_BOUNDS = (0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, *(n / 2 for n in range(2, 11)), 7.5, 10.0, 30.0, 60.0)
+TEI_BOUNDS = tuple(1e-5 * 1.5**n for n in range(1, 36))
+SUMMARY_BOUNDS = tuple(5.0 * 1.1**n for n in range(70))
+"""Narrow buckets, which stand in for the exact quantile of Triton's summary."""
+WORK_UNITS = 100.0
+"""The mean size of a request on a server without tokens."""
+LLM_SERVERS = {name: PROFILES[name] for name in ("cache", "slots", "computing")} | {
+    "large-cache": replace(CACHE_BOUND, knee=UNKNOWN_KNEE, kv_cache_tokens=400_000.0)
+}
+
+
+def cpu_server(request_seconds: float, slo_seconds: float, cores: int) -> ServerProfile:
+    """Return a FastAPI server whose 40 worker threads share its cores."""
+    curve = ((0, request_seconds), (cores, request_seconds), (2 * cores, 2.0 * request_seconds))
+    server = _server_without_tokens("fastapi", curve, slo_seconds)
+    return replace(server, max_batch_size=40, cpu_cores=cores, latency_bounds=FASTAPI_BOUNDS)
+
+
+def embedding_server(request_seconds: float, slo_seconds: float) -> ServerProfile:
+    """Return an embedding server whose full batch has twice the throughput of a single request."""
+    server = _server_without_tokens("tei", ((1, request_seconds), (32, 16.0 * request_seconds)), slo_seconds)
+    return replace(server, max_batch_size=32, max_in_flight=512, latency_bounds=TEI_BOUNDS)
+
+
+def job_server(request_seconds: float, slo_seconds: float) -> ServerProfile:
+    """Return a Triton server that runs one job at a time."""
+    server = _server_without_tokens("triton", ((1, request_seconds), (2, request_seconds)), slo_seconds)
+    return replace(server, max_batch_size=1, latency_bounds=SUMMARY_BOUNDS)
+
+
+def _server_without_tokens(preset: str, curve: tuple[tuple[int, float], ...], slo_seconds: float) -> ServerProfile:
+    """Return a server from points of (batch size, seconds for a mean request)."""
+    return ServerProfile(
+        tuple((batch_size, seconds / WORK_UNITS) for batch_size, seconds in curve),
+        output_tokens=WORK_UNITS,
+        output_sigma=0.3,
+        ttft_slo_seconds=inf,
+        itl_slo_seconds=inf,
+        latency_slo_seconds=slo_seconds,
+        preset=preset,
+    )

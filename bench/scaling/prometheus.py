@@ -1,14 +1,14 @@
-"""Emulate Prometheus' results for the queries of the `vllm`, `tgi` and `fastapi` presets, from simulated scrapes."""
+"""Emulate Prometheus' results for the queries of several presets, from simulated scrapes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from math import inf
 
-from bench.scaling.service import Observation, Replica
-from lab.sim.metrics import ITL_BUCKETS, TTFT_BUCKETS, ServerMetrics
+from bench.scaling.service import BUSY_CORES, REQUESTED_CORES, Observation, Replica
+from lab.sim.metrics import ITL_BUCKETS, ServerMetrics
 from lab.sim.profile import ServerProfile
-from trimtab_controller.model.sample import DEMAND_SIGNALS, Absent, Sample, Signal, classify_sample
+from trimtab_controller.model.sample import Absent, Sample, Signal, classify_sample
 from trimtab_controller.model.snapshot import Instance
 from trimtab_controller.policy.signals import Signals
 
@@ -62,17 +62,29 @@ def histogram_quantile(share: float, bounds: Sequence[float], before: Sequence[f
 
 
 COMMON_SIGNALS = (Signal.RATE, Signal.LATENCY, Signal.IN_FLIGHT, Signal.ERRORS)
-LLM_SIGNALS = (*COMMON_SIGNALS, Signal.TTFT, Signal.ITL, Signal.QUEUE, *DEMAND_SIGNALS)
-END_TO_END_SIGNALS = (*COMMON_SIGNALS, Signal.LATENCY_QUANTILE, Signal.QUEUE, Signal.ARRIVED)
-WEB_SIGNALS = (*COMMON_SIGNALS, Signal.LATENCY_QUANTILE, Signal.CPU, Signal.ARRIVED)
+LLM_SIGNALS = (*COMMON_SIGNALS, Signal.TTFT, Signal.ITL, Signal.QUEUE, Signal.ARRIVED, Signal.TOKENS, Signal.ITL_MEAN)
+SIGNALS_WITHOUT_TOKENS = {
+    "tgi": (*COMMON_SIGNALS, Signal.LATENCY_QUANTILE, Signal.QUEUE, Signal.ARRIVED),
+    "fastapi": (*COMMON_SIGNALS, Signal.LATENCY_QUANTILE, Signal.CPU, Signal.ARRIVED),
+    "tei": (*COMMON_SIGNALS, Signal.LATENCY_QUANTILE, Signal.QUEUE),
+    "triton": (*COMMON_SIGNALS, Signal.LATENCY_QUANTILE, Signal.QUEUE, Signal.CPU, Signal.UTILISATION),
+}
+
+
+def preset_of(profile: ServerProfile) -> str:
+    """Return the name of the preset that reads this server's metrics."""
+    if profile.preset:
+        return profile.preset
+    if profile.cpu_cores:
+        return "fastapi"
+    return "tgi" if profile.ttft_slo_seconds == inf else "vllm"
 
 
 def query_signals(pod: Replica, at: float, config: Signals, profile: ServerProfile) -> dict[Signal, Sample]:
     """Return one pod's samples for the signals that its preset defines."""
     window = config.window
-    defined = (
-        WEB_SIGNALS if profile.cpu_cores else END_TO_END_SIGNALS if profile.ttft_slo_seconds == inf else LLM_SIGNALS
-    )
+    preset = preset_of(profile)
+    defined = LLM_SIGNALS if preset == "vllm" else SIGNALS_WITHOUT_TOKENS[preset]
     if not latest_scrapes([pod], at):
         return dict.fromkeys(defined, NO_SERIES)
     last = pod.scrapes[-1]
@@ -91,10 +103,13 @@ def query_signals(pod: Replica, at: float, config: Signals, profile: ServerProfi
             rejected / max(finished + rejected, 1),
         )
         values[Signal.LATENCY] = (last.latency_seconds_sum - first.latency_seconds_sum) / finished if finished else None
-        if finished:
+        if preset == "tei":  # it counts a request on arrival
+            values[Signal.RATE] = (finished + rejected + in_flight - first.running - first.waiting) * per_second
+        values[Signal.UTILISATION] = min((last.busy_seconds - first.busy_seconds) / (last.at - first.at), 1.0)
+        if finished or preset in {"tei", "triton"}:  # these have no gauge to fall back on
             values[Signal.IN_FLIGHT] = (last.latency_seconds_sum - first.latency_seconds_sum) * per_second
         latency_p95 = (
-            histogram_quantile(0.95, TTFT_BUCKETS, first.latency_buckets, last.latency_buckets)
+            histogram_quantile(0.95, profile.latency_bounds, first.latency_buckets, last.latency_buckets)
             if first.latency_buckets != last.latency_buckets
             else None
         )
@@ -106,9 +121,10 @@ def query_signals(pod: Replica, at: float, config: Signals, profile: ServerProfi
             histogram_quantile(0.95, ITL_BUCKETS, first.itl_buckets, last.itl_buckets) if tokens else None
         )
     recent = scrapes_in_window(pod, at, CPU_WINDOW_SECONDS)
-    if profile.cpu_cores and at - pod.ready_at >= CPU_WINDOW_SECONDS and len(recent) > 1:
+    if Signal.CPU in defined and at - pod.ready_at >= CPU_WINDOW_SECONDS and len(recent) > 1:
         first = recent[0]
-        values[Signal.CPU] = (last.cpu_seconds - first.cpu_seconds) / (last.at - first.at) / profile.cpu_cores
+        cores = (last.cpu_seconds - first.cpu_seconds) / (last.at - first.at)
+        values[Signal.CPU] = cores / profile.cpu_cores if profile.cpu_cores else BUSY_CORES / REQUESTED_CORES
     return {
         signal: NO_SERIES if signal not in values else _sample(values[signal], at - last.at, config.freshFor)
         for signal in defined
@@ -133,6 +149,8 @@ def query_optional_signals(pod: Replica, at: float, config: Signals, profile: Se
 
 def query_fleet_quantiles(observation: Observation, config: Signals, profile: ServerProfile) -> dict[Signal, float]:
     """Return the p95 of the sum of the pods' histograms, for each histogram that has a sample in the window."""
+    if preset_of(profile) == "triton":  # it exports summaries, which cannot be added
+        return {}
     latency_rates, itl_rates = [], []
     for pod in observation.pods:
         recent = scrapes_in_window(pod, observation.at, config.window)
@@ -141,10 +159,10 @@ def query_fleet_quantiles(observation: Observation, config: Signals, profile: Se
             latency_rates.append(_bucket_rates(recent[0].latency_buckets, recent[-1].latency_buckets, per_second))
             itl_rates.append(_bucket_rates(recent[0].itl_buckets, recent[-1].itl_buckets, per_second))
     if profile.ttft_slo_seconds == inf:
-        quantiles = {Signal.LATENCY_QUANTILE: _pooled_p95(TTFT_BUCKETS, latency_rates)}
+        quantiles = {Signal.LATENCY_QUANTILE: _pooled_p95(profile.latency_bounds, latency_rates)}
     else:
         quantiles = {
-            Signal.TTFT: _pooled_p95(TTFT_BUCKETS, latency_rates),
+            Signal.TTFT: _pooled_p95(profile.latency_bounds, latency_rates),
             Signal.ITL: _pooled_p95(ITL_BUCKETS, itl_rates),
         }
     return {signal: value for signal, value in quantiles.items() if value is not None}

@@ -16,6 +16,7 @@ from bench.scaling.service import (
     COLD_START_SECONDS,
     MAX_REPLICAS,
     MIN_REPLICAS,
+    REQUESTED_CORES,
     SYNC_SECONDS,
     Observation,
     Replica,
@@ -46,8 +47,6 @@ from trimtab_controller.scaler.triggers import REQUESTS
 POLICIES = Path(__file__).parents[2] / "policies"
 CPU_WINDOW_SECONDS = 30.0
 """The window of the metrics API's CPU usage."""
-REQUESTED_CORES = 8.0
-"""The CPU request of an LLM server's pod."""
 SpecEdit = Callable[[dict[str, Any]], None]
 """Changes a policy's `spec` in place."""
 
@@ -125,7 +124,7 @@ class Trimtab:
         self.customize_policy(scaling)
         if edit_spec is not None:
             edit_spec(document["spec"])
-            self._hpa = replace(self._hpa, min_replicas=scaling["minReplicas"])
+            self._hpa = replace(self._hpa, min_replicas=scaling["minReplicas"], max_replicas=scaling["maxReplicas"])
         self._policy = adapt_to_scrape_interval(LoadPolicy.model_validate(document), scrape_seconds)
         self._profile = profile
         self._state = PolicyState()

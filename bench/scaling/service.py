@@ -29,6 +29,8 @@ RETENTION_SECONDS = 600.0
 MIN_REPLICAS, MAX_REPLICAS = 1, 60
 BUSY_CORES = 1.3
 """The CPU usage of a vLLM pod, which does not depend on its load."""
+REQUESTED_CORES = 8.0
+"""The CPU request of a GPU server's pod."""
 LONG_PROMPT_FACTOR = 2.5
 """How much longer prompts are during a profile's `long_prompt_interval`."""
 INPUT_SIGMA = 0.98
@@ -162,16 +164,20 @@ class Service:
         self.ready = [pod for pod in self.pods if pod.ready_at <= at]
 
     def send(self, request: Request) -> None:
-        """Route a request to the less loaded of two random ready replicas."""
-        at, ready, rng = request.at, self.ready, self._rng
-        one = ready[int(rng.random() * len(ready))].server
-        other = ready[int(rng.random() * len(ready))].server
-        for server in (one, other):
+        """Route a request to a ready replica."""
+        server = self._choose_replica(request.at).server
+        server.advance_to(request.at)
+        server.submit(request)
+
+    def _choose_replica(self, at: float) -> Replica:
+        """Return the less loaded of two random ready replicas."""
+        ready, rng = self.ready, self._rng
+        one = ready[int(rng.random() * len(ready))]
+        other = ready[int(rng.random() * len(ready))]
+        for server in (one.server, other.server):
             if server.next_event_at <= at:
                 server.advance_to(at)
-        chosen = other if other.in_flight < one.in_flight else one
-        chosen.advance_to(at)
-        chosen.submit(request)
+        return other if other.server.in_flight < one.server.in_flight else one
 
     def slo_violations(self, at: float) -> int:
         """Count the SLO violations up to this time, including in-flight requests that are already overdue."""

@@ -37,12 +37,13 @@ class ServerMetrics:
         at: time of the scrape.
         latency_seconds_sum: total end-to-end latency of the finished requests.
         itl_seconds_sum: total inter-token latency of the generated tokens.
-        latency_buckets: requests per bucket of `TTFT_BUCKETS`, not cumulative. Counts the time to first token, or the
-            end-to-end latency if the profile has no TTFT SLO.
+        latency_buckets: requests per bucket of `latency_bounds`, not cumulative. Counts the time to first token, or
+            the end-to-end latency if the profile has no TTFT SLO.
         itl_buckets: tokens per bucket of `ITL_BUCKETS`, not cumulative.
         cache: None without prefix caching.
         prompt_tokens: input tokens of the requests that have started.
         prefill_tokens: those of them that were not cached.
+        busy_seconds: time with at least one running request.
     """
 
     at: float
@@ -59,6 +60,7 @@ class ServerMetrics:
     cache: CacheMetrics | None = None
     prompt_tokens: float = 0.0
     prefill_tokens: float = 0.0
+    busy_seconds: float = 0.0
 
 
 def format_vllm_metrics(metrics: ServerMetrics, labels: str, speedup: float = 1.0) -> Iterator[tuple[str, str]]:

@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple
 
+from lab.sim.metrics import TTFT_BUCKETS
+
 
 class Knee(NamedTuple):
     """The load at which a server just meets its SLO for 95 % of the requests."""
@@ -44,6 +46,10 @@ class ServerProfile:
         ttft_slo_seconds: SLO for the time to first token. If infinite, the latency histogram is end-to-end instead.
         itl_slo_seconds: SLO for the inter-token latency. Both token SLOs default to those of `policies/vllm.yaml`.
         latency_slo_seconds: SLO for the end-to-end latency.
+        queue_timeout_seconds: a request that has waited this long is dropped when its turn comes, because its client
+            has disconnected. No metric counts it.
+        latency_bounds: upper bounds of the latency histogram, in seconds.
+        preset: the signal preset that benchmarks emulate for it, if that does not follow from its SLO and its cores.
     """
 
     step_curve: Sequence[tuple[int, float]]
@@ -62,6 +68,9 @@ class ServerProfile:
     ttft_slo_seconds: float = 2.0
     itl_slo_seconds: float = 0.1
     latency_slo_seconds: float = inf
+    queue_timeout_seconds: float = inf
+    latency_bounds: tuple[float, ...] = TTFT_BUCKETS
+    preset: str = ""
     step_seconds: tuple[float, ...] = field(init=False)
     """The step curve as a table, indexed by batch size."""
 

@@ -21,7 +21,7 @@ from heapq import heapify, heappop, heappush
 from math import inf
 
 from lab.sim.cache import PrefixCache
-from lab.sim.metrics import ITL_BUCKETS, TTFT_BUCKETS, CacheMetrics, ServerMetrics
+from lab.sim.metrics import ITL_BUCKETS, CacheMetrics, ServerMetrics
 from lab.sim.profile import ServerProfile
 
 PREFILL_CHUNK_TOKENS = 2048.0
@@ -87,7 +87,8 @@ class Server:
         queue: the waiting requests.
         prefilling: the request whose prompt is being processed, if any.
         kv_cache_used: tokens that the running requests hold, counting shared blocks once.
-        slo_violations: requests that were rejected, or that finished outside the SLO.
+        slo_violations: requests that were rejected or timed out, or that finished outside the SLO.
+        late_tokens: tokens of steps that took longer than the ITL SLO.
     """
 
     def __init__(
@@ -122,10 +123,12 @@ class Server:
         self.latency_seconds_sum = 0.0
         self.generated_tokens = 0.0
         self.itl_seconds_sum = 0.0
+        self.late_tokens = 0.0
+        self.busy_seconds = 0.0
         self.cpu_seconds = 0.0
         self.cache_query_tokens = 0.0
         self.cache_hit_tokens = 0.0
-        self.latency_buckets = [0] * (len(TTFT_BUCKETS) + 1)
+        self.latency_buckets = [0] * (len(profile.latency_bounds) + 1)
         self.itl_buckets = [0.0] * (len(ITL_BUCKETS) + 1)
 
     @property
@@ -142,9 +145,10 @@ class Server:
     def overdue(self) -> int:
         """The number of in-flight requests that have already violated the TTFT or the end-to-end SLO."""
         unstarted = (request for request in (*self.queue, self.prefilling) if request and not request.first_token_at)
-        over_ttft = sum(self.at - request.at > self.profile.ttft_slo_seconds for request in unstarted)
+        max_wait_seconds = min(self.profile.ttft_slo_seconds, self.profile.latency_slo_seconds)
+        over_wait = sum(self.at - request.at > max_wait_seconds for request in unstarted)
         over_latency = sum(self.at - request.at > self.profile.latency_slo_seconds for _, _, request in self.batch)
-        return over_ttft + over_latency
+        return over_wait + over_latency
 
     def submit(self, request: Request) -> bool:
         """Accept a request at the server's current time, or reject it and return False."""
@@ -210,6 +214,7 @@ class Server:
             cpu_seconds=self.cpu_seconds,
             latency_buckets=tuple(self.latency_buckets),
             itl_buckets=tuple(self.itl_buckets),
+            busy_seconds=self.busy_seconds,
             rejected=self.rejected,
             cache=self._scrape_cache(),
             prompt_tokens=self.cache_query_tokens,
@@ -254,6 +259,9 @@ class Server:
         self.generated_tokens += tokens
         self.itl_seconds_sum += tokens * step_seconds
         self.itl_buckets[bisect_left(ITL_BUCKETS, step_seconds)] += tokens
+        if step_seconds > self.profile.itl_slo_seconds:
+            self.late_tokens += tokens
+        self.busy_seconds += steps * step_seconds
         self.cpu_seconds += steps * step_seconds * min(batch_size, self.profile.cpu_cores)
 
     def _handle_event(self, at: float) -> None:
@@ -271,6 +279,9 @@ class Server:
     def _admit(self, at: float) -> None:
         """Start waiting requests, as far as the batch has room."""
         profile = self.profile
+        while self.queue and at - self.queue[0].at > profile.queue_timeout_seconds and not self.queue[0].first_token_at:
+            self.queue.popleft()
+            self.slo_violations += 1
         if profile.input_tokens:
             self._start_prefill()
             return
@@ -325,7 +336,7 @@ class Server:
         if not request.first_token_at:
             request.first_token_at = at
             if self.profile.ttft_slo_seconds < inf:
-                self.latency_buckets[bisect_left(TTFT_BUCKETS, at - request.at)] += 1
+                self.latency_buckets[bisect_left(self.profile.latency_bounds, at - request.at)] += 1
             if self._on_first_token is not None:
                 self._on_first_token(request)
         self._join_batch(request)
@@ -343,7 +354,7 @@ class Server:
         self.latency_seconds_sum += latency
         self.slo_violations += request.violates_slo(self.profile, at)
         if self.profile.ttft_slo_seconds == inf:
-            self.latency_buckets[bisect_left(TTFT_BUCKETS, latency)] += 1
+            self.latency_buckets[bisect_left(self.profile.latency_bounds, latency)] += 1
         if self._on_finish is not None:
             self._on_finish(request)
 

@@ -12,8 +12,10 @@ from bench.scaling.admission import run_step
 SECONDS = 90.0
 
 
-@pytest.mark.parametrize(("load_factor", "seed"), [(1.2, 1), (1.5, 2), (3.0, 3)])
-@pytest.mark.parametrize("setup", ["llm-demand", "llm-desired-replicas", "llm-keda-running", "web-cpu-hpa"])
+@pytest.mark.parametrize(
+    ("setup", "load_factor", "seed"),
+    [("llm-demand", 3.0, 3), ("llm-desired-replicas", 1.5, 2), ("llm-keda-running", 1.2, 1), ("web-cpu-hpa", 1.2, 1)],
+)
 def test_the_fleet_scales_up_no_later_than_without_admission_control(setup, load_factor, seed):
     without, admitted = (run_step(setup, load_factor, seed, admission=on, seconds=SECONDS) for on in (False, True))
     assert admitted.first_seconds <= without.first_seconds

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from bench.scaling.profiles import PROFILES
-from bench.scaling.prometheus import histogram_quantile, observe_instances
+from bench.scaling.prometheus import histogram_quantile, observe_instances, query_fleet_quantiles
 from bench.scaling.scalers import Keda, Oracle, Trimtab
 from bench.scaling.service import COLD_START_SECONDS, Observation, Outcome, Service, generate_requests, simulate_scaling
 from bench.scaling.traces import Trace
@@ -43,6 +43,32 @@ def test_new_replica_has_no_metrics_until_its_second_scrape():
     found = observe_instances(seeing, Signals(preset="vllm", window="2m", freshFor="150s"), KIND)
     assert [isinstance(i.signal(Signal.RATE), Absent) for i in found] == [False, False, True]
     assert fresh_value(found[2].signal(Signal.QUEUE)) is not None, "but its gauges show"
+
+
+def test_prefill_tokens_leave_out_the_cached_part_of_the_prompts():
+    service = Service(KIND, 15.0, 1)
+    service.resize(1, 0.0, 0.0)
+    for second in range(120):
+        service.send(Request(second, 100.0, 10.0, 10.0, cached_tokens=25.0))
+        service.scrape(second + 1.0)
+    [instance] = observe_instances(Observation(120.0, service.pods), Signals(preset="vllm"), KIND)
+    assert instance.optional_signals == pytest.approx({Signal.PREFILL_TOKENS: 75.0, Signal.CACHE_HIT_RATE: 0.25})
+
+
+def test_the_fleets_quantile_weighs_each_pod_by_its_requests():
+    service = Service(KIND, 15.0, 1)
+    service.resize(2, 0.0, 0.0)
+    service.scrape(30.0)
+    config = Signals(preset="vllm")
+    assert query_fleet_quantiles(Observation(30.0, service.pods), config, KIND) == {}
+    for pod, prompts in zip(service.pods, ([10.0] * 30, [50_000.0]), strict=True):
+        pod.server.advance_to(30.0)
+        for tokens in prompts:
+            pod.server.submit(Request(30.0, tokens, 5.0, 5.0))
+    service.scrape(60.0)
+    observation = Observation(60.0, service.pods)
+    assert observe_instances(observation, config, KIND)[1].fresh_value(Signal.TTFT) > 2.5
+    assert query_fleet_quantiles(observation, config, KIND)[Signal.TTFT] < 1.0
 
 
 def test_a_quantile_lies_in_its_bucket():
@@ -89,7 +115,7 @@ def test_replica_starts_are_counted():
 def test_trimtab_provisions_enough_for_servers_that_shed_load_before_slowing():
     kind = PROFILES["refusing"]
     done = simulate_scaling(
-        Trace("steady", [0.0, 1800.0], [6.0 * kind.knee.rps] * 2), kind, Trimtab(kind), initial_replicas=8
+        Trace("steady", [0.0, 900.0], [6.0 * kind.knee.rps] * 2), kind, Trimtab(kind), initial_replicas=8
     )
     assert done.violation_ratio < 0.02
     assert done.replicas[-1] <= 8

@@ -1,0 +1,102 @@
+"""The scenes of the scaling benchmark: their accounting, signals, controls and traces."""
+
+from dataclasses import replace
+
+import pytest
+
+from bench.scaling import days, random_scenes
+from bench.scaling.controls import Schedule, clairvoyant, measure_capacity_rps, run_fixed
+from bench.scaling.profiles import CACHE_BOUND, WORK_UNITS, cpu_server, embedding_server, job_server
+from bench.scaling.prometheus import observe_instances, preset_of, query_fleet_quantiles
+from bench.scaling.scene import Load, Mix, Result, Scene, Totals
+from trimtab_controller.model.sample import Fresh, Signal
+from trimtab_controller.policy.presets import load_preset
+from trimtab_controller.policy.signals import Signals
+
+WORK = Mix(0.0, WORK_UNITS)
+JOBS = job_server(60.0, 180.0)
+
+
+@pytest.mark.parametrize(
+    "profile", [cpu_server(1.0, 5.0, 2), embedding_server(1.0, 5.0), job_server(1.0, 5.0)], ids=preset_of
+)
+def test_a_server_without_tokens_has_just_the_load_signals_of_its_preset(profile):
+    scene = Scene(profile, 8 * [Load(0.5, WORK)], 1)
+    trimtab = scene.trimtab()
+    observations = []
+
+    def scaler(observation):
+        observations.append(observation)
+        return trimtab(observation)
+
+    scene.run(scaler)
+    config = Signals(preset=profile.preset)
+    instance = observe_instances(observations[-1], config, profile)[0]
+    fresh = {signal for signal, sample in instance.signals.items() if isinstance(sample, Fresh)}
+    assert fresh == load_preset(profile.preset).queries.keys() - {Signal.MEMORY, Signal.TTFT}
+    assert not instance.optional_signals
+    assert bool(query_fleet_quantiles(observations[-1], config, profile)) == (profile.preset != "triton")
+
+
+def test_every_scaler_gets_the_same_requests_and_pays_for_starting_replicas():
+    scene = Scene(JOBS, 20 * [Load(0.1, WORK)], 1, startup_seconds=600.0)
+    growing = scene.run(Schedule([1] * 10 + [3]))
+    assert growing.totals[-1][:2] == run_fixed(scene, 1).totals[-1][:2]
+    assert growing.starts == 2
+    assert growing.between(150.0).hours == pytest.approx(3 * 150 / 3600)
+
+
+@pytest.mark.parametrize("profile", [JOBS, replace(JOBS, queue_timeout_seconds=60.0)], ids=["queued", "timed out"])
+def test_requests_that_are_never_served_count_as_misses(profile):
+    assert run_fixed(Scene(profile, 120 * [Load(0.5, WORK)], 1), 1).miss_ratio > 0.85
+
+
+def test_late_tokens_count_as_misses_even_if_each_requests_mean_is_within_the_slo():
+    result = run_fixed(Scene(CACHE_BOUND, 20 * [Load(1.0, Mix(4000.0, 200.0))], 1), 1)
+    assert 0.0 < result.totals[-1].late_tokens < result.totals[-1].tokens
+    assert Result([1], [Totals(), Totals(100, 1, 1000.0, 200.0)]).miss_ratio == 0.2
+
+
+def test_the_clairvoyant_schedule_starts_replicas_one_startup_time_ahead():
+    needed = [1.0] * 60 + [4.0] * 10 + [1.0] * 10
+    scene = Scene(JOBS, 80 * [Load(0.0, WORK)], 2, startup_seconds=600.0, needed_replicas=needed)
+    assert scene.run(clairvoyant(scene, 0.5)).replicas == [2] * 16 + [8] * 54 + [2] * 10
+
+
+def test_the_measured_capacity_is_a_little_below_the_saturated_throughput():
+    assert 0.75 < measure_capacity_rps(job_server(1.0, 3.0), WORK) < 1.0
+
+
+@pytest.mark.parametrize("kind", random_scenes.KINDS)
+def test_a_seed_determines_a_random_scene(kind, monkeypatch):
+    monkeypatch.setattr(random_scenes, "measure_capacity_rps", lambda *_: 1.0)
+    assert random_scenes.draw_scene(kind, 1) == random_scenes.draw_scene(kind, 1) != random_scenes.draw_scene(kind, 2)
+
+
+def test_a_scene_does_not_count_if_the_clairvoyant_schedule_misses_the_slo():
+    scene = Scene(job_server(60.0, 30.0), 20 * [Load(0.1, WORK)], 9, needed_replicas=20 * [9.0])
+    assert random_scenes.score_scene(scene) == {}
+
+
+def test_a_traces_rates_of_requests_and_tokens_are_interpolated(tmp_path):
+    path = tmp_path / "trace.csv"
+    path.write_text("t_s,req_per_s,input_tokens,output_tokens\n0,1,100,10\n30,3,500,10\n")
+    assert days.read_loads(path, 1.0) == [Load(1.0, Mix(100.0, 10.0)), Load(2.0, Mix(400.0, 10.0))]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("", "expected the columns"),
+        ("t_s,req_per_s\n0,1\n", "at least two rows"),
+        ("t_s,req_per_s\n0,1\n0,1\n", "line 3"),
+        ("t_s,req_per_s\n0,nan\n60,1\n", "line 2"),
+        ("t_s,req_per_s\n0,0\n60,0\n", "no requests"),
+    ],
+)
+def test_a_malformed_trace_is_rejected(text, message, tmp_path, capsys):
+    path = tmp_path / "trace.csv"
+    path.write_text(text)
+    with pytest.raises(SystemExit):
+        days.main([str(path)])
+    assert message in capsys.readouterr().err
