@@ -60,6 +60,7 @@ def format_explanation(explanation: Mapping[str, Any], style: Style) -> str:
         _section(style, "SLO", _slo_section(record)),
         _section(style, "WEIGHTS", _weights_section(record, style)),
         _section(style, "REPLICA CAPACITY", _capacity_section(record)),
+        _section(style, "DEMAND", _demand_section(record)),
         _section(style, "LIMIT AND BOUNDS", _proposals_section(record, style)),
         _section(style, "CHANGED" if record["applied"] else "WOULD CHANGE", _changes_section(record, style)),
         _section(style, "HELD: WHY NOT", _holds_section(record, style)),
@@ -138,6 +139,12 @@ def _capacity_section(record: Row) -> str:
     """Render what one replica is planned to serve; empty if the record does not say."""
     capacity = record.get("capacity")
     return f"  one replica is planned to serve {capacity['summary']}" if capacity else ""
+
+
+def _demand_section(record: Row) -> str:
+    """Render how the demand becomes replicas; empty if the record does not say."""
+    demand = record.get("demand")
+    return f"  {demand['summary']}" if demand else ""
 
 
 def _readiness(instance: Row) -> str | None:

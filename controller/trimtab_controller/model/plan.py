@@ -336,9 +336,10 @@ class DemandCalculation:
 
     def __str__(self) -> str:
         """State the calculation in one line."""
+        noun = "replica" if self.replicas == 1 else "replicas"
         return (
             f"{_three_digits(self.arriving)} {self.unit} arriving x {self.margin:.2f} margin"
-            f" / {_three_digits(self.capacity)} {self.unit} per replica = {self.replicas} replicas"
+            f" / {_three_digits(self.capacity)} {self.unit} per replica = {self.replicas} {noun}"
         )
 
 

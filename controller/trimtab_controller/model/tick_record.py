@@ -7,7 +7,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from trimtab_controller.model.codec import encode_snapshot
-from trimtab_controller.model.plan import EndpointState, Plan, RankedEndpoint, ServiceLevel
+from trimtab_controller.model.plan import DemandCalculation, EndpointState, Plan, RankedEndpoint, ServiceLevel
 from trimtab_controller.model.reason import AS_WANTED, Code, to_json_types
 from trimtab_controller.model.redaction import SizeLimiter, redact
 from trimtab_controller.model.slo_status import slo_report
@@ -59,6 +59,7 @@ def decision_detail(tick: PolicyTick) -> dict[str, Any]:
         "panic": plan.publish is not None and plan.publish.panic,
         "slo": slo_report(plan.level),
         "capacity": capacity_report(plan),
+        "demand": demand_report(plan.demand),
         "proposals": _proposal_rows(plan, service),
         **({} if admission is None else {"admission": admission}),
     }
@@ -67,6 +68,11 @@ def decision_detail(tick: PolicyTick) -> dict[str, Any]:
 def capacity_report(plan: Plan) -> dict[str, Any] | None:
     """Return what one replica is planned to serve as JSON, with a summary; None if that is unknown."""
     return None if plan.capacity is None else {**asdict(plan.capacity), "summary": str(plan.capacity)}
+
+
+def demand_report(demand: DemandCalculation | None) -> dict[str, Any] | None:
+    """Return how the demand becomes replicas as JSON, with a summary; None if that is unknown."""
+    return None if demand is None else {**asdict(demand), "summary": str(demand)}
 
 
 def admission_status(level: ServiceLevel | None) -> dict[str, Any] | None:

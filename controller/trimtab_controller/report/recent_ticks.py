@@ -21,7 +21,7 @@ from trimtab_controller.model.sample import Signal, fresh_signal_value
 from trimtab_controller.model.slo_status import objective_as_json
 from trimtab_controller.model.snapshot import ServiceSnapshot, known
 from trimtab_controller.model.tick import PolicyTick, TickReport
-from trimtab_controller.model.tick_record import capacity_report
+from trimtab_controller.model.tick_record import capacity_report, demand_report
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.dashboard_data import (
     current_weights,
@@ -175,6 +175,7 @@ class PolicyHistory:
             **dashboard_figures(tick),
             "in_flight_is_partial": is_in_flight_partial(tick.service),
             "capacity": capacity_report(tick.plan),
+            "demand": demand_report(tick.plan.demand),
             "instances": instance_rows(tick),
             "share_not_measured": measure_shares(tick.service).not_measured,
             "notes": dashboard_notes(tick),

@@ -11,7 +11,7 @@ from support.browser import shown, text_of
 from support.eventually import PATIENCE_SECONDS
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.plan import ReplicaCapacity
+from trimtab_controller.model.plan import DemandCalculation, ReplicaCapacity
 from trimtab_controller.model.sample import Fresh, Signal
 from trimtab_controller.model.snapshot import (
     AdmissionCounters,
@@ -203,7 +203,7 @@ def test_headline_reports_the_slo_status(history, url, tmp_path, seen, first):
     assert re.search(first, re.sub("<[^>]*>", "", page.partition("</h1>")[2].partition("<section")[0]))
 
 
-def llm_page(history, url, folder, place, slo, ttft=0.2, capacity=None, **seen):
+def llm_page(history, url, folder, place, slo, ttft=0.2, capacity=None, demand=None, **seen):
     """The page of two LLM servers with 34 requests in flight each, whose whole responses take seconds."""
     rules = policy(signals={"preset": "vllm"}, slo=slo, concurrency={})
     values = {Signal.TTFT: ttft, Signal.ITL: 0.02, Signal.LATENCY_QUANTILE: 4.2, Signal.LATENCY: 3.5}
@@ -216,7 +216,7 @@ def llm_page(history, url, folder, place, slo, ttft=0.2, capacity=None, **seen):
         at = START + number * INTERVAL
         service = ServiceSnapshot(KEY, at, instances, queue=Known(QueueView(0, 0)), **seen)
         plan, memory = decide(rules, service, memory)
-        plan = replace(plan, capacity=capacity)
+        plan = replace(plan, capacity=capacity, demand=demand)
         history.add(TickReport(at, Snapshot(at, {KEY: service}), (plan,), acted=frozenset({KEY})))
     page, said = shown(f"{url}/#/{place}", folder)
     assert said == []
@@ -239,6 +239,12 @@ def test_healthy_llm_shows_its_token_targets_and_nothing_in_red(history, url, tm
 def test_capacity_is_shown_as_measured_or_as_a_lower_bound(history, url, tmp_path, is_measured, words):
     page = llm_page(history, url, tmp_path, KEY, {"ttft": "2s"}, capacity=ReplicaCapacity(3.214, is_measured))
     assert f"capacity per replica {words}" in text_of(page)
+
+
+def test_the_demand_calculation_is_shown(history, url, tmp_path):
+    demand = DemandCalculation("tokens/s", 8412.0, 1.2, 1503.0, 7)
+    page = llm_page(history, url, tmp_path, KEY, {"ttft": "2s"}, demand=demand)
+    assert f"demand {demand}" in text_of(page)
 
 
 @BOTH_PAGES

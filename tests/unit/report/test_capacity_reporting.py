@@ -7,7 +7,7 @@ import pytest
 
 from trimtab_controller.commands.explain_text import Style, format_explanation
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.plan import ReplicaCapacity
+from trimtab_controller.model.plan import DemandCalculation, ReplicaCapacity
 from trimtab_controller.model.snapshot import ServiceSnapshot, Snapshot
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import TickReport
@@ -21,10 +21,10 @@ POLICY = LoadPolicy.model_validate(
 )
 
 
-def report(capacity):
+def report(capacity, demand=None):
     """Return the journal record and the dashboard's JSON of a tick with this capacity."""
     service = ServiceSnapshot(POLICY.key, 1.0, ())
-    plan = replace(decide(POLICY, service, PolicyState())[0], capacity=capacity)
+    plan = replace(decide(POLICY, service, PolicyState())[0], capacity=capacity, demand=demand)
     history = RecentTicks()
     history.keep([POLICY])
     ((_, tick),) = history.add(TickReport(1.0, Snapshot(1.0, {POLICY.key: service}), (plan,)))
@@ -53,4 +53,14 @@ def test_capacity_is_reported_as_measured_or_as_a_lower_bound(capacity, words):
 def test_unknown_capacity_and_records_of_earlier_releases_show_none():
     record, page = report(None)
     assert record.pop("capacity") is page["capacity"] is None
+    assert record.pop("demand") is page["demand"] is None
     assert "REPLICA CAPACITY" not in explanation(record)
+    assert "DEMAND" not in explanation(record)
+
+
+def test_explain_and_the_dashboard_have_the_same_demand_calculation():
+    record, page = report(None, DemandCalculation("tokens/s", 8412.0, 1.2, 1503.0, 7))
+    summary = "8,410 tokens/s arriving x 1.20 margin / 1,500 tokens/s per replica = 7 replicas"
+    figures = {"unit": "tokens/s", "arriving": 8412.0, "margin": 1.2, "capacity": 1503.0, "replicas": 7}
+    assert f"DEMAND\n  {summary}" in explanation(record)
+    assert page["demand"] == record["demand"] == {**figures, "summary": summary}

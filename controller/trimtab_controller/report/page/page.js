@@ -134,6 +134,11 @@ function capacityFigure({ capacity }) {
   const rate = `${Number(capacity.rps.toPrecision(3))}/s`;
   return capacity.is_measured ? figure("capacity per replica", rate, "measured") : figure("capacity per replica", `at least ${rate}`, "lower bound: not yet seen near saturation");
 }
+function demandFigure({ demand }) {
+  if (!demand) return null;
+  const unit = demand.unit === "tokens/s" ? "output tokens plus weighted uncached input tokens; " : "";
+  return h("div", { class: "demand" }, figure("demand", demand.summary, `${unit}rounded up, before bounds, schedules and the scale-down delay`));
+}
 function change(move) {
   const show = (value) => (!known(value) ? "none" : move.field.startsWith("weight ") ? percent(value) : String(value));
   return `${move.field} ${show(move.before)} → ${show(move.after)}`;
@@ -308,7 +313,7 @@ function detail(service, now) {
   const ahead = service.schedules.map((opening) => [opening.name, clock(opening.opens_at), clock(opening.closes_at), String(opening.min_replicas)]);
   if (service.standing.is === "kept") top.push(h("p", { class: "good" }, notes.length ? "The SLO is met." : "No problems. The SLO is met."));
   if (notes.length) top.push(h("ul", { class: "notes" }, notes));
-  const figures = h("section", { class: "panel figures" }, service.slo.objectives.map((objective) => objectiveFigure(objective, service)), loadFigures(service), capacityFigure(service));
+  const figures = h("section", { class: "panel figures" }, service.slo.objectives.map((objective) => objectiveFigure(objective, service)), loadFigures(service), capacityFigure(service), demandFigure(service));
   return [...top, figures, charts(service),
     h("div", { class: "stack" }, service.instances.length ? instances(service) : null,
       h("section", { class: "panel" }, h("h2", {}, "Recent changes"), moves.length ? table([["time"], ["change"], ["reason", "long"]], moves) : h("p", { class: "soft" }, "None since this process started.")),
