@@ -9,6 +9,7 @@ from math import ceil, isnan
 from trimtab_controller.decide.replicas.effective_spec import resolve_scaling
 from trimtab_controller.decide.replicas.warmup import DEFAULT_WARM_UP_SECONDS
 from trimtab_controller.model.metric_history import Column, MetricHistory
+from trimtab_controller.model.plan import DemandCalculation
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.policy.schema import LoadPolicy, Scaling
 from trimtab_controller.replay.baselines import best_fixed_target, simulate_last_week
@@ -43,6 +44,7 @@ class BacktestResult:
         doubts: the reasons not to trust the policy's simulated SLO violations.
         fixed_target_rps: the best fixed target, in requests/s per replica.
         moves: the Unix time and description of each bound change that the policy would have made.
+        peak_demand: the policy's calculation at the highest load; None if it made none.
     """
 
     policy: LoadPolicy
@@ -59,6 +61,7 @@ class BacktestResult:
     doubts: tuple[Doubt, ...] = ()
     fixed_target_rps: float | None = None
     moves: tuple[tuple[float, str], ...] = ()
+    peak_demand: DemandCalculation | None = None
 
     @property
     def covered(self) -> float:
@@ -128,7 +131,9 @@ def _add_simulations(result: BacktestResult, capacity: Capacity) -> BacktestResu
         history = _with_assumed_cpu(history, result.past, capacity)
         notes.append("the history has no CPU metrics, so a replica at its capacity is assumed to use all of its CPU")
     replica_model = ReplicaModel(history, capacity)
-    policy_scaler = PolicyScaler(result.policy, result.rules, history, replica_model, result.autoscaler)
+    policy_scaler = PolicyScaler(
+        result.policy, result.rules, history, replica_model, result.autoscaler, past=result.past
+    )
     policy_run = simulate(history, capacity, result.warm_up, policy_scaler)
     runs = {**result.runs, "policy": policy_run}
     if (autoscaler := result.autoscaler) is not None:
@@ -155,6 +160,7 @@ def _add_simulations(result: BacktestResult, capacity: Capacity) -> BacktestResu
         doubts=tuple(find_doubts(history, capacity, result.holdout, policy_run)),
         fixed_target_rps=fixed_target_rps,
         moves=tuple(policy_scaler.moves),
+        peak_demand=policy_scaler.peak_demand,
     )
 
 

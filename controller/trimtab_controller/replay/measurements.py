@@ -44,6 +44,17 @@ def cache_hit_ratio(past: MetricHistory) -> float | None:
     return min(1.0, sum(hits for hits, _ in measured) / total_queries) if total_queries else None
 
 
+def prefill_token_rates(past: MetricHistory) -> list[float]:
+    """Return each minute's uncached input tokens per second. Without cache counters, every input token counts."""
+    minutes = zip(*map(past.column, (Column.PROMPT, Column.CACHE_HITS, Column.CACHE_QUERIES)), strict=True)
+    rates = []
+    for prompt, hits, queries in minutes:
+        input_rate = queries if isnan(prompt) else prompt
+        hit_ratio = min(hits / queries, 1.0) if hits > 0.0 and queries > 0.0 else 0.0
+        rates.append(input_rate * (1.0 - hit_ratio))
+    return rates
+
+
 def min_replicas_if_saturated(past: MetricHistory, history: Timeline) -> int | None:
     """Return a lower bound on the replicas needed if most violations came with a queue on every replica, else None.
 

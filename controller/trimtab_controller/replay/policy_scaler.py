@@ -7,6 +7,8 @@ from dataclasses import replace
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.schedule import schedule_floor
 from trimtab_controller.decide.replicas.warmup import DEFAULT_WARM_UP_SECONDS
+from trimtab_controller.model.metric_history import Column, MetricHistory
+from trimtab_controller.model.plan import DemandCalculation
 from trimtab_controller.model.sample import Fresh, Sample, Signal
 from trimtab_controller.model.snapshot import (
     HpaSpec,
@@ -24,6 +26,7 @@ from trimtab_controller.replay.hpa_scaler import SimulatedHpa
 from trimtab_controller.replay.replica_model import LoadCurve, ReplicaMetrics, ReplicaModel
 from trimtab_controller.replay.simulator import SimulationState
 from trimtab_controller.replay.timeline import Timeline, warm_up_seconds
+from trimtab_controller.replay.token_mix import TokenMix
 
 BOUNDS = ("minReplicas", "maxReplicas")
 MAX_SKIP_SECONDS = 300.0
@@ -43,6 +46,7 @@ class PolicyScaler:
     Args:
         replica_model: predicts the replicas' metrics.
         autoscaler: the existing autoscaler; None for an HPA that Trimtab creates.
+        past: the metrics from which `history` was built.
     """
 
     def __init__(
@@ -52,6 +56,8 @@ class PolicyScaler:
         history: Timeline,
         replica_model: ReplicaModel,
         autoscaler: HpaView | None = None,
+        *,
+        past: MetricHistory,
     ) -> None:
         # `rules` already includes the preset's defaults.
         signals = policy.spec.signals.model_copy(update={"preset": None})
@@ -74,11 +80,17 @@ class PolicyScaler:
         self._recent: list[tuple[float, float]] = []
         self.moves: list[tuple[float, str]] = []
         """When a bound moved, and why."""
+        self.peak_demand: DemandCalculation | None = None
+        """The policy's calculation at the highest load."""
+        self._peak_load = 0.0
         self._slo_ratio_curve = LoadCurve(history, history.live_slo_ratio)
         self._itl_curve = LoadCurve(history, history.mean_itl_seconds)
         self._capacity = replica_model.capacity
         self._floor = ProvenLoadFloor(replica_model.capacity)
-        self._output_tokens = history.per_request[1]
+        self._token_mix = TokenMix(past, history) if history.tokens else None
+        measured = policy.spec.measured_signals
+        self._reads_prefill = Signal.PREFILL_TOKENS in measured and past.known(Column.PROMPT)
+        self._reads_queue = Signal.QUEUE in measured
         slo = policy.spec.slo
         self._slo_targets = dict(slo.tokens)
         if slo.latency_applies:
@@ -94,9 +106,23 @@ class PolicyScaler:
         if self._can_skip_decision(state):
             return self._desired_replicas(state, replica_metrics)
         signals = self._signals(replica_metrics, len(state.ready), broke=state.broke)
+        optional = {}
+        if self._token_mix is not None:
+            prefill_rate, output_rate = self._token_mix.token_rates(state.at, replica_metrics.rate)
+            signals[Signal.TOKENS] = Fresh(output_rate, SAMPLE_AGE_SECONDS)
+            optional = {Signal.PREFILL_TOKENS: prefill_rate} if self._reads_prefill else {}
         serving = len(state.ready)
         instances = tuple(
-            Instance(one.name, one.name, signals, True, one.name, created_at=one.created_at, ready_at=one.ready_at)
+            Instance(
+                one.name,
+                one.name,
+                signals,
+                True,
+                one.name,
+                created_at=one.created_at,
+                ready_at=one.ready_at,
+                optional_signals=optional,
+            )
             if n < serving
             else Instance(one.name, one.name, {}, ready=False, uid=one.name, created_at=one.created_at)
             for n, one in enumerate(state.replicas)
@@ -116,6 +142,9 @@ class PolicyScaler:
             self._policy.key, state.at, instances, hpa=Known(view), scale=Known(ScaleView(current, current))
         )
         plan, self._memory = decide(self._policy, snapshot, self._memory)
+        if plan.demand is not None and state.load >= self._peak_load:
+            self._peak_load = state.load
+            self.peak_demand = plan.demand
         if plan.hpa is not None:
             moved = (change for change in plan.changes if change.field in BOUNDS)
             self.moves += [(state.at, f"{one.field} {one.before} -> {one.after}: {one.reason}") for one in moved]
@@ -169,6 +198,8 @@ class PolicyScaler:
                 min_slo_ratio = SATURATED_SLO_RATIO
             slo_ratio = max(self._slo_ratio_curve(replica_metrics.rate) or 0.0, min_slo_ratio)
             values |= {signal: slo_ratio * seconds for signal, seconds in self._slo_targets.items()}
-        if self._output_tokens and (itl_seconds := self._itl_curve(replica_metrics.rate)) is not None:
-            values |= {Signal.TOKENS: replica_metrics.rate * self._output_tokens, Signal.ITL_MEAN: itl_seconds}
+        if self._token_mix is not None:
+            values[Signal.ITL_MEAN] = self._itl_curve(replica_metrics.rate)
+        if self._reads_queue:
+            values[Signal.QUEUE] = replica_metrics.wait or replica_metrics.backlog
         return {signal: Fresh(value, SAMPLE_AGE_SECONDS) for signal, value in values.items() if value is not None}

@@ -58,6 +58,7 @@ class ReplicaMetrics:
         cpu: its CPU usage as a ratio.
         used: its CPU usage as a ratio of the pod's request.
         left: its backlog at the end of the minute, in seconds of work.
+        backlog: the same in requests.
     """
 
     rate: float
@@ -66,6 +67,7 @@ class ReplicaMetrics:
     cpu: float | None
     used: float | None
     left: float
+    backlog: float = 0.0
 
 
 class ReplicaModel:
@@ -107,6 +109,7 @@ class ReplicaModel:
             cpu,
             used,
             backlog_seconds,
+            queued,
         )
 
 

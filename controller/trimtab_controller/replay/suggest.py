@@ -143,5 +143,7 @@ class _Search:
         """Simulate the policy with the suggested changes so far, and this one."""
         result = self._result
         rules = self._resolve(change.apply(self._scaling))
-        scaler = PolicyScaler(result.policy, rules, result.history, self._replica_model, result.autoscaler)
+        scaler = PolicyScaler(
+            result.policy, rules, result.history, self._replica_model, result.autoscaler, past=result.past
+        )
         return simulate(result.history, self._capacity, result.warm_up, scaler)

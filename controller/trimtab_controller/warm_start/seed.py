@@ -13,6 +13,7 @@ from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.admission import overload_slo_ratios
+from trimtab_controller.replay.measurements import prefill_token_rates
 from trimtab_controller.replay.timeline import adapt_assumed_slo_to_history, build_timeline
 
 SUMMED_SIGNALS = {
@@ -35,6 +36,9 @@ SEED_COLUMNS = frozenset(
         Column.RUNNING,
         Column.SERVING,
         Column.FAILED,
+        Column.PROMPT,
+        Column.CACHE_QUERIES,
+        Column.CACHE_HITS,
         *GATEWAY_COLUMNS,
         *SUMMED_SIGNALS.values(),
         *AVERAGED_SIGNALS.values(),
@@ -55,6 +59,8 @@ def seed_state(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
     slo = policy.spec.slo
     targets = slo.tokens or {Signal.LATENCY_QUANTILE: slo.latency}
     at_gateways = overload_slo_ratios(past, slo)
+    prefill = prefill_token_rates(past)
+    reads_prefill = Signal.PREFILL_TOKENS in policy.spec.measured_signals  # the unit must be that of live traffic
     memory = PolicyState()
     for minute, ready in enumerate(history.ready):
         if not ready or not history.seen[minute]:
@@ -64,8 +70,10 @@ def seed_state(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
         if at_gateways[minute]:  # the servers were full, although admission control kept their latency low
             values_by_signal |= {signal: at_gateways[minute] * seconds for signal, seconds in targets.items()}
         signals = {signal: Fresh(value, 0.0) for signal, value in values_by_signal.items() if not isnan(value)}
+        has_prefill = reads_prefill and not isnan(prefill[minute])
+        optional = {Signal.PREFILL_TOKENS: prefill[minute] / ready} if has_prefill else {}
         # The history has only fleet totals, so one average replica represents them all.
-        instance = Instance("replica", "replica", signals, True, "replica")
+        instance = Instance("replica", "replica", signals, True, "replica", optional_signals=optional)
         at = float(past.begins + MINUTE * minute)
         _, memory = decide(policy, ServiceSnapshot(policy.key, at, (instance,)), memory)
     learned = memory.replicas

@@ -9,6 +9,7 @@ from typing import Any
 from trimtab_controller.commands.replay.findings import findings, notes, suggestions
 from trimtab_controller.commands.replay.report import RUN_TITLES, Report, RunFigures, TrialFigures
 from trimtab_controller.model.metric_history import MINUTE
+from trimtab_controller.model.tick_record import demand_report
 from trimtab_controller.replay.admission import admission_totals
 from trimtab_controller.replay.measurements import cache_hit_ratio
 from trimtab_controller.replay.timeline import slo_columns
@@ -34,6 +35,7 @@ def as_json(report: Report) -> dict[str, Any]:
         "admission": totals and asdict(totals),
         "capacity": capacity and {"per_second": _json_number(capacity.per_second), "reached": capacity.reached},
         "replicas_needed": report.replicas_needed,
+        "demand": demand_report(result.peak_demand),
         "warm_up_seconds": result.warm_up,
         "trust": result.holdout and {**asdict(result.holdout), "right": result.holdout.right},
         "doubts": list(result.doubts),

@@ -188,6 +188,8 @@ def _model_rows(report: Report) -> Iterator[tuple[str, str]]:
         yield "mean request", f"{inputs}{output_tokens:,.0f} output tokens"
     if report.replicas_needed is not None:
         yield "replicas needed at peak", _describe_replicas_needed(report)
+    if result.peak_demand is not None:
+        yield "policy at peak", str(result.peak_demand)
     if "policy" in report.runs:
         yield "replica bounds", f"min {result.rules.min.floor}, max {result.rules.max.ceiling}"
     if len(report.runs) > 1:
