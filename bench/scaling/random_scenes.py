@@ -25,6 +25,8 @@ SCENE_SECONDS = 3.0 * HOUR
 STARTUP_SECONDS = (60.0, 180.0, 600.0)
 MAX_RPS = 3.0
 """Faster scenes get a smaller fleet, because a run's CPU time grows with its requests."""
+MIN_PEAK_REPLICAS = 3.0
+"""A scene that needs fewer is drawn again, because any scaler would meet the SLO in it."""
 CLAIRVOYANT_UTILISATION = 0.8
 BADLY_WRONG_MISS_RATIO = 0.15
 BADLY_WRONG_HOURS_RATIO = 2.0
@@ -83,6 +85,13 @@ KINDS = {"llm": _draw_llm, "cpu": _draw_cpu, "embeddings": _draw_embeddings, "jo
 def draw_scene(kind: str, seed: int) -> Scene:
     """Return a scene whose rate may follow a wave, and whose mix may drift once."""
     rng = Random(f"{kind}:{seed}")
+    while True:
+        scene = _draw_candidate(rng, kind, seed)
+        if max(scene.needed_replicas) >= MIN_PEAK_REPLICAS:
+            return scene
+
+
+def _draw_candidate(rng: Random, kind: str, seed: int) -> Scene:
     profile, before, after = KINDS[kind](rng)
     drift_at = rng.uniform(0.25, 0.5) * SCENE_SECONDS
     drift_seconds = _log_uniform(rng, 1200.0, HOUR)

@@ -69,7 +69,7 @@ def test_the_measured_capacity_is_a_little_below_the_saturated_throughput():
 
 @pytest.mark.parametrize("kind", random_scenes.KINDS)
 def test_a_seed_determines_a_random_scene(kind, monkeypatch):
-    monkeypatch.setattr(random_scenes, "measure_capacity_rps", lambda *_: 1.0)
+    monkeypatch.setattr(random_scenes, "measure_capacity_rps", lambda *_: 0.5)
     assert random_scenes.draw_scene(kind, 1) == random_scenes.draw_scene(kind, 1) != random_scenes.draw_scene(kind, 2)
 
 
