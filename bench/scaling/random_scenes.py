@@ -26,7 +26,7 @@ STARTUP_SECONDS = (60.0, 180.0, 600.0)
 MAX_RPS = 3.0
 """Faster scenes get a smaller fleet, because a run's CPU time grows with its requests."""
 MIN_PEAK_REPLICAS = 3.0
-"""A scene that needs fewer is drawn again, because any scaler would meet the SLO in it."""
+"""Overrides `MAX_RPS`, because any scaler would meet the SLO with a smaller fleet."""
 CLAIRVOYANT_UTILISATION = 0.8
 BADLY_WRONG_MISS_RATIO = 0.15
 BADLY_WRONG_HOURS_RATIO = 2.0
@@ -85,13 +85,6 @@ KINDS = {"llm": _draw_llm, "cpu": _draw_cpu, "embeddings": _draw_embeddings, "jo
 def draw_scene(kind: str, seed: int) -> Scene:
     """Return a scene whose rate may follow a wave, and whose mix may drift once."""
     rng = Random(f"{kind}:{seed}")
-    while True:
-        scene = _draw_candidate(rng, kind, seed)
-        if max(scene.needed_replicas) >= MIN_PEAK_REPLICAS:
-            return scene
-
-
-def _draw_candidate(rng: Random, kind: str, seed: int) -> Scene:
     profile, before, after = KINDS[kind](rng)
     drift_at = rng.uniform(0.25, 0.5) * SCENE_SECONDS
     drift_seconds = _log_uniform(rng, 1200.0, HOUR)
@@ -110,6 +103,7 @@ def _draw_candidate(rng: Random, kind: str, seed: int) -> Scene:
         needed.append(rps * replicas_per_rps(stage))
     peak_replicas = _log_uniform(rng, 4.0, 20.0)
     scale = min(peak_replicas / max(needed), MAX_RPS / max(load.rps for load in loads))
+    scale = max(scale, MIN_PEAK_REPLICAS / max(needed))
     return sized_scene(profile, loads, needed, scale, startup_seconds=rng.choice(STARTUP_SECONDS), seed=seed)
 
 
