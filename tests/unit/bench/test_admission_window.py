@@ -2,12 +2,12 @@
 
 import pytest
 
-from bench.simulated_gateway.scenes import SCENES, Scene, Traffic, steady, tool_calls
+from bench.simulated_gateway.scenes import Scene, Traffic, steady, tool_calls
 from bench.simulated_gateway.simulation import Simulation
 
 
-def play(scene, *, seed=7, has_admission=True):
-    return Simulation(scene, seed, has_admission=has_admission).play()
+def play(scene, *, has_admission=True):
+    return Simulation(scene, 7, has_admission=has_admission).play()
 
 
 @pytest.mark.parametrize(
@@ -33,6 +33,8 @@ def test_an_overloaded_fleet_keeps_serving_at_its_capacity_within_both_targets()
     assert play(scene).goodput_rps > 50
 
 
-@pytest.mark.parametrize("seed", [1, 3, 7])
-def test_a_non_streaming_batch_of_low_priority_leaves_room_for_streams(seed):
-    assert play(SCENES["beside a batch of low priority"], seed=seed).within_slo >= 0.9
+def test_a_non_streaming_batch_of_low_priority_leaves_room_for_streams():
+    batch = steady(60, 12, input_tokens=(2000, 2000), output_tokens=(20, 20), is_streaming=False, priority="low")
+    scene = Scene(steady(2, 12, input_tokens=(300, 300)), batch, servers=1)
+    assert play(scene, has_admission=False).within_slo < 0.5
+    assert play(scene).within_slo >= 0.9

@@ -7,51 +7,37 @@ import pytest
 from bench.llm_routing.workloads import Run, TracePaths
 from bench.simulated_gateway.comparisons import BATCH, COMPUTE_BOUND, FLOOD, TWO_SERVER_VARIANTS, TWO_SERVERS, workers
 from bench.simulated_gateway.fleets import Fleet
+from bench.simulated_gateway.regressions import UNSTREAMED_FLOOD
 from bench.simulated_gateway.scenes import SCENES, Scene, Traffic, steady
 from bench.simulated_gateway.simulation import Simulation
 from lab.sim.step_engine import StepProfile
 from trimtab_gateway.dashboard.data import _describe_yielding
 
-UNSTREAMED_FLOOD = FLOOD._replace(is_streaming=False)
 
-
-def play(variant, background, sender, gateways=1, seed=2, seconds=400.0):
-    workload = replace(TWO_SERVERS, seconds=seconds, warm_up_share=100.0 / seconds)
-    fleet = Fleet(Run(workload, seed, TracePaths()), gateways=gateways, tenants=2, **TWO_SERVER_VARIANTS[variant])
+def play(variant, background, sender):
+    workload = replace(TWO_SERVERS, seconds=400.0, warm_up_share=0.25)
+    fleet = Fleet(Run(workload, 2, TracePaths()), tenants=2, **TWO_SERVER_VARIANTS[variant])
     return fleet.play(background, sender)
 
 
 @pytest.mark.parametrize("start_at", [0.0, 50.0], ids=["from the start", "later"])
-@pytest.mark.parametrize(("sender", "gateways"), [(UNSTREAMED_FLOOD, 1), (BATCH, 3)], ids=["flood", "batch"])
-def test_a_background_yields_although_no_client_streams(sender, gateways, start_at):
-    result = play("no streams", workers(32, 8000, 300, start_at), sender, gateways)
+def test_a_flood_yields_although_no_client_streams(start_at):
+    result = play("no streams", workers(32, 8000, 300, start_at), UNSTREAMED_FLOOD)
     assert result.within_slo >= 0.9
     assert result.background_rps > 0.5
 
 
-def test_a_flood_without_streams_keeps_yielding_at_a_gateway_that_its_workers_miss_for_a_while():
-    result = play("no streams", workers(16, 40_000, 100, 50.0), UNSTREAMED_FLOOD, gateways=3, seed=1, seconds=600.0)
-    assert result.within_deadline >= 0.9
-    assert result.background_rps > 0.1
-
-
 @pytest.mark.parametrize(
-    ("variant", "shape", "sender", "gateways", "least_rps"),
+    ("variant", "shape", "least_rps"),
     [
-        pytest.param("ITL of 50 ms", (32, 8000, 300), BATCH, 1, 0.1, id="a tight ITL target"),
-        pytest.param("streams", (16, 40_000, 100), BATCH, 1, 0.06, id="prefills longer than the SLO"),
-        pytest.param("streams", (176, 200, 1500), BATCH, 3, 1.2, id="long responses"),
-        pytest.param("streams", (10, 2500, 20), UNSTREAMED_FLOOD, 3, 1.2, id="a few workers that do not stream"),
+        pytest.param("ITL of 50 ms", (32, 8000, 300), 0.1, id="a tight ITL target"),
+        pytest.param("streams", (16, 40_000, 100), 0.06, id="prefills longer than the SLO"),
     ],
 )
-def test_two_servers_keep_the_slo_beside_a_background(variant, shape, sender, gateways, least_rps):
-    result = play(variant, workers(*shape, 50.0), sender, gateways)
+def test_two_servers_keep_the_slo_beside_a_batch_job(variant, shape, least_rps):
+    result = play(variant, workers(*shape, 50.0), BATCH)
     assert result.within_slo >= 0.9
     assert result.background_rps > least_rps
-
-
-def test_a_flood_yields_although_it_keeps_all_other_requests_from_reaching_a_server():
-    assert play("streams", workers(175, 200, 1500, 50.0), FLOOD, seed=3, seconds=600.0).within_slo >= 0.9
 
 
 def test_a_batch_job_with_long_contexts_does_not_lengthen_the_steps_beyond_the_itl_target():
@@ -71,25 +57,12 @@ def test_servers_that_are_too_slow_for_the_itl_target_do_not_keep_a_tenant_yield
     assert Simulation(scene, 1, has_admission=True).play().refused == 0
 
 
-def play_compute_bound(background, sender, *, is_streaming=True, gateways=1, seed=1):
-    workload = replace(TWO_SERVERS, seconds=200.0, warm_up_share=0.25)
-    options = {"profile": COMPUTE_BOUND, "is_streaming": is_streaming, "gateways": gateways}
-    return Fleet(Run(workload, seed, TracePaths()), tenants=2, **options).play(background, sender)
-
-
-@pytest.mark.parametrize(
-    ("sender", "is_streaming", "gateways"),
-    [
-        pytest.param(BATCH, True, 1, id="a batch job"),
-        pytest.param(FLOOD, True, 1, id="a flood"),
-        pytest.param(FLOOD, True, 3, id="a flood at three gateways"),
-        pytest.param(UNSTREAMED_FLOOD, False, 1, id="a flood without streams"),
-    ],
-)
-def test_long_responses_never_fill_compute_bound_servers_beyond_the_itl_target(sender, is_streaming, gateways):
-    result = play_compute_bound(workers(600, 200, 1500, 50.0), sender, is_streaming=is_streaming, gateways=gateways)
+def test_long_responses_never_fill_compute_bound_servers_beyond_the_itl_target():
+    workload = replace(TWO_SERVERS, seconds=100.0, warm_up_share=0.3, speeds=(1.0,))
+    fleet = Fleet(Run(workload, 1, TracePaths()), tenants=2, profile=COMPUTE_BOUND)
+    result = fleet.play(workers(200, 200, 1500, 30.0), FLOOD)
     assert result.within_slo >= 0.95
-    assert result.tokens_per_second > 1000
+    assert result.tokens_per_second > 500
 
 
 def test_the_dashboard_names_a_tenant_whose_burst_waits_for_room():

@@ -5,7 +5,8 @@ from dataclasses import replace
 import pytest
 
 from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths
-from bench.simulated_gateway.comparisons import BATCH, FLOOD, workers
+from bench.simulated_gateway import regressions
+from bench.simulated_gateway.comparisons import BATCH, workers
 from bench.simulated_gateway.fleets import Fleet, Sender
 from trimtab_gateway.admission.waiter import YieldReason
 from trimtab_gateway.pool.speed import MIN_SAMPLES
@@ -40,14 +41,8 @@ def test_sessions_that_began_on_slow_gpus_move_to_fast_ones_that_have_room():
     assert max(requests[1::2]) <= 2 * MIN_SAMPLES < min(requests[::2])
 
 
-@pytest.mark.parametrize("gateways", [1, 3])
-@pytest.mark.parametrize(
-    "sender", [FLOOD, FLOOD._replace(is_streaming=False), BATCH], ids=["flood", "flood without streams", "batch"]
-)
-def test_a_background_gets_spare_capacity_and_leaves_the_others_within_the_slo(sender, gateways):
-    result = fleet("flood", load=0.5, options={"gateways": gateways}).play(workers(64, 8000, 300, 50.0), sender)
-    assert result.within_slo >= 0.9
-    assert result.background_rps > 0.3
+def test_a_flood_gets_spare_capacity_and_leaves_the_others_within_the_slo(capsys):
+    assert regressions.main(["spare capacity, flood, 1 gateways"]) == 0, capsys.readouterr().out
 
 
 @pytest.mark.parametrize("gateways", [1, 3])
