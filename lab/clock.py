@@ -47,7 +47,8 @@ class VirtualClock(Clock):
     """A clock under the control of a test. Timers fire in order, each at exactly its due time."""
 
     def __init__(self, start: float = START) -> None:
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
         self._monotonic = MONOTONIC_START
         self._wall_offset = start - MONOTONIC_START
         self._timers: list[_Timer] = []
@@ -176,6 +177,7 @@ class _Event(threading.Event):
     def __init__(self, clock: VirtualClock) -> None:
         super().__init__()
         self._clock = clock
+        self._woken = threading.Condition(clock._lock)  # its own, so that a timer does not rouse every idle worker
         self._waiting_workers: set[threading.Thread] = set()
 
     def set(self) -> None:
@@ -205,7 +207,7 @@ class _Event(threading.Event):
             self._waiting_workers.add(worker)
             clock._busy_workers.discard(worker)
             clock._changed.notify_all()
-            clock._changed.wait_for(lambda: worker not in self._waiting_workers)
+            self._woken.wait_for(lambda: worker not in self._waiting_workers)
             if timer is not None:
                 timer.cancel()
 
@@ -214,7 +216,7 @@ class _Event(threading.Event):
             if worker in self._waiting_workers:
                 self._waiting_workers.discard(worker)
                 self._clock._busy_workers.add(worker)
-                self._clock._changed.notify_all()
+                self._woken.notify_all()
 
 
 class VirtualEventLoop(asyncio.SelectorEventLoop):

@@ -2,11 +2,14 @@
 
 import struct
 import urllib.request
+from functools import lru_cache
 
 from support.eventually import PATIENCE_SECONDS
 
 
 def varint(number):
+    if 0 <= number <= 127:
+        return number.to_bytes()
     out = bytearray()
     number &= (1 << 64) - 1
     while number > 127:
@@ -49,11 +52,17 @@ def staleness_marker(at):
     return varint(1 << 3 | 1) + struct.pack("<Q", 0x7FF0000000000002) + field(2, round(at * 1000))
 
 
+@lru_cache(maxsize=1024)
+def encode_labels(pairs):
+    """Encode a series' labels, which every scrape repeats."""
+    return b"".join(field(1, field(1, name) + field(2, value)) for name, value in sorted(pairs))
+
+
 def write(url, series):
     """Send (labels, samples, histograms) triples."""
     body = b""
     for labels, samples, histograms in series:
-        named = b"".join(field(1, field(1, name) + field(2, labels[name])) for name in sorted(labels))
+        named = encode_labels(tuple(labels.items()))
         kept = b"".join([*(field(2, one) for one in samples), *(field(4, one) for one in histograms)])
         body += field(1, named + kept)
     # Snappy, without compression: the length, then literals.

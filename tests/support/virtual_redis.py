@@ -21,7 +21,8 @@ class VirtualRedis(RedisServer):
     """`redis-server` on a virtual wall clock. Use it as a context manager, then `follow` a clock."""
 
     def __init__(self, folder: Path, *options: str, program: str = "redis-server") -> None:
-        super().__init__(folder, *options, program=program)
+        # jemalloc's thread sleeps until a wall-clock time, so it would spin whenever the virtual clock is in the past.
+        super().__init__(folder, "--jemalloc-bg-thread", "no", *options, program=program)
         clock_file = folder / "clock"
         clock_file.write_bytes(bytes(8))
         with clock_file.open("r+b") as file:

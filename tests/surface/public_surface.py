@@ -229,7 +229,10 @@ def reported() -> Entries:
 def literals(pattern: str, package: str, kind: str, within: str = "**/*.py") -> Entries:
     """Whole texts of this form in a package's source."""
     for path in sorted(Path(import_module(package).__file__ or "").parent.glob(within)):
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        source = path.read_text(encoding="utf-8")
+        if not re.search(pattern, source):  # parsing every file would take seconds
+            continue
+        for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.Constant) and isinstance(node.value, str) and re.fullmatch(pattern, node.value):
                 yield node.value, kind
 
