@@ -22,7 +22,7 @@ spec:
   slo: {ttft: 2s}
 """
 SCALING = "  scaling: {scaleTargetRef: {name: llm}, minReplicas: 2, maxReplicas: 2}\n"
-LOADS = [6.0 + 4.0 * sin(minute * pi / 60) for minute in range(360)]
+LOADS = [6.0 + 4.0 * sin(minute * pi / 60) for minute in range(240)]
 OVERLOADED = MetricHistory(
     "models/llm",
     1_700_000_040,

@@ -90,10 +90,11 @@ def run(*arguments, code="from trimtab_controller.cli import main"):
         pytest.param([SERVER, "--envoy=/missing/envoy"], "--envoy /missing/envoy: no such program", id="envoy"),
     ],
 )
-def test_invalid_arguments_give_one_line(arguments, cause):
-    result = run(*arguments)
-    assert (result.returncode, result.stdout, result.stderr.count("\n")) == (2, "", 1)
-    assert cause in result.stderr
+def test_invalid_arguments_give_one_line(arguments, cause, capfd):
+    assert main(["serve", *arguments]) == 2
+    printed = capfd.readouterr()
+    assert (printed.out, printed.err.count("\n")) == ("", 1)
+    assert cause in printed.err
 
 
 def test_a_missing_envoy_gives_one_line_with_both_remedies(monkeypatch, tmp_path):

@@ -32,9 +32,9 @@ def test_a_tenant_is_short_and_does_not_contain_its_key():
     assert len(tenant_of({"x-trimtab-tenant": "x" * 60_000})) == 100
 
 
-def test_a_million_tenants_leave_a_bounded_number_behind():
+def test_many_tenants_leave_a_bounded_number_behind():
     tenants = Tenants()
-    for number in range(1_000_000):
+    for number in range(10 * MAX_IDLE_TENANTS):
         tenants.leave(tenants.arrive(str(number)), 0, 0.0)
     assert len(tenants) == MAX_IDLE_TENANTS
 

@@ -34,12 +34,17 @@ def policy(**scaling):
     )
 
 
-def past(*, days=2.0, ran=6, serves=3.5, peak=24.0, gap=range(0), tokens=lambda _: (340.0, 200.0), seed=1):
-    """`ran`: replicas, or those of each minute. `tokens`: those of a request, read and written, by minute."""
+def past(
+    *, days=2.0, ran=6, serves=3.5, peak=24.0, gap=range(0), tokens=lambda _: (340.0, 200.0), seed=1, cycle_minutes=1440
+):
+    """Return a history whose load peaks in the middle of each cycle. A backtest takes about 2 s for each day.
+
+    `ran`: replicas, or those of each minute. `tokens`: those of a request, read and written, by minute.
+    """
     rng, columns = random.Random(seed), {column: [] for column in Column}
     for minute in range(round(1440 * days)):
         count = ran(minute) if callable(ran) else ran
-        load = peak * (0.25 + 0.75 * max(0.0, sin(2.0 * pi * (minute / 1440 - 0.25)))) * rng.gauss(1.0, 0.03)
+        load = peak * (0.25 + 0.75 * max(0.0, sin(2.0 * pi * (minute / cycle_minutes - 0.25)))) * rng.gauss(1.0, 0.03)
         read, written = tokens(minute)
         cost = (read + 3.3 * written) / 1000.0
         full = load * cost / count / serves

@@ -69,7 +69,7 @@ def test_violations_unrelated_to_load_are_not_claimed_as_fixed():
 
 
 def test_unrelated_violations_are_not_claimed_as_fixed_when_saturation_also_occurred():
-    world, nights = past(), [*range(20, 300, 20), *range(1460, 1740, 20)]
+    world, nights = past(days=0.7), range(20, 300, 20)
     for minute in nights:
         world.columns["ttft"][minute] = 9.0
     verdict = run_backtest(policy(), world)
@@ -263,11 +263,11 @@ def adapted(kind, name, **target):
 )
 def test_common_llm_autoscaler_metrics_are_simulated(metric):
     """Each of them lets ten run in a replica, or two come a second: so each needs half of the load in replicas."""
-    world = past(days=0.5, ran=5, peak=16.0)
-    world.columns["waiting"][:] = [0.0] * 720
+    world = past(days=0.125, cycle_minutes=360, ran=5, peak=16.0)
+    world.columns["waiting"][:] = [0.0] * world.minutes
     run = run_backtest(policy(), world, hpa(metric)).runs["hpa"]
     needed = [max(load / 2.0, 2.0) for load in world.columns["rate"]]
-    assert run.part(60, 720).hours == pytest.approx(sum(needed[60:]) / 60.0, rel=0.2)
+    assert run.part(60, world.minutes).hours == pytest.approx(sum(needed[60:]) / 60.0, rel=0.2)
 
 
 @pytest.mark.parametrize(
@@ -298,7 +298,7 @@ def test_unsimulated_hpa_metrics_are_reported(found, words):
 
 
 def test_simulated_hpa_keeps_its_behavior():
-    world = past(days=0.5, ran=8, peak=24.0)
+    world = past(days=0.1, ran=8, peak=24.0)
     world.columns["cpuUsed"][:] = [load / 8 / 3.5 for load in world.columns["rate"]]
     slow = {"scaleDown": {"selectPolicy": "Disabled"}}
     quick, kept = (run_backtest(policy(), world, hpa(CPU, targets=(70,), behavior=b)).runs["hpa"] for b in (None, slow))

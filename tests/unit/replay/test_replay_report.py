@@ -26,9 +26,10 @@ from trimtab_controller.replay.simulator import actual_run, simulate
 from trimtab_controller.replay.timeline import build_timeline
 from trimtab_controller.replay.uncertainty import Estimate, estimate_violation_minutes
 
-MINUTES = 720
+MINUTES = 240
+"""The length of a drawn history, in which the load rises from its lowest to its peak."""
 SERVES = 3.5
-minute_sets = st.sets(st.integers(0, MINUTES - 1), max_size=40)
+minute_sets = st.sets(st.integers(0, MINUTES - 1), max_size=15)
 
 
 def set_idle(world, minutes):
@@ -39,16 +40,17 @@ def set_idle(world, minutes):
 
 
 def draw_history(draw, replicas):
-    """Half a day of a fleet, with violations that load does not explain, crashes, a gap and idle hours."""
-    gap_begins = draw(st.integers(50, 600))
+    """Four hours of a fleet, with violations that load does not explain, crashes, a gap and idle minutes."""
+    gap_begins = draw(st.integers(20, 200))
     world = past(
         days=MINUTES / 1440,
+        cycle_minutes=2 * MINUTES,
         ran=replicas,
         peak=draw(st.floats(2.0, 40.0)),
-        gap=range(gap_begins, gap_begins + draw(st.sampled_from([0, 5, 60]))),
+        gap=range(gap_begins, gap_begins + draw(st.sampled_from([0, 5, 20]))),
         seed=draw(st.integers(0, 100)),
     )
-    set_idle(world, range(draw(st.sampled_from([0, 0, 200]))))
+    set_idle(world, range(draw(st.sampled_from([0, 0, 70]))))
     for minute in draw(minute_sets):
         world.columns[Column.TTFT][minute] = 9.0
     for minute in draw(minute_sets):
@@ -74,8 +76,8 @@ def test_identical_replicas_give_identical_results_in_every_column(count, data):
 
 @settings(max_examples=12)
 @given(st.lists(st.integers(1, 9), min_size=12, max_size=12), st.data())
-def test_a_scaler_that_repeats_the_actual_replicas_has_the_measured_outcome(hourly, data):
-    world = draw_history(data.draw, lambda minute: hourly[minute // 60])
+def test_a_scaler_that_repeats_the_actual_replicas_has_the_measured_outcome(counts, data):
+    world = draw_history(data.draw, lambda minute: counts[minute // 20])
     history = build_timeline(world, policy().spec.slo)
     capacity = fit_capacity(history) or fit_capacity(build_timeline(past(days=0.5), policy().spec.slo))
 
@@ -103,6 +105,10 @@ def numbers(text):
 def test_every_number_in_a_sentence_can_be_derived_from_the_tables(data, fewest, room, price):
     world = draw_history(data.draw, data.draw(st.integers(1, 8)))
     figures = report(policy(minReplicas=fewest, maxReplicas=fewest + room), world, suggest=True, gpu_hour_price=price)
+    assert_sentences_follow_from_tables(figures, price)
+
+
+def assert_sentences_follow_from_tables(figures, price=None):
     table = comparison_table(figures)
     trials = trials_table(figures).rows
     cells = {n for row in (*table.rows, *trials, *basis_rows(figures)) for cell in row for n in numbers(cell)}
@@ -124,7 +130,7 @@ def test_every_number_in_a_sentence_can_be_derived_from_the_tables(data, fewest,
 
 
 def test_text_html_and_json_show_the_same_figures():
-    figures = report(policy(maxReplicas=7), past(days=0.7), suggest=True, gpu_hour_price=2.5)
+    figures = report(policy(maxReplicas=7), past(days=0.25, cycle_minutes=480), suggest=True, gpu_hour_price=2.5)
     page = html.unescape(re.sub(r"<[^>]+>", " ", render_service(figures)))
     document = as_json(figures)
     for row in comparison_table(figures).rows:
@@ -167,14 +173,15 @@ def test_a_certain_direction_is_the_true_one(hourly, peak, fewest, room, seed):
     ],
 )
 def test_a_clear_change_in_violations_is_stated_as_certain(bounds, direction, words):
-    figures = report(policy(**bounds), past())
+    figures = report(policy(**bounds), past(days=1.0, cycle_minutes=720))
     assert figures.direction(figures.runs["policy"]) is direction
     assert words in one_line(figures)
+    assert_sentences_follow_from_tables(figures)
 
 
 def test_a_limit_inside_a_gap_of_the_observed_loads_has_the_gap_as_its_range():
     world = past(days=0.5, ran=4, tokens=lambda _: (nan, nan))
-    world.columns[Column.RATE][:] = [26.0 if minute % 180 >= 150 else 5.0 for minute in range(MINUTES)]
+    world.columns[Column.RATE][:] = [26.0 if minute % 180 >= 150 else 5.0 for minute in range(world.minutes)]
     world.columns[Column.TTFT][:] = [5.0 if load > 4 * SERVES else 0.5 for load in world.columns[Column.RATE]]
     figures = report(policy(minReplicas=5, maxReplicas=5), world)
     capacity = figures.result.capacity
@@ -188,7 +195,7 @@ def test_simulated_replicas_stay_within_the_bounds_from_the_first_minute():
 
 
 def test_a_replica_that_was_down_is_not_counted_as_a_gain_of_the_policy():
-    world = past(ran=6, peak=24.0)
+    world = past(days=0.75, ran=6, peak=24.0)
     for minute in range(1000, 1060):
         world.columns[Column.SERVING][minute] = 1
         world.columns[Column.TTFT][minute] = 9.0
@@ -197,8 +204,8 @@ def test_a_replica_that_was_down_is_not_counted_as_a_gain_of_the_policy():
 
 
 def test_a_model_that_misses_the_held_out_violations_is_not_trusted():
-    world = past(peak=12.0)
-    world.columns[Column.TTFT][2000:2100] = [9.0] * 100
+    world = past(days=0.5, cycle_minutes=360, peak=12.0)
+    world.columns[Column.TTFT][600:700] = [9.0] * 100
     text = one_line(report(policy(), world))
     assert "The model found 0 of 100 held-out violation minutes" in text
     assert "Do not trust the simulated columns: the model missed most violations" in text

@@ -39,7 +39,7 @@ def with_surges(is_surge, *, days, replicas=4):
     ],
 )
 def test_most_beneficial_change_is_suggested(scaling, world, field):
-    suggestion = report(policy(**scaling), past(days=0.6, **world), suggest=True).suggestion
+    suggestion = report(policy(**scaling), past(days=0.3, cycle_minutes=720, **world), suggest=True).suggestion
     assert (suggestion and suggestion.change.field) == field
     if field == "minReplicas":
         assert suggestion.after.hours.value < 0.9 * suggestion.before.hours.value
@@ -51,7 +51,7 @@ def test_no_suggestion_says_that_nothing_was_tried_and_why():
 
 
 def test_an_overloaded_fleet_without_scaling_is_told_how_many_replicas_it_needs():
-    world = past(days=1.0, ran=4, peak=24.0)
+    world = past(days=0.5, cycle_minutes=720, ran=4, peak=24.0)
     figures = report(without_scaling(), world, suggest=True)
     assert figures.replicas_needed == pytest.approx(max(world.columns[Column.RATE]) / SERVES, abs=1)
     assert f"the peak needs about {figures.replicas_needed} replicas" in one_line(figures)

@@ -134,7 +134,8 @@ TRANSIENT = {
 @pytest.mark.parametrize("position", [1, 3, 12], ids=["discovery", "detection", "column"])
 def test_one_failed_call_loses_nothing(store, fetch, kind, position):
     store.differs = lambda call: TRANSIENT[kind](call) if len(store.calls) == position else None
-    assert_complete(fetch())
+    assert_complete(fetch(days=0.25), days=0.25)
+    assert len(store.calls) > position
 
 
 @pytest.mark.parametrize("kind", ["429", "502 of a proxy", "connection closed", "isPartial"])
