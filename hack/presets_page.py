@@ -14,6 +14,7 @@ signals: {preset: vllm}
 
 Each name below links to the preset's file, which lists its signals, the flags that the server needs, and its caveats.
 The port is the default of `instances.endpoint`. LLM presets get [cache-aware routing](routing.md) by default.
+Autoscaling counts input tokens with `vllm` and `sglang`; with another LLM preset, add a `prefillTokens` query.
 For any other server, [write the queries](signals.md#writing-promql).
 """
 _FOLDER = "../controller/trimtab_controller/policy/presets"

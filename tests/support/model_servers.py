@@ -109,6 +109,7 @@ def trt_llm():
 MODEL = {"model_name": "m"}
 VLLM_CACHE = [
     *gauge("vllm:cache_config_info", 1, block_size="16", num_gpu_blocks="1000", engine="0"),
+    *counter("vllm:prompt_tokens_total", 400.0, engine="0", **MODEL),
     *counter("vllm:prefix_cache_queries_total", 400.0, engine="0", **MODEL),
     *counter("vllm:prefix_cache_hits_total", 300.0, engine="0", **MODEL),
 ]

@@ -412,7 +412,8 @@ class ServiceSnapshot:
         client_errors: by endpoint, the error ratio that gateways and clients report; only for those that clearly fail.
         admission: the gateways' counters, for a policy with `admission`; `Known(None)` before their first request.
         fleet_quantiles: `ttft`, `itl` and `latencyQuantile` from the sum of all instances' histograms. A signal is left
-            out if it is not read from a histogram, or has no sample in the window.
+            out if it is not read from a histogram, has no sample in the window, or includes requests of stale
+            instances, of `others` or of pods that are not listed.
     """
 
     policy: str

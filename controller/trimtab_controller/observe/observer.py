@@ -32,6 +32,7 @@ from trimtab_controller.observe.endpoints import (
     render_endpoint,
     strip_port,
 )
+from trimtab_controller.observe.fleet_quantiles import valid_fleet_quantiles
 from trimtab_controller.observe.instance_warnings import (
     describe_unread_services,
     describe_unscraped_pods,
@@ -253,6 +254,7 @@ class Observer:
             complete_list = False
             problem = as_dependency_error(PROMETHEUS, error).message
         others = roster.others if roster else ()
+        replicas = (instance for instance in instances if instance.pod not in others)
         return ServiceSnapshot(
             policy=policy.key,
             at=at,
@@ -269,6 +271,7 @@ class Observer:
             scraped_every=metrics.scrape_seconds,
             others=frozenset(instance.name for instance in instances if instance.pod in others),
             ready_pods=self.membership.count_ready(policy, kube, roster),
+            fleet_quantiles=read_only(valid_fleet_quantiles(metrics, replicas)),
         )
 
     def _update_notices(self, policy: LoadPolicy, view: KubeView, roster: Roster) -> None:

@@ -1,4 +1,4 @@
-"""Reading of the signals that a server may lack, such as its prefix cache's size and hit rate.
+"""Reading of the signals that a server may lack, such as its prefix cache's hit rate, and of the fleet's quantiles.
 
 They are queried last and stored apart, so that neither their absence nor a failed query affects the other signals.
 """
@@ -10,22 +10,34 @@ from math import inf
 
 from trimtab_controller.model.sample import MAX_SAMPLE_VALUE, MIN_SAMPLE_VALUE, Signal
 from trimtab_controller.model.snapshot import NO_OPTIONAL_SIGNALS
-from trimtab_controller.observe.promql import BatchedQuery
+from trimtab_controller.observe.promql import FLEET, BatchedQuery
 from trimtab_controller.observe.query_runner import QueryRunner
 from trimtab_controller.observe.series_matching import PolicyMetrics
 from trimtab_controller.policy.schema import LoadPolicy
+
+_FLEET_SIGNALS = frozenset({Signal.TTFT, Signal.ITL, Signal.LATENCY_QUANTILE})
+"""The signals whose optional query is the fleet-wide one. Their per-instance queries are never optional."""
 
 
 def read_optional_signals(runner: QueryRunner, batches: Iterable[BatchedQuery]) -> None:
     """Run the optional queries, and store their valid values in the runner's metrics. A failed query is reported."""
     results = {key: PolicyMetrics() for key in runner.metrics}
-    optional_runner = QueryRunner(runner.server, runner.at, runner.deadline, results, runner.state)
+    optional_runner = QueryRunner(runner.server, runner.at, runner.deadline, results, runner.state, answered=True)
     optional_runner.run_all(batches)
     runner.problems += optional_runner.problems
     for key, result in results.items():
         if result.problem is None:  # the sums of a partial answer are too low
-            signals = (signal for signal in result.values if isinstance(signal, Signal))
-            runner.metrics[key].optional = {signal: _valid_values(signal, result) for signal in signals}
+            _store(result, runner.metrics[key])
+
+
+def _store(result: PolicyMetrics, metrics: PolicyMetrics) -> None:
+    """Copy the valid results of one policy's optional queries to its metrics."""
+    for signal in (signal for signal in result.values if isinstance(signal, Signal)):
+        values = _valid_values(signal, result)
+        if signal not in _FLEET_SIGNALS:
+            metrics.optional[signal] = values
+        elif FLEET in values:
+            metrics.fleet[signal] = values[FLEET]
 
 
 def fresh_optional_signals(policy: LoadPolicy, metrics: PolicyMetrics, name: str, at: float) -> Mapping[Signal, float]:

@@ -31,6 +31,8 @@ INSTANCE_KEY_LABELS = ("pod", "kubernetes_pod_name", "instance")
 """The labels by which Prometheus may identify a target, in order of preference."""
 MODEL_LABEL = "model_name"
 """The label that names the model in the metrics of LLM servers."""
+FLEET = "fleet"
+"""The name that a fleet-wide query's series has in place of an instance's."""
 
 _PLACEHOLDER = re.compile(r"\$(selector|pods|by|window|quantile)\b")
 _REGEX_SPECIAL = re.compile(r"[\\.+*?()|\[\]{}^$]")
@@ -62,12 +64,22 @@ class Join(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class SignalQuery:
-    """One per-instance measurement that a policy needs, and the PromQL template that provides it."""
+    """One measurement that a policy needs, and the PromQL template that provides it.
+
+    Args:
+        is_fleet_wide: whether `$by` omits the instance key, which gives one series for all instances.
+    """
 
     policy: LoadPolicy
     measurement: Measurement
     template: str
     preset: str | None = None
+    is_fleet_wide: bool = False
+
+    @property
+    def key(self) -> str | None:
+        """The label that names the instance of each series; None if the query is fleet-wide."""
+        return None if self.is_fleet_wide else self.policy.spec.instances.key
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +93,7 @@ class BatchedQuery:
 
     query: str
     join: Join
-    key: str
+    key: str | None
     signal_queries: tuple[SignalQuery, ...]
     labels: tuple[str, ...]
     label_values: tuple[tuple[str, ...], ...]
@@ -164,6 +176,8 @@ def optional_queries_for(policy: LoadPolicy, preset: Preset | None) -> tuple[Sig
     """Return the queries for the signals that refine a policy's decisions, but that its servers may lack."""
     spec = policy.spec
     wanted = {Signal.CACHE_HIT_RATE}
+    if spec.follows_demand:
+        wanted.add(Signal.PREFILL_TOKENS)
     if spec.routing is not None and spec.is_llm:
         wanted |= OPTIONAL_SIGNALS if policy.spec.follows_demand else OPTIONAL_SIGNALS | DEMAND_SIGNALS
     wanted -= spec.signals.disabled()
@@ -236,7 +250,7 @@ def _build_batch(signal_queries: list[SignalQuery]) -> BatchedQuery:
     return BatchedQuery(
         _render(signal_queries),
         join,
-        signal_queries[0].policy.spec.instances.key,
+        signal_queries[0].key,
         tuple(signal_queries),
         labels,
         label_values,
@@ -285,7 +299,7 @@ def _batch_key(signal_query: SignalQuery) -> tuple[object, ...]:
     return (
         join,
         signal_query.template,
-        spec.instances.key,
+        signal_query.key,
         _group_by_labels(signal_query),
         tuple(sorted(spec.instances.selector)) if join is Join.SELECTOR else None,
         spec.instances.selector.get("cluster"),  # pods of the same name in two clusters
@@ -299,6 +313,8 @@ def _group_by_labels(signal_query: SignalQuery) -> tuple[str, ...]:
     instances = signal_query.policy.spec.instances
     if _join_mode(signal_query) is Join.PODS:
         return tuple(sorted({"namespace", instances.key}))
+    if signal_query.is_fleet_wide:
+        return tuple(sorted(instances.selector))
     labels = {instances.key, *instances.selector}
     # Only the age carries the endpoint's labels, else an instance with two ports would have two latencies.
     if isinstance(signal_query.measurement, ScrapeInfo):

@@ -205,7 +205,8 @@ class QueryRunner:
         reason = error.message
         if self.answered or self.down is None:
             origin = f" of preset {signal_query.preset}" if signal_query.preset else ""
-            reason = f"signal {signal_query.measurement.value}{origin}: {error.message}"
+            kind = "fleet-wide signal" if signal_query.is_fleet_wide else "signal"
+            reason = f"{kind} {signal_query.measurement.value}{origin}: {error.message}"
             self.problems.append(Problem(SYSTEM, reason, policy=signal_query.policy.key))
             if isinstance(signal_query.measurement, Signal):  # the policy's other signals are still usable
                 self.metrics[signal_query.policy.key].failed[signal_query.measurement] = reason

@@ -23,6 +23,7 @@ from trimtab_controller.model.sample import (
 )
 from trimtab_controller.observe.prometheus_response import LabelCache, Labels, QueryResult
 from trimtab_controller.observe.promql import (
+    FLEET,
     LOOKBACK_SECONDS,
     UP_AGE,
     BatchedQuery,
@@ -68,6 +69,7 @@ class PolicyMetrics:
         scrape_seconds: the measured scrape interval in seconds, if known.
         problem: why the results are missing or partial; None if they are complete.
         optional: each optional signal's valid values by instance name.
+        fleet: the quantiles of the sum of all histograms that the selector matches.
     """
 
     values: dict[Measurement, Mapping[str, float]] = field(default_factory=dict)
@@ -83,6 +85,7 @@ class PolicyMetrics:
     scrape_seconds: float | None = None
     problem: str | None = None
     optional: dict[Signal, Mapping[str, float]] = field(default_factory=dict)
+    fleet: dict[Signal, float] = field(default_factory=dict)
 
     def fail(self, what: Measurement, reason: str) -> None:
         """Record that a measurement's query failed, and mark the policy's results as incomplete."""
@@ -152,7 +155,7 @@ def new_label_cache(batch: BatchedQuery) -> LabelCache[SeriesLabels]:
     def row(labels: Labels) -> SeriesLabels:
         """Split one series' labels into the values that identify its policy, its instance name, and the rest."""
         policy_labels = tuple(labels.get(label, "") for label in found_by)
-        name = labels.get(key, "")
+        name = FLEET if key is None else labels.get(key, "")
         if len(name) > NAME_MAX_CHARS or not name.isprintable():
             name = ""
         other_labels = {label: value for label, value in labels.items() if label not in used}
@@ -244,18 +247,30 @@ def _all_valid(values: Sequence[float | None]) -> TypeGuard[Sequence[float]]:
 def _classify_instance(
     signal_queries: Iterable[SignalQuery], metrics: PolicyMetrics, name: str, at: float
 ) -> Mapping[Signal, Sample]:
-    """Classify all signals of one instance. At zero request rate, NaN latencies and error ratios count as idle."""
+    """Classify all signals of one instance. On a freshly scraped one, an empty histogram counts as idle."""
     samples = {
         signal_query.measurement: _classify_signal(signal_query, metrics, name, at)
         for signal_query in signal_queries
         if isinstance(signal_query.measurement, Signal)
     }
     rate = samples.get(Signal.RATE)
-    if isinstance(rate, Fresh) and rate.value == 0.0:
-        for signal in _IDLE_WITHOUT_REQUESTS:
-            if signal in samples and math.isnan(metrics.values.get(signal, {}).get(name, 0.0)):
-                samples[signal] = Absent("idle: no requests in the window")
+    if isinstance(rate, Fresh):
+        for signal in _idle_signals(metrics, name, rate.value) & samples.keys():
+            samples[signal] = Absent("idle: no requests in the window")
     return samples
+
+
+def _idle_signals(metrics: PolicyMetrics, name: str, rate: float) -> set[Signal]:
+    """Return an instance's signals that are NaN because they have no observation in the window.
+
+    A busy server has those too: it may finish a long answer without starting another, and then has no TTFT.
+    """
+    idle = {signal for signal in _IDLE_WITHOUT_REQUESTS if math.isnan(metrics.values.get(signal, {}).get(name, 0.0))}
+    if rate > 0.0:
+        idle.discard(Signal.ERRORS)
+        if Signal.LATENCY_QUANTILE not in idle:  # nothing shows that the histogram is empty, so its sum is corrupt
+            idle.discard(Signal.LATENCY)
+    return idle
 
 
 def _may_be_unused(signal_query: SignalQuery, metrics: PolicyMetrics) -> bool:

@@ -17,6 +17,7 @@ from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.state import retain_only
 from trimtab_controller.observe.diagnose import diagnose_missing_metrics, suggest_selector_fix
+from trimtab_controller.observe.fleet_quantiles import fleet_queries_for
 from trimtab_controller.observe.optional_signals import read_optional_signals
 from trimtab_controller.observe.pod_cgroups import explain_missing, find_unlabelled, reads_kubelet
 from trimtab_controller.observe.prometheus import SYSTEM, PrometheusServer
@@ -392,10 +393,13 @@ def _default_queries(policy: LoadPolicy) -> tuple[SignalQuery, ...]:
 
 
 def _optional_queries(policy: LoadPolicy, scraping: ScrapeProfile) -> tuple[SignalQuery, ...]:
-    """Return a policy's queries for optional signals, adapted to its scrape profile."""
+    """Return a policy's queries for optional signals and the fleet's quantiles, adapted to its scrape profile."""
     name = policy.spec.signals.preset
     preset = None if name is None else load_preset(name)
-    queries = optional_queries_for(adapt_to_scrape_interval(policy, scraping.scrape_seconds), preset)
+    policy = adapt_to_scrape_interval(policy, scraping.scrape_seconds)
+    queries = optional_queries_for(policy, preset)
+    if len(scraping.spellings) <= 1:  # else the sum would cover only the instances with the first spelling
+        queries += fleet_queries_for(policy, signal_queries_for(policy, preset))
     return adapt_to_scraping(queries, scraping)
 
 

@@ -58,9 +58,9 @@ def _missing_consumer(spec: Spec, signal: Signal, query: str) -> str | None:
             return None if spec.slo.itl or gives_quartile else "`slo.itl`"
         case Signal.CACHE_TOKENS:
             return None if spec.is_prefix_aware else "`routing: {prefixAware: true}`"
-        case Signal.ITL_QUARTILE | Signal.PREFILL_TOKENS | Signal.ENGINES:
+        case Signal.ITL_QUARTILE | Signal.ENGINES:
             return None if routes_llm else _LLM_ROUTING
-        case _ if signal in DEMAND_SIGNALS:
+        case _ if signal in DEMAND_SIGNALS or signal is Signal.PREFILL_TOKENS:
             return None if routes_llm or spec.follows_demand else f"`scaling.demand` or {_LLM_ROUTING}"
     return None
 

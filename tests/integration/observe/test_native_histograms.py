@@ -37,7 +37,7 @@ def test_a_preset_reads_native_histograms(backfilled_prometheus, policy):
         gauge = {"service": service, "pod": f"{service}-0", "__name__": "lmdeploy:num_requests_running"}
         write(url, [(gauge, [sample(3, now - 15), sample(3, now)], [])])
     reader = MetricsReader(Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS))
-    policies = [policy(name, signals={"preset": name}) for name in names]
+    policies = [policy(name, signals={"preset": name}, scaling={"scaleTargetRef": {"name": name}}) for name in names]
     for _ in range(2):
         answer = reader.read(policies, now + 1, Deadline.after(PATIENCE_SECONDS))
         assert answer.problems == []
@@ -51,3 +51,4 @@ def test_a_preset_reads_native_histograms(backfilled_prometheus, policy):
             assert found[Signal.IN_FLIGHT].value == pytest.approx(2 * SECONDS, rel=0.01)
     reader.close()
     assert 0.5 < found[Signal.LATENCY_QUANTILE].value <= 1
+    assert answer.policies[made.key].fleet == {Signal.LATENCY_QUANTILE: found[Signal.LATENCY_QUANTILE].value}

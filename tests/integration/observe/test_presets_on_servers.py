@@ -107,7 +107,7 @@ def read(backfilled_prometheus, policy):
                 signals={"preset": preset},
                 slo=promised,
                 routing={},
-                **({"scaling": demand} if Signal.ARRIVED in load_preset(preset).queries else {}),
+                **({"scaling": demand} if Signal.RATE in load_preset(preset).queries else {}),
             )
     reader = MetricsReader(Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS))
     answer = reader.read(list(policies.values()), now, Deadline.after(PATIENCE_SECONDS))
@@ -118,6 +118,7 @@ def read(backfilled_prometheus, policy):
         names = {name for what, values in metrics.values.items() if what not in metrics.pods for name in values}
         optional = {name: fresh_optional_signals(made, metrics, name, now) for name in names}
         found[case] = classify_samples(wants, metrics, names, now), metrics.problem, optional
+        found[*case, "fleet"] = metrics.fleet
     return found
 
 
@@ -144,6 +145,17 @@ def test_preset_values_do_not_depend_on_the_scrape_setup(read, preset, release, 
         if not right:
             wrong[signal.value] = (got, value)
     assert not wrong, name
+
+
+@pytest.mark.parametrize(("preset", "release"), SERVERS)
+def test_a_fleet_of_one_has_the_quantiles_of_its_server(read, preset, release):
+    queries = load_preset(preset).queries
+    targets = queries.keys() & {Signal.TTFT, Signal.ITL} or {Signal.LATENCY_QUANTILE}
+    histograms = [signal for signal in targets if "histogram_quantile" in queries.get(signal, "")]
+    for variant in EVERY:
+        (samples,) = read[preset, release, variant][0].values()
+        expected = {signal: samples[signal].value for signal in histograms if isinstance(samples[signal], Fresh)}
+        assert read[preset, release, variant, "fleet"] == pytest.approx(expected), variant
 
 
 @pytest.mark.parametrize("variant", EVERY)

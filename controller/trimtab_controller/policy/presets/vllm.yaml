@@ -71,9 +71,14 @@ queries:
   awake: |-
     max by ($by) (vllm:engine_sleep_state{$selector,sleep_state="awake"})
     or group by ($by) (vllm:num_requests_running{$selector})
+  # While the KV cache is full, older releases count a waiting request's cache lookup again at every step.
+  # So the difference of lookups and hits is the last resort, for a store that keeps no other counter.
   prefillTokens: |-
-    sum by ($by) (rate(vllm:prefix_cache_queries_total{$selector}[$window])) - sum by ($by) (rate(vllm:prefix_cache_hits_total{$selector}[$window])) > 0
+    sum by ($by) (rate(vllm:prompt_tokens_by_source_total{$selector,source="local_compute"}[$window]))
     or sum by ($by) (rate(vllm:prompt_tokens_total{$selector}[$window]))
+    * (1 - sum by ($by) (rate(vllm:prefix_cache_hits_total{$selector}[$window])) / sum by ($by) (rate(vllm:prefix_cache_queries_total{$selector}[$window]))) >= 0
+    or sum by ($by) (rate(vllm:prompt_tokens_total{$selector}[$window]))
+    or sum by ($by) (rate(vllm:prefix_cache_queries_total{$selector}[$window])) - sum by ($by) (rate(vllm:prefix_cache_hits_total{$selector}[$window]))
   # The size is only in labels. A histogram whose one finite bucket ends at a label's value turns it into a number.
   # kv_cache_size_tokens is per engine, whereas every engine's num_gpu_blocks is the total of all engines.
   cacheTokens: |-
