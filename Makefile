@@ -10,7 +10,7 @@ export PYTHONDONTWRITEBYTECODE :=
 .DEFAULT_GOAL := help
 
 help:  ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 env: $(VENV)/.ready  ## the Python environment in .venv
 
@@ -69,7 +69,7 @@ test-realtime: test-tools cluster  ## kills, hangs, failovers, the demo and pack
 test-all:  ## all four tiers, one after the other
 	@for tier in test test-integration test-cluster test-realtime; do $(MAKE) --no-print-directory $$tier || exit; done
 
-e2e: env cluster  ## the image on a real node, with the gateway beside a plain Service (as root; E2E_ARGS=--help)
+e2e: env cluster  ## the image on a real node, with the gateway beside a Service, and FastAPI under an HPA (as root; E2E_ARGS=--help)
 	@hack/e2e.sh
 	@$(BIN)/python -m lab.e2e $(E2E_ARGS)
 
@@ -97,6 +97,7 @@ lock:  ## compile the constraints files anew (needs uv)
 	$(LOCK) pyproject.toml --extra gateway --constraint hack/constraints/all.txt --output-file hack/constraints/image.txt
 	printf 'hatchling\npip\n' | $(LOCK) - --constraint hack/constraints/all.txt --output-file hack/constraints/build.txt
 	$(LOCK) $(EXAMPLE)/requirements.in --output-file $(EXAMPLE)/requirements.txt
+	$(LOCK) lab/e2e/model/requirements.in --constraint $(EXAMPLE)/requirements.txt --output-file lab/e2e/model/requirements.txt
 
 clean:  ## remove what was made here
 	rm -rf $(VENV) $(EXAMPLE)/.venv build dist out .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis

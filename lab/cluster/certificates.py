@@ -83,6 +83,19 @@ def write_certificates(folder: Path) -> None:
     (folder / "service-account.pub").write_bytes(public)
 
 
+def front_proxy_flags(folder: Path) -> list[str]:
+    """Return the flags with which an API server authenticates to aggregated APIs, such as the metrics server."""
+    return [
+        f"--requestheader-client-ca-file={folder / 'front-proxy-ca.crt'}",
+        f"--requestheader-allowed-names={FRONT_PROXY_NAME}",
+        "--requestheader-extra-headers-prefix=X-Remote-Extra-",
+        "--requestheader-group-headers=X-Remote-Group",
+        "--requestheader-username-headers=X-Remote-User",
+        f"--proxy-client-cert-file={folder / 'front-proxy.crt'}",
+        f"--proxy-client-key-file={folder / 'front-proxy.key'}",
+    ]
+
+
 def _builder(
     subject: x509.Name, issuer: x509.Name, public: ec.EllipticCurvePublicKey, issuer_public: ec.EllipticCurvePublicKey
 ) -> x509.CertificateBuilder:

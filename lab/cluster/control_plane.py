@@ -21,7 +21,7 @@ import yaml
 
 from lab.cluster.api import ApiError, KubeApi
 from lab.cluster.binaries import Binaries, find_binaries
-from lab.cluster.certificates import FRONT_PROXY_NAME, write_certificates
+from lab.cluster.certificates import front_proxy_flags, write_certificates
 from lab.cluster.kubelet import NODE, Hooks, Kubelet
 from lab.cluster.metrics import EXTERNAL, ROOT, External, MetricsServer
 from lab.cluster.plane import ControlPlane
@@ -274,13 +274,7 @@ class Cluster(ControlPlane):
             "--service-account-issuer=https://kubernetes.default.svc",
             f"--service-account-key-file={pki / 'service-account.pub'}",
             f"--service-account-signing-key-file={pki / 'service-account.key'}",
-            f"--requestheader-client-ca-file={pki / 'front-proxy-ca.crt'}",
-            f"--requestheader-allowed-names={FRONT_PROXY_NAME}",
-            "--requestheader-extra-headers-prefix=X-Remote-Extra-",
-            "--requestheader-group-headers=X-Remote-Group",
-            "--requestheader-username-headers=X-Remote-User",
-            f"--proxy-client-cert-file={pki / 'front-proxy.crt'}",
-            f"--proxy-client-key-file={pki / 'front-proxy.key'}",
+            *front_proxy_flags(pki),
         ]
 
     def _controllers_argv(self, hpa_sync_seconds: float, hpa_downscale_stabilization_seconds: float) -> list[str]:

@@ -48,7 +48,7 @@ def _build_and_run(options: Options) -> int:
         copy_revision(options.revision)
     else:
         copy_work_tree(options.tree)
-    build_images()
+    build_images(options)
 
     cluster_env = {"PATH": search_path, "KUBECONFIG": str(KUBECONFIG), "KUBECACHEDIR": str(STATE / "kubectl")}
     # A proxy cannot be reached from the node's network.

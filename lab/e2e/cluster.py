@@ -50,20 +50,30 @@ class Cluster:
         self.api = connect()
         self.pods = PodWatch()
 
-    def deploy_fleet(self) -> None:
-        """Start Prometheus, Redis and the model servers."""
-        manifests = Template((CONFIG / "fleet.yaml").read_text()).substitute(
-            python_image=PYTHON_IMAGE, replicas=SERVERS.replicas, dependencies=DEPENDENCIES, lab=ROOT / "lab", logs=LOGS
-        )
-        run("kubectl", "apply", "--filename=-", stdin=manifests)
+    def apply(self, file_name: str, **values: object) -> None:
+        """Apply a manifest of `config/`, with these values for its placeholders."""
+        run("kubectl", "apply", "--filename=-", stdin=Template((CONFIG / file_name).read_text()).substitute(values))
         publish_service_names(self.api)
-        self.wait_until_ready(PROMETHEUS, REDIS, SERVERS)
+
+    def deploy_dependencies(self) -> None:
+        """Start Prometheus and Redis."""
+        self.apply("dependencies.yaml", python_image=PYTHON_IMAGE, dependencies=DEPENDENCIES)
+        self.wait_until_ready(PROMETHEUS, REDIS)
+
+    def deploy_fleet(self) -> None:
+        """Start the simulated vLLM servers."""
+        self.apply("fleet.yaml", python_image=PYTHON_IMAGE, replicas=SERVERS.replicas, lab=ROOT / "lab", logs=LOGS)
+        self.wait_until_ready(SERVERS)
+
+    def service_ip(self, service: str, namespace: str = NAMESPACE) -> str:
+        """Return the ClusterIP of a Service."""
+        return str(self.api.get(f"/api/v1/namespaces/{namespace}/services/{service}")["spec"]["clusterIP"])
 
     def addresses(self) -> dict[Route, str]:
         """Return the ClusterIP and port of each route."""
         return {
-            Route.GATEWAY: f"{self._cluster_ip(GATEWAY.name)}:80",
-            Route.SERVICE: f"{self._cluster_ip(SERVERS.name)}:{PORT}",
+            Route.GATEWAY: f"{self.service_ip(GATEWAY.name)}:80",
+            Route.SERVICE: f"{self.service_ip(SERVERS.name)}:{PORT}",
         }
 
     def scale(self, deployment: Deployment, replicas: int) -> None:
@@ -129,6 +139,3 @@ class Cluster:
 
     def _is_gone(self, pod: Pod) -> bool:
         return all(other.name != pod.name for other in self.pods.of(pod.app))
-
-    def _cluster_ip(self, service: str) -> str:
-        return str(self.api.get(f"/api/v1/namespaces/{NAMESPACE}/services/{service}")["spec"]["clusterIP"])

@@ -13,25 +13,31 @@ from pathlib import Path
 import yaml
 
 from lab.e2e.commands import report, run
+from lab.e2e.options import Options
 from lab.e2e.paths import CACHE, IMAGES, PACKAGE, SOURCE, STATE
 
 TRIMTAB_IMAGE = "localhost/trimtab:e2e"
 PYTHON_IMAGE = "localhost/python:e2e"
+MODEL_IMAGE = "localhost/model:e2e"
 BUILD_TIMEOUT_SECONDS = 1800.0
 _BASE_SCRIPT = PACKAGE / "base-images.sh"
 _BUILD_CACHE = CACHE / "build"
 
 
-def build_images() -> None:
-    """Write an archive of each image that the node needs into `IMAGES`."""
+def build_images(options: Options) -> None:
+    """Write an archive of each image that the selected suites need into `IMAGES`."""
     IMAGES.mkdir()
     with (CACHE / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # other clones use the same cache
         _build_base_images()
-        _build_trimtab()
+        _build(TRIMTAB_IMAGE, SOURCE)
         _export("localhost/sandbox:e2e", "sandbox")
         _export(PYTHON_IMAGE, "python")
-        _export("localhost/envoy:e2e", "envoy", name=_envoy_image_name())
+        if options.scenarios:
+            _export("localhost/envoy:e2e", "envoy", name=_envoy_image_name())
+        if options.scaling:
+            _build(MODEL_IMAGE, PACKAGE / "model")
+            _export(MODEL_IMAGE, "model")
         _export(TRIMTAB_IMAGE, "trimtab")
         # The final stage is large and differs for every source tree. The builder stage stays cached.
         _run_builder("buildah", "rmi", TRIMTAB_IMAGE)
@@ -50,8 +56,8 @@ def _build_base_images() -> None:
     stamp.touch()
 
 
-def _build_trimtab() -> None:
-    report("building the Dockerfile")
+def _build(image: str, context: Path) -> None:
+    report(f"building {image}")
     _run_builder("buildah", "rm", "--all")  # an interrupted build leaves a container, which keeps its image in use
     _run_builder(
         "buildah",
@@ -62,18 +68,15 @@ def _build_trimtab() -> None:
         f"--build-arg=PYTHON={PYTHON_IMAGE}",
         f"--volume={_write_pip_config()}:/etc/pip.conf:ro",
         f"--volume={_ca_bundle()}:/etc/ca-bundle.crt:ro",
-        f"--tag={TRIMTAB_IMAGE}",
-        SOURCE,
+        f"--tag={image}",
+        context,
     )
 
 
 def _write_pip_config() -> Path:
-    """Write a configuration that gives pip in the build this machine's package index and trusted certificates."""
-    lines = ["[global]", "cert = /etc/ca-bundle.crt"]
-    if index_url := os.environ.get("PIP_INDEX_URL"):
-        lines.append(f"index-url = {index_url}")
+    """Write a configuration that makes pip in the build trust the same certificates as the host."""
     path = STATE / "pip.conf"
-    path.write_text("\n".join(lines) + "\n")
+    path.write_text("[global]\ncert = /etc/ca-bundle.crt\n")
     return path
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from string import Template
 
 from lab.cluster.api import KubeApi
-from lab.cluster.certificates import write_certificates
+from lab.cluster.certificates import front_proxy_flags, write_certificates
 from lab.cluster.processes import Processes
 from lab.e2e.commands import E2eError, run
 from lab.e2e.paths import CONFIG, IMAGES, LOGS, STATE
@@ -22,7 +22,7 @@ SERVICE_RANGE = "10.0.0.0/24"
 API_SERVER = "https://127.0.0.1:6443"
 KUBECONFIG = STATE / "kubeconfig.yaml"
 START_TIMEOUT_SECONDS = 180.0
-_PKI = STATE / "pki"
+PKI = STATE / "pki"
 _DNS_HOSTS = STATE / "dns"
 _CTR = ("ctr", "--namespace=k8s.io")
 
@@ -36,7 +36,7 @@ class Node:
 
     def start(self) -> None:
         """Start the cluster, and return when the node can run pods."""
-        write_certificates(_PKI)
+        write_certificates(PKI)
         _render_config(KUBECONFIG.name)
         self._start_api_server()
         self._launch("containerd", f"--config={_render_config('containerd.toml')}")
@@ -58,15 +58,16 @@ class Node:
             f"--advertise-address={NODE_IP}",
             f"--service-cluster-ip-range={SERVICE_RANGE}",
             "--authorization-mode=RBAC",
-            f"--client-ca-file={_PKI}/ca.crt",
-            f"--tls-cert-file={_PKI}/server.crt",
-            f"--tls-private-key-file={_PKI}/server.key",
+            f"--client-ca-file={PKI}/ca.crt",
+            f"--tls-cert-file={PKI}/server.crt",
+            f"--tls-private-key-file={PKI}/server.key",
             "--service-account-issuer=https://kubernetes.default.svc",
-            f"--service-account-key-file={_PKI}/service-account.pub",
-            f"--service-account-signing-key-file={_PKI}/service-account.key",
+            f"--service-account-key-file={PKI}/service-account.pub",
+            f"--service-account-signing-key-file={PKI}/service-account.key",
             "--kubelet-preferred-address-types=InternalIP",
-            f"--kubelet-client-certificate={_PKI}/admin.crt",
-            f"--kubelet-client-key={_PKI}/admin.key",
+            f"--kubelet-client-certificate={PKI}/admin.crt",
+            f"--kubelet-client-key={PKI}/admin.key",
+            *front_proxy_flags(PKI),
             "--feature-gates=SizeBasedListCostEstimate=false",  # needs a newer etcd
         )
 
@@ -76,8 +77,8 @@ class Node:
         self._launch(
             "kube-controller-manager",
             *shared_flags,
-            f"--service-account-private-key-file={_PKI}/service-account.key",
-            f"--root-ca-file={_PKI}/ca.crt",
+            f"--service-account-private-key-file={PKI}/service-account.key",
+            f"--root-ca-file={PKI}/ca.crt",
             "--flex-volume-plugin-dir=/var/lib/kubelet/volume-plugins",  # the default would be created on the host
         )
 
@@ -117,8 +118,8 @@ class Node:
 
 def connect(timeout_seconds: float = 30.0) -> KubeApi:
     """Return an administrator's API client."""
-    certificate = (_PKI / "admin.crt", _PKI / "admin.key")
-    return KubeApi(API_SERVER, ca=_PKI / "ca.crt", cert=certificate, timeout_seconds=timeout_seconds)
+    certificate = (PKI / "admin.crt", PKI / "admin.key")
+    return KubeApi(API_SERVER, ca=PKI / "ca.crt", cert=certificate, timeout_seconds=timeout_seconds)
 
 
 def publish_service_names(api: KubeApi) -> None:
@@ -126,7 +127,8 @@ def publish_service_names(api: KubeApi) -> None:
     lines = []
     for service in api.get("/api/v1/services")["items"]:
         metadata = service["metadata"]
-        lines.append(f"{service['spec']['clusterIP']} {metadata['name']}.{metadata['namespace']}.svc.cluster.local\n")
+        if address := service["spec"].get("clusterIP"):  # the metrics server's is an ExternalName
+            lines.append(f"{address} {metadata['name']}.{metadata['namespace']}.svc.cluster.local\n")
     (_DNS_HOSTS / "services").write_text("".join(lines))
 
 
@@ -145,5 +147,5 @@ def _import_image(archive: Path) -> None:
 def _render_config(name: str) -> Path:
     template = Template((CONFIG / name).read_text())
     path = STATE / name
-    path.write_text(template.substitute(config=CONFIG, pki=_PKI, node_ip=NODE_IP, api_server=API_SERVER))
+    path.write_text(template.substitute(config=CONFIG, pki=PKI, node_ip=NODE_IP, api_server=API_SERVER))
     return path

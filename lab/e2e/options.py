@@ -10,6 +10,7 @@ from pathlib import Path
 
 from lab.e2e.paths import ROOT
 
+SUITES = ("gateway", "scaling")
 INSTALLS = ("quickstart", "helm")
 OUTAGES = ("none", "controller", "prometheus", "redis", "all")
 """Redis restarts empty, so it goes down after the outages in which its stale ranking matters."""
@@ -28,9 +29,16 @@ class Scenario:
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """What to test. `revision` takes precedence over `tree`."""
+    """What to test.
+
+    Attributes:
+        scenarios: those of the gateway suite.
+        scaling: whether the scaling suite runs.
+        revision: takes precedence over `tree`.
+    """
 
     scenarios: list[Scenario]
+    scaling: bool
     tree: Path
     revision: str | None
     keep: bool
@@ -40,10 +48,11 @@ def parse_options(arguments: Sequence[str]) -> Options:
     """Parse the command line, or exit with a usage message."""
     parser = argparse.ArgumentParser(
         prog="python -m lab.e2e",
-        description="Compare Trimtab's gateway with a plain Service on a real Kubernetes node.",
+        description="On a real Kubernetes node, compare the gateway with a Service, and scale FastAPI under an HPA.",
         epilog="With --down or --event, every combination of their values runs, by default on the quick start only.",
     )
     for flag, choices, description in (
+        ("--suite", SUITES, "what to test; by default both, or only the gateway with any of the next three flags"),
         ("--install", INSTALLS, "how to install Trimtab"),
         ("--down", OUTAGES, "what is down during the event"),
         ("--event", EVENTS, "what happens under load"),
@@ -54,7 +63,12 @@ def parse_options(arguments: Sequence[str]) -> Options:
     source.add_argument("--revision", metavar="REV", help="test a revision of this repository")
     parser.add_argument("--keep", action="store_true", help="keep the cluster as it is at the end, until Ctrl-C")
     flags = parser.parse_args(arguments)
-    return Options(select_scenarios(flags.install, flags.down, flags.event), flags.source, flags.revision, flags.keep)
+    has_gateway_flags = bool(flags.install or flags.down or flags.event)
+    suites = flags.suite or (["gateway"] if has_gateway_flags else SUITES)
+    if has_gateway_flags and "gateway" not in suites:
+        parser.error("--install, --down and --event apply only to the gateway suite")
+    scenarios = select_scenarios(flags.install, flags.down, flags.event) if "gateway" in suites else []
+    return Options(scenarios, "scaling" in suites, flags.source, flags.revision, flags.keep)
 
 
 def select_scenarios(installs: Sequence[str], outages: Sequence[str], events: Sequence[str]) -> list[Scenario]:

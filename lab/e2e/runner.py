@@ -20,9 +20,11 @@ from lab.e2e.events import EVENTS
 from lab.e2e.install import INSTALLERS
 from lab.e2e.load import Load
 from lab.e2e.node import Node
-from lab.e2e.options import Scenario, parse_options
+from lab.e2e.options import Options, Scenario, parse_options
 from lab.e2e.paths import LOGS, OUTPUT, STATE
-from lab.e2e.verdict import OK, Route, Verdict, format_results
+from lab.e2e.scaling import run_scaling_suite
+from lab.e2e.verdict import OK, Results, Route, Verdict
+from trimtab import TrimtabError
 
 OUTAGES = {
     "none": (),
@@ -37,7 +39,7 @@ BASELINE_TIMEOUT_SECONDS = 4.0
 """How long to wait for the same between two scenarios, before the outage is interrupted to let the gateway recover."""
 PROBE_REQUESTS_PER_SECOND = 40
 """Enough concurrent requests that even a server in slow start gets one."""
-STEP_ERRORS = (E2eError, StartError, ApiError, requests.RequestException)
+STEP_ERRORS = (E2eError, StartError, ApiError, requests.RequestException, TrimtabError)
 
 
 class Runner:
@@ -88,12 +90,9 @@ class Runner:
         return has_used_every_server and set(load.outcomes[Route.GATEWAY]) == {OK}
 
 
-def run_scenarios(node: Node, scenarios: Sequence[Scenario]) -> Iterator[tuple[Scenario, Verdict]]:
-    """Start the node and the fleet, and yield the verdicts of all scenarios."""
-    report("starting the node")
-    node.start()
-    report("starting Prometheus, Redis and the servers")
-    cluster = Cluster()
+def run_gateway_suite(cluster: Cluster, scenarios: Sequence[Scenario]) -> Iterator[tuple[Scenario, Verdict]]:
+    """Start the fleet, and yield the verdicts of all scenarios."""
+    report("starting the simulated vLLM servers")
     cluster.deploy_fleet()
     for install, group in groupby(scenarios, key=lambda scenario: scenario.install):
         report(f"installing Trimtab: {install}")
@@ -105,26 +104,48 @@ def run_scenarios(node: Node, scenarios: Sequence[Scenario]) -> Iterator[tuple[S
                 yield scenario, verdict
 
 
+def run_suites(options: Options, results: Results) -> None:
+    """Run the selected suites. Each verdict is added to `results` at once, so that it survives a later error."""
+    report("starting Prometheus and Redis")
+    cluster = Cluster()
+    cluster.deploy_dependencies()
+    if options.scenarios:
+        for result in run_gateway_suite(cluster, options.scenarios):
+            results.gateway.append(result)
+    if options.scenarios and options.scaling:
+        _stop_gateway_suite(cluster)
+    if options.scaling:
+        for verdict in run_scaling_suite(cluster):
+            report(f"  {verdict.check}: {verdict.measured}. {verdict.failure}")
+            results.scaling.append(verdict)
+    results.is_complete = True
+
+
+def _stop_gateway_suite(cluster: Cluster) -> None:
+    """Free the node of the suite's pods, and end its last outage."""
+    cluster.scale(GATEWAY, 0)
+    cluster.stop(CONTROLLER, SERVERS)
+    cluster.kill(cluster.pods.of(GATEWAY.name))
+    cluster.start(PROMETHEUS, REDIS)
+
+
 def main() -> int:
     """Run the selected scenarios, print the table, and return the exit code."""
     if os.getppid() != 1 or not Path("/run").samefile(STATE / "run"):
         sys.exit("e2e: this module must not run outside its namespaces; use `make e2e`")
     options = parse_options(sys.argv[1:])
-    results: list[tuple[Scenario, Verdict]] = []
-    is_complete = False
+    results = Results()
     node = Node()  # its daemons run for as long as this reference lasts
     try:
-        for result in run_scenarios(node, options.scenarios):
-            results.append(result)  # noqa: PERF402 - the results so far must survive an error
-        is_complete = True
+        report("starting the node")
+        node.start()
+        run_suites(options, results)
     except STEP_ERRORS as error:
         report(f"aborted: {error}")
     except KeyboardInterrupt:
         report("interrupted")
     _save_cluster_state()
-    table = format_results(results)
-    if not is_complete:
-        table += "\nThe run ended early, so some scenarios are missing."
+    table = results.format()
     (OUTPUT / "results.txt").write_text(table + "\n")
     sys.stdout.write(f"\n{table}\n")
     sys.stdout.flush()
@@ -133,7 +154,7 @@ def main() -> int:
         report(f"keeping the cluster until Ctrl-C. Try: {OUTPUT}/inside kubectl get pods -A")
         with suppress(KeyboardInterrupt):
             signal.pause()
-    return 0 if is_complete and not any(verdict.failure for _, verdict in results) else 1
+    return 0 if results.has_passed else 1
 
 
 def _save_cluster_state() -> None:

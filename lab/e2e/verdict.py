@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
+from itertools import groupby
 from math import inf
 
 from lab.e2e.options import Scenario
@@ -35,6 +36,41 @@ class Verdict:
     gateway: str = "-"
     service: str = "-"
     failure: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ScalingVerdict:
+    """The result of one check of the scaling suite: what was measured, and why it failed, if it did."""
+
+    check: str
+    measured: str
+    failure: str = ""
+
+
+@dataclass(slots=True)
+class Results:
+    """The verdicts of a run so far."""
+
+    gateway: list[tuple[Scenario, Verdict]] = field(default_factory=list)
+    scaling: list[ScalingVerdict] = field(default_factory=list)
+    is_complete: bool = False
+
+    @property
+    def has_passed(self) -> bool:
+        """Whether every selected check ran and passed."""
+        failures = [verdict.failure for _, verdict in self.gateway] + [verdict.failure for verdict in self.scaling]
+        return self.is_complete and not any(failures)
+
+    def format(self) -> str:
+        """Format a table for each suite that ran."""
+        parts = []
+        if self.gateway:
+            parts.append(format_results(self.gateway))
+        if self.scaling:
+            parts.append(format_scaling_results(self.scaling))
+        if not self.is_complete:
+            parts.append("The run ended early, so some checks are missing.")
+        return "\n\n".join(parts)
 
 
 def judge_losses(check: str, outcomes: Mapping[Route, Counter[str]]) -> Verdict:
@@ -76,6 +112,30 @@ def judge_addition(check: str, changed_at: float, arrivals: Mapping[Route, Seque
     return Verdict(check, cells[Route.GATEWAY], cells[Route.SERVICE], failure)
 
 
+def judge_steadiness(check: str, counts: Sequence[int]) -> ScalingVerdict:
+    """Require that the replica count never changed."""
+    failure = "the fleet moved under steady load" if len(set(counts)) > 1 else ""
+    return ScalingVerdict(check, format_counts(counts), failure)
+
+
+def judge_worker(check: str, limit: int, peak_in_flight: int, outcomes: Counter[str]) -> ScalingVerdict:
+    """Require that a worker with a backlog reached the limit without exceeding it, and that all jobs succeeded."""
+    failure = _format_errors(outcomes) if peak_in_flight == limit else f"expected {limit} jobs at once"
+    return ScalingVerdict(check, f"{peak_in_flight} of {outcomes.total()} jobs at once, limit {limit}", failure)
+
+
+def judge_requests(check: str, outcomes: Counter[str]) -> ScalingVerdict:
+    """Require that no request was lost."""
+    sent = outcomes.total()
+    failure = _format_errors(outcomes) if sent else "no requests were sent"
+    return ScalingVerdict(check, f"lost {sent - outcomes[OK]} of {sent}", failure)
+
+
+def format_counts(counts: Sequence[int]) -> str:
+    """Format samples of the replica count without repetitions, as in `2 → 3 → 4 replicas`."""
+    return " → ".join(str(count) for count, _ in groupby(counts)) + " replicas"
+
+
 def format_results(results: Sequence[tuple[Scenario, Verdict]]) -> str:
     """Format a table with one row for each check, followed by the reason for each failure and the totals."""
     rows = [("INSTALL", "DOWN", "CHECK", "GATEWAY", "SERVICE", "RESULT")]
@@ -85,9 +145,21 @@ def format_results(results: Sequence[tuple[Scenario, Verdict]]) -> str:
         rows.append((scenario.install, scenario.down, verdict.check, verdict.gateway, verdict.service, result))
         if verdict.failure:
             failures.append(f"{scenario.install}, {scenario.down} down, {verdict.check}: {verdict.failure}")
+    return _format_table(rows, failures)
+
+
+def format_scaling_results(verdicts: Sequence[ScalingVerdict]) -> str:
+    """Format the scaling suite's table, followed by the reason for each failure and the totals."""
+    rows = [(verdict.check, verdict.measured, "FAIL" if verdict.failure else "pass") for verdict in verdicts]
+    failures = [f"{verdict.check}: {verdict.failure}" for verdict in verdicts if verdict.failure]
+    return _format_table([("CHECK", "MEASURED", "RESULT"), *rows], failures)
+
+
+def _format_table(rows: Sequence[Sequence[str]], failures: Sequence[str]) -> str:
+    checks = len(rows) - 1  # without the heading
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
-    totals = f"{len(results) - len(failures)} passed, {len(failures)} failed"
+    totals = f"{checks - len(failures)} passed, {len(failures)} failed"
     return "\n".join([*lines, "", *failures, totals])
 
 

@@ -2,6 +2,8 @@
 
 from itertools import product
 
+import pytest
+
 from lab.e2e import events, install, options, runner
 from lab.e2e.options import DISRUPTIONS, OUTAGES, Scenario, parse_options
 
@@ -32,6 +34,27 @@ def test_flags_select_combinations_outside_the_default_run_once_and_in_a_fixed_o
         Scenario("helm", "none", "readiness"),
         Scenario("helm", "redis", "readiness"),
     ]
+
+
+@pytest.mark.parametrize(
+    ("command_line", "has_gateway", "has_scaling"),
+    [
+        ("", True, True),
+        ("--suite gateway", True, False),
+        ("--suite scaling", False, True),
+        ("--event rollout", True, False),
+        ("--suite gateway scaling --event rollout", True, True),
+    ],
+)
+def test_both_suites_run_unless_a_flag_selects_one(command_line, has_gateway, has_scaling):
+    selected = parse_options(command_line.split())
+    assert (bool(selected.scenarios), selected.scaling) == (has_gateway, has_scaling)
+
+
+def test_a_gateway_flag_without_the_gateway_suite_is_rejected(capsys):
+    with pytest.raises(SystemExit):
+        select("--suite scaling --down redis")
+    assert "apply only to the gateway suite" in capsys.readouterr().err
 
 
 def test_every_choice_on_the_command_line_is_implemented():
