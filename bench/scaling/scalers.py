@@ -144,7 +144,8 @@ class Trimtab:
         assert past.arrivals is not None
         minutes = tuple((at - now, rate) for at, rate in past.arrivals.rate_history)
         known = ReplicasState(
-            capacity=replace(past.capacity, at=0.0, recent=()),
+            capacity=replace(past.capacity, at=0.0, recent=(), violated_at=past.capacity.ceiling and 0.0),
+            load=past.load and replace(past.load, at=0.0),
             arrivals=ArrivalsState(0.0, rate_history=minutes, rates_valid_at=self._policy.spec.signals.window),
         )
         self._state = replace(self._state, replicas=known)

@@ -37,6 +37,12 @@ def leaves(document, path=""):
     return {found: value for name, part in document.items() for found, value in leaves(part, f"{path}.{name}").items()}
 
 
+def unmigrated_leaves(state):
+    """Return the values of a stored state, without the learned capacity, which is converted to another form."""
+    migrated = (".memory.replicas.target", ".memory.replicas.hit_rate.learned")
+    return {path: value for path, value in leaves(state).items() if not path.startswith(migrated)}
+
+
 def tick_without_metrics(policies, redis_url, clock):
     """Run one tick of a new controller that reaches neither Prometheus nor Kubernetes."""
     flags = {

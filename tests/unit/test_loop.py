@@ -308,7 +308,7 @@ class Recalls:
         self.begun.append(policy.key)
         hour = tuple((AT - 60.0 * n, 5.0) for n in range(60, 0, -1))
         self.found = ReplicasState(
-            capacity=CapacityState(AT, safe_throughput=7.0), arrivals=ArrivalsState(AT, rate_history=hour)
+            capacity=CapacityState(AT, capacity=7.0, proven=7.0), arrivals=ArrivalsState(AT, rate_history=hour)
         )
 
     def take(self, _policy):
@@ -322,7 +322,7 @@ def test_policy_without_learned_state_is_warm_started_from_history():
     for _ in range(3):
         turn.tick(policy)
     learned = turn.loop.states[policy.key].replicas
-    assert learned.capacity.safe_throughput == 7.0
+    assert learned.capacity.capacity == 7.0
     assert len(learned.arrivals.rate_history) == 60
     assert recalls.begun == [policy.key]
 

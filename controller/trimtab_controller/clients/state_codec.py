@@ -6,6 +6,7 @@ The format follows from the dataclasses in `model/state.py`.
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from types import MappingProxyType
 from typing import Any, ClassVar, Literal
@@ -55,13 +56,45 @@ def decode_state(text: str, policy: str, at: float) -> PolicyState | None:
     """Parse a stored state; return None if it is invalid, of another version or policy, or newer than `at`."""
     try:
         document = _DOCUMENT.validate_json(text)
-    except ValidationError as error:
+    except ValidationError:
         try:
-            document = _DOCUMENT.validate_json(_drop_invalid_scaling_state(text, error))
+            document = _decode_other_release(text)
         except (ValueError, KeyError):  # a ValidationError is a ValueError
             return None
     state = document.memory
     return state if document.policy == policy and state.at is not None and state.at <= at else None
+
+
+def _decode_other_release(text: str) -> StateDocument:
+    """Parse a document after migrating its scaling state, and resetting the parts of that which are still invalid."""
+    raw = from_json(text)
+    with suppress(TypeError, KeyError, AttributeError, ArithmeticError):  # validation rejects what is left
+        _migrate_capacity(raw["memory"]["replicas"])
+    text = json.dumps(raw)
+    try:
+        return _DOCUMENT.validate_json(text)
+    except ValidationError as error:
+        return _DOCUMENT.validate_json(_drop_invalid_scaling_state(text, error))
+
+
+def _migrate_capacity(replicas: dict[str, Any]) -> None:
+    """Convert the capacity of releases up to 0.4 from output tokens to requests, which become the reference."""
+    (replicas.get("hit_rate") or {}).pop("learned", None)
+    old = replicas.pop("target", None)
+    if not old or not old["held"]:
+        return
+    capacity = min(old["held"], old["cliff"] or old["held"]) / old["length"]
+    is_measured = old.get("has_saturated", False)
+    replicas["load"] = {"at": old["at"], "usual_errors": old.get("errors", 0.0)}
+    replicas["capacity"] = {
+        "at": old["at"],
+        "capacity": capacity,
+        "proven": capacity,
+        "highest_served": capacity,
+        "ceiling": capacity if is_measured else None,
+        "violated_at": old["at"] if is_measured else None,
+        "revision": old.get("revision"),
+    }
 
 
 def _drop_invalid_scaling_state(text: str, error: ValidationError) -> str:

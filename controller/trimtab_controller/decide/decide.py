@@ -12,6 +12,7 @@ from typing import Any
 
 from trimtab_controller.decide.concurrency import controller as concurrency
 from trimtab_controller.decide.instances import build_members
+from trimtab_controller.decide.low_priority_exclusion import without_low_priority
 from trimtab_controller.decide.replicas import scale_to_zero
 from trimtab_controller.decide.routing import controller as routing
 from trimtab_controller.decide.routing.gateway import amend_outdated_settings, gateway_settings
@@ -62,7 +63,7 @@ def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) ->
         level=view.level,
     )
     states = {}
-    demand_view = view.without_low_priority()
+    demand_view = without_low_priority(view)
     for name, controller in CONTROLLERS.items():
         # Routing compares the servers with each other, under all of their load.
         own_view = view if name == "routing" else demand_view

@@ -2,13 +2,32 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from zlib import crc32
+
 from trimtab_controller.decide.instances import Member
+from trimtab_controller.model.replicas_state import ArrivalsState
 from trimtab_controller.model.sample import Signal, fresh_value
+from trimtab_controller.policy.schema import Spec
 
 QUEUE_SMOOTHING_SECONDS = 60.0
 """The time constant of a queue's mean length: a usual rate window."""
 NO_DATA = -1.0
 """The stored counter of an instance without data. When it reports again, its growth is not counted as one burst."""
+
+
+def signal_source(spec: Spec, *signals: Signal) -> int:
+    """Return a checksum of the policy fields that determine these signals. Values are comparable while it stays."""
+    section = spec.signals
+    queries = [(signal in section.model_fields_set, getattr(section, signal)) for signal in signals]
+    series = (section.prometheus, section.preset, spec.instances.key, sorted(spec.instances.selector.items()))
+    return crc32(ascii((queries, series, spec.follows_demand)).encode())
+
+
+def with_current_source(spec: Spec, state: ArrivalsState) -> ArrivalsState:
+    """Drop the counters that another query has produced, whose difference from the new ones would be a burst."""
+    source = signal_source(spec, Signal.ARRIVED, Signal.QUEUE)
+    return state if state.source == source else replace(state, source=source, counters={}, totals=())
 
 
 def instance_arrivals(member: Member, previous: float | None, elapsed_seconds: float) -> tuple[float, float] | None:

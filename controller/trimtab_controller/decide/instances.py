@@ -13,7 +13,7 @@ from operator import attrgetter
 from statistics import median_high, median_low
 from typing import NamedTuple
 
-from trimtab_controller.model.sample import Fresh, Sample, Signal, fresh_values
+from trimtab_controller.model.sample import IDLE, Fresh, Sample, Signal, fresh_values
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
 from trimtab_controller.model.state import InstanceState, PolicyState
 from trimtab_controller.policy.base import Slo
@@ -161,11 +161,11 @@ def _signal_gaps(
 ) -> frozenset[Signal]:
     """Return the signals that an instance has reported before but that are not fresh now.
 
-    Per-request signals do not count while its request rate is zero.
+    Per-request signals do not count while its request rate is zero, and neither does an empty histogram.
     """
     if known <= fresh:
         return NONE
-    missing = known.intersection(signals).difference(fresh)
+    missing = frozenset(signal for signal in known.intersection(signals) - fresh if signals[signal] != IDLE)
     rate = signals.get(_RATE)
     return missing - PER_REQUEST_SIGNALS if isinstance(rate, Fresh) and rate.value <= 0.0 else missing
 

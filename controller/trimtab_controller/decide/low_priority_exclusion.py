@@ -6,12 +6,15 @@ requests, and the SLO violations that the job causes are left out.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
+from math import ceil
 
-from trimtab_controller.decide.admission import AdmissionView, AdmissionWindow
+from trimtab_controller.decide.admission import AdmissionView, AdmissionWindow, add_to_service_level
 from trimtab_controller.decide.instances import Member, instance_metrics
-from trimtab_controller.decide.low_priority import MIN_ADMITTED_SHARE, LowPriorityView, SpareCapacity
+from trimtab_controller.decide.low_priority import LowPriorityView
+from trimtab_controller.decide.slo import measure_service_level
+from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.sample import Fresh, Sample, Signal, Stale
 from trimtab_controller.policy.schema import Spec
 
@@ -24,57 +27,62 @@ SLOT_SIGNALS = (Signal.IN_FLIGHT, Signal.QUEUE, Signal.TOKENS, Signal.UTILISATIO
 """The signals that grow with the requests in flight. Each running request gets one token per step."""
 
 
-def exclude_from_metrics(
-    spec: Spec, fleet: Sequence[Member], low_priority: LowPriorityView, latency: float | None
-) -> tuple[Member, ...]:
-    """Return the members with the metrics that they would have without low-priority requests.
-
-    Args:
-        latency: the fleet's measured latency, on the scale of `slo.latency`.
-    """
-    latency_factor = 1.0 - low_priority.work_share
-    # A job that has just started shows in a latency quantile before it has a substantial share of the window.
-    if latency and (low_priority.is_substantial or low_priority.has_spare_capacity):
-        latency_factor = min(latency_factor, MAX_LATENCY_SLO_SHARE * spec.slo.latency / latency)
-    factors = {
-        Signal.RATE: 1.0 - low_priority.finished_share,
-        **dict.fromkeys(SLOT_SIGNALS, 1.0 - low_priority.slot_share),
-        **dict.fromkeys(LATENCY_SIGNALS, latency_factor),
-    }
-    return tuple(_scale_metrics(spec, member, factors) for member in fleet)
-
-
-def exclude_from_admission(admission: AdmissionView | None, low_priority: LowPriorityView) -> AdmissionView | None:
-    """Return the gateways' figures without the violations that a batch job causes.
-
-    The job would fill another replica too, so that replica would not end them.
-    """
-    if admission is None:
-        return None
-    if not low_priority.has_spare_capacity and not _explains_violations(low_priority, admission):
-        # A full replica admits more once the job's remaining requests have finished.
-        free_share = 1.0 - low_priority.latest_slot_share
-        saturated_rps = admission.saturated_rps
-        return replace(admission, saturated_rps=saturated_rps / free_share if saturated_rps and free_share else None)
+def without_low_priority(view: ServiceView) -> ServiceView:
+    """Return the view with the load and latency that the service would have without low-priority requests."""
+    low_priority = view.low_priority
+    if low_priority is None:
+        return view
+    spec = view.policy.spec
+    factors = _signal_factors(view, low_priority)
+    fleet = tuple(_scale_metrics(spec, member, factors) for member in view.fleet)
+    serving = tuple(member for member in fleet if member.seen is not None and member.seen.serving)
+    quantiles = {signal: factors[signal] * seconds for signal, seconds in view.service.fleet_quantiles.items()}
+    service = replace(view.service, fleet_quantiles=quantiles)
+    admission = view.admission and _exclude_from_admission(view.admission, low_priority)
+    level = measure_service_level(spec, service, serving, view.suspects)
     return replace(
-        admission,
-        recent=_without_violations(admission.recent),
-        warm=_without_violations(admission.warm),
-        latest=_without_violations(admission.latest),
-        saturated_rps=None,
+        view,
+        service=service,
+        fleet=fleet,
+        serving=serving,
+        admission=admission,
+        level=add_to_service_level(level, spec.slo, service, admission),
+        counted_arrivals=low_priority.arrivals,
     )
 
 
-def _explains_violations(low_priority: LowPriorityView, admission: AdmissionView) -> bool:
-    """Return whether the slots that a job has held would have served the refused and late requests.
+def _signal_factors(view: ServiceView, low_priority: LowPriorityView) -> dict[Signal, float]:
+    """Return the other requests' part of each signal."""
+    latency_factor = 1.0 - low_priority.work_share
+    if view.level.latency and low_priority.is_substantial:
+        latency_factor = min(latency_factor, MAX_LATENCY_SLO_SHARE * view.policy.spec.slo.latency / view.level.latency)
+    return {
+        Signal.RATE: 1.0 - low_priority.finished_share,
+        Signal.PREFILL_TOKENS: 1.0 - low_priority.prefill_share,
+        **dict.fromkeys(SLOT_SIGNALS, 1.0 - low_priority.slot_share),
+        **dict.fromkeys(LATENCY_SIGNALS, latency_factor),
+    }
 
-    Its running requests are not interrupted, so even a rise that fits the fleet meets refusals until they finish.
+
+def _exclude_from_admission(admission: AdmissionView, low_priority: LowPriorityView) -> AdmissionView:
+    """Return the gateways' figures as if a job's slots had served the other requests.
+
+    The job would fill another replica too, so that replica would not end the violations that it causes.
     """
-    latest = admission.latest
-    admits_most = latest.admitted >= MIN_ADMITTED_SHARE * latest.arrived
-    may_fit = admits_most and low_priority.spare_capacity is not SpareCapacity.EXHAUSTED
-    violation_ratio = max(admission.warm.violation_ratio, latest.violation_ratio)
-    return low_priority.is_substantial and may_fit and violation_ratio <= low_priority.held_slot_share
+    violation_ratio = max(admission.warm.violation_ratio, admission.latest.violation_ratio)
+    if low_priority.is_substantial and violation_ratio <= low_priority.latest_slot_share:
+        return replace(
+            admission,
+            recent=_without_violations(admission.recent),
+            warm=_without_violations(admission.warm),
+            saturated_rps=None,
+        )
+    free_share = 1.0 - low_priority.latest_slot_share
+    return replace(
+        admission,
+        warm=replace(admission.warm, replicas=ceil(free_share * admission.warm.replicas)),
+        saturated_rps=admission.saturated_rps / free_share if admission.saturated_rps and free_share else None,
+    )
 
 
 def _scale_metrics(spec: Spec, member: Member, factors: Mapping[Signal, float]) -> Member:

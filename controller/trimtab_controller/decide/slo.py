@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from math import fsum
 
 from trimtab_controller.decide.instances import Member
@@ -16,7 +17,7 @@ from trimtab_controller.model.objective import (
 )
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.sample import Absent, Signal, last_value
+from trimtab_controller.model.sample import IDLE, Absent, Signal, last_value
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot, Unknown
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.assumed_slo import narrow_assumed_targets
@@ -34,8 +35,8 @@ def measure_service_level(
 ) -> ServiceLevel:
     """Return the fleet's latency and error ratio against the SLO, from fresh samples only.
 
-    A fleet's quantile cannot be computed from its instances' quantiles. Their mean, weighted by request rate, is close
-    enough for control.
+    The latency comes from the sum of the instances' histograms. Where there is none, or some instances must be left
+    out, the mean of their quantiles stands in for it, weighted by request rate.
 
     Args:
         suspects: outlier instances. They are left out, because routing deals with them and a lower limit would not.
@@ -49,12 +50,23 @@ def measure_service_level(
     latency = _rate_weighted_mean((m.facts.quantile, m.facts.rate) for m in healthy)
     errors = _rate_weighted_mean((m.facts.errors, m.facts.rate) for m in healthy)
     objectives = _build_objectives(spec, healthy, latency, errors)
+    is_whole_fleet = len(healthy) == sum(instance.serving for instance in service.instances)
+    if service.fleet_quantiles and is_whole_fleet and latency is not None:
+        objectives = tuple(_with_fleet_quantile(objective, service) for objective in objectives)
+        latencies = (o.measured * (slo.latency / o.target) for o in objectives if o.name != ERRORS and o.measured)
+        latency = max(latencies, default=latency)
     slow = failing = None
     if latency is not None and latency > slo.latency:
         slow = _token_violation(spec, objectives, healthy) if slo.tokens else latency_violation(slo, latency)
     if errors is not None and errors > slo.errors:
         failing = Code.ErrorsExceeded(errors=errors, slo=slo.errors)
     return ServiceLevel(latency, errors, slow, failing, missing, objectives=objectives)
+
+
+def _with_fleet_quantile(objective: Objective, service: ServiceSnapshot) -> Objective:
+    """Return a measured objective with its value from the sum of the fleet's histograms, if there is one."""
+    quantile = service.fleet_quantiles.get(SIGNALS_BY_OBJECTIVE[objective.name][0])
+    return objective if quantile is None or objective.measured is None else replace(objective, measured=quantile)
 
 
 def latency_targets(spec: Spec) -> dict[str, float]:
@@ -193,7 +205,7 @@ def _why_not_reported(signals: Sequence[Signal], instances: Iterable[Instance]) 
             busy = True
             for signal in signals:
                 sample = instance.signals.get(signal)
-                if isinstance(sample, Absent):
+                if isinstance(sample, Absent) and sample != IDLE:
                     why.setdefault(signal, sample.reason)
                 elif sample is not None:
                     return ""
@@ -215,7 +227,7 @@ def _describe_missing_data(service: ServiceSnapshot, serving: Sequence[Member]) 
         yield "no serving instance is known"
     if isinstance(service.queue, Unknown):
         yield f"queue: {service.queue.reason}"
-    without_latency = [m.name for m in serving if m.facts.quantile is None and m.facts.rate != 0.0]
+    without_latency = [m.name for m in serving if m.facts.quantile is None and not _has_no_observation(m)]
     if without_latency:
         yield f"no fresh response time from {list_instances(without_latency)}"
     if service.metrics_problem is not None:
@@ -226,6 +238,11 @@ def _describe_missing_data(service: ServiceSnapshot, serving: Sequence[Member]) 
             if signal is not Signal.LATENCY or m.facts.quantile is not None:
                 gaps.setdefault(signal, []).append(m.name)
     yield from (f"no fresh {signal} from {list_instances(gaps[signal])}" for signal in sorted(gaps))
+
+
+def _has_no_observation(member: Member) -> bool:
+    """Return whether a fresh scrape shows that an instance had no request to time."""
+    return member.facts.rate == 0.0 or (member.seen is not None and IDLE in member.seen.signals.values())
 
 
 def _rate_weighted_mean(pairs: Iterable[tuple[float | None, float | None]]) -> float | None:

@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from trimtab_controller.decide.admission import AdmissionView, add_to_service_level, measure_admission
 from trimtab_controller.decide.instances import Member, build_members, learn_capacities
 from trimtab_controller.decide.low_priority import LowPriorityView, measure_low_priority, track_priority_mix
-from trimtab_controller.decide.low_priority_exclusion import exclude_from_admission, exclude_from_metrics
 from trimtab_controller.decide.outliers import find_faults
 from trimtab_controller.decide.slo import adapt_assumed_slo, measure_service_level
 from trimtab_controller.decide.token_speed import learn_speeds, measure_slowdowns
@@ -39,6 +38,7 @@ class ServiceView:
         admission: the gateways' figures; None without `admission`, or if they are unreadable.
         priority_mix: what to remember about the requests' priorities for the next tick.
         low_priority: the part of low-priority requests in the servers' metrics; None if there have been none lately.
+        counted_arrivals: the requests since the last tick, if the servers' counters include some that are not demand.
     """
 
     policy: LoadPolicy
@@ -58,6 +58,7 @@ class ServiceView:
     admission: AdmissionView | None = None
     priority_mix: LowPriorityState | None = None
     low_priority: LowPriorityView | None = None
+    counted_arrivals: float | None = None
 
     @property
     def now(self) -> float:
@@ -88,29 +89,6 @@ class ServiceView:
     def has_batch_load(self) -> bool:
         """Return whether low-priority requests shape the servers' metrics, so that nothing may be tuned on them."""
         return self.low_priority is not None and self.low_priority.is_substantial
-
-    @property
-    def is_rising_beside_batch_load(self) -> bool:
-        """Return whether the load rises while low-priority requests hide its effect on the servers' metrics."""
-        return self.low_priority is not None and self.has_batch_load and self.low_priority.is_load_rising
-
-    @property
-    def is_displacing_batch_load(self) -> bool:
-        """Return whether such a rise uses up the spare capacity, so that the servers' metrics understate the load."""
-        has_spare_capacity = self.low_priority is not None and self.low_priority.has_spare_capacity
-        return self.is_rising_beside_batch_load and not has_spare_capacity
-
-    def without_low_priority(self) -> ServiceView:
-        """Return the view with the load and latency that the service would have without low-priority requests."""
-        if self.low_priority is None:
-            return self
-        spec = self.policy.spec
-        fleet = exclude_from_metrics(spec, self.fleet, self.low_priority, self.level.latency)
-        serving = tuple(m for m in fleet if m.seen is not None and m.seen.serving)
-        admission = exclude_from_admission(self.admission, self.low_priority)
-        level = measure_service_level(spec, self.service, serving, self.suspects)
-        level = add_to_service_level(level, spec.slo, self.service, admission)
-        return replace(self, fleet=fleet, serving=serving, admission=admission, level=level)
 
     def without_canaries(self) -> ServiceView:
         """Return the view of the scaled workload alone, without other workloads behind the same Service."""

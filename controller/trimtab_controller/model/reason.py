@@ -28,11 +28,10 @@ class Code(Enum):
         "{rate:.3g}/s arriving, {expected:.3g}/s with the forecast and {waiting:.0f} waiting; "
         "one replica serves {serves:.3g}/s at its target: {needed} needed"
     )
+    StandingQueue = "{waiting:.0f} requests wait in {replicas} replicas, which have had a queue for {seconds:.0f} s"
     RecentDemand = "{replicas} were needed, or nearly, within the last {minutes:.0f} minutes"
     LowPriorityExcluded = "low-priority requests, {share:.0%} of the servers' work, are not counted"
-    ServedBesideBatch = "at most {replicas}, judging by what the replicas have served beside low-priority requests"
     RollingOut = "keeping {replicas} replicas until the rollout has ended"
-    HitRateFell = "the cache hit rate has fallen from {learned:.0%} to {current:.0%}, so a replica serves less"
     ColdStartRequests = "{replicas} replicas can take all requests of the cold start at once"
     NewLoad = "at most {replicas} until the servers' metrics show the effect of the new load"
     WorkDue = "{requests} deferred requests are due within {hours:.2g} h: {replicas} replicas meet the deadline"
@@ -123,6 +122,10 @@ class Code(Enum):
     LoadNeeds = "the load needs {replicas} replicas"
     GradualScaleIn = "the cache hit rate is {hit_rate:.0%}, so replicas are removed gradually: {replicas} stay for now"
     OneSlowInstance = "more replicas will not help: only {instance} is over the SLO"
+    ReplicasDoNotHelp = (
+        "more replicas do not help: the SLO is missed without a queue, at {share:.0%} of a replica's earlier capacity; "
+        "look for long prompts or a slow dependency, or relax the SLO"
+    )
     NotBelowHalf = "not below half of {per_instance} x {ready} ready instances"
     DefaultCeiling = "the adaptive limit is at its default ceiling, {limit}; set concurrency.max to choose another"
     SlowWhileIdle = "more replicas will not help: they are slow at utilisation {utilisation:.0%}"
@@ -176,6 +179,10 @@ class Code(Enum):
     Refused = "{message}"
     Failed = "{error}"
     Bug = "a bug in Trimtab: {error}"
+
+    # No longer given. Journals of earlier releases have them.
+    ServedBesideBatch = "at most {replicas}, judging by what the replicas have served beside low-priority requests"
+    HitRateFell = "the cache hit rate has fallen from {learned:.0%} to {current:.0%}, so a replica serves less"
 
     def __call__(self, **values: float | str) -> Reason:
         """Create a reason with this code and the values for its template."""

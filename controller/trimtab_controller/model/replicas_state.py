@@ -1,10 +1,14 @@
-"""The scaling controller's state. Losing it costs time, but never a replica. Times are in seconds since the epoch."""
+"""The scaling controller's state. Losing it costs time, but never a replica. Times are in seconds since the epoch.
+
+Work is stored in reference requests per second. `LoadState.request_cost` converts requests to that unit.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from typing import Annotated
 
+from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.snapshot import AdmissionCounters
 from trimtab_controller.model.stored_name import stored_as
 
@@ -17,10 +21,11 @@ class ArrivalsState:
         at: the last tick with data.
         counters: each instance's arrivals counter; -1 while it has no data.
         total: the arrivals of all instances.
-        totals: (time, total) over the last two minutes, oldest first.
-        rate_history: (time, requests/s) once a minute for the last three hours, oldest first.
+        totals: (time, total) over the time that the arrival rate covers, oldest first.
+        rate_history: (time, arriving work) once a minute for the last three hours, oldest first.
         rates_valid_at: when rates cover their whole window again after a gap.
         due_starts: the deferred jobs that had been started, which do not count as arrivals.
+        source: identifies the query that produced `counters`.
     """
 
     at: float
@@ -30,6 +35,7 @@ class ArrivalsState:
     rate_history: Annotated[tuple[tuple[float, float], ...], stored_as("minutes")] = ()
     rates_valid_at: Annotated[float, stored_as("full_at")] = 0.0
     due_starts: int | None = None
+    source: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,36 +109,73 @@ class LowPriorityState:
 
 
 @dataclass(frozen=True, slots=True)
-class CapacityState:
-    """What is known about one replica's throughput: output tokens/s, or requests/s without token metrics.
+class LoadState:
+    """The load on one replica, as moving averages over enough requests.
 
     Args:
         at: the last update.
-        itl_regression: no longer updated or used. The states of releases up to 0.3 have it.
-        tokens_per_request: the mean output length; 1 where requests are counted.
-        safe_throughput: the throughput that is believed to meet the SLO, raised by probing.
-        typical_throughput: the mean throughput over hours.
-        throughput_ceiling: the limit learned from SLO violations; None if there was none.
-        recent: the sliding-window maximum of the throughput, as (time, throughput) pairs.
-        errors: the mean error ratio over hours. Only errors above it indicate overload.
-        violated_at: when the SLO was last violated.
-        has_saturated: whether a replica was seen to saturate at the ceiling. Releases up to 0.3 set one without that.
-        revision: the pod template for which this was learned; None if it is unknown.
-        shared_throughput: the most that was served beside a batch job, whose latency says nothing about it. It fades.
+        source: identifies the queries that measure the tokens.
+        samples: how many ticks the averages include.
+        served_rps: the successful requests per second.
+        in_flight: the requests in flight; 0 if they are unknown.
+        tokens_per_request: by signal, the output tokens and the weighted uncached input tokens.
+        request_cost: the work of a request, in reference requests. Those are the first ones that were measured.
+        slo_ratio: the worst latency as a multiple of its target.
+        queued_share: the share of the replicas in which a request waits.
+        usual_errors: the error ratio over hours. Only errors above it can be refusals.
     """
 
     at: float
-    itl_regression: Annotated[tuple[float, float, float, float, float], stored_as("line")] = (0.0, 0.0, 0.0, 0.0, 0.0)
-    tokens_per_request: Annotated[float, stored_as("length")] = 1.0
-    safe_throughput: Annotated[float, stored_as("held")] = 0.0
-    typical_throughput: Annotated[float, stored_as("usual")] = 0.0
-    throughput_ceiling: Annotated[float | None, stored_as("cliff")] = None
+    source: int = 0
+    samples: int = 0
+    served_rps: float = 0.0
+    in_flight: float = 0.0
+    tokens_per_request: dict[Signal, float] = field(default_factory=dict)
+    request_cost: float = 1.0
+    slo_ratio: float = 0.0
+    queued_share: float = 0.0
+    usual_errors: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class CapacityState:
+    """What is known about the work that one replica sustains within the SLO.
+
+    Args:
+        at: the last update.
+        capacity: the current estimate.
+        proven: the estimate in the last hour within the SLO, or the throughput under a standing queue if that is lower.
+        sustained: the mean throughput over one startup time.
+        usual_in_flight: the mean requests in flight of a replica that meets the SLO near its capacity.
+        recent: the sliding-window maximum of the throughput, as (time, throughput) pairs.
+        ceiling: the limit for probing that the last overload has set; None if there was none.
+        highest_served: the highest throughput within the SLO. Beyond it, the estimate is extrapolated.
+        violated_at: when the fleet was last overloaded.
+        revision: the pod template for which this was learned; None if it is unknown.
+    """
+
+    at: float
+    capacity: float
+    proven: float
+    sustained: float = 0.0
+    usual_in_flight: float = 0.0
     recent: tuple[tuple[float, float], ...] = ()
-    errors: float = 0.0
-    violated_at: Annotated[float, stored_as("broken_at")] = 0.0
-    has_saturated: bool = False
+    ceiling: float | None = None
+    violated_at: float | None = None
     revision: str | None = None
-    shared_throughput: float = 0.0
+    highest_served: float = 0.0
+
+    def scaled(self, factor: float) -> CapacityState:
+        """Return the estimate in a unit of work that is `factor` times smaller."""
+        return replace(
+            self,
+            capacity=factor * self.capacity,
+            proven=factor * self.proven,
+            sustained=factor * self.sustained,
+            highest_served=factor * self.highest_served,
+            recent=(),
+            ceiling=self.ceiling and factor * self.ceiling,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,14 +185,12 @@ class HitRateState:
     Args:
         at: when the hit rate was last measured.
         current: its mean over a few minutes.
-        learned: the hit rate at which the capacity of a replica was learned.
         replicas: the replicas that had a cache in the last tick.
         scaled_in_at: when that number last fell.
     """
 
     at: float
     current: float
-    learned: float
     replicas: int = 0
     scaled_in_at: float | None = None
 
@@ -200,11 +241,11 @@ class Reserve:
         window_seconds: how long a peak keeps its replicas.
         headroom: the factor by which the capacity exceeds that peak.
         missed_share: the share of the requests that would have found too few replicas without this reserve.
-        burst_factor: the headroom that an autoscaler with a five-minute window needs, surges included.
+        burst_factor: the headroom that an autoscaler with the shortest window needs, surges included.
     """
 
     at: float = 0.0
-    window_seconds: float = 300.0
+    window_seconds: float = 480.0
     headroom: float = 1.0
     missed_share: float = 0.0
     burst_factor: float = 1.0
@@ -212,7 +253,7 @@ class Reserve:
 
 @dataclass(frozen=True, slots=True)
 class RecentDemandState:
-    """The five-minute maximum of the arrival rate, the reserve, and the replicas that are kept for both.
+    """The recent maximum of the arriving work, the reserve, and the replicas that are kept for both.
 
     Args:
         raised_at: when those replicas last became more than the workload had.
@@ -270,7 +311,9 @@ class ReplicasState:
             server, so that a failed write or a dry run starts no cooldown.
         zero_since: since when the workload has had 0 replicas.
         arrivals: None before the first data.
-        capacity: None before the first request.
+        desired_replicas: the last value of `trimtab_desired_replicas`.
+        queue_since: since when most servers have had a queue.
+        load: None before the first request; likewise `capacity`.
         recent_demand: the stabilization window.
         warm_ups: the newest pod startups, oldest first.
         idle: None while the service is in use.
@@ -294,7 +337,10 @@ class ReplicasState:
     max_changed_at: float | None = None
     zero_since: float | None = None
     arrivals: ArrivalsState | None = None
-    capacity: Annotated[CapacityState | None, stored_as("target")] = None
+    desired_replicas: int | None = None
+    queue_since: float | None = None
+    load: LoadState | None = None
+    capacity: CapacityState | None = None
     recent_demand: Annotated[RecentDemandState, stored_as("needed")] = field(default_factory=RecentDemandState)
     warm_ups: tuple[PodStartup, ...] = ()
     idle: IdleState | None = None
@@ -309,6 +355,11 @@ class ReplicasState:
     admission: AdmissionState | None = None
     low_priority: LowPriorityState | None = None
 
+    @property
+    def request_cost(self) -> float:
+        """Return the work of one request."""
+        return 1.0 if self.load is None else self.load.request_cost
+
 
 def seeded_from_history(past: ReplicasState, now: ReplicasState) -> ReplicasState:
     """Return the current state with the capacity and the earlier arrival rates that a warm start has found.
@@ -317,10 +368,10 @@ def seeded_from_history(past: ReplicasState, now: ReplicasState) -> ReplicasStat
     """
     if now.admission is not None and now.admission.counters.low_priority_admitted:
         return now
+    factor = now.request_cost / past.request_cost
     arrivals = now.arrivals or past.arrivals
     if arrivals is not None and past.arrivals is not None:
         first = min((at for at, _ in arrivals.rate_history), default=arrivals.at)
-        arrivals = replace(
-            arrivals, rate_history=(*(m for m in past.arrivals.rate_history if m[0] < first), *arrivals.rate_history)
-        )
-    return replace(now, capacity=past.capacity, arrivals=arrivals)
+        earlier = ((at, factor * work) for at, work in past.arrivals.rate_history if at < first)
+        arrivals = replace(arrivals, rate_history=(*earlier, *arrivals.rate_history))
+    return replace(now, capacity=past.capacity and past.capacity.scaled(factor), arrivals=arrivals)

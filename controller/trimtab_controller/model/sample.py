@@ -98,6 +98,8 @@ class Invalid:
 
 
 Sample = Fresh | Stale | Absent | Invalid
+IDLE = Absent("idle: no requests in the window")
+"""A freshly scraped histogram without an observation. Unlike any other absence, it is not missing data."""
 
 
 class Samples(Mapping[Signal, Sample]):

@@ -11,6 +11,7 @@ from sys import intern
 from typing import NamedTuple, TypeGuard, cast
 
 from trimtab_controller.model.sample import (
+    IDLE,
     MAX_SAMPLE_VALUE,
     MIN_SAMPLE_VALUE,
     Absent,
@@ -256,7 +257,7 @@ def _classify_instance(
     rate = samples.get(Signal.RATE)
     if isinstance(rate, Fresh):
         for signal in _idle_signals(metrics, name, rate.value) & samples.keys():
-            samples[signal] = Absent("idle: no requests in the window")
+            samples[signal] = IDLE
     return samples
 
 

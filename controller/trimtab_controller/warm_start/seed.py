@@ -62,6 +62,7 @@ def seed_state(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
     prefill = prefill_token_rates(past)
     reads_prefill = Signal.PREFILL_TOKENS in policy.spec.measured_signals  # the unit must be that of live traffic
     memory = PolicyState()
+    request_costs = {}
     for minute, ready in enumerate(history.ready):
         if not ready or not history.seen[minute]:
             continue
@@ -76,13 +77,15 @@ def seed_state(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
         instance = Instance("replica", "replica", signals, True, "replica", optional_signals=optional)
         at = float(past.begins + MINUTE * minute)
         _, memory = decide(policy, ServiceSnapshot(policy.key, at, (instance,)), memory)
+        request_costs[minute] = memory.replicas.request_cost
     learned = memory.replicas
     if learned.capacity is None or memory.at is None:
         return None
     first = max(0, len(history) - round(HISTORY_SECONDS / MINUTE))
     rate_history = tuple(
-        (float(history.begins + MINUTE * minute), load)
+        (float(history.begins + MINUTE * minute), load * request_costs.get(minute, learned.request_cost))
         for minute, load in enumerate(history.load[first:], first)
         if not isnan(load)
     )
-    return ReplicasState(arrivals=ArrivalsState(memory.at, rate_history=rate_history), capacity=learned.capacity)
+    arrivals = ArrivalsState(memory.at, rate_history=rate_history)
+    return ReplicasState(arrivals=arrivals, load=learned.load, capacity=learned.capacity)

@@ -281,8 +281,8 @@ def test_policy_is_warm_started_from_its_history(url):
         recall.begin(policy)  # as each tick does until something is known
     assert log.lines.get(timeout=PATIENCE_SECONDS)[0] == "past read"
     state = recall.take(policy.key)
-    assert state.capacity.has_saturated
-    assert 0.5 * SERVES < min(state.capacity.safe_throughput, state.capacity.throughput_ceiling) < 1.1 * SERVES
+    assert state.capacity.ceiling is not None
+    assert 0.5 * SERVES < state.capacity.capacity / state.request_cost < 1.1 * SERVES
     assert len(state.arrivals.rate_history) == 180
     assert recall.take(policy.key) is None
     assert log.lines.empty()

@@ -1,7 +1,6 @@
 """The autoscaler on its first day, in a closed loop with simulated servers and the HPA model."""
 
 from dataclasses import replace
-from math import inf
 
 import pytest
 
@@ -42,11 +41,9 @@ def test_a_rise_beyond_the_capacity_gets_its_replicas_within_a_startup_time_and_
     assert max(replicas) <= 4 * FLEET
 
 
-def test_a_false_ceiling_of_an_earlier_release_is_corrected_within_an_hour():
+def test_a_stored_capacity_that_is_far_too_low_is_corrected_within_an_hour():
     profile = PROFILES["few"]
-    ceiling = profile.knee.rps * profile.output_tokens / 6
-    capacity = CapacityState(0.0, tokens_per_request=profile.output_tokens, safe_throughput=ceiling)
-    capacity = replace(capacity, throughput_ceiling=ceiling, typical_throughput=ceiling / 2, violated_at=-inf)
+    capacity = CapacityState(0.0, capacity=profile.knee.rps / 6, proven=profile.knee.rps / 6)
     scaler = Trimtab(profile)
     scaler.warm_start(ReplicasState(capacity=capacity, arrivals=ArrivalsState(0.0)), 0.0)
     outcome = simulate_scaling(flat(3.0, 60), profile, scaler, initial_replicas=17)

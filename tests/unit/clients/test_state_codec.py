@@ -77,6 +77,22 @@ def test_replica_state_of_another_version_is_reset(learned):
     assert found == replace(MEMORY, replicas=ReplicasState(calm_since=AT))
 
 
+@pytest.mark.parametrize(
+    ("stored", "rps", "ceiling"),
+    [
+        pytest.param({"cliff": None}, 4.0, None, id="a lower bound"),
+        pytest.param({"cliff": 600.0}, 3.0, None, id="an unconfirmed ceiling of 0.3"),
+        pytest.param({"cliff": 600.0, "has_saturated": True}, 3.0, 3.0, id="measured"),
+    ],
+)
+def test_a_capacity_in_output_tokens_is_migrated_to_requests(stored, rps, ceiling):
+    target = {"at": AT, "length": 200.0, "held": 800.0, "errors": 0.02, "revision": "a", **stored}
+    hit_rate = {"at": AT, "current": 0.6, "learned": 0.5}
+    state = decode_state(remembered(replicas={"target": target, "hit_rate": hit_rate}), KEY, AT).replicas
+    assert (state.capacity.capacity / state.request_cost, state.capacity.ceiling) == (rps, ceiling)
+    assert (state.capacity.revision, state.load.usual_errors, state.hit_rate.current) == ("a", 0.02, 0.6)
+
+
 def test_oversized_state_is_not_written():
     many = read_only({"x" * 200 + str(n): ONE for n in range(MAX_BYTES // 200)})
     assert encode_state(KEY, replace(MEMORY, instances=many)) == ""

@@ -99,7 +99,7 @@ class Fleet:
             young = self.at - self.started[n] - WARM < 120.0 and self.started[n] > 0.0
             yield instance(
                 f"{n}", rate=rate, cpu=Absent("too young") if young else full, latency=latency,
-                extra={Signal.LATENCY_QUANTILE: latency},
+                extra={Signal.LATENCY_QUANTILE: latency, Signal.IN_FLIGHT: rate / self.capacity},
             )  # fmt: skip
 
     def _poisson(self, mean):

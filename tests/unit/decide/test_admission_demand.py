@@ -79,19 +79,20 @@ def test_a_full_fleet_with_healthy_servers_is_not_probed_upwards():
     service = Service(demand_policy(40, **GATEWAY))
     service.run(8)
     service.run(80, refused_rps=20)
-    assert service.memory.replicas.capacity.throughput_ceiling == pytest.approx(8.5, rel=0.01)
+    assert service.memory.replicas.capacity.ceiling == pytest.approx(9.0, rel=0.01)
 
 
 def test_the_capacity_is_not_taken_from_server_rates_that_lag_behind_a_step():
     service = Service(demand_policy(40, **GATEWAY))
     service.run(8)
-    service.run(3, admitted_rps=80, refused_rps=40)
-    assert service.memory.replicas.capacity.throughput_ceiling == pytest.approx(17.0, rel=0.01)
+    assert service.run(3, admitted_rps=80, refused_rps=40).capacity.rps > 10.0
+    service.run(24, admitted_rps=80, refused_rps=40)
+    assert service.memory.replicas.capacity.ceiling == pytest.approx(18.0, rel=0.01)
 
 
 @pytest.mark.parametrize(
     ("names", "least_rps", "most_rps"),
-    [("abcd", 24.0, 24.0), ("abcdefgh", 0.0, 12.5), ("ab", 0.0, 12.5)],
+    [("abcd", 24.0, 24.0), ("abcdefgh", 0.0, 15.0), ("ab", 0.0, 15.0)],
     ids=["same replicas", "replicas join", "replicas leave"],
 )
 def test_admissions_raise_the_capacity_of_an_overloaded_fleet_only_while_its_size_is_steady(names, least_rps, most_rps):
@@ -100,11 +101,11 @@ def test_admissions_raise_the_capacity_of_an_overloaded_fleet_only_while_its_siz
     service.run(2, refused_rps=40)
     instances = [instance(name, rate=10.0, cpu=0.5) for name in names]
     service.tick(admitted_rps=160, refused_rps=40, instances=instances)
-    assert least_rps <= service.memory.replicas.capacity.safe_throughput <= most_rps
+    assert least_rps <= service.memory.replicas.capacity.capacity <= most_rps
 
 
 def test_a_few_requests_that_wait_for_a_cold_start_add_no_replica():
-    learned_at_light_load = ReplicasState(sampled=True, capacity=CapacityState(START, safe_throughput=0.01))
+    learned_at_light_load = ReplicasState(sampled=True, capacity=CapacityState(START, capacity=0.01, proven=0.01))
     scaling = {**SCALING, "minReplicas": 0, "idleAfter": "10m", "demand": {}}
     service = Service(policy(scaling=scaling, **GATEWAY), PolicyState(replicas=learned_at_light_load))
     one = {"hpa": hpa(1, 40), "scale": scale(1), "callers": Known(Callers(wait=True)), "admitted_rps": 0}
@@ -173,5 +174,5 @@ def test_an_overload_soon_after_a_scale_down_raises_the_capacity_to_a_share_of_t
     service = Service(demand_policy(40, **GATEWAY))
     service.run(20, instances=[instance(name, rate=8.0, cpu=None) for name in "abcde"], scale=scale(5))
     servers = [instance(name, rate=10.0, cpu=None) for name in "abcd"]
-    plan = service.run(2, admitted_rps=160, refused_rps=20, instances=servers)
+    plan = service.run(3, admitted_rps=160, refused_rps=20, instances=servers)
     assert plan.capacity.rps == pytest.approx(0.6 * 160 / 4)

@@ -3,8 +3,8 @@
 import pytest
 from decide_world import instance, policy, view
 
-from trimtab_controller.decide.replicas.arrival_rate import arrival_rps, count_arrivals, earlier_peak_rps
-from trimtab_controller.decide.replicas.forecast import forecast_rps
+from trimtab_controller.decide.replicas.arrival_rate import arrival_rps, count_arrivals
+from trimtab_controller.decide.replicas.forecast import expected_rise
 from trimtab_controller.model.replicas_state import ArrivalsState
 from trimtab_controller.model.sample import Absent, Signal
 
@@ -78,54 +78,29 @@ def test_first_tick_uses_the_completion_rate_as_the_arrival_rate():
     assert arrival_rps(counted([[server("a", 1e6), server("b", 2e6)]])) == 20.0
 
 
-def states(minutes, now=None):
-    """An hour of requests/s, one a minute, and the last two minutes of it."""
-    at, last = 60.0 * len(minutes), minutes[-1] if now is None else now
-    totals = tuple((at - 15.0 * n, -15.0 * n * last) for n in range(9, -1, -1))
-    return ArrivalsState(at, totals=totals, rate_history=tuple((60.0 * n, r) for n, r in enumerate(minutes, 1)))
-
-
-@pytest.mark.parametrize(
-    ("minutes", "expected"),
-    [
-        pytest.param([20.0] * 60, 20.0, id="steady: no more"),
-        pytest.param([20.0] * 59 + [10.0], 10.0, id="falls: no more"),
-    ],
-)
-def test_forecast_of_a_steady_or_falling_load_is_the_current_rate(minutes, expected):
-    assert forecast(states(minutes)) == pytest.approx(expected)
-
-
-def forecast(state):
-    return forecast_rps(state, 180.0, earlier_peak_rps(state, 300.0))
-
-
-@pytest.mark.parametrize(("rps", "is_trend"), [(14.6, False), (16.0, True)])
-def test_a_rise_is_a_trend_only_beyond_the_noise_of_random_arrivals(rps, is_trend):
-    state = counted([[server("a", TICK * (13.0 * n + (rps - 13.0) * max(n - 35, 0)))] for n in range(40)])
-    assert (forecast(state) > 1.001 * rps) == is_trend
-
-
-def test_forecast_extrapolates_half_of_a_rising_trend():
-    """From what comes now: the rate of a minute is half a minute old."""
-    state = counted([[server("a", 7.5 * n * n)] for n in range(40)])  # 1/s more each tick
-    assert forecast(state) == pytest.approx(arrival_rps(state) + (30.0 + 0.5 * 180.0) / TICK, rel=0.02)
-
-
-def test_forecast_of_a_steep_rise_is_capped():
-    steep = counted([[server("a", 10.0 * TICK * n + 75.0 * max(n - 30, 0) ** 2)] for n in range(37)])
-    risen = arrival_rps(steep) - arrival_rps(steep, 60.0)
-    assert forecast(steep) == pytest.approx(arrival_rps(steep) + risen / 2.0, rel=0.05), "what comes now"
-
-
-def test_forecast_does_not_treat_noise_as_a_trend():
-    """It was as high two minutes ago."""
-    assert forecast(states([20.0] * 57 + [30.0, 20.0, 30.0], now=30.0)) == pytest.approx(30.0)
+def test_rare_requests_are_averaged_over_more_than_a_minute():
+    """Twelve requests arrive at once, every two minutes."""
+    ticks = [[server("a", 12.0 * (n // 8), rate=0.1)] for n in range(90)]
+    assert [arrival_rps(counted(ticks[:n])) for n in (82, 87)] == pytest.approx([0.1, 0.1], rel=0.1)
 
 
 @pytest.mark.parametrize("apart", [15.0, 60.0, 120.0, 300.0])
-def test_steady_load_has_no_trend_at_any_tick_interval(apart):
-    state = counted(
-        [[server("a", 10.0 * apart * n)] for n in range(20)], apart=apart, rules=policy(interval=f"{apart}s")
-    )
-    assert forecast(state) == pytest.approx(10.0)
+def test_the_arrival_rate_does_not_depend_on_the_tick_interval(apart):
+    ticks = [[server("a", 10.0 * apart * n)] for n in range(20)]
+    assert arrival_rps(counted(ticks, apart=apart, rules=policy(interval=f"{apart}s"))) == pytest.approx(10.0)
+
+
+@pytest.mark.parametrize(
+    ("minutes", "rise"),
+    [
+        pytest.param([20.0] * 30, 0.0, id="steady"),
+        pytest.param(range(50, 20, -1), 0.0, id="falling"),
+        pytest.param(range(20, 50), 5.0, id="a ramp, over three minutes of startup and two of lag"),
+        pytest.param(range(20, 25), 0.0, id="too short to tell"),
+        pytest.param([20.0] * 26 + [40.0] + [60.0] * 3, 0.0, id="a step"),
+        pytest.param([20.0, 30.0] * 15, 0.0, id="noise"),
+    ],
+)
+def test_only_a_lasting_rise_is_extrapolated(minutes, rise):
+    history = tuple((60.0 * minute, work) for minute, work in enumerate(minutes))
+    assert expected_rise(ArrivalsState(history[-1][0], rate_history=history), 180.0) == pytest.approx(rise)

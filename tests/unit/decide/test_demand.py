@@ -6,9 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.arrival_rate import count_arrivals
+from trimtab_controller.decide.replicas.arrival_rate import count_arrivals, record_work
 from trimtab_controller.decide.replicas.demand import estimate_demand
-from trimtab_controller.model.replicas_state import RecentDemandState
+from trimtab_controller.model.replicas_state import CapacityState, RecentDemandState, ReplicasState
 from trimtab_controller.model.sample import Signal, Stale
 from trimtab_controller.model.snapshot import Unknown
 from trimtab_controller.model.state import PolicyState
@@ -27,8 +27,11 @@ def run(ticks, *, before=None, start=1000.0, answers=16.0):
     found, came, needed = [], *(before or (None, RecentDemandState()))
     for number, (instances, fields) in enumerate(ticks):
         seen = view(instances, at=start + TICK * number, **fields)
-        came = count_arrivals(seen, came)
-        found.append(estimate_demand(seen, came, needed, answers, 180.0))
+        came = record_work(count_arrivals(seen, came), 1.0)
+        capacity = answers and CapacityState(seen.now, answers, answers)
+        found.append(
+            estimate_demand(seen, ReplicasState(arrivals=came, recent_demand=needed, capacity=capacity), 180.0)
+        )
         needed = found[-1].state
     return found, (came, needed)
 
@@ -55,16 +58,16 @@ def test_demand_floor_is_load_divided_by_replica_capacity(instances, fields, exp
     assert (found.floor.replicas, found.missing) == (expected, "")
 
 
-@pytest.mark.parametrize(("in_flight", "expected"), [(10.0, 2), (0.3, 1)])
-def test_demand_floor_never_exceeds_requests_in_flight(in_flight, expected):
+@pytest.mark.parametrize(("in_flight", "expected"), [(10.0, 2), (0.2, 1)])
+def test_demand_floor_never_exceeds_two_replicas_per_request_in_flight(in_flight, expected):
     quiet = fleet(1.3, size=2, extra={Signal.IN_FLIGHT: in_flight})
     (found,), _ = run([(quiet, {})], answers=0.7)
     assert found.floor.replicas == expected
 
 
 def test_demand_floor_leads_a_rising_load():
-    rising = floors([40.0 + 0.1 * TICK * n for n in range(40)])
-    assert rising[-1] >= (40.0 + 0.1 * (TICK * 39 + 90.0)) / 16.0, "half of what will come in a warm-up"
+    rising = floors([40.0 + 0.1 * TICK * n for n in range(50)])
+    assert rising[-1] >= (40.0 + 0.1 * (TICK * 49 + 180.0)) / 16.0, "the load after a startup time"
 
 
 def test_request_queue_backlog_counts_fully_towards_demand():
@@ -72,11 +75,11 @@ def test_request_queue_backlog_counts_fully_towards_demand():
     assert found[-1].floor.replicas == 9, "(40 + 30,000 / 300) / 16"
 
 
-def test_demand_of_a_burst_is_stabilized_for_five_minutes():
+def test_demand_of_a_burst_is_stabilized_for_some_minutes():
     found, _ = run([(fleet(rate, size=30), {}) for rate in [40.0] * 240 + [400.0] * 12 + [40.0] * 60])
     assert found[251].floor.replicas >= 25
     assert [
-        (asked.floor.replicas <= 5, asked.state.stabilized_replicas >= 25) for asked in (found[262], found[-20])
+        (asked.floor.replicas <= 5, asked.state.stabilized_replicas >= 25) for asked in (found[262], found[-1])
     ] == [
         (True, True),
         (True, False),
@@ -120,12 +123,12 @@ def test_incomplete_data_keeps_the_stabilized_demand_and_is_reported(instances, 
 
 
 def test_fleet_within_slo_keeps_its_size_while_capacity_is_unknown():
-    (found,), _ = run([(FLEET, {})], answers=None)
+    (found,), _ = run([([instance(name, cpu=None) for name in "abcd"], {})], answers=None)
     assert (found.floor.replicas, found.missing) == (len(FLEET), "")
 
 
 def test_fleet_over_slo_has_no_demand_floor_while_capacity_is_unknown():
-    (found,), _ = run([(fleet(40.0, latency=1.0), {})], answers=None)
+    (found,), _ = run([([instance(name, cpu=None, latency=1.0) for name in "abcd"], {})], answers=None)
     assert (found.floor, found.missing) == (None, "what one replica answers within the SLO")
 
 
@@ -168,7 +171,7 @@ def test_demand_raises_min_replicas_in_steps_despite_pending_pods():
 def test_finished_burst_stops_raising_min_replicas():
     memory, lows = PolicyState(), [2]
     for number, rate in enumerate([30.0] * 40 + [200.0] * 2 + [30.0] * 18):
-        plan, memory = tick(memory, fleet(rate), 1000.0 + TICK * number, lows[-1])
+        plan, memory = tick(memory, fleet(rate, size=16), 1000.0 + TICK * number, lows[-1])
         lows.append(lows[-1] if plan.hpa is None else plan.hpa.after.min_replicas)
     assert lows[40] < lows[46] == lows[-1] < 12
 

@@ -1,6 +1,6 @@
 """Scaling of LLM servers whose capacity depends on their prefix cache hit rate, in a closed loop.
 
-Each story is played with and without the hit rate signal, so that it shows what a rule changes.
+Each story is played with and without the signals of the cache, so that it shows what a rule changes.
 """
 
 from collections import deque
@@ -18,6 +18,7 @@ from trimtab_controller.model.state import PolicyState
 TICK = 15.0
 HOUR = 3600.0
 TOKENS_PER_REQUEST = 100.0
+PROMPT_TOKENS = 2500.0
 SLO_UTILISATION = 0.9
 """A replica meets the SLO up to this utilisation."""
 ACTUATORS = pytest.mark.parametrize("actuator", ["minReplicas", "desired_replicas"])
@@ -88,7 +89,8 @@ class Fleet:
             Signal.QUEUE: 0.0,
         }
         server = instance(name, rate=rps, cpu=None, latency=3.0, extra=signals)
-        return replace(server, optional_signals={Signal.CACHE_HIT_RATE: hit_rate}) if self.reports else server
+        optional = {Signal.CACHE_HIT_RATE: hit_rate, Signal.PREFILL_TOKENS: rps * PROMPT_TOKENS * (1.0 - hit_rate)}
+        return replace(server, optional_signals=optional) if self.reports else server
 
 
 def removals(before, ticks):
@@ -146,8 +148,8 @@ def shrinking_cache(replicas):
 def test_scale_in_stops_before_a_falling_hit_rate_violates_the_slo(actuator):
     def play(*, reports):
         fleet = Fleet(16, shrinking_cache, actuator, reports=reports)
-        fleet.run(88.0, 0.1 * HOUR)
-        return fleet.run(36.0, 2.0 * HOUR)
+        assert fleet.run(98.0, 0.1 * HOUR)[0].is_violated, "so that the capacity is measured"
+        return fleet.run(36.0, 1.0 * HOUR)
 
     ticks = play(reports=True)
     assert not any(tick.is_violated for tick in ticks)
@@ -163,8 +165,7 @@ def test_capacity_is_relearned_when_cache_aware_routing_raises_the_hit_rate(actu
         fleet.hit_rate = lambda _: 0.8
         return fleet.run(30.0, 1.5 * HOUR)[-1].replicas
 
-    assert replicas_after_the_switch(reports=True) <= 11
-    assert replicas_after_the_switch(reports=False) >= 14
+    assert replicas_after_the_switch(reports=True) <= 11 < replicas_after_the_switch(reports=False)
 
 
 def test_plan_explains_a_gradual_scale_in():

@@ -53,9 +53,8 @@ def whole_memories(draw):
     points = st.lists(st.tuples(times, amount), max_size=4).map(lambda found: tuple(sorted(found)))
     counted = st.dictionaries(st.sampled_from("abc"), amount)
     came = st.builds(ArrivalsState, times, counted, amount, points, points, st.floats(0.0, 2.0 * NOW))
-    work = st.builds(
-        CapacityState, times, st.tuples(*[amount] * 5), st.floats(1.0, 1e3), amount, amount, st.none() | amount, points
-    )
+    positive = st.floats(1e-6, 1e6)
+    work = st.builds(CapacityState, times, positive, positive, amount, amount, points, st.none() | positive, maybe)
     memory = draw(memories())
     replicas = replace(
         memory.replicas,

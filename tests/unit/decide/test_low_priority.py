@@ -94,20 +94,6 @@ def test_a_rise_that_fits_into_the_share_of_a_batch_job_adds_at_most_one_replica
     assert plan.desired_replicas <= 5
 
 
-def test_a_batch_job_does_not_inflate_the_learned_capacity_during_a_ramp():
-    service = Service(demand_policy(40, **GATEWAY), cpu=None)
-    service.run(30, batch_rps=120, latency=30.0)
-    for rps in range(44, 84, 4):
-        service.tick(rps=rps, batch_rps=160 - rps, latency=30.0)
-    assert service.memory.replicas.capacity.safe_throughput <= 80 / 4
-
-
-def test_the_latency_beside_a_batch_job_does_not_enlarge_the_capacity_probe():
-    service = Service(policy(scaling=SCALING, slo={"latency": "1s"}, **GATEWAY), cpu=None)
-    service.run(60, batch_rps=120, latency=30.0)
-    assert service.memory.replicas.capacity.safe_throughput == pytest.approx(1.25 * 40 / 4)
-
-
 def test_losing_replicas_beside_a_batch_job_does_not_raise_the_learned_capacity():
     service = Service(demand_policy(40, **GATEWAY), cpu=None)
     before = service.run(30, batch_rps=120)
@@ -123,17 +109,6 @@ def test_an_overload_requests_no_replicas_for_the_slots_that_a_batch_job_is_abou
     plan = beside.run(2, refused_rps=120, gauges={"low_priority_in_flight": 40})
     assert change(plan, "minReplicas") is not None
     assert plan.desired_replicas <= expected.desired_replicas + 1
-
-
-def test_the_ceiling_after_a_saturation_includes_the_throughput_of_a_batch_job():
-    ceilings = []
-    for batch_rps in (0, 15):
-        service = Service(policy(scaling=SCALING, slo={"latency": "1s"}, **GATEWAY))
-        load = {"rps": 100 - batch_rps, "batch_rps": batch_rps}
-        service.run(12, **load)
-        service.run(4, latency=3.0, gauges={"waiting": 1}, **load)
-        ceilings.append(service.memory.replicas.capacity.throughput_ceiling)
-    assert ceilings == pytest.approx([0.85 * 100 / 4] * 2)
 
 
 @pytest.mark.parametrize("gauge", ["low_priority_waiting", "low_priority_in_flight"])
@@ -193,12 +168,3 @@ def test_lasting_refusals_add_replicas_beside_a_batch_job_with_a_small_share():
     service = Service(policy(scaling=SCALING, **GATEWAY))
     service.run(12, batch_rps=6)
     assert service.run(4, batch_rps=6, refused_rps=4).desired_replicas > 4
-
-
-def test_the_throughput_that_was_served_beside_a_batch_job_fades():
-    service = Service(policy(scaling=SCALING, **GATEWAY), cpu=None)
-    service.run(12, rps=80, batch_rps=40)
-    service.run(12)
-    before = service.memory.replicas.capacity.shared_throughput
-    service.run(3600 // INTERVAL)
-    assert 0 < service.memory.replicas.capacity.shared_throughput < 0.9 * before

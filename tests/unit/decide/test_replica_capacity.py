@@ -1,223 +1,129 @@
-"""Learned replica capacity: the lower bound, upward probing, and the ceiling from saturation."""
+"""The capacity model: what a fleet shows overrules what was learned about it."""
 
 from dataclasses import replace
 
 import pytest
-from decide_world import instance, policy, view
+from decide_world import hpa, instance, policy, scale, snapshot
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_controller.decide.replicas.replica_capacity import (
-    is_capacity_measured,
-    learn_capacity,
-    target_rps_per_replica,
-)
-from trimtab_controller.model.sample import Signal
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.replicas_state import CapacityState, LoadState, RecentDemandState, ReplicasState
+from trimtab_controller.model.sample import IDLE, Absent, Signal
+from trimtab_controller.model.state import PolicyState
 
-RULES = policy(signals={"preset": "vllm"}, slo={"ttft": "2s", "itl": "100ms"})
-TOKENS = 200.0
-"""Of an answer."""
+START, TICK = 100_000.0, 15.0
+MOST = 1000
+SCALING = {"scaleTargetRef": {"name": "m"}, "minReplicas": 1, "maxReplicas": MOST, "demand": {}, "warmUp": "1m"}
+LLM = policy(signals={"preset": "vllm"}, slo={"ttft": "2s", "itl": "100ms"}, scaling=SCALING)
+WEB = policy(scaling=SCALING)
 
 
-def llm(company, *, ttft=0.2, alone=0.020, rise=0.0005, size=4, queued=None):
-    """A fleet whose tokens take `alone` seconds, and `rise` more for each answer that is written at once."""
-    seconds = alone + rise * company
-    tokens = company / seconds
-    known = {
+def llm(rps=10.0, *, size=4, output=199.0, prompt=0.0, ttft=0.2, queued=0.0, seconds=4.0, **fields):
+    """Return equal replicas that each finish `rps` requests/s of these lengths."""
+    signals = {
         Signal.TTFT: ttft,
-        Signal.ITL: seconds,
-        Signal.TOKENS: tokens,
-        Signal.ITL_MEAN: seconds,
-        Signal.IN_FLIGHT: company,
+        Signal.ITL: 0.02,
+        Signal.TOKENS: rps * output,
+        Signal.IN_FLIGHT: rps * seconds + queued,
         Signal.QUEUE: queued,
     }
-    return [
-        instance(f"{n}", rate=tokens / TOKENS, cpu=None, latency=TOKENS * seconds, extra=known) for n in range(size)
-    ]
+    fields["optional_signals"] = {} if prompt is None else {Signal.PREFILL_TOKENS: rps * prompt}
+    return [instance(f"{n}", rate=rps, cpu=None, latency=seconds, extra=signals, **fields) for n in range(size)]
 
 
-def learned(fleets, before=None, start=1000.0, rules=RULES, *, helps=True):
-    """(state, requests/s of one replica at its target) after these fleets, 15 s apart."""
-    for number, fleet in enumerate(fleets):
-        seen = view(fleet, rules, at=start + 15.0 * number)
-        before = learn_capacity(seen, before, 0.0, replicas_would_help=helps)
-    return before, target_rps_per_replica(before, seen)
+def web(served, *, errors=0.0, cpu=None, latency=0.1):
+    return [instance(name, rate=served / (1.0 - errors), errors=errors, cpu=cpu, latency=latency) for name in "abcd"]
 
 
-def test_longer_outputs_lower_request_capacity_but_not_token_throughput():
-    state, _ = learned([llm(company) for company in (12, 15, 18, 15) * 5])
-    longer = [
-        instance(
-            i.name,
-            rate=i.signals[Signal.RATE].value / 2.0,
-            cpu=None,
-            latency=9.0,
-            extra={s: v.value for s, v in i.signals.items() if s is not Signal.RATE},
-        )
-        for i in llm(6)
-    ]
-    _, found = learned([longer] * 160, state, 1300.0)
-    assert found == pytest.approx(1.25 * 18.0 / 0.029 / TOKENS / 2.0, rel=0.01)
+class Controller:
+    def __init__(self, rules=LLM, **stored):
+        self.rules = rules
+        self.state = PolicyState(replicas=ReplicasState(**stored))
+        self.at = START
+        self.plans = []
+
+    def show(self, fleet, minutes=10.0, tick=TICK, **fields):
+        """Let it observe a fleet for some time, and return its last plan."""
+        for _ in range(round(60.0 * minutes / tick)):
+            self.at += tick
+            service = snapshot(fleet, self.at, hpa=hpa(len(fleet), MOST), scale=scale(len(fleet)), **fields)
+            plan, self.state = decide(self.rules, service, self.state)
+            self.plans.append(plan)
+        return plan
 
 
-@pytest.mark.parametrize(
-    ("ttft", "more"),
-    [
-        pytest.param(0.2, 1.4, id="tokens take half of the SLO: it will be seen to come"),
-        pytest.param(1.5, 1.2, id="no farther than that"),
-    ],
-)
-def test_capacity_is_probed_upwards_while_the_slo_has_headroom(ttft, more):
-    _, found = learned([llm(60.0, ttft=ttft)] * 240)
-    assert found == pytest.approx(more * 60.0 / 0.050 / TOKENS, rel=0.01)
+@pytest.fixture
+def saturated():
+    """A controller that has seen its replicas full at 10 requests/s."""
+    controller = Controller()
+    controller.show(llm(9.0, revision="a"), 3)
+    controller.show(llm(10.0, ttft=9.0, queued=50.0, revision="a"), 4)
+    return controller
 
 
-def test_probe_step_is_small_when_slo_headroom_is_unknown():
-    fleet = llm(12.0, alone=0.005)
-    _, after = learned([fleet] * 240)
-    assert after == pytest.approx(1.25 * 12.0 / 0.011 / TOKENS, rel=0.01)
+def hold_codes(plan):
+    return {hold.reason.code for hold in plan.holds}
 
 
-def test_throughput_that_violated_the_slo_is_remembered():
-    state, before = learned([llm(company) for company in (12, 15, 18, 15) * 5])
-    full = [llm(18.0, ttft=9.0), llm(17.9, ttft=9.0)] * 10
-    state, after = learned(full, state, 1300.0)
-    served = 18.0 / 0.029 / TOKENS
-    assert after < before
-    assert after == pytest.approx(0.85 * served, rel=0.01)
-    _, later = learned([llm(5.0), llm(7.0)] * 20, state, 1600.0)
-    assert later == pytest.approx(after, rel=0.02)
+def test_the_throughput_under_a_standing_queue_is_the_capacity(saturated):
+    assert saturated.plans[-1].capacity.rps == pytest.approx(9.0, rel=0.01)
+    assert saturated.plans[-1].capacity.is_measured
+    assert saturated.show(llm(2.0, ttft=9.0, queued=50.0)).capacity.rps == pytest.approx(1.8, rel=0.01)
 
 
-def test_throughput_while_draining_a_backlog_is_not_taken_as_safe():
-    state, _ = learned([llm(6.0)] * 40)
-    before = state.safe_throughput
-    state, _ = learned([llm(30.0, ttft=9.0)] * 8, state, 1600.0, helps=False)
-    state, _ = learned([llm(6.0)] * 40, state, 1720.0)
-    assert before <= state.safe_throughput <= 1.25 * 6.0 / 0.023 + 1e-9
+@pytest.mark.parametrize("lengths", [{"output": 399.0}, {"prompt": 1000.0}], ids=str)
+def test_requests_of_twice_the_work_halve_the_requests_that_a_replica_serves(saturated, lengths):
+    plan = saturated.show(llm(2.0, **lengths))
+    assert plan.capacity.rps == pytest.approx(4.5, rel=0.01)
+    assert (plan.demand.unit, plan.demand.arriving) == ("tokens/s", pytest.approx(8 * 400, rel=0.01))
 
 
-def test_slo_violation_unrelated_to_load_sets_no_ceiling():
-    state, before = learned([llm(company) for company in (12, 15, 18, 15) * 5])
-    _, after = learned([llm(6.0, ttft=9.0)] * 20, state, 1300.0, helps=False)
-    assert after == pytest.approx(before, rel=0.05)
-
-
-def test_slo_violations_at_falling_load_do_not_collapse_the_capacity():
-    """Each new, empty replica would lower what one is seen to serve."""
-    state, _ = learned([llm(12.0)] * 40)
-    state, _ = learned([llm(12.0 / n, ttft=9.0) for n in range(1, 60)], state, 1600.0)
-    assert state.throughput_ceiling >= 0.4 * 12.0 / 0.026
-
-
-def test_web_server_capacity_is_derived_from_cpu_utilisation():
-    _, found = learned([[instance(n, rate=10.0, cpu=0.4) for n in "ab"]] * 4, rules=policy())
-    assert found == pytest.approx(0.7 * 25.0)
-
-
-def test_replica_with_incomplete_rate_windows_is_not_learned_from():
-    new = [
-        instance(
-            "new", rate=1.0, cpu=None, latency=9.0, ready_at=990.0, extra={Signal.TOKENS: 9.0, Signal.ITL_MEAN: 9.0}
-        )
-    ]
-    _, found = learned([[*llm(12.0), *new]] * 3)
-    assert found == pytest.approx(1.25 * 12.0 / 0.026 / TOKENS, rel=0.02)
-
-
-@given(st.lists(st.tuples(st.floats(0.01, 1e4), st.floats(0.0, 1e3), st.floats(1e-4, 10.0)), min_size=1, max_size=40))
-def test_learned_capacity_is_valid_or_unknown_for_any_input(seen):
-    state, found = learned([llm(company, ttft=ttft, alone=alone) for company, ttft, alone in seen])
-    assert found is None or 0.0 < found < 1e9
-    assert state is None or state.throughput_ceiling is None or state.throughput_ceiling > 0.0
-
-
-def test_capacity_learned_from_requests_carries_over_to_token_metrics():
-    """Prometheus' history has answers/s only."""
-    fleet = llm(15)
-    plain = [instance(i.name, rate=i.signals[Signal.RATE].value, cpu=None, latency=0.4) for i in fleet]
-    before, without = learned([plain] * 3, rules=policy(signals={"preset": "vllm"}, slo={"latency": "1s"}))
-    _, found = learned([fleet], before, start=1045.0)
-    assert found == pytest.approx(without, rel=0.05)
-
-
-def failing(served, errors):
-    """Quick servers that tell only whole answers. Each answers so many requests/s, and others fail."""
-    known = {Signal.IN_FLIGHT: served * 0.1}
-    return [instance(f"{n}", rate=served / (1.0 - errors), errors=errors, cpu=None, extra=known) for n in range(4)]
+@pytest.mark.parametrize("prompts", [(None, 5000.0), (5000.0, None)], ids=["appears", "disappears"])
+def test_a_token_signal_that_comes_or_goes_does_not_change_the_capacity(prompts):
+    controller = Controller()
+    before, after = (controller.show(llm(prompt=prompt), 5) for prompt in prompts)
+    assert after.capacity.rps == pytest.approx(before.capacity.rps)
+    assert after.desired_replicas == before.desired_replicas
 
 
 @pytest.mark.parametrize(
-    ("then", "expected"),
+    ("fleet", "least", "most"),
     [
-        pytest.param(failing(12.0, 0.3), 0.85 * 12.0, id="it serves more and refuses the rest: it is full"),
-        pytest.param(failing(5.0, 0.5), 1.25 * 10.0, id="it serves less: it is broken, and no replica would help"),
+        pytest.param(llm(), 14.9, 15.1, id="far from the SLO"),
+        pytest.param(llm(ttft=1.8), 11.0, 11.5, id="near the SLO"),
+        pytest.param(llm(queued=1.0), 10.0, 10.5, id="a request waits in each replica"),
+        pytest.param([*llm(), replace(llm(1.0)[0], name="new", ready_at=START + 290.0)], 14.9, 15.1, id="one is new"),
     ],
 )
-def test_failed_requests_do_not_count_as_throughput(then, expected):
-    _, found = learned([failing(10.0, 0.0)] * 200 + [then] * 40, rules=policy())
-    assert found == pytest.approx(expected, rel=0.01)
+def test_the_probe_step_shrinks_with_each_sign_of_saturation(fleet, least, most):
+    capacity = Controller().show(fleet, 5).capacity
+    assert least <= capacity.rps <= most
+    assert not capacity.is_measured
 
 
-def test_errors_far_below_proven_throughput_set_no_ceiling():
-    day = [failing(3.0, 0.0)] * 200 + [failing(10.0, 0.0)] * 100 + [failing(4.0, 0.0)] * 20
-    state, _ = learned(day + [failing(4.0, 0.2)] * 8, rules=policy())
-    assert state.typical_throughput < 4.0
-    assert (state.throughput_ceiling, state.safe_throughput) == (None, pytest.approx(12.5, rel=0.01))
+def test_a_load_that_is_served_within_the_slo_raises_the_capacity_within_a_minute():
+    controller = Controller()
+    controller.show(llm(5.0), 5)
+    assert controller.show(llm(25.0), 1).capacity.rps >= 25.0
 
 
-def test_probing_stops_while_the_error_slo_is_violated():
-    assert learned([failing(10.0, 0.03)] * 40, rules=policy())[1] == pytest.approx(10.0)
+def test_a_ceiling_limits_probing_until_replicas_serve_clearly_more(saturated):
+    assert saturated.show(llm(8.5)).capacity.rps == pytest.approx(9.0, rel=0.01)
+    assert saturated.show(llm(20.0)).capacity.rps >= 17.0
 
 
-def test_constant_background_errors_do_not_lower_capacity():
-    state, _ = learned([failing(10.0, 0.08)] * 240 * 24, rules=policy())
-    assert target_rps_per_replica(state, view(failing(10.0, 0.08), policy())) >= 10.0
+def test_a_measured_capacity_outlasts_a_quiet_night(saturated):
+    assert saturated.show(llm(1.0, size=1), 360, tick=60.0).capacity.rps == pytest.approx(9.0, rel=0.01)
 
 
-def waiting(company, *ttft, queued=1):
-    """A fleet whose replicas have these times to the first token."""
-    return [llm(company, ttft=seconds, rise=0.0, size=len(ttft), queued=queued)[n] for n, seconds in enumerate(ttft)]
-
-
-def test_fleet_never_within_slo_gets_a_capacity_once_more_replicas_would_help():
-    state, found = learned([llm(20.0, ttft=9.0)] * 4, helps=False)
-    assert found is None
-    _, found = learned([llm(20.0, ttft=9.0)] * 4, state, start=1060.0)
-    assert found == pytest.approx(0.85 * 20.0 / 0.030 / TOKENS)
-
-
-def test_load_that_violates_the_slo_raises_the_lower_bound_only_to_a_part_of_it():
-    state, before = learned([llm(company) for company in (2.0, 2.5, 3.0, 2.5) * 20])
-    _, after = learned([llm(company, ttft=9.0) for company in (4.0, 5.0, 6.0, 7.0)], state, start=2200.0)
-    assert before < after == pytest.approx(0.6 * 7.0 / 0.0235 / TOKENS)
-
-
-def test_late_first_tokens_without_a_waiting_request_set_no_ceiling():
-    for ttft in ((0.2, 0.2, 0.2, 1.5), (0.2, 0.2, 6.0, 6.0)):
-        state, _ = learned([waiting(2.0, *[0.2] * 4, queued=0)] * 40 + [waiting(2.0, *ttft, queued=0)] * 8)
-        assert (state.throughput_ceiling, state.has_saturated) == (None, False)
-
-
-def test_load_that_is_served_easily_raises_the_lower_bound_at_once():
-    state, found = learned([llm(2.0, rise=0.0)] * 40 + [llm(10.0, rise=0.0)])
-    assert found == pytest.approx(1.25 * 10.0 / 0.020 / TOKENS)
-    assert not is_capacity_measured(state, view(llm(10.0), RULES))
-
-
-def test_a_ceiling_goes_when_replicas_serve_clearly_more_within_the_slo():
-    state, _ = learned([llm(6.0, rise=0.0)] * 40 + [llm(6.0, rise=0.0, ttft=9.0)] * 8)
-    assert is_capacity_measured(state, view(llm(6.0), RULES))
-    state, found = learned([llm(12.0, rise=0.0)] * 12, state, 1720.0)
-    assert state.throughput_ceiling is None
-    assert found >= 12.0 / 0.020 / TOKENS
-
-
-def test_a_measured_ceiling_outlasts_a_quiet_night():
-    state, before = learned([llm(20.0, rise=0.0)] * 40 + [llm(20.0, rise=0.0, ttft=9.0)] * 8)
-    state, after = learned([llm(2.0, rise=0.0)] * 240 * 8, state, 1720.0)
-    assert state.has_saturated
-    assert after == pytest.approx(before, rel=0.01)
+def test_the_ceiling_of_a_slowdown_goes_once_the_replicas_are_fast_again():
+    controller = Controller()
+    controller.show(llm(10.0, ttft=1.8))
+    controller.show(llm(3.0, seconds=14.0, ttft=9.0, queued=50.0))
+    assert controller.show(llm(2.5, seconds=14.0)).capacity.rps < 3.0
+    assert controller.show(llm(2.5)).capacity.rps > 3.5
 
 
 @pytest.mark.parametrize(
@@ -225,11 +131,113 @@ def test_a_measured_ceiling_outlasts_a_quiet_night():
     [("aaaa", True), ("aabb", True), ([None] * 4, True), ("bbbb", False)],
     ids=["same", "mixed", "unknown", "new"],
 )
-def test_the_capacity_is_learned_again_once_another_revision_serves_everything(revisions, is_kept):
-    def fleet(names, company, **options):
-        return [replace(one, revision=name) for one, name in zip(llm(company, **options), names, strict=True)]
+def test_the_capacity_is_learned_again_once_another_revision_serves_everything(saturated, revisions, is_kept):
+    fleet = [replace(one, revision=name) for one, name in zip(llm(5.0), revisions, strict=True)]
+    capacity = saturated.show(fleet, 1).capacity
+    assert capacity.is_measured == is_kept
+    assert capacity.rps <= 9.01
 
-    state, before = learned([fleet("aaaa", 20.0)] * 40 + [fleet("aaaa", 20.0, ttft=9.0)] * 8)
-    state, after = learned([fleet(revisions, 15.0)], state, 1720.0)
-    assert state.has_saturated == is_kept
-    assert after <= 1.001 * before
+
+def test_an_slo_violation_at_a_low_load_leaves_the_capacity_alone(saturated):
+    saturated.show(llm(2.0))
+    plan = saturated.show(llm(2.0, ttft=9.0))
+    assert plan.capacity.rps == pytest.approx(9.0, rel=0.01)
+    assert Code.ReplicasDoNotHelp in hold_codes(plan)
+
+
+def test_an_unreachable_slo_is_reported_and_the_fleet_still_follows_its_load():
+    controller = Controller()
+    size = 4
+    for _ in range(8):
+        size = controller.show(llm(40.0 / size, size=size, ttft=3.0), 4).desired_replicas
+    assert 5 <= size <= 8
+    assert Code.ReplicasDoNotHelp not in hold_codes(controller.plans[10])
+    assert Code.ReplicasDoNotHelp in hold_codes(controller.plans[-1])
+    assert controller.show(llm(10.0 / size, size=size, ttft=3.0), 15).hpa.after.min_replicas < size
+
+
+@pytest.mark.parametrize(("own", "pooled", "is_slow"), [(9.0, 1.0, False), (1.0, 3.0, True)])
+def test_the_fleet_is_judged_by_the_sum_of_its_histograms(own, pooled, is_slow):
+    plan = Controller().show(llm(ttft=own), 1, fleet_quantiles={Signal.TTFT: pooled})
+    assert (plan.level.slow is not None, plan.level.objectives[0].measured) == (is_slow, pooled)
+
+
+def test_a_few_late_requests_do_not_lower_the_capacity_where_requests_are_rare():
+    controller = Controller()
+    before = controller.show(llm(0.1), 20)
+    assert controller.show(llm(0.1, ttft=30.0), 3).capacity == before.capacity
+
+
+@pytest.mark.parametrize(("ttft", "is_missing"), [(IDLE, False), (Absent("no series"), True)], ids=["empty", "gone"])
+def test_an_empty_histogram_of_a_scraped_server_is_not_missing_data(ttft, is_missing):
+    controller = Controller()
+    controller.show(llm(), 1)
+    assert bool(controller.show(llm(ttft=ttft), 1).level.missing) == is_missing
+
+
+def test_a_web_server_is_planned_at_70_percent_of_its_cpu():
+    plan = Controller(WEB).show(web(10.0, cpu=0.4), 3)
+    assert (plan.demand.unit, plan.demand.capacity) == ("requests/s", pytest.approx(0.7 * 25.0))
+
+
+@pytest.mark.parametrize(
+    ("fleet", "rps"),
+    [
+        pytest.param(web(12.0, errors=0.3), 0.9 * 12.0, id="it serves more and refuses the rest"),
+        pytest.param(web(5.0, errors=0.5), 15.0, id="it is broken"),
+        pytest.param(web(2.0, cpu=1.0, latency=9.0), 0.9 * 2.0, id="requests take far more CPU time"),
+    ],
+)
+def test_a_server_without_a_queue_is_full_when_it_refuses_requests_or_has_no_cpu_left(fleet, rps):
+    controller = Controller(WEB)
+    controller.show(web(10.0), 3)
+    assert controller.show(fleet).capacity.rps == pytest.approx(rps, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    "fleet",
+    [
+        pytest.param(llm(100.0, queued=5.0), id="waiting for the next batch"),
+        pytest.param(llm(0.0, queued=50.0, ttft=IDLE), id="hung"),
+    ],
+)
+def test_a_queue_that_is_not_due_to_load_is_not_a_standing_queue(fleet):
+    controller = Controller()
+    controller.show(fleet, 5)
+    assert controller.state.replicas.queue_since is None
+
+
+amounts = st.floats(1e-3, 1e6)
+times = st.floats(0.0, START)
+stored_states = st.fixed_dictionaries(
+    {
+        "load": st.none()
+        | st.builds(LoadState, times, samples=st.integers(0, 10**6), served_rps=amounts, request_cost=amounts),
+        "capacity": st.none()
+        | st.builds(CapacityState, times, amounts, amounts, amounts, ceiling=st.none() | amounts, violated_at=times),
+        "recent_demand": st.builds(RecentDemandState, stabilized_replicas=st.integers(0, 30)),
+    }
+)
+workloads = st.fixed_dictionaries(
+    {"rps": st.floats(0.01, 50.0), "output": st.floats(0.0, 8000.0), "prompt": st.none() | st.floats(0.0, 30_000.0)}
+)
+
+
+@given(
+    stored=stored_states,
+    earlier=workloads,
+    later=workloads,
+    size=st.integers(1, 6),
+    wait_seconds=st.floats(0.6, 60.0),
+    minutes=st.sampled_from([0.25, 2.0]),
+)
+def test_a_standing_queue_never_lowers_the_desired_replicas_and_raises_them_within_two_minutes(
+    *, stored, earlier, later, size, wait_seconds, minutes
+):
+    controller = Controller(**stored)
+    controller.show(llm(size=size, **earlier), minutes)
+    first = len(controller.plans) - 1
+    controller.show(llm(size=size, ttft=wait_seconds, queued=2.0 + wait_seconds * later["rps"], **later), 3)
+    desired = [plan.desired_replicas for plan in controller.plans[first:]]
+    assert desired == sorted(desired)
+    assert desired[round(120.0 / TICK)] > size

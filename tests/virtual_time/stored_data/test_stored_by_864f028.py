@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 from support.socket_timeouts import SocketTimeouts
-from support.stored_data import leaves, restore_key, tick_without_metrics
+from support.stored_data import leaves, restore_key, tick_without_metrics, unmigrated_leaves
 
 from lab.clock import VirtualClock
 from trimtab import RequestCancelled, RequestDead, RequestExpired, RequestQueue
@@ -139,10 +139,10 @@ def test_stored_ranking_is_parsed_with_all_its_endpoints():
         pytest.param(json.loads((FOLDER / "full_state.json").read_text()), id="every field set"),
     ],
 )
-def test_every_field_of_the_stored_state_is_read_and_written_back_under_its_name(document):
+def test_every_unmigrated_field_of_the_stored_state_is_read_and_written_back_under_its_name(document):
     memory = decode_state(json.dumps(document), POLICY, DUMP["recorded_at"])
     assert memory is not None, "the whole state was dropped"
-    stored = leaves(document)
+    stored = unmigrated_leaves(document)
     rewritten = leaves(json.loads(encode_state(POLICY, memory)))
     assert {path: rewritten.get(path, "dropped") for path in stored} == stored
 
@@ -163,7 +163,7 @@ def test_a_new_controller_keeps_the_weights_limit_and_learned_capacity(redis, vi
     state = json.loads(redis.get(KEYS.state))["memory"]
     assert learned["held"] > 0
     assert state["at"] == clock.time()
-    assert state["replicas"]["target"].items() >= learned.items()
+    assert state["replicas"]["capacity"]["capacity"] == learned["held"] / learned["length"]
 
 
 def test_the_stored_last_good_policy_replaces_a_broken_file(redis, virtual_redis, clock, tmp_path, monkeypatch):

@@ -12,7 +12,7 @@ from dataclasses import replace
 import pytest
 from support import stored_data
 from support.socket_timeouts import SocketTimeouts
-from support.stored_data import leaves, restore_dump, tick_without_metrics
+from support.stored_data import leaves, restore_dump, tick_without_metrics, unmigrated_leaves
 
 from lab.clock import VirtualClock
 from trimtab.contract import Admission, Keys, parse_ranking
@@ -62,10 +62,10 @@ def test_stored_admission_counters_are_read(redis):
     )
 
 
-def test_every_field_of_the_stored_state_is_read_and_written_back_under_its_name():
+def test_every_unmigrated_field_of_the_stored_state_is_read_and_written_back_under_its_name():
     memory = decode_state(stored(KEYS.state), POLICY, DUMP["at"])
     assert memory is not None, "the whole state was dropped"
-    original = leaves(json.loads(stored(KEYS.state)))
+    original = unmigrated_leaves(json.loads(stored(KEYS.state)))
     rewritten = leaves(json.loads(encode_state(POLICY, memory)))
     assert {path: rewritten.get(path, "dropped") for path in original} == original
 

@@ -64,16 +64,22 @@ def overload_floor(view: ServiceView) -> Floor | None:
     overload = overload_reason(view)
     if view.admission is None or overload is None or not view.admission.warm.admitted:
         return None
-    factor = overload_factor(view)
+    factor = load_factor(view)
     replicas = view.admission.warm.replicas
     needed = ceil(replicas * factor / UTILISATION_TARGET)
     return Floor(needed, overload.and_(Code.OfferedLoad(factor=factor, replicas=replicas, needed=needed)))
 
 
-def overload_factor(view: ServiceView) -> float:
-    """Return the offered load as a multiple of what the servers take once a batch job has left them; at least 1."""
-    free_share = 1.0 if view.low_priority is None else 1.0 - view.low_priority.latest_slot_share
-    return max(load_factor(view) * free_share, 1.0)
+def full_replica_rps(view: ServiceView) -> float:
+    """Return the requests/s that overloaded gateways admit to each replica, or 0 if that is unknown.
+
+    The servers' own rates still include the time before the overload. The gateways' count is too high beside a canary,
+    and while replicas join or leave.
+    """
+    if view.admission is None or view.service.others or overload_reason(view) is None:
+        return 0.0
+    is_steady = all(totals.replicas == len(view.serving) for totals in view.admission.state.totals[-3:])
+    return (view.admission.saturated_rps or 0.0) if is_steady else 0.0
 
 
 def surge_rps(view: ServiceView, mean_rps: float) -> float:
@@ -86,9 +92,7 @@ def surge_rps(view: ServiceView, mean_rps: float) -> float:
     latest = view.admission.latest
     expected = mean_rps * latest.seconds
     is_surge = latest.arrived > expected + SURGE_DEVIATIONS * sqrt(max(expected, 1.0))
-    # Beside low-priority requests, the mean comes from the same counters, so it already includes a part of the rise.
-    is_rising = view.low_priority is not None and view.low_priority.is_load_rising
-    return latest.per_second(latest.arrived) if is_surge or is_rising else 0.0
+    return latest.per_second(latest.arrived) if is_surge else 0.0
 
 
 def cold_start_ceiling(view: ServiceView) -> int | None:

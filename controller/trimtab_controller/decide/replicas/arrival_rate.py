@@ -2,7 +2,6 @@
 
 Arrivals are the completed requests plus the growth of the requests in flight. Unlike the completion rate, that stays
 correct while the servers are saturated or clear a backlog. The requests that gateways hold or refuse are added.
-While there are low-priority requests, which the servers cannot tell apart, the gateways' count is used instead.
 """
 
 from __future__ import annotations
@@ -10,14 +9,18 @@ from __future__ import annotations
 from dataclasses import replace
 from math import fsum
 
-from trimtab_controller.decide.instance_arrivals import NO_DATA, instance_arrivals
+from trimtab_controller.decide.instance_arrivals import NO_DATA, instance_arrivals, with_current_source
 from trimtab_controller.decide.replicas.due_jobs import exclude_due_jobs
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.replicas_state import ArrivalsState
 from trimtab_controller.model.sample import Signal
 
 RATE_WINDOW_SECONDS = 60.0
-"""The arrival rate is a mean over this time, which covers at least one scrape of every replica."""
+"""The arrival rate is a mean over at least this time, which covers a scrape of every replica."""
+ENOUGH_REQUESTS = 250.0
+"""Every mean covers this many requests. Fewer take noise for load; more react later where requests are rare."""
+MAX_AVERAGING_SECONDS = 900.0
+"""No mean covers more time than this, however rare requests are."""
 HISTORY_SECONDS = 3 * 3600.0
 """How long per-minute arrival rates are kept. Longer learns rarer patterns, but keeps reserves for past ones."""
 
@@ -27,17 +30,13 @@ def count_arrivals(view: ServiceView, before: ArrivalsState | None) -> ArrivalsS
     now = view.now
     window_seconds = view.policy.spec.signals.window
     before = exclude_due_jobs(view, before or ArrivalsState(now, rates_valid_at=now + window_seconds))
-    low_priority = view.low_priority
-    if low_priority is not None:
-        if low_priority.arrivals is None and not before.totals:
-            return before
-        before = replace(before, total=before.total + (low_priority.arrivals or 0.0))
-    elif view.admission is not None:
-        before = replace(before, total=before.total + view.admission.unseen)
+    before = with_current_source(view.policy.spec, before)
+    unseen = 0.0 if view.admission is None else view.admission.unseen
+    before = replace(before, total=before.total + (unseen if view.counted_arrivals is None else view.counted_arrivals))
     if not view.trusted:
         return before
     total, counters = _add_instances(view, before)
-    if low_priority is not None:
+    if view.counted_arrivals is not None:
         total = before.total
     if counters and all(counter == NO_DATA for counter in counters.values()):
         return before  # keep the counters, so that the next samples reveal what arrived meanwhile
@@ -50,29 +49,31 @@ def count_arrivals(view: ServiceView, before: ArrivalsState | None) -> ArrivalsS
         completed_rps = fsum(member.facts.rate or 0.0 for member in view.serving)
         unseen_rps = 0.0 if view.admission is None else max(view.admission.recent.unseen_rps, 0.0)
         totals = ((now - RATE_WINDOW_SECONDS, total - RATE_WINDOW_SECONDS * (completed_rps + unseen_rps)),)
-    totals = (*_last_two_windows(totals, now), (now, total))
-    state = replace(before, at=now, counters=counters, total=total, totals=totals, rates_valid_at=rates_valid_at)
-    return _record_rate(state)
+    totals = _shortest_span((*totals, (now, total)))
+    return replace(before, at=now, counters=counters, total=total, totals=totals, rates_valid_at=rates_valid_at)
 
 
-def arrival_rps(state: ArrivalsState, seconds_ago: float = 0.0) -> float:
-    """Return the mean arrival rate over the minute that ended `seconds_ago`."""
+def arrival_rps(state: ArrivalsState) -> float:
+    """Return the mean arrival rate over the last minute, or over enough requests if that takes longer."""
     if not state.totals:
         return 0.0
-    points = [point for point in state.totals if point[0] <= state.at - seconds_ago] or [state.totals[0]]
-    end_at, end_total = points[-1]
-    earlier = (point for point in reversed(points) if point[0] <= end_at - RATE_WINDOW_SECONDS)
-    start_at, start_total = next(earlier, points[0])
-    if end_at <= start_at:
-        return 0.0
-    return max(end_total - start_total, 0.0) / (end_at - start_at)
+    start_at, start_total = state.totals[0]
+    end_at, end_total = state.totals[-1]
+    return max(end_total - start_total, 0.0) / max(end_at - start_at, RATE_WINDOW_SECONDS)
 
 
-def earlier_peak_rps(arrivals: ArrivalsState, window_seconds: float) -> float:
-    """Return the highest arrival rate of a window, without the last minute. The servers' metrics reflect it."""
-    until = arrivals.at - RATE_WINDOW_SECONDS
-    earlier_rates = (rps for at, rps in arrivals.rate_history if arrivals.at - window_seconds < at <= until)
-    return max(arrival_rps(arrivals, RATE_WINDOW_SECONDS), *earlier_rates, 0.0)
+def record_work(state: ArrivalsState, request_cost: float) -> ArrivalsState:
+    """Append the arriving work to the history, once a minute."""
+    history = state.rate_history
+    if state.at < state.rates_valid_at or (history and state.at - history[-1][0] < RATE_WINDOW_SECONDS):
+        return state
+    recent = (point for point in history if point[0] > state.at - HISTORY_SECONDS)
+    return replace(state, rate_history=(*recent, (state.at, request_cost * arrival_rps(state))))
+
+
+def peak_work(state: ArrivalsState, since: float) -> float:
+    """Return the most work that arrived in any minute after a given time."""
+    return max((work for at, work in state.rate_history if since < at), default=0.0)
 
 
 def _add_instances(view: ServiceView, before: ArrivalsState) -> tuple[float, dict[str, float]]:
@@ -90,18 +91,12 @@ def _add_instances(view: ServiceView, before: ArrivalsState) -> tuple[float, dic
     return total, counters
 
 
-def _last_two_windows(totals: tuple[tuple[float, float], ...], now: float) -> tuple[tuple[float, float], ...]:
-    """Drop the totals that neither the current nor the previous minute's rate needs."""
-    previous_window_end = max((at for at, _ in totals if at <= now - RATE_WINDOW_SECONDS), default=now)
-    while len(totals) > 1 and totals[1][0] <= previous_window_end - RATE_WINDOW_SECONDS:
-        totals = totals[1:]
-    return totals
-
-
-def _record_rate(state: ArrivalsState) -> ArrivalsState:
-    """Append the current arrival rate to the history, once a minute."""
-    history = state.rate_history
-    if state.at < state.rates_valid_at or (history and state.at - history[-1][0] < RATE_WINDOW_SECONDS):
-        return state
-    recent = (point for point in history if point[0] > state.at - HISTORY_SECONDS)
-    return replace(state, rate_history=(*recent, (state.at, arrival_rps(state))))
+def _shortest_span(totals: tuple[tuple[float, float], ...]) -> tuple[tuple[float, float], ...]:
+    """Drop the totals that the arrival rate no longer needs."""
+    now, latest = totals[-1]
+    starts = (
+        index
+        for index, (at, total) in enumerate(totals)
+        if now - at >= (RATE_WINDOW_SECONDS if latest - total >= ENOUGH_REQUESTS else MAX_AVERAGING_SECONDS)
+    )
+    return totals[max(starts, default=0) :]

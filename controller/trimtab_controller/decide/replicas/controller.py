@@ -4,34 +4,34 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from trimtab_controller.decide.replicas import admission_load, batch_limit, hit_rate, hpa_plan, preconditions, warmup
+from trimtab_controller.decide.replicas import admission_load, hit_rate, hpa_plan, preconditions, warmup
 from trimtab_controller.decide.replicas.bounds import (
     ScalingSignals,
 )
 from trimtab_controller.decide.replicas.concurrency_target import current_requests_target, propose_requests_target
-from trimtab_controller.decide.replicas.demand import estimate_demand
-from trimtab_controller.decide.replicas.desired import desired_replicas
+from trimtab_controller.decide.replicas.demand import DemandEstimate, estimate_demand
+from trimtab_controller.decide.replicas.desired import desired_replicas, keep_during_backlog
 from trimtab_controller.decide.replicas.due_jobs import deadline_miss_reason
 from trimtab_controller.decide.replicas.effective_spec import effective_scaling
 from trimtab_controller.decide.replicas.floor import Floor, highest_floor
-from trimtab_controller.decide.replicas.growth_limit import growth_factor
 from trimtab_controller.decide.replicas.guards import (
     GuardContext,
 )
 from trimtab_controller.decide.replicas.hpa_plan import with_hold
 from trimtab_controller.decide.replicas.learning import update_state
-from trimtab_controller.decide.replicas.replica_capacity import is_capacity_measured, target_rps_per_replica
 from trimtab_controller.decide.replicas.saturation import (
     detect_overload,
+    is_slo_unreachable,
     scale_up_pressure,
+    why_replicas_did_not_help,
     why_replicas_would_not_help,
 )
 from trimtab_controller.decide.replicas.schedule import schedule_floor
 from trimtab_controller.decide.replicas.stabilization import STABILIZATION_SECONDS
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.plan import Plan, ReplicaCapacity
+from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import ArrivalsState, RecentDemandState, ReplicasState
+from trimtab_controller.model.replicas_state import RecentDemandState, ReplicasState
 from trimtab_controller.model.snapshot import HpaView, ScaleView
 from trimtab_controller.policy.schema import Scaling
 from trimtab_controller.scaler.write_checks import parse_pause
@@ -53,22 +53,7 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
         return plan, state
 
     warm_up_seconds = warmup.warm_up_seconds(rules.warmUp, state.warm_ups)
-    arrivals = state.arrivals or ArrivalsState(view.now)
-    rps_per_replica = target_rps_per_replica(state.capacity, view)
-    rps_per_replica, why_reduced = hit_rate.limit_capacity(view, state.hit_rate, state.capacity, rps_per_replica)
-    is_measured = is_capacity_measured(state.capacity, view)
-    max_growth = growth_factor(view, state.capacity)
-    min_rps = 0.0 if why_reduced else batch_limit.min_rps_per_replica(view, state.capacity, rps_per_replica)
-    demand = estimate_demand(
-        view,
-        arrivals,
-        state.recent_demand,
-        rps_per_replica,
-        warm_up_seconds,
-        capacity_reason=why_reduced,
-        max_growth=max_growth,
-        min_rps_per_replica=min_rps,
-    )
+    demand = _note_low_priority(view, estimate_demand(view, state, warm_up_seconds))
     scale_in_floor = hit_rate.scale_in_floor(view, state.hit_rate)
     state = replace(state, recent_demand=demand.state)
     scheduled = schedule_floor(rules, view.now, view.policy.spec.interval, warm_up_seconds)
@@ -76,13 +61,15 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     required = highest_floor((scheduled, overload_floor))
     unhelpful = why_replicas_would_not_help(view, pressure)
     under_pressure = sustained_pressure is not None and unhelpful is None and overload_floor is None
+    desired = desired_replicas(view, rules, demand, required, scale_in_floor, under_pressure=under_pressure)
+    state = replace(state, desired_replicas=keep_during_backlog(view, rules, desired, state.desired_replicas))
     plan = replace(
         plan,
         hpa_name=rules.scaleTargetRef.name if view.hpa is None else view.hpa.name,
-        capacity=ReplicaCapacity(rps_per_replica, is_measured) if rps_per_replica else None,
+        capacity=demand.capacity,
         demand=demand.calculation,
         hpa_seen=preconditions.hpa_fingerprint_to_store(view),
-        desired_replicas=desired_replicas(view, rules, demand, required, scale_in_floor, under_pressure=under_pressure),
+        desired_replicas=state.desired_replicas,
     )
     plan = with_hold(plan, deadline_miss_reason(demand.due_jobs_floor, rules.max.ceiling))
     plan = with_hold(plan, preconditions.schedule_override(rules, view.hpa))
@@ -105,6 +92,9 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     follows_demand = rules.demand is not None
     if follows_demand and demand.floor is None:
         plan = with_hold(plan, Code.MissingData(what=demand.missing))
+    if follows_demand and demand.is_complete:
+        plan = with_hold(plan, why_replicas_did_not_help(view, state))
+        unhelpful = None if is_slo_unreachable(view, state) else unhelpful
     signals = ScalingSignals(
         pressure=sustained_pressure,
         unhelpful=unhelpful,
@@ -123,6 +113,14 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
         return hpa_plan.raise_held_hpa(with_hold(plan, obstacle), view, view.hpa, signals, context), state
     requests_target = propose_requests_target(rules, view, state, demand.in_flight_target, warm_up_seconds)
     return hpa_plan.adjust_hpa(plan, view, view.hpa, signals, context, requests_target=requests_target), state
+
+
+def _note_low_priority(view: ServiceView, demand: DemandEstimate) -> DemandEstimate:
+    """Add to the demand's reason how much low-priority work was left out of it."""
+    if view.low_priority is None or demand.floor is None:
+        return demand
+    reason = demand.floor.reason.and_(Code.LowPriorityExcluded(share=view.low_priority.work_share))
+    return replace(demand, floor=replace(demand.floor, reason=reason))
 
 
 def _is_sustained(view: ServiceView, since: float | None) -> bool:

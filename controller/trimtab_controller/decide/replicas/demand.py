@@ -1,36 +1,40 @@
 """Compute how many replicas the load will need by the time a replica that is requested now is ready.
 
-    replicas = forecast arrival rate / requests per second that one replica sustains within the SLO
+    replicas = arriving work x margin / work that one replica sustains within the SLO
 
-The peak of the last five minutes limits scaling down (`stabilization`). Where the load's history shows that this would
-miss the SLO, `error_budget` keeps more.
+The margin covers the trend and the backlog, or the recent peak and its reserve if that is more.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import ceil, fsum, inf
 
 from trimtab_controller.decide.instances import Member
 from trimtab_controller.decide.replicas import due_jobs
 from trimtab_controller.decide.replicas.admission_load import cold_start_ceiling, surge_rps
-from trimtab_controller.decide.replicas.arrival_rate import arrival_rps, earlier_peak_rps
-from trimtab_controller.decide.replicas.error_budget import reserve_reason, reserved_peak_rps, update_reserve
-from trimtab_controller.decide.replicas.floor import Floor
-from trimtab_controller.decide.replicas.forecast import forecast_rps
+from trimtab_controller.decide.replicas.arrival_rate import arrival_rps, peak_work
+from trimtab_controller.decide.replicas.error_budget import reserve_reason, update_reserve
+from trimtab_controller.decide.replicas.fleet_load import rps_at_full_utilisation, tokens_per_request
+from trimtab_controller.decide.replicas.floor import Floor, highest_floor
+from trimtab_controller.decide.replicas.forecast import expected_rise
+from trimtab_controller.decide.replicas.replica_capacity import UTILISATION_TARGET
+from trimtab_controller.decide.replicas.server_queues import has_backlog, queue_floor, waiting_in_servers
 from trimtab_controller.decide.replicas.stabilization import SCALE_DOWN_MARGIN, STABILIZATION_SECONDS, stabilize
 from trimtab_controller.decide.slo import list_instances
 from trimtab_controller.decide.stats import sliding_window_max
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.plan import DemandCalculation
+from trimtab_controller.model.plan import DemandCalculation, ReplicaCapacity
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import ArrivalsState, RecentDemandState
+from trimtab_controller.model.replicas_state import ArrivalsState, RecentDemandState, ReplicasState, Reserve
 from trimtab_controller.model.snapshot import Unknown
 
 ROUNDING_MARGIN = 1.0 - 1e-9
 """Keeps 13.000000000000002 replicas from being rounded up to 14."""
-SERIAL_REPLICAS_PER_REQUEST = 2.0
-"""Servers that are admitted one request at a time may be planned down to half utilisation."""
+MAX_REPLICAS_PER_REQUEST = 2.0
+"""Even servers that take one request at a time are never planned below half utilisation."""
+MAX_UNCONFIRMED_GROWTH = 2
+"""How far a new load may multiply a fleet whose capacity is only a lower bound. Higher overshoots on the first day."""
 MAX_REPLICAS = 1_000_000
 """Keeps the result finite. The policy's ceiling is far lower."""
 
@@ -47,6 +51,7 @@ class DemandEstimate:
         stabilization_reason: why more replicas than the floor are kept, if they are.
         in_flight_target: how many requests one replica should have in flight, if that is known.
         due_jobs_floor: the replicas that deferred jobs need, including those for the other requests.
+        calculation: the figures behind the floor, for reports; likewise `capacity`.
     """
 
     floor: Floor | None
@@ -57,6 +62,7 @@ class DemandEstimate:
     in_flight_target: float | None = None
     due_jobs_floor: Floor | None = None
     calculation: DemandCalculation | None = None
+    capacity: ReplicaCapacity | None = None
 
     @property
     def is_complete(self) -> bool:
@@ -64,119 +70,159 @@ class DemandEstimate:
         return self.floor is not None and not self.missing
 
 
-def estimate_demand(
-    view: ServiceView,
-    arrivals: ArrivalsState,
-    before: RecentDemandState,
-    rps_per_replica: float | None,
-    warm_up_seconds: float,
-    *,
-    capacity_reason: Reason | None = None,
-    max_growth: float = inf,
-    min_rps_per_replica: float = 0.0,
-) -> DemandEstimate:
-    """Estimate the replicas that the forecast load needs, and update the stabilization window.
+@dataclass(frozen=True, slots=True)
+class _Rates:
+    """The load to plan for, in requests/s of the current cost.
 
     Args:
-        rps_per_replica: what one replica sustains within the SLO; None if that is not known yet.
-        warm_up_seconds: how long a new replica takes to become ready.
-        capacity_reason: why `rps_per_replica` is lower than what was learned, if it is.
-        max_growth: the multiple of the serving replicas that a rise within the last minute may ask for.
-        min_rps_per_replica: the least share of the peak load that each replica must get, whatever the margins.
+        expected: the current rate with its trend and the backlog.
+        recent_peak: the highest rate within the shortest scale-down window.
+        peak: the same within the reserve's window.
+        confirmed: the load that the replicas are seen to sustain, with its trend and the request queue's backlog.
+        waiting: the backlog, in requests.
     """
+
+    current: float
+    expected: float
+    recent_peak: float
+    peak: float
+    confirmed: float
+    waiting: float
+
+
+def estimate_demand(view: ServiceView, state: ReplicasState, warm_up_seconds: float) -> DemandEstimate:
+    """Estimate the replicas that the forecast load needs, and update the stabilization window."""
+    arrivals = state.arrivals or ArrivalsState(view.now)
+    before = state.recent_demand
     missing = _missing_data(view, arrivals)
-    current_rps = arrival_rps(arrivals)
-    response_seconds = _response_seconds(view)
-    queued = max(view.queue.depth if view.queue else 0, 0)
-    waiting = queued + view.waiting_at_gateways
-    drain_seconds = max(warm_up_seconds, STABILIZATION_SECONDS)
-    queue_rps = queued / drain_seconds
     reserve = update_reserve(before.reserve, arrivals, warm_up_seconds, view.policy.spec.slo.quantile)
-    earlier_rps = earlier_peak_rps(arrivals, reserve.window_seconds)
-    predicted_rps = forecast_rps(arrivals, warm_up_seconds, earlier_rps)
-    expected_rps = max(predicted_rps, current_rps + queue_rps, surge_rps(view, current_rps))
-    recent_rates = sliding_window_max(before.recent, current_rps, view.now, STABILIZATION_SECONDS)
-    peak_rps = recent_rates[0][1]
-    reserved_rps = reserved_peak_rps(reserve, arrivals, view.now, peak_rps)
+    arriving_work = state.request_cost * arrival_rps(arrivals)
+    recent = sliding_window_max(before.recent, arriving_work, view.now, Reserve().window_seconds)
+    demand_state = replace(before, recent=recent, reserve=reserve)
+    rates = _plan_rates(view, arrivals, replace(state, recent_demand=demand_state), warm_up_seconds)
+    for_queue = queue_floor(view, state.queue_since)
 
-    if not rps_per_replica and view.level.latency and not view.level.slow:
-        # The running replicas meet the SLO, so assume that their number is right until more is known.
-        rps_per_replica = max(predicted_rps, peak_rps) / len(view.serving)
-    if expected_rps > 0.0 and not rps_per_replica:
-        return DemandEstimate(None, missing or "what one replica answers within the SLO", before)
+    capacity = _replica_capacity(view, state)
+    rps_per_replica = _assume_capacity(view, rates) if capacity is None else capacity.rps
+    if rates.expected > 0.0 and not rps_per_replica:
+        return DemandEstimate(for_queue, missing or "what one replica answers within the SLO", before)
+    response_seconds = _response_seconds(view)
+    rps_per_replica = max(rps_per_replica, 1.0 / (MAX_REPLICAS_PER_REQUEST * response_seconds))
 
-    busy_replicas = expected_rps / rps_per_replica if rps_per_replica else 0.0
-    due_floor = due_jobs.due_jobs_floor(view, busy_replicas, warm_up_seconds)
-    due_replicas = 0 if due_floor is None else due_floor.replicas
-    occupied_seconds = response_seconds * _occupancy_factor(view)
-    for_forecast = _replicas_for(expected_rps, rps_per_replica, occupied_seconds)
-    cold_ceiling = cold_start_ceiling(view)
-    settled = reserve.headroom * earlier_rps + queue_rps
-    ceiling = cold_ceiling or _growth_ceiling(view, max_growth, _replicas_for(settled, rps_per_replica, inf))
-    limit_reason = Code.ColdStartRequests(replicas=ceiling) if cold_ceiling else Code.NewLoad(replicas=ceiling)
-    peak_load_rps = max(reserved_rps + queue_rps, surge_rps(view, current_rps))
-    if 0 < (batch_ceiling := _replicas_for(peak_load_rps, min_rps_per_replica, inf)) < ceiling:
-        ceiling = batch_ceiling
-        limit_reason = Code.ServedBesideBatch(replicas=ceiling)
-    needed = max(min(for_forecast, ceiling), due_replicas)
-    reserved = min(_replicas_for(reserve.headroom * reserved_rps, rps_per_replica, occupied_seconds), ceiling)
-    with_margin = _replicas_for(SCALE_DOWN_MARGIN * reserved_rps, rps_per_replica, occupied_seconds)
-    stabilized = stabilize(view, before, max(needed, reserved), None if missing else with_margin, warm_up_seconds)
-
-    reason = Code.Demand(
-        rate=current_rps, expected=expected_rps, waiting=waiting, serves=rps_per_replica or 0.0, needed=needed
-    )
-    if view.low_priority is not None:
-        reason = reason.and_(Code.LowPriorityExcluded(share=view.low_priority.work_share))
-    reason = reason.and_(capacity_reason, limit_reason if for_forecast > ceiling else None)
-    reason = reason.and_(None if due_floor is None else due_floor.reason, Code.WarmUp(seconds=warm_up_seconds))
-    stabilization_reason = stabilized.reason if needed < stabilized.replicas else None
-    floor = Floor(needed, reason)
-    if reserved > needed and (evidence := reserve_reason(reserve, reserved, reserved_rps, warm_up_seconds)):
+    limit = _growth_limit(view, state, capacity, _replicas_for(rates.confirmed, rps_per_replica))
+    for_load, reserved = _load_floors(rates, reserve, rps_per_replica, limit, warm_up_seconds)
+    busy_replicas = rates.expected / rps_per_replica if rps_per_replica else 0.0
+    for_due_jobs = due_jobs.due_jobs_floor(view, busy_replicas, warm_up_seconds)
+    floor = highest_floor((for_load, for_due_jobs, for_queue)) or for_load
+    may_fall = not missing and not has_backlog(view)
+    with_margin = _replicas_for(SCALE_DOWN_MARGIN * rates.recent_peak, rps_per_replica) if may_fall else None
+    kept = stabilize(view, demand_state, max(floor.replicas, reserved), with_margin, warm_up_seconds)
+    why_kept = kept.reason if floor.replicas < kept.replicas else None
+    if reserved > floor.replicas and (evidence := reserve_reason(reserve, reserved, rates.peak, warm_up_seconds)):
         floor = Floor(reserved, evidence)
-        stabilization_reason = Code.RecentDemand(replicas=reserved, minutes=reserve.window_seconds / 60).and_(evidence)
-    calculation = None
-    if rps_per_replica and current_rps:
-        margin = max(expected_rps, reserve.headroom * reserved_rps) / current_rps
-        calculation = DemandCalculation("requests/s", current_rps, margin, rps_per_replica, floor.replicas)
+        why_kept = kept.reason.and_(evidence)
     return DemandEstimate(
-        calculation=calculation,
         floor=floor,
         missing=missing,
-        state=RecentDemandState(recent_rates, stabilized.replicas, reserve, stabilized.raised_at),
-        min_replicas_for_load=_replicas_for(current_rps, rps_per_replica, occupied_seconds),
-        stabilization_reason=stabilization_reason,
+        state=replace(demand_state, stabilized_replicas=kept.replicas, raised_at=kept.raised_at),
+        min_replicas_for_load=_replicas_for(rates.current, rps_per_replica),
+        stabilization_reason=why_kept,
         in_flight_target=_in_flight_target(view, rps_per_replica, response_seconds),
-        due_jobs_floor=due_floor,
+        due_jobs_floor=for_due_jobs,
+        calculation=None if capacity is None else _describe(state, rates, reserve, rps_per_replica),
+        capacity=capacity,
     )
 
 
-def _replicas_for(rps: float, rps_per_replica: float | None, response_seconds: float) -> int:
-    """Return the replicas that an arrival rate needs: at most one per concurrent request, as more would be idle."""
-    if not rps_per_replica or not rps > 0.0:
-        return 0
-    concurrent_requests = rps * response_seconds
-    return ceil(min(rps / rps_per_replica * ROUNDING_MARGIN, concurrent_requests, MAX_REPLICAS))
+def _plan_rates(view: ServiceView, arrivals: ArrivalsState, state: ReplicasState, warm_up_seconds: float) -> _Rates:
+    """Forecast the work, and convert it to requests/s."""
+    request_cost = state.request_cost
+    reserve = state.recent_demand.reserve
+    current = arrival_rps(arrivals)
+    recent_peak = state.recent_demand.recent[0][1] / request_cost
+    queued = max(view.queue.depth if view.queue else 0, 0)
+    waiting = queued + view.waiting_at_gateways + waiting_in_servers(view)
+    drain_seconds = max(warm_up_seconds, STABILIZATION_SECONDS)
+    rise = expected_rise(arrivals, warm_up_seconds) / request_cost
+    served_rps = 0.0
+    if state.load is not None and state.capacity is not None:
+        served_rps = len(view.serving) * min(state.load.served_rps, state.capacity.capacity / request_cost)
+    return _Rates(
+        current=current,
+        expected=max(current + rise + waiting / drain_seconds, surge_rps(view, current)),
+        recent_peak=recent_peak,
+        peak=max(recent_peak, peak_work(arrivals, view.now - reserve.window_seconds) / request_cost),
+        confirmed=reserve.headroom * served_rps + rise + queued / drain_seconds,
+        waiting=waiting,
+    )
 
 
-def _occupancy_factor(view: ServiceView) -> float:
-    """Return how many replicas one concurrent request justifies.
+def _replica_capacity(view: ServiceView, state: ReplicasState) -> ReplicaCapacity | None:
+    """Return the requests/s that one replica sustains, or None if nothing is known yet."""
+    full_rps = rps_at_full_utilisation(view)
+    if state.capacity is None:
+        return ReplicaCapacity(UTILISATION_TARGET * full_rps, is_measured=True) if full_rps else None
+    is_measured = state.capacity.ceiling is not None or bool(full_rps)
+    return ReplicaCapacity(state.capacity.capacity / state.request_cost, is_measured)
 
-    Where gateways admit one request per server, requests queue outside the servers. One replica for each request in
-    flight would then mean full utilisation.
+
+def _assume_capacity(view: ServiceView, rates: _Rates) -> float:
+    """Assume that a fleet within the SLO has the right size until more is known. Return 0 for any other."""
+    return rates.peak / len(view.serving) if view.level.latency and not view.level.slow else 0.0
+
+
+def _growth_limit(
+    view: ServiceView, state: ReplicasState, capacity: ReplicaCapacity | None, confirmed_replicas: int
+) -> Floor | None:
+    """Return the most replicas that a new load may ask for while the capacity may be far too low; otherwise None.
+
+    A rise shows in the arrivals a rate window before it shows what the replicas can serve. Until then, the fleet grows
+    only if it is not known to be healthy.
     """
-    spec = view.policy.spec
-    is_serial = spec.admission is not None and spec.concurrency is not None and spec.concurrency.perInstance == 1
-    return SERIAL_REPLICAS_PER_REQUEST if is_serial else 1.0
+    if replicas := cold_start_ceiling(view):
+        return Floor(replicas, Code.ColdStartRequests(replicas=replicas))
+    if not view.serving or (capacity is not None and capacity.is_measured):
+        return None
+    has_queue = state.queue_since not in {None, view.now}
+    is_overloaded = has_queue or view.level.slow or view.level.failing or view.level.latency is None
+    replicas = max(len(view.serving) * (MAX_UNCONFIRMED_GROWTH if is_overloaded else 1), confirmed_replicas)
+    return Floor(replicas, Code.NewLoad(replicas=replicas))
 
 
-def _growth_ceiling(view: ServiceView, max_growth: float, for_settled_load: int) -> int:
-    """Return the most replicas that the load may ask for in this tick."""
-    if not view.serving or max_growth == inf:
-        return MAX_REPLICAS
-    # Beside a batch job, ample headroom is only inferred, which is no reason to withhold the first replica.
-    at_least = len(view.serving) + 1 if view.is_rising_beside_batch_load else 0
-    return max(ceil(max_growth * len(view.serving)), for_settled_load, at_least)
+def _load_floors(
+    rates: _Rates, reserve: Reserve, rps_per_replica: float, limit: Floor | None, warm_up_seconds: float
+) -> tuple[Floor, int]:
+    """Return the replicas for the expected load and those for the reserve, both within the growth limit."""
+    needed = _replicas_for(rates.expected, rps_per_replica)
+    reserved = _replicas_for(reserve.headroom * rates.peak, rps_per_replica)
+    why_limited = None
+    if limit is not None:
+        why_limited = limit.reason if needed > limit.replicas else None
+        needed = min(needed, limit.replicas)
+        reserved = min(reserved, limit.replicas)
+    reason = Code.Demand(
+        rate=rates.current, expected=rates.expected, waiting=rates.waiting, serves=rps_per_replica, needed=needed
+    )
+    return Floor(needed, reason.and_(why_limited, Code.WarmUp(seconds=warm_up_seconds))), reserved
+
+
+def _describe(state: ReplicasState, rates: _Rates, reserve: Reserve, rps_per_replica: float) -> DemandCalculation:
+    """Return the calculation in tokens, or in requests for servers without them."""
+    tokens = tokens_per_request(state.load)
+    planned_rps = max(rates.expected, reserve.headroom * rates.peak)
+    arriving_rps = rates.current or planned_rps
+    return DemandCalculation(
+        unit="tokens/s" if tokens > 1.0 else "requests/s",
+        arriving=tokens * arriving_rps,
+        margin=planned_rps / arriving_rps if arriving_rps else 1.0,
+        capacity=tokens * rps_per_replica,
+        replicas=_replicas_for(planned_rps, rps_per_replica),
+    )
+
+
+def _replicas_for(rps: float, rps_per_replica: float) -> int:
+    """Return the replicas that an arrival rate needs."""
+    return ceil(min(rps / rps_per_replica * ROUNDING_MARGIN, MAX_REPLICAS)) if rps_per_replica else 0
 
 
 def _response_seconds(view: ServiceView) -> float:
@@ -184,12 +230,12 @@ def _response_seconds(view: ServiceView) -> float:
     reporting = [member.facts for member in view.serving if member.facts.rate is not None]
     in_flight = fsum(metrics.in_flight or 0.0 for metrics in reporting)
     served_rps = fsum(metrics.served for metrics in reporting)
-    if served_rps and all(metrics.in_flight is not None for metrics in reporting):
+    if served_rps and in_flight and all(metrics.in_flight is not None for metrics in reporting):
         return in_flight / served_rps  # Little's law
     return view.level.latency or inf  # the SLO's quantile is a safe upper bound for the mean
 
 
-def _in_flight_target(view: ServiceView, rps_per_replica: float | None, response_seconds: float) -> float | None:
+def _in_flight_target(view: ServiceView, rps_per_replica: float, response_seconds: float) -> float | None:
     """Return the requests in flight on one replica at its capacity, reduced while the SLO is violated."""
     latency = view.level.latency
     if not (rps_per_replica and latency and response_seconds < inf):

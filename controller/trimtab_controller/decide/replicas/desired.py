@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from trimtab_controller.decide.replicas.demand import DemandEstimate
 from trimtab_controller.decide.replicas.floor import Floor
+from trimtab_controller.decide.replicas.server_queues import has_backlog
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.policy.schema import Scaling
 from trimtab_controller.scaler.kinds import HPA
@@ -41,6 +42,13 @@ def desired_replicas(
         # Counted from the ready replicas, so that the next step waits until this one has arrived.
         needed = max(needed, view.ready + rules.steps.of(view.ready))
     return _clamp(max(needed, view.scale.spec_replicas), view, rules)
+
+
+def keep_during_backlog(view: ServiceView, rules: Scaling, desired: int | None, previous: int | None) -> int | None:
+    """Return the desired replicas, which do not fall while requests queue up in the servers."""
+    if desired is None or previous is None or not has_backlog(view):
+        return desired
+    return _clamp(max(desired, previous), view, rules)
 
 
 def _desired_at_zero(view: ServiceView, rules: Scaling, scheduled_replicas: int) -> int | None:

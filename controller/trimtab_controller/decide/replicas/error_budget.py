@@ -1,4 +1,4 @@
-"""Choose the scale-down window and the headroom by backtesting them on the service's own arrival rates.
+"""Choose the scale-down window and the headroom by backtesting them on the service's own arriving work.
 
 A replica takes minutes to start, so load that returns sooner than that is served only by replicas that were kept. For
 each window, the backtest finds the headroom with which few enough requests would have arrived while too few replicas
@@ -14,11 +14,11 @@ from trimtab_controller.decide.replicas.arrival_rate import RATE_WINDOW_SECONDS
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ArrivalsState, Reserve
 
-WINDOW_MINUTES = (5, 10, 15, 20, 30, 40, 50)
-"""The scale-down windows to try. The shortest is the HPA's default, and the longest ends within an hour of a surge."""
+WINDOW_MINUTES = (8, 12, 20, 35, 70)
+"""The scale-down windows to try. The longest covers an hourly job."""
 BUDGET_SHARE = 0.4
 """The part of the SLO's error budget that late replicas may use. The rest covers the backlog that they leave."""
-CAPACITY_MARGIN = 1.2
+CAPACITY_MARGIN = 1.25
 """A replica meets the SLO up to this multiple of its learned target. Higher saves replicas, but risks the SLO."""
 WINDOW_MARGIN = 1.5
 """A longer window than the shortest is stretched by this factor, because the next gap may exceed all earlier ones."""
@@ -76,17 +76,11 @@ def _trailing_max(rates: Sequence[float], minutes: int) -> list[float]:
 def _shortfalls(rates: Sequence[float], peaks: Sequence[float], lag: int) -> list[float]:
     """Return, for each minute, the ratio of its rate to what the ready replicas could serve without headroom.
 
-    A replica is ready if it has been wanted throughout the last `lag` minutes. The first minutes count as served.
+    A replica is ready if it was wanted `lag` minutes earlier, and still is. The first minutes count as served.
     """
-    ratios = [0.0] * min(lag + 1, len(rates))
-    for index in range(lag + 1, len(rates)):
-        capacity = CAPACITY_MARGIN * min(peaks[index - lag - 1 : index])
-        rate = rates[index]
-        if capacity > 0.0:
-            ratios.append(rate / capacity)
-        else:
-            ratios.append(inf if rate > 0.0 else 0.0)
-    return ratios
+    capacities = (CAPACITY_MARGIN * peak for peak in map(min, peaks, peaks[lag:]))
+    minutes = zip(rates[lag + 1 :], capacities, strict=False)
+    return [0.0] * min(lag + 1, len(rates)) + [rate and (rate / ready if ready else inf) for rate, ready in minutes]
 
 
 def _headroom_within_budget(minutes: list[tuple[float, float]], budget_requests: float) -> float:
@@ -100,14 +94,6 @@ def _headroom_within_budget(minutes: list[tuple[float, float]], budget_requests:
         if budget_requests < 0.0:
             return ratio
     return 1.0
-
-
-def reserved_peak_rps(reserve: Reserve, arrivals: ArrivalsState, now: float, recent_peak_rps: float) -> float:
-    """Return the highest arrival rate within the reserve's window, given that of the last five minutes."""
-    if reserve.window_seconds <= Reserve().window_seconds:
-        return recent_peak_rps
-    since = now - reserve.window_seconds
-    return max([recent_peak_rps, *(rps for at, rps in arrivals.rate_history if at > since)])
 
 
 def reserve_reason(reserve: Reserve, replicas: int, peak_rps: float, warm_up_seconds: float) -> Reason | None:

@@ -6,14 +6,14 @@ from dataclasses import replace
 
 from trimtab_controller.decide.outliers import failing_error_ratio
 from trimtab_controller.decide.replicas import preconditions, protection, warmup
-from trimtab_controller.decide.replicas.arrival_rate import count_arrivals
+from trimtab_controller.decide.replicas.arrival_rate import count_arrivals, record_work
 from trimtab_controller.decide.replicas.concurrency_target import current_requests_target
 from trimtab_controller.decide.replicas.cpu_target import record_cpu_evidence
+from trimtab_controller.decide.replicas.fleet_load import measure_load, observe_fleet
 from trimtab_controller.decide.replicas.hit_rate import track_hit_rate
 from trimtab_controller.decide.replicas.replica_capacity import learn_capacity
-from trimtab_controller.decide.replicas.saturation import (
-    why_replicas_would_not_help,
-)
+from trimtab_controller.decide.replicas.saturation import is_slo_unreachable
+from trimtab_controller.decide.replicas.server_queues import are_servers_full, has_backlog
 from trimtab_controller.decide.view import GAP_INTERVALS, ServiceView
 from trimtab_controller.model.reason import Reason
 from trimtab_controller.model.replicas_state import ReplicasState
@@ -28,7 +28,7 @@ def update_state(
     state = _remember_admission(view, _update_timers(view, state, pressure))
     if rules is None:
         return state
-    state = _update_models(view, rules, state, pressure)
+    state = _update_models(view, rules, state)
     return _track_hpa(view, state)
 
 
@@ -51,7 +51,8 @@ def _update_timers(view: ServiceView, state: ReplicasState, pressure: Reason | N
     data_complete_at = state.data_complete_at if level.missing else now
     # Like a skipped tick, a single tick with missing data does not end a calm period.
     has_recent_data = data_complete_at >= now - GAP_INTERVALS * view.policy.spec.interval
-    is_calm = has_recent_data and not (level.slow or is_failing or pressure)
+    needs_replicas = (level.slow or pressure) and not is_slo_unreachable(view, state)
+    is_calm = has_recent_data and not (needs_replicas or is_failing or has_backlog(view))
     calm_since = state.calm_since if view.watched else None
     pods_missing_since = state.pods_missing_since
     if view.scale is not None:  # an unreadable workload does not restart this timer
@@ -62,6 +63,7 @@ def _update_timers(view: ServiceView, state: ReplicasState, pressure: Reason | N
         sampled=state.sampled or preconditions.has_fresh_samples(view),
         zero_since=_true_since(state.zero_since, now, is_true=is_at_zero),
         pressure_since=_true_since(state.pressure_since, now, is_true=pressure is not None),
+        queue_since=_true_since(state.queue_since, now, is_true=are_servers_full(view)),
         pods_missing_since=pods_missing_since,
         data_complete_at=data_complete_at,
         calm_since=_true_since(calm_since, now, is_true=is_calm),
@@ -75,20 +77,25 @@ def _true_since(since: float | None, now: float, *, is_true: bool) -> float | No
     return now if since is None else since
 
 
-def _update_models(view: ServiceView, rules: Scaling, state: ReplicasState, pressure: Reason | None) -> ReplicasState:
+def _update_models(view: ServiceView, rules: Scaling, state: ReplicasState) -> ReplicasState:
     """Update the arrival rate, the pod startup times, the replica capacity and the evidence for the CPU target."""
     spec = view.policy.spec
     arrivals = count_arrivals(view, state.arrivals)
     startups = warmup.record_pod_startups(view, state.warm_ups)
-    replicas_would_help = why_replicas_would_not_help(view, pressure) is None
-    capacity = learn_capacity(view, state.capacity, arrivals.rates_valid_at, replicas_would_help=replicas_would_help)
-    hit_rate, capacity = track_hit_rate(view, state.hit_rate, capacity)
+    warm_up_seconds = warmup.warm_up_seconds(rules.warmUp, startups)
+    if (load := measure_load(view, state.load, arrivals)) is not None:
+        observed = observe_fleet(view, load, state.queue_since)
+        state = replace(state, load=load, capacity=learn_capacity(state.capacity, observed, warm_up_seconds))
     # New replicas show in the fleet's metrics only after their warm-up, their slow start and one rate window.
     settle_seconds = 0.0 if spec.routing is None else spec.routing.slowStart
-    settle_seconds += warmup.warm_up_seconds(rules.warmUp, startups) + spec.signals.window + 2.0 * spec.interval
+    settle_seconds += warm_up_seconds + spec.signals.window + 2.0 * spec.interval
     cpu_target = record_cpu_evidence(view, state.cpu_target, settle_seconds)
     return replace(
-        state, warm_ups=startups, arrivals=arrivals, capacity=capacity, cpu_target=cpu_target, hit_rate=hit_rate
+        state,
+        warm_ups=startups,
+        arrivals=record_work(arrivals, state.request_cost),
+        cpu_target=cpu_target,
+        hit_rate=track_hit_rate(view, state.hit_rate),
     )
 
 

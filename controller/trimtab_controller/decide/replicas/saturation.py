@@ -5,10 +5,12 @@ from __future__ import annotations
 from math import ceil, fsum
 
 from trimtab_controller.decide.replicas.admission_load import overload_reason
-from trimtab_controller.decide.replicas.headroom import waiting_in_servers
+from trimtab_controller.decide.replicas.replica_capacity import MIN_CAPACITY_SHARE
+from trimtab_controller.decide.replicas.server_queues import has_backlog, waiting_in_servers
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Overload
 from trimtab_controller.model.reason import Code, Reason
+from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.policy.schema import Scaling
 
 BUSY_LIMIT_SHARE = 0.8
@@ -57,6 +59,23 @@ def why_replicas_would_not_help(view: ServiceView, pressure: Reason | None) -> R
         if len(view.serving) >= MIN_INSTANCES_FOR_OUTLIER and len(slow) == 1
         else None
     )
+
+
+def why_replicas_did_not_help(view: ServiceView, state: ReplicasState) -> Reason | None:
+    """Return a reason if the SLO is missed without a queue, at a load per replica below which nothing is planned."""
+    if state.load is None or state.capacity is None or view.level.slow is None or state.load.slo_ratio <= 1.0:
+        return None
+    has_queue = has_backlog(view) or overload_reason(view) or (view.queue is not None and view.queue.depth > 0)
+    share = state.load.served_rps * state.request_cost / state.capacity.proven
+    return None if has_queue or share > MIN_CAPACITY_SHARE else Code.ReplicasDoNotHelp(share=share)
+
+
+def is_slo_unreachable(view: ServiceView, state: ReplicasState) -> bool:
+    """Return whether the capacity has backed off in full, and in vain. Violations then keep no replicas from going."""
+    has_backed_off = (
+        state.capacity is not None and state.capacity.capacity <= MIN_CAPACITY_SHARE * state.capacity.proven
+    )
+    return has_backed_off and view.policy.spec.follows_demand and why_replicas_did_not_help(view, state) is not None
 
 
 def detect_overload(view: ServiceView, rules: Scaling | None, sustained_pressure: Reason | None) -> Overload | None:

@@ -14,8 +14,8 @@ from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import RecentDemandState
 
 STABILIZATION_SECONDS = 300.0
-"""How long a peak keeps its replicas, and how long a new replica serves at least. It is the HPA's default."""
-SCALE_DOWN_MARGIN = 1.08
+"""How long a new replica serves at least. It is the HPA's default stabilization window."""
+SCALE_DOWN_MARGIN = 1.15
 """A replica is removed only if the others can serve this multiple of the peak. Lower saves replicas, but noise then
 restarts them.
 """
@@ -36,7 +36,7 @@ def stabilize(
 
     Args:
         needed: the replicas for the forecast load and for the recent peak.
-        with_margin: those for `SCALE_DOWN_MARGIN` times that peak; None if data is missing.
+        with_margin: those for `SCALE_DOWN_MARGIN` times that peak; None if no replica may be removed.
     """
     hold_seconds = warm_up_seconds + STABILIZATION_SECONDS
     is_just_raised = before.raised_at is not None and 0.0 <= view.now - before.raised_at < hold_seconds
@@ -45,7 +45,7 @@ def stabilize(
     running = max(before.stabilized_replicas, 0 if view.scale is None else view.scale.spec_replicas)
     replicas = max(needed, min(running, with_margin or 0), 0 if may_fall else before.stabilized_replicas)
     starts_replicas = replicas > max(before.stabilized_replicas, len(view.fleet))
-    minutes = (hold_seconds if is_just_raised else STABILIZATION_SECONDS) / 60.0
+    minutes = (hold_seconds if is_just_raised else before.reserve.window_seconds) / 60.0
     reason = (
         Code.RollingOut(replicas=replicas) if has_rollout else Code.RecentDemand(replicas=replicas, minutes=minutes)
     )

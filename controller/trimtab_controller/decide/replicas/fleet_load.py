@@ -1,0 +1,129 @@
+"""Measure the work that a replica serves, and how well it does so.
+
+The work of a request is its output tokens plus its weighted uncached input tokens. It is tracked as a chain index: each
+tick multiplies the cost of a request by the change in the token counts that were measured before. A signal that
+appears, disappears or gets another query therefore changes nothing, and without tokens every request costs the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import fsum
+from statistics import fmean
+
+from trimtab_controller.decide.instance_arrivals import signal_source
+from trimtab_controller.decide.instances import UTILISATIONS, Member
+from trimtab_controller.decide.replicas.admission_load import full_replica_rps
+from trimtab_controller.decide.replicas.arrival_rate import ENOUGH_REQUESTS, MAX_AVERAGING_SECONDS, arrival_rps
+from trimtab_controller.decide.replicas.replica_capacity import Observation
+from trimtab_controller.decide.replicas.rollout import serving_revision
+from trimtab_controller.decide.replicas.server_queues import has_backlog, queue_floor, queued_share
+from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.replicas_state import ArrivalsState, LoadState
+from trimtab_controller.model.sample import Signal
+
+TOKEN_WEIGHTS = {Signal.TOKENS: 1.0, Signal.PREFILL_TOKENS: 0.2}
+"""The work of a token, in output tokens. The true ratio varies by server; the learned capacity absorbs the rest."""
+QUANTILE_AVERAGING_FACTOR = 3.0
+"""A quantile is averaged over this many times more requests than a mean, because it rests on the few slowest."""
+MAX_SLO_RATIO = 2.0
+"""Higher latencies count as this multiple of the target, so that one late request does not dominate the mean."""
+QUEUE_AVERAGING_SECONDS = 300.0
+"""The time constant of the share of servers with a queue, which comes from point samples of a gauge."""
+USUAL_ERRORS_SECONDS = 8 * 3600.0
+"""The time constant of the usual error ratio. Shorter gets used to refusals."""
+
+
+def measure_load(view: ServiceView, before: LoadState | None, arrivals: ArrivalsState) -> LoadState | None:
+    """Add this tick to the averages. Return None if no replica has served requests for a whole rate window."""
+    spec = view.policy.spec
+    members = [member for member in view.serving if _has_full_window(view, member)]
+    served_rps = fmean(member.facts.served for member in members) if members else 0.0
+    if not served_rps or view.level.latency is None or view.now < arrivals.rates_valid_at:
+        return None
+    before = before or LoadState(view.now)
+    elapsed_seconds = min(view.now - before.at, max(spec.signals.window, spec.interval))
+
+    def average(mean: float, value: float, seconds: float) -> float:
+        """Move a mean towards a value with a time constant, or faster while it has few samples."""
+        weight = max(min(elapsed_seconds / seconds, 1.0), 1.0 / (before.samples + 1))
+        return (1.0 - weight) * mean + weight * value
+
+    span_seconds = ENOUGH_REQUESTS / max(arrival_rps(arrivals), ENOUGH_REQUESTS / MAX_AVERAGING_SECONDS)
+    seconds = span_seconds / 2.0  # the time constant with the same lag and noise as a plain mean over that span
+    mean_rps = average(before.served_rps, served_rps, seconds)
+    source = signal_source(spec, *TOKEN_WEIGHTS)
+    earlier_tokens = before.tokens_per_request if source == before.source else {}
+    tokens = dict(earlier_tokens)
+    for signal, count in _count_tokens(members).items():
+        earlier_rate = earlier_tokens.get(signal, count) * before.served_rps
+        tokens[signal] = average(earlier_rate, count * served_rps, seconds) / mean_rps
+    cost_change = _work({signal: tokens[signal] for signal in earlier_tokens}) / _work(earlier_tokens)
+    slo_ratio = min(view.level.latency / spec.slo.latency, MAX_SLO_RATIO)
+    excess_errors = (view.level.errors or 0.0) - before.usual_errors
+    return LoadState(
+        at=view.now,
+        source=source,
+        samples=before.samples + 1,
+        served_rps=mean_rps,
+        in_flight=average(before.in_flight, fmean(member.facts.in_flight or 0.0 for member in members), seconds),
+        tokens_per_request=tokens,
+        request_cost=before.request_cost * cost_change,
+        slo_ratio=average(before.slo_ratio, slo_ratio, QUANTILE_AVERAGING_FACTOR * seconds),
+        queued_share=average(before.queued_share, queued_share(view), QUEUE_AVERAGING_SECONDS),
+        usual_errors=before.usual_errors + excess_errors * min(elapsed_seconds / USUAL_ERRORS_SECONDS, 1.0),
+    )
+
+
+def observe_fleet(view: ServiceView, load: LoadState, queue_since: float | None) -> Observation:
+    """Summarize a tick for the capacity model."""
+    admitted_rps = full_replica_rps(view)
+    return Observation(
+        at=view.now,
+        window_seconds=view.policy.spec.signals.window,
+        throughput=load.request_cost * max(load.served_rps, admitted_rps),
+        full_throughput=load.request_cost * rps_at_full_utilisation(view),
+        in_flight=load.in_flight,
+        slo_ratio=load.slo_ratio if view.level.slow else min(load.slo_ratio, 1.0),  # the mean outlasts a violation
+        error_ratio=((view.level.errors or 0.0) - load.usual_errors) / view.policy.spec.slo.max_error_ratio,
+        queued_share=load.queued_share,
+        has_backlog=has_backlog(view),
+        has_standing_queue=bool(admitted_rps or queue_floor(view, queue_since)),
+        revision=serving_revision(view),
+    )
+
+
+def tokens_per_request(load: LoadState | None) -> float:
+    """Return the work of a request in tokens; 1 without token metrics."""
+    return 1.0 if load is None else _work(load.tokens_per_request)
+
+
+def rps_at_full_utilisation(view: ServiceView) -> float:
+    """Extrapolate a replica's requests/s to full utilisation; 0 without one, or for an LLM, which always looks busy."""
+    if any(member.seen and Signal.TOKENS in member.seen.signals for member in view.serving):
+        return 0.0
+    reporting = [member.facts for member in view.serving if not UTILISATIONS.isdisjoint(member.facts.fresh)]
+    utilisation = fsum(metrics.utilisation or 0.0 for metrics in reporting)
+    return fsum(metrics.served for metrics in reporting) / utilisation if utilisation else 0.0
+
+
+def _work(tokens: Mapping[Signal, float]) -> float:
+    """Return the work of a request. Its first token is added, because `tokens` counts the gaps between tokens."""
+    return 1.0 + fsum(tokens.values())
+
+
+def _count_tokens(members: Sequence[Member]) -> dict[Signal, float]:
+    """Return the weighted tokens per served request, for each signal that busy replicas report."""
+    counts = {}
+    for signal, weight in TOKEN_WEIGHTS.items():
+        rates = [(m.seen.fresh_value(signal), m.facts.served) for m in members if m.seen is not None]
+        if served_rps := fsum(rps for tokens, rps in rates if tokens is not None):
+            counts[signal] = weight * fsum(tokens or 0.0 for tokens, _ in rates) / served_rps
+    return counts
+
+
+def _has_full_window(view: ServiceView, member: Member) -> bool:
+    """Return whether a replica takes requests, and its rates cover a whole window. A rate of 0 counts."""
+    ready_at = None if member.seen is None else member.seen.ready_at
+    is_new = ready_at is not None and view.now - ready_at < view.policy.spec.signals.window
+    return member.facts.rate is not None and not is_new and member.name not in view.ejected
