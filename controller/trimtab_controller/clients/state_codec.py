@@ -90,6 +90,7 @@ def _migrate_capacity(replicas: dict[str, Any]) -> None:
         "at": old["at"],
         "capacity": capacity,
         "proven": capacity,
+        "sustained": capacity,
         "highest_served": capacity,
         "ceiling": capacity if is_measured else None,
         "violated_at": old["at"] if is_measured else None,

@@ -27,7 +27,7 @@ def signal_source(spec: Spec, *signals: Signal) -> int:
 def with_current_source(spec: Spec, state: ArrivalsState) -> ArrivalsState:
     """Drop the counters that another query has produced, whose difference from the new ones would be a burst."""
     source = signal_source(spec, Signal.ARRIVED, Signal.QUEUE)
-    return state if state.source == source else replace(state, source=source, counters={}, totals=())
+    return state if state.source == source else replace(state, source=source, counters={})
 
 
 def instance_arrivals(member: Member, previous: float | None, elapsed_seconds: float) -> tuple[float, float] | None:

@@ -34,14 +34,14 @@ class LowPriorityView:
     """The part of low-priority requests in the servers' metrics at one tick.
 
     Args:
-        arrivals: the other requests since the last tick; None until the gateways' counters have been read twice.
+        arrivals: the other requests since the last tick.
         finished_share: the share of the finished requests that have low priority, over the rate window.
         slot_share: their share of the requests in flight.
         prefill_share: their share of the uncached prompt text.
         latest_slot_share: `slot_share` at the last reading.
     """
 
-    arrivals: float | None
+    arrivals: float
     finished_share: float
     slot_share: float
     prefill_share: float
@@ -101,11 +101,11 @@ def measure_low_priority(
     scraped_at = latest.at - _scrape_lag_seconds(fleet)
     scraped = [mix for mix in state.mixes if _overlaps(mix, scraped_at - spec.signals.window, scraped_at)] or [latest]
     mean = _mean_mix(scraped)
-    current = latest if latest.at == now else mean
+    current = latest if latest.at == now and latest.seconds else mean
     arriving_rps = current.arrived_rps + current.direct_rps
     return LowPriorityView(
-        arrivals=arriving_rps * (now - (last_tick_at or now)) if latest.seconds else None,
-        finished_share=_finished_share(scraped),
+        arrivals=arriving_rps * (now - (last_tick_at or now)),
+        finished_share=_finished_share(scraped) if mean.seconds else _slot_share(mean),
         slot_share=_slot_share(mean),
         prefill_share=_prefill_share(mean),
         latest_slot_share=_slot_share(latest),

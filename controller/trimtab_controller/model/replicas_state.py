@@ -117,7 +117,7 @@ class LoadState:
         source: identifies the queries that measure the tokens.
         samples: how many ticks the averages include.
         served_rps: the successful requests per second.
-        in_flight: the requests in flight; 0 if they are unknown.
+        in_flight: the requests in flight; 0 if they are unknown. Likewise `utilisation`.
         tokens_per_request: by signal, the output tokens and the weighted uncached input tokens.
         request_cost: the work of a request, in reference requests. Those are the first ones that were measured.
         slo_ratio: the worst latency as a multiple of its target.
@@ -130,6 +130,7 @@ class LoadState:
     samples: int = 0
     served_rps: float = 0.0
     in_flight: float = 0.0
+    utilisation: float = 0.0
     tokens_per_request: dict[Signal, float] = field(default_factory=dict)
     request_cost: float = 1.0
     slo_ratio: float = 0.0

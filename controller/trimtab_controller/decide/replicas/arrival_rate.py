@@ -30,13 +30,16 @@ def count_arrivals(view: ServiceView, before: ArrivalsState | None) -> ArrivalsS
     now = view.now
     window_seconds = view.policy.spec.signals.window
     before = exclude_due_jobs(view, before or ArrivalsState(now, rates_valid_at=now + window_seconds))
-    before = with_current_source(view.policy.spec, before)
+    counted = view.counted_arrivals
+    current = with_current_source(view.policy.spec, before)
+    if counted is None and current.source != before.source:  # the new counters are only a baseline
+        counted = arrival_rps(before) * (now - before.at)
     unseen = 0.0 if view.admission is None else view.admission.unseen
-    before = replace(before, total=before.total + (unseen if view.counted_arrivals is None else view.counted_arrivals))
+    before = replace(current, total=before.total + (unseen if counted is None else counted))
     if not view.trusted:
         return before
     total, counters = _add_instances(view, before)
-    if view.counted_arrivals is not None:
+    if counted is not None:
         total = before.total
     if counters and all(counter == NO_DATA for counter in counters.values()):
         return before  # keep the counters, so that the next samples reveal what arrived meanwhile

@@ -22,6 +22,7 @@ from trimtab_controller.decide.replicas.learning import update_state
 from trimtab_controller.decide.replicas.saturation import (
     detect_overload,
     is_slo_unreachable,
+    only_slow_instance,
     scale_up_pressure,
     why_replicas_did_not_help,
     why_replicas_would_not_help,
@@ -93,8 +94,10 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     if follows_demand and demand.floor is None:
         plan = with_hold(plan, Code.MissingData(what=demand.missing))
     if follows_demand and demand.is_complete:
-        plan = with_hold(plan, why_replicas_did_not_help(view, state))
-        unhelpful = None if is_slo_unreachable(view, state) else unhelpful
+        did_not_help = why_replicas_did_not_help(view, state)
+        plan = with_hold(plan, did_not_help)
+        if did_not_help is None or is_slo_unreachable(view, state):  # the capacity model has the last word
+            unhelpful = unhelpful and only_slow_instance(view)
     signals = ScalingSignals(
         pressure=sustained_pressure,
         unhelpful=unhelpful,

@@ -9,16 +9,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from math import ceil, fsum, inf
+from statistics import fmean
 
 from trimtab_controller.decide.instances import Member
 from trimtab_controller.decide.replicas import due_jobs
 from trimtab_controller.decide.replicas.admission_load import cold_start_ceiling, surge_rps
 from trimtab_controller.decide.replicas.arrival_rate import arrival_rps, peak_work
 from trimtab_controller.decide.replicas.error_budget import reserve_reason, update_reserve
-from trimtab_controller.decide.replicas.fleet_load import rps_at_full_utilisation, tokens_per_request
+from trimtab_controller.decide.replicas.fleet_load import mean_utilisation, tokens_per_request
 from trimtab_controller.decide.replicas.floor import Floor, highest_floor
 from trimtab_controller.decide.replicas.forecast import expected_rise
-from trimtab_controller.decide.replicas.replica_capacity import UTILISATION_TARGET
+from trimtab_controller.decide.replicas.replica_capacity import at_target_utilisation
 from trimtab_controller.decide.replicas.server_queues import has_backlog, queue_floor, waiting_in_servers
 from trimtab_controller.decide.replicas.stabilization import SCALE_DOWN_MARGIN, STABILIZATION_SECONDS, stabilize
 from trimtab_controller.decide.slo import list_instances
@@ -159,11 +160,14 @@ def _plan_rates(view: ServiceView, arrivals: ArrivalsState, state: ReplicasState
 
 def _replica_capacity(view: ServiceView, state: ReplicasState) -> ReplicaCapacity | None:
     """Return the requests/s that one replica sustains, or None if nothing is known yet."""
-    full_rps = rps_at_full_utilisation(view)
-    if state.capacity is None:
-        return ReplicaCapacity(UTILISATION_TARGET * full_rps, is_measured=True) if full_rps else None
-    is_measured = state.capacity.ceiling is not None or bool(full_rps)
-    return ReplicaCapacity(state.capacity.capacity / state.request_cost, is_measured)
+    utilisation = mean_utilisation(view.serving)
+    if state.capacity is not None:
+        is_measured = state.capacity.ceiling is not None or utilisation > 0.0
+        return ReplicaCapacity(state.capacity.capacity / state.request_cost, is_measured)
+    served = [member.facts.served for member in view.serving if member.facts.rate is not None]
+    if not utilisation or not any(served):
+        return None
+    return ReplicaCapacity(at_target_utilisation(fmean(served), utilisation), is_measured=True)
 
 
 def _assume_capacity(view: ServiceView, rates: _Rates) -> float:

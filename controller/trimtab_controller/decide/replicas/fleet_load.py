@@ -17,6 +17,7 @@ from trimtab_controller.decide.replicas.admission_load import full_replica_rps
 from trimtab_controller.decide.replicas.arrival_rate import ENOUGH_REQUESTS, MAX_AVERAGING_SECONDS, arrival_rps
 from trimtab_controller.decide.replicas.replica_capacity import Observation
 from trimtab_controller.decide.replicas.rollout import serving_revision
+from trimtab_controller.decide.replicas.saturation import only_slow_instance
 from trimtab_controller.decide.replicas.server_queues import has_backlog, queue_floor, queued_share
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.replicas_state import ArrivalsState, LoadState
@@ -60,6 +61,7 @@ def measure_load(view: ServiceView, before: LoadState | None, arrivals: Arrivals
         tokens[signal] = average(earlier_rate, count * served_rps, seconds) / mean_rps
     cost_change = _work({signal: tokens[signal] for signal in earlier_tokens}) / _work(earlier_tokens)
     slo_ratio = min(view.level.latency / spec.slo.latency, MAX_SLO_RATIO)
+    utilisation = mean_utilisation(members)
     excess_errors = (view.level.errors or 0.0) - before.usual_errors
     return LoadState(
         at=view.now,
@@ -67,6 +69,7 @@ def measure_load(view: ServiceView, before: LoadState | None, arrivals: Arrivals
         samples=before.samples + 1,
         served_rps=mean_rps,
         in_flight=average(before.in_flight, fmean(member.facts.in_flight or 0.0 for member in members), seconds),
+        utilisation=utilisation and average(before.utilisation or utilisation, utilisation, seconds),
         tokens_per_request=tokens,
         request_cost=before.request_cost * cost_change,
         slo_ratio=average(before.slo_ratio, slo_ratio, QUANTILE_AVERAGING_FACTOR * seconds),
@@ -78,13 +81,15 @@ def measure_load(view: ServiceView, before: LoadState | None, arrivals: Arrivals
 def observe_fleet(view: ServiceView, load: LoadState, queue_since: float | None) -> Observation:
     """Summarize a tick for the capacity model."""
     admitted_rps = full_replica_rps(view)
+    # The mean outlasts a violation, and one slow replica says nothing about the capacity of the others.
+    is_slow = view.level.slow is not None and only_slow_instance(view) is None
     return Observation(
         at=view.now,
         window_seconds=view.policy.spec.signals.window,
         throughput=load.request_cost * max(load.served_rps, admitted_rps),
-        full_throughput=load.request_cost * rps_at_full_utilisation(view),
+        utilisation=load.utilisation,
         in_flight=load.in_flight,
-        slo_ratio=load.slo_ratio if view.level.slow else min(load.slo_ratio, 1.0),  # the mean outlasts a violation
+        slo_ratio=load.slo_ratio if is_slow else min(load.slo_ratio, 1.0),
         error_ratio=((view.level.errors or 0.0) - load.usual_errors) / view.policy.spec.slo.max_error_ratio,
         queued_share=load.queued_share,
         has_backlog=has_backlog(view),
@@ -98,13 +103,12 @@ def tokens_per_request(load: LoadState | None) -> float:
     return 1.0 if load is None else _work(load.tokens_per_request)
 
 
-def rps_at_full_utilisation(view: ServiceView) -> float:
-    """Extrapolate a replica's requests/s to full utilisation; 0 without one, or for an LLM, which always looks busy."""
-    if any(member.seen and Signal.TOKENS in member.seen.signals for member in view.serving):
+def mean_utilisation(members: Sequence[Member]) -> float:
+    """Return the replicas' mean utilisation; 0 without one, or for an LLM, which looks busy at any load."""
+    if any(member.seen and Signal.TOKENS in member.seen.signals for member in members):
         return 0.0
-    reporting = [member.facts for member in view.serving if not UTILISATIONS.isdisjoint(member.facts.fresh)]
-    utilisation = fsum(metrics.utilisation or 0.0 for metrics in reporting)
-    return fsum(metrics.served for metrics in reporting) / utilisation if utilisation else 0.0
+    values = [member.facts.utilisation or 0.0 for member in members if not UTILISATIONS.isdisjoint(member.facts.fresh)]
+    return fmean(values) if values else 0.0
 
 
 def _work(tokens: Mapping[Signal, float]) -> float:

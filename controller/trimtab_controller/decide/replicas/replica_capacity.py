@@ -39,7 +39,7 @@ class Observation:
     Args:
         window_seconds: the time that its rates cover.
         throughput: the work that one replica serves.
-        full_throughput: the same extrapolated to full utilisation; 0 if that is unknown.
+        utilisation: its utilisation; 0 if that is unknown.
         in_flight: the requests in one replica; 0 if that is unknown.
         slo_ratio: the worst latency as a multiple of its target.
         error_ratio: the errors beyond the usual ones, as a multiple of what the SLO allows.
@@ -52,7 +52,7 @@ class Observation:
     at: float
     window_seconds: float
     throughput: float
-    full_throughput: float
+    utilisation: float
     in_flight: float
     slo_ratio: float
     error_ratio: float
@@ -90,9 +90,14 @@ def learn_capacity(before: CapacityState | None, observed: Observation, warm_up_
     return replace(state, capacity=capacity, proven=max(capacity, proven))
 
 
+def at_target_utilisation(throughput: float, utilisation: float) -> float:
+    """Extrapolate a throughput to the target utilisation; 0 if the utilisation is unknown."""
+    return UTILISATION_TARGET * throughput / utilisation if utilisation else 0.0
+
+
 def _follow_revision(state: CapacityState | None, observed: Observation) -> CapacityState:
     """Start from the current load at first, and again when another pod template serves all of it."""
-    capacity = max(observed.throughput, UTILISATION_TARGET * observed.full_throughput)
+    capacity = max(observed.throughput, at_target_utilisation(observed.throughput, observed.utilisation))
     if state is not None:
         if state.revision is None or observed.revision in {None, state.revision}:
             return state
@@ -104,8 +109,7 @@ def _back_off(state: CapacityState, observed: Observation) -> CapacityState:
     """Move the estimate to somewhat below the throughput of an overloaded replica."""
     peak = state.recent[0][1]
     capacity = max(state.capacity, MIN_CAPACITY_SHARE * observed.throughput)
-    is_fully_utilised = observed.throughput > BACKOFF_FACTOR * observed.full_throughput > 0.0
-    is_full = observed.has_standing_queue or is_fully_utilised
+    is_full = observed.has_standing_queue or observed.utilisation > BACKOFF_FACTOR
     proven = min(state.proven, peak) if is_full else state.proven
     if is_full:  # undoes a cut that rested on rates from before the overload
         capacity = max(capacity, min(proven, BACKOFF_FACTOR * observed.throughput))
@@ -138,9 +142,11 @@ def _probe(state: CapacityState, observed: Observation, recovery_seconds: float)
     # A wrong step takes a startup time to undo, so it starts from a load that has lasted as long.
     sustained = min(state.sustained, observed.throughput)
     goal = sustained * (1.0 + MAX_PROBE_STEP * headroom)
-    if full := observed.full_throughput:
-        goal = max(min(goal, BACKOFF_FACTOR * full), UTILISATION_TARGET * full)
-    goal = max(goal, observed.throughput)
+    if observed.utilisation:
+        goal = min(goal, BACKOFF_FACTOR * sustained / observed.utilisation)
+    # During a rise, the utilisation lags behind the throughput. It may then confirm the estimate, but not raise it.
+    confirmed = min(state.capacity, at_target_utilisation(observed.throughput, observed.utilisation))
+    goal = max(goal, observed.throughput, confirmed, at_target_utilisation(sustained, observed.utilisation))
     if state.ceiling is None or state.violated_at is None:
         return goal
     growth = 1.0 + ((observed.at - state.violated_at) / (DOUBLING_RECOVERIES * recovery_seconds)) ** 2

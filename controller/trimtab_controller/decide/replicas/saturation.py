@@ -47,18 +47,17 @@ def why_replicas_would_not_help(view: ServiceView, pressure: Reason | None) -> R
     if view.level.slow is None or view.level.missing or overload_reason(view):
         return None
     # New pods report no CPU usage for two minutes, and are skipped.
-    loads, slo_seconds = (
-        [load for m in view.serving if (load := m.facts.load) is not None],
-        view.policy.spec.slo.latency,
-    )
+    loads = [load for m in view.serving if (load := m.facts.load) is not None]
     if pressure is None and loads:
         return Code.SlowWhileIdle(utilisation=fsum(loads) / len(loads))
-    slow = [m.name for m in view.serving if m.facts.quantile is not None and m.facts.quantile > slo_seconds]
-    return (
-        Code.OneSlowInstance(instance=slow[0])
-        if len(view.serving) >= MIN_INSTANCES_FOR_OUTLIER and len(slow) == 1
-        else None
-    )
+    return only_slow_instance(view)
+
+
+def only_slow_instance(view: ServiceView) -> Reason | None:
+    """Return a reason if exactly one of several instances misses the SLO."""
+    slow = [m.name for m in view.serving if (m.facts.quantile or 0.0) > view.policy.spec.slo.latency]
+    is_outlier = len(view.serving) >= MIN_INSTANCES_FOR_OUTLIER and len(slow) == 1
+    return Code.OneSlowInstance(instance=slow[0]) if is_outlier else None
 
 
 def why_replicas_did_not_help(view: ServiceView, state: ReplicasState) -> Reason | None:
