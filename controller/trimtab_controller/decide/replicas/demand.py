@@ -19,7 +19,7 @@ from trimtab_controller.decide.replicas.error_budget import reserve_reason, upda
 from trimtab_controller.decide.replicas.fleet_load import mean_utilisation, tokens_per_request
 from trimtab_controller.decide.replicas.floor import Floor, highest_floor
 from trimtab_controller.decide.replicas.forecast import expected_rise
-from trimtab_controller.decide.replicas.replica_capacity import at_target_utilisation
+from trimtab_controller.decide.replicas.replica_capacity import at_target_utilisation, is_far_above_earlier_load
 from trimtab_controller.decide.replicas.server_queues import has_backlog, queue_floor, waiting_in_servers
 from trimtab_controller.decide.replicas.stabilization import SCALE_DOWN_MARGIN, STABILIZATION_SECONDS, stabilize
 from trimtab_controller.decide.slo import list_instances
@@ -189,6 +189,8 @@ def _growth_limit(
         return None
     has_queue = state.queue_since not in {None, view.now}
     is_overloaded = has_queue or view.level.slow or view.level.failing or view.level.latency is None
+    if is_overloaded and state.capacity is not None and not is_far_above_earlier_load(state.capacity):
+        return None  # the replicas were nearly full already, so the estimate cannot be far too low
     replicas = max(len(view.serving) * (MAX_UNCONFIRMED_GROWTH if is_overloaded else 1), confirmed_replicas)
     return Floor(replicas, Code.NewLoad(replicas=replicas))
 

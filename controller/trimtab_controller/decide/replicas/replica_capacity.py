@@ -95,6 +95,11 @@ def at_target_utilisation(throughput: float, utilisation: float) -> float:
     return UTILISATION_TARGET * throughput / utilisation if utilisation else 0.0
 
 
+def is_far_above_earlier_load(state: CapacityState) -> bool:
+    """Return whether a replica has just served more than a probe from its earlier load would have assumed."""
+    return any(throughput > (1.0 + MAX_PROBE_STEP) * state.sustained for _, throughput in state.recent)
+
+
 def _follow_revision(state: CapacityState | None, observed: Observation) -> CapacityState:
     """Start from the current load at first, and again when another pod template serves all of it."""
     capacity = max(observed.throughput, at_target_utilisation(observed.throughput, observed.utilisation))
