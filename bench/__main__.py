@@ -14,6 +14,7 @@ SCENARIOS = {
     "contention": ("llm_routing.contention", "mixed GPUs, a flooding tenant, a batch job and overload, beside them"),
     "router-cpu": ("llm_routing.cpu", "CPU time per request, beside them and the previous release"),
     "simulated-gateway": ("simulated_gateway.__main__", "the gateway's admission and routing rules in virtual time"),
+    "simulated-regressions": ("simulated_gateway.regressions", "long scenes in which admission control must hold"),
     "simulated-fleets": ("simulated_gateway.comparisons", "ranks, mixed GPUs, floods and batch jobs in virtual time"),
     "gateway-latency": ("gateway_latency", "latency of a service that is not an LLM, beside Envoy least-request"),
     "scaling": ("scaling.comparison", "SLO violations and cost beside KEDA and CPU targets, also on the first day"),

@@ -6,7 +6,6 @@ These runs take too long for `tests/unit/bench/`, which has a short sample of ea
 from __future__ import annotations
 
 import argparse
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
@@ -127,7 +126,7 @@ def list_compute_bound() -> Iterator[Case]:
 
 
 def main(argv: list[str]) -> int:
-    parser = argparse.ArgumentParser("python -m bench.simulated_gateway.regressions", description=__doc__)
+    parser = argparse.ArgumentParser("python -m bench simulated-regressions", description=__doc__)
     parser.add_argument("name", nargs="?", default="", metavar="NAME", help="part of a case's name; default: all")
     name = parser.parse_args(argv).name
     cases = (*list_bursts(), *list_backgrounds(), *list_two_servers(), *list_compute_bound())
@@ -140,7 +139,3 @@ def main(argv: list[str]) -> int:
         for figure, minimum in case.minimums.items():
             report.check(f"{case.name}: {figure}", figures[figure], f">= {minimum}", figures[figure] >= minimum)
     return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
