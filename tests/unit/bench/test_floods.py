@@ -7,7 +7,7 @@ import pytest
 from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths
 from bench.simulated_gateway.comparisons import BATCH, COMPUTE_BOUND, FLOOD, TWO_SERVERS, workers
 from bench.simulated_gateway.fleets import Fleet
-from bench simulated-regressions import play_as_flood, play_scene
+from bench.simulated_gateway.regressions import play_as_flood, play_scene
 from bench.simulated_gateway.scenes import Scene, after_burst, steady
 from lab.sim.step_engine import StepProfile
 

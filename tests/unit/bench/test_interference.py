@@ -7,7 +7,7 @@ import pytest
 from bench.llm_routing.workloads import Run, TracePaths
 from bench.simulated_gateway.comparisons import BATCH, COMPUTE_BOUND, FLOOD, TWO_SERVER_VARIANTS, TWO_SERVERS, workers
 from bench.simulated_gateway.fleets import Fleet
-from bench simulated-regressions import UNSTREAMED_FLOOD
+from bench.simulated_gateway.regressions import UNSTREAMED_FLOOD
 from bench.simulated_gateway.scenes import SCENES, Scene, Traffic, steady
 from bench.simulated_gateway.simulation import Simulation
 from lab.sim.step_engine import StepProfile
