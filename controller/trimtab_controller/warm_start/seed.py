@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from math import isnan
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.arrival_rate import HISTORY_SECONDS
 from trimtab_controller.model.metric_history import GATEWAY_COLUMNS, MINUTE, Column, MetricHistory
-from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState
+from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState, ReplicasState
 from trimtab_controller.model.sample import Fresh, Signal
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
@@ -88,4 +89,12 @@ def seed_state(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
         if not isnan(load)
     )
     arrivals = ArrivalsState(memory.at, rate_history=rate_history)
-    return ReplicasState(arrivals=arrivals, load=learned.load, capacity=learned.capacity)
+    return ReplicasState(arrivals=arrivals, load=learned.load, capacity=_without_probe(learned.capacity))
+
+
+def _without_probe(state: CapacityState) -> CapacityState:
+    """Undo a probe beyond the last overload. No fleet has followed it, so the history has not tested it."""
+    if state.ceiling is None:
+        return state
+    capacity = min(state.capacity, max(state.ceiling, state.highest_served))
+    return replace(state, capacity=capacity, proven=capacity, violated_at=state.at)
