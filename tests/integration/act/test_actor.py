@@ -362,6 +362,7 @@ def test_held_hpa_emits_one_event_even_if_its_numbers_change(actor, hpas):
         pytest.param(Code.Paused(why="x"), ["Normal"], id="a person's decision is no warning"),
         pytest.param(Code.Cooldown(seconds=9.0), [], id="the next step is not due yet"),
         pytest.param(Code.Refused(message="x"), ["Warning"], id="refused"),
+        pytest.param(Code.ReplicasDoNotHelp(share=0.5), ["Warning"], id="more replicas do not help"),
     ],
 )
 def test_event_type_matches_the_severity_of_the_hold(actor, hpas, reason, types):
