@@ -126,6 +126,14 @@ def test_the_ceiling_of_a_slowdown_goes_once_the_replicas_are_fast_again():
     assert controller.show(llm(2.5)).capacity.rps > 3.5
 
 
+def test_a_compute_bound_server_keeps_its_ceiling_although_its_batch_shrinks_after_an_overload():
+    controller = Controller()
+    controller.show(llm(8.0, seconds=1.0), 5)
+    controller.show(llm(10.0, seconds=10.0), 20)
+    controller.show(llm(10.0, seconds=20.0, ttft=9.0, queued=50.0), 4)
+    assert controller.show(llm(8.0, seconds=1.0)).capacity.rps == pytest.approx(9.0, rel=0.01)
+
+
 @pytest.mark.parametrize(
     ("revisions", "is_kept"),
     [("aaaa", True), ("aabb", True), ([None] * 4, True), ("bbbb", False)],

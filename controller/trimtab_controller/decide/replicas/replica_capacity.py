@@ -132,8 +132,10 @@ def _review_ceiling(state: CapacityState, observed: Observation, elapsed_seconds
     """Drop the ceiling once replicas are half empty at their capacity, as when a slowdown has ended."""
     if not observed.in_flight or (1.0 + MAX_PROBE_STEP) * observed.throughput < state.capacity:
         return state
-    in_flight = observed.in_flight * state.capacity / observed.throughput
-    usual = _approach(state.usual_in_flight or in_flight, in_flight, elapsed_seconds / PROVEN_SECONDS)
+    in_flight = observed.in_flight * max(min(state.capacity, state.highest_served) / observed.throughput, 1.0)
+    usual = state.usual_in_flight or in_flight
+    # The batch of a compute-bound server multiplies just before it saturates, which must not become the usual one.
+    usual = _approach(usual, min(in_flight, usual / BACKOFF_FACTOR), elapsed_seconds / PROVEN_SECONDS)
     return replace(state, usual_in_flight=usual, ceiling=None if 2.0 * in_flight < usual else state.ceiling)
 
 
