@@ -117,7 +117,8 @@ class LoadState:
         source: identifies the queries that measure the tokens.
         samples: how many ticks the averages include.
         served_rps: the successful requests per second.
-        in_flight: the requests in flight; 0 if they are unknown. Likewise `utilisation`.
+        in_flight: the requests in flight; 0 if they are unknown.
+        utilisation: the CPU or GPU utilisation; 0 if it is unknown.
         tokens_per_request: by signal, the output tokens and the weighted uncached input tokens.
         request_cost: the work of a request, in reference requests. Those are the first ones that were measured.
         slo_ratio: the worst latency as a multiple of its target.
@@ -314,7 +315,8 @@ class ReplicasState:
         arrivals: None before the first data.
         desired_replicas: the last value of `trimtab_desired_replicas`.
         queue_since: since when most servers have had a queue.
-        load: None before the first request; likewise `capacity`.
+        load: the moving averages of the load per replica; None before the first request.
+        capacity: the estimated capacity of a replica; None before the first request.
         recent_demand: the stabilization window.
         warm_ups: the newest pod startups, oldest first.
         idle: None while the service is in use.

@@ -52,7 +52,8 @@ class DemandEstimate:
         stabilization_reason: why more replicas than the floor are kept, if they are.
         in_flight_target: how many requests one replica should have in flight, if that is known.
         due_jobs_floor: the replicas that deferred jobs need, including those for the other requests.
-        calculation: the figures behind the floor, for reports; likewise `capacity`.
+        calculation: how the arriving work becomes replicas, for reports.
+        capacity: the requests/s that one replica sustains; None if that is unknown.
     """
 
     floor: Floor | None
