@@ -15,7 +15,7 @@ from trimtab_controller.model.replicas_state import RecentDemandState
 
 STABILIZATION_SECONDS = 300.0
 """How long a new replica serves at least. It is the HPA's default stabilization window."""
-SCALE_DOWN_MARGIN = 1.15
+SCALE_DOWN_MARGIN = 1.2
 """A replica is removed only if the others can serve this multiple of the peak. Lower saves replicas, but noise then
 restarts them.
 """
