@@ -185,7 +185,7 @@ def test_demand_above_the_policy_ceiling_is_reported_as_a_hold():
 def test_min_replicas_follows_the_floor_down_to_one_replica():
     memory, low = PolicyState(), 8
     for number in range(300):
-        plan, memory = tick(memory, fleet(36.0), 1000.0 + TICK * number, low)
+        plan, memory = tick(memory, fleet(34.0), 1000.0 + TICK * number, low)
         low = low if plan.hpa is None else plan.hpa.after.min_replicas
     assert low == 3
     assert hold(plan, "minReplicas") is None

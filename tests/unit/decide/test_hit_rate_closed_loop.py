@@ -135,7 +135,7 @@ def test_short_gap_in_the_hit_rate_releases_no_replicas_and_a_long_one_does(actu
 
 def test_large_fleet_loses_a_twentieth_at_a_time():
     fleet = Fleet(60, lambda _: 0.8, "desired_replicas", most=60)
-    fleet.run(260.0, 0.1 * HOUR)
+    fleet.run(245.0, 0.1 * HOUR)
     assert {size for _, size in removals(fleet.replicas, fleet.run(20.0, 0.3 * HOUR))} <= {2, 3}
 
 
