@@ -27,8 +27,7 @@ from trimtab_gateway.admission.server_windows import PATIENCE_SHARE
 from trimtab_gateway.admission.tenants import ACTIVE_SECONDS
 from trimtab_gateway.admission.timing import DecayingRatio
 from trimtab_gateway.envoy.token_counts import REPORTED_EVENTS
-from trimtab_gateway.pool.pool import Pool
-from trimtab_gateway.pool.pool import Server as Engine
+from trimtab_gateway.pool.pool import Engine, Pool
 
 BYTES_PER_TOKEN = 4
 

@@ -23,7 +23,7 @@ from trimtab.balancer.base import (
 )
 from trimtab.balancer.health import Endpoint as EndpointStats
 from trimtab.balancer.prefix_index import PrefixIndex
-from trimtab.balancer.prefix_router import MIN_FAILURES, prompt_cost, request_bound
+from trimtab.balancer.prefix_router import BYTES_PER_TOKEN, MIN_FAILURES, prompt_cost, request_bound
 from trimtab.balancer.prompt import Prompt, PromptSource, hash_response_id
 from trimtab.balancer.ranking_cache import State
 from trimtab.balancer.ranks import Rank
@@ -32,6 +32,7 @@ from trimtab.balancer.selector import DEFAULT_CHOICES
 from trimtab.balancer.ticket import Ticket
 
 __all__ = [
+    "BYTES_PER_TOKEN",
     "DEFAULT_CHOICES",
     "MIN_FAILURES",
     "REFUSAL_STATUSES",

@@ -25,7 +25,7 @@ from trimtab_gateway.admission.server_windows import PATIENCE_SHARE
 from trimtab_gateway.admission.tenants import ACTIVE_SECONDS, Tenant, Tenants
 from trimtab_gateway.admission.timing import first_token_slo_seconds
 from trimtab_gateway.admission.waiter import Gate, Waiter, YieldReason
-from trimtab_gateway.pool.pool import Pool, Server, Tier
+from trimtab_gateway.pool.pool import Engine, Pool, Tier
 
 EXPENSIVE_MISS_SHARE = 1 / 3
 """The caches are guarded only against misses that take this part of the SLO. Shorter ones cost less than the wait."""
@@ -46,7 +46,7 @@ class Gatekeeper:
         self.interference = Interference(pool)
         self._working_set = working_set.WorkingSet(pool)
         self._protected_at = self._yielded_at = -inf
-        self._stalled: set[Server] = set()
+        self._stalled: set[Engine] = set()
         self.tenants = Tenants()
         self._floods = FloodDetector(pool, ledger, self._batch_slots, self.interference, self.tenants)
 
@@ -116,12 +116,12 @@ class Gatekeeper:
         slo_seconds = first_token_slo_seconds(rules)
         passed = set()
         searches = 0
-        spare: tuple[Sequence[Server], Gate] | None = None
-        with_capacity: Sequence[Server] | None = None
+        spare: tuple[Sequence[Engine], Gate] | None = None
+        with_capacity: Sequence[Engine] | None = None
         for waiter in waiters:
             if now < waiter.gated_until or searches >= CLAIMS_PER_ROUND:
                 continue
-            candidates: Sequence[Server] = engines
+            candidates: Sequence[Engine] = engines
             if waiter.yield_reason is not None:
                 spare = spare or self._with_spare_capacity(engines, booked_until, claimed, now)
                 candidates, waiter.gate = spare
@@ -165,7 +165,7 @@ class Gatekeeper:
         seconds = self._prefill_time.seconds_for(waiter.server, waiter.uncached_bytes)
         return seconds if self._prefill_time.is_known else 0.0
 
-    def _cost_seconds(self, waiter: Waiter, now: float, engine: Server) -> float:
+    def _cost_seconds(self, waiter: Waiter, now: float, engine: Engine) -> float:
         """Return for how long a request's prompt would delay the responses on an engine."""
         return self._prefill_time.cost_seconds(engine, waiter.uncached_bytes, self.interference, now)
 
@@ -192,7 +192,7 @@ class Gatekeeper:
             self._working_set.record(engine, waiter.prompt, now, is_later_turn=waiter.request.is_later_turn)
 
     def record_first_token(
-        self, engine: Server, permit: Permit, freed_permits: Iterable[Permit], rules: Admission, now: float
+        self, engine: Engine, permit: Permit, freed_permits: Iterable[Permit], rules: Admission, now: float
     ) -> None:
         """Learn an engine's prefill time and batch size from a first token that cannot have been withheld.
 
@@ -233,7 +233,7 @@ class Gatekeeper:
         if not self.tenants.has_most_work(tenant):
             self._floods.record_delay(now)
 
-    def record_response(self, engine: Server, now: float) -> None:
+    def record_response(self, engine: Engine, now: float) -> None:
         """Note that a request that was not streamed has succeeded."""
         if self._may_grow_batches(now):
             self._batch_slots.record_response(engine, now)
@@ -256,7 +256,7 @@ class Gatekeeper:
     def _avoid_long_prefills(self, waiter: Waiter, slo_seconds: float, now: float) -> None:
         """Move a request that would miss the SLO behind a long prompt, even if it loses its cached prefix."""
 
-        def is_in_time(engine: Server) -> bool:
+        def is_in_time(engine: Engine) -> bool:
             own_seconds = self._prefill_time.seconds_for(engine, self._server_queues.uncached_bytes(waiter, engine))
             return self._booked_seconds(engine, now) + own_seconds < (1.0 - PATIENCE_SHARE) * slo_seconds
 
@@ -264,13 +264,13 @@ class Gatekeeper:
             engines = list(filter(is_in_time, self._pool.serving_engines()))
             self._server_queues.move_within(waiter, engines, max_detour_factor=inf)
 
-    def _booked_seconds(self, engine: Server, now: float) -> float:
+    def _booked_seconds(self, engine: Engine, now: float) -> float:
         """Return the prefill time that was booked on an engine as of the last round."""
         return prefill_time.booked_seconds(engine, self._ledger.booked_until, now)
 
     def _with_spare_capacity(
-        self, engines: Sequence[Server], booked_until: Mapping[str, float], claimed: Mapping[str, int], now: float
-    ) -> tuple[Sequence[Server], Gate]:
+        self, engines: Sequence[Engine], booked_until: Mapping[str, float], claimed: Mapping[str, int], now: float
+    ) -> tuple[Sequence[Engine], Gate]:
         """Return the engines that may get a yielding request, and the gate that keeps it from the others."""
         with_slots = self._batch_slots.keep(engines, claimed, now, is_shared=self._is_shared(now))
         if self._is_shared(now):
@@ -278,8 +278,8 @@ class Gatekeeper:
         return prefill_time.keep(with_slots, booked_until, now), Gate.PREFILL_TIME if with_slots else Gate.BATCH_SLOTS
 
     def _choose_engine(
-        self, waiter: Waiter, candidates: Sequence[Server], claimed: Mapping[str, int], now: float
-    ) -> Server | None:
+        self, waiter: Waiter, candidates: Sequence[Engine], claimed: Mapping[str, int], now: float
+    ) -> Engine | None:
         """Move a request to the best of these engines that has room in its cache, if that loses few cache hits."""
         if waiter.prompt is None or waiter.cache_share is None or now >= waiter.cache_wait_ends_at:
             return self._server_queues.move_within(waiter, candidates)
@@ -292,7 +292,7 @@ class Gatekeeper:
             waiter.gated_until = now + RETRY_SECONDS
         return engine
 
-    def _backlog_seconds(self, engine: Server, taken: Mapping[str, float]) -> float:
+    def _backlog_seconds(self, engine: Engine, taken: Mapping[str, float]) -> float:
         """Estimate the prefill time of all gateways' prompts on an engine that have no first token yet."""
         permits = self._ledger.permits_at(engine.name)
         own_share = sum(permit.weight for permit in permits)

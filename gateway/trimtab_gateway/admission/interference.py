@@ -13,7 +13,7 @@ from typing import NamedTuple
 from trimtab.contract import Admission
 from trimtab_gateway.admission.permits import Permit
 from trimtab_gateway.admission.timing import MEMORY_SECONDS, DecayingRatio, first_token_slo_seconds
-from trimtab_gateway.pool.pool import Pool, Server
+from trimtab_gateway.pool.pool import Engine, Pool
 
 DECODE_SHARE = 0.28
 """The part of the ITL target that counts as decode time. Yielding requests then raise the mean ITL to at most 70 % of
@@ -135,7 +135,7 @@ class Interference:
             return None  # streams are the better measure, because they leave out time outside the engine
         return Progress(now, 0, self._admitted_bytes)
 
-    def record_stream(self, engine: Server, last: Progress, tokens: int, rules: Admission, now: float) -> Progress:
+    def record_stream(self, engine: Engine, last: Progress, tokens: int, rules: Admission, now: float) -> Progress:
         """Learn from a stream's tokens since its last report, if there was one, and return its new progress."""
         if last.tokens:
             self._stream_measured_at = now
@@ -144,7 +144,7 @@ class Interference:
         return Progress(now, tokens, self._admitted_bytes)
 
     def record_response(
-        self, engine: Server, start: Progress, tokens: int, rules: Admission, now: float, *, permit: Permit
+        self, engine: Engine, start: Progress, tokens: int, rules: Admission, now: float, *, permit: Permit
     ) -> None:
         """Learn from a whole response, whose duration includes the prefill of its own prompt."""
         earlier_bytes = max(permit.met_requests, engine.stats.fleet_requests()) * self._prompt_bytes.value
@@ -168,7 +168,7 @@ class Interference:
         return fleet_bytes / max(len(self._pool.engines), 1)
 
     def _add_delay(
-        self, engine: Server, since: Progress, tokens: int, rules: Admission, now: float, *, own_bytes: int
+        self, engine: Engine, since: Progress, tokens: int, rules: Admission, now: float, *, own_bytes: int
     ) -> None:
         """Count a response's delay, and the text that may have caused it."""
         seconds = now - since.at

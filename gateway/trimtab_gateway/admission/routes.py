@@ -8,7 +8,7 @@ from trimtab_gateway.request.headers import Request
 
 _HELPER_ROUTES = re.compile(
     r"/(tokenize|detokenize|count_tokens|input_tokens|load_lora_adapter|unload_lora_adapter|responses/[^/]+/cancel)$"
-    r"|^/grpc\.(health|reflection)\.|^/inference\.GRPCInferenceService/(Server|Model)(Live|Ready|Metadata|Config)$"
+    r"|^/grpc\.(health|reflection)\.|^/inference\.GRPCInferenceService/(Engine|Model)(Live|Ready|Metadata|Config)$"
 )
 """Routes that need no GPU although they are POSTs, of vLLM, SGLang, gRPC and the KServe protocol."""
 _METADATA_ROUTES = re.compile(

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from trimtab_gateway.admission.permits import Claim
 from trimtab_gateway.admission.timing import Need
 from trimtab_gateway.admission.waiter import Waiter
-from trimtab_gateway.pool.pool import Server, Tier
+from trimtab_gateway.pool.pool import Engine, Tier
 from trimtab_gateway.scheduling.scheduler import Scheduler
 
 CLAIMS_PER_ROUND = 32
@@ -55,8 +55,8 @@ class ServerQueues:
             waiter.reserved_work = 0
 
     def move_within(
-        self, waiter: Waiter, engines: Sequence[Server], max_detour_factor: float = MAX_DETOUR_FACTOR
-    ) -> Server | None:
+        self, waiter: Waiter, engines: Sequence[Engine], max_detour_factor: float = MAX_DETOUR_FACTOR
+    ) -> Engine | None:
         """Move a request to the best of these engines and return that, unless it loses much of the request's cache."""
         best = self._scheduler.choose(waiter.request, waiter.prompt, among=engines) if engines else None
         if best is None or waiter.server is None:
@@ -80,7 +80,7 @@ class ServerQueues:
             claim_of: returns a request's claim on its server's window.
         """
         serving = [server for server in self._pool.serving_engines() if server.tier is Tier.NORMAL] if may_move else []
-        free_by_need: dict[Need, set[Server]] = {}
+        free_by_need: dict[Need, set[Engine]] = {}
         contested: set[str] = set()
         searches = 0
         bids = []
@@ -112,7 +112,7 @@ class ServerQueues:
         self.has_unsearched = searches > CLAIMS_PER_ROUND
         return bids
 
-    def _move_to_free_server(self, waiter: Waiter, current: Server, free: set[Server]) -> Server:
+    def _move_to_free_server(self, waiter: Waiter, current: Engine, free: set[Engine]) -> Engine:
         """Return the best of the servers with room if that loses little cache, and otherwise the current one."""
         untried = free - waiter.declined
         candidates = [current, *(server for server in self._pool.engines if server in untried)]
@@ -124,7 +124,7 @@ class ServerQueues:
         self._assign(waiter, best, has_room=True)
         return best
 
-    def _assign(self, waiter: Waiter, server: Server, *, has_room: bool) -> None:
+    def _assign(self, waiter: Waiter, server: Engine, *, has_room: bool) -> None:
         """Set a request's server. If it is about to be sent there, its work counts, so that a burst spreads out.
 
         The work of requests that have to wait does not count. Many are refused, and it would spread the prefixes.
@@ -137,12 +137,12 @@ class ServerQueues:
             waiter.reserved_work = waiter.uncached_bytes
             server.stats.work += waiter.reserved_work
 
-    def _prefill_work(self, waiter: Waiter, server: Server) -> float:
+    def _prefill_work(self, waiter: Waiter, server: Engine) -> float:
         """Return a request's uncached bytes on a server, weighted by how slow that is."""
         slowdowns = self._pool.slowdowns(waiter.arrived_at)
         return self.uncached_bytes(waiter, server) * slowdowns.get(server.endpoint, 1.0)
 
-    def uncached_bytes(self, waiter: Waiter, server: Server) -> int:
+    def uncached_bytes(self, waiter: Waiter, server: Engine) -> int:
         """Return the part of a request's prompt that a server would have to process."""
         prompt = waiter.prompt
         if prompt is None:

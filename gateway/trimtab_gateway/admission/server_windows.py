@@ -17,7 +17,7 @@ from trimtab_gateway.admission.timing import (
 )
 from trimtab_gateway.admission.waiter import Waiter
 from trimtab_gateway.admission.window import PERMIT_BYTES, Window
-from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.pool import Engine
 
 SERVER_SLO_SHARE = 0.5
 """A prompt whose first token is expected to take this part of the SLO takes a whole permit, however short it is.
@@ -33,7 +33,7 @@ class ServerWindows:
 
     def __init__(self, planner: WaitPlanner) -> None:
         self._planner = planner
-        self._windows: WeakKeyDictionary[Server, Window] = WeakKeyDictionary()
+        self._windows: WeakKeyDictionary[Engine, Window] = WeakKeyDictionary()
 
     def share_for(self, waiter: Waiter, rules: Admission, now: float) -> float:
         """Return the part of its server's window that a request takes."""

@@ -13,7 +13,7 @@ from trimtab_gateway.admission.interference import Progress
 from trimtab_gateway.admission.permits import HIDDEN_SUFFIX, Permit
 from trimtab_gateway.admission.tenants import REQUEST_BYTES, Tenant
 from trimtab_gateway.admission.timing import Need
-from trimtab_gateway.pool.pool import Server, Tier
+from trimtab_gateway.pool.pool import Engine, Tier
 from trimtab_gateway.request.headers import Request
 
 
@@ -89,9 +89,9 @@ class Waiter:
     deadline: float = inf
     rank: float = 0.0
     exceeds_slo: bool = False
-    server: Server | None = None
+    server: Engine | None = None
     server_tier: Tier = Tier.NORMAL
-    declined: frozenset[Server] = frozenset()
+    declined: frozenset[Engine] = frozenset()
     uncached_bytes: int = 0
     reserved_work: int = 0
     slot: Permit | None = None
@@ -131,6 +131,6 @@ class Waiter:
             return "it has no spare capacity for a request of low priority"
         return f"this tenant ({self.tenant.name or 'no name or key'}) has more than its share of the service"
 
-    def resource_at(self, server: Server) -> str:
+    def resource_at(self, server: Engine) -> str:
         """Return the resource from which the request needs a permit to be sent to a server."""
         return server.name + HIDDEN_SUFFIX if self.need is Need.HIDDEN_PREFILL else server.name

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import deque
 from math import ceil, inf
 
-from trimtab_gateway.pool.speed import lower_quartile
+from trimtab_gateway.engines.speed import lower_quartile
 
 PERMIT_BYTES = 8192
 """The uncached text that takes one permit, which is the smallest window. It is about 2,048 tokens."""

@@ -165,7 +165,7 @@ def _describe_servers(service: Service, earlier: _Sample, now: float) -> list[di
             "health": server.health.state.value if server.address else None,
             "probe_error": server.health.probe_error,
             "unweighted": server.tier is Tier.UNWEIGHTED,
-            "ranks": len(server.ranks) or None,
+            "ranks": len(server.engines) if len(server.engines) > 1 else None,
             "slowdown": slowdowns.get(server.endpoint),
             "in_flight": server.stats.in_flight,
             "requests": metrics.requests,

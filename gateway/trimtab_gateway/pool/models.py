@@ -187,6 +187,10 @@ class ModelCatalog:
         cards = self.cards()
         return [*cards, *(alias for alias, name in self._aliases.items() if name in cards and alias not in cards)]
 
+    def listed_name(self, model: str) -> str:
+        """Return the name under which the servers list a model that a client asks for."""
+        return self._aliases.get(model, model)
+
     def context_tokens(self, endpoint: str, model: str) -> float:
         """Return a server's context length for a model; infinity if it is unknown. An adapter has that of its base."""
         cards = self._lists.get(endpoint)

@@ -6,24 +6,28 @@ This module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import IntEnum
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.shared_state import EndpointStats, SharedState
 from trimtab.contract import GatewaySettings
+from trimtab_gateway.engines.reading import Reading, combine
+from trimtab_gateway.engines.speed import DEFAULT_SECONDS_PER_BYTE, Speeds, beyond_tolerance
+from trimtab_gateway.engines.state import EngineState
 from trimtab_gateway.pool.address import AddressBook
 from trimtab_gateway.pool.advice import advise
 from trimtab_gateway.pool.health import NOT_PROBED, STALL_MEMORY_SECONDS, Health, HealthState
 from trimtab_gateway.pool.membership import Member, MembershipSource
 from trimtab_gateway.pool.models import ModelCatalog
-from trimtab_gateway.pool.speed import Speeds, beyond_tolerance
 
 SLEEP_SECONDS = 60.0
 """How long the pods that were running at a scale to zero get no requests.
 
 The controller announces it first, and then removes them. If they are still there after this time, it has failed to.
 """
+PROGRESS_SECONDS = 15.0
+"""An engine that has produced output this recently is full, and not hung. Its prefixes then stay with it."""
 
 
 class Tier(IntEnum):
@@ -38,20 +42,15 @@ class Tier(IntEnum):
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class Server:
-    """Everything that the gateway knows about one server.
-
-    A server with data-parallel ranks has a further record for each rank. These take its place in scheduling and
-    admission, with their own load, prefix index and window, and share its health. An *engine* is such a rank, or a
-    server without ranks.
+    """One address that answers requests, with its health and its models.
 
     Attributes:
         endpoint: its name in the ranking and in Redis.
         stats: its weight, load, latency and failures.
         address: its IP:PORT; empty if it has none.
         description: what its membership source knows about it, such as its kind; may be empty.
-        rank: the number of a data-parallel rank; None for a whole server.
-        ranks: the records of a server's ranks.
-        name: the endpoint, followed by `#` and the number for a rank.
+        engines: one for each data-parallel rank.
+        loaded_models: the models in memory; None unless it loads them on demand.
     """
 
     pool: Pool
@@ -62,12 +61,63 @@ class Server:
     address: str = ""
     tier: Tier = Tier.NORMAL
     description: str = ""
-    rank: int | None = None
-    ranks: Sequence[Server] = ()
-    name: str = field(init=False)
+    engines: Sequence[Engine] = ()
+    loaded_models: frozenset[str] | None = None
 
-    def __post_init__(self) -> None:
-        self.name = self.stats.name
+    def record_reading(self, reading: Reading, now: float) -> None:
+        """Correct the engines' states. The load of another number of ranks cannot be assigned to them."""
+        self.loaded_models = reading.loaded_models
+        by_rank = [combine(reading.engines)] if len(self.engines) == 1 < len(reading.engines) else reading.engines
+        for number, engine in enumerate(self.engines):
+            engine.state.slots.assumed = reading.assumed_slots
+            if len(by_rank) == len(self.engines):
+                engine.state.record_reading(by_rank[number], now)
+            else:
+                engine.state.refresh(now)
+
+
+class Engine:
+    """One scheduler with its batch and its KV cache: a data-parallel rank, or a whole server that has no ranks.
+
+    Attributes:
+        rank: its number; None if the server has no others.
+        name: the endpoint, followed by `#` and the number for a rank.
+        health: that of its server.
+    """
+
+    __slots__ = ("__weakref__", "endpoint", "health", "name", "pool", "rank", "server", "state", "stats", "tier")
+
+    def __init__(self, server: Server, stats: EndpointStats, rank: int | None = None) -> None:
+        self.server = server
+        self.pool = server.pool
+        self.endpoint = server.endpoint
+        self.health = server.health
+        self.tier = server.tier
+        self.stats = stats
+        self.name = stats.name
+        self.rank = rank
+        self.state = EngineState(stats)
+
+    @property
+    def address(self) -> str:
+        """Its server's IP:PORT."""
+        return self.server.address
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether its requests fail. It then looks empty, but is no alternative to a full engine."""
+        return self.health.state is HealthState.FAILING
+
+    def prefill_seconds(self, uncached_bytes: float, now: float) -> float:
+        """Estimate how long it takes to process this much prompt text."""
+        slowdown = self.pool.slowdowns(now).get(self.endpoint, 1.0)
+        return uncached_bytes * (self.pool.speeds.seconds_per_byte or DEFAULT_SECONDS_PER_BYTE) * slowdown
+
+    def has_loaded(self, model: str) -> bool:
+        """Return whether a model is in memory, or is being loaded for another request."""
+        loaded = self.server.loaded_models
+        name = self.pool.models.listed_name(model)
+        return loaded is None or name in loaded or name in self.state.models_in_flight
 
 
 class Pool:
@@ -97,7 +147,7 @@ class Pool:
         self._clock = clock
         self._by_address: dict[str, Server] = {}
         self._serving: list[Server] | None = None  # caches `serving`
-        self._engines_by_name: dict[str, Server] = {}
+        self._engines_by_name: dict[str, Engine] = {}
         self._stalled: Collection[str] = ()
         self._stalled_at = 0.0
         self._slowdowns_by_weight: Mapping[str, float] = {}
@@ -111,7 +161,7 @@ class Pool:
         self.limit_for: Callable[[int], int | None] = lambda _: None
         self.members: dict[str, Server] = {}
         self.servers: list[Server] = []
-        self.engines: list[Server] = []
+        self.engines: list[Engine] = []
         self.speeds = Speeds()
         self.neighbours: Sequence[Pool] = ()
         self.addresses = AddressBook()
@@ -144,6 +194,10 @@ class Pool:
         rows = advise(members, ranking, self.settings, have_weights_expired=self.state.have_weights_expired)
         all_stats = self.state.install(rows, self.settings)
         self.members = {m.endpoint: self._server_for(m, stats) for m, stats in zip(members, all_stats, strict=True)}
+        for row in rows:
+            engines = self.members[row.endpoint].engines
+            for engine in engines:
+                engine.state.cache_tokens = row.cache_tokens and row.cache_tokens // len(engines)
         self.speeds.keep_only(self.members)
         top_weight = max((row.weight for row in rows), default=0.0)
         self._slowdowns_by_weight = beyond_tolerance({r.endpoint: top_weight / r.weight for r in rows if r.weight})
@@ -157,11 +211,9 @@ class Pool:
         now = self._clock.monotonic()
         for server in self.members.values():
             server.address = self.addresses.address(server.endpoint)
-            for rank in server.ranks:
-                rank.address = server.address
             self.update_health(server, now)
         self.servers = [server for server in self.members.values() if server.address]
-        self.engines = [engine for server in self.servers for engine in server.ranks or (server,)]
+        self.engines = [engine for server in self.servers for engine in server.engines]
         self._engines_by_name = {engine.name: engine for engine in self.engines}
         self._serving = None
         self._by_address = {server.address: server for server in self.servers}
@@ -209,11 +261,9 @@ class Pool:
             self.speeds.forget(member.endpoint)
         server.description = member.description
         rank_stats = self.state.ranks_of(stats)
-        if len(rank_stats) != len(server.ranks):
-            server.ranks = [
-                Server(self, member.endpoint, member.ready_at, each, server.health, rank=number)
-                for number, each in enumerate(rank_stats)
-            ]
+        if max(len(rank_stats), 1) != len(server.engines):
+            ranks = [Engine(server, each, number) for number, each in enumerate(rank_stats)]
+            server.engines = ranks or [Engine(server, stats)]
         return server
 
     # Health
@@ -228,6 +278,8 @@ class Pool:
         if self.state.refresh_if_due(now):
             for server in self.servers:
                 self.update_health(server, now)
+            for engine in self.engines:
+                engine.state.refresh(now)
 
     def update_health(self, server: Server, now: float) -> None:
         """Derive a server's health state and tier from the latest evidence."""
@@ -242,9 +294,9 @@ class Pool:
         if tier is not server.tier:
             server.tier = tier
             self._serving = None
-        for rank in server.ranks:
-            is_stalled = rank.name in self._stalled and now < self._stalled_at + STALL_MEMORY_SECONDS
-            rank.tier = max(tier, Tier.STALLED) if is_stalled else tier
+        for engine in server.engines:
+            is_stalled = engine.name in self._stalled and now < self._stalled_at + STALL_MEMORY_SECONDS
+            engine.tier = max(tier, Tier.STALLED) if is_stalled else tier
 
     def suspect(self, server: Server) -> None:
         """Have a server probed, because a request has failed in a way that a dead server would cause."""
@@ -262,12 +314,14 @@ class Pool:
     def record_stalls(self, names: Collection[str], now: float) -> None:
         """Set the engines on which a first token is overdue. One stalled rank does not stall its server's others."""
         earlier = self._stalled
+        overdue = filter(None, map(self.engine, names))
+        names = {engine.name for engine in overdue if now - engine.state.progressed_at > PROGRESS_SECONDS}
         self._stalled = names
         self._stalled_at = now
         for name in {*names, *earlier}:
             if engine := self.engine(name):
-                server = self.members[engine.endpoint]
-                server.health.record_stall(is_stalled=name in names and engine is server, now=now)
+                server = engine.server
+                server.health.record_stall(is_stalled=name in names and engine.rank is None, now=now)
                 self.update_health(server, now)
                 if name not in earlier:
                     self.suspect(server)
@@ -290,18 +344,18 @@ class Pool:
             self._serving = [server for server in self.servers if server.tier <= worst_tier]
         return self._serving
 
-    def serving_engines(self) -> list[Server]:
+    def serving_engines(self) -> list[Engine]:
         """Return the engines of the servers that requests go to."""
-        if len(self.engines) == len(self.servers):
-            return self.serving()
-        return [engine for server in self.serving() for engine in server.ranks or (server,)]
+        if len(self.serving()) == len(self.servers):
+            return self.engines
+        return [engine for server in self.serving() for engine in server.engines]
 
     def slowdowns(self, now: float) -> Mapping[str, float]:
         """Return the factor by which each slow server is slower. Without any first tokens, the weights tell."""
         measured = self.speeds.slowdowns(now)
         return measured if self.speeds.seconds_per_byte else self._slowdowns_by_weight
 
-    def engine(self, name: str) -> Server | None:
+    def engine(self, name: str) -> Engine | None:
         """Return the engine with this name, if it can get requests."""
         return self._engines_by_name.get(name)
 

@@ -6,7 +6,7 @@ from trimtab._clock import Clock
 from trimtab.balancer.prompt import least_uncached_bytes
 from trimtab.balancer.shared_state import REFUSAL_STATUSES
 from trimtab_gateway import http_status
-from trimtab_gateway.pool.pool import Pool, Server, Tier
+from trimtab_gateway.pool.pool import Engine, Pool, Server, Tier
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.scheduling.filters.context_length import is_last_resort
@@ -29,10 +29,12 @@ class Assignment:
     __slots__ = (
         "_assignments",
         "_clock",
+        "_engine",
         "_is_timed",
         "_metrics",
         "_prompts",
         "_request",
+        "_sent",
         "_server",
         "_server_metrics",
         "address",
@@ -46,7 +48,7 @@ class Assignment:
     def __init__(
         self,
         request_id: str,
-        server: Server,
+        engine: Engine,
         request: Request,
         prompts: Prompts,
         *,
@@ -60,23 +62,27 @@ class Assignment:
         self._metrics = metrics
         self._request = request
         self._prompts = prompts
-        self._start_on(server)
+        self._start_on(engine)
         self._is_timed = True
         self.status = 0
-        budget = server.pool.state.retry_budget
+        budget = engine.pool.state.retry_budget
         budget.deposit()
         is_pinned = self.ticket.placement is not None and self.ticket.placement.is_pinned
-        self.may_retry = has_alternative and budget.allows_retry() and not is_pinned and _has_rank_everywhere(server)
-        self.rank = server.rank
+        self.may_retry = has_alternative and budget.allows_retry() and not is_pinned and _has_rank_everywhere(engine)
+        self.rank = engine.rank
         self.id = request_id
         assignments[request_id] = self
 
-    def _start_on(self, engine: Server) -> None:
+    def _start_on(self, engine: Engine) -> None:
         """Count the request as in flight on an engine."""
-        self._server = server = engine if engine.rank is None else engine.pool.members[engine.endpoint]
+        self._engine = engine
+        self._server = server = engine.server
         self.address = server.address
         prompt = self._prompts.get(server.pool)
-        self.ticket = server.pool.state.open_ticket(engine.stats, prompt, self._clock.monotonic())
+        now = self._clock.monotonic()
+        model = server.pool.models.listed_name(self._request.model)
+        self._sent = engine.state.record_sent(model, now) if self._request.calls_generation_api else None
+        self.ticket = server.pool.state.open_ticket(engine.stats, prompt, now)
         self._server_metrics = metrics_of(server)
         self._server_metrics.count_request(self.ticket)
 
@@ -97,17 +103,20 @@ class Assignment:
         if attempts > 1 or not status or status >= http_status.INTERNAL_SERVER_ERROR:
             chosen.pool.suspect(chosen)
         if served_by in ("", self.address):
+            if self._sent is not None:
+                self._sent.answered_at = self._clock.monotonic()
             if chosen.tier is Tier.DOWN and http_status.OK <= status < http_status.BAD_REQUEST:
                 chosen.pool.record_probe(chosen, "")  # a response proves more than a probe
             return
         # The chosen server refused or was unreachable, or the proxy does not know it yet.
+        self._leave_engine(succeeded=False)
         self.ticket.release(ok=False if attempts > 1 else None)
         self._update_health()
         self._is_timed = False  # the proxy does not say when the request reached the other server
         self.address = served_by
         if server := _find_server(chosen.pool, served_by):
-            has_rank = self.rank is not None and self.rank < len(server.ranks)
-            self._start_on(server.ranks[self.rank or 0] if has_rank else server)
+            rank = self.rank or 0
+            self._start_on(server.engines[rank if rank < len(server.engines) else 0])
 
     def wants_speed_sample(self) -> bool:
         """Return whether the proxy should report this stream's first token, so that the server's speed is learned."""
@@ -150,9 +159,10 @@ class Assignment:
     def finish(self, *, is_complete: bool = True) -> None:
         """Stop counting the request as in flight, and report its outcome unless that has been done."""
         self._assignments.pop(self.id, None)
+        self._leave_engine(succeeded=is_complete and self.ticket.open and self.status == http_status.OK)
         if not is_complete:
             self.ticket.release_with_status(ABORTED_STATUS)
-        elif self.status == http_status.BAD_REQUEST and is_last_resort(self._server, self._request, self._prompts):
+        elif self.status == http_status.BAD_REQUEST and is_last_resort(self._engine, self._request, self._prompts):
             # The largest server gets all prompts that are too long, which would make it an outlier.
             self._server.pool.state.release_invalid(self.ticket)
         elif self.status:
@@ -162,6 +172,15 @@ class Assignment:
             self.ticket.release(None)
         if self._server.stats.failures:
             self._update_health()
+
+    def _leave_engine(self, *, succeeded: bool) -> None:
+        """Take the request out of its engine's state. A model that has answered is loaded until a reading differs."""
+        if self._sent is None:
+            return
+        self._engine.state.record_end(self._sent, self._clock.monotonic(), succeeded=succeeded)
+        if succeeded and self._server.loaded_models is not None:
+            self._server.loaded_models |= {self._sent.model}
+        self._sent = None
 
     def _record_elapsed(self, histogram: Histogram) -> None:
         """Observe the time since the server was chosen. Failures are left out, because they would look fast."""
@@ -178,12 +197,12 @@ def _find_server(pool: Pool, address: str) -> Server | None:
     return next(filter(None, (candidate.server_at(address) for candidate in (pool, *pool.neighbours))), None)
 
 
-def _has_rank_everywhere(engine: Server) -> bool:
+def _has_rank_everywhere(engine: Engine) -> bool:
     """Return whether any server would accept an engine's rank, which a retry keeps. The others answer 400."""
     if not engine.rank:
         return True
     pool = engine.pool
-    return all(len(server.ranks) > engine.rank for each in (pool, *pool.neighbours) for server in each.serving())
+    return all(len(server.engines) > engine.rank for each in (pool, *pool.neighbours) for server in each.serving())
 
 
 def failure_of(status: int) -> Failure:

@@ -5,11 +5,15 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
+from statistics import fmean
 
 from trimtab.balancer.prompt import Prompt
-from trimtab_gateway.pool.pool import Pool, Server
-from trimtab_gateway.pool.speed import tolerate
+from trimtab_gateway.engines.speed import tolerate
+from trimtab_gateway.pool.pool import Engine, Pool
 from trimtab_gateway.request.headers import Request
+
+DEFAULT_SERVICE_SECONDS = 10.0
+"""The time for which a request is assumed to hold a slot, before the first one has ended."""
 
 Prompts = Mapping[Pool, Prompt]
 """A request's prompt for each pool with cache-aware routing. Each policy hashes prompts with its own key."""
@@ -42,17 +46,32 @@ class Context:
         """Return whether other clients' load on a pool's servers is fresh enough to count."""
         return self.peer_load_draw < pool.state.peer_load_confidence
 
-    def cached_bytes(self, server: Server) -> int:
+    def cached_bytes(self, engine: Engine) -> int:
         """Return how much of the prompt a server is expected to have cached."""
-        prompt = self.prompts.get(server.pool)
-        return 0 if prompt is None else server.pool.state.cached_bytes(server.stats, prompt)
+        prompt = self.prompts.get(engine.pool)
+        return 0 if prompt is None else engine.pool.state.cached_bytes(engine.stats, prompt)
 
-    def slowdowns(self, servers: Sequence[Server]) -> Sequence[float] | None:
+    def uncached_bytes(self, engine: Engine) -> int:
+        """Return how much of the prompt an engine would have to process; 0 if the prompt is unknown."""
+        prompt = self.prompts.get(engine.pool)
+        return 0 if prompt is None else prompt.size_bytes - engine.pool.state.cached_bytes(engine.stats, prompt)
+
+    def slowdowns(self, engines: Sequence[Engine]) -> Sequence[float] | None:
         """Return how many times slower than the fastest each server is; None if none is."""
         by_pool = {pool: pool.slowdowns(self.now) for pool in self.pools}
         if len(by_pool) > 1:  # a second type of GPU often has a service of its own
             fastest = min((rate for pool in by_pool if (rate := pool.speeds.seconds_per_byte)), default=1.0)
             factors = {pool: tolerate(pool.speeds.seconds_per_byte / fastest) for pool in by_pool}
-            return [by_pool[s.pool].get(s.endpoint, 1.0) * factors[s.pool] for s in servers]
+            return [by_pool[e.pool].get(e.endpoint, 1.0) * factors[e.pool] for e in engines]
         slowdowns = by_pool[self.pools[0]]
-        return [slowdowns.get(server.endpoint, 1.0) for server in servers] if slowdowns else None
+        return [slowdowns.get(engine.endpoint, 1.0) for engine in engines] if slowdowns else None
+
+
+def wait_seconds(engines: Sequence[Engine]) -> dict[Engine, float]:
+    """Estimate how long one more request would wait for a slot on each engine.
+
+    The engines share one service time, because their own differ mostly by the lengths of their last answers.
+    """
+    measured = [engine.state.service_seconds for engine in engines if engine.state.service_seconds]
+    service_seconds = fmean(measured) if measured else DEFAULT_SERVICE_SECONDS
+    return {engine: engine.state.batches_ahead * service_seconds for engine in engines}

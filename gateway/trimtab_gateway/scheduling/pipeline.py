@@ -15,7 +15,7 @@ from types import MappingProxyType
 
 from trimtab.balancer.shared_state import rendezvous_order
 from trimtab_gateway.pool.health import HealthState
-from trimtab_gateway.pool.pool import Pool, Server
+from trimtab_gateway.pool.pool import Engine, Pool
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.context import Context, Prompts
 
@@ -26,11 +26,14 @@ REQUIREMENTS = (
     "context_length",
     "health",
 )
-"""The filters that drop the servers that cannot answer, in order. Each module has `keep(servers, context)`."""
+"""The filters that drop the servers that cannot answer, in order. Each module has `keep(engines, context)`."""
 PREFERENCES = (
     "capacity",
     "session",
     "implausibly_fast",
+    "loaded_model",
+    "free_slots",
+    "kv_cache",
     "slow_servers",
     "imbalance",
     "sample",
@@ -42,10 +45,10 @@ COST_TERMS = (
     "speed",
     "hold_queue",
 )
-"""Each module has `costs(servers, context)`, which returns a positive factor per server, or None if it has no say."""
+"""Each module has `costs(engines, context)`, which returns a positive factor per server, or None if it has no say."""
 
-Filter = Callable[[Sequence[Server], Context], Sequence[Server]]
-CostTerm = Callable[[Sequence[Server], Context], Sequence[float] | None]
+Filter = Callable[[Sequence[Engine], Context], Sequence[Engine]]
+CostTerm = Callable[[Sequence[Engine], Context], Sequence[float] | None]
 
 _requirements: list[Filter] = [import_module(f"{__package__}.filters.{name}").keep for name in REQUIREMENTS]
 _preferences: list[Filter] = [import_module(f"{__package__}.filters.{name}").keep for name in PREFERENCES]
@@ -62,56 +65,56 @@ def choose_server(
     random: Random,
     full: Collection[str] = (),
     waiting: Mapping[Pool, int] = _NONE_WAITING,
-    among: Sequence[Server] | None = None,
-) -> Server | None:
+    among: Sequence[Engine] | None = None,
+) -> Engine | None:
     """Return the best server of these pools, or of those in `among`, or None if none can answer. See `Context`."""
     is_by_prompt = bool(prompts) and all(map(prompts.__contains__, pools))
     context = Context(request, pools, prompts, is_by_prompt, now, random, full, waiting, random.random())
-    servers = _eligible(context, among)
-    for keep in _preferences if servers else ():
-        servers = keep(servers, context)
-    if len(servers) <= 1:
-        return servers[0] if servers else None
-    return _break_tie(_cheapest(servers, context), context)
+    engines = _eligible(context, among)
+    for keep in _preferences if engines else ():
+        engines = keep(engines, context)
+    if len(engines) <= 1:
+        return engines[0] if engines else None
+    return _break_tie(_cheapest(engines, context), context)
 
 
-def choose_fallback(pool: Pool, request: Request, *, now: float, random: Random) -> Server | None:
+def choose_fallback(pool: Pool, request: Request, *, now: float, random: Random) -> Engine | None:
     """Return the less loaded of two servers that can answer. This is cheap, for a choice that rarely applies."""
-    servers = _eligible(Context(request, (pool,), {}, False, now, random, (), _NONE_WAITING, 1.0))
+    engines = _eligible(Context(request, (pool,), {}, False, now, random, (), _NONE_WAITING, 1.0))
     state = HealthState.HEALTHY
-    healthy = [server for server in servers if server.health.state is state] or servers
+    healthy = [engine for engine in engines if engine.health.state is state] or engines
     if not healthy:
         return None
     first, second = healthy[int(random.random() * len(healthy))], healthy[int(random.random() * len(healthy))]
     return first if first.stats.fleet_requests() <= second.stats.fleet_requests() else second
 
 
-def _eligible(context: Context, among: Sequence[Server] | None = None) -> Sequence[Server]:
+def _eligible(context: Context, among: Sequence[Engine] | None = None) -> Sequence[Engine]:
     """Return the servers that meet all requirements."""
-    servers: Sequence[Server] = among or ()
+    engines: Sequence[Engine] = among or ()
     for pool in context.pools if among is None else ():
         pool.refresh(context.now)
-        servers = [*servers, *pool.engines]
+        engines = [*engines, *pool.engines]
     for keep in _requirements:
-        servers = servers and keep(servers, context)
-    return servers
+        engines = engines and keep(engines, context)
+    return engines
 
 
-def _cheapest(servers: Sequence[Server], context: Context) -> list[Server]:
+def _cheapest(engines: Sequence[Engine], context: Context) -> list[Engine]:
     """Return the servers with the lowest product of all cost terms."""
-    totals = [1.0] * len(servers)
+    totals = [1.0] * len(engines)
     for term in _cost_terms:
-        if (factors := term(servers, context)) is not None:
+        if (factors := term(engines, context)) is not None:
             totals = list(map(mul, totals, factors))
     lowest = min(totals)
-    return [server for server, total in zip(servers, totals, strict=True) if total == lowest]
+    return [engine for engine, total in zip(engines, totals, strict=True) if total == lowest]
 
 
-def _break_tie(servers: Sequence[Server], context: Context) -> Server:
+def _break_tie(engines: Sequence[Engine], context: Context) -> Engine:
     """Choose among equally good servers by the request's session key, or else at random."""
-    if len(servers) == 1:
-        return servers[0]
+    if len(engines) == 1:
+        return engines[0]
     if session := context.request.session:
-        by_stats = {server.stats: server for server in servers}
+        by_stats = {engine.stats: engine for engine in engines}
         return by_stats[rendezvous_order(session, list(by_stats))[0]]
-    return context.random.choice(servers)
+    return context.random.choice(engines)

@@ -10,7 +10,7 @@ from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.prompt import Prompt
-from trimtab_gateway.pool.pool import Pool, Server
+from trimtab_gateway.pool.pool import Engine, Pool
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.context import Prompts
@@ -55,8 +55,8 @@ class Scheduler:
         return None if server is None else server.address
 
     def choose(
-        self, request: Request, prompt: Prompt | None, among: Sequence[Server] | None = None, full: Collection[str] = ()
-    ) -> Server | None:
+        self, request: Request, prompt: Prompt | None, among: Sequence[Engine] | None = None, full: Collection[str] = ()
+    ) -> Engine | None:
         """Return the best server for a request without counting it there, or None if none can answer.
 
         Args:

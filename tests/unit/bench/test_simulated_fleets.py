@@ -9,7 +9,7 @@ from bench.simulated_gateway import regressions
 from bench.simulated_gateway.comparisons import BATCH, workers
 from bench.simulated_gateway.fleets import Fleet, Sender
 from trimtab_gateway.admission.waiter import YieldReason
-from trimtab_gateway.pool.speed import MIN_SAMPLES
+from trimtab_gateway.engines.speed import MIN_SAMPLES
 
 
 def fleet(name, *, servers=2, options=None, **changes):

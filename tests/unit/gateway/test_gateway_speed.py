@@ -2,7 +2,7 @@
 
 import pytest
 
-from trimtab_gateway.pool.speed import BEST_SECONDS, SAMPLES, WARM_UP_SECONDS, Speeds
+from trimtab_gateway.engines.speed import BEST_SECONDS, SAMPLES, Speeds
 
 
 def serve(speeds, start, samples):
@@ -38,11 +38,11 @@ def test_servers_that_answer_within_milliseconds_are_equally_fast():
     assert serve(Speeds(), 0, {"a": (0.002, 24_000), "b": (0.012, 24_000)}) == {}
 
 
-def test_a_new_server_that_seems_slow_is_measured_once_more():
+@pytest.mark.parametrize(("seconds", "is_slow"), [(1.0, False), (6.0, True)], ids=["recovered", "still slow"])
+def test_a_slow_server_without_requests_is_judged_by_one_new_sample_after_a_minute(seconds, is_slow):
     speeds = Speeds()
-    warm_at = int(WARM_UP_SECONDS)
-    fast = {"a": (1.0, 24_000)}
-    assert "new" in serve(speeds, 0, {**fast, "new": (6.0, 24_000)})
-    assert serve(speeds, warm_at, fast) == {}
-    assert serve(speeds, 2 * warm_at, {**fast, "new": (3.0, 24_000)}) == {"new": pytest.approx(3.0)}
-    assert serve(speeds, 10 * warm_at, fast) == {"new": pytest.approx(3.0)}
+    assert "b" in serve(speeds, 0, {"a": (1.0, 24_000), "b": (6.0, 24_000)})
+    assert "b" in speeds.slowdowns(60)
+    assert speeds.slowdowns(75) == {}
+    speeds.record("b", seconds, 24_000, 76)
+    assert ("b" in speeds.slowdowns(77)) == is_slow

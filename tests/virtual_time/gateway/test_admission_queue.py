@@ -80,7 +80,7 @@ class Proxy(Peer):
 
     def close_windows(self):
         """Overload every server, so that it takes one long prompt at a time."""
-        for server in self.service.pool.servers:
+        for server in self.service.pool.engines:
             window = self.waiting._windows._windows[server] = Window()
             now = self._clock.monotonic()
             for seconds in (0.0, 10.0):

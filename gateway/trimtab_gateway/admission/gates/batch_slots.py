@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from math import inf
 from weakref import WeakKeyDictionary
 
-from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.pool import Engine
 
 INITIAL_REQUESTS = 16.0
 """The limit of an engine that has shown nothing yet. A lower one starts a batch job more slowly."""
@@ -49,11 +49,11 @@ class BatchSlots:
     """The limits of a service's engines. Times are monotonic."""
 
     def __init__(self) -> None:
-        self._limits: WeakKeyDictionary[Server, _Limit] = WeakKeyDictionary()
+        self._limits: WeakKeyDictionary[Engine, _Limit] = WeakKeyDictionary()
 
     def keep(
-        self, engines: Sequence[Server], claimed: Mapping[str, int], now: float, *, is_shared: bool
-    ) -> Sequence[Server]:
+        self, engines: Sequence[Engine], claimed: Mapping[str, int], now: float, *, is_shared: bool
+    ) -> Sequence[Engine]:
         """Drop the engines that are at their limit, with the requests that are about to be sent to them."""
         limits = {engine: self._limit_of(engine).requests for engine in engines}
         if is_shared and len(engines) > 1:
@@ -62,11 +62,11 @@ class BatchSlots:
             limits[reserve] = min(limits[reserve], max(safe, INITIAL_REQUESTS))
         return [each for each in engines if each.stats.fleet_requests() + claimed.get(each.name, 0) < limits[each]]
 
-    def total(self, engines: Sequence[Server]) -> float:
+    def total(self, engines: Sequence[Engine]) -> float:
         """Return the sum of the engines' limits."""
         return sum(self._limit_of(engine).requests for engine in engines)
 
-    def record_first_token(self, engine: Server, in_flight: float, now: float, *, is_late: bool) -> None:
+    def record_first_token(self, engine: Engine, in_flight: float, now: float, *, is_late: bool) -> None:
         """Learn from the first token of a request that met this many others."""
         limit = self._limit_of(engine)
         if is_late:
@@ -76,13 +76,13 @@ class BatchSlots:
         else:
             limit.raise_to(GROWTH * in_flight + 1, now)
 
-    def record_response(self, engine: Server, now: float) -> None:
+    def record_response(self, engine: Engine, now: float) -> None:
         """Raise a limit that is in use after a response that was not streamed, since no first token may ever come."""
         limit = self._limit_of(engine)
         if engine.stats.fleet_requests() + 2 >= limit.requests:
             limit.raise_to(limit.requests + 1, now)
 
-    def _limit_of(self, engine: Server) -> _Limit:
+    def _limit_of(self, engine: Engine) -> _Limit:
         """Return an engine's limit."""
         limit = self._limits.get(engine)
         if limit is None:

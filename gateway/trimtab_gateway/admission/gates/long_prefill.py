@@ -9,18 +9,18 @@ from collections.abc import Callable, Mapping, Sequence
 
 from trimtab_gateway.admission.gates.prefill_time import booked_seconds
 from trimtab_gateway.admission.server_windows import PATIENCE_SHARE
-from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.pool import Engine
 
 
 def keep(
-    candidates: Sequence[Server],
-    engines: Sequence[Server],
-    prefill_seconds: Callable[[Server], float],
+    candidates: Sequence[Engine],
+    engines: Sequence[Engine],
+    prefill_seconds: Callable[[Engine], float],
     booked_until: Mapping[str, float],
     now: float,
     *,
     slo_seconds: float,
-) -> Sequence[Server]:
+) -> Sequence[Engine]:
     """Drop the candidate that is held in reserve, if a prompt would block it. A single engine is never reserved."""
     margin_seconds = PATIENCE_SHARE * slo_seconds
     available = {engine for engine in engines if booked_seconds(engine, booked_until, now) < margin_seconds}

@@ -19,8 +19,8 @@ from weakref import WeakKeyDictionary
 from trimtab_gateway.admission.interference import Interference
 from trimtab_gateway.admission.permits import BOOKING_SLACK_SECONDS, Permit
 from trimtab_gateway.admission.window import PERMIT_BYTES
-from trimtab_gateway.pool.pool import Server
-from trimtab_gateway.pool.speed import lower_quartile
+from trimtab_gateway.engines.speed import lower_quartile
+from trimtab_gateway.pool.pool import Engine
 
 MAX_PREFILL_SHARE = 0.6
 """The share of an engine's time up to which yielding requests add prefills. More slows down all running responses."""
@@ -68,21 +68,21 @@ class PrefillTime:
     """Estimates how long each engine needs for a prompt."""
 
     def __init__(self) -> None:
-        self._samples: WeakKeyDictionary[Server, _Samples] = WeakKeyDictionary()
+        self._samples: WeakKeyDictionary[Engine, _Samples] = WeakKeyDictionary()
 
     @property
     def is_known(self) -> bool:
         """Whether any first token has been timed."""
         return bool(self._samples)
 
-    def seconds_for(self, engine: Server, uncached_bytes: int) -> float:
+    def seconds_for(self, engine: Engine, uncached_bytes: int) -> float:
         """Return the time for which a prompt occupies an engine."""
         if samples := self._samples.get(engine):
             return samples.seconds_per_byte * uncached_bytes
         rates = [samples.seconds_per_byte for samples in self._samples.values()]
         return median_low(rates or [DEFAULT_SECONDS_PER_BYTE]) * uncached_bytes
 
-    def cost_seconds(self, engine: Server, uncached_bytes: int, interference: Interference, now: float) -> float:
+    def cost_seconds(self, engine: Engine, uncached_bytes: int, interference: Interference, now: float) -> float:
         """Return a prompt's prefill time, corrected by the delay that was measured in responses."""
         seconds = self.seconds_for(engine, uncached_bytes)
         delay_per_byte = interference.seconds_per_byte(now)
@@ -94,7 +94,7 @@ class PrefillTime:
             return max(delay_seconds, min(slow_start_seconds, MAX_SLOW_START_SECONDS))
         return min(max(delay_seconds, seconds), MAX_COST_FACTOR * seconds)
 
-    def record_first_token(self, engine: Server, sample: Sample, *, was_alone: bool) -> None:
+    def record_first_token(self, engine: Engine, sample: Sample, *, was_alone: bool) -> None:
         """Learn from the time to a first token.
 
         The lower quartile leaves out both the requests that have waited, and the few unexpected cache hits.
@@ -118,11 +118,11 @@ def measure(permit: Permit, freed_permits: Iterable[Permit], now: float) -> Samp
     return min(samples, key=attrgetter("seconds_per_byte"))
 
 
-def booked_seconds(engine: Server, booked_until: Mapping[str, float], now: float) -> float:
+def booked_seconds(engine: Engine, booked_until: Mapping[str, float], now: float) -> float:
     """Return an upper bound of the prefill time that all gateways have booked on an engine."""
     return MAX_PREFILL_SHARE * max(booked_until.get(engine.name, now) - now, 0.0)
 
 
-def keep(engines: Sequence[Server], booked_until: Mapping[str, float], now: float) -> Sequence[Server]:
+def keep(engines: Sequence[Engine], booked_until: Mapping[str, float], now: float) -> Sequence[Engine]:
     """Drop the engines that are booked."""
     return [engine for engine in engines if booked_until.get(engine.name, now) <= now + BOOKING_SLACK_SECONDS]

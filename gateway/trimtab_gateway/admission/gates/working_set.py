@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from trimtab.balancer.prompt import Prompt
 from trimtab_gateway.admission.timing import DecayingRatio
-from trimtab_gateway.pool.pool import Pool, Server
+from trimtab_gateway.pool.pool import Engine, Pool
 
 EVICTED_SESSION_SHARE = 0.9
 NEW_SESSION_SHARE = 0.8
@@ -51,7 +51,7 @@ class WorkingSet:
         has_sessions = self._later_turn_share.value >= MIN_LATER_TURN_SHARE and self._hit_share.value >= MIN_HIT_SHARE
         return round(self._later_turn_bytes.value) if has_sessions else 0
 
-    def record(self, engine: Server, prompt: Prompt, now: float, *, is_later_turn: bool) -> None:
+    def record(self, engine: Engine, prompt: Prompt, now: float, *, is_later_turn: bool) -> None:
         """Count a prompt that is about to be sent to an engine."""
         self._later_turn_share.add(prompt.size_bytes * is_later_turn, prompt.size_bytes, now)
         index = self._state.index_of(engine.stats)
@@ -63,16 +63,16 @@ class WorkingSet:
             self._gaps.append(now - used_at)
             self._recent_seconds = None
 
-    def is_evicted(self, engines: Sequence[Server], prompt: Prompt) -> bool:
+    def is_evicted(self, engines: Sequence[Engine], prompt: Prompt) -> bool:
         """Return whether no engine has much more of a prompt than what all of them have."""
         cached = [self._state.cached_bytes(engine.stats, prompt) for engine in engines]
         return max(cached) - min(cached) < (prompt.size_bytes - min(cached)) / 4
 
-    def keep(self, engines: Sequence[Server], prompt: Prompt, share: float, now: float) -> Sequence[Server]:
+    def keep(self, engines: Sequence[Engine], prompt: Prompt, share: float, now: float) -> Sequence[Engine]:
         """Drop the engines on which the prompt does not fit into this share of the cache."""
         return [engine for engine in engines if self._has_room(engine, prompt, share, now)]
 
-    def _has_room(self, engine: Server, prompt: Prompt, share: float, now: float) -> bool:
+    def _has_room(self, engine: Engine, prompt: Prompt, share: float, now: float) -> bool:
         """Return whether a prompt fits. A nearly empty cache takes any prompt, as does one of unknown size."""
         index = self._state.index_of(engine.stats)
         if index is None or not index.is_size_known:

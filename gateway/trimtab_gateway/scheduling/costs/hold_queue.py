@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import Context
 
 
-def costs(servers: Sequence[Server], context: Context) -> Sequence[float] | None:
+def costs(engines: Sequence[Engine], context: Context) -> Sequence[float] | None:
     """Return a factor that grows with the requests that wait for each server's service."""
     if not context.waiting:
         return None
-    return [1 + context.waiting[server.pool] / len(server.pool.engines) for server in servers]
+    return [1 + context.waiting[engine.pool] / len(engine.pool.engines) for engine in engines]

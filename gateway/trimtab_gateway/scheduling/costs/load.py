@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import Context
 
 IDLE_DISCOUNT = 0.99
 """Makes an idle first draw just cheaper than any other server, so that the other cost terms still have a say."""
 
 
-def costs(servers: Sequence[Server], context: Context) -> Sequence[float] | None:
+def costs(engines: Sequence[Engine], context: Context) -> Sequence[float] | None:
     """Return each server's cost. The first draw wins if it is idle, so that shares at low load equal the weights."""
     if context.is_by_prompt:
         return None
-    loads = [s.pool.state.load_cost(s.stats, context.now, context.uses_peer_load(s.pool)) for s in servers]
-    first = servers[0]
+    loads = [e.pool.state.load_cost(e.stats, context.now, context.uses_peer_load(e.pool)) for e in engines]
+    first = engines[0]
     if first.pool.state.needs_no_comparison(first.stats, context.now, context.uses_peer_load(first.pool)):
         loads[0] = IDLE_DISCOUNT * min(loads)
     return loads

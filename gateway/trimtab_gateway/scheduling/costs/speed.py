@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import Context
 
 
-def costs(servers: Sequence[Server], context: Context) -> Sequence[float] | None:
+def costs(engines: Sequence[Engine], context: Context) -> Sequence[float] | None:
     """Return each server's slowdown. Without a prompt, the weights already stand for the speeds."""
     if not context.is_by_prompt:
         return None
-    return context.slowdowns(servers)
+    return context.slowdowns(engines)

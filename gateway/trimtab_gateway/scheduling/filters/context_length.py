@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from trimtab_gateway.pool.pool import Pool, Server, Tier
+from trimtab_gateway.pool.pool import Engine, Pool, Tier
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.context import Context, Prompts
 
@@ -16,25 +16,25 @@ TEMPLATE_TOKENS = 64
 """Allowance for what a chat template adds to a prompt."""
 
 
-def keep(servers: Sequence[Server], context: Context) -> Sequence[Server]:
+def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     """Drop the servers that may be too small. If all may be, keep the largest, which then judge the request."""
     pools = context.pools
     if len(pools) == 1 and not pools[0].models.servers_differ:
-        return servers
+        return engines
     request = context.request
     tokens = estimate_tokens(request, context.prompts)
     if fits_everywhere(tokens, pools):
-        return servers
-    limits = [server.pool.models.context_tokens(server.endpoint, request.model) for server in servers]
-    running = [limit for server, limit in zip(servers, limits, strict=True) if server.tier is not Tier.DOWN]
+        return engines
+    limits = [engine.pool.models.context_tokens(engine.endpoint, request.model) for engine in engines]
+    running = [limit for engine, limit in zip(engines, limits, strict=True) if engine.tier is not Tier.DOWN]
     needed = min(tokens, max(running or limits))
-    return [server for server, limit in zip(servers, limits, strict=True) if limit >= needed]
+    return [engine for engine, limit in zip(engines, limits, strict=True) if limit >= needed]
 
 
-def is_last_resort(server: Server, request: Request, prompts: Prompts) -> bool:
+def is_last_resort(engine: Engine, request: Request, prompts: Prompts) -> bool:
     """Return whether a request may not fit its server, and got it because other servers are smaller still."""
-    pool = server.pool
-    limit = pool.models.context_tokens(server.endpoint, request.model)
+    pool = engine.pool
+    limit = pool.models.context_tokens(engine.endpoint, request.model)
     return estimate_tokens(request, prompts) > limit and not fits_everywhere(limit, (pool, *pool.neighbours))
 
 

@@ -6,15 +6,15 @@ from collections.abc import Sequence
 
 from trimtab.balancer.shared_state import endpoint_for_key
 from trimtab_gateway.pool.health import HealthState
-from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import Context
 
 
-def keep(servers: Sequence[Server], context: Context) -> Sequence[Server]:
+def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     """Keep the first server in the session's rendezvous order that is neither failing nor overloaded."""
     session = None if context.is_by_prompt else context.request.session
     if not session:
-        return servers
-    healthy = {s.stats: s for s in servers if s.stats.weight and s.health.state is not HealthState.FAILING}
+        return engines
+    healthy = {e.stats: e for e in engines if e.stats.weight and e.health.state is not HealthState.FAILING}
     home = endpoint_for_key(session, list(healthy), 1)
-    return servers if home is None else [healthy[home]]
+    return engines if home is None else [healthy[home]]

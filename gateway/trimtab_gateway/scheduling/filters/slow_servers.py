@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from statistics import fmean
 
 from trimtab_gateway.pool.health import HealthState
-from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import Context
 
 MIN_SLOWDOWN = 2.0
@@ -20,30 +20,30 @@ MAX_TTFT_SHARE = 0.8
 """It gets only prompts that it can prefill in this part of the SLO, because they also stall its running responses."""
 
 
-def keep(servers: Sequence[Server], context: Context) -> Sequence[Server]:
+def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     """Drop the slow servers that are not needed, or would miss the SLO."""
-    slowdowns = context.slowdowns(servers) if context.is_by_prompt else None
+    slowdowns = context.slowdowns(engines) if context.is_by_prompt else None
     if slowdowns is None:
-        return servers
-    pairs = list(zip(servers, slowdowns, strict=True))
-    fast = [server for server, slowdown in pairs if slowdown < MIN_SLOWDOWN]
-    loads = [server.stats.fleet_requests() for server in fast if server.health.state is HealthState.HEALTHY]
+        return engines
+    pairs = list(zip(engines, slowdowns, strict=True))
+    fast = [engine for engine, slowdown in pairs if slowdown < MIN_SLOWDOWN]
+    loads = [engine.stats.fleet_requests() for engine in fast if engine.health.state is HealthState.HEALTHY]
     if not loads:
-        return servers
+        return engines
     needed_slowdown = fmean(loads) / REQUESTS_PER_SLOWDOWN
     return [
-        server
-        for server, slowdown in pairs
-        if slowdown < MIN_SLOWDOWN or (slowdown <= needed_slowdown and _is_in_time(server, context))
+        engine
+        for engine, slowdown in pairs
+        if slowdown < MIN_SLOWDOWN or (slowdown <= needed_slowdown and _is_in_time(engine, context))
     ]
 
 
-def _is_in_time(server: Server, context: Context) -> bool:
+def _is_in_time(engine: Engine, context: Context) -> bool:
     """Return whether a server can prefill the prompt soon enough. The SLO is known only with admission control."""
-    pool = server.pool
+    pool = engine.pool
     rules = pool.settings.admission
     if rules is None or rules.first_token_seconds is None:
         return True
-    seconds_per_byte = pool.speeds.seconds_per_byte * pool.slowdowns(context.now).get(server.endpoint, 1.0)
-    uncached_bytes = context.prompts[pool].size_bytes - context.cached_bytes(server)
+    seconds_per_byte = pool.speeds.seconds_per_byte * pool.slowdowns(context.now).get(engine.endpoint, 1.0)
+    uncached_bytes = context.prompts[pool].size_bytes - context.cached_bytes(engine)
     return seconds_per_byte * uncached_bytes <= MAX_TTFT_SHARE * rules.first_token_seconds

@@ -20,10 +20,10 @@ MIN_SAMPLE_BYTES = 1024
 """Less uncached text says little about a server's speed, because the cached part is known only in blocks."""
 MIN_FLOOR_SECONDS = 0.02
 """First tokens that come this soon count as equally fast. They differ by the jitter of the network and the proxy."""
-FORGET_SECONDS = 1800.0
-"""A server without a sample for this long is measured again. A slow one then delays a few requests."""
-WARM_UP_SECONDS = 120.0
-"""A new server that counts as slow after this time is measured once more, because it may only have been warming up."""
+RETEST_SECONDS = 60.0
+"""A slow server without a sample for this long gets requests until it has one. Less delays more requests."""
+DEFAULT_SECONDS_PER_BYTE = 50e-6
+"""The prefill time before the first samples: 5,000 tokens/s, between a desktop and a data center GPU."""
 BEST_SECONDS = 300.0
 """How long a server is judged by its best samples. Under overload, all recent ones may have waited for a slot."""
 TOLERATED_SLOWDOWN = 1.5
@@ -46,7 +46,6 @@ class Speeds:
         self._samples: dict[str, deque[_Sample]] = {}
         self._best: dict[str, tuple[Sequence[_Sample], float]] = {}
         self._sampled_at: dict[str, float] = {}
-        self._warm_at: dict[str, float] = {}
         self._asked_at: dict[str, float] = {}
         self._slowdowns: Mapping[str, float] = {}
         self._updated_at = -inf
@@ -63,7 +62,6 @@ class Speeds:
         """Learn from the time between sending a prompt and its first token."""
         if uncached_bytes < MIN_SAMPLE_BYTES:
             return
-        self._warm_at.setdefault(endpoint, now + WARM_UP_SECONDS)
         samples = self._samples.setdefault(endpoint, deque(maxlen=SAMPLES))
         if len(samples) < SAMPLES or now - self._sampled_at[endpoint] >= SAMPLE_SECONDS / 2:
             samples.append((seconds, uncached_bytes))
@@ -71,18 +69,13 @@ class Speeds:
 
     def forget(self, endpoint: str) -> None:
         """Discard what is known about a server."""
-        self._warm_at.pop(endpoint, None)
-        self._drop_samples(endpoint)
-
-    def _drop_samples(self, endpoint: str) -> None:
-        """Have a server measured again."""
         for values in (self._samples, self._best, self._sampled_at, self._asked_at):
             values.pop(endpoint, None)
         self._updated_at = -inf
 
     def keep_only(self, endpoints: Collection[str]) -> None:
         """Forget all other servers."""
-        for endpoint in {*self._warm_at, *self._asked_at}.difference(endpoints):
+        for endpoint in {*self._samples, *self._asked_at}.difference(endpoints):
             self.forget(endpoint)
 
     def slowdowns(self, now: float) -> Mapping[str, float]:
@@ -94,13 +87,10 @@ class Speeds:
         return self._slowdowns
 
     def _expire(self, now: float) -> None:
-        """Drop the samples that may no longer hold. A server that counts as slow may get no others."""
-        for endpoint, sampled_at in list(self._sampled_at.items()):
-            has_warmed_up = now >= self._warm_at[endpoint]
-            if has_warmed_up:
-                self._warm_at[endpoint] = inf
-            if now - sampled_at > FORGET_SECONDS or (has_warmed_up and endpoint in self._slowdowns):
-                self._drop_samples(endpoint)
+        """Leave a slow server that gets no samples with too few to be judged, so that the next one decides."""
+        for endpoint in self._slowdowns.keys() & self._samples.keys():
+            if now - self._sampled_at[endpoint] > RETEST_SECONDS:
+                self._samples[endpoint] = deque([self._samples[endpoint][-1]], maxlen=SAMPLES)
 
     def _compare(self, now: float) -> Mapping[str, float]:
         """Compute the slowdowns."""

@@ -1,0 +1,56 @@
+"""What a server reports about its load, in the same terms for every kind. None stands for a value that it lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+
+class EngineReading(NamedTuple):
+    """One engine's gauges and counters, as of the end of its last step.
+
+    Attributes:
+        running: the requests in its batch.
+        waiting: those that wait for capacity. Requests that wait for an adapter or a KV transfer do not count.
+        kv_usage: the part of its KV cache that running requests hold, from 0 to 1.
+        slots: the most requests that it runs at once.
+        itl_count: the intervals between output tokens since it started.
+        itl_seconds: their sum.
+    """
+
+    running: float | None = None
+    waiting: float | None = None
+    kv_usage: float | None = None
+    slots: float | None = None
+    itl_count: float | None = None
+    itl_seconds: float | None = None
+
+
+class Reading(NamedTuple):
+    """One server's report.
+
+    Attributes:
+        engines: one for each data-parallel rank, in their order; empty if the server reports no load.
+        loaded_models: the listed names of the models in memory, if the server loads them on demand.
+        assumed_slots: the default slots of a kind that reports neither its slots nor its queue.
+    """
+
+    engines: Sequence[EngineReading] = ()
+    loaded_models: frozenset[str] | None = None
+    assumed_slots: int | None = None
+
+
+def combine(readings: Sequence[EngineReading]) -> EngineReading:
+    """Return the reading of several ranks that the gateway treats as one engine."""
+    total = EngineReading(*map(_total, zip(*readings, strict=True)))
+    return total if total.kv_usage is None else total._replace(kv_usage=total.kv_usage / len(readings))
+
+
+def _total(values: Iterable[float | None]) -> float | None:
+    """Return the sum, or None if a value is missing."""
+    total = 0.0
+    for value in values:
+        if value is None:
+            return None
+        total += value
+    return total

@@ -1,0 +1,58 @@
+"""How many requests an engine runs at once. This module is pure."""
+
+from __future__ import annotations
+
+from math import inf
+
+from trimtab_gateway.engines.reading import EngineReading
+
+MEMORY_SECONDS = 60.0
+"""How long an observed batch size applies. Requests then test it again, and a few of them may have to wait."""
+
+
+class Slots:
+    """The slots of one engine: as reported, or else the largest recent batch. Times are monotonic.
+
+    Attributes:
+        assumed: the default of a kind that reports neither its slots nor its queue.
+    """
+
+    def __init__(self) -> None:
+        self.assumed: int | None = None
+        self._reported: float | None = None
+        self._largest_batch = 0.0
+        self._observed_at = -inf
+        self._limited_at: float | None = None
+
+    @property
+    def count(self) -> float:
+        """The number of slots; infinity while no limit is known."""
+        if self._reported:
+            return self._reported
+        if self.assumed:
+            return max(self.assumed, self._largest_batch)
+        return inf if self._limited_at is None else self._largest_batch
+
+    def record_reading(self, reading: EngineReading, last: EngineReading, now: float) -> None:
+        """Take the largest batch for the limit if requests have waited behind it in two readings in a row."""
+        self._reported = reading.slots
+        if not reading.running:
+            return
+        self.record_batch(reading.running, now)
+        if reading.waiting and last.waiting and reading.running == last.running == self._largest_batch:
+            self._limited_at = now
+
+    def record_batch(self, size: float, now: float) -> None:
+        """Note that this many requests have run at once."""
+        if size > self._largest_batch:
+            self._limited_at = None
+        if size >= self._largest_batch:
+            self._largest_batch = size
+            self._observed_at = now
+
+    def expire(self, now: float) -> None:
+        """Forget what has not been observed recently."""
+        if now - self._observed_at > MEMORY_SECONDS:
+            self._largest_batch = 0.0
+        if self._limited_at is not None and now - self._limited_at > MEMORY_SECONDS:
+            self._limited_at = None

@@ -1,0 +1,177 @@
+"""The state of one engine. This module is pure.
+
+A reading lags by a step or two, and comes only twice a second. So the state rests on the requests that the gateways
+have in flight, and a reading supplies what those cannot show: direct traffic, the queue, and the growth of the answers.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from dataclasses import dataclass
+from math import inf
+
+from trimtab.balancer.shared_state import BYTES_PER_TOKEN, EndpointStats
+from trimtab_gateway.engines.reading import EngineReading
+from trimtab_gateway.engines.slots import Slots
+
+VALID_SECONDS = 10.0
+"""A reading applies for this long, unless it changes. With less, a long engine step would look like frozen metrics."""
+CONFIRMING_READINGS = 2
+"""Direct traffic and a queue count once this many readings in a row show them. A single one may only lag."""
+DURATION_WEIGHT = 0.1
+"""The weight of one response in the mean time for which a request holds a slot."""
+OVERLAP_SECONDS = 0.25
+"""Two requests have run at once if they overlap by this much. Less could be reordering in the proxy."""
+NO_READING = EngineReading()
+
+
+@dataclass(slots=True, eq=False)
+class SentRequest:
+    """An inference request that this gateway has in flight on an engine.
+
+    Attributes:
+        batches_ahead: the requests that had to end before it could start, relative to the batch size.
+        answered_at: when its response began.
+    """
+
+    model: str
+    sent_at: float
+    batches_ahead: float
+    answered_at: float = inf
+
+
+class EngineState:
+    """One engine's load and capacity. Times are monotonic.
+
+    Attributes:
+        cache_tokens: the size of its KV cache; None if that is unknown.
+        reading: the reading in force; `NO_READING` if the metrics are missing, old or frozen.
+        is_frozen: whether the metrics have stopped changing, and contradict the gateways' counts.
+        direct_requests: the requests that no known gateway has sent.
+        service_seconds: the mean time for which a request holds a slot; None before the first response.
+        progressed_at: when the engine was last seen to produce output.
+        models_in_flight: this gateway's requests by model.
+    """
+
+    def __init__(self, stats: EndpointStats) -> None:
+        self._stats = stats
+        self._sent: set[SentRequest] = set()
+        self._last_reading = NO_READING
+        self._changed_at = -inf
+        self._work_at_reading = 0.0
+        self._unexplained = deque([0.0], maxlen=CONFIRMING_READINGS)
+        self._readings_with_queue = 0
+        self._batch_limit = inf
+        self.slots = Slots()
+        self.cache_tokens: int | None = None
+        self.reading = NO_READING
+        self.is_frozen = False
+        self.direct_requests = 0.0
+        self.service_seconds: float | None = None
+        self.progressed_at = -inf
+        self.models_in_flight: Counter[str] = Counter()
+
+    # The present state
+
+    @property
+    def requests(self) -> float:
+        """The requests on the engine, whoever has sent them."""
+        return self._stats.fleet_requests() + self.direct_requests
+
+    @property
+    def running(self) -> float:
+        """The requests in its batch."""
+        return min(self.requests, self._batch_limit)
+
+    @property
+    def waiting(self) -> float:
+        """The requests in its queue."""
+        return self.requests - self.running
+
+    @property
+    def batches_ahead(self) -> float:
+        """The requests that must end before one more can start, relative to the batch size."""
+        if self._batch_limit == inf:
+            return 0.0
+        return max(self.requests + 1.0 - self._batch_limit, 0.0) / self._batch_limit
+
+    def kv_usage(self, added_bytes: int = 0) -> float | None:
+        """Return the part of the KV cache that is in use, with this much more prompt text; None if it is unknown."""
+        usage = self.reading.kv_usage
+        if usage is None or not self.cache_tokens:
+            return usage
+        growth_bytes = self._work - self._work_at_reading + added_bytes
+        return max(usage + growth_bytes / (BYTES_PER_TOKEN * self.cache_tokens), 0.0)
+
+    @property
+    def _work(self) -> float:
+        """The uncached prompt bytes that all gateways have in flight."""
+        return self._stats.work + self._stats.shared_work
+
+    # The gateway's own requests
+
+    def record_sent(self, model: str, now: float) -> SentRequest:
+        """Follow a request that is about to be counted as in flight. The caller must call `record_end`."""
+        sent = SentRequest(model, now, self.batches_ahead)
+        self._sent.add(sent)
+        self.models_in_flight[model] += 1
+        return sent
+
+    def record_end(self, sent: SentRequest, now: float, *, succeeded: bool) -> None:
+        """Stop following a request, and learn from it if it has succeeded."""
+        self._sent.remove(sent)
+        self.models_in_flight[sent.model] -= 1
+        if not self.models_in_flight[sent.model]:
+            del self.models_in_flight[sent.model]
+        if not succeeded:
+            return
+        self.progressed_at = now
+        seconds = (now - sent.sent_at) / (1.0 + sent.batches_ahead)
+        mean_seconds = self.service_seconds or seconds
+        self.service_seconds = mean_seconds + DURATION_WEIGHT * (seconds - mean_seconds)
+        if self.slots.assumed:
+            self.slots.record_batch(1 + sum(_ran_beside(other, sent, now) for other in self._sent), now)
+            self.refresh(now)
+
+    # The server's readings
+
+    def record_reading(self, reading: EngineReading, now: float) -> None:
+        """Correct the state by a reading."""
+        last = self._last_reading
+        self._last_reading = reading
+        known = self._stats.fleet_requests()
+        reported = (reading.running or 0.0) + (reading.waiting or 0.0)
+        is_idle = not (known or reported or reading.kv_usage)
+        if reading != last or is_idle:
+            self._changed_at = now
+            self.is_frozen = False
+            self._work_at_reading = self._work
+            self._unexplained.append(max(reported - known, 0.0))
+        elif now - self._changed_at > VALID_SECONDS:
+            self.is_frozen |= reading.waiting is not None and abs(reported - known) > 1.0
+            self.refresh(now)
+            return
+        if (reading.itl_count or 0.0) > (last.itl_count or 0.0):
+            self.progressed_at = now
+        self.reading = reading
+        self.direct_requests = min(self._unexplained)
+        self._readings_with_queue = self._readings_with_queue + 1 if reading.waiting else 0
+        self.slots.record_reading(reading, last, now)
+        self.refresh(now)
+
+    def refresh(self, now: float) -> None:
+        """Drop what has expired. Call this regularly."""
+        if now - self._changed_at > VALID_SECONDS:
+            self.reading = NO_READING
+            self.direct_requests = 0.0
+            self._readings_with_queue = 0
+        self.slots.expire(now)
+        # Behind a standing queue, the batch is as large as the slots, the KV cache and the prefill speed allow.
+        has_queue = self._readings_with_queue >= CONFIRMING_READINGS
+        self._batch_limit = (self.reading.running or 1.0) if has_queue else self.slots.count
+
+
+def _ran_beside(other: SentRequest, ended: SentRequest, now: float) -> bool:
+    """Return whether a request in flight ran beside one that has just ended: it is answering, or was overtaken."""
+    is_answering = other.answered_at < now - OVERLAP_SECONDS
+    return other.model == ended.model and (is_answering or other.sent_at < ended.sent_at - OVERLAP_SECONDS)
