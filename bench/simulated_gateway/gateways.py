@@ -15,12 +15,17 @@ from trimtab.contract import Admission, GatewaySettings
 from trimtab_gateway.admission.exchange import RECHECK_SECONDS
 from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.admission.permits import book
+from trimtab_gateway.engines.reading import Reading
+from trimtab_gateway.pool import poll_schedule
 from trimtab_gateway.pool.membership import Member, StaticMembership
+from trimtab_gateway.pool.pool import Server
 from trimtab_gateway.services.service import Service, Shared
 
 ROUND_SECONDS = 0.002
 """The round trip to Redis."""
 HEARTBEAT_SECONDS = 0.1
+READING_SECONDS = 0.01
+"""The time in which vLLM renders its metrics, and a gateway receives them."""
 
 
 class Timeline:
@@ -79,6 +84,37 @@ class Gateways:
                         other.apply_peer_record(record, self._timeline.time())
         if self._timeline.monotonic() < until:
             self._timeline.call_later(HEARTBEAT_SECONDS, partial(self.share_state, until))
+
+    def poll_servers(
+        self, read: Callable[[str], Reading | None], until: float, delay_seconds: float = READING_SECONDS
+    ) -> None:
+        """Have each gateway read the servers on the product's schedule, until a time.
+
+        Args:
+            read: returns the present reading of the server at an IP:PORT, or None if it gives none.
+            delay_seconds: the age of a reading when it reaches the gateway.
+        """
+        timeline = self._timeline
+        read_at: dict[Server, float] = {}
+        in_progress: set[Server] = set()
+
+        def deliver(server: Server, reading: Reading | None) -> None:
+            in_progress.remove(server)
+            if reading is not None:
+                server.record_reading(reading, timeline.monotonic())
+
+        def tick(service: Service) -> None:
+            now = timeline.monotonic()
+            for server in service.pool.servers:
+                if server not in in_progress and poll_schedule.is_due(server, read_at.get(server, -inf), now):
+                    read_at[server] = now
+                    in_progress.add(server)
+                    timeline.call_later(delay_seconds, partial(deliver, server, read(server.address)))
+            if now < until:
+                timeline.call_later(poll_schedule.TICK_SECONDS, partial(tick, service))
+
+        for number, service in enumerate(self.services):  # real gateways do not tick in step
+            timeline.call_later(poll_schedule.TICK_SECONDS * number / len(self.services), partial(tick, service))
 
     def _start(self, members: Sequence[Member], rules: Admission | None, random: Random) -> Service:
         shared = Shared(clock=self._timeline, random=random)
