@@ -8,6 +8,8 @@ from functools import cached_property
 from math import inf
 from typing import Any
 
+from trimtab_gateway.engines.kinds import Kind, recognise_models
+
 ModelCard = Mapping[str, Any]
 """One entry of `GET /v1/models`."""
 
@@ -175,6 +177,10 @@ class ModelCatalog:
         """The servers that have listed their models, and do not say that they are something other than vLLM."""
         first_cards = {endpoint: next(iter(cards.values())) for endpoint, cards in self._lists.items() if cards}
         return {endpoint for endpoint, card in first_cards.items() if card.get("owned_by", VLLM) == VLLM}
+
+    def kind_of(self, endpoint: str) -> Kind:
+        """Return a server's kind, which is `GENERIC` until it is recognised."""
+        return recognise_models(list((self._lists.get(endpoint) or {}).values()))
 
     def cards(self) -> Mapping[str, ModelCard]:
         """Return the models that clients may ask this service for, by name."""

@@ -1,0 +1,70 @@
+"""The description of a kind of server. The defaults assume nothing beyond the OpenAI API."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from trimtab_gateway.engines.reading import Reading
+
+ModelCard = Mapping[str, Any]
+"""One entry of `GET /v1/models`."""
+
+
+class Setup(NamedTuple):
+    """What rarely changes about a server. On Kubernetes, the presets define the same values in PromQL.
+
+    Attributes:
+        cache_tokens: the size of its prefix cache over all engines; None if it is unknown.
+        engines: its data-parallel ranks, which is 1 if it has none; None if that is unknown.
+        is_asleep: whether it has been put to sleep, so that a request would not wake it.
+    """
+
+    cache_tokens: int | None = None
+    engines: int | None = None
+    is_asleep: bool = False
+
+
+class PromptApi(NamedTuple):
+    """An inference route outside the OpenAI API.
+
+    Attributes:
+        fields: the fields of the JSON body that make up the prompt, in the order in which the model reads them.
+        streams_by_default: whether a request without `stream` is streamed.
+    """
+
+    fields: tuple[str, ...]
+    streams_by_default: bool = False
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Kind:
+    """What the gateway knows about one model server program. All its functions are pure.
+
+    Attributes:
+        name: for the log and the dashboard.
+        owns: whether an entry of `GET /v1/models` identifies this kind.
+        signature: what identifies it in the response to `poll_path`, if the entries do not.
+        poll_path: a page that reports the load, and does not wake a sleeping server; empty if there is none.
+        parse: reads that page. It never raises, and leaves out what is missing or invalid.
+        parse_setup: reads the rest of that page, likewise.
+        aliases: the other names by which a client may select a listed model.
+        accepts_any_model: whether it answers a request with any model name, or none.
+        swaps_models: whether it lists a library of models, and loads them on demand.
+        prompt_apis: its own inference routes, by path.
+        listing_path: its own list of models, as `{"models": [{"name": ...}]}`, which the gateway merges.
+    """
+
+    name: str
+    owns: Callable[[ModelCard], bool] = lambda _: False
+    signature: re.Pattern[bytes] | None = None
+    poll_path: str = ""
+    parse: Callable[[bytes], Reading] = lambda _: Reading()
+    parse_setup: Callable[[bytes], Setup] = lambda _: Setup()
+    aliases: Callable[[ModelCard], Collection[str]] = lambda _: ()
+    accepts_any_model: bool = False
+    swaps_models: bool = False
+    prompt_apis: Mapping[str, PromptApi] = field(default_factory=dict)
+    listing_path: str = ""
