@@ -1,0 +1,47 @@
+"""When to read a server's load. This module is pure.
+
+A reading costs vLLM 7 ms in the process that streams its tokens, so all gateways together should read a busy server
+about twice a second. Each reads in proportion to its share of the server's requests, which needs no coordination.
+"""
+
+from __future__ import annotations
+
+from trimtab_gateway.engines.state import VALID_SECONDS
+from trimtab_gateway.pool.pool import Pool, Server
+
+TICK_SECONDS = 0.1
+"""How often to call `is_due`. A longer tick takes less CPU time, and bunches the readings."""
+BUSY_SECONDS = 0.5
+"""The interval for a gateway that has sent all of a server's requests."""
+SHARED_SECONDS = 2.0
+"""The interval for one that has sent few or none of them. With more, it would notice a full KV cache too late."""
+IDLE_SECONDS = VALID_SECONDS / 2
+"""The interval for an idle server, which direct traffic may make busy. It is within a reading's validity."""
+ACTIVE_SECONDS = 10.0
+"""Polling ends this long after a service's last request, so that its servers can sleep."""
+
+
+def is_in_use(pool: Pool, last_request_at: float, now: float) -> bool:
+    """Return whether a service has had requests recently. If not, only servers that were never read are due."""
+    return now - last_request_at < ACTIVE_SECONDS or any(engine.state.models_in_flight for engine in pool.engines)
+
+
+def is_due(server: Server, last_read_at: float, now: float) -> bool:
+    """Return whether to read a server of a service that is in use. `last_read_at` is -inf before its first reading."""
+    age_seconds = now - last_read_at + TICK_SECONDS / 2  # rounds to the nearest tick
+    return age_seconds >= BUSY_SECONDS and age_seconds >= _interval_seconds(server, last_read_at)
+
+
+def _interval_seconds(server: Server, last_read_at: float) -> float:
+    """Return the time between this gateway's readings at a server's present load."""
+    states = [engine.state for engine in server.engines]
+    requests = sum(state.requests for state in states)
+    # Short requests fall between ticks, and direct traffic counts only once a second reading has confirmed it.
+    was_busy = any(state.progressed_at > last_read_at or state.reading.running for state in states)
+    if not (requests or was_busy):
+        return IDLE_SECONDS
+    longest_seconds = min(max(SHARED_SECONDS, BUSY_SECONDS * server.pool.state.client_count), IDLE_SECONDS)
+    own_requests = sum(engine.stats.in_flight for engine in server.engines)
+    if not own_requests:
+        return longest_seconds
+    return min(BUSY_SECONDS * requests / own_requests, longest_seconds)
