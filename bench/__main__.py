@@ -16,6 +16,7 @@ SCENARIOS = {
     "simulated-gateway": ("simulated_gateway.__main__", "the gateway's admission and routing rules in virtual time"),
     "simulated-regressions": ("simulated_gateway.regressions", "long scenes in which admission control must hold"),
     "simulated-fleets": ("simulated_gateway.comparisons", "ranks, mixed GPUs, floods and batch jobs in virtual time"),
+    "simulated-routers": ("simulated_gateway.peers", "routing on servers that fill up, beside Dynamo and others"),
     "gateway-latency": ("gateway_latency", "latency of a service that is not an LLM, beside Envoy least-request"),
     "scaling": ("scaling.comparison", "SLO violations and cost beside KEDA and CPU targets, also on the first day"),
     "scaling-random": ("scaling.random_scenes", "random servers and traffic, beside a clairvoyant and a fixed fleet"),

@@ -54,6 +54,10 @@ class Gatekeeper:
         """Return whether this gateway has recently had a request that does not yield."""
         return now - self._protected_at < ACTIVE_SECONDS
 
+    def protect(self, now: float) -> None:
+        """Note a request that does not yield."""
+        self._protected_at = now
+
     def _is_shared(self, now: float) -> bool:
         """Return whether any gateway has recently had a request that does not yield."""
         return self.protects_requests(now) or self._ledger.protects_elsewhere
@@ -72,7 +76,7 @@ class Gatekeeper:
             self.tenants.add_prompt(waiter.tenant, waiter.uncached_bytes - waiter.tenant_bytes, now)
             waiter.tenant_bytes = waiter.uncached_bytes
             self._floods.record_arrival(waiter.uncached_bytes, waiter.request.retry_count)
-            may_flood = self.exceeds_share(waiter, now)
+            may_flood = self._pool.has_stated_slo and self.exceeds_share(waiter, now)
             if may_flood and self._floods.must_yield(waiter.tenant, rules, now, is_retry=waiter.request.is_retry):
                 waiter.yield_reason = YieldReason.FLOOD
             elif may_flood:
@@ -83,7 +87,7 @@ class Gatekeeper:
         if waiter.yield_reason is not None:
             self._yielded_at = now
         else:
-            self._protected_at = now
+            self.protect(now)
             if now - self._yielded_at < ACTIVE_SECONDS:
                 self._avoid_long_prefills(waiter, slo_seconds, now)
         self._set_cache_share(waiter, slo_seconds)

@@ -16,7 +16,7 @@ from trimtab.contract import Admission
 from trimtab_gateway.admission.cold_start import ColdStart, as_retry_after
 from trimtab_gateway.admission.counters import AdmissionCounters, Refusal
 from trimtab_gateway.admission.gatekeeper import Gatekeeper
-from trimtab_gateway.admission.permits import HIDDEN_SUFFIX, SLOTS, Claim, Permit, PermitLedger
+from trimtab_gateway.admission.permits import HIDDEN_SUFFIX, SLOTS, Claim, Permit, PermitLedger, book
 from trimtab_gateway.admission.routes import is_inference
 from trimtab_gateway.admission.server_queues import CLAIMS_PER_ROUND, ServerQueues
 from trimtab_gateway.admission.server_windows import ServerWindows
@@ -100,6 +100,11 @@ class HoldQueue:
         return self._pool.settings.admission
 
     @property
+    def stated_rules(self) -> Admission | None:
+        """Those settings, unless they are defaults that only pace requests of low priority."""
+        return self.rules if self._pool.has_stated_slo else None
+
+    @property
     def limit(self) -> int | None:
         """The last known concurrency limit; None if there is none."""
         return self._pool.limit
@@ -130,7 +135,8 @@ class HoldQueue:
     def await_cold_start(self, waiter: Waiter) -> None:
         """Hold a request until the service has a server, and ask for one. Refuse it if the queue is full."""
         self.cold_start.request(self._clock.monotonic())
-        if len(self) >= self._max_requests or not self.cold_start_seconds:
+        is_full = len(self) >= self._max_requests and not self.is_exempt(waiter)
+        if is_full or not self.cold_start_seconds:
             self.refuse(waiter, Refusal.COLD_START)
             return
         waiter.had_cold_start = True
@@ -140,6 +146,10 @@ class HoldQueue:
     def need_of(self, waiter: Waiter, *, sees_first_token: bool) -> Need:
         """Return what a request has to wait for, given whether the proxy will report its first token."""
         return self._need_of(waiter.request, sees_first_token=sees_first_token) if waiter.is_counted else Need.NOTHING
+
+    def is_exempt(self, waiter: Waiter) -> bool:
+        """Return whether a request may be neither held nor refused for load, because nobody has stated an SLO."""
+        return not (self._pool.has_stated_slo or waiter.is_low_priority)
 
     def is_at_limit(self, request: Request) -> bool:
         """Return whether a request that arrived now would have to wait for a slot of the concurrency limit."""
@@ -167,6 +177,9 @@ class HoldQueue:
         waiter.need = need
         waiter.prompt = prompt
         now = self._clock.monotonic()
+        if self.is_exempt(waiter):
+            self._admit_at_once(waiter, rules, now)
+            return
         taken = self.ledger.taken(now)
         if need is not Need.SLOT:
             if not self._server_queues.enqueue(waiter, taken):
@@ -312,11 +325,7 @@ class HoldQueue:
             elif waiter.is_decided:  # it has left, so Redis must be told that the permit is free
                 self.on_change(True)
             elif claim.resource != SLOTS:
-                waiter.permit = self._windows.permit_for(waiter, claim, self.rules or Admission(), taken, now)
-                self.gatekeeper.record_admission(waiter, waiter.permit, taken, now)
-                taken[claim.resource] += claim.weight
-                self.ledger.add(waiter.permit)
-                self._release(waiter, waiter.permit.endpoint)
+                self._grant(waiter, claim, taken, now)
             else:
                 waiter.slot = Permit(SLOTS, claim.weight, now)
                 self.ledger.add(waiter.slot)
@@ -336,6 +345,30 @@ class HoldQueue:
         self._shed_excess()
 
     # Helpers
+
+    def _admit_at_once(self, waiter: Waiter, rules: Admission, now: float) -> None:
+        """Release an exempt request. Beside requests of low priority it takes room on its engine, so they yield."""
+        self.gatekeeper.protect(now)
+        self._notify(waiter, frees_room=False)
+        taken = self.ledger.taken(now)
+        if not (any(self.low_priority_requests) and self._server_queues.enqueue(waiter, taken)):
+            self._release(waiter, "")
+            return
+        self.gatekeeper.classify(waiter, rules, now)
+        claim = self._claim_of(now, waiter)
+        book(self.ledger.booked_until, claim, now)
+        if taken[claim.resource] < 1.0:
+            self._grant(waiter, claim, taken, now)
+        else:
+            self._release(waiter, claim.resource.removesuffix(HIDDEN_SUFFIX))
+
+    def _grant(self, waiter: Waiter, claim: Claim, taken: dict[str, float], now: float) -> None:
+        """Give a request its share of a window, add that to `taken`, and release the request."""
+        waiter.permit = self._windows.permit_for(waiter, claim, self.rules or Admission(), taken, now)
+        self.gatekeeper.record_admission(waiter, waiter.permit, taken, now)
+        taken[claim.resource] += claim.weight
+        self.ledger.add(waiter.permit)
+        self._release(waiter, waiter.permit.endpoint)
 
     def _plan_wait(self, waiter: Waiter, rules: Admission, now: float, *, has_room: bool) -> None:
         """Set a request's rank and deadline."""

@@ -119,18 +119,6 @@ class Waiter:
         """What it adds to its tenant's backlog while it waits. A gated request waits although there is room."""
         return 0 if self.is_gated or self.need is Need.SLOT else max(self.tenant_bytes, REQUEST_BYTES)
 
-    def describe_refusal(self, reason: Refusal) -> str:
-        """Return why the service has refused the request, as a clause for its client."""
-        if reason is Refusal.QUEUE_FULL:
-            return "its queue is full"
-        if reason is Refusal.CACHE_FULL:
-            return "its caches are full of running sessions, so no new one can start"
-        if reason is not Refusal.YIELDED:
-            return "the request could not start in time"
-        if self.tenant is None:
-            return "it has no spare capacity for a request of low priority"
-        return f"this tenant ({self.tenant.name or 'no name or key'}) has more than its share of the service"
-
     def resource_at(self, server: Engine) -> str:
         """Return the resource from which the request needs a permit to be sent to a server."""
         return server.name + HIDDEN_SUFFIX if self.need is Need.HIDDEN_PREFILL else server.name

@@ -12,6 +12,7 @@ from functools import partial
 
 from trimtab_gateway import http_status
 from trimtab_gateway.admission.counters import Refusal
+from trimtab_gateway.admission.messages import describe_refusal
 from trimtab_gateway.admission.timing import Need
 from trimtab_gateway.admission.waiter import Waiter
 from trimtab_gateway.envoy import replies
@@ -217,8 +218,8 @@ class ExtProcStream(ServiceFinder):
         if reason is Refusal.COLD_START:
             reply = replies.retry_later(retry_after_seconds)
         else:
-            cause = self._waiter.describe_refusal(reason)
-            message = f"The service is overloaded: {cause}. Try again in {retry_after_seconds} s."
+            tenant = None if self._waiter.tenant is None else self._waiter.tenant.name
+            message = describe_refusal(reason, self._service.hold_queue.stated_rules, tenant, retry_after_seconds)
             answer = lookup.error(http_status.TOO_MANY_REQUESTS, message, str(reason))
             reply = replies.json_response(answer.status, answer.document, retry_after_seconds)
         self.proceed(partial(self._send_answer, reply))
@@ -238,6 +239,10 @@ class ExtProcStream(ServiceFinder):
 
     def shed(self, reason: str) -> None:
         """Refuse the request if it is not decided yet. A failed call would become a 500, or bypass admission."""
+        if self.has_asked_for_body and self._has_service and self._service.hold_queue.is_exempt(self._waiter):
+            self._service.scheduler.metrics.unread_prompts += 1
+            super().shed(reason)  # the bundled Envoy then uses the server that was suggested for the headers
+            return
         if self.has_asked_for_body:
             self.picker.directory.proxy_buffers.refused[self._policy] += 1
             self._refuse_body()

@@ -131,6 +131,7 @@ class Pool:
         source: that source; None while none does.
         settings: those of the ranking, or else `policy_settings`.
         policy_settings: the settings in the policy's file.
+        has_stated_slo: whether the user chose the admission targets. If not, they only pace requests of low priority.
         limit_for: returns the policy's concurrency limit for a number of servers, in place of a ranking's.
         members: all servers by endpoint.
         servers: those that have an address, and so can get requests.
@@ -158,6 +159,7 @@ class Pool:
         self.sources: Sequence[MembershipSource] = ()
         self.source: MembershipSource | None = None
         self.settings = self.policy_settings = GatewaySettings()
+        self.has_stated_slo = True
         self.limit_for: Callable[[int], int | None] = lambda _: None
         self.members: dict[str, Server] = {}
         self.servers: list[Server] = []

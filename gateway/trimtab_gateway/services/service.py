@@ -13,6 +13,7 @@ from trimtab.balancer.shared_state import SharedState
 from trimtab_gateway.admission.cold_start import ColdStart
 from trimtab_gateway.admission.exchange import PermitExchange
 from trimtab_gateway.admission.hold_queue import WAIT_REQUESTS, WAIT_SECONDS, HoldQueue
+from trimtab_gateway.admission.messages import RefusalSummary
 from trimtab_gateway.grpc.stream import WatchRegistry
 from trimtab_gateway.pool.adapter_loader import AdapterLoader
 from trimtab_gateway.pool.discovery import REFRESH_SECONDS, Discovery
@@ -72,6 +73,7 @@ class Service:
         self.scheduler = Scheduler(pool, shared.assignments, shared.random, clock)
         cold_start = ColdStart(pool, self._are_servers_usable)
         self.hold_queue = HoldQueue(self.scheduler, cold_start, shared.wait_seconds, shared.wait_requests, clock=clock)
+        self._refusals = RefusalSummary()
         self.exchange = PermitExchange(self.hold_queue, state, redis, shared.redis_timeout_seconds, clock)
         self.discovery = Discovery(pool, shared.model_client, self._on_discovery, clock)
         self.adapters = AdapterLoader(pool, shared.model_client, self._on_discovery, clock)
@@ -153,6 +155,11 @@ class Service:
         if pool.source is not None:
             summary += f", servers from {pool.source.name}"
         return summary, problems
+
+    def summarize_refusals(self) -> str:
+        """Return a line for the log on the latest refusals; empty if none is due."""
+        queue = self.hold_queue
+        return self._refusals.take(queue.counters.refused, queue.stated_rules, self._shared.clock.monotonic())
 
     def _on_pool_update(self) -> None:
         """Have any new servers discovered."""

@@ -37,12 +37,14 @@ class ServiceSettings:
         llm: the settings for LLM servers.
         other: those for any other server.
         limit_for: returns the concurrency limit for a number of servers; None if there is none.
+        has_stated_slo: whether the user chose the admission targets.
     """
 
     namespace: str = "serve"
     llm: GatewaySettings = field(default_factory=GatewaySettings)
     other: GatewaySettings = field(default_factory=GatewaySettings)
     limit_for: Callable[[int], int | None] = lambda _: None
+    has_stated_slo: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +164,7 @@ class StaticSupervisor:
         membership = StaticMembership("the command line" if listed.file is None else "--url-file")
         service.pool.sources = (membership,)
         service.pool.limit_for = listed.settings.limit_for
+        service.pool.has_stated_slo = listed.settings.has_stated_slo
         self._running[name] = running = _Running(service, self._tasks.start(service.run, redis), membership)
         self._directory.add(service)
         return running

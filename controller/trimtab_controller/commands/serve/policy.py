@@ -11,10 +11,13 @@ from typing import Any
 
 from trimtab.contract import Admission
 from trimtab_controller.errors import ConfigError, PolicyError
+from trimtab_gateway.admission.messages import describe_slo
 from trimtab_gateway.standalone.supervisor import ServiceSettings
 
 DEFAULT_ADMISSION = Admission(first_token_seconds=2.0, inter_token_seconds=0.1)
-"""The targets of an interactive chat, as in the shipped vLLM policy."""
+"""The targets of an interactive chat, as in the shipped vLLM policy. They pace requests of low priority, and
+complete an SLO that has no first-token target.
+"""
 USED_FIELDS = {
     "instances": None,
     "signals": None,
@@ -32,7 +35,9 @@ def service_settings(arguments: argparse.Namespace) -> ServiceSettings:
     """Return the settings for LLM servers and for others. Raise `ConfigError` for an invalid SLO or policy."""
     if arguments.no_admission and arguments.slo:
         raise ConfigError("--slo has no effect with --no-admission; leave out one of them")
-    settings = _read_policy(Path(arguments.policy)) if arguments.policy else ServiceSettings()
+    settings = _read_policy(Path(arguments.policy)) if arguments.policy else ServiceSettings(has_stated_slo=False)
+    if arguments.slo:
+        settings = replace(settings, has_stated_slo=True)
     targets = _read_slo(arguments.slo) if arguments.slo else {}
     llm_admission = replace(settings.llm.admission or Admission(), **targets)
     if llm_admission.first_token_seconds is None:
@@ -51,6 +56,16 @@ def service_settings(arguments: argparse.Namespace) -> ServiceSettings:
     if arguments.no_admission:
         return replace(settings, llm=replace(llm, admission=None), other=replace(other, admission=None))
     return replace(settings, llm=llm, other=other)
+
+
+def describe_admission(settings: ServiceSettings) -> str:
+    """Say when LLM requests are refused."""
+    if settings.llm.admission is None:
+        return "off"
+    if not settings.has_stated_slo:
+        return "only requests of low priority wait; to shed load, state an SLO such as --slo ttft=2s,itl=100ms"
+    slo = describe_slo(settings.llm.admission)
+    return f"under overload, LLM requests that would miss {slo} get status 429 (--slo, --no-admission)"
 
 
 def _read_slo(values: list[str]) -> dict[str, Any]:
@@ -90,7 +105,8 @@ def _read_policy(path: Path) -> ServiceSettings:
     if admission is not None and not spec.slo.sets("latency"):
         admission = replace(admission, response_seconds=None)
     llm = replace(stated, prefix_aware=is_prefix_aware, admission=admission)
-    settings = ServiceSettings(item.policy.metadata.name, llm, other)
+    has_stated_slo = spec.slo.sets_latency_target or bool(spec.admission or spec.concurrency)
+    settings = ServiceSettings(item.policy.metadata.name, llm, other, has_stated_slo=has_stated_slo)
     return replace(settings, limit_for=partial(base_limit, spec.concurrency)) if spec.concurrency else settings
 
 
