@@ -14,6 +14,10 @@ from trimtab_gateway.request.headers import Request
 
 DEFAULT_SERVICE_SECONDS = 10.0
 """The time for which a request is assumed to hold a slot, before the first one has ended."""
+MAX_DETOUR_FACTOR = 1.5
+"""Engines have about as much of a prompt if its uncached part differs by this factor. More scatters the prefixes."""
+NEGLIGIBLE_BYTES = 4096
+"""They may also differ by this much, so that a short prefix ties no request to an engine."""
 
 Prompts = Mapping[Pool, Prompt]
 """A request's prompt for each pool with cache-aware routing. Each policy hashes prompts with its own key."""
@@ -65,6 +69,11 @@ class Context:
             return [by_pool[e.pool].get(e.endpoint, 1.0) * factors[e.pool] for e in engines]
         slowdowns = by_pool[self.pools[0]]
         return [slowdowns.get(engine.endpoint, 1.0) for engine in engines] if slowdowns else None
+
+
+def detour_limit(least_uncached_bytes: float) -> float:
+    """Return the most uncached bytes with which an engine is an alternative to the one with the longest prefix."""
+    return MAX_DETOUR_FACTOR * least_uncached_bytes + NEGLIGIBLE_BYTES
 
 
 def wait_seconds(engines: Sequence[Engine]) -> dict[Engine, float]:

@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from trimtab_gateway.pool.pool import Engine
-from trimtab_gateway.scheduling.context import Context, wait_seconds
+from trimtab_gateway.scheduling.context import Context, detour_limit, wait_seconds
+from trimtab_gateway.scheduling.filters.kv_cache import FULL_USAGE
 
 
 def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
@@ -18,14 +19,24 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     if not any(engine.state.batches_ahead for engine in engines):
         return engines
     waits = wait_seconds(engines)
-    working = [engine for engine in engines if not engine.is_failing] or engines
-    soonest = min(working, key=lambda engine: (waits[engine], -context.cached_bytes(engine), engine.state.requests))
+    uncached = {engine: context.uncached_bytes(engine) for engine in engines}
+    most_bytes = detour_limit(min(uncached.values()))
+    alternatives = [e for e in engines if not e.is_failing and (uncached[e] <= most_bytes or _has_room(e, uncached[e]))]
+    if not alternatives:
+        return engines
+    soonest = min(alternatives, key=lambda engine: (waits[engine], uncached[engine], engine.state.requests))
     # A prefill delays every request on its engine.
     seconds_per_byte = soonest.prefill_seconds(1, context.now) * (soonest.state.requests + 1.0)
     patience = context.random.random()
 
     def is_worth_waiting(engine: Engine) -> bool:
-        saved_bytes = max(context.cached_bytes(engine) - context.cached_bytes(soonest), 0)
+        saved_bytes = max(uncached[soonest] - uncached[engine], 0)
         return waits[engine] - waits[soonest] <= patience * saved_bytes * seconds_per_byte
 
     return list(filter(is_worth_waiting, engines))
+
+
+def _has_room(engine: Engine, uncached_bytes: int) -> bool:
+    """Return whether an engine can take a copy of a prefix. Between full engines, copies only evict other prefixes."""
+    usage = engine.state.kv_usage(uncached_bytes)
+    return not engine.state.batches_ahead and (usage is None or usage <= FULL_USAGE)

@@ -5,14 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from trimtab_gateway.pool.pool import Engine
-from trimtab_gateway.scheduling.context import Context
+from trimtab_gateway.scheduling.context import Context, detour_limit
 
 FULL_USAGE = 0.7
 """Above this usage, a cache needs the rest for its answers to grow. Lower overrules the cost terms more often."""
-MAX_DETOUR_FACTOR = 1.5
-"""A request moves only if its uncached part grows by at most this factor. Copies of prefixes would fill all caches."""
-NEGLIGIBLE_BYTES = 4096
-"""A prefix of this size is copied in any case."""
 
 
 def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
@@ -23,7 +19,7 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     usages = {engine: engine.state.kv_usage(uncached[engine]) for engine in engines}
     if all(usage is None or usage <= FULL_USAGE for usage in usages.values()):
         return engines
-    most_bytes = MAX_DETOUR_FACTOR * min(uncached.values()) + NEGLIGIBLE_BYTES
+    most_bytes = detour_limit(min(uncached.values()))
     alternatives = (usages[engine] for engine in engines if uncached[engine] <= most_bytes and not engine.is_failing)
     emptiest = min((usage for usage in alternatives if usage is not None), default=None)
     if emptiest is None:
