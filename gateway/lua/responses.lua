@@ -99,12 +99,12 @@ local function token_scanner()
 end
 
 -- Return a function that counts one chunk's events, reports them when that is due, and returns whether to go on.
-local function event_counter(response)
+local function event_counter(response, marker)
   local tail, events, due = '\n', 0, 1
   return function(bytes)
     local text = tail .. bytes
-    tail = text:sub(-5)
-    for _ in text:gmatch('\ndata:') do events = events + 1 end
+    tail = text:sub(1 - #marker)
+    for _ in text:gmatch(marker) do events = events + 1 end
     if events >= REPORTED_EVENTS[due] then report_progress(response, nil, events) end
     while REPORTED_EVENTS[due] and events >= REPORTED_EVENTS[due] do due = due + 1 end
     return REPORTED_EVENTS[due] ~= nil
@@ -118,6 +118,7 @@ local function read_usage(response)
   local body = response:body()
   local text = body and body:getBytes(0, body:length()) or ''
   local tokens = text:match('"completion_tokens"%s*:%s*(%d+)') or text:match('"output_tokens"%s*:%s*(%d+)')
+    or text:match('"eval_count"%s*:%s*(%d+)') or text:match('"tokens_predicted"%s*:%s*(%d+)')
   if tokens then response:streamInfo():dynamicMetadata():set('trimtab.usage', 'output_tokens', tokens) end
   return text
 end
@@ -148,13 +149,14 @@ function envoy_on_response(response)
   local is_ok = response:headers():get(':status') == '200'
   local scan_for_token = picked and is_ok and picked.first_token and token_scanner()
   local timed = picked and is_ok and picked.timed
-  local count_events = timed == 'events' and has_events and event_counter(response)
+  local event_marker = has_events and '\ndata:' or content_type:lower():find('ndjson', 1, true) and '\n{'
+  local count_events = timed == 'events' and event_marker and event_counter(response, event_marker)
   local whole_body = timed == 'usage' and not has_events and read_usage(response)
   if whole_body then
     if scan_for_id then scan_for_id(whole_body) end
     return
   end
-  if not (has_events or scan_for_id or scan_for_token) then return end
+  if not (has_events or scan_for_id or scan_for_token or count_events) then return end
   local unfinished = '\n'
   for chunk in response:bodyChunks() do
     local bytes = chunk:getBytes(0, chunk:length())
@@ -164,7 +166,7 @@ function envoy_on_response(response)
     end
     if count_events and not count_events(bytes) then count_events = nil end
     if scan_for_id and not scan_for_id(bytes) then scan_for_id = nil end
-    if not (has_events or scan_for_id) then return end
+    if not (has_events or scan_for_id or count_events) then return end
     local text = has_events and unfinished .. bytes or ''
     unfinished = unfinished_event(text)
     if #unfinished > LONGEST_EVENT_BYTES then

@@ -171,6 +171,9 @@ def _flatten(root: Sequence[Any]) -> list[bytes]:
             kind = value.get("type")
             if isinstance(kind, str) and kind in _MEDIA_TYPES:
                 pieces.append(_media_placeholder(value))
+            elif "images" in value and isinstance(value["images"], list):  # Ollama's messages hold them as bare base64
+                images = [{"type": "base64", "data": image} for image in value["images"][:remaining]]
+                pending.append({**value, "images": tuple(images)})
             elif len(value) <= remaining:
                 pending += [value[name] for name in sorted(value) if name not in _NOT_PROMPT_KEYS]  # role, then content
     return pieces

@@ -64,6 +64,8 @@ class ResponseTracker:
         self._check_grpc_status(headers)
         if self.is_success and has_body:
             self._has_events = is_event_stream(headers.get("content-type"))
+            if isinstance(self._token_counter, EventCounter) and "ndjson" in headers.get("content-type", "").lower():
+                self._token_counter = EventCounter(is_ndjson=True)
             if self._modes.must_echo("response_body"):
                 self._awaits_body_end = self._modes.are_announced
                 self._error_scanner = ErrorEventScanner() if self._has_events else None

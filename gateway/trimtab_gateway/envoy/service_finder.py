@@ -18,6 +18,7 @@ from trimtab_gateway.pool.discovery import MIN_REFRESH_SECONDS, REFRESH_SECONDS
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.services import lookup
+from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.fleet import choose_service
 from trimtab_gateway.services.service import Service
 
@@ -25,6 +26,8 @@ LISTING_WAIT_SECONDS = 1.2 * MIN_REFRESH_SECONDS
 """How long a request for the models waits for new lists. A server that hangs delays it by this much."""
 LISTING_POLL_SECONDS = 0.01
 """How often that request checks for them."""
+
+_Lookup = Callable[[Directory, Request], lookup.Destination | lookup.Answer]
 
 NO_REQUEST = Request({}, has_body=False)
 
@@ -59,17 +62,17 @@ class ServiceFinder(BodyReader):
         """Continue with the service that the headers lead to, or get the body if its model must decide."""
         directory = self.picker.directory
         request = self._request
+        request.prompt_api = lookup.find_prompt_api(directory, request)
         if (service := directory.only()) is not None:
-            if lookup.asks_for_models(request) and request.path == lookup.MODELS_PATH:
-                self._refresh_and_list_models(MIN_REFRESH_SECONDS)
-            else:
-                self._enter(service)
+            self._use_only_service(service)
         elif not directory.is_ready:
             raise GrpcError(UNAVAILABLE, "the services are not known yet")
         elif (found := lookup.by_name(directory, request)) is not None:
             self._follow(found)
         elif lookup.asks_for_models(request):
-            self._refresh_and_list_models(REFRESH_SECONDS)
+            self._refresh_and_list_models(REFRESH_SECONDS, lookup.for_models)
+        elif lookup.with_native_list(directory, request):
+            self._refresh_and_list_models(REFRESH_SECONDS, lookup.for_native_list)
         elif request.method != "OPTIONS" and (response_id := request.response_id):
             self._find_stored_response(response_id, None)
         else:
@@ -79,6 +82,23 @@ class ServiceFinder(BodyReader):
             else:
                 self._find_model(None)
 
+    def _use_only_service(self, service: Service) -> None:
+        """Enter the only service, after bringing its models up to date if the request depends on that."""
+        request = self._request
+        if lookup.asks_for_models(request) and request.path == lookup.MODELS_PATH:
+            self._refresh_and_list_models(MIN_REFRESH_SECONDS, lookup.for_models)
+        elif lookup.with_native_list(self.picker.directory, request):
+            self._refresh_and_list_models(MIN_REFRESH_SECONDS, lookup.for_native_list)
+        elif lookup.may_name_new_model(service, request) and self._can_get_body():
+            self._ask_for_body(replies.Route())
+        else:
+            self._enter(service)
+
+    def _select(self, service: Service) -> None:
+        """Enter a service, whose servers decide what the request's path means."""
+        self._request.prompt_api = lookup.find_prompt_api([service], self._request)
+        self._enter(service)
+
     def _follow(self, found: lookup.Destination | lookup.Answer) -> None:
         """Enter the service that a lookup has found, or send its answer."""
         if isinstance(found, lookup.Answer):
@@ -87,9 +107,9 @@ class ServiceFinder(BodyReader):
         self._destination = found
         if found.target:
             self._request.headers = {**self._request.headers, ":path": found.target}
-        self._enter(found.service)
+        self._select(found.service)
 
-    def _refresh_and_list_models(self, max_age_seconds: float) -> None:
+    def _refresh_and_list_models(self, max_age_seconds: float, list_models: _Lookup) -> None:
         """Answer a request for the models, after a short wait for the lists that are older than this."""
         directory = self.picker.directory
         clock = directory.shared.clock
@@ -103,7 +123,7 @@ class ServiceFinder(BodyReader):
                 self.resume_after(LISTING_POLL_SECONDS, answer_if_current)
                 self.wait()
             else:
-                self._follow(lookup.for_models(directory, self._request))
+                self._follow(list_models(directory, self._request))
 
         answer_if_current()
 
@@ -140,6 +160,8 @@ class ServiceFinder(BodyReader):
             self._find_default_service(document)
         elif services := directory.by_model(model):
             self._choose_service(services, document)
+        elif services := lookup.for_any_model(directory, self._request):
+            self._choose_without_model(services, document)
         elif self.picker.model_search.start(self, model):
             self.wait()
         else:
@@ -155,9 +177,13 @@ class ServiceFinder(BodyReader):
         found = lookup.for_no_model(directory, self._request)
         if isinstance(found, lookup.Answer):
             self._answer(found)
-            return
-        self._read_prompts(found, document)
-        self._enter(choose_service(found, self._request, self._prompts, directory.shared))
+        else:
+            self._choose_without_model(found, document)
+
+    def _choose_without_model(self, services: Sequence[Service], document: Mapping[str, Any] | None) -> None:
+        """Enter the one of these services that has the best server, whichever model it runs."""
+        self._read_prompts(services, document)
+        self._select(choose_service(services, self._request, self._prompts, self.picker.directory.shared))
 
     def on_search_done(self, services: Sequence[Service]) -> None:
         """Continue with the services that have the model, or may have it. The prompt was not kept, to save memory."""
@@ -165,14 +191,17 @@ class ServiceFinder(BodyReader):
         if services:
             self.proceed(partial(self._choose_service, services, None))
         else:
-            self.proceed(partial(self._follow, lookup.for_unlisted_model(self.picker.directory, self._request.model)))
+            directory = self.picker.directory
+            request = self._request
+            found = lookup.for_native_route(directory, request) or lookup.for_unlisted_model(directory, request.model)
+            self.proceed(partial(self._follow, found))
 
     def _choose_service(self, services: Sequence[Service], document: Mapping[str, Any] | None) -> None:
         """Enter the one of these services that has the best server for the request."""
         if self.has_read_body:
             self._read_prompts(services, document)
         if len(services) == 1:
-            self._enter(services[0])
+            self._select(services[0])
         else:
             self._request.has_several_services = True
             self._enter_best_service()
@@ -183,7 +212,7 @@ class ServiceFinder(BodyReader):
         if self._delay_for_stored_response(self._enter_best_service):
             self.wait()
         elif services := directory.by_model(self._request.model):
-            self._enter(choose_service(services, self._request, self._prompts, directory.shared))
+            self._select(choose_service(services, self._request, self._prompts, directory.shared))
         else:  # their policies were removed during the wait
             self._answer(lookup.unknown_model(directory, self._request.model))
 

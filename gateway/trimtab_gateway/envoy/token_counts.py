@@ -13,15 +13,17 @@ REPORTED_EVENTS = (8, 16, 64, 256)
 The first events are left out, because hidden reasoning may follow them.
 """
 _DATA_FIELD = b"\ndata:"
-_OUTPUT_TOKENS = re.compile(rb'"(?:completion|output)_tokens"\s*:\s*(\d{1,9})\D')
+_JSON_LINE = b"\n{"
+_OUTPUT_TOKENS = re.compile(rb'"(?:completion_tokens|output_tokens|eval_count|tokens_predicted)"\s*:\s*(\d{1,9})\D')
 """Generated text cannot match, because JSON escapes its quotes."""
 _LONGEST_FIELD_BYTES = 64
 
 
 class EventCounter:
-    """Counts the events of one stream, wherever its chunks were split."""
+    """Counts the events of one stream, wherever its chunks were split. In NDJSON, each line is one."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_ndjson: bool = False) -> None:
+        self._marker = _JSON_LINE if is_ndjson else _DATA_FIELD
         self._tail = b"\n"
         self._events = 0
 
@@ -29,8 +31,8 @@ class EventCounter:
         """Return the events so far if this chunk makes a report due, and otherwise 0."""
         earlier = self._events
         text = self._tail + chunk
-        self._tail = text[1 - len(_DATA_FIELD) :]
-        self._events += text.count(_DATA_FIELD)
+        self._tail = text[1 - len(self._marker) :]
+        self._events += text.count(self._marker)
         return self._events if any(earlier < due <= self._events for due in REPORTED_EVENTS) else 0
 
 

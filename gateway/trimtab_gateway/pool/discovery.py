@@ -1,4 +1,4 @@
-"""The task that finds out about one service's servers: the addresses of their host names, and their models.
+"""The task that finds out about one service's servers: the addresses of their host names, their models and kinds.
 
 A server is asked for its models when it appears. After that it is asked only while requests arrive, because some
 servers count the call as a request, which would keep an idle service from scaling to zero.
@@ -9,11 +9,15 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_gateway.engines.kinds import GENERIC, signature_paths
+from trimtab_gateway.engines.kinds.parsing import read_entries
 from trimtab_gateway.pool.model_client import KeyRefused, ModelClient, ModelListError, NoModelList
+from trimtab_gateway.pool.models import ModelList
 from trimtab_gateway.pool.pool import Pool
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
 
@@ -25,6 +29,8 @@ MAX_RETRY_SECONDS = 60.0
 """Once the backoff after failed calls has reached this, only requests prompt another call."""
 LOOKUP_SECONDS = 2.0
 """Timeout of a DNS lookup."""
+SIGNATURE_ATTEMPTS = 3
+"""Unanswered attempts to recognise a server by its pages. Each one delays a refresh of the models by its timeout."""
 CALLS_PER_SERVICE = 4
 """New servers of one service that are asked at once, and as many known ones. One that hangs thus leaves threads for
 the other services.
@@ -40,6 +46,8 @@ class _ServerState:
     error: str = ""
     failures: int = 0
     has_answered: bool = False
+    signature_attempts_left: int = SIGNATURE_ATTEMPTS
+    signature_error: str = ""
     api_key: str | None = ""  # None: it needs one that the gateway does not have
 
     @property
@@ -108,6 +116,10 @@ class Discovery:
             endpoint, error = failed[0]
             more = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
             problems.append(f"cannot read the models of {endpoint}{more}: {error}")
+        for endpoint, server in self._servers.items():
+            if server.signature_error:
+                problems.append(f"cannot identify {endpoint}, so its load is not read: {server.signature_error}")
+                break
         return problems
 
     async def run(self) -> None:
@@ -183,6 +195,7 @@ class Discovery:
         """Read one server's models into the catalog."""
         cards = None
         error = ""
+        is_reachable = True
         try:
             async with calls:
                 address = self._pool.addresses.address(endpoint)  # empty if it has left in the meantime
@@ -198,8 +211,45 @@ class Discovery:
             if isinstance(failure, KeyRefused):
                 server.has_answered = True
                 server.api_key = None
+            else:
+                is_reachable = False
+                server.signature_attempts_left = SIGNATURE_ATTEMPTS  # another program may take over the port
         server.asked_at = self._clock.monotonic()
         server.error = error
         server.failures = min(server.failures + 1, 10) if error or not address else 0
         self._pool.models.record(endpoint, cards)
         self._on_change()
+        if address and is_reachable:
+            async with calls:
+                await self._recognise(endpoint, address, server, cards)
+                await self._read_native_list(endpoint, address, server)
+
+    async def _recognise(self, endpoint: str, address: str, server: _ServerState, cards: ModelList | None) -> None:
+        """Look once for the signature of a kind, on an LLM server whose models do not identify it."""
+        is_identified = cards is not None and cards.kind is not GENERIC
+        if is_identified or not (self._pool.settings.llm and server.signature_attempts_left):
+            return
+        server.signature_attempts_left -= 1
+        paths = signature_paths(cards)
+        try:
+            kind = await self._client.recognise(address, paths)
+        except ModelListError as failure:
+            server.signature_error = f"GET {' or '.join(paths)}: {failure}"
+        else:
+            server.signature_error = ""
+            server.signature_attempts_left = 0
+            self._pool.models.record_kind(endpoint, kind)
+        self._on_change()
+
+    async def _read_native_list(self, endpoint: str, address: str, server: _ServerState) -> None:
+        """Read a server's models from its own API, if its kind has one. After a failure, the last list stays."""
+        path = self._pool.models.kind_of(endpoint).listing_path
+        if not path:
+            return
+        entries = None
+        with suppress(ModelListError):
+            entries = read_entries(await self._client.read_page(address, path), "models", "name")
+        if entries is None:
+            server.error = server.error or f"GET {path} returned no list"
+        else:
+            self._pool.models.record_native_list(endpoint, entries)

@@ -1,11 +1,11 @@
-"""Asks a model server for its list of models, and to load an adapter."""
+"""Asks a model server for its list of models and its kind, and to load an adapter."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
@@ -15,7 +15,9 @@ from http.client import BadStatusLine, HTTPConnection, HTTPException, RemoteDisc
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
-from trimtab_gateway.pool.models import MAX_MODELS, ModelCard, parse_cards
+from trimtab_gateway.engines.kinds import GENERIC, Kind, recognise_page
+from trimtab_gateway.engines.kinds.parsing import read_object
+from trimtab_gateway.pool.models import MAX_MODELS, ModelList, parse_cards
 
 TIMEOUT_SECONDS = 2.0
 """Time for a server to answer. Requests for an unknown model, and the end of a cold start, wait this long at most."""
@@ -34,10 +36,6 @@ _LIST_START = re.compile(r'"data"\s*:\s*\[\s*')
 _COMMA = re.compile(r"\s*,\s*")
 
 T = TypeVar("T")
-
-
-class _ModelList(dict[str, ModelCard]):
-    """A parsed list. Unlike a plain dict, it can be cached for as long as a catalog refers to it."""
 
 
 class NoModelList(Exception):
@@ -64,13 +62,14 @@ class ModelClient:
         self._accepted_keys: dict[str, str] = {}  # by address
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="models")
         self._load_threads = ThreadPoolExecutor(THREADS, thread_name_prefix="adapters")  # slow calls
-        self._parsed: WeakValueDictionary[bytes, _ModelList] = WeakValueDictionary()  # by the digest of the reply
+        self._page_threads = ThreadPoolExecutor(THREADS, thread_name_prefix="pages")  # must not delay the lists
+        self._parsed: WeakValueDictionary[bytes, ModelList] = WeakValueDictionary()  # by the digest of the reply
 
     def key_of(self, address: str) -> str:
         """Return the API key with which a server last listed its models; empty if it needed none."""
         return self._accepted_keys.get(address, "")
 
-    async def fetch(self, address: str) -> Mapping[str, ModelCard]:
+    async def fetch(self, address: str) -> ModelList:
         """Return the models of the server at this IP:PORT.
 
         Raises:
@@ -84,6 +83,21 @@ class ModelClient:
         if len(self._accepted_keys) > MAX_KEYED_SERVERS:
             del self._accepted_keys[next(iter(self._accepted_keys))]
         return cards
+
+    async def read_page(self, address: str, path: str) -> bytes:
+        """Return a server's page; empty if it has none. Raise `ModelListError` if it does not answer."""
+        with suppress(NoModelList):
+            call = partial(_read_page, address, path, self.key_of(address))
+            return await _call_in(self._page_threads, call, TIMEOUT_SECONDS)
+        return b""
+
+    async def recognise(self, address: str, paths: Iterable[str]) -> Kind:
+        """Return the kind that one of these pages identifies. Raise `ModelListError` if the server does not answer."""
+        for path in paths:
+            kind = recognise_page(path, await self.read_page(address, path))
+            if kind is not GENERIC:
+                return kind
+        return GENERIC
 
     async def request_adapter(self, address: str, model: str) -> bool:
         """Name a model in a request that runs no inference, and return whether the server has accepted it.
@@ -99,7 +113,7 @@ class ModelClient:
             raise ModelListError(f"status {status}")
         return status == HTTPStatus.OK
 
-    def _fetch(self, address: str) -> tuple[str, Mapping[str, ModelCard]]:
+    def _fetch(self, address: str) -> tuple[str, ModelList]:
         """Return the key that a server accepts and its models, in a worker thread."""
         for key in dict.fromkeys((self.key_of(address), "", *self._api_keys)):
             status, body = _request(address, "/v1/models", key, None, TIMEOUT_SECONDS)
@@ -114,12 +128,12 @@ class ModelClient:
             raise KeyRefused(f"status {status}; pass the servers' API keys with --models-key-file, one on each line")
         raise NoModelList
 
-    def _parse(self, body: bytes) -> Mapping[str, ModelCard]:
+    def _parse(self, body: bytes) -> ModelList:
         """Return the models in a reply. Equal lists are parsed once, and share their memory."""
         digest = sha256(_CHANGING_FIELDS.sub(b"", body)).digest()
         cards = self._parsed.get(digest)
         if cards is None:
-            cards = self._parsed[digest] = _ModelList(parse_cards(_entries_of(body)))
+            cards = self._parsed[digest] = parse_cards(_entries_of(body))
         return cards
 
 
@@ -149,6 +163,14 @@ def _request(address: str, path: str, key: str, body: bytes | None, timeout_seco
             return response.status, response.read(MAX_RESPONSE_BYTES)
 
 
+def _read_page(address: str, path: str, key: str) -> bytes:
+    """Return the body of a successful GET, or else nothing."""
+    status, body = _request(address, path, key, None, TIMEOUT_SECONDS)
+    if status in (HTTPStatus.TEMPORARY_REDIRECT, HTTPStatus.PERMANENT_REDIRECT):  # an app mounted in FastAPI
+        status, body = _request(address, f"{path}/", key, None, TIMEOUT_SECONDS)
+    return body if status == HTTPStatus.OK else b""
+
+
 def _leading_entries(text: str) -> list[object]:
     """Return the complete entries of a reply that was cut off."""
     entries: list[object] = []
@@ -166,10 +188,9 @@ def _entries_of(body: bytes) -> object:
     """Return the entries of a reply. Raise `NoModelList` if it is not a list of models."""
     if len(body) >= MAX_RESPONSE_BYTES and (entries := _leading_entries(body.decode(errors="replace"))):
         return entries
-    try:
-        document = json.loads(body)
-    except (ValueError, RecursionError):
-        document = None
-    if not isinstance(document, dict) or not isinstance(document.get("data"), list):
+    document = read_object(body)
+    if document.get("object") == "list" and document.get("data") is None:  # Go encodes an empty list as null
+        return []
+    if not isinstance(document.get("data"), list):
         raise NoModelList
     return document["data"]

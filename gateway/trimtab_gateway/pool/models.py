@@ -6,12 +6,10 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from math import inf
-from typing import Any
 
-from trimtab_gateway.engines.kinds import Kind, recognise_models
-
-ModelCard = Mapping[str, Any]
-"""One entry of `GET /v1/models`."""
+from trimtab_gateway.engines.kinds import GENERIC, Kind, recognise_models
+from trimtab_gateway.engines.kinds.kind import ModelCard
+from trimtab_gateway.engines.kinds.vllm import VLLM
 
 MAX_MODELS = 10_000
 """Models that are read from one list. This bounds the memory that a faulty server can take."""
@@ -19,22 +17,38 @@ MAX_NAME_CHARACTERS = 1000
 """Bounds the memory of each entry, with room for names that are file paths."""
 MAX_ACCEPTED_NAMES = 100
 """Names that are remembered for servers whose list cannot be read. Such a server may accept any name."""
-VLLM = "vllm"
-SGLANG = "sglang"
-"""The values of `owned_by` with which these servers list their models."""
+MAX_ALIASES = 16
+"""Aliases that are read for one model."""
 _CARD_FIELDS = {"owned_by": str, "parent": str, "max_model_len": int}
 """Fields that are passed on to clients. vLLM's `created` changes on every call, and its `root` reveals a file path."""
 
 
-def parse_cards(entries: object) -> dict[str, ModelCard]:
+class ModelList(dict[str, ModelCard]):
+    """One server's models by name.
+
+    Attributes:
+        kind: the kind of server that its complete entries identify.
+    """
+
+    kind = GENERIC
+
+
+def parse_cards(entries: object) -> ModelList:
     """Return the valid entries of a list of models by name, reduced to the fields that clients use."""
-    cards: dict[str, ModelCard] = {}
-    for entry in entries[:MAX_MODELS] if isinstance(entries, list) else ():
-        if isinstance(entry, dict) and is_valid_name(entry.get("id")):
-            fields = {name: entry[name] for name, kind in _CARD_FIELDS.items() if type(entry.get(name)) is kind}
-            valid = {name: value for name, value in fields.items() if isinstance(value, int) or is_valid_name(value)}
-            cards[entry["id"]] = {"id": entry["id"], **valid}
+    entries = entries[:MAX_MODELS] if isinstance(entries, list) else []
+    valid = [entry for entry in entries if isinstance(entry, dict) and is_valid_name(entry.get("id"))]
+    cards = ModelList({entry["id"]: _reduce(entry) for entry in valid})
+    cards.kind = recognise_models(valid)
     return cards
+
+
+def _reduce(entry: ModelCard) -> ModelCard:
+    """Return the valid fields of an entry that clients use."""
+    fields = {name: entry[name] for name, kind in _CARD_FIELDS.items() if type(entry.get(name)) is kind}
+    valid = {name: value for name, value in fields.items() if isinstance(value, int) or is_valid_name(value)}
+    if (aliases := entry.get("aliases")) and isinstance(aliases, list):
+        valid["aliases"] = list(filter(is_valid_name, aliases[:MAX_ALIASES]))
+    return {"id": entry["id"], **valid}
 
 
 def is_valid_name(value: object) -> bool:
@@ -73,6 +87,8 @@ class ModelCatalog:
         self._endpoints: tuple[str, ...] = ()
         self._declared: tuple[str, ...] | None = None
         self._lists: dict[str, Mapping[str, ModelCard] | None] = {}  # None: asked, but it gave no list
+        self._kinds: dict[str, Kind] = {}
+        self._native_lists: dict[str, Mapping[str, ModelCard]] = {}  # from each kind's `listing_path`
         self._listing_counts: Counter[str] = Counter()  # by model, the servers that list it
         self._list_count = 0
         self._has_had_reply = False
@@ -89,10 +105,30 @@ class ModelCatalog:
         self._declared = declared
         for endpoint in self._lists.keys() - set(endpoints):
             self._count_list(self._lists.pop(endpoint), -1)
+            self._kinds.pop(endpoint, None)
+            self._native_lists.pop(endpoint, None)
         self._mark_changed(None if self._list_count else last_models)
 
     def record(self, endpoint: str, cards: Mapping[str, ModelCard] | None) -> None:
         """Store a server's list. None stands for a failed attempt, after which any earlier list stays in force."""
+        self._record_list(endpoint, cards)
+        kind = cards.kind if isinstance(cards, ModelList) else recognise_models((cards or {}).values())
+        if kind is not GENERIC:
+            self.record_kind(endpoint, kind)
+
+    def record_kind(self, endpoint: str, kind: Kind) -> None:
+        """Store the kind of a server that has been asked for its models."""
+        if endpoint in self._lists and kind is not self.kind_of(endpoint):
+            self._kinds[endpoint] = kind
+            self._mark_changed(self._remembered)
+
+    def record_native_list(self, endpoint: str, entries: Mapping[str, ModelCard]) -> None:
+        """Store a server's models as its own API lists them."""
+        if endpoint in self._lists:
+            self._native_lists[endpoint] = entries
+
+    def _record_list(self, endpoint: str, cards: Mapping[str, ModelCard] | None) -> None:
+        """Store a server's list, and note the models that it has added."""
         known = self._lists.get(endpoint)
         is_unchanged = endpoint in self._lists and (cards is None or cards is known or cards == known)
         if is_unchanged or endpoint not in self._endpoints:
@@ -138,7 +174,7 @@ class ModelCatalog:
         self.version += 1
         self._lacking = {}
         self._remembered = remembered
-        for name in ("servers_differ", "shortest_context_tokens", "_aliases", "_vllm_endpoints"):
+        for name in ("kinds", "servers_differ", "shortest_context_tokens", "_aliases", "_vllm_endpoints"):
             vars(self).pop(name, None)
 
     @property
@@ -165,22 +201,35 @@ class ModelCatalog:
         return min((context_tokens_of(card) for cards in distinct.values() for card in cards.values()), default=inf)
 
     @cached_property
+    def kinds(self) -> set[Kind]:
+        """The kinds of the servers that have listed their models, or have been recognised otherwise."""
+        return {self.kind_of(each) for each, cards in self._lists.items() if cards is not None or each in self._kinds}
+
+    @cached_property
     def _aliases(self) -> dict[str, str]:
-        """The listed name of each adapter by `BASE:adapter`, which selects it in SGLang. vLLM has no such names."""
-        cards = self.remembered
-        adapters = (card for card in cards.values() if "parent" in card and card.get("owned_by") != VLLM)
-        aliases = {f"{card['parent']}:{card['id']}": card["id"] for card in adapters}
-        return {alias: name for alias, name in aliases.items() if alias not in cards}
+        """The listed name for each other name by which the servers know a model."""
+        known = self.remembered
+        lists = {(self.kind_of(endpoint), id(cards)): cards for endpoint, cards in self._lists.items() if cards}
+        lists = lists or {(recognise_models(known.values()), id(known)): known}
+        aliases: dict[str, str] = {}
+        for (kind, _), cards in lists.items():
+            aliases |= {alias: name for name, card in cards.items() for alias in kind.aliases(card)}
+        return {alias: name for alias, name in aliases.items() if alias not in known}
 
     @cached_property
     def _vllm_endpoints(self) -> set[str]:
         """The servers that have listed their models, and do not say that they are something other than vLLM."""
         first_cards = {endpoint: next(iter(cards.values())) for endpoint, cards in self._lists.items() if cards}
-        return {endpoint for endpoint, card in first_cards.items() if card.get("owned_by", VLLM) == VLLM}
+        return {endpoint for endpoint, card in first_cards.items() if "owned_by" not in card or VLLM.owns(card)}
 
     def kind_of(self, endpoint: str) -> Kind:
         """Return a server's kind, which is `GENERIC` until it is recognised."""
-        return recognise_models(list((self._lists.get(endpoint) or {}).values()))
+        return self._kinds.get(endpoint, GENERIC)
+
+    def native_list(self, path: str) -> dict[str, ModelCard]:
+        """Return the models that the servers list at a path of their own API, by name."""
+        endpoints = (each for each in sorted(self._native_lists) if self.kind_of(each).listing_path == path)
+        return {name: entry for endpoint in endpoints for name, entry in self._native_lists[endpoint].items()}
 
     def cards(self) -> Mapping[str, ModelCard]:
         """Return the models that clients may ask this service for, by name."""
@@ -232,7 +281,7 @@ class ModelCatalog:
         card = self.remembered.get(model)
         if card is None:
             return self._vllm_endpoints
-        may_be_adapter = model in self._added or ("parent" in card and card.get("owned_by") == VLLM)
+        may_be_adapter = model in self._added or ("parent" in card and VLLM.owns(card))
         return self.endpoints_without(model) & self._vllm_endpoints if may_be_adapter else set()
 
     def _find_lacking(self, model: str) -> set[str]:

@@ -8,6 +8,7 @@ from itertools import chain
 from typing import Any
 
 from trimtab.balancer.prompt import as_request
+from trimtab_gateway.engines.kinds.kind import PromptApi
 from trimtab_gateway.request.headers import Request
 
 MAX_CANDIDATES = 8
@@ -32,6 +33,9 @@ def read_body(request: Request, body: bytes, scanner: ModelScanner) -> Mapping[s
     if document is None:
         scanner.scan(body)
         return None
+    request.is_later_turn = _has_answer(document)
+    if request.prompt_api is not None:
+        document = _as_completion(document, request.prompt_api)
     model = document.get("model")
     request.model = model if isinstance(model, str) else request.model
     request.is_streaming = document.get("stream") is True
@@ -41,9 +45,23 @@ def read_body(request: Request, body: bytes, scanner: ModelScanner) -> Mapping[s
             break
     # The other APIs send an event at the end of the prefill, whatever follows it.
     may_be_silent = bool(document.get("tools")) or document.get("include_reasoning") is False
-    request.may_withhold_output = may_be_silent and request.creates_response
-    request.is_later_turn = _has_answer(document)
+    request.may_withhold_output = may_be_silent and (request.creates_response or request.prompt_api is not None)
     return document
+
+
+def _as_completion(document: Mapping[str, Any], api: PromptApi) -> Mapping[str, Any]:
+    """Return what routing reads from a native request, under OpenAI's names. The server gets the original."""
+    output_limit: object = document
+    for key in api.output_limit:
+        output_limit = output_limit.get(key) if isinstance(output_limit, dict) else None
+    stream = document.get("stream")
+    return {
+        "model": document.get("model"),
+        "tools": document.get("tools"),
+        "prompt": [document[name] for name in api.fields if document.get(name)],
+        "stream": api.streams_by_default if stream is None else stream,
+        "max_tokens": output_limit,
+    }
 
 
 def _has_answer(document: Mapping[str, Any]) -> bool:

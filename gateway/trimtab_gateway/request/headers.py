@@ -12,6 +12,7 @@ from urllib.parse import parse_qs
 from trimtab.balancer.prompt import MAX_BODY_BYTES, carries_prompt
 from trimtab.integrations.responses_api import creates_response, response_id_in_path
 from trimtab.integrations.target import SESSION_HEADER
+from trimtab_gateway.engines.kinds.kind import PromptApi
 
 SERVICE_HEADER = "x-trimtab-service"
 PRIORITY_HEADER = "x-trimtab-priority"
@@ -38,12 +39,13 @@ class Request:
         has_body: whether a body follows.
         subset: the addresses (IP:PORT or IP) to which the proxy restricts the request; None if any server will do.
         model: the model that the request names; empty if there is none, or it is not known yet.
-        is_streaming: whether the body asks for the response as an event stream.
+        is_streaming: whether the body asks for the response as a stream.
         may_withhold_output: whether the stream may stay silent after the prefill, as while a tool call is generated.
         is_later_turn: whether the prompt continues a conversation in which the model has answered.
         max_output_tokens: the limit that the body sets for the response; 0 if it sets none.
         body_bytes: the body's size, once it has been read.
         has_several_services: whether it is routed by its model, and more than one service has that.
+        prompt_api: the servers' own inference API that it calls, if any.
         content_length: the announced size of the body; 0 if there is none.
         is_body_readable: whether the body is uncompressed, and not announced to be over the size limit.
     """
@@ -58,6 +60,7 @@ class Request:
     max_output_tokens: int = 0
     body_bytes: int = 0
     has_several_services: bool = False
+    prompt_api: PromptApi | None = None
     content_length: int = field(init=False)
     is_body_readable: bool = field(init=False)
 
@@ -134,7 +137,7 @@ class Request:
     @property
     def calls_generation_api(self) -> bool:
         """Whether the body holds a prompt."""
-        return self.has_body and carries_prompt(self.method, self.target)
+        return self.has_body and (self.prompt_api is not None or carries_prompt(self.method, self.target))
 
     @property
     def may_name_model(self) -> bool:

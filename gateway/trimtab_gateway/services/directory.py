@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from trimtab_gateway.pool.models import ModelCard, merge_cards
+from trimtab_gateway.engines.kinds.kind import ModelCard
+from trimtab_gateway.pool.models import merge_cards
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.proxy_buffers import ProxyBuffers
 from trimtab_gateway.services.service import Service, Shared

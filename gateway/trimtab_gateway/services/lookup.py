@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
 from operator import attrgetter
@@ -10,8 +10,10 @@ from typing import Any
 from urllib.parse import unquote
 
 from trimtab_gateway.admission.routes import is_inference
+from trimtab_gateway.engines.kinds import NATIVE_PATHS
+from trimtab_gateway.engines.kinds.kind import ModelCard, PromptApi
+from trimtab_gateway.engines.kinds.sglang import SGLANG
 from trimtab_gateway.pool.model_client import KEY_REFUSALS
-from trimtab_gateway.pool.models import SGLANG, ModelCard
 from trimtab_gateway.request.headers import SERVICE_HEADER, Request
 from trimtab_gateway.services.directory import PATH_PREFIX, Directory, Unrouted
 from trimtab_gateway.services.service import Service
@@ -83,6 +85,63 @@ def for_models(directory: Directory, request: Request) -> Destination | Answer:
     return answer
 
 
+def find_prompt_api(services: Iterable[Service], request: Request) -> PromptApi | None:
+    """Return the native inference API that a request calls, if these services have LLM servers with that API."""
+    path = request.path
+    if path not in NATIVE_PATHS or request.method != "POST":
+        return None
+    pools = (service.pool for service in services if service.pool.settings.llm or service.pool.settings.prefix_aware)
+    kinds = (kind for pool in pools for kind in pool.models.kinds)
+    return next((kind.prompt_apis[path] for kind in kinds if path in kind.prompt_apis), None)
+
+
+def with_native_list(directory: Directory, request: Request) -> list[Service]:
+    """Return the services whose servers answer a request with their own list of models."""
+    if request.method != "GET" or request.path not in NATIVE_PATHS:
+        return []
+    return [each for each in directory if any(kind.listing_path == request.path for kind in each.pool.models.kinds)]
+
+
+def for_native_list(directory: Directory, request: Request) -> Destination | Answer:
+    """Answer with the models of all servers that have this list. One of them checks the client's credentials."""
+    services = with_native_list(directory, request)
+    if not services:  # they were removed while the lists were read
+        return no_model(directory, request)
+    entries: dict[str, ModelCard] = {}
+    for service in services:
+        models = service.pool.models
+        offered = set(map(models.listed_name, models.cards())) if directory.only() is None else models.remembered
+        entries |= {name: entry for name, entry in models.native_list(request.path).items() if name in offered}
+    answer = Answer(HTTPStatus.OK, {"models": [entries[name] for name in sorted(entries)]})
+    return Destination(_first_running(services) or services[0], "", answer, (HTTPStatus.OK, HTTPStatus.NOT_FOUND))
+
+
+def may_name_new_model(service: Service, request: Request) -> bool:
+    """Return whether a request may name a model that only one of a service's servers has just downloaded."""
+    pool = service.pool
+    swaps_models = len(pool.members) > 1 and any(kind.swaps_models for kind in pool.models.kinds)
+    return swaps_models and _may_have_more_models(service) and request.calls_generation_api and request.is_body_readable
+
+
+def for_any_model(directory: Directory, request: Request) -> list[Service]:
+    """Return the LLM services if all of them generate text under any model name, and otherwise none.
+
+    Beside a server that checks names, an unlisted name may be meant for that one, and must not reach another model.
+    """
+    llms = [service for service in directory if service.pool.settings.llm]
+    if request.calls_generation_api and all(map(_accepts_any_model, llms)):
+        return list(filter(_may_have_more_models, llms))
+    return []
+
+
+def for_native_route(directory: Directory, request: Request) -> Destination | None:
+    """Return the service that can judge an unlisted model: the only one, or one whose own API the request calls."""
+    owners = filter(_may_have_more_models, _route_owners(directory, request))
+    libraries = [service for service in owners if any(kind.swaps_models for kind in service.pool.models.kinds)]
+    service = directory.only() or _first_running(libraries)
+    return None if service is None else Destination(service)
+
+
 def for_stored_response(directory: Directory, response_id: str) -> Destination | Answer:
     """Return the service that has stored a response. If none is known to, a server may still check the API key."""
     if service := directory.by_stored_response(response_id):
@@ -97,7 +156,7 @@ def for_unlisted_model(directory: Directory, model: str) -> Destination | Answer
     """Return the service that may have a model which no server lists, or 404. `routing.models` rules a service out."""
     base = model.partition(":")[0]
     for owner in filter(_may_have_more_models, directory.by_model(base)):
-        if owner.pool.models.cards().get(base, {}).get("owned_by") == SGLANG:
+        if SGLANG.owns(owner.pool.models.cards().get(base, {})):
             return Destination(owner)
     unreadable = list(filter(_has_unreadable_models, directory))
     if len(unreadable) == 1:
@@ -118,8 +177,9 @@ def for_no_model(directory: Directory, request: Request) -> list[Service] | Answ
     """
     services = sorted(directory, key=attrgetter("policy"))
     are_llms = all(service.pool.settings.llm for service in services)
+    owners = _route_owners(services, request)
     if not is_inference(request, is_llm=are_llms):
-        if service := _first_running(directory):
+        if service := _first_running(owners) or _first_running(directory):
             return [service]
         if request.path == HEALTH_PATH:  # a health check must not start a service
             can_start = any(service.hold_queue.cold_start.is_active for service in services)
@@ -131,16 +191,34 @@ def for_no_model(directory: Directory, request: Request) -> list[Service] | Answ
             return no_model(directory, request)
     if not services:
         return no_model(directory, request)
-    first = services[0]
-    same_model = [service for service in services if service is first or service.pool in first.pool.neighbours]
+    candidates = owners if are_llms and owners else services
+    same_model = _interchangeable(candidates, request)
     if are_llms or request.method == "OPTIONS" or len(same_model) == len(services):
         return same_model
     return no_model(directory, request)
 
 
-def _first_running(directory: Directory) -> Service | None:
+def _interchangeable(services: list[Service], request: Request) -> list[Service]:
+    """Return the first service and those that share a model with it, or all if they ignore the model's name."""
+    if request.calls_generation_api and all(map(_accepts_any_model, services)):
+        return services
+    first = services[0]
+    return [service for service in services if service is first or service.pool in first.pool.neighbours]
+
+
+def _route_owners(services: Iterable[Service], request: Request) -> list[Service]:
+    """Return the services that have a server whose own API a request calls."""
+    return [each for each in services if any(kind.has_route(request.path) for kind in each.pool.models.kinds)]
+
+
+def _accepts_any_model(service: Service) -> bool:
+    """Return whether a service's servers are known to ignore the model's name."""
+    return {kind.accepts_any_model for kind in service.pool.models.kinds} == {True}
+
+
+def _first_running(services: Iterable[Service]) -> Service | None:
     """Return the first service by name that has a server, preferring LLMs."""
-    services = sorted(directory, key=lambda service: (not service.pool.settings.llm, service.policy))
+    services = sorted(services, key=lambda service: (not service.pool.settings.llm, service.policy))
     return next((service for service in services if service.is_running), None)
 
 
@@ -170,6 +248,11 @@ def unknown_model(directory: Directory, model: str) -> Answer:
     """Count and answer a request for a model that no service has."""
     directory.unrouted[Unrouted.UNKNOWN_MODEL] += 1
     message = f"The model {_quoted(model)} does not exist. GET {MODELS_PATH} lists the models."
+    unlisted = [each for each in directory if not (each.pool.settings.llm or each.pool.models.cards())]
+    if unlisted:
+        # On Kubernetes, the name could be that of another team's service.
+        name = "NAME" if unlisted[0].pool.state.expects_ranking else unlisted[0].policy.partition("/")[2]
+        message += f" To reach a server that lists no models, begin the path with {PATH_PREFIX}{name}."
     return error(HTTPStatus.NOT_FOUND, message, "model_not_found", "model")
 
 

@@ -1,6 +1,7 @@
 """Groups listed servers into services, one for each base model. This module is pure.
 
 Servers of different models differ in speed and in their cache, so they must not share a hold queue or be compared.
+Servers that load models on demand have no base model, and form one service for each kind.
 """
 
 from __future__ import annotations
@@ -36,6 +37,8 @@ def group_servers(identities: Mapping[str, Identity], *, is_one_service: bool = 
 
 def _group_name(identity: Identity) -> str:
     """Return a name that can be part of a path, a Redis key and a label."""
+    if identity.swaps_models:
+        return identity.llm_kind
     if not identity.models:
         return LLM_GROUP if identity.llm_kind else HTTP_GROUP
     words = re.findall(r"[a-z0-9]+", identity.models[0].lower())

@@ -1,22 +1,18 @@
-"""Finds out what kind of server listens at an address, from its metrics and its list of models."""
+"""Finds out what kind of server listens at an address, from its list of models and its metrics."""
 
 from __future__ import annotations
 
 import asyncio
 import re
 from collections.abc import Collection, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import suppress
 from dataclasses import dataclass
-from http import HTTPStatus
-from http.client import HTTPConnection, HTTPException
 
-from trimtab_gateway.pool.model_client import THREADS, TIMEOUT_SECONDS, ModelClient, ModelListError, NoModelList
-from trimtab_gateway.standalone.scraped import cache_tokens, count_engines, is_asleep
+from trimtab_gateway.engines.kinds import GENERIC, Kind, recognise_page, signature_paths
+from trimtab_gateway.engines.kinds.kind import METRICS_PATH
+from trimtab_gateway.pool.model_client import ModelClient, ModelListError, NoModelList
+from trimtab_gateway.pool.models import ModelList
 
-MAX_METRICS_BYTES = 8 << 20
-"""Bounds the memory that one faulty server's reply can take."""
-OPENAI_COMPATIBLE = "OpenAI-compatible"
 _METRIC_NAME = re.compile(r"^[a-zA-Z_:][\w:]*", re.MULTILINE)
 
 
@@ -25,10 +21,11 @@ class Identity:
     """What a server has said about itself.
 
     Attributes:
-        llm_kind: the name of its preset, or `OPENAI_COMPATIBLE`; empty if it is not an LLM server.
+        llm_kind: the name of its preset or kind; empty if it is not an LLM server.
         models: its base models, without adapters; None if they could not be read.
         error: why not.
         engines: its data-parallel ranks; None if its metrics could not be read, or do not say.
+        swaps_models: whether it loads its models on demand.
     """
 
     llm_kind: str = ""
@@ -37,6 +34,7 @@ class Identity:
     is_asleep: bool = False
     error: str = ""
     engines: int | None = None
+    swaps_models: bool = False
 
     def describe(self) -> str:
         """Return a few words for the log and the dashboard."""
@@ -55,58 +53,57 @@ class Identity:
 
 
 class Inspector:
-    """Calls `GET /metrics` and `GET /v1/models`, without proxies.
+    """Reads a server's models, and then only pages that are safe for its kind.
 
     Args:
-        llm_kinds: the metrics that identify each kind of LLM server.
+        llm_kinds: the metrics that identify each LLM preset.
     """
 
     def __init__(self, model_client: ModelClient, llm_kinds: Mapping[str, Collection[str]]) -> None:
         self._model_client = model_client
         self._llm_kinds = llm_kinds
-        self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="metrics")
 
     async def inspect(self, address: str) -> Identity:
         """Return what the server at this IP:PORT is."""
-        (kind, metrics), (models, error) = await asyncio.gather(self._scrape(address), self._list_models(address))
-        llm_kind = kind or (OPENAI_COMPATIBLE if models else "")
-        return Identity(llm_kind, models, cache_tokens(metrics), is_asleep(metrics), error, count_engines(metrics))
-
-    async def _list_models(self, address: str) -> tuple[tuple[str, ...] | None, str]:
-        """Return a server's base models, or None and the reason."""
+        cards = None
+        error = ""
         try:
             cards = await self._model_client.fetch(address)
         except NoModelList:
-            return (), ""
-        except ModelListError as error:
-            return None, str(error)
-        return tuple(sorted(name for name, card in cards.items() if not card.get("parent"))), ""
+            pass
+        except ModelListError as failure:
+            error = str(failure)
+        kind, page = await self._recognise(address, cards)
+        preset = await asyncio.to_thread(self._match_preset, page)
+        is_llm = cards is not None or kind is not GENERIC
+        base_models = sorted(name for name, card in (cards or {}).items() if not card.get("parent"))
+        setup = kind.parse_setup(page)
+        return Identity(
+            llm_kind=preset or (kind.name if is_llm else ""),
+            models=None if error else tuple(base_models),
+            cache_tokens=setup.cache_tokens,
+            is_asleep=setup.is_asleep,
+            error=error,
+            engines=setup.engines,
+            swaps_models=kind.swaps_models,
+        )
 
-    async def _scrape(self, address: str) -> tuple[str, str]:
-        """Return the kind of LLM server that the metrics reveal, and their text. Both are empty without metrics."""
-        try:
-            async with asyncio.timeout(2 * TIMEOUT_SECONDS):  # the socket's timeout does not cover a slow trickle
-                return await asyncio.get_running_loop().run_in_executor(self._threads, self._read_metrics, address)
-        except (OSError, HTTPException):
-            return "", ""
+    async def _recognise(self, address: str, cards: ModelList | None) -> tuple[Kind, bytes]:
+        """Return a server's kind, and the page that describes it: its kind's own, or else its metrics."""
+        kind = GENERIC if cards is None else cards.kind
+        paths = signature_paths(cards) if kind is GENERIC else filter(None, [kind.poll_path])
+        pages = {}
+        with suppress(ModelListError):  # the monitor keeps what it knows, and asks again
+            for path in paths:
+                pages[path] = page = await self._model_client.read_page(address, path)
+                if (signed := recognise_page(path, page)) is not GENERIC:
+                    return signed, page
+        return kind, pages.get(kind.poll_path or METRICS_PATH, b"")
 
-    def _read_metrics(self, address: str) -> tuple[str, str]:
-        """Make the call and match the metrics' names, in a worker thread."""
-        status, text = _get(address, "/metrics")
-        if status in (HTTPStatus.TEMPORARY_REDIRECT, HTTPStatus.PERMANENT_REDIRECT):  # an app mounted in FastAPI
-            status, text = _get(address, "/metrics/")
-        if status != HTTPStatus.OK:
-            return "", ""
-        names = set(_METRIC_NAME.findall(text))
+    def _match_preset(self, page: bytes) -> str:
+        """Return the LLM preset whose metrics a page has; empty if there is none."""
+        names = set(_METRIC_NAME.findall(page.decode(errors="replace")))
         # Some servers export a part of their metrics only after the first request.
         matches = {kind: len(names.intersection(own)) / len(own) for kind, own in self._llm_kinds.items()}
         best = max(matches, key=matches.__getitem__, default="")
-        return best if matches.get(best) else "", text
-
-
-def _get(address: str, path: str) -> tuple[int, str]:
-    """Return the status and the text of a response."""
-    with closing(HTTPConnection(address, timeout=TIMEOUT_SECONDS)) as connection:
-        connection.request("GET", path)
-        response = connection.getresponse()
-        return response.status, response.read(MAX_METRICS_BYTES).decode(errors="replace")
+        return best if matches.get(best) else ""

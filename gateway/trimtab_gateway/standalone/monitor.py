@@ -118,6 +118,8 @@ class ServerMonitor:
             return
         if identity.models in (None, last.models):  # a busy server may answer only one of the two calls
             identity = replace(identity, models=last.models, cache_tokens=identity.cache_tokens or last.cache_tokens)
+            if self.is_identified and last.swaps_models:
+                identity = replace(identity, llm_kind=last.llm_kind, swaps_models=True)
             if self.is_identified and identity.engines is None:
                 identity = replace(identity, engines=last.engines)
         self._inspect_at = self._shared.clock.monotonic() + INSPECT_SECONDS if identity.llm_kind else inf

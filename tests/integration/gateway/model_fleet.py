@@ -28,6 +28,8 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         if self.path == "/health":
             self.reply(self.server.health_status, {})
+        elif self.path == "/metrics":
+            self.reply(404, {})
         elif self.path != "/v1/models":
             self.do_POST()
         elif self.server.models is None:

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trimtab_gateway.engines.kinds import recognise_page
 from trimtab_gateway.standalone.grouping import group_servers
 from trimtab_gateway.standalone.inspection import Identity
-from trimtab_gateway.standalone.scraped import cache_tokens, is_asleep
 from trimtab_gateway.standalone.url_file import MAX_BYTES, UrlFile
 from trimtab_gateway.standalone.urls import MAX_SERVERS, parse_listen_address, parse_server_url, split_urls
 
@@ -145,6 +145,10 @@ def test_a_file_that_cannot_be_read_keeps_its_servers(tmp_path, spoil, cause):
     assert cause in file.current.problem
 
 
+def read_setup(metrics):
+    return recognise_page("/metrics", metrics.encode()).parse_setup(metrics.encode())
+
+
 def vllm(*engines):
     return "".join(f'vllm:cache_config_info{{engine="{n}",{labels}}} 1.0\n' for n, labels in enumerate(engines))
 
@@ -165,12 +169,12 @@ def vllm(*engines):
     ],
 )
 def test_the_cache_size_is_read_as_the_presets_read_it(metrics, tokens):
-    assert cache_tokens(metrics) == tokens
+    assert read_setup(metrics).cache_tokens == tokens
 
 
 def test_a_server_is_asleep_only_if_it_says_so():
     line = 'vllm:engine_sleep_state{sleep_state="awake"} %d\n'
-    assert [is_asleep(text) for text in (line % 0, line % 1, "")] == [True, False, False]
+    assert [read_setup(text).is_asleep for text in (line % 0, line % 1, "")] == [True, False, False]
 
 
 def test_servers_are_grouped_by_base_model_and_unknown_ones_join_the_first_group():

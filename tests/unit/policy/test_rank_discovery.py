@@ -12,9 +12,13 @@ from trimtab_controller.commands.serve.policy import service_settings
 from trimtab_controller.errors import PolicyError
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.policy.presets import load_preset
-from trimtab_gateway.standalone.scraped import count_engines
+from trimtab_gateway.engines.kinds import recognise_page
 
 CAPTURED = Path(__file__).parent / "captured"
+
+
+def count_engines(metrics):
+    return recognise_page("/metrics", metrics.encode()).parse_setup(metrics.encode()).engines
 
 
 def vllm(*engines, model="m"):

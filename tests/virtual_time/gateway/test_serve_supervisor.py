@@ -7,6 +7,7 @@ import pytest
 
 from lab.clock import VirtualEventLoop
 from trimtab.contract import GatewaySettings
+from trimtab_gateway.engines.kinds import GENERIC
 from trimtab_gateway.pool.model_client import NoModelList
 from trimtab_gateway.pool.probe import ProbeResult
 from trimtab_gateway.services.directory import Directory
@@ -44,6 +45,9 @@ class World:
 
     async def fetch(self, _address):
         raise NoModelList
+
+    async def recognise(self, _address, _paths):
+        return GENERIC
 
     async def after(self, seconds):
         """Return the addresses that get each service's requests after this time."""

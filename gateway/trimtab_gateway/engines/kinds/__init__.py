@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping
 
 from trimtab_gateway.engines.kinds import llamacpp, ollama, sglang, vllm
 from trimtab_gateway.engines.kinds.generic import GENERIC
-from trimtab_gateway.engines.kinds.kind import Kind, ModelCard
+from trimtab_gateway.engines.kinds.kind import METRICS_PATH, Kind, ModelCard
 
-__all__ = ["GENERIC", "KINDS", "SIGNATURE_PATHS", "Kind", "recognise_models", "recognise_page"]
+__all__ = ["GENERIC", "KINDS", "NATIVE_PATHS", "Kind", "recognise_models", "recognise_page", "signature_paths"]
 
 KINDS = (
     vllm.VLLM,
@@ -17,13 +17,21 @@ KINDS = (
     llamacpp.LLAMACPP_ROUTER,
     ollama.OLLAMA,
 )
-SIGNATURE_PATHS = tuple(dict.fromkeys(kind.poll_path for kind in KINDS if kind.signature))
-"""The pages to try, in this order, on an LLM server whose list of models does not identify it."""
+NATIVE_PATHS = frozenset(path for kind in KINDS for path in (*kind.prompt_apis, kind.listing_path) if path)
+"""The paths whose prompts or models the gateway reads, if a service has servers of the right kind."""
 
 
-def recognise_models(cards: Sequence[ModelCard]) -> Kind:
+def recognise_models(cards: Collection[ModelCard]) -> Kind:
     """Return the kind of server that lists these models."""
     return next((kind for kind in KINDS if any(map(kind.owns, cards))), GENERIC)
+
+
+def signature_paths(cards: Mapping[str, ModelCard] | None) -> list[str]:
+    """Return the pages that may identify an LLM server whose models do not. None stands for an unreadable list."""
+    if cards is None:
+        return [METRICS_PATH]
+    candidates = (kind for kind in KINDS if kind.signature and all(map(kind.may_own, cards.values())))
+    return list(dict.fromkeys(kind.poll_path for kind in candidates))
 
 
 def recognise_page(path: str, page: bytes) -> Kind:

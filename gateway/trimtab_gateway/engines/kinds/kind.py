@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 
 from trimtab_gateway.engines.reading import Reading
 
+METRICS_PATH = "/metrics"
+
 ModelCard = Mapping[str, Any]
 """One entry of `GET /v1/models`."""
 
@@ -32,10 +34,12 @@ class PromptApi(NamedTuple):
 
     Attributes:
         fields: the fields of the JSON body that make up the prompt, in the order in which the model reads them.
+        output_limit: the keys that lead to the limit of output tokens.
         streams_by_default: whether a request without `stream` is streamed.
     """
 
     fields: tuple[str, ...]
+    output_limit: tuple[str, ...]
     streams_by_default: bool = False
 
 
@@ -47,6 +51,7 @@ class Kind:
         name: for the log and the dashboard.
         owns: whether an entry of `GET /v1/models` identifies this kind.
         signature: what identifies it in the response to `poll_path`, if the entries do not.
+        may_own: whether an entry could be of this kind. Other servers are not checked for the signature.
         poll_path: a page that reports the load, and does not wake a sleeping server; empty if there is none.
         parse: reads that page. It never raises, and leaves out what is missing or invalid.
         parse_setup: reads the rest of that page, likewise.
@@ -54,12 +59,14 @@ class Kind:
         accepts_any_model: whether it answers a request with any model name, or none.
         swaps_models: whether it lists a library of models, and loads them on demand.
         prompt_apis: its own inference routes, by path.
+        other_routes: matches the paths of its other routes that not every kind has, without a trailing slash.
         listing_path: its own list of models, as `{"models": [{"name": ...}]}`, which the gateway merges.
     """
 
     name: str
     owns: Callable[[ModelCard], bool] = lambda _: False
     signature: re.Pattern[bytes] | None = None
+    may_own: Callable[[ModelCard], bool] = lambda _: True
     poll_path: str = ""
     parse: Callable[[bytes], Reading] = lambda _: Reading()
     parse_setup: Callable[[bytes], Setup] = lambda _: Setup()
@@ -67,4 +74,9 @@ class Kind:
     accepts_any_model: bool = False
     swaps_models: bool = False
     prompt_apis: Mapping[str, PromptApi] = field(default_factory=dict)
+    other_routes: re.Pattern[str] | None = None
     listing_path: str = ""
+
+    def has_route(self, path: str) -> bool:
+        """Return whether a path belongs to this kind's own API."""
+        return path in self.prompt_apis or bool(self.other_routes and self.other_routes.fullmatch(path))

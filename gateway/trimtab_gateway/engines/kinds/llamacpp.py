@@ -13,8 +13,8 @@ DEFAULT_SLOTS = 4
 """The default of `--parallel`, for router mode, whose list of models does not report the slots."""
 _OWNER = "llamacpp"
 _PROMPT_APIS = {
-    "/completion": PromptApi(("prompt",)),
-    "/infill": PromptApi(("input_extra", "input_prefix")),
+    "/completion": PromptApi(("prompt",), ("n_predict",)),
+    "/infill": PromptApi(("input_extra", "input_prefix"), ("n_predict",)),
 }
 
 
@@ -37,19 +37,26 @@ def _is_loaded(card: ModelCard) -> bool:
     return isinstance(status, dict) and status.get("value") in ("loaded", "loading", "sleeping")
 
 
+def aliases(card: ModelCard) -> list[str]:
+    """Return the names that `--alias` gives a model."""
+    return list(card.get("aliases", ()))
+
+
 LLAMACPP = Kind(
-    name="llamacpp",
+    name="llama-cpp",
     owns=lambda card: card.get("owned_by") == _OWNER and "status" not in card,
     poll_path="/props",
     parse=parse_properties,
+    aliases=aliases,
     accepts_any_model=True,
     prompt_apis=_PROMPT_APIS,
 )
 LLAMACPP_ROUTER = Kind(
-    name="llamacpp router",
+    name="llama-cpp-router",
     owns=lambda card: card.get("owned_by") == _OWNER and "status" in card,
     poll_path="/v1/models",
     parse=parse_models,
+    aliases=aliases,
     swaps_models=True,
     prompt_apis=_PROMPT_APIS,
 )

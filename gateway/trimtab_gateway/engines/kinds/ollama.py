@@ -11,6 +11,7 @@ from trimtab_gateway.engines.reading import Reading
 DEFAULT_SLOTS = 1
 """The default of `OLLAMA_NUM_PARALLEL`. The gateway learns a larger value from overlapping responses."""
 IMPLIED_TAG = ":latest"
+_OUTPUT_LIMIT = ("options", "num_predict")
 
 
 def parse(page: bytes) -> Reading:
@@ -30,13 +31,15 @@ OLLAMA = Kind(
     name="ollama",
     owns=lambda card: card.get("owned_by") == "library",  # the default namespace
     signature=re.compile(rb'\A\{"models":\s*\[\s*(?:\]|\{"name":)'),
+    may_own=lambda card: ":" in card["id"],
     poll_path="/api/ps",
     parse=parse,
     aliases=aliases,
     swaps_models=True,
     prompt_apis={
-        "/api/chat": PromptApi(("tools", "messages"), streams_by_default=True),
-        "/api/generate": PromptApi(("system", "context", "prompt"), streams_by_default=True),
+        "/api/chat": PromptApi(("messages",), _OUTPUT_LIMIT, streams_by_default=True),
+        "/api/generate": PromptApi(("system", "context", "prompt"), _OUTPUT_LIMIT, streams_by_default=True),
     },
+    other_routes=re.compile(r"(/api/.*)?"),  # its command line first checks the root
     listing_path="/api/tags",
 )

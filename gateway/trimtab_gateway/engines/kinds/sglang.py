@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from trimtab_gateway.engines.kinds.generic import adapter_aliases
-from trimtab_gateway.engines.kinds.kind import Kind, PromptApi, Setup
+from trimtab_gateway.engines.kinds.kind import METRICS_PATH, Kind, PromptApi, Setup
 from trimtab_gateway.engines.kinds.parsing import MAX_REQUESTS, count_ranks, read_samples, sort_ranks, sum_by, to_size
 from trimtab_gateway.engines.reading import EngineReading, Reading
 
@@ -45,9 +45,9 @@ SGLANG = Kind(
     name="sglang",
     owns=lambda card: card.get("owned_by") == "sglang",
     signature=re.compile(rb"^sglang:", re.MULTILINE),
-    poll_path="/metrics",
+    poll_path=METRICS_PATH,
     parse=parse,
     parse_setup=parse_setup,
     aliases=adapter_aliases,
-    prompt_apis={"/generate": PromptApi(("lora_path", "text", "input_ids"))},
+    prompt_apis={"/generate": PromptApi(("lora_path", "text", "input_ids"), ("sampling_params", "max_new_tokens"))},
 )

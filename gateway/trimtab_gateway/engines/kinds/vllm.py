@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from trimtab_gateway.engines.kinds.kind import Kind, Setup
+from trimtab_gateway.engines.kinds.kind import METRICS_PATH, Kind, Setup
 from trimtab_gateway.engines.kinds.parsing import (
     MAX_COUNTER,
     MAX_REQUESTS,
@@ -82,7 +82,7 @@ VLLM = Kind(
     name="vllm",
     owns=lambda card: card.get("owned_by") == "vllm",
     signature=re.compile(rb"^vllm:", re.MULTILINE),
-    poll_path="/metrics",
+    poll_path=METRICS_PATH,
     parse=parse,
     parse_setup=parse_setup,
 )
