@@ -21,7 +21,9 @@ from prometheus_client.core import (
 from trimtab_gateway.dashboard.data import DashboardData
 from trimtab_gateway.dashboard.http import Application, serve_http
 from trimtab_gateway.dashboard.loop_reader import read_on_loop
+from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.pool.health import HealthState
+from trimtab_gateway.pool.load import load_of
 from trimtab_gateway.request.proxy_buffers import UNKNOWN_SERVICE, ProxyBuffers
 from trimtab_gateway.scheduling.metrics import Histogram, ServerMetrics, metrics_of
 from trimtab_gateway.services.directory import Directory
@@ -29,7 +31,7 @@ from trimtab_gateway.services.service import Service
 
 PREFIX = "trimtab_gateway_"
 MAX_SERVERS = 200
-"""The servers of a service that get series of their own, up to nine each. This bounds the load on Prometheus."""
+"""The servers of a service that get series of their own, up to 13 each. This bounds the load on Prometheus."""
 
 
 class _ServerReading(NamedTuple):
@@ -39,6 +41,7 @@ class _ServerReading(NamedTuple):
     health: HealthState
     in_flight: float
     totals: ServerMetrics
+    load: EngineReading
 
 
 class Collector:
@@ -72,8 +75,11 @@ def _read_servers(directory: Directory) -> Iterator[list[_ServerReading]]:
     """Yield each service's servers, up to `MAX_SERVERS`. The order by name keeps the same series in every scrape."""
     for service in directory:
         servers = sorted(service.pool.servers, key=lambda server: server.endpoint)[:MAX_SERVERS]
+        now = directory.shared.clock.monotonic()
         yield [
-            _ServerReading((service.policy, s.endpoint), s.health.state, s.stats.in_flight, metrics_of(s).copy())
+            _ServerReading(
+                (service.policy, s.endpoint), s.health.state, s.stats.in_flight, metrics_of(s).copy(), load_of(s, now)
+            )
             for s in servers
         ]
 
@@ -104,6 +110,23 @@ def _server_metrics(servers: Sequence[_ServerReading]) -> Iterator[Metric]:
             if histogram.count:
                 family.add_metric(server.labels, histogram.count, histogram.total)
     yield from (health, in_flight, requests, prompts, cached, ttft, latency)
+    text = "Requests in the server's batches, whoever has sent them."
+    yield _load_gauge("running_requests", text, servers, lambda load: load.running)
+    yield _load_gauge("waiting_requests", "Requests in the server's own queue.", servers, lambda load: load.waiting)
+    text = "The part of the server's KV cache that requests hold."
+    yield _load_gauge("kv_cache_usage_ratio", text, servers, lambda load: load.kv_usage)
+    yield _load_gauge("slots", "The most requests that the server runs at once.", servers, lambda load: load.slots)
+
+
+def _load_gauge(
+    name: str, text: str, servers: Sequence[_ServerReading], read: Callable[[EngineReading], float | None]
+) -> Metric:
+    """Build a gauge of the engine state, with one series for each server whose value is known."""
+    family = GaugeMetricFamily(f"{PREFIX}server_{name}", text, labels=["policy", "server"])
+    for server in servers:
+        if (value := read(server.load)) is not None:
+            family.add_metric(server.labels, value)
+    return family
 
 
 def _routing_metrics(services: Sequence[Service]) -> Iterator[Metric]:

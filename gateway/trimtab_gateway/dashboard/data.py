@@ -14,6 +14,7 @@ from trimtab_gateway.admission.counters import WAIT_SECONDS_BUCKETS
 from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.admission.waiter import BURST, Gate, YieldReason
 from trimtab_gateway.pool.health import HealthState
+from trimtab_gateway.pool.load import load_of
 from trimtab_gateway.pool.pool import Server, Tier
 from trimtab_gateway.scheduling.metrics import NO_REQUESTS, Histogram, ServerMetrics, metrics_of
 from trimtab_gateway.services.directory import Directory
@@ -96,7 +97,7 @@ class DashboardData:
                 "asleep": pool.is_asleep,
                 "models": models[:MAX_MODELS],
                 "model_count": len(models),
-                "slo": _describe_slo(pool.settings.admission),
+                "slo": _describe_slo(service.hold_queue.stated_rules),
                 "problems": service.describe()[1],
                 "queue": self._describe_queue(service, earlier),
                 "servers": servers,
@@ -168,6 +169,8 @@ def _describe_servers(service: Service, earlier: _Sample, now: float) -> list[di
             "ranks": len(server.engines) if len(server.engines) > 1 else None,
             "slowdown": slowdowns.get(server.endpoint),
             "in_flight": server.stats.in_flight,
+            "load": _describe_load(server, now),
+            "load_problem": service.poller.problem_of(server),
             "requests": metrics.requests,
             "share": metrics.requests / total_requests if total_requests else None,
             "cache_hit_rate": metrics.cached_bytes / metrics.prompt_bytes if metrics.prompt_bytes else None,
@@ -176,6 +179,12 @@ def _describe_servers(service: Service, earlier: _Sample, now: float) -> list[di
         }
         for server, metrics in recent.items()
     ]
+
+
+def _describe_load(server: Server, now: float) -> dict[str, float | None]:
+    """Describe the state of a server's engines."""
+    load = load_of(server, now)
+    return {"running": load.running, "waiting": load.waiting, "kv_usage": load.kv_usage, "slots": load.slots}
 
 
 def _is_well(server: Server) -> bool:

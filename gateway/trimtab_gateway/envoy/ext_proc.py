@@ -13,6 +13,7 @@ from functools import partial
 from trimtab_gateway import http_status
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.messages import describe_refusal
+from trimtab_gateway.admission.routes import is_inference
 from trimtab_gateway.admission.timing import Need
 from trimtab_gateway.admission.waiter import Waiter
 from trimtab_gateway.envoy import replies
@@ -284,6 +285,8 @@ class ExtProcStream(ServiceFinder):
                 self._send_answer(replies.NO_SERVER)
             return
         is_llm = service.pool.settings.llm
+        if is_llm and is_inference(self._request, is_llm=True):
+            service.poller.on_request()
         tracks_id = service.pool.settings.prefix_aware and self._request.creates_response
         marker = ""
         if self._waiter.need is Need.PREFILL or (self._request.is_streaming and assignment.wants_speed_sample()):

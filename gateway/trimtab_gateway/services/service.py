@@ -20,6 +20,8 @@ from trimtab_gateway.pool.discovery import REFRESH_SECONDS, Discovery
 from trimtab_gateway.pool.membership import RankingMembership, fallback_membership
 from trimtab_gateway.pool.model_client import ModelClient
 from trimtab_gateway.pool.model_store import ModelStore
+from trimtab_gateway.pool.poll_client import PageClient
+from trimtab_gateway.pool.poller import Poller
 from trimtab_gateway.pool.pool import Pool, Tier
 from trimtab_gateway.pool.probe import Probe, Prober, probe
 from trimtab_gateway.request.headers import Request
@@ -49,6 +51,7 @@ class Shared:
     fallback: Sequence[str] = ()
     clock: Clock = SYSTEM_CLOCK
     send_probe: Probe = probe
+    page_client: Callable[[str, str], PageClient] = PageClient
     random: Random = field(default_factory=Random)
     watches: WatchRegistry = field(default_factory=WatchRegistry)
     assignments: dict[str, Assignment] = field(default_factory=dict)
@@ -79,6 +82,7 @@ class Service:
         self.adapters = AdapterLoader(pool, shared.model_client, self._on_discovery, clock)
         self._model_store = ModelStore(pool, redis if shared.routes_by_model else None, self._report_change, clock)
         self.prober = Prober(pool, shared.send_probe)
+        self.poller = Poller(pool, shared.model_client, shared.page_client, clock)
         pool.sources = (RankingMembership(), fallback_membership(shared.fallback))
         pool.on_update = self._on_pool_update
         pool.on_availability = self._report_change
@@ -120,13 +124,14 @@ class Service:
             self.adapters.offer(model)
 
     async def run(self) -> None:
-        """Follow the ranking, discover and probe the servers, and admit requests, until cancelled."""
+        """Follow the ranking, discover, probe and poll the servers, and admit requests, until cancelled."""
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self.pool.state.start())
                 tasks.create_task(self.discovery.run())
                 tasks.create_task(self.adapters.run())
                 tasks.create_task(self.prober.run())
+                tasks.create_task(self.poller.run())
                 tasks.create_task(self._model_store.run())
                 tasks.create_task(self.exchange.run())
         finally:
@@ -141,7 +146,7 @@ class Service:
         problems += self.discovery.problems()
         if self._model_store.error:
             problems.append(f"cannot keep the model names in Redis: {self._model_store.error}")
-        routing = f"requests go to {len(pool.serving())} servers"
+        routing = f"requests go to {_count(len(pool.serving()), 'server')}"
         if pool.is_asleep:
             routing = "the service sleeps, and requests wait"
         elif pool.settings.prefix_aware:
@@ -149,7 +154,7 @@ class Service:
         summary = f"ranking {status.state}, {routing}" if pool.state.expects_ranking else routing
         if self._shared.routes_by_model and self.is_discovered:
             model_count = len(pool.models.cards())
-            summary += f", {model_count} models"
+            summary += f", {_count(model_count, 'model')}"
             if not model_count and pool.settings.llm and pool.source is not None:
                 problems.append("no model name is known; list the names in the policy's routing.models")
         if pool.source is not None:
@@ -176,9 +181,15 @@ class Service:
         self._report_change()
 
     def _report_change(self) -> None:
-        """Call the current `on_change`."""
+        """Tell the poller, and call the current `on_change`."""
+        self.poller.on_servers()
         self.on_change()
 
     def _are_servers_usable(self) -> bool:
         """Return whether requests can be sent to the current servers."""
         return self.is_discovered and self._shared.watches.all_acknowledged()
+
+
+def _count(number: int, noun: str) -> str:
+    """Return a number with its noun, in the singular or plural."""
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

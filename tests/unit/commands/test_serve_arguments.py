@@ -6,11 +6,14 @@ import subprocess
 import sys
 
 import pytest
+import yaml
 
 from trimtab.contract import Admission
 from trimtab_controller.cli import main
 from trimtab_controller.commands.serve.arguments import add_serve_arguments
-from trimtab_controller.commands.serve.policy import service_settings
+from trimtab_controller.commands.serve.memory import raise_memory_limits
+from trimtab_controller.commands.serve.policy import describe_admission, service_settings
+from trimtab_controller.manifests import manifests_folder
 
 SERVER = "127.0.0.1:8000"
 POLICY = """\
@@ -50,6 +53,32 @@ def test_llm_servers_get_a_first_token_target_and_other_servers_are_never_refuse
     assert settings.llm.admission == admission
     assert settings.llm.prefix_aware
     assert (settings.other.llm, settings.other.admission) == (False, None)
+
+
+@pytest.mark.parametrize(
+    ("flags", "section", "is_stated"),
+    [
+        ([], "", False),
+        (["--slo=itl=50ms"], "", True),
+        ([], "mode: enforce", False),
+        ([], "slo: {ttft: 5s}", True),
+        ([], "admission: {}", True),
+        ([], "concurrency: {}", True),
+    ],
+    ids=str,
+)
+def test_normal_requests_are_refused_only_if_a_flag_or_the_policy_asks_for_it(tmp_path, flags, section, is_stated):
+    policy = [policy_flag(tmp_path, "vllm", "routing: {}", section)] if section else []
+    settings = settings_for(*flags, *policy)
+    assert settings.has_stated_slo is is_stated
+    assert ("429" in describe_admission(settings)) is is_stated
+
+
+@pytest.mark.parametrize(("memory_gb", "buffer_mib"), [(1, "448"), (18, "4480")])
+def test_envoy_may_hold_more_request_bodies_on_a_larger_machine(memory_gb, buffer_mib):
+    config = yaml.safe_load((manifests_folder() / "components/gateway/envoy.yaml").read_text())
+    raise_memory_limits(config, memory_gb * 10**9)
+    assert config["node"]["metadata"]["trimtab-buffer-mib"] == buffer_mib
 
 
 def test_a_policy_gives_the_remaining_settings_and_slo_overrides_it(tmp_path):

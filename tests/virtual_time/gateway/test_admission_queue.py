@@ -452,3 +452,22 @@ def test_every_request_is_decided_exactly_once_whatever_happens(steps, ranking):
         assert totals["arrived"] == totals["admitted"] + totals["refused"]
 
     run(scenario, **ranking)
+
+
+@pytest.mark.parametrize("stream", [True, False], ids=["streamed", "whole"])
+def test_without_a_stated_slo_only_low_priority_waits(stream):
+    async def scenario(proxy):
+        proxy.service.pool.has_stated_slo = False
+        proxy.close_windows()
+        before = [await proxy.request(stream=stream) for _ in range(100)]
+        low = await proxy.request(priority="low", stream=stream)
+        after = [await proxy.request(100, stream=stream) for _ in range(1100)]
+        assert set(proxy.state(*before, *after)) == {"sent"}
+        await proxy.advance(10.0)
+        assert proxy.state(low) == ["waits"]
+        for number in before + after:
+            await proxy.close_stream(number)
+        await proxy.advance(10.0)
+        assert proxy.state(low) == ["sent"]
+
+    run(scenario, **LLM)

@@ -17,10 +17,10 @@ from typing import Any
 import uvloop
 import yaml
 
-from trimtab.contract import Admission
 from trimtab_controller.commands.gateway.picker import build_shared, read_prefix_key
 from trimtab_controller.commands.serve.arguments import DEFAULT_PORT
-from trimtab_controller.commands.serve.policy import service_settings
+from trimtab_controller.commands.serve.memory import raise_memory_limits, read_memory_bytes
+from trimtab_controller.commands.serve.policy import describe_admission, service_settings
 from trimtab_controller.errors import ConfigError, TrimtabError
 from trimtab_controller.manifests import manifests_folder
 from trimtab_controller.policy.presets import load_preset, preset_names
@@ -77,7 +77,7 @@ def run(arguments: argparse.Namespace) -> None:
         listed = replace(listed, file=UrlFile(Path(arguments.url_file), listen.url))
     options = Options(program, _read_envoy_config(), listen, arguments.metrics_listen, arguments.server_header)
     try:
-        uvloop.run(serve(listed, shared, options, partial(_print_ready, options, listed.settings.llm.admission)))
+        uvloop.run(serve(listed, shared, options, partial(_print_ready, options, describe_admission(listed.settings))))
     except ListenError as error:
         raise TrimtabError(f"--metrics-listen {error.address}: {error}") from error
     except EnvoyError as error:
@@ -136,31 +136,21 @@ def _find_envoy(given: str | None) -> str:
 
 
 def _read_envoy_config() -> Any:
-    """Return the shipped configuration."""
+    """Return the shipped configuration, with memory limits for this machine."""
     text = (manifests_folder() / "components" / "gateway" / "envoy.yaml").read_text(encoding="utf-8")
-    return yaml.load(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))  # noqa: S506 - both are safe
+    config = yaml.load(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))  # noqa: S506 - both are safe
+    raise_memory_limits(config, read_memory_bytes())
+    return config
 
 
-def _print_ready(options: Options, admission: Admission | None, dashboard_port: int) -> None:
+def _print_ready(options: Options, admission: str, dashboard_port: int) -> None:
     """Print the gateway's URLs, and the targets that apply."""
     status_host = options.metrics_listen.rpartition(":")[0].strip("[]") if options.metrics_listen else None
     status_url = Address(status_host or options.listen.host, dashboard_port).url
     scope = "" if options.listen.url == f"http://{options.listen}" else f" (listening on {options.listen})"
     print_safe(f"Trimtab is serving at {options.listen.url}{scope}", sys.stdout)
+    print_safe(f"  base URL   {options.listen.url}/v1", sys.stdout)
     print_safe(f"  dashboard  {status_url}{DASHBOARD_PATH}/", sys.stdout)
     print_safe(f"  metrics    {status_url}{METRICS_PATH}", sys.stdout)
-    print_safe(f"  admission  {_describe_admission(admission)}", sys.stdout)
+    print_safe(f"  admission  {admission}", sys.stdout)
     sys.stdout.flush()
-
-
-def _describe_admission(admission: Admission | None) -> str:
-    """Say when LLM requests are refused."""
-    if admission is None:
-        return "off"
-    targets = {
-        "ttft": admission.first_token_seconds,
-        "itl": admission.inter_token_seconds,
-        "latency": admission.response_seconds,
-    }
-    slo = ",".join(f"{name}={seconds:g}s" for name, seconds in targets.items() if seconds)
-    return f"under overload, LLM requests that would miss {slo} get status 429 (--slo, --no-admission)"

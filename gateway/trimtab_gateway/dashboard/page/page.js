@@ -60,7 +60,7 @@ const label = (text) => (text ? h("span", { class: "label" }, text) : null);
 const figure = (name, value, details, tone) => h("span", {}, label(name), h("span", { class: `value ${tone ?? ""}` }, value), [details].flat().map(label));
 
 function sloFigures({ slo }) {
-  if (!slo) return [figure("SLO", MISSING, "no admission control", "soft")];
+  if (!slo) return [figure("SLO", MISSING, "none is enforced", "soft")];
   const targets = [["TTFT", slo.ttft_seconds], ["ITL", slo.itl_seconds], ["latency", slo.latency_seconds]].filter(([, target]) => known(target));
   return targets.length ? targets.map(([name, target]) => figure(`${name} target`, seconds(target))) : [figure("SLO", "not set", "", "soft")];
 }
@@ -82,7 +82,7 @@ function healthCell(server) {
   if (!known(server.health)) return [h("span", { class: "bad" }, "no address"), label("its host name is not resolved")];
   const [word, tone] = HEALTH[server.health] ?? [server.health, "wait"];
   if (server.unweighted) return [h("span", { class: "wait" }, "ejected or terminating"), label(word)];
-  return [h("span", { class: tone }, word), label(server.probe_error)];
+  return [h("span", { class: tone }, word), label(server.probe_error || server.load_problem)];
 }
 
 function shareCell({ share }) {
@@ -92,8 +92,13 @@ function shareCell({ share }) {
   return [h("span", { class: "bar", "aria-hidden": "true" }, fill), percent(share)];
 }
 
-function engineLabels({ ranks, slowdown }) {
-  return [label(ranks && `${ranks} data-parallel ranks`), label(slowdown && `counts as ${slowdown.toFixed(1)} times slower`)];
+function loadLabel({ waiting, kv_usage: kvUsage, slots }) {
+  const parts = [slots && `slots: ${count(slots)}`, waiting >= 0.5 && `queued: ${count(waiting)}`, kvUsage && `KV cache: ${percent(kvUsage)}`];
+  return label(parts.filter(Boolean).join(", "));
+}
+
+function engineLabels({ ranks, slowdown, load }) {
+  return [label(ranks && `${ranks} data-parallel ranks`), label(slowdown && `counts as ${slowdown.toFixed(1)} times slower`), loadLabel(load)];
 }
 
 function durationColumns(name, field) {
@@ -115,7 +120,7 @@ function serverColumns(service) {
 
 function caption(service) {
   const sentences = [`Measured by this gateway in the last ${Math.round(service.window_seconds)} s. Times exclude the wait in the queue.`];
-  if (service.llm) sentences.push(service.slo ? "TTFT covers streaming requests." : "TTFT covers a sample of the streaming requests.");
+  if (service.llm) sentences.push(service.slo ? "TTFT covers streaming requests." : "TTFT covers streaming requests, or a sample of them.");
   sentences.push(`${MISSING} means no data.`);
   return h("p", { class: "caption" }, sentences.join(" "));
 }

@@ -1,0 +1,30 @@
+"""A server's engine state, summed over its ranks for the metrics and the dashboard. This module is pure."""
+
+from __future__ import annotations
+
+from math import inf
+
+from trimtab_gateway.engines.reading import EngineReading, combine
+from trimtab_gateway.engines.state import NO_READING, EngineState
+from trimtab_gateway.pool.pool import Server
+
+
+def load_of(server: Server, now: float) -> EngineReading:
+    """Return the running and waiting requests, KV cache usage and slots of an LLM server, as routing sees them."""
+    if not server.pool.settings.llm:
+        return NO_READING
+    server.pool.refresh(now)  # no request or reading does that for an unused service
+    return combine([_load_of_engine(engine.state) for engine in server.engines])
+
+
+def _load_of_engine(state: EngineState) -> EngineReading:
+    """Return one engine's state. Without its slots or a report of its queue, the waiting requests are unknown."""
+    slots = state.slots.count if state.slots.count < inf else None
+    knows_queue = slots is not None or state.reading.waiting is not None or not state.requests
+    kv_usage = state.kv_usage()
+    return EngineReading(
+        running=state.running,
+        waiting=state.waiting if knows_queue else None,
+        kv_usage=None if kv_usage is None else min(kv_usage, 1.0),
+        slots=slots,
+    )

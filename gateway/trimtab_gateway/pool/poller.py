@@ -1,0 +1,215 @@
+"""Reads the load of a service's LLM servers when `poll_schedule` says so, and corrects their engines' states.
+
+A failed reading says nothing about a server's health. The last good one expires, which leaves the gateways' own counts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum
+from math import ceil, inf
+
+from trimtab._clock import Clock
+from trimtab_gateway.engines.kinds.kind import Kind
+from trimtab_gateway.engines.reading import Reading, combine
+from trimtab_gateway.pool.model_client import ModelClient
+from trimtab_gateway.pool.poll_client import NoAnswer, PageClient, PageError, PageTooLarge
+from trimtab_gateway.pool.poll_schedule import BUSY_SECONDS, TICK_SECONDS, is_due, is_in_use
+from trimtab_gateway.pool.pool import Pool, Server, Tier
+from trimtab_gateway.tasks import is_cancelled, wait_for_event
+
+FIRST_BACKOFF_SECONDS = 1.0
+"""The pause after a failed reading. It doubles with each further one."""
+MAX_BACKOFF_SECONDS = 30.0
+"""With a longer pause, repaired metrics would be noticed later."""
+QUIET_SECONDS = 3600.0
+"""A fault is logged again only if none of the service's servers has had it for this long."""
+MIN_READINGS_PER_TICK = 8
+"""A larger fleet's readings are spread over the ticks, because parsing them all at once would delay requests."""
+
+log = logging.getLogger("gateway")
+
+
+class Fault(Enum):
+    """The reasons why a server's load is unknown. Each value is the next step."""
+
+    UNANSWERED = "check that the server's HTTP process is reachable and has enough CPU"
+    MISSING = "enable the page (SGLang: --enable-metrics; vLLM: no --disable-log-stats), or pass --models-key-file"
+    OVERSIZED = "reduce the labels or histogram buckets of the server's metrics"
+    FROZEN = "check that the engine is not hung, and that no proxy caches the page"
+    RESET = "unless the server has restarted, check that its address does not hide several servers"
+    RANKS = "check the policy's routing.dataParallelSize"
+
+
+@dataclass(slots=True, eq=False)
+class _Target:
+    """The polling of one server, for as long as its address and kind stay the same.
+
+    Attributes:
+        read_at: when the last reading began.
+        paused_until: the end of the backoff; infinity during a reading.
+        itl_count: the last value of a counter that only a reset lowers.
+        problem: what was wrong with the last reading, with the next step.
+    """
+
+    server: Server
+    address: str
+    kind: Kind
+    client: PageClient
+    read_at: float = -inf
+    paused_until: float = -inf
+    backoff_seconds: float = 0.0
+    itl_count: float | None = None
+    problem: str = ""
+
+
+class Poller:
+    """Polls one pool's servers.
+
+    Args:
+        model_client: knows each server's API key.
+        page_client: returns a client for an IP:PORT and a path.
+    """
+
+    def __init__(
+        self, pool: Pool, model_client: ModelClient, page_client: Callable[[str, str], PageClient], clock: Clock
+    ) -> None:
+        self._pool = pool
+        self._model_client = model_client
+        self._page_client = page_client
+        self._clock = clock
+        self._targets: dict[Server, _Target] = {}
+        self._have_servers_changed = True
+        self._last_request_at = -inf
+        self._fault_seen_at: dict[Fault, float] = {}
+        self._wake = asyncio.Event()
+
+    def on_request(self) -> None:
+        """Note an inference request, which starts or prolongs the polling."""
+        self._last_request_at = self._clock.monotonic()
+        if self._targets:
+            self._wake.set()
+
+    def on_servers(self) -> None:
+        """Note that the servers, their kinds or their availability may have changed."""
+        self._have_servers_changed = True
+        self._wake.set()
+
+    def problem_of(self, server: Server) -> str:
+        """Return why a server's last reading was unusable, with the next step; empty if it was not."""
+        target = self._targets.get(server)
+        return "" if target is None else target.problem
+
+    async def run(self) -> None:
+        """Start the readings that are due on each tick, until cancelled. An unused service has no ticks."""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                while not is_cancelled():
+                    if self._tick(tasks):
+                        await asyncio.sleep(TICK_SECONDS)
+                    else:
+                        self._close_connections()
+                        await wait_for_event(self._wake, None)
+        finally:
+            self._close_connections()
+
+    def _tick(self, tasks: asyncio.TaskGroup) -> bool:
+        """Start the readings that have been due for longest, and return whether another tick is needed."""
+        if self._have_servers_changed:
+            self._update_targets()
+        if not self._targets:
+            return False
+        now = self._clock.monotonic()
+        is_used = is_in_use(self._pool, self._last_request_at, now)
+        if is_used:
+            self._pool.refresh(now)  # the other gateways' counts, without which theirs would look like direct traffic
+        ready = (t for t in self._targets.values() if now >= t.paused_until and t.server.tier is not Tier.DOWN)
+        due = [t for t in ready if t.read_at == -inf or (is_used and is_due(t.server, t.read_at, now))]
+        limit = max(ceil(len(self._targets) * TICK_SECONDS / BUSY_SECONDS), MIN_READINGS_PER_TICK)
+        for target in sorted(due, key=lambda target: target.read_at)[:limit]:
+            target.read_at = now
+            target.paused_until = inf
+            tasks.create_task(self._poll(target))
+        return is_used or any(target.paused_until == inf for target in self._targets.values())
+
+    def _update_targets(self) -> None:
+        """Keep one target for each server whose kind reports its load."""
+        self._have_servers_changed = False
+        previous = self._targets
+        self._targets = {}
+        for server in self._pool.servers if self._pool.settings.llm else ():
+            kind = self._pool.models.kind_of(server.endpoint)
+            target = previous.get(server)
+            if target is not None and target.kind is kind and target.address == server.address:
+                self._targets[server] = previous.pop(server)
+            elif kind.poll_path:
+                client = self._page_client(server.address, kind.poll_path)
+                self._targets[server] = _Target(server, server.address, kind, client)
+        for target in previous.values():
+            if target.paused_until < inf:  # otherwise `_poll` closes it
+                target.client.close()
+
+    def _close_connections(self) -> None:
+        """Close all connections, while no reading is under way."""
+        for target in self._targets.values():
+            target.client.close()
+
+    async def _poll(self, target: _Target) -> None:
+        """Read one server, and back off if that fails."""
+        page, failure = await self._fetch(target)
+        if self._targets.get(target.server) is not target:
+            target.client.close()
+            return
+        now = self._clock.monotonic()
+        reading = target.kind.parse(page)  # even an empty page gives the kind's defaults
+        failure = failure or _find_fault(target, reading)
+        if reading.engines:
+            target.itl_count = combine(reading.engines).itl_count
+        target.server.record_reading(reading._replace(engines=()) if failure else reading, now)
+        if not failure and any(engine.state.is_frozen for engine in target.server.engines):
+            failure = Fault.FROZEN, "the values do not change, and contradict the requests in flight"
+        if failure:
+            self._report(target, *failure, now)
+            target.backoff_seconds = min(2 * target.backoff_seconds or FIRST_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
+        else:
+            target.problem = ""
+            target.backoff_seconds = 0.0
+        target.paused_until = now + target.backoff_seconds
+
+    async def _fetch(self, target: _Target) -> tuple[bytes, tuple[Fault, str] | None]:
+        """Return a server's page, or an empty one with the fault and its cause."""
+        try:
+            return await target.client.fetch(self._model_client.key_of(target.address)), None
+        except NoAnswer as error:
+            return b"", (Fault.UNANSWERED, str(error))
+        except PageTooLarge as error:
+            return b"", (Fault.OVERSIZED, str(error))
+        except PageError as error:
+            return b"", (Fault.MISSING, str(error))
+
+    def _report(self, target: _Target, fault: Fault, cause: str, now: float) -> None:
+        """Note a server's problem, and log it unless the service has had that fault recently."""
+        if fault in (Fault.UNANSWERED, Fault.MISSING) and not target.backoff_seconds:
+            return  # a single one is normal in a burst, and while a server starts or stops
+        target.problem = f"GET {target.kind.poll_path}: {cause}; {fault.value}"
+        if now - self._fault_seen_at.get(fault, -inf) > QUIET_SECONDS:
+            message = "%s: cannot read the load of %s, so routing uses the gateway's own counts: %s"
+            log.warning(message, self._pool.policy, target.server.endpoint, target.problem)
+        self._fault_seen_at[fault] = now
+
+
+def _find_fault(target: _Target, reading: Reading) -> tuple[Fault, str] | None:
+    """Return why a reading is unusable, or None if it can be used."""
+    has_load = any(value is not None for engine in reading.engines for value in engine)
+    if not has_load:
+        return (Fault.MISSING, "the page reports no valid load") if reading.loaded_models is None else None
+    ranks = len(target.server.engines)
+    if ranks not in (1, len(reading.engines)):
+        return Fault.RANKS, f"expected {ranks} ranks, found {len(reading.engines)}"
+    itl_count = combine(reading.engines).itl_count
+    if itl_count is not None and itl_count < (target.itl_count or 0.0):
+        return Fault.RESET, "the counters were reset"
+    return None

@@ -1,0 +1,178 @@
+"""How often servers are read, and what happens when their metrics are unusable."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+from support.gateway_pools import MODEL, Pools, answer, number_of
+
+from lab.clock import VirtualEventLoop
+from trimtab_gateway.pool.load import load_of
+from trimtab_gateway.pool.models import parse_cards
+from trimtab_gateway.pool.poll_client import NoAnswer, PageError, PageTooLarge
+
+
+def page(running, tokens, waiting=0):
+    values = {
+        "num_requests_running": running,
+        "num_requests_waiting": waiting,
+        "inter_token_latency_seconds_count": tokens,
+    }
+    return "".join(f'vllm:{name}{{engine="0"}} {value}\n' for name, value in values.items()).encode()
+
+
+class Client:
+    def __init__(self, gateway, number):
+        self._gateway = gateway
+        self._number = number
+
+    async def fetch(self, _key):
+        self._gateway.readings[self._number] += 1
+        self._gateway.connections.add(self)
+        await asyncio.sleep(0.01)
+        reply = self._gateway.reply(self._gateway.clock.monotonic())
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
+
+    def close(self):
+        self._gateway.connections.discard(self)
+
+
+class Gateway(Pools):
+    """One polled service, whose servers answer with what `reply` returns for the time."""
+
+    def __init__(self, clock, reply=lambda _: page(0, 0), servers=1, owner="vllm", **fields):
+        super().__init__(clock, page_client=lambda address, _: Client(self, number_of(address)))
+        self.reply = reply
+        self.readings = Counter()
+        self.connections = set()
+        self.service = self.add("llm", range(1, servers + 1), llm=True, **fields)
+        self.server = self.service.pool.servers[0]
+        for endpoint in self.service.pool.members:
+            self.service.pool.models.record(endpoint, parse_cards([{"id": MODEL, "owned_by": owner}]))
+        self.task = asyncio.create_task(self.service.poller.run())
+
+    def send(self, count):
+        self.service.poller.on_request()
+        return [self.route() for _ in range(count)]
+
+    def load(self):
+        assert not self.task.done()
+        return load_of(self.server, self.clock.monotonic())[:2]
+
+
+@pytest.fixture
+def run(clock):
+    with asyncio.Runner(loop_factory=lambda: VirtualEventLoop(clock)) as runner:
+        yield lambda scenario: runner.run(scenario())
+
+
+@pytest.mark.parametrize("requests", [[12], [4, 4, 4], [8, 4]], ids=str)
+def test_gateways_without_redis_together_read_a_busy_server_twice_a_second(run, clock, requests):
+    async def scenario():
+        gateways = [Gateway(clock, lambda now: page(12, now)) for _ in requests]
+        for gateway, count in zip(gateways, requests, strict=True):
+            gateway.send(count)
+        await asyncio.sleep(60)
+        assert sum(gateway.readings[1] for gateway in gateways) == pytest.approx(120, rel=0.1)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("owner", "readings"), [("vllm", 1), ("someone", 0)])
+def test_an_unused_service_reads_each_server_of_a_known_kind_once(run, clock, caplog, owner, readings):
+    async def scenario():
+        gateway = Gateway(clock, servers=30, owner=owner)
+        await asyncio.sleep(600)
+        assert [gateway.readings[number] for number in range(1, 31)] == [readings] * 30
+        assert not caplog.messages
+
+    run(scenario)
+
+
+def test_an_idle_server_is_read_rarely_and_polling_ends_after_the_last_request(run, clock):
+    async def scenario():
+        gateway = Gateway(clock, servers=2)
+        (assignment,) = gateway.send(1)
+        await asyncio.sleep(60)
+        assert sorted(gateway.readings.values()) == pytest.approx([12, 120], abs=1)
+        answer(assignment)
+        await asyncio.sleep(11)
+        gateway.readings.clear()
+        await asyncio.sleep(600)
+        assert not gateway.readings
+        assert not gateway.connections
+
+    run(scenario)
+
+
+def test_requests_that_fall_between_ticks_make_a_server_busy(run, clock):
+    async def scenario():
+        gateway = Gateway(clock)
+        for _ in range(200):
+            answer(*gateway.send(1))
+            await asyncio.sleep(0.3)
+        assert gateway.readings[1] >= 30
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("reply", "next_step"),
+    [
+        pytest.param(lambda _: PageError("status 404"), "--enable-metrics", id="missing"),
+        pytest.param(lambda _: NoAnswer("no answer"), "enough CPU", id="slow"),
+        pytest.param(lambda _: PageTooLarge("large"), "reduce the labels", id="oversized"),
+        pytest.param(lambda _: b"\xff<html>", "no valid load", id="malformed"),
+        pytest.param(lambda _: page("NaN", "x", -1), "no valid load", id="invalid values"),
+        pytest.param(lambda _: page(50, 1e9), "not hung", id="frozen"),
+        pytest.param(lambda now: page(50, 1 / now), "has restarted", id="reset"),
+    ],
+)
+def test_unusable_metrics_leave_the_own_counts_and_are_reported_once(run, clock, caplog, reply, next_step):
+    def healthy(now):
+        return page(8, 2e9 + now if caplog.messages else now, waiting=2)
+
+    async def scenario():
+        gateway = Gateway(clock, healthy)
+        gateway.send(3)
+        await asyncio.sleep(5)
+        assert gateway.load() == (8, 2)
+        gateway.reply = reply
+        await asyncio.sleep(300)
+        assert gateway.load()[0] == 3
+        assert gateway.readings[1] < 30
+        assert [next_step in message for message in caplog.messages] == [True]
+        assert next_step in gateway.service.poller.problem_of(gateway.server)
+        gateway.reply = healthy
+        await asyncio.sleep(35)
+        assert gateway.load() == (8, 2)
+        assert not gateway.service.poller.problem_of(gateway.server)
+
+    run(scenario)
+
+
+def test_another_number_of_ranks_is_reported_once_for_all_servers(run, clock, caplog):
+    async def scenario():
+        gateway = Gateway(clock, lambda now: page(50, now), servers=3, data_parallel_size=2)
+        gateway.send(1)
+        await asyncio.sleep(60)
+        assert gateway.load()[0] <= 1
+        assert ["expected 2 ranks, found 1" in message for message in caplog.messages] == [True]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("seconds", [0.005, 0.2], ids=["during a reading", "between readings"])
+def test_a_server_that_leaves_is_disconnected(run, clock, seconds):
+    async def scenario():
+        gateway = Gateway(clock)
+        gateway.send(1)
+        await asyncio.sleep(seconds)
+        gateway.publish(gateway.service, [2], llm=True)
+        await asyncio.sleep(5)
+        assert gateway.readings == {1: 1}
+        assert not gateway.connections
+
+    run(scenario)
