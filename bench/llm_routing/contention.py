@@ -39,6 +39,8 @@ COLUMNS: dict[str, Callable[[RunResult], float]] = {
     "in_slo_pct": lambda result: 100 * result.attainment,
     "refused_pct": lambda result: 100 * result.refused_share,
     "hits_pct": lambda result: 100 * result.hit_rate,
+    "stalled_pct": lambda result: 100 * result.stalled_share,
+    "longest_pause_s": lambda result: result.longest_pause_seconds,
     "background_rps": lambda result: result.background_rps,
     "later_turns_refused_pct": lambda result: 100 * result.later_turns_refused_share,
     "sessions_failed_pct": lambda result: 100 * result.failed_sessions / max(result.running_sessions, 1),
@@ -90,6 +92,7 @@ _LIMITING = {
     VLLM_ROUTER: ("cache_aware", "sticky_least_loaded", "program_scheduling"),
     SMG: ("cache_aware+sticky", "cache_aware+shed", "limit=32", "limit=48", "limit=64"),
 }
+_CACHE_BOUND = Scenario(_LEAST_LOADED, [Setup(SERVE)], ["stalled_pct", "longest_pause_s"], speedup=3.0, jobs=6)
 SCENARIOS = {
     "mixed-gpus": Scenario(_LEAST_LOADED, [Setup(TRIMTAB)], jobs=10),
     FAST_HALF: Scenario({}, [Setup(TRIMTAB)], jobs=9),
@@ -102,6 +105,9 @@ SCENARIOS = {
         speedup=5.0,
         min_ratio_to_previous=1.4,
     ),
+    "reasoning": _CACHE_BOUND,
+    "burst": _CACHE_BOUND,
+    "direct": _CACHE_BOUND,
     "agents": Scenario({}, [Setup(PREVIOUS, 1, ADMISSION)], speedup=5.0),
     "chats": Scenario({}, [Setup(PREVIOUS, 1, ADMISSION)]),
     "system-prompts": Scenario({}, [Setup(PREVIOUS, 1, ADMISSION)], speedup=3.0, jobs=6),

@@ -7,7 +7,7 @@ import random
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from http import HTTPStatus
 from itertools import chain, count, takewhile
@@ -15,18 +15,16 @@ from math import inf
 
 from bench.llm_routing.clocks import RealClock, StopClock
 from bench.llm_routing.results import Outcome, RunResult, summarize
-from bench.llm_routing.servers import Arrival, HttpServer, StreamedResponse, WholeResponse
+from bench.llm_routing.servers import Arrival, HttpServer, StreamedResponse
 from bench.llm_routing.workloads import Run, Turn, User
 from lab.connections import Client, ResponseHead
-from lab.llm.api import CHAT_PATH, ResponseStream
+from lab.llm.api import CHAT_PATH, ResponseStream, WholeResponse
 from lab.llm.profile import PROFILE
 from lab.llm.prompts import BLOCK_TOKENS, chat_body
-from lab.sim.server import Request
+from lab.sim.engine import Request
 
 ROUTER_TIMEOUT_SECONDS = 30.0
 """The real time for which a stopped clock waits for a router. After that, the request fails."""
-MIN_STEP_SECONDS = 1e-9
-"""Moves a server past two events that coincide."""
 REFUSAL_STATUSES = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.SERVICE_UNAVAILABLE)
 """The peers answer 408 or 503 for some refusals."""
 AGENT_RETRIES = 2
@@ -40,10 +38,11 @@ TENANTS = 4
 
 @dataclass
 class Attempt:
-    """One HTTP request for a turn. `request` is set once it has reached a server."""
+    """One HTTP request for a turn. `request` is set once it has reached a server. A direct one skips HTTP."""
 
     user: User
     outcome: Outcome
+    is_direct: bool = False
     request: Request | None = None
     call: asyncio.Task[None] | None = None
     routed: asyncio.Event = field(default_factory=asyncio.Event)
@@ -59,10 +58,10 @@ class Fleet:
     def __init__(self, run: Run, speedup: float, extra_headers: Callable[[Outcome], Mapping[str, str]]) -> None:
         self._workload = workload = run.workload
         self._extra_headers = extra_headers
-        profile = replace(PROFILE, kv_cache_tokens=workload.kv_cache_tokens)
-        self.servers = [HttpServer(self._on_request, profile, speedup, workload.ranks) for _ in workload.speeds]
+        self.servers = [HttpServer(self._on_request, workload.engine, speedup, workload.ranks) for _ in workload.speeds]
         for server, speed in zip(self.servers, workload.speeds, strict=True):
             server.on_finish = self._on_finish
+            server.advance = self._catch_up
             for engine in server.engines:
                 engine.speed = speed
         self._engines = [engine for server in self.servers for engine in server.engines]
@@ -82,6 +81,8 @@ class Fleet:
             self._schedule_turn(user, next(user), after=0.0, is_background=False)
         for user in run.background_users():
             self._schedule_turn(user, next(user), after=0.0, is_background=True)
+        for user in run.direct_users():
+            self._schedule_direct_turn(user, after=0.0)
 
     async def listen(self) -> list[str]:
         """Start the servers, and return their URLs."""
@@ -116,11 +117,29 @@ class Fleet:
             client.close()
 
     def _next_server_event(self) -> float:
-        return min(max(engine.predict_next_event(), engine.at + MIN_STEP_SECONDS) for engine in self._engines)
+        return min(engine.predict_next_event() for engine in self._engines)
 
     def _advance_servers(self, to: float) -> None:
         for engine in self._engines:
             engine.advance_to(to)
+
+    def _catch_up(self) -> None:
+        self._advance_servers(self._clock.now())
+        self._clock.interrupt()
+
+    def _schedule_direct_turn(self, user: User, *, after: float) -> None:
+        turn = next(user)
+        at = after + turn.pause_seconds
+        self._schedule(Attempt(user, Outcome(at, turn), is_direct=True), at)
+
+    def _send_directly(self, attempt: Attempt) -> None:
+        def on_tokens(_tokens: int) -> None:
+            if request.finished_at:
+                self._schedule_direct_turn(attempt.user, after=request.finished_at)
+
+        request = attempt.outcome.turn.to_request(self._engines[0].at)
+        request.on_tokens = on_tokens
+        self._engines[0].submit(request)
 
     def _schedule_turn(self, user: User, turn: Turn | None, *, after: float, is_background: bool) -> None:
         if turn is not None:
@@ -135,6 +154,9 @@ class Fleet:
     async def _send_next_request(self, gateway: str) -> None:
         """Send the request that is due. A stop clock waits for earlier responses, and until this one is routed."""
         _, request_id, attempt = heappop(self._due)
+        if attempt.is_direct:
+            self._send_directly(attempt)
+            return
         if self._clock.stops:
             await self._deliver_responses()
         outcome = attempt.outcome
@@ -142,6 +164,7 @@ class Fleet:
             blocks = outcome.turn.blocks
             seen_blocks = sum(1 for _ in takewhile(self._seen_blocks.__contains__, blocks))
             outcome.new_tokens = max(outcome.turn.input_tokens - seen_blocks * BLOCK_TOKENS, 0)
+            outcome.prefill_token_seconds = self._workload.engine.prefill_token_seconds
             self._seen_blocks.update(blocks[seen_blocks:])
             self._outcomes.append(outcome)
         self._unrouted[request_id] = attempt
@@ -226,9 +249,7 @@ class Fleet:
         now = self._clock.now()
         self._advance_servers(now)
         outcome = attempt.outcome
-        turn = outcome.turn
-        whole_blocks = turn.blocks[: turn.input_tokens // BLOCK_TOKENS]
-        request = Request(now, turn.input_tokens, turn.output_tokens, turn.output_tokens, blocks=whole_blocks)
+        request = outcome.turn.to_request(now)
         attempt.request = request
         self._running[id(request)] = attempt
         rank = arrival.server.choose_rank() if arrival.rank is None else arrival.rank
@@ -237,18 +258,19 @@ class Fleet:
         if self._is_streaming(outcome):
             arrival.server.generate(request, StreamedResponse(arrival.writer, request), rank)
         else:
-            arrival.server.generate(request, WholeResponse(arrival.writer), rank)
+            arrival.server.generate(request, WholeResponse(arrival.writer, request.output_tokens), rank)
         attempt.routed.set()
         self._clock.interrupt()
 
     def _on_finish(self, request: Request) -> None:
         attempt = self._running.pop(id(request))
-        if attempt.call.done():  # the router has dropped it, and `_on_error` has decided what follows
+        if attempt.call.done() or not request.finished_at:  # the router has dropped it; see `_on_error`
             return
         outcome = attempt.outcome
         outcome.cached_tokens = request.cached_tokens
         outcome.ttft_seconds = request.first_token_at - outcome.at
         outcome.mean_itl_seconds = (request.finished_at - request.first_token_at) / request.output_tokens
+        outcome.longest_pause_seconds = request.longest_pause_seconds
         outcome.finished_at = request.finished_at
         self._finishing.append(attempt)
         turn = next(attempt.user, None)

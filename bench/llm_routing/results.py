@@ -8,10 +8,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from bench.llm_routing.workloads import Turn, Workload
-from lab.llm.profile import PROFILE
+from lab.llm.profile import ENGINE, PROFILE
 
 LONG_PROMPT_SLACK = 2.0
 """A long prompt may take this multiple of the prefill time of its new text, since no router could meet the TTFT SLO."""
+STALL_SECONDS = 2.0
+"""An answer has stalled if it paused for longer than this, which its mean inter-token latency can hide."""
 MAX_MEDIAN_LAG_SECONDS = 0.05
 """About two engine steps. More would noticeably idle a server that is sent one prompt at a time."""
 MAX_P99_LAG_SECONDS = 0.1 * PROFILE.ttft_slo_seconds
@@ -31,6 +33,7 @@ class Outcome:
     turn: Turn
     is_background: bool = False
     new_tokens: int = 0
+    prefill_token_seconds: float = ENGINE.prefill_token_seconds
     attempts: int = 0
     refusals: int = 0
     failures: int = 0
@@ -39,6 +42,7 @@ class Outcome:
     cached_tokens: float = 0.0
     ttft_seconds: float = math.inf
     mean_itl_seconds: float = math.inf
+    longest_pause_seconds: float = 0.0
     finished_at: float = math.inf
     succeeded: bool = False
     was_abandoned: bool = False
@@ -46,7 +50,7 @@ class Outcome:
     @property
     def within_slo(self) -> bool:
         """A request that was refused or failed is a violation, even if a retry succeeded in time."""
-        prefill_seconds = self.new_tokens * PROFILE.prefill_seconds_per_token
+        prefill_seconds = self.new_tokens * self.prefill_token_seconds
         max_ttft_seconds = max(PROFILE.ttft_slo_seconds, LONG_PROMPT_SLACK * prefill_seconds)
         is_fast = self.ttft_seconds <= max_ttft_seconds and self.mean_itl_seconds <= PROFILE.itl_slo_seconds
         return self.succeeded and self.attempts == 1 and is_fast
@@ -65,6 +69,7 @@ class RunResult:
         failed: requests that were neither answered nor refused.
         lag_p50_seconds: the time from a server's first token until the client had it, on the real clock.
         speedup: the simulated seconds per real second that were reached.
+        stalled_share: the share of the answers that paused for over `STALL_SECONDS`.
     """
 
     offered_rps: float
@@ -84,6 +89,8 @@ class RunResult:
     lag_p50_seconds: float
     lag_p99_seconds: float
     speedup: float
+    stalled_share: float
+    longest_pause_seconds: float
 
     @property
     def is_distorted(self) -> bool:
@@ -118,6 +125,8 @@ def summarize(workload: Workload, outcomes: Sequence[Outcome], lags: Sequence[fl
         lag_p50_seconds=_quantile(lags, 0.5),
         lag_p99_seconds=_quantile(lags, 0.99),
         speedup=speedup,
+        stalled_share=_mean(outcome.longest_pause_seconds > STALL_SECONDS for outcome in served),
+        longest_pause_seconds=max((outcome.longest_pause_seconds for outcome in served), default=0.0),
     )
 
 

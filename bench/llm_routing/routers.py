@@ -155,7 +155,7 @@ def start_trimtab(
 
 
 def start_serve(site: Site, count: int, *, has_admission: bool = True) -> list[Instance]:
-    """Start `trimtab serve` with its default SLO in simulated time. Several instances share a Redis."""
+    """Start `trimtab serve` with the benchmark's SLO in simulated time. Several instances share a Redis."""
     slo = f"--slo=ttft={site.duration(PROFILE.ttft_slo_seconds)},itl={site.duration(PROFILE.itl_slo_seconds)}"
     flags = [slo if has_admission else "--no-admission"]
     if count > 1:

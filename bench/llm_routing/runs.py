@@ -64,9 +64,16 @@ class Store:
         self.folder = folder
 
     def read(self, job: Job) -> RunResult | None:
-        """Return a run's result, or None if it has not been measured."""
+        """Return a run's result, or None if it has not been measured.
+
+        Raises:
+            LabError: another version of the benchmark has stored it.
+        """
         path = self.folder / f"{job.name}.json"
-        return RunResult(**json.loads(path.read_text())["result"]) if path.exists() else None
+        try:
+            return RunResult(**json.loads(path.read_text())["result"]) if path.exists() else None
+        except TypeError:
+            raise LabError(f"{path} is from another version of the benchmark; pass another --results") from None
 
     def write(self, job: Job, result: RunResult) -> None:
         """Store a run's result atomically."""

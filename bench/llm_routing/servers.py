@@ -10,18 +10,16 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from lab.llm.api import CHAT_PATH, STATIC_PAGES, ApiServer, ResponseStream, write_response
-from lab.llm.profile import PROFILE
+from lab.llm.profile import ENGINE
 from lab.llm.prompts import MODEL, TOKENS_PER_WORD, tokenize
-from lab.sim.profile import ServerProfile
-from lab.sim.server import Request
+from lab.sim.engine import Request
+from lab.sim.engine_profile import EngineProfile
 
 CHAT_REQUEST_LINE = f"POST {CHAT_PATH} ".encode()
 REQUEST_ID = re.compile(rb'"seed": ?(\d+)')
 RANK_HEADER = re.compile(rb"\r\nx-data-parallel-rank: *(\d+)", re.IGNORECASE)
 RANK_FIELD = re.compile(rb'"(?:data_parallel_rank|routed_dp_rank)": ?(\d+)')
 """How smg names a rank to SGLang."""
-WAITING_WEIGHT = 4
-"""How much more a waiting request counts than a running one when vLLM chooses a rank."""
 
 
 class Arrival(NamedTuple):
@@ -39,10 +37,9 @@ class StreamedResponse(ResponseStream):
     def __init__(self, writer: asyncio.StreamWriter, request: Request) -> None:
         super().__init__(writer)
         self._request = request
-        self._input_tokens = request.input_tokens  # a preemption changes it
 
     def finish(self) -> None:
-        prompt_words = int(self._input_tokens // TOKENS_PER_WORD)
+        prompt_words = int(self._request.input_tokens // TOKENS_PER_WORD)
         output_words = max(int(self._request.output_tokens // TOKENS_PER_WORD), 1)
         usage = {
             "prompt_tokens": prompt_words,
@@ -53,20 +50,6 @@ class StreamedResponse(ResponseStream):
         event = {"id": "chat", "object": "chat.completion.chunk", "model": MODEL, "choices": [], "usage": usage}
         self._write_chunk(f"data: {json.dumps(event)}\n\n".encode())
         super().finish()
-
-
-class WholeResponse(ResponseStream):
-    """A response that is not streamed, so that not even its headers are sent before the last token."""
-
-    def __init__(self, writer: asyncio.StreamWriter) -> None:
-        self._writer = writer
-
-    def send_first_token(self) -> None:
-        pass
-
-    def finish(self) -> None:
-        if not self._writer.is_closing():
-            write_response(self._writer, b'{"object": "chat.completion", "choices": [{"message": {"content": "abc"}}]}')
 
 
 class HttpServer(ApiServer):
@@ -80,7 +63,7 @@ class HttpServer(ApiServer):
     def __init__(
         self,
         on_request: Callable[[Arrival], None],
-        profile: ServerProfile = PROFILE,
+        profile: EngineProfile = ENGINE,
         speedup: float = 1.0,
         ranks: int = 1,
     ) -> None:
@@ -94,7 +77,7 @@ class HttpServer(ApiServer):
         """Return the least loaded rank, as vLLM does for a request that names none. Ties rotate."""
         count = len(self.engines)
         self._first_rank = (self._first_rank + 1) % count
-        loads = [engine.in_flight + (WAITING_WEIGHT - 1) * len(engine.queue) for engine in self.engines]
+        loads = [engine.load for engine in self.engines]
         return min(((self._first_rank + offset) % count for offset in range(count)), key=loads.__getitem__)
 
     def handle(self, head: bytes, body: bytes, writer: asyncio.StreamWriter) -> None:
@@ -123,13 +106,13 @@ class HttpServer(ApiServer):
         loads = [
             {
                 "dp_rank": rank,
-                "num_running_reqs": engine.in_flight - len(engine.queue),
-                "num_waiting_reqs": len(engine.queue),
-                "num_total_reqs": engine.in_flight,
-                "num_used_tokens": int(engine.kv_cache_used // TOKENS_PER_WORD),
+                "num_running_reqs": engine.gauges.running,
+                "num_waiting_reqs": engine.gauges.waiting,
+                "num_total_reqs": engine.gauges.running + engine.gauges.waiting,
+                "num_used_tokens": int(engine.gauges.kv_usage * engine.profile.kv_cache_tokens // TOKENS_PER_WORD),
                 "max_total_num_tokens": int(engine.profile.kv_cache_tokens // TOKENS_PER_WORD),
-                "token_usage": engine.kv_cache_used / engine.profile.kv_cache_tokens,
-                "max_running_requests": engine.profile.max_batch_size,
+                "token_usage": engine.gauges.kv_usage,
+                "max_running_requests": engine.profile.slots,
             }
             for rank, engine in enumerate(self.engines)
         ]

@@ -14,7 +14,6 @@ from bench.llm_routing import routers
 from bench.llm_routing.results import Outcome
 from bench.llm_routing.routers import ENVOY, PREVIOUS, SERVE, SMG, TRIMTAB, VLLM_ROUTER, Instance, Site
 from bench.llm_routing.workloads import Workload
-from lab.llm.profile import PROFILE
 from lab.llm.prompts import TOKENS_PER_WORD
 
 PEERS = (VLLM_ROUTER, SMG, ENVOY)
@@ -43,7 +42,7 @@ class Setting:
 
 def _program_scheduling_flags(site: Site, workload: Workload) -> list[str]:
     """Calibrate vllm-router's program scheduling with the servers' speed and cache size, in words and real time."""
-    (_, idle_step_seconds), (batch_size, full_step_seconds) = PROFILE.step_curve
+    engine = workload.engine
     seconds = {
         "metrics_interval_seconds": 1.0,
         "queue_timeout_seconds": 600.0,
@@ -56,17 +55,17 @@ def _program_scheduling_flags(site: Site, workload: Workload) -> list[str]:
         **{name: value / site.speedup for name, value in seconds.items()},
         "program_scheduling_enable_key": "auto",
         "global_queue": True,
-        "token_capacity_per_dp_rank": workload.kv_cache_tokens // TOKENS_PER_WORD,
+        "token_capacity_per_dp_rank": engine.kv_cache_tokens // TOKENS_PER_WORD,
         "prefill_cost_model": {
-            "intercept_seconds": idle_step_seconds / site.speedup,
-            "linear_seconds_per_1k_tokens": 1000 * TOKENS_PER_WORD * PROFILE.prefill_seconds_per_token / site.speedup,
+            "intercept_seconds": engine.overhead_seconds / site.speedup,
+            "linear_seconds_per_1k_tokens": 1000 * TOKENS_PER_WORD * engine.prefill_token_seconds / site.speedup,
             "quadratic_seconds_per_1k_tokens_squared": 0.0,
             "decode_throughput_alpha": 0.15,
         },
         "decode_throughput_model": {
-            "fixed_step_seconds": idle_step_seconds / site.speedup,
-            "batch_step_seconds_per_request": (full_step_seconds - idle_step_seconds) / batch_size / site.speedup,
-            "context_step_seconds_per_token": 0.0,
+            "fixed_step_seconds": engine.overhead_seconds / site.speedup,
+            "batch_step_seconds_per_request": engine.decode_token_seconds / site.speedup,
+            "context_step_seconds_per_token": TOKENS_PER_WORD * engine.context_token_seconds / site.speedup,
         },
     }
     return ["--enable-program-scheduling", f"--program-scheduling-config-json={json.dumps(config)}"]

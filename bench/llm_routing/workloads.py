@@ -12,7 +12,10 @@ from typing import NamedTuple
 
 from bench.llm_routing import traces
 from bench.llm_routing.traces import TraceRow
+from lab.llm.profile import ENGINE
 from lab.llm.prompts import BLOCK_TOKENS, chain_blocks
+from lab.sim.engine import Request
+from lab.sim.engine_profile import QWEN_32B, EngineProfile
 
 FLEET_SIZE = 8
 """The number of engines, whether they are servers or data-parallel ranks."""
@@ -28,6 +31,10 @@ SYSTEM_PROMPTS = 150
 HOT_SHARE = 0.6
 BACKGROUND_INPUT_TOKENS = 8000
 BACKGROUND_OUTPUT_TOKENS = 300
+REASONING_LONG_PROMPT_SHARE = 1 / 8
+BURST_FACTOR = 2.5
+BURST_START_SECONDS = 60.0
+BURST_SECONDS = 20.0
 
 
 class Turn(NamedTuple):
@@ -43,6 +50,10 @@ class Turn(NamedTuple):
     """Where that answer is; see `chat_body`."""
     session: str = ""
     """The best key that a client could give to a router that hashes a header."""
+
+    def to_request(self, at: float) -> Request:
+        """Return the request that reaches an engine at this time."""
+        return Request(at, self.input_tokens, self.output_tokens, self.blocks[: self.input_tokens // BLOCK_TOKENS])
 
 
 User = Iterator[Turn]
@@ -73,21 +84,23 @@ class Workload:
         generator: creates the users.
         load: the number of agents, or the requests per second.
         seconds: the simulated duration, including the warm-up.
-        kv_cache_tokens: the size of each engine's KV cache.
+        engine: the limits and step times of each engine.
         warm_up_share: the part of a run in which caches and contexts settle, and which is not measured.
         speeds: the relative speed of each server.
         ranks: the data-parallel ranks of each server.
+        direct_workers: the requests that a script keeps open on the first engine, without passing the router.
     """
 
     name: str
     generator: Callable[[Run], list[User]]
     load: float
     seconds: float
-    kv_cache_tokens: int = 500_000
+    engine: EngineProfile = ENGINE
     warm_up_share: float = 1 / 3
     speeds: tuple[float, ...] = (1.0,) * FLEET_SIZE
     ranks: int = 1
     background: Background | None = None
+    direct_workers: int = 0
 
     @property
     def has_agents(self) -> bool:
@@ -138,6 +151,19 @@ class Run:
 
         workers = range(background.workers if background else 0)
         return [work(worker, rng.uniform(0.5, 0.6) * self.workload.warm_up_seconds) for worker in workers]
+
+    def direct_users(self) -> list[User]:
+        """Generate the workers that bypass the router, if there are any."""
+
+        def work(name: str) -> User:
+            rng = random.Random(name)
+            for number in count():
+                pause_seconds = 0.0 if number else rng.uniform(0.0, self.workload.warm_up_seconds / 2)
+                yield _unrelated_turn(
+                    f"{name}/{number}", pause_seconds, BACKGROUND_INPUT_TOKENS, rng.randint(200, 1000)
+                )
+
+        return [work(f"{self.name}, direct {worker}") for worker in range(self.workload.direct_workers)]
 
 
 def generate_agents(run: Run) -> list[User]:
@@ -214,6 +240,47 @@ def generate_hot_prefix(run: Run) -> list[User]:
     return users
 
 
+def generate_reasoning(run: Run) -> list[User]:
+    """Generate answers of 2,500 tokens at the median. Most prompts are short, and a few are whole documents."""
+    rng = random.Random(run.name)
+    users = []
+    for at in _poisson_arrivals(run.workload, rng):
+        is_long = rng.random() < REASONING_LONG_PROMPT_SHARE
+        input_tokens = rng.randint(8000, 24_000) if is_long else rng.randint(100, 1200)
+        output_tokens = min(math.ceil(2500 * rng.lognormvariate(0.0, 1.0)), 20_000)
+        users.append(iter([_unrelated_turn(f"question-{at}", at, input_tokens, output_tokens)]))
+    return users
+
+
+def generate_short_requests(run: Run) -> list[User]:
+    """Generate unrelated requests of about 2,000 input and 300 output tokens."""
+    rng = random.Random(run.name)
+    return [
+        iter([_unrelated_turn(f"question-{at}", at, rng.randint(500, 3500), rng.randint(100, 500))])
+        for at in _poisson_arrivals(run.workload, rng)
+    ]
+
+
+def generate_burst(run: Run) -> list[User]:
+    """Generate long answers after system prompts that fit the caches only if each stays on one server, with a burst."""
+    rng = random.Random(run.name)
+    workload = run.workload
+    prompts = SYSTEM_PROMPTS * len(workload.speeds) // FLEET_SIZE
+    users = []
+    at = 0.0
+    while (at := at + rng.expovariate(BURST_FACTOR * workload.load)) < workload.seconds:
+        is_in_burst = 0 <= at - BURST_START_SECONDS < BURST_SECONDS
+        if is_in_burst or BURST_FACTOR * rng.random() < min(at / BURST_START_SECONDS, 1.0):
+            prompt = f"prompt-{rng.randrange(prompts)}"
+            users.append(_question(run, at, prefix=prompt, prefix_blocks=12, question_tokens=1200, output_tokens=1000))
+    return users
+
+
+def _unrelated_turn(session: str, pause_seconds: float, input_tokens: int, output_tokens: int) -> Turn:
+    blocks = chain_blocks(range(math.ceil(input_tokens / BLOCK_TOKENS)), session)
+    return Turn(pause_seconds, blocks, input_tokens, output_tokens, session=session)
+
+
 def _question(
     run: Run, at: float, *, prefix: str, prefix_blocks: int, question_tokens: int, output_tokens: int
 ) -> User:
@@ -287,8 +354,15 @@ def group_conversations(trace: Sequence[TraceRow]) -> list[list[TraceRow]]:
 _AGENTS = Workload("agents", generate_agents, load=50, seconds=900.0, warm_up_share=2 / 3)
 _CHATS = Workload("chats", generate_chats, load=1.5, seconds=900.0)
 _SYSTEM_PROMPTS = Workload(
-    "system-prompts", generate_system_prompts, load=14.0, seconds=240.0, kv_cache_tokens=307_000, warm_up_share=1 / 2
+    "system-prompts",
+    generate_system_prompts,
+    load=14.0,
+    seconds=240.0,
+    engine=replace(ENGINE, kv_cache_tokens=307_000),
+    warm_up_share=1 / 2,
 )
+CACHE_BOUND_FLEET = {"engine": QWEN_32B, "speeds": (1.0,) * 4}
+"""Servers whose KV caches fill up before their slots do."""
 _TWO_PODS = {"speeds": (1.0, 1.0), "ranks": 4}
 _FAST_HALF = replace(_CHATS, name="fast-half", load=1.2, seconds=450.0, speeds=(1.0,) * 4)
 
@@ -308,5 +382,8 @@ WORKLOADS = {
         replace(_SYSTEM_PROMPTS, name="flood", load=4.0, background=Background()),
         replace(_SYSTEM_PROMPTS, name="batch", load=4.0, background=Background(is_batch=True)),
         replace(_AGENTS, name="overload", load=85, seconds=1000.0, warm_up_share=0.6),
+        Workload("reasoning", generate_reasoning, load=1.5, seconds=900.0, **CACHE_BOUND_FLEET),
+        Workload("burst", generate_burst, load=6.0, seconds=450.0, warm_up_share=2 / 3, **CACHE_BOUND_FLEET),
+        Workload("direct", generate_short_requests, load=8.0, seconds=180.0, direct_workers=48, **CACHE_BOUND_FLEET),
     )
 }

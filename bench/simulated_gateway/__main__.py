@@ -1,6 +1,6 @@
 """Check that admission control refuses no load that the fleet can serve.
 
-The servers are H100-like engines (`lab/sim/step_engine.py`). The results do not depend on the machine.
+The servers are H100-like engines (`FAST_PREFILL` in `scenes.py`). The results do not depend on the machine.
 """
 
 from __future__ import annotations

@@ -17,9 +17,8 @@ from typing import Any
 
 from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths, Turn, User, Workload
 from bench.report import Report
-from bench.scaling.profiles import LLAMA_8B
 from bench.simulated_gateway.fleets import Fleet, Result, Sender
-from lab.llm.profile import PROFILE
+from lab.llm.profile import ENGINE
 from lab.llm.prompts import BLOCK_TOKENS, chain_blocks
 
 FLOOD = Sender("background", retries=True)
@@ -34,11 +33,19 @@ BACKGROUNDS = {
 TWO_SERVERS = replace(WORKLOADS["flood"], seconds=600.0, warm_up_share=1 / 6, speeds=(1.0, 1.0), load=0.5)
 TWO_SERVER_VARIANTS = {
     "streams": {},
-    "ITL of 50 ms": {"profile": replace(PROFILE, itl_slo_seconds=0.05)},
+    "ITL of 50 ms": {"itl_slo_seconds": 0.05},
     "no streams": {"is_streaming": False},
 }
-COMPUTE_BOUND = replace(PROFILE, step_curve=LLAMA_8B, max_batch_size=256, prefill_seconds_per_token=40e-6)
-"""A server that misses the ITL target with half of its batch slots in use."""
+COMPUTE_BOUND = replace(
+    ENGINE,
+    overhead_seconds=0.0,
+    weights_seconds=0.0065,
+    decode_token_seconds=740e-6,
+    prefill_token_seconds=40e-6,
+    slots=256,
+    kv_cache_tokens=TWO_SERVERS.engine.kv_cache_tokens,
+)
+"""A server that misses the ITL target with half of its batch slots in use; fitted to `LLAMA_8B` of bench/scaling."""
 LOADS_ON_FOUR = {"chats": (0.6, 2.0), "system-prompts": (4.0, 8.0), "agents": (20, 42)}
 """For each workload, a load that four servers can take, and one that they cannot."""
 
@@ -156,7 +163,11 @@ def compare_compute_bound(report: Report, play: Play) -> None:
 
 
 def compare_slow_decoding(report: Report, play: Play) -> None:
-    profile = replace(COMPUTE_BOUND, step_curve=tuple((size, 2 * seconds) for size, seconds in LLAMA_8B))
+    profile = replace(
+        COMPUTE_BOUND,
+        weights_seconds=2 * COMPUTE_BOUND.weights_seconds,
+        decode_token_seconds=2 * COMPUTE_BOUND.decode_token_seconds,
+    )
     for output_tokens, gateways in product((300, 1500), (1, 3)):
         result = play(
             TWO_SERVERS, (600, 200, output_tokens, 50.0), FLOOD, gateways=gateways, tenants=2, profile=profile

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 from bisect import bisect
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
+from itertools import pairwise
 from math import inf
 from random import Random
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
+from bench.llm_routing.results import STALL_SECONDS
 from bench.llm_routing.workloads import Run, Turn, User
+from bench.simulated_gateway.engines import TimedEngine, read_server
 from bench.simulated_gateway.gateways import Gateways, Timeline
 from lab.llm.profile import PROFILE
 from lab.llm.prompts import BLOCK_TOKENS
-from lab.sim.profile import ServerProfile
-from lab.sim.server import Request as EngineRequest
-from lab.sim.server import Server
+from lab.sim.engine import Request as EngineRequest
+from lab.sim.engine_profile import EngineProfile
 from trimtab.balancer.prefix_router import BYTES_PER_TOKEN
 from trimtab.balancer.prompt import BLOCK_ENDS, Prompt
 from trimtab.contract import Admission
@@ -25,9 +27,7 @@ from trimtab_gateway.pool.membership import Member
 from trimtab_gateway.request.headers import Request
 
 DRAIN_SECONDS = 120.0
-"""How long the requests that were sent during a run may take to end."""
-PROGRESS_POLL_SECONDS = 0.2
-"""How often a timed stream's tokens are counted, since the engine has no event for each."""
+"""How long the requests that were sent during a run may take to reach a server. Their answers may take longer."""
 CLIENT_RETRIES = 2
 """A session fails when a later turn is refused more often than this, as with OpenAI's client."""
 
@@ -40,6 +40,18 @@ class Sender(NamedTuple):
     is_streaming: bool = True
     retries: bool = False
     tenants: int = 1
+    is_direct: bool = False
+
+
+class Peer(Protocol):
+    """Another router in place of the gateways. It refuses nothing, and knows each request by a key."""
+
+    def choose(self, key: str, turn: Turn) -> str:
+        """Return a server's address."""
+
+    def on_first_token(self, key: str) -> None: ...
+
+    def on_finish(self, key: str) -> None: ...
 
 
 class Result(NamedTuple):
@@ -48,12 +60,20 @@ class Result(NamedTuple):
     Attributes:
         within_deadline: those that ended within the TTFT target plus one ITL target for each token. A client that does
             not stream sees nothing else.
+        refused: those that were refused at least once.
+        stalled: the share of the finished answers that paused for over `STALL_SECONDS`.
+        longest_idle_seconds: the longest time in which some server got none of them.
     """
 
     goodput_rps: float
     within_slo: float
     within_deadline: float
     failed_sessions: int
+    refused: float
+    hit_rate: float
+    stalled: float
+    longest_pause_seconds: float
+    longest_idle_seconds: float
     background_rps: float
     tokens_per_second: float
 
@@ -67,6 +87,8 @@ class _Call:
     sender: Sender
     sent_at: float
     refusals: int = 0
+    address: str = ""
+    request: EngineRequest | None = None
     ended_at: float = inf
     is_within_slo: bool = False
     is_within_deadline: bool = False
@@ -102,39 +124,23 @@ class _Attempt:
         self._assignment = assignment
         has_permit = self._waiter.permit is not None
         self._is_reported = self._request.is_streaming and (has_permit or assignment.wants_speed_sample())
-        self._fleet.submit(self, self._call.turn, assignment.address, assignment.rank)
+        reported_tokens = REPORTED_EVENTS if self._request.is_streaming and self._waiter.progress is not None else ()
+        self._fleet.submit(self._call, assignment.address, self._on_tokens, assignment.rank, reported_tokens)
 
-    def on_first_token(self) -> None:
-        if self._is_reported:
+    def _on_tokens(self, tokens: int) -> None:
+        queue = self._service.hold_queue
+        is_streaming = self._request.is_streaming
+        if tokens == 1 and self._is_reported:
             self._assignment.on_first_token()
-            self._service.hold_queue.on_first_token(self._waiter)
-
-    def report_progress(self, engine: Server, request: EngineRequest, reported: int = 1) -> None:
-        """Poll a timed stream's tokens, and report them as Envoy does."""
-        due = next((events for events in REPORTED_EVENTS if events > reported), None)
-        if due is None or request.finished_at or self._waiter.progress is None or not self._request.is_streaming:
-            return
-        timeline = self._fleet.timeline
-        if (tokens := engine.tokens_of(request, timeline.monotonic())) >= due:
-            self._service.hold_queue.on_tokens(self._waiter, tokens)
-            reported = tokens
-        timeline.call_later(PROGRESS_POLL_SECONDS, partial(self.report_progress, engine, request, reported))
-
-    def on_finish(self, request: EngineRequest) -> None:
-        if not self._request.is_streaming:
-            self._service.hold_queue.on_tokens(self._waiter, self._call.turn.output_tokens)
-        self._assignment.status = 200
-        self._assignment.finish()
-        self._service.hold_queue.leave(self._waiter, succeeded=True)
-        call = self._call
-        profile = self._fleet.profile
-        itl_seconds = (request.finished_at - request.first_token_at) / request.output_tokens
-        meets_ttft = request.first_token_at - call.sent_at <= profile.ttft_slo_seconds
-        call.is_within_slo = meets_ttft and itl_seconds <= profile.itl_slo_seconds
-        deadline = call.sent_at + profile.ttft_slo_seconds + request.output_tokens * profile.itl_slo_seconds
-        call.is_within_deadline = request.finished_at <= deadline
-        call.ended_at = request.finished_at
-        self._fleet.schedule(call.user, call.sender)
+            queue.on_first_token(self._waiter)
+        if is_streaming and tokens in REPORTED_EVENTS:
+            queue.on_tokens(self._waiter, tokens)
+        if tokens == self._call.turn.output_tokens:
+            if not is_streaming:
+                queue.on_tokens(self._waiter, tokens)
+            self._assignment.status = 200
+            self._assignment.finish()
+            queue.leave(self._waiter, succeeded=True)
 
 
 class Fleet:
@@ -145,6 +151,11 @@ class Fleet:
         is_streaming: whether the measured requests are streamed.
         announces_ranks: whether the gateways know the servers' ranks.
         redis_fails_at: the time from which the gateways share nothing.
+        has_readings: whether the servers report their load.
+        profile: replaces the workload's engine.
+
+    Attributes:
+        peer: if set, it routes the requests instead of the gateways.
     """
 
     def __init__(
@@ -157,28 +168,31 @@ class Fleet:
         is_streaming: bool = True,
         announces_ranks: bool = True,
         redis_fails_at: float = inf,
-        profile: ServerProfile = PROFILE,
-        engine_type: type[Server] = Server,
+        has_readings: bool = True,
+        profile: EngineProfile | None = None,
+        ttft_slo_seconds: float = PROFILE.ttft_slo_seconds,
+        itl_slo_seconds: float = PROFILE.itl_slo_seconds,
     ) -> None:
         self._run = run
         self._calls: list[_Call] = []
-        self._attempts: dict[int, _Attempt] = {}
-        self._wake_at: dict[Server, float] = {}
+        self._has_readings = has_readings
+        self._ttft_slo_seconds = ttft_slo_seconds
+        self._itl_slo_seconds = itl_slo_seconds
+        self.peer: Peer | None = None
         self.timeline = Timeline()
         self.random = Random(run.name)
         self.tenant_random = Random(f"tenants of {run.name}")
         self._main = Sender(is_streaming=is_streaming, retries=run.workload.has_agents, tenants=tenants)
         workload = run.workload
-        self.profile = profile = replace(profile, kv_cache_tokens=workload.kv_cache_tokens)
-        callbacks = {"on_first_token": self._on_first_token, "on_finish": self._on_finish}
+        profile = profile or workload.engine
         self.engines = {
-            f"127.0.0.{number}:80": [engine_type(profile, speed=speed, **callbacks) for _ in range(workload.ranks)]
+            f"127.0.0.{number}:80": [TimedEngine(profile, self.timeline, speed) for _ in range(workload.ranks)]
             for number, speed in enumerate(workload.speeds, 1)
         }
         engines = workload.ranks if announces_ranks else None
-        cache_tokens = workload.ranks * workload.kv_cache_tokens
+        cache_tokens = workload.ranks * profile.kv_cache_tokens
         members = [Member(f"http://{name}", cache_tokens=cache_tokens, engines=engines) for name in self.engines]
-        rules = Admission(profile.ttft_slo_seconds, inter_token_seconds=profile.itl_slo_seconds)
+        rules = Admission(ttft_slo_seconds, inter_token_seconds=itl_slo_seconds)
         self.gateways = Gateways(self.timeline, members, rules if has_admission else None, gateways, run.seed)
         self.gateways.redis_fails_at = redis_fails_at
 
@@ -192,58 +206,105 @@ class Fleet:
             self.schedule(user, main)
         for user in self._run.background_users() if background is None else background:
             self.schedule(user, background_sender or default_sender)
+        for user in self._run.direct_users():
+            self.schedule(user, Sender(is_direct=True))
+        drained_at = workload.seconds + DRAIN_SECONDS
+        if self._has_readings and self.peer is None:
+            self.gateways.poll_servers(partial(read_server, self.engines), until=drained_at)
         self.gateways.share_state(until=workload.seconds)
-        self.timeline.run(until=workload.seconds + DRAIN_SECONDS)
+        self.timeline.run(until=drained_at)
+        while any(call.request and call.ended_at == inf for call in self._calls if call.sender is main):
+            drained_at += DRAIN_SECONDS
+            self.timeline.run(until=drained_at)
+        return self._summarize()
+
+    def _summarize(self) -> Result:
+        workload = self._run.workload
+        main = self._main
         seconds = workload.seconds - workload.warm_up_seconds
         measured = [call for call in self._calls if call.sender is main and call.sent_at >= workload.warm_up_seconds]
         ended = [call for call in self._calls if workload.warm_up_seconds <= call.ended_at <= workload.seconds]
+        served = [call.request for call in measured if call.ended_at < inf]
+        pauses = [request.longest_pause_seconds for request in served]
         good = sum(call.is_within_slo for call in measured)
         return Result(
             goodput_rps=good / seconds,
             within_slo=good / len(measured),
             within_deadline=sum(call.is_within_deadline for call in measured) / len(measured),
             failed_sessions=sum(call.turn.is_later_turn and call.refusals > CLIENT_RETRIES for call in measured),
+            refused=sum(call.refusals > 0 for call in measured) / len(measured),
+            hit_rate=sum(each.cached_tokens for each in served) / max(sum(each.input_tokens for each in served), 1),
+            stalled=sum(pause > STALL_SECONDS for pause in pauses) / max(len(pauses), 1),
+            longest_pause_seconds=max(pauses, default=0.0),
+            longest_idle_seconds=max(self._longest_idle_seconds(address, measured) for address in self.engines),
             background_rps=sum(call.sender is not main for call in ended) / seconds,
             tokens_per_second=sum(call.turn.input_tokens + call.turn.output_tokens for call in ended) / seconds,
         )
+
+    def _longest_idle_seconds(self, address: str, calls: Sequence[_Call]) -> float:
+        workload = self._run.workload
+        arrivals = sorted(min(call.request.at, workload.seconds) for call in calls if call.address == address)
+        return max(end - start for start, end in pairwise((workload.warm_up_seconds, *arrivals, workload.seconds)))
 
     def schedule(self, user: User, sender: Sender) -> None:
         """Have a user's next turn sent after its pause."""
         turn = next(user, None)
         if turn is not None and (at := self.timeline.monotonic() + turn.pause_seconds) < self._run.workload.seconds:
             self._calls.append(_Call(turn, user, sender, at))
-            self.timeline.call_later(turn.pause_seconds, partial(_Attempt, self, self._calls[-1]))
+            self.timeline.call_later(turn.pause_seconds, partial(self._send, self._calls[-1]))
 
-    def submit(self, attempt: _Attempt, turn: Turn, address: str, rank: int | None) -> None:
+    def submit(
+        self,
+        call: _Call,
+        address: str,
+        on_tokens: Callable[[int], None],
+        rank: int | None = None,
+        reported_tokens: Sequence[int] = (),
+    ) -> None:
         """Give a request to a rank, or else to the least loaded one, as vLLM does."""
+
+        def report(tokens: int) -> None:
+            on_tokens(tokens)
+            if tokens == call.turn.output_tokens:
+                self._finish(call)
+
         engines = self.engines[address]
         shuffled = self.random.sample(engines, len(engines))
-        engine = min(shuffled, key=lambda each: each.in_flight + 3 * len(each.queue)) if rank is None else engines[rank]
-        now = self.timeline.monotonic()
-        blocks = turn.blocks[: turn.input_tokens // BLOCK_TOKENS]
-        request = EngineRequest(now, turn.input_tokens, turn.output_tokens, turn.output_tokens, blocks=blocks)
-        self._attempts[id(request)] = attempt
-        engine.advance_to(now)
-        engine.submit(request)
-        attempt.report_progress(engine, request)
-        self._set_timer(engine)
+        engine = min(shuffled, key=lambda each: each.load) if rank is None else engines[rank]
+        call.address = address
+        call.request = call.turn.to_request(self.timeline.monotonic())
+        call.request.on_tokens = report
+        call.request.reported_tokens = reported_tokens
+        engine.submit(call.request)
 
-    def _set_timer(self, engine: Server) -> None:
-        self._wake_at[engine] = at = engine.predict_next_event()
-        if at < inf:
-            seconds = max(at - self.timeline.monotonic(), 1e-9)
-            self.timeline.call_later(seconds, partial(self._advance, engine, at))
+    def _send(self, call: _Call) -> None:
+        if call.sender.is_direct:
+            self.submit(call, next(iter(self.engines)), lambda _: None, rank=0)
+        elif self.peer is not None:
+            self._send_through_peer(call, self.peer)
+        else:
+            _Attempt(self, call)
 
-    def _advance(self, engine: Server, scheduled_at: float) -> None:
-        if scheduled_at == self._wake_at[engine]:
-            engine.advance_to(self.timeline.monotonic())
-            self._set_timer(engine)
+    def _send_through_peer(self, call: _Call, peer: Peer) -> None:
+        key = str(id(call))
 
-    def _on_first_token(self, request: EngineRequest) -> None:
-        self.timeline.call_later(0.0, self._attempts[id(request)].on_first_token)
+        def on_tokens(tokens: int) -> None:
+            if tokens == 1:
+                peer.on_first_token(key)
+            if tokens == call.turn.output_tokens:
+                peer.on_finish(key)
 
-    def _on_finish(self, request: EngineRequest) -> None:
-        self.timeline.call_later(0.0, partial(self._attempts.pop(id(request)).on_finish, request))
+        self.submit(call, peer.choose(key, call.turn), on_tokens)
+
+    def _finish(self, call: _Call) -> None:
+        request = call.request
+        itl_seconds = (request.finished_at - request.first_token_at) / request.output_tokens
+        meets_ttft = request.first_token_at - call.sent_at <= self._ttft_slo_seconds
+        call.is_within_slo = meets_ttft and itl_seconds <= self._itl_slo_seconds
+        deadline = call.sent_at + self._ttft_slo_seconds + request.output_tokens * self._itl_slo_seconds
+        call.is_within_deadline = request.finished_at <= deadline
+        call.ended_at = request.finished_at
+        self.schedule(call.user, call.sender)
 
 
 def _prompt_of(turn: Turn) -> Prompt:

@@ -97,6 +97,7 @@ class Gateways:
         timeline = self._timeline
         read_at: dict[Server, float] = {}
         in_progress: set[Server] = set()
+        used_at = dict.fromkeys(self.services, -inf)
 
         def deliver(server: Server, reading: Reading | None) -> None:
             in_progress.remove(server)
@@ -105,8 +106,13 @@ class Gateways:
 
         def tick(service: Service) -> None:
             now = timeline.monotonic()
+            if any(engine.state.models_in_flight for engine in service.pool.engines):
+                used_at[service] = now
+            if is_used := poll_schedule.is_in_use(service.pool, used_at[service], now):
+                service.pool.refresh(now)
             for server in service.pool.servers:
-                if server not in in_progress and poll_schedule.is_due(server, read_at.get(server, -inf), now):
+                is_due = server not in read_at or (is_used and poll_schedule.is_due(server, read_at[server], now))
+                if is_due and server not in in_progress:
                     read_at[server] = now
                     in_progress.add(server)
                     timeline.call_later(delay_seconds, partial(deliver, server, read(server.address)))

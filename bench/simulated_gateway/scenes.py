@@ -2,9 +2,21 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
-from lab.sim.step_engine import StepProfile
+from lab.sim.engine_profile import EngineProfile
+
+FAST_PREFILL = EngineProfile(
+    overhead_seconds=0.001,
+    weights_seconds=0.006,
+    decode_token_seconds=25e-6,
+    prefill_token_seconds=25e-6,
+    context_token_seconds=44e-9,
+    slots=8192,
+    kv_cache_tokens=10**9,
+    plans_ahead=True,
+)
+"""Estimates for an 8B model in BF16 on an H100. Slots and cache are out of reach, so that only compute limits it."""
 
 
 @dataclass(frozen=True)
@@ -50,7 +62,7 @@ class Scene:
     servers: int = 2
     ranks: int = 1
     gateways: int = 1
-    profile: StepProfile = field(default_factory=StepProfile)
+    profile: EngineProfile = FAST_PREFILL
     ttft_slo_seconds: float = 2.0
     itl_slo_seconds: float | None = 0.1
     warm_up_seconds: float = 0.0

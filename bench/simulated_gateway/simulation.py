@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from math import inf
 from random import Random
 from typing import NamedTuple
 
+from bench.simulated_gateway.engines import TimedEngine, read_server
 from bench.simulated_gateway.gateways import Gateways, Timeline
 from bench.simulated_gateway.scenes import Scene, Traffic
-from lab.sim.step_engine import Sequence, StepEngine
+from lab.sim.engine import Request as EngineRequest
 from trimtab.balancer.prompt import Prompt
 from trimtab.contract import Admission
 from trimtab_gateway.envoy.token_counts import REPORTED_EVENTS
@@ -70,8 +72,10 @@ class Call:
 
     def _reach_engine(self) -> None:
         engine = min(self._simulation.engines[self._assignment.address], key=lambda engine: engine.load)
-        reported = frozenset({1, self._shown_token, self._output_tokens, *self._reported_events})
-        engine.submit(Sequence(self._input_tokens, self._output_tokens, self._on_token, reported))
+        request = EngineRequest(self._simulation.timeline.monotonic(), self._input_tokens, self._output_tokens)
+        request.on_tokens = self._on_token
+        request.reported_tokens = (self._shown_token, *self._reported_events)
+        engine.submit(request)
 
     def _on_token(self, number: int) -> None:
         scene = self._simulation.scene
@@ -102,9 +106,7 @@ class Simulation:
         self.scene = scene
         self.timeline = Timeline()
         self.engines = {
-            f"127.0.0.{number + 1}:80": [
-                StepEngine(scene.profile, self.timeline.call_later) for _ in range(scene.ranks)
-            ]
+            f"127.0.0.{number + 1}:80": [TimedEngine(scene.profile, self.timeline) for _ in range(scene.ranks)]
             for number in range(scene.servers)
         }
         rules = Admission(scene.ttft_slo_seconds, inter_token_seconds=scene.itl_slo_seconds) if has_admission else None
@@ -119,6 +121,7 @@ class Simulation:
         if scene.background is not None:
             self._schedule(scene.background, Random(f"{self._seed} background"))
         self.gateways.share_state(until=scene.seconds)
+        self.gateways.poll_servers(partial(read_server, self.engines), until=scene.seconds)
         self.timeline.run()
         measured = [call for call in calls if call.arrives_at >= scene.warm_up_seconds]
         good = sum(call.is_within_slo for call in measured)

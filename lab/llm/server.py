@@ -14,10 +14,10 @@ from dataclasses import dataclass, replace
 from http import HTTPStatus
 from math import inf
 
-from lab.llm.api import CHAT_PATH, ApiServer, ResponseStream, write_response
-from lab.llm.profile import PROFILE
+from lab.llm.api import CHAT_PATH, ApiServer, ResponseStream, WholeResponse, write_response
+from lab.llm.profile import ENGINE
 from lab.llm.prompts import BLOCK_BYTES, BLOCK_WORDS, MODEL, WORD_BYTES, chain_blocks
-from lab.sim.server import Request
+from lab.sim.engine import Request
 
 DEFAULT_OUTPUT_TOKENS = 16
 MIN_TIMER_SECONDS = 0.001
@@ -37,8 +37,10 @@ class RealTimeServer(ApiServer):
     """A simulated server whose engine follows the real clock."""
 
     def __init__(self) -> None:
-        super().__init__(replace(PROFILE, cache_block_tokens=BLOCK_WORDS))
+        super().__init__(replace(ENGINE, block_tokens=BLOCK_WORDS))
         self._timer: asyncio.TimerHandle | None = None
+        self._is_failing = False
+        self.advance = self._advance
 
     def respond(self, path: str, body: bytes, writer: asyncio.StreamWriter) -> None:
         """Answer a request at the current time."""
@@ -56,23 +58,25 @@ class RealTimeServer(ApiServer):
 
     def _complete_chat(self, body: bytes, writer: asyncio.StreamWriter) -> None:
         request = parse_chat_request(body, self.engine.at)
-        if self.engine.failing:
-            self.engine.submit(request)  # counts the rejection
+        if self._is_failing:
+            self.rejected += 1
             _write_error(writer, HTTPStatus.SERVICE_UNAVAILABLE, "the engine has failed")
-        else:
+        elif json.loads(body).get("stream"):
             self.generate(request, ResponseStream(writer))
+        else:
+            self.generate(request, WholeResponse(writer, request.output_tokens))
 
     def _apply_control(self, body: bytes, writer: asyncio.StreamWriter) -> None:
         engine = self.engine
         match json.loads(body or b"{}"):
             case {"failing": bool(failing)}:
-                engine.failing = failing
+                self._is_failing = failing
             case changes if changes != {}:
                 raise ValueError('expected {"failing": true} or {"failing": false}')
         state = {
-            "failing": engine.failing,
+            "failing": self._is_failing,
             "in_flight": engine.in_flight,
-            "queued": len(engine.queue),
+            "queued": engine.queued,
             "prompt_tokens": engine.cache_query_tokens,
             "cached_tokens": engine.cache_hit_tokens,
         }
@@ -89,16 +93,16 @@ class RealTimeServer(ApiServer):
 
 
 def parse_chat_request(body: bytes, at: float) -> Request:
-    """Convert the body of a streaming chat request to a request for the engine.
+    """Convert the body of a chat request to a request for the engine.
 
     Raises:
         ValueError: the body is not such a request.
     """
     match json.loads(body):
-        case {"messages": [_, *_] as messages, "stream": True, **options}:
+        case {"messages": [_, *_] as messages, **options}:
             output_tokens = options.get("max_tokens", DEFAULT_OUTPUT_TOKENS)
         case _:
-            raise ValueError('this simulated server needs "messages" and "stream": true')
+            raise ValueError('this simulated server needs "messages"')
     if not isinstance(output_tokens, int) or output_tokens < 1:
         raise ValueError("max_tokens must be a positive integer")
     if not all(isinstance(message, dict) for message in messages):
@@ -106,7 +110,7 @@ def parse_chat_request(body: bytes, at: float) -> Request:
     text = "".join(str(message.get("content", "")) for message in messages)
     block_ends = range(BLOCK_BYTES, len(text) + 1, BLOCK_BYTES)
     blocks = chain_blocks((text[end - BLOCK_BYTES : end] for end in block_ends), MODEL)
-    return Request(at, max(len(text) // WORD_BYTES, 1), output_tokens, output_tokens, blocks=blocks)
+    return Request(at, max(len(text) // WORD_BYTES, 1), output_tokens, blocks=blocks)
 
 
 def _write_error(writer: asyncio.StreamWriter, status: HTTPStatus, message: str) -> None:

@@ -1,1 +1,1 @@
-"""The simulated model server that benchmarks and tests share."""
+"""Simulated model servers: `engine` for routing, and the coarser `server` for autoscaling."""

@@ -22,6 +22,11 @@ class PrefixCache:
         self._pin_counts: dict[int, int] = {}
         self._evictable: OrderedDict[int, None] = OrderedDict()
 
+    @property
+    def total_pinned_tokens(self) -> int:
+        """The size of all blocks that running requests hold."""
+        return self.block_tokens * len(self._pin_counts)
+
     def cached_tokens(self, blocks: Sequence[int]) -> int:
         """Return the length of the prompt's prefix that needs no prefill."""
         cached = takewhile(lambda block: block in self._pin_counts or block in self._evictable, blocks)
@@ -45,7 +50,9 @@ class PrefixCache:
                 del self._pin_counts[block]
                 self._evictable[block] = None
 
-    def evict_to_fit(self, free_tokens: float) -> None:
-        """Evict unpinned blocks until the rest fit into the space that running requests leave free."""
+    def evict_to_fit(self, free_tokens: float) -> list[int]:
+        """Evict unpinned blocks until the rest fit into the space that running requests leave free, and return them."""
+        evicted = []
         while self._evictable and len(self._evictable) * self.block_tokens > free_tokens:
-            self._evictable.popitem(last=False)
+            evicted.append(self._evictable.popitem(last=False)[0])
+        return evicted

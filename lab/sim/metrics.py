@@ -44,6 +44,7 @@ class ServerMetrics:
         prompt_tokens: input tokens of the requests that have started.
         prefill_tokens: those of them that were not cached.
         busy_seconds: time with at least one running request.
+        itl_count: the intervals between tokens; None if there is one for each generated token.
     """
 
     at: float
@@ -61,6 +62,7 @@ class ServerMetrics:
     prompt_tokens: float = 0.0
     prefill_tokens: float = 0.0
     busy_seconds: float = 0.0
+    itl_count: int | None = None
 
 
 def format_vllm_metrics(metrics: ServerMetrics, labels: str, speedup: float = 1.0) -> Iterator[tuple[str, str]]:
@@ -68,12 +70,13 @@ def format_vllm_metrics(metrics: ServerMetrics, labels: str, speedup: float = 1.
 
     Durations are divided by `speedup`, for a simulation that runs that many times faster than its observer's clock.
     """
+    itl_count = metrics.generated_tokens if metrics.itl_count is None else metrics.itl_count
     for name, value in (
         ("vllm:num_requests_running", metrics.running),
         ("vllm:num_requests_waiting", metrics.waiting),
         ("vllm:generation_tokens_total", metrics.generated_tokens),
         ("vllm:inter_token_latency_seconds_sum", metrics.itl_seconds_sum / speedup),
-        ("vllm:inter_token_latency_seconds_count", metrics.generated_tokens),
+        ("vllm:inter_token_latency_seconds_count", itl_count),
         ("vllm:e2e_request_latency_seconds_count", metrics.finished),
         ("vllm:e2e_request_latency_seconds_sum", metrics.latency_seconds_sum / speedup),
     ):

@@ -39,7 +39,7 @@ def test_server_finds_a_repeated_prompt_in_its_cache(fleet, session):
 
 
 @pytest.mark.parametrize(
-    "body", ["no json", json.dumps({**CHAT, "stream": False}), json.dumps({**CHAT, "max_tokens": 0})]
+    "body", ["no json", json.dumps({**CHAT, "messages": []}), json.dumps({**CHAT, "max_tokens": 0})]
 )
 def test_server_answers_an_unsupported_request_with_400(fleet, session, body):
     response = session.post(fleet.start("only").endpoint + CHAT_PATH, data=body, timeout=10)

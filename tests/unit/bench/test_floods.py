@@ -8,10 +8,11 @@ from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths
 from bench.simulated_gateway.comparisons import BATCH, COMPUTE_BOUND, FLOOD, TWO_SERVERS, workers
 from bench.simulated_gateway.fleets import Fleet
 from bench.simulated_gateway.regressions import play_as_flood, play_scene
-from bench.simulated_gateway.scenes import Scene, after_burst, steady
-from lab.sim.step_engine import StepProfile
+from bench.simulated_gateway.scenes import FAST_PREFILL, Scene, after_burst, steady
 
-LARGE_MODEL = StepProfile(weights_seconds=0.02, token_seconds=160e-6, max_step_tokens=2048)
+LARGE_MODEL = replace(
+    FAST_PREFILL, weights_seconds=0.02, decode_token_seconds=160e-6, prefill_token_seconds=160e-6, max_step_tokens=2048
+)
 
 
 def test_a_tenant_stops_yielding_once_its_load_fits_the_fleet_again():

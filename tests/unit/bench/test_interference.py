@@ -8,9 +8,8 @@ from bench.llm_routing.workloads import Run, TracePaths
 from bench.simulated_gateway.comparisons import BATCH, COMPUTE_BOUND, FLOOD, TWO_SERVER_VARIANTS, TWO_SERVERS, workers
 from bench.simulated_gateway.fleets import Fleet
 from bench.simulated_gateway.regressions import UNSTREAMED_FLOOD
-from bench.simulated_gateway.scenes import SCENES, Scene, Traffic, steady
+from bench.simulated_gateway.scenes import FAST_PREFILL, SCENES, Scene, Traffic, steady
 from bench.simulated_gateway.simulation import Simulation
-from lab.sim.step_engine import StepProfile
 from trimtab_gateway.dashboard.data import _describe_yielding
 
 
@@ -53,7 +52,7 @@ def test_a_tenant_near_the_capacity_is_not_refused_while_responses_are_fast():
 @pytest.mark.parametrize("is_streaming", [True, False], ids=["streams", "no streams"])
 def test_servers_that_are_too_slow_for_the_itl_target_do_not_keep_a_tenant_yielding(is_streaming):
     busy, rare = (steady(rate, 200, tenant=f"{rate}", is_streaming=is_streaming) for rate in (3, 0.5))
-    scene = Scene(busy, rare, profile=StepProfile(weights_seconds=0.15), warm_up_seconds=60)
+    scene = Scene(busy, rare, profile=replace(FAST_PREFILL, weights_seconds=0.15), warm_up_seconds=60)
     assert Simulation(scene, 1, has_admission=True).play().refused == 0
 
 

@@ -23,7 +23,7 @@ from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths, Turn, group_
 from lab.connections import ResponseHead
 from lab.llm.prompts import BLOCK_BYTES, BLOCK_TOKENS, BLOCK_WORDS, chain_blocks, chat_body, tokenize
 from lab.process import LabError
-from lab.sim.server import Request
+from lab.sim.engine import Request
 
 SYNTHETIC = TracePaths()
 
@@ -33,7 +33,9 @@ def first_turns(name, seed=1, paths=SYNTHETIC):
     return [turn for user in Run(workload, seed, paths).users() for turn in islice(user, 2)]
 
 
-@pytest.mark.parametrize("name", ["agents", "chats", "system-prompts", "unshared", "hot"])
+@pytest.mark.parametrize(
+    "name", ["agents", "chats", "system-prompts", "unshared", "hot", "reasoning", "burst", "direct"]
+)
 def test_a_seed_determines_the_traffic_and_another_seed_changes_it(name):
     turns, other = first_turns(name), first_turns(name, seed=2)
     assert turns == first_turns(name)
@@ -101,7 +103,7 @@ def test_a_server_obeys_the_rank_header_and_otherwise_takes_its_least_loaded_ran
         server.handle(b"POST /v1/chat/completions HTTP/1.1\r\n" + header + b"\r\n", b'{"seed": 7}', None)
     assert [arrival.rank for arrival in arrivals] == [2, None]
     for rank in (0, 2):
-        server.engines[rank].submit(Request(0.0, 100, 10, 10))
+        server.engines[rank].submit(Request(0.0, 100, 10))
     assert {server.choose_rank() for _ in range(3)} == {1}
 
 

@@ -1,0 +1,43 @@
+"""Routing on servers whose KV caches can fill up, through the gateway's code in virtual time."""
+
+from dataclasses import replace
+
+import pytest
+
+from bench.llm_routing.workloads import CACHE_BOUND_FLEET, WORKLOADS, Run, TracePaths
+from bench.simulated_gateway import peers
+
+
+def play(name, router="trimtab", seed=1, **changes):
+    return peers.play(Run(replace(WORKLOADS[name], **CACHE_BOUND_FLEET | changes), seed, TracePaths()), router)
+
+
+def test_long_answers_stall_only_without_readings():
+    result = play("reasoning")
+    assert result.stalled <= 0.025 < play("reasoning", "trimtab-no-readings").stalled
+    assert result.within_slo >= 0.97
+
+
+def test_a_server_that_is_full_of_direct_traffic_is_avoided_only_with_readings():
+    scene = {"seconds": 90.0, "speeds": (1.0,) * 3}
+    assert play("direct", **scene).within_slo >= 0.98 > play("direct", "trimtab-no-readings", **scene).within_slo
+
+
+@pytest.mark.parametrize("router", ["trimtab", "trimtab-slo"])
+def test_prefixes_stay_cached_and_requests_are_served_after_a_burst(router):
+    result = play("burst", router, seconds=360.0)
+    assert result.within_slo >= 0.95
+    assert result.hit_rate >= 0.8  # system prompts are 84 % of the input
+
+
+def test_no_identical_server_is_left_idle_by_agents_near_the_capacity():
+    result = play("agents", load=22, warm_up_share=1 / 3)
+    assert result.longest_idle_seconds <= 120
+    assert result.within_slo >= 0.83
+
+
+def test_the_comparison_has_a_row_for_each_router(capsys):
+    flags = ["--workloads=direct", "--seeds=1", "--load-factor=0.1", "--routers", "trimtab", "least-request"]
+    peers.main(flags)
+    rows = [line.split() for line in capsys.readouterr().out.splitlines() if line.startswith("direct")]
+    assert [row[1] for row in rows] == ["trimtab", "least-request"]
