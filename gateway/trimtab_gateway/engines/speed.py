@@ -20,8 +20,12 @@ MIN_SAMPLE_BYTES = 1024
 """Less uncached text says little about a server's speed, because the cached part is known only in blocks."""
 MIN_FLOOR_SECONDS = 0.02
 """First tokens that come this soon count as equally fast. They differ by the jitter of the network and the proxy."""
-RETEST_SECONDS = 60.0
-"""A slow server without a sample for this long gets requests until it has one. Less delays more requests."""
+RETEST_SECONDS = 45.0
+"""A slow server without a sample for this long gets a prompt that takes it a second at most."""
+RETEST_DOUBLING_SECONDS = 15.0
+"""That budget doubles at this interval. A longer one waits longer for a short prompt, and so delays fewer long ones."""
+FORGET_SECONDS = 110.0
+"""A slow server that has had no sample for this long no longer counts as slow."""
 DEFAULT_SECONDS_PER_BYTE = 50e-6
 """The prefill time before the first samples: 5,000 tokens/s, between a desktop and a data center GPU."""
 BEST_SECONDS = 300.0
@@ -63,9 +67,16 @@ class Speeds:
         if uncached_bytes < MIN_SAMPLE_BYTES:
             return
         samples = self._samples.setdefault(endpoint, deque(maxlen=SAMPLES))
+        if endpoint in self._slowdowns and self.retest_budget_seconds(endpoint, now):
+            self._samples[endpoint] = samples = deque([samples[-1]], maxlen=SAMPLES)  # so that the new one decides
         if len(samples) < SAMPLES or now - self._sampled_at[endpoint] >= SAMPLE_SECONDS / 2:
             samples.append((seconds, uncached_bytes))
             self._sampled_at[endpoint] = now
+
+    def retest_budget_seconds(self, endpoint: str, now: float) -> float:
+        """Return the longest prefill with which a slow server should be tested now; 0 if no test is due."""
+        overdue_seconds = min(now - self._sampled_at.get(endpoint, inf), FORGET_SECONDS) - RETEST_SECONDS
+        return 0.0 if overdue_seconds < 0.0 else float(2.0 ** (overdue_seconds / RETEST_DOUBLING_SECONDS))
 
     def forget(self, endpoint: str) -> None:
         """Discard what is known about a server."""
@@ -87,10 +98,10 @@ class Speeds:
         return self._slowdowns
 
     def _expire(self, now: float) -> None:
-        """Leave a slow server that gets no samples with too few to be judged, so that the next one decides."""
+        """Forget the slow servers that could not be tested again."""
         for endpoint in self._slowdowns.keys() & self._samples.keys():
-            if now - self._sampled_at[endpoint] > RETEST_SECONDS:
-                self._samples[endpoint] = deque([self._samples[endpoint][-1]], maxlen=SAMPLES)
+            if now - self._sampled_at[endpoint] > FORGET_SECONDS:
+                self.forget(endpoint)
 
     def _compare(self, now: float) -> Mapping[str, float]:
         """Compute the slowdowns."""

@@ -37,8 +37,8 @@ def test_sessions_that_began_on_slow_gpus_move_to_fast_ones_that_have_room():
     mixed = fleet("agents", speeds=(1.0, 1 / 3) * 2, load=6, seconds=450.0)
     mixed.play()
     requests = [engine.finished for (engine,) in mixed.engines.values()]
-    # A slow server is measured when it is new, and again once it has warmed up.
-    assert max(requests[1::2]) <= 2 * MIN_SAMPLES < min(requests[::2])
+    # A slow server is measured when it is new, and then about once a minute.
+    assert max(requests[1::2]) <= MIN_SAMPLES + 450 // 60 < min(requests[::2])
 
 
 def test_a_flood_gets_spare_capacity_and_leaves_the_others_within_the_slo(capsys):

@@ -42,7 +42,13 @@ def test_servers_that_answer_within_milliseconds_are_equally_fast():
 def test_a_slow_server_without_requests_is_judged_by_one_new_sample_after_a_minute(seconds, is_slow):
     speeds = Speeds()
     assert "b" in serve(speeds, 0, {"a": (1.0, 24_000), "b": (6.0, 24_000)})
-    assert "b" in speeds.slowdowns(60)
-    assert speeds.slowdowns(75) == {}
+    assert speeds.retest_budget_seconds("b", 30) == 0.0
+    assert 1.0 < speeds.retest_budget_seconds("b", 70) < 6.0 < speeds.retest_budget_seconds("b", 100)
     speeds.record("b", seconds, 24_000, 76)
     assert ("b" in speeds.slowdowns(77)) == is_slow
+
+
+def test_a_slowdown_that_cannot_be_tested_again_is_forgotten():
+    speeds = Speeds()
+    assert "b" in serve(speeds, 0, {"a": (1.0, 24_000), "b": (6.0, 24_000)})
+    assert speeds.slowdowns(135) == {}

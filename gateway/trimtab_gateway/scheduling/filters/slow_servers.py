@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import fmean
 
+from trimtab_gateway.engines.speed import MIN_SAMPLE_BYTES
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import Context
@@ -21,11 +22,14 @@ MAX_TTFT_SHARE = 0.8
 
 
 def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
-    """Drop the slow servers that are not needed, or would miss the SLO."""
+    """Drop the slow servers that are not needed, or would miss the SLO. Keep only one that is due for a test."""
     slowdowns = context.slowdowns(engines) if context.is_by_prompt else None
     if slowdowns is None:
         return engines
     pairs = list(zip(engines, slowdowns, strict=True))
+    for engine, slowdown in pairs:
+        if slowdown >= MIN_SLOWDOWN and _is_good_test(engine, context):
+            return [engine]
     fast = [engine for engine, slowdown in pairs if slowdown < MIN_SLOWDOWN]
     loads = [engine.stats.fleet_requests() for engine in fast if engine.health.state is HealthState.HEALTHY]
     if not loads:
@@ -44,6 +48,14 @@ def _is_in_time(engine: Engine, context: Context) -> bool:
     rules = pool.settings.admission
     if rules is None or rules.first_token_seconds is None:
         return True
-    seconds_per_byte = pool.speeds.seconds_per_byte * pool.slowdowns(context.now).get(engine.endpoint, 1.0)
-    uncached_bytes = context.prompts[pool].size_bytes - context.cached_bytes(engine)
-    return seconds_per_byte * uncached_bytes <= MAX_TTFT_SHARE * rules.first_token_seconds
+    seconds = engine.prefill_seconds(context.uncached_bytes(engine), context.now)
+    return seconds <= MAX_TTFT_SHARE * rules.first_token_seconds
+
+
+def _is_good_test(engine: Engine, context: Context) -> bool:
+    """Return whether the request would show an idle server's present speed, at an acceptable delay."""
+    if engine.server.stats.fleet_requests() or engine.is_failing or not context.request.is_streaming:
+        return False
+    uncached_bytes = context.uncached_bytes(engine)
+    budget_seconds = engine.pool.speeds.retest_budget_seconds(engine.endpoint, context.now)
+    return uncached_bytes >= MIN_SAMPLE_BYTES and engine.prefill_seconds(uncached_bytes, context.now) < budget_seconds
