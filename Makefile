@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 # Demo, benches and tests start many processes: each module is compiled once, whatever the machine's settings say.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help env tools cluster demo example test-tools test test-integration test-cluster test-realtime test-all e2e check format bench clean lock
+.PHONY: help env tools cluster demo example test-tools test test-integration test-cluster test-servers test-realtime test-all e2e check format bench clean lock
 .DEFAULT_GOAL := help
 
 help:  ## this list
@@ -62,12 +62,16 @@ test-cluster: PARALLEL ?= -n 2 --dist loadgroup
 test-cluster: test-tools cluster  ## a real Kubernetes control plane
 	@$(PYTEST) --tier cluster $(PARALLEL)
 
+test-servers: env  ## real Ollama and llama.cpp, installed from conda-forge
+	@hack/servers.sh
+	@$(PYTEST) --tier servers tests/servers
+
 test-realtime: test-tools cluster  ## kills, hangs, failovers, the demo and packaging: serially, on an otherwise idle machine
 	@hack/tools.sh integration
 	@$(PYTEST) --tier realtime
 
-test-all:  ## all four tiers, one after the other
-	@for tier in test test-integration test-cluster test-realtime; do $(MAKE) --no-print-directory $$tier || exit; done
+test-all:  ## all five tiers, one after the other
+	@for tier in test test-integration test-cluster test-servers test-realtime; do $(MAKE) --no-print-directory $$tier || exit; done
 
 e2e: env cluster  ## the image on a real node, with the gateway beside a Service, and FastAPI under an HPA (as root; E2E_ARGS=--help)
 	@hack/e2e.sh

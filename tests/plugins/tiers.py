@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-TIMEOUT_SECONDS = {"fast": 120, "integration": 300, "cluster": 300, "realtime": 600}
+TIMEOUT_SECONDS = {"fast": 120, "integration": 300, "cluster": 300, "servers": 300, "realtime": 600}
 """These only end a test that hangs, so they leave room for a heavily loaded machine. No assertion relies on them."""
 
 FAST_FOLDERS = frozenset({"unit", "surface", "virtual_time"})
@@ -24,7 +24,10 @@ def tier_of(item):
         return "realtime"
     if item.get_closest_marker("cluster") or CONTROL_PLANE_FIXTURES & set(getattr(item, "fixturenames", ())):
         return "cluster"
-    return "fast" if _folder_of(item.path, item.config) in FAST_FOLDERS else "integration"
+    folder = _folder_of(item.path, item.config)
+    if folder == "servers":
+        return "servers"
+    return "fast" if folder in FAST_FOLDERS else "integration"
 
 
 def _folder_of(path, config):

@@ -1,0 +1,110 @@
+"""`trimtab serve` in front of real Ollama and llama.cpp."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import requests
+from support.eventually import PATIENCE_SECONDS, eventually
+
+from lab.real_servers import PROGRAMS, RealServers, create_ollama_model
+from lab.serve import Serve
+
+pytestmark = pytest.mark.skipif(not PROGRAMS.is_dir(), reason="no Ollama and llama.cpp; run `make test-servers`")
+CHAT = "/v1/chat/completions"
+
+
+@pytest.fixture
+def servers(tmp_path):
+    with RealServers(tmp_path) as started:
+        yield started
+
+
+def serve(servers, kinds_by_url):
+    gateway = servers.enter_context(Serve(servers.folder / "serve.log", *kinds_by_url, "--server-header"))
+    lines = [f"{url} is up: {kind}," for url, kind in kinds_by_url.items()]
+    eventually(lambda: all(line in gateway.output() for line in lines), describe=gateway.output)
+    get(gateway.url, "/v1/models")  # waits for the servers' lists
+    return gateway.url
+
+
+def get(url, path):
+    response = requests.get(url + path, timeout=PATIENCE_SECONDS)
+    assert response.ok, response.text
+    return response.json()
+
+
+def post(url, path, text="Hello", **fields):
+    prompt = {"messages": [{"role": "user", "content": text}]} if "chat" in path else {"prompt": text}
+    limits = {"max_tokens": 3, "n_predict": 3, "options": {"num_predict": 3}}
+    return requests.post(url + path, json=prompt | limits | fields, timeout=PATIENCE_SECONDS)
+
+
+def server_of(url, path, text="Hello", **fields):
+    response = post(url, path, text, **fields)
+    assert response.ok, response.text
+    return f"http://{response.headers['x-trimtab-server']}"
+
+
+def names_at(url, path):
+    return [model["name"] for model in get(url, path)["models"]]
+
+
+def test_ollama_servers_with_different_libraries_act_as_one(servers):
+    first = servers.start_ollama("gemma", "llama")
+    second = servers.start_ollama("team/qwen")
+    fresh = servers.start_ollama()
+    url = serve(servers, dict.fromkeys((first, second, fresh), "ollama"))
+    create_ollama_model(fresh, "phi")
+    for model, server in {"phi": fresh, "llama": first, "llama:latest": first, "team/qwen": second}.items():
+        assert {server_of(url, path, model=model) for path in ("/api/chat", "/api/generate", CHAT)} == {server}
+        assert server_of(url, "/api/show", model=model) == server
+    assert names_at(url, "/api/tags") == ["gemma:latest", "llama:latest", "phi:latest", "team/qwen:latest"]
+    assert get(url, "/api/tags")["models"][2] == get(fresh, "/api/tags")["models"][0]
+    lines = post(url, "/api/generate", model="llama").text.splitlines()
+    assert [json.loads(line)["response"] for line in lines] == ["a", "a", "a", ""]
+    assert post(url, "/api/chat", model="missing").status_code == 404
+
+
+@pytest.mark.parametrize("kind", ["ollama", "llama-cpp-router"])
+def test_each_model_stays_on_the_server_that_has_loaded_it(servers, kind):
+    models = ("gemma", "llama")
+    if kind == "ollama":
+        urls = [servers.start_ollama(*models) for _ in models]
+    else:
+        (folder,) = {servers.write_model(model).parent for model in models}
+        urls = [servers.start_llamacpp("--models-dir", str(folder), "--models-max", "1") for _ in models]
+    loaded_on = dict(zip(models, urls, strict=True))
+    for model, server in loaded_on.items():
+        assert post(server, CHAT, model=model).ok
+    url = serve(servers, dict.fromkeys(urls, kind))
+    asked = ["llama", "llama", "gemma"] * 5
+    assert [server_of(url, CHAT, model=model) for model in asked] == [loaded_on[model] for model in asked]
+
+
+def test_llamacpp_servers_with_different_file_names_share_requests_and_keep_their_prompts(servers):
+    urls = [servers.start_llamacpp("--model", str(servers.write_model(name))) for name in ("q4", "q8")]
+    url = serve(servers, dict.fromkeys(urls, "llama-cpp"))
+    with ThreadPoolExecutor(4) as threads:
+        assert set(threads.map(lambda _: server_of(url, CHAT, model="gpt-4o"), range(30))) == set(urls)
+        assert set(threads.map(lambda _: server_of(url, CHAT), range(30))) == set(urls)
+    assert {server_of(url, CHAT, model="q8.gguf") for _ in range(8)} == {urls[1]}
+    for user in "bcd":
+        assert len({server_of(url, "/completion", user * (2100 + turn)) for turn in range(5)}) == 1
+
+
+def test_a_sleeping_llamacpp_is_woken_only_by_a_request_for_it(servers):
+    model = str(servers.write_model("tiny"))
+    llamacpp = servers.start_llamacpp("--model", model, "--metrics", "--sleep-idle-seconds", "1")
+    ollama = servers.start_ollama("llama")
+    (log,) = servers.folder.glob("llama-server-*/log")
+    eventually(lambda: get(llamacpp, "/props")["is_sleeping"])
+    url = serve(servers, {llamacpp: "llama-cpp", ollama: "ollama"})
+    assert names_at(url, "/api/tags") == ["llama:latest"]
+    assert get(url, "/api/version") == get(ollama, "/api/version")
+    assert server_of(url, "/api/chat", model="llama") == ollama
+    assert post(url, CHAT, model="missing").status_code == 404
+    assert "exiting sleeping state" not in log.read_text()
+    assert server_of(url, "/completion") == llamacpp
+    eventually(lambda: "exiting sleeping state" in log.read_text())
+    eventually(lambda: get(llamacpp, "/props")["is_sleeping"])
