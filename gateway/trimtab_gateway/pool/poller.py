@@ -15,6 +15,7 @@ from math import ceil, inf
 from trimtab._clock import Clock
 from trimtab_gateway.engines.kinds.kind import Kind
 from trimtab_gateway.engines.reading import Reading, combine
+from trimtab_gateway.engines.state import VALID_SECONDS
 from trimtab_gateway.pool.model_client import ModelClient
 from trimtab_gateway.pool.poll_client import NoAnswer, PageClient, PageError, PageTooLarge
 from trimtab_gateway.pool.poll_schedule import BUSY_SECONDS, TICK_SECONDS, is_due, is_in_use
@@ -52,6 +53,7 @@ class _Target:
         read_at: when the last reading began.
         paused_until: the end of the backoff; infinity during a reading.
         itl_count: the last value of a counter that only a reset lowers.
+        frozen_since: when the metrics began to look frozen. After an idle period they do so until a step ends.
         problem: what was wrong with the last reading, with the next step.
     """
 
@@ -63,6 +65,7 @@ class _Target:
     paused_until: float = -inf
     backoff_seconds: float = 0.0
     itl_count: float | None = None
+    frozen_since: float = inf
     problem: str = ""
 
 
@@ -169,7 +172,9 @@ class Poller:
         if reading.engines:
             target.itl_count = combine(reading.engines).itl_count
         target.server.record_reading(reading._replace(engines=()) if failure else reading, now)
-        if not failure and any(engine.state.is_frozen for engine in target.server.engines):
+        is_frozen = any(engine.state.is_frozen for engine in target.server.engines)
+        target.frozen_since = min(target.frozen_since, now) if is_frozen else inf
+        if not failure and now - target.frozen_since > VALID_SECONDS:
             failure = Fault.FROZEN, "the values do not change, and contradict the requests in flight"
         if failure:
             self._report(target, *failure, now)

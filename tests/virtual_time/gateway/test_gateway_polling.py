@@ -142,13 +142,27 @@ def test_unusable_metrics_leave_the_own_counts_and_are_reported_once(run, clock,
         gateway.reply = reply
         await asyncio.sleep(300)
         assert gateway.load()[0] == 3
-        assert gateway.readings[1] < 30
+        assert gateway.readings[1] < 50, "300 s without backoff have 150 readings or more"
         assert [next_step in message for message in caplog.messages] == [True]
         assert next_step in gateway.service.poller.problem_of(gateway.server)
         gateway.reply = healthy
         await asyncio.sleep(35)
         assert gateway.load() == (8, 2)
         assert not gateway.service.poller.problem_of(gateway.server)
+
+    run(scenario)
+
+
+def test_metrics_that_lag_behind_a_burst_after_an_idle_period_are_not_reported(run, clock, caplog):
+    async def scenario():
+        gateway = Gateway(clock)
+        await asyncio.sleep(60)
+        gateway.send(20)
+        await asyncio.sleep(3)
+        gateway.reply = lambda now: page(8, now, waiting=12)
+        await asyncio.sleep(1.2)
+        assert gateway.load() == (8, 12)
+        assert not caplog.messages
 
     run(scenario)
 
