@@ -27,6 +27,8 @@ SCENARIOS = {
     "scaling-batch": ("scaling.batch_job", "autoscaling beside an endless batch job"),
     "vllm-cache": ("real.cache", "prefix cache hits on two real vLLM servers"),
     "vllm-withheld": ("real.withheld", "admission control while real vLLM withholds tool calls"),
+    "clients": ("real.clients", "vllm bench serve, aiperf and OpenAI's SDK with default flags, beside nginx"),
+    "polling": ("real.polling", "what reading the servers' load costs real vLLM and the picker"),
     "replay-example": ("replay.example", "regenerate the history of `trimtab replay --example`"),
 }
 """Each scenario's module, which has `main(argv: list[str]) -> int`, and its summary."""

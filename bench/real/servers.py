@@ -7,7 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -83,7 +83,12 @@ def install(name: str) -> tuple[Path, str]:
     Raises:
         CalledProcessError: it cannot be installed here.
     """
-    server, folder = SERVERS[name], ENVIRONMENTS / name
+    return install_packages(name, SERVERS[name].packages, SERVERS[name].overrides)
+
+
+def install_packages(name: str, packages: Sequence[str], pins: Sequence[str] = ()) -> tuple[Path, str]:
+    """Install packages into a named environment, and return its bin folder and the first one's name with version."""
+    folder = ENVIRONMENTS / name
     uv = shutil.which("uv") or str(ENVIRONMENTS / "uv/bin/uv")
     if not Path(uv).exists():
         subprocess.run([sys.executable, "-m", "venv", ENVIRONMENTS / "uv"], check=True)
@@ -93,10 +98,10 @@ def install(name: str) -> tuple[Path, str]:
     if not folder.exists():
         subprocess.run([uv, "venv", "--python", sys.executable, folder], check=True)
     overrides = ENVIRONMENTS / f"{name}.overrides"
-    overrides.write_text("\n".join(server.overrides))
+    overrides.write_text("\n".join(pins))
     into = ["--python", folder / "bin/python"]
-    subprocess.run([uv, "pip", "install", "--quiet", *into, "--overrides", overrides, *server.packages], check=True)
-    package = server.packages[0].partition("==")[0]
+    subprocess.run([uv, "pip", "install", "--quiet", *into, "--overrides", overrides, *packages], check=True)
+    package = packages[0].partition("==")[0]
     shown = subprocess.run([uv, "pip", "show", *into, package], check=True, capture_output=True, text=True)
     version = next(line.split()[1] for line in shown.stdout.splitlines() if line.startswith("Version:"))
     return folder / "bin", f"{package} {version}"
