@@ -29,7 +29,7 @@ class Handler(BaseHTTPRequestHandler):
         if self.path == "/health":
             self.reply(self.server.health_status, {})
         elif self.path == "/metrics":
-            self.reply(404, {})
+            self.reply(404, {"server": self.server.name})
         elif self.path != "/v1/models":
             self.do_POST()
         elif self.server.models is None:

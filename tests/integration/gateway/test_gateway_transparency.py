@@ -44,6 +44,8 @@ class ModelServer(Handler, BaseHTTPRequestHandler):
             self.reply(401, {})
         elif self.path == "/v1/models":
             self.reply(200, {"data": server.cards})
+        elif self.path == "/metrics":
+            self.reply(404, {})
         elif stored := re.match(r"/v1/responses/(\w+)", self.path):
             self.reply(200 if stored[1] in server.stored else 404, {})
         else:
