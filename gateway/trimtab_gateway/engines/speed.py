@@ -32,6 +32,8 @@ BEST_SECONDS = 300.0
 """How long a server is judged by its best samples. Under overload, all recent ones may have waited for a slot."""
 TOLERATED_SLOWDOWN = 1.5
 """Up to this slowdown a server counts as equally fast. With less, chance moves prompts away from their caches."""
+MISS_SLOWDOWN = 4.0
+"""A mostly cached prompt that is this much slower has probably been evicted, which the prefix index cannot see."""
 MAX_SLOWDOWN = 8.0
 """Bounds the effect of a wrong estimate, so that every server gets requests, and new samples, under load."""
 
@@ -62,9 +64,10 @@ class Speeds:
         self._asked_at[endpoint] = now
         return True
 
-    def record(self, endpoint: str, seconds: float, uncached_bytes: int, now: float) -> None:
-        """Learn from the time between sending a prompt and its first token."""
-        if uncached_bytes < MIN_SAMPLE_BYTES:
+    def record(self, endpoint: str, seconds: float, uncached_bytes: int, now: float, cached_bytes: int = 0) -> None:
+        """Learn from the time between sending a prompt and its first token, unless a cache miss can explain it."""
+        least_bytes = seconds / (MISS_SLOWDOWN * self.seconds_per_byte) if self.seconds_per_byte else 0.0
+        if uncached_bytes < MIN_SAMPLE_BYTES or uncached_bytes < min(least_bytes, cached_bytes):
             return
         samples = self._samples.setdefault(endpoint, deque(maxlen=SAMPLES))
         if endpoint in self._slowdowns and self.retest_budget_seconds(endpoint, now):

@@ -129,7 +129,9 @@ class Assignment:
         if self._is_timed and not may_be_withheld:
             ticket = self.ticket
             now = self._clock.monotonic()
-            self._server.pool.speeds.record(ticket.endpoint, now - ticket.started, self._least_uncached_bytes(), now)
+            cached_bytes = 0 if ticket.placement is None else ticket.placement.cached_bytes
+            speeds = self._server.pool.speeds
+            speeds.record(ticket.endpoint, now - ticket.started, self._least_uncached_bytes(), now, cached_bytes)
 
     def _least_uncached_bytes(self) -> int:
         """Return a low estimate of the text that the server prefills; 0 if the request has no prompt."""

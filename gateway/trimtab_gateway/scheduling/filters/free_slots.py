@@ -13,6 +13,9 @@ from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import Context, detour_limit, wait_seconds
 from trimtab_gateway.scheduling.filters.kv_cache import FULL_USAGE
 
+MAX_COPY_SHARE = 0.1
+"""The part of a KV cache that a copy may take. A larger one evicts paused sessions, which the usage does not show."""
+
 
 def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     """Drop the engines with a longer wait than another, unless their cached prefix is worth it."""
@@ -38,5 +41,6 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
 
 def _has_room(engine: Engine, uncached_bytes: int) -> bool:
     """Return whether an engine can take a copy of a prefix. Between full engines, copies only evict other prefixes."""
-    usage = engine.state.kv_usage(uncached_bytes)
-    return not engine.state.batches_ahead and (usage is None or usage <= FULL_USAGE)
+    state = engine.state
+    usage = state.kv_usage(uncached_bytes) or 0.0
+    return not state.batches_ahead and usage <= min(FULL_USAGE, (state.kv_usage() or 0.0) + MAX_COPY_SHARE)
