@@ -9,6 +9,7 @@ from support.gateway_pools import MODEL, answer, endpoint, number_of
 from trimtab.contract import Admission
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.dashboard import loop_reader
+from trimtab_gateway.engines.reading import EngineReading, Reading
 from trimtab_gateway.scheduling.metrics import Failure
 
 NOT_MEASURED = {"mean": None, "p95": None}
@@ -32,6 +33,19 @@ def test_a_server_without_requests_has_no_figures_instead_of_zeros(gateway):
     assert server["ttft_seconds"] == server["latency_seconds"] == NOT_MEASURED
     assert gateway.series("requests_total") == {endpoint(1): 0}
     assert gateway.series("ttft_seconds_count") == gateway.series("prompt_bytes_total") == {}
+
+
+def test_the_engine_state_is_exported_until_its_reading_expires(gateway, clock):
+    server = gateway.add("chat", [1, 2], **LLM).pool.members[endpoint(1)]
+    for tokens in (1, 2):
+        server.record_reading(Reading([EngineReading(4, 3, 0.5, 4, tokens)]), clock.monotonic())
+    assert gateway.column("load")[0] == {"running": 4, "waiting": 3, "kv_usage": 0.5, "slots": 4}
+    assert gateway.series("running_requests") == {endpoint(1): 4, endpoint(2): 0}
+    assert gateway.series("waiting_requests") == {endpoint(1): 3, endpoint(2): 0}
+    assert gateway.series("slots") == {endpoint(1): 4}
+    assert gateway.series("kv_cache_usage_ratio") == {endpoint(1): 0.5}
+    gateway.pass_time(11)
+    assert gateway.series("kv_cache_usage_ratio") == {}
 
 
 def test_share_and_cache_hits_follow_the_requests_and_not_the_weights(gateway):

@@ -219,6 +219,19 @@ def test_a_prompt_that_the_picker_has_no_memory_for_is_refused_and_not_passed_on
     run(scenario)
 
 
+def test_without_a_stated_slo_a_prompt_that_the_picker_has_no_memory_for_is_left_to_envoy(monkeypatch):
+    monkeypatch.setattr(writer, "MAX_BUFFERED_BYTES", MAX_FRAME_BYTES)
+
+    async def scenario(proxy, _):
+        proxy.service.pool.has_stated_slo = False
+        proxy.open(headers(BUNDLED))
+        proxy.send(chunk(LARGE_BODY, last=True))
+        assert proxy.kinds() == ["request_headers"]
+        assert proxy.answers[1].headers["grpc-status"] == "8"
+
+    run(scenario)
+
+
 STATUS_200 = {"headers": {"headers": [{"key": ":status", "raw_value": b"200"}]}}
 STEPS = st.sampled_from(
     [
