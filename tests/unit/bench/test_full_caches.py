@@ -6,6 +6,7 @@ import pytest
 
 from bench.llm_routing.workloads import CACHE_BOUND_FLEET, WORKLOADS, Run, TracePaths
 from bench.simulated_gateway import peers
+from bench.simulated_gateway.fleets import Fleet
 
 
 def play(name, router="trimtab", seed=1, **changes):
@@ -23,9 +24,10 @@ def test_a_server_that_is_full_of_direct_traffic_is_avoided_only_with_readings()
     assert play("direct", **scene).within_slo >= 0.98 > play("direct", "trimtab-no-readings", **scene).within_slo
 
 
-@pytest.mark.parametrize("router", ["trimtab", "trimtab-slo"])
-def test_prefixes_stay_cached_and_requests_are_served_after_a_burst(router):
-    result = play("burst", router, seconds=360.0)
+@pytest.mark.parametrize(("router", "load"), [("trimtab", 6.0), ("trimtab-slo", 7.0)])
+def test_prefixes_stay_cached_and_requests_are_served_after_a_burst(router, load):
+    result = play("burst", router, load=load)
+    assert result.refused <= 0.05
     assert result.within_slo >= 0.95
     assert result.hit_rate >= 0.8  # system prompts are 84 % of the input
 
@@ -34,6 +36,15 @@ def test_no_identical_server_is_left_idle_by_agents_near_the_capacity():
     result = play("agents", load=22, warm_up_share=1 / 3)
     assert result.longest_idle_seconds <= 120
     assert result.within_slo >= 0.83
+
+
+def test_a_server_that_seemed_slow_for_a_while_is_not_left_idle():
+    workload = replace(WORKLOADS["agents"], load=10, **CACHE_BOUND_FLEET)
+    fleet = Fleet(Run(workload, 1, TracePaths()), has_admission=False)
+    (engine,) = next(iter(fleet.engines.values()))
+    engine.speed = 1 / 8
+    fleet.timeline.call_later(workload.warm_up_seconds, lambda: setattr(engine, "speed", 1.0))
+    assert fleet.play().longest_idle_seconds <= 120
 
 
 def test_the_comparison_has_a_row_for_each_router(capsys):
