@@ -1,6 +1,7 @@
 """Run real benchmark clients through `trimtab serve` with default flags, and through nginx `least_conn`.
 
 `vllm bench serve` runs against two real vLLM servers. aiperf and OpenAI's SDK run against two sleeping servers.
+The tiny model's tokenizer drops spaces, so prompts have fewer tokens than the clients ask for.
 nginx must be on the PATH.
 """
 
@@ -60,10 +61,12 @@ class Outcome(NamedTuple):
 def run_vllm_bench(url: str, folder: Path, seed: int, prompts: int = 200) -> Outcome:
     """Send all prompts at once, as `vllm bench serve` does by default."""
     command = (
-        f"-m vllm.entrypoints.cli.main bench serve --base-url={url} --model={MODEL} --tokenizer=model --seed={seed}"
+        f"--base-url={url} --model={MODEL} --tokenizer=model --seed={seed}"
         f" --num-prompts={prompts} --save-result --result-filename=result.json"
     )
-    result = _run([ENVIRONMENTS / "vllm/bin/python", *command.split()], folder, "result.json")
+    result = _run(
+        [ENVIRONMENTS / "vllm/bin/python", APPS / "vllm_bench_serve.py", *command.split()], folder, "result.json"
+    )
     return Outcome(prompts - result["completed"], result["duration"])
 
 
