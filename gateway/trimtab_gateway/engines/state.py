@@ -17,7 +17,9 @@ from trimtab_gateway.engines.slots import Slots
 VALID_SECONDS = 10.0
 """A reading applies for this long, unless it changes. With less, a long engine step would look like frozen metrics."""
 CONFIRMING_READINGS = 2
-"""Direct traffic and a queue count once this many readings in a row show them. A single one may only lag."""
+"""Direct traffic counts once this many readings in a row show it. A single one may only lag."""
+STEADY_BATCH_FACTOR = 1.1
+"""A batch that has grown by more since the last reading is not full, although requests wait for their prefills."""
 DURATION_WEIGHT = 0.1
 """The weight of one response in the mean time for which a request holds a slot."""
 OVERLAP_SECONDS = 0.25
@@ -60,8 +62,8 @@ class EngineState:
         self._changed_at = -inf
         self._work_at_reading = 0.0
         self._unexplained = deque([0.0], maxlen=CONFIRMING_READINGS)
-        self._readings_with_queue = 0
-        self._batch_limit = inf
+        self._has_standing_queue = False
+        self.batch_limit = inf
         self.slots = Slots()
         self.cache_tokens: int | None = None
         self.reading = NO_READING
@@ -81,7 +83,7 @@ class EngineState:
     @property
     def running(self) -> float:
         """The requests in its batch."""
-        return min(self.requests, self._batch_limit)
+        return min(self.requests, self.batch_limit)
 
     @property
     def waiting(self) -> float:
@@ -91,9 +93,9 @@ class EngineState:
     @property
     def batches_ahead(self) -> float:
         """The requests that must end before one more can start, relative to the batch size."""
-        if self._batch_limit == inf:
+        if self.batch_limit == inf:
             return 0.0
-        return max(self.requests + 1.0 - self._batch_limit, 0.0) / self._batch_limit
+        return max(self.requests + 1.0 - self.batch_limit, 0.0) / self.batch_limit
 
     def kv_usage(self, added_bytes: int = 0) -> float | None:
         """Return the part of the KV cache that is in use, with this much more prompt text; None if it is unknown."""
@@ -155,7 +157,8 @@ class EngineState:
             self.progressed_at = now
         self.reading = reading
         self.direct_requests = min(self._unexplained)
-        self._readings_with_queue = self._readings_with_queue + 1 if reading.waiting else 0
+        is_growing = (reading.running or 0.0) > STEADY_BATCH_FACTOR * (last.running or 0.0)
+        self._has_standing_queue = bool(reading.waiting and last.waiting) and not is_growing
         self.slots.record_reading(reading, last, now)
         self.refresh(now)
 
@@ -164,11 +167,10 @@ class EngineState:
         if now - self._changed_at > VALID_SECONDS:
             self.reading = NO_READING
             self.direct_requests = 0.0
-            self._readings_with_queue = 0
+            self._has_standing_queue = False
         self.slots.expire(now)
         # Behind a standing queue, the batch is as large as the slots, the KV cache and the prefill speed allow.
-        has_queue = self._readings_with_queue >= CONFIRMING_READINGS
-        self._batch_limit = (self.reading.running or 1.0) if has_queue else self.slots.count
+        self.batch_limit = (self.reading.running or 1.0) if self._has_standing_queue else self.slots.count
 
 
 def _ran_beside(other: SentRequest, ended: SentRequest, now: float) -> bool:

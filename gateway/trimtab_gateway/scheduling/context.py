@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from math import inf
 from random import Random
 from statistics import fmean
 
@@ -14,6 +15,8 @@ from trimtab_gateway.request.headers import Request
 
 DEFAULT_SERVICE_SECONDS = 10.0
 """The time for which a request is assumed to hold a slot, before the first one has ended."""
+UNKNOWN_LIMIT_FACTOR = 1.5
+"""An engine without a known limit is assumed to have room for at least this multiple of its last batch."""
 MAX_DETOUR_FACTOR = 1.5
 """Engines have about as much of a prompt if its uncached part differs by this factor. More scatters the prefixes."""
 NEGLIGIBLE_BYTES = 4096
@@ -79,8 +82,16 @@ def detour_limit(least_uncached_bytes: float) -> float:
 def wait_seconds(engines: Sequence[Engine]) -> dict[Engine, float]:
     """Estimate how long one more request would wait for a slot on each engine.
 
-    The engines share one service time, because their own differ mostly by the lengths of their last answers.
+    The engines share one service time, because their own differ mostly by the lengths of their last answers. One whose
+    limit is unknown is assumed to be like the others, or else it would get a whole burst before its next reading.
     """
     measured = [engine.state.service_seconds for engine in engines if engine.state.service_seconds]
     service_seconds = fmean(measured) if measured else DEFAULT_SERVICE_SECONDS
-    return {engine: engine.state.batches_ahead * service_seconds for engine in engines}
+    largest_limit = max((each.state.batch_limit for each in engines if each.state.batch_limit < inf), default=inf)
+    waits = {}
+    for engine in engines:
+        state = engine.state
+        assumed_limit = max(largest_limit, UNKNOWN_LIMIT_FACTOR * (state.reading.running or 0.0))
+        limit = assumed_limit if state.batch_limit == inf else state.batch_limit
+        waits[engine] = service_seconds * max(state.requests + 1.0 - limit, 0.0) / limit
+    return waits

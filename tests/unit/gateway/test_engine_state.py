@@ -152,3 +152,10 @@ def test_a_model_stays_where_it_is_loaded_and_then_spreads_to_an_empty_server():
         fleet.report(number, Reading(loaded_models=frozenset(models), assumed_slots=1))
     assert [number_of(fleet.send().address) for _ in range(2)] == [2, 3]
     assert 1 in fleet.servers_of(10), "a long queue is worth a swap"
+
+
+def test_a_burst_does_not_pile_up_on_the_server_that_has_not_reported_a_queue_yet():
+    fleet = Fleet(2)
+    fleet.report_load(1, 10, 2)
+    fleet.report_load(2, 8, 0)
+    assert max(fleet.servers_of(100).values()) < 65
