@@ -22,7 +22,7 @@ STEADY_BATCH_FACTOR = 1.1
 """A batch that has grown by more since the last reading is not full, although requests wait for their prefills."""
 DURATION_WEIGHT = 0.1
 """The weight of one response in the mean time for which a request holds a slot."""
-OVERLAP_SECONDS = 0.25
+OVERLAP_SECONDS = 0.1
 """Two requests have run at once if they overlap by this much. Less could be reordering in the proxy."""
 NO_READING = EngineReading()
 

@@ -18,7 +18,7 @@ from trimtab_gateway.pool.discovery import MIN_REFRESH_SECONDS, REFRESH_SECONDS
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.services import lookup
-from trimtab_gateway.services.directory import Directory
+from trimtab_gateway.services.directory import PATH_PREFIX, Directory
 from trimtab_gateway.services.fleet import choose_service
 from trimtab_gateway.services.service import Service
 
@@ -63,7 +63,8 @@ class ServiceFinder(BodyReader):
         directory = self.picker.directory
         request = self._request
         request.prompt_api = lookup.find_prompt_api(directory, request)
-        if (service := directory.only()) is not None:
+        may_use_alias = directory.aliases and request.target.startswith(PATH_PREFIX)
+        if (service := directory.only()) is not None and not may_use_alias:
             self._use_only_service(service)
         elif not directory.is_ready:
             raise GrpcError(UNAVAILABLE, "the services are not known yet")

@@ -93,5 +93,6 @@ def wait_seconds(engines: Sequence[Engine]) -> dict[Engine, float]:
         state = engine.state
         assumed_limit = max(largest_limit, UNKNOWN_LIMIT_FACTOR * (state.reading.running or 0.0))
         limit = assumed_limit if state.batch_limit == inf else state.batch_limit
-        waits[engine] = service_seconds * max(state.requests + 1.0 - limit, 0.0) / limit
+        # The request that ends first is half done on average.
+        waits[engine] = service_seconds * max(state.requests + 0.5 - limit, 0.0) / limit
     return waits

@@ -62,6 +62,7 @@ class Directory:
 
     def __init__(self, shared: Shared) -> None:
         self.shared = shared
+        self.aliases: dict[str, Service] = {}  # further names, for a service that has several base models
         self.version = 0
         self.is_complete = True
         self.unrouted = Counter(dict.fromkeys(Unrouted, 0))
@@ -139,9 +140,9 @@ class Directory:
     def by_name(self, name: str) -> Service | None:
         """Return the service for `namespace/name`, or for a name that only one namespace has."""
         if "/" in name:
-            return self._services.get(name)
+            return self._services.get(name) or self.aliases.get(name)
         matches = [service for policy, service in self._services.items() if policy.partition("/")[2] == name]
-        return matches[0] if len(matches) == 1 else None
+        return matches[0] if len(matches) == 1 else self.aliases.get(name)
 
     def by_path(self, target: str) -> tuple[Service, str] | None:
         """Return the service that a path under `PATH_PREFIX` names, and the path and query without that prefix."""

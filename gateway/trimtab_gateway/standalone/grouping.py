@@ -41,5 +41,10 @@ def _group_name(identity: Identity) -> str:
         return identity.llm_kind
     if not identity.models:
         return LLM_GROUP if identity.llm_kind else HTTP_GROUP
-    words = re.findall(r"[a-z0-9]+", identity.models[0].lower())
+    return service_name_of(identity.models[0])
+
+
+def service_name_of(model: str) -> str:
+    """Return the name by which a path or a header selects the service of a model."""
+    words = re.findall(r"[a-z0-9]+", model.lower())
     return "-".join(words)[-MAX_NAME_CHARACTERS:].strip("-") or LLM_GROUP

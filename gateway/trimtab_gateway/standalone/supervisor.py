@@ -14,7 +14,7 @@ from trimtab_gateway.pool.membership import StaticMembership
 from trimtab_gateway.pool.pool import Server
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service
-from trimtab_gateway.standalone.grouping import HTTP_GROUP, group_servers
+from trimtab_gateway.standalone.grouping import HTTP_GROUP, group_servers, service_name_of
 from trimtab_gateway.standalone.inspection import Identity
 from trimtab_gateway.standalone.monitor import ServerMonitor
 from trimtab_gateway.standalone.url_file import UrlFile
@@ -146,6 +146,12 @@ class StaticSupervisor:
             running = self._running.get(name) or self._add(name)
             self._service_of.update(dict.fromkeys(endpoints, running.service))
             self._update(running, [self._monitors[endpoint] for endpoint in endpoints])
+        self._directory.aliases = {
+            prefix + service_name_of(model): self._service_of[endpoint]
+            for endpoint, identity in identities.items()
+            for model in (identity.swaps_models and identity.models) or ()
+            for prefix in ("", f"{self._listed.settings.namespace}/")
+        }
         for name in self._running.keys() - groups.keys():
             running = self._running.pop(name)
             self._directory.remove(running.service)

@@ -1,13 +1,14 @@
 """Keeps a request out of an engine's queue while another engine could start it sooner.
 
 Moving costs the prefill of what the full engine has cached, but a prefix that is asked for again repays that. As in the
-ski rental problem, a request moves with the probability of its wait divided by that cost. So a long conversation
-usually waits for its engine, and a system prompt spreads once the waits for it add up to its prefill.
+ski rental problem, the choice is random: a request moves with the probability (wait / cost)². So a long conversation
+nearly always waits for its engine, and a system prompt soon spreads.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import sqrt
 
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import Context, detour_limit, wait_seconds
@@ -28,9 +29,9 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     if not alternatives:
         return engines
     soonest = min(alternatives, key=lambda engine: (waits[engine], uncached[engine], engine.state.requests))
-    # A prefill delays every request on its engine.
-    seconds_per_byte = soonest.prefill_seconds(1, context.now) * (soonest.state.requests + 1.0)
-    patience = context.random.random()
+    # A prefill delays this request and those on its engine, and evicts the prefix of one more.
+    seconds_per_byte = soonest.prefill_seconds(1, context.now) * (soonest.state.requests + 2.0)
+    patience = sqrt(context.random.random())
 
     def is_worth_waiting(engine: Engine) -> bool:
         saved_bytes = max(uncached[soonest] - uncached[engine], 0)

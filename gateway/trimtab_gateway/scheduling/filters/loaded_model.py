@@ -9,8 +9,8 @@ from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import Context, wait_seconds
 
 SWAP_SECONDS = 30.0
-"""The assumed cost of evicting a model and loading it again later. As in `free_slots`, a model spreads once the waits
-for it add up to this.
+"""The assumed cost of evicting a model and loading it again later. On average, a model spreads once the waits for it
+add up to this.
 """
 
 
