@@ -64,6 +64,7 @@ def test_ollama_servers_with_different_libraries_act_as_one(servers):
     lines = post(url, "/api/generate", model="llama").text.splitlines()
     assert [json.loads(line)["response"] for line in lines] == ["a", "a", "a", ""]
     assert post(url, "/api/chat", model="missing").status_code == 404
+    assert server_of(url, "/services/gemma-latest/api/chat", model="gemma") == first
 
 
 @pytest.mark.parametrize("kind", ["ollama", "llama-cpp-router"])
