@@ -42,6 +42,7 @@ PREFERENCES = (
 COST_TERMS = (
     "load",
     "prefix_cache",
+    "working_set",
     "speed",
     "hold_queue",
 )

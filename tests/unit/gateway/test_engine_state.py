@@ -159,3 +159,14 @@ def test_a_burst_does_not_pile_up_on_the_server_that_has_not_reported_a_queue_ye
     fleet.report_load(1, 10, 2)
     fleet.report_load(2, 8, 0)
     assert max(fleet.servers_of(100).values()) < 65
+
+
+def test_new_sessions_spread_evenly_over_the_caches_while_the_others_pause():
+    fleet = Fleet(4, offloaded_cache_tokens=100_000)
+    sessions = Counter()
+    for letter in "abcdefghijkl":
+        assignment = fleet.send(letter * 80_000)
+        sessions[assignment.address] += 1
+        fleet.clock.advance(1.0)
+        answer(assignment)
+    assert list(sessions.values()) == [3] * 4
