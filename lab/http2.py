@@ -138,7 +138,7 @@ class Peer:
             "bytes": self.peers.buffered_bytes,
             "followers": set(self.followers),
             "waiting": sum(len(service.hold_queue) for service in self.directory) + len(self.picker.model_search),
-            "permits": sum(len(service.hold_queue.ledger) for service in self.directory),
+            "permits": sum(service.hold_queue.ledger.held for service in self.directory),
             "work": sum(server.stats.work for service in self.directory for server in service.pool.servers),
             "timed streams": self.picker.timed_streams,
             "first tokens": self.picker.awaiting_first_token,

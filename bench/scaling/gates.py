@@ -14,18 +14,19 @@ from heapq import heappop, heappush
 from types import SimpleNamespace
 from typing import NamedTuple, cast
 
-from bench.scaling.service import Replica
-from lab.sim.profile import ServerProfile
-from lab.sim.server import Request, Server
-from trimtab.contract import Admission
 from trimtab_gateway.admission.gates import long_prefill, prefill_time
 from trimtab_gateway.admission.gates.batch_slots import BatchSlots
 from trimtab_gateway.admission.gates.decode_capacity import DecodeCapacity
 from trimtab_gateway.admission.interference import Interference, Progress
-from trimtab_gateway.admission.permits import Claim, book
 from trimtab_gateway.admission.server_windows import PATIENCE_SHARE
-from trimtab_gateway.admission.tenants import ACTIVE_SECONDS
 from trimtab_gateway.admission.timing import DecayingRatio
+
+from bench.scaling.service import Replica
+from lab.sim.profile import ServerProfile
+from lab.sim.server import Request, Server
+from trimtab.contract import Admission
+from trimtab_gateway.admission.permits import Claim, book
+from trimtab_gateway.admission.tenants import ACTIVE_SECONDS
 from trimtab_gateway.envoy.token_counts import REPORTED_EVENTS
 from trimtab_gateway.pool.pool import Engine, Pool
 

@@ -13,8 +13,6 @@ from random import Random
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Admission, GatewaySettings
 from trimtab_gateway.admission.exchange import RECHECK_SECONDS
-from trimtab_gateway.admission.hold_queue import HoldQueue
-from trimtab_gateway.admission.permits import book
 from trimtab_gateway.engines.reading import Reading
 from trimtab_gateway.pool import poll_schedule
 from trimtab_gateway.pool.membership import Member, StaticMembership
@@ -52,7 +50,7 @@ class Timeline:
 
 
 class Gateways:
-    """Some gateways for one service. A round grants the claims of all of them by rank, as the script in Redis does.
+    """Some gateways for one service. Each keeps to the concurrency limit by itself, if there is one.
 
     Attributes:
         redis_fails_at: the time from which each gateway decides alone, and learns nothing from the others.
@@ -64,7 +62,6 @@ class Gateways:
         self._timeline = timeline
         self._round_at = inf
         self.redis_fails_at = inf
-        self._booked_until: dict[str, float] = {}
         self.services = [self._start(members, rules, Random(f"{seed} {number}")) for number in range(count)]
 
     def share_state(self, until: float) -> None:
@@ -143,40 +140,11 @@ class Gateways:
         self._round_at = inf
         now = self._timeline.monotonic()
         queues = [service.hold_queue for service in self.services]
-        if now < self.redis_fails_at:
-            self._decide_together(queues, now)
-        else:
-            for service in self.services:
-                _decide_alone(service, now)
-        if any(queue.needs_another_round for queue in queues):
-            self._schedule_round(ROUND_SECONDS)
-        elif (deadline := min(queue.next_deadline() for queue in queues)) < inf:
-            self._schedule_round(min(RECHECK_SECONDS, max(deadline - now, ROUND_SECONDS)))
-
-    def _decide_together(self, queues: Sequence[HoldQueue], now: float) -> None:
-        held = {queue: Counter(queue.ledger.held(now)) for queue in queues}
-        stalled = {queue: queue.ledger.stalled(now) for queue in queues}
+        is_protected = any(queue.protects_requests(now) for queue in queues)
         for queue in queues:
-            others = [other for other in queues if other is not queue]
-            queue.ledger.held_elsewhere = sum((held[other] for other in others), Counter())
-            queue.ledger.stalled_elsewhere = frozenset().union(*(stalled[other] for other in others))
-            queue.ledger.protects_elsewhere = any(other.gatekeeper.protects_requests(now) for other in others)
-            queue.ledger.booked_until = self._booked_until
-        rounds = {queue: queue.claims() for queue in queues}
-        taken = sum(held.values(), Counter())
-        granted = set()
-        for waiter, claim in sorted((bid for bids in rounds.values() for bid in bids), key=lambda bid: bid[1].rank):
-            if taken[claim.resource] < 1 and book(self._booked_until, claim, now):
-                taken[claim.resource] += claim.weight
-                granted.add(waiter)
-        for queue, bids in rounds.items():
-            queue.settle(bids, [waiter in granted for waiter, _ in bids], now)
-
-
-def _decide_alone(service: Service, now: float) -> None:
-    queue = service.hold_queue
-    queue.ledger.forget_others()
-    bids = queue.claims()
-    claims = [claim for _, claim in bids]
-    granted = queue.ledger.grant_locally(claims, queue.limit, now, gateways=service.pool.state.client_count)
-    queue.settle(bids, granted, now)
+            if now < self.redis_fails_at:
+                queue.ledger.protects_elsewhere = is_protected
+            claims = queue.start_round()
+            queue.settle(claims, queue.ledger.grant_locally(len(claims), queue.limit), now)
+        if any(queue.waiters for queue in queues):
+            self._schedule_round(RECHECK_SECONDS)

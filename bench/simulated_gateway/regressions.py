@@ -14,13 +14,14 @@ from math import inf
 from typing import Any, NamedTuple
 from unittest import mock
 
+from trimtab_gateway.admission.gates import decode_capacity
+
 from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths, Workload
 from bench.report import Report
 from bench.simulated_gateway.comparisons import BATCH, COMPUTE_BOUND, FLOOD, TWO_SERVERS, workers
 from bench.simulated_gateway.fleets import Fleet, Sender
 from bench.simulated_gateway.scenes import SCENES, Scene, after_burst
 from bench.simulated_gateway.simulation import Simulation
-from trimtab_gateway.admission.gates import decode_capacity
 from trimtab_gateway.admission.waiter import YieldReason
 
 UNSTREAMED_FLOOD = FLOOD._replace(is_streaming=False)

@@ -181,8 +181,8 @@ def _admission_metrics(services: Sequence[Service], buffers: ProxyBuffers) -> It
     yield _counter("arrivals", text, admitting, lambda s: s.hold_queue.counters.arrived)
     text = "Requests that could use only spare capacity."
     yield _labelled("yielded", text, "reason", admitting, lambda s: s.hold_queue.counters.yielded)
-    text = "Output tokens that were timed to measure how much prompts delay the running responses."
-    yield _counter("timed_tokens", text, admitting, lambda s: s.hold_queue.gatekeeper.interference.timed_tokens)
+    text = "Output tokens whose latency the servers' metrics have reported to this gateway."
+    yield _counter("timed_tokens", text, admitting, lambda s: s.pool.timed_tokens)
     text = "Admitted requests that missed the SLO only because of their wait."
     yield _counter("late", text, admitting, lambda s: s.hold_queue.counters.late)
     text = "Time from a request's arrival to its admission."

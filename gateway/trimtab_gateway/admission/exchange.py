@@ -1,6 +1,6 @@
-"""The task that gets permits for a service's waiting requests from Redis, where all gateways share them.
+"""The task that runs a hold queue's rounds, and gets slots of the concurrency limit from Redis.
 
-A round runs whenever a request arrives or a permit is freed, here or at another gateway. While Redis fails, rounds are
+A round runs whenever a request arrives or ends, or another gateway frees a slot. While Redis fails, rounds are
 decided locally, and a background probe finds out when it is back.
 """
 
@@ -22,7 +22,8 @@ from trimtab._subscription import PROBE_AFTER_SECONDS, AsyncSubscription
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Keys
 from trimtab_gateway.admission.hold_queue import HoldQueue
-from trimtab_gateway.admission.permits import SLOTS, Claim
+from trimtab_gateway.admission.permits import SLOTS
+from trimtab_gateway.admission.waiter import Waiter
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
 
 SCRIPT = files("trimtab_gateway.admission").joinpath("permits.lua").read_text(encoding="utf-8")
@@ -31,7 +32,7 @@ TIMEOUT_SHARE = 0.5
 outages.
 """
 RECHECK_SECONDS = 0.05
-"""Interval of rounds while requests wait. It covers what sends no event: queue workers, a new limit, a dead gateway."""
+"""Interval of rounds while requests wait. It covers what sends no event, such as a reading or a queue worker."""
 RENEW_SECONDS = 1.0
 """Interval at which held permits are renewed, and at which a failed Redis is probed."""
 
@@ -91,28 +92,27 @@ class PermitExchange:
         while not is_cancelled():
             await wait_for_event(self._wake, self._seconds_until_round())
             started_at = self._clock.monotonic()
-            bids = queue.claims()
-            claims = [claim for _, claim in bids]
+            claims = queue.start_round()
             granted = None if self.error else await self._call(claims)
             if granted is None:
-                now = self._clock.monotonic()
-                granted = queue.ledger.grant_locally(claims, queue.limit, now, gateways=self._state.client_count)
-            queue.settle(bids, granted, started_at)
+                granted = queue.ledger.grant_locally(len(claims), queue.limit)
+            queue.settle(claims, granted, started_at)
             if queue.needs_another_round:
                 self._wake.set()
-            if queue.is_backed_up:
+            if not all(granted):
                 self._has_waited.set()
             await asyncio.sleep(0)  # local rounds never block, and must not starve other services
 
     def _seconds_until_round(self) -> float | None:
         """Return how long to wait for an event at most; None if nothing is waiting or held."""
-        deadline = self._queue.next_deadline()
-        if deadline < inf:
-            return min(RECHECK_SECONDS, max(deadline - self._clock.monotonic(), 0.0))
-        is_in_use = len(self._queue) or len(self._queue.ledger) or self._state.own_in_flight
+        if self._queue.waiters:
+            now = self._clock.monotonic()
+            deadline = min((waiter.deadline for waiter in self._queue.waiters if waiter.deadline > now), default=inf)
+            return min(RECHECK_SECONDS, deadline - now)
+        is_in_use = len(self._queue) or self._queue.ledger.held or self._state.own_in_flight
         return RENEW_SECONDS if is_in_use and self._queue.rules is not None else None
 
-    async def _call(self, claims: Sequence[Claim], *, is_leaving: bool = False) -> list[bool] | None:
+    async def _call(self, claims: Sequence[Waiter], *, is_leaving: bool = False) -> list[bool] | None:
         """Report to Redis, and return which claims it grants; None if it cannot be used."""
         if self._script is None:
             return None
@@ -125,9 +125,8 @@ class PermitExchange:
         try:
             async with asyncio.timeout(self._call_seconds):
                 reply = await self._script(keys=[self._keys.admission], args=arguments)
-            flags, own_slots, stalled, held, booked, protects = reply
+            flags, own_slots, protects = reply
         except Exception as error:  # noqa: BLE001 - requests must be decided whatever the client raises
-            ledger.forget_others()
             self._on_failure(error)
             return None
         if self.error:
@@ -135,17 +134,10 @@ class PermitExchange:
         self.error = ""
         self._has_row = True
         ledger.own_slots = None if own_slots < 0 else own_slots
-        ledger.stalled_elsewhere = frozenset(stalled)
         ledger.protects_elsewhere = bool(protects)
-        now = self._clock.monotonic()
-        ledger.booked_until = {name: now + ms / 1000 for name, ms in dict(json.loads(booked)).items()}
-        held_elsewhere = {name: share for name, share in dict(json.loads(held)).items() if name != SLOTS}
-        if "0" in flags and ledger.held_elsewhere != held_elsewhere:
-            self._wake.set()  # a denied request may prefer a free server
-        ledger.held_elsewhere = held_elsewhere
         return [flag == "1" for flag in flags]
 
-    def _row(self, claims: Sequence[Claim]) -> str:
+    def _row(self, claims: Sequence[Waiter]) -> str:
         """Serialize this gateway's state for the script.
 
         Counts are sent once, even if the call fails: saved up, they would reach the controller as a surge.
@@ -157,16 +149,12 @@ class PermitExchange:
         self._reported = totals
         low_priority_waiting, low_priority_in_flight = queue.low_priority_requests
         row = {
-            "held": queue.ledger.held(now),
-            "claims": [
-                (c.resource, c.weight, round(1000 * (c.rank - now)), round(1000 * c.booking_seconds, 1), c.yields)
-                for c in claims
-            ],
-            "stalled": sorted(queue.ledger.stalled(now)),
+            "held": {SLOTS: queue.ledger.held},
+            "claims": [(round(1000 * (waiter.slot_rank - now)), waiter.is_low_priority) for waiter in claims],
             "waiting": len(queue) - low_priority_waiting,
             "in_flight": max(round(self._state.own_in_flight) - low_priority_in_flight, 0),
             "low_priority": (low_priority_waiting, low_priority_in_flight),
-            "protects": queue.gatekeeper.protects_requests(now),
+            "protects": queue.protects_requests(now),
             "counts": counts,
         }
         return json.dumps(row, separators=(",", ":"))

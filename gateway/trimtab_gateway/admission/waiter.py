@@ -1,19 +1,16 @@
-"""One request's passage through admission, from its arrival until it gives up its permit."""
+"""One request's passage through admission, from its arrival until its response ends."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import StrEnum
+from enum import Enum, StrEnum
 from math import inf
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from trimtab.balancer.prompt import Prompt
 from trimtab_gateway.admission.counters import Refusal
-from trimtab_gateway.admission.interference import Progress
-from trimtab_gateway.admission.permits import HIDDEN_SUFFIX, Permit
-from trimtab_gateway.admission.tenants import REQUEST_BYTES, Tenant
-from trimtab_gateway.admission.timing import Need
-from trimtab_gateway.pool.pool import Engine, Tier
+from trimtab_gateway.admission.tenants import WORK_PER_REQUEST_BYTES, Tenant
+from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.request.headers import Request
 
 
@@ -24,15 +21,21 @@ class YieldReason(StrEnum):
     FLOOD = "flood"
 
 
-BURST = "burst"
-"""Reported beside the `YieldReason`s, for a request that has to wait only for decode capacity."""
+class Need(Enum):
+    """What a request waits for."""
+
+    NOTHING = "nothing"
+    ROOM = "room in an engine"
+    ROOM_AND_SLOT = "that, and a slot of the concurrency limit"
+    SLOT = "only a slot"
 
 
 class Gate(StrEnum):
-    """The filters in `gates/`, as what a request is waiting for."""
+    """What an engine lacks for a request."""
 
     PREFILL_TIME = "prefill_time"
     BATCH_SLOTS = "batch_slots"
+    KV_CACHE = "kv_cache"
     WORKING_SET = "working_set"
 
 
@@ -49,76 +52,70 @@ class HeldRequest(Protocol):
         """Answer the request with an error."""
 
 
+class Permit(NamedTuple):
+    """When a request was admitted, and the work that its tenant has in flight for it."""
+
+    granted_at: float
+    work: int
+
+
 @dataclass(slots=True, eq=False)
 class Waiter:
     """A request's state in admission. Times are monotonic.
 
     Attributes:
-        is_counted: whether the policy had admission control when the request arrived.
+        is_counted: whether it is an inference request, and the policy had admission control when it arrived.
+        is_low_priority: whether it is an LLM request with a negative priority.
+        has_slo: whether the user has stated an SLO that applies to it.
         is_decided: whether it has been admitted or refused, or has left.
         had_cold_start: whether it has waited for a cold start, and so keeps that longer deadline.
-        exceeds_slo: whether it is expected to miss the SLO even without waiting.
-        server: the engine that it waits for or was sent to.
-        server_tier: the tier that this server had when it was chosen.
-        declined: the servers with room to which it would not move.
-        uncached_bytes: the part of its prompt that its server has to process.
-        reserved_work: what it adds to that server's work until it is sent.
-        slot: its slot of the concurrency limit.
-        permit: its share of the server's window.
-        tenant: the tenant for which it counts; None for a request of low priority, which takes no share.
-        tenant_bytes: the uncached text that was added to that tenant's work.
-        is_low_priority: whether it is an LLM request with a negative priority.
-        is_burst: whether it must wait for decode capacity, because its tenant exceeds that without being a flood.
-        is_running_session: whether it is a later turn while the caches are guarded, so that it should not be refused.
+        slot_rank: a time that orders the claims for slots at all gateways.
+        uncached_bytes: the part of its prompt that its best engine has to process.
         cache_share: the share of a cache into which its prompt and the working set must fit; None if any will do.
-        cache_wait_ends_at: the time from which any will do.
-        gate: the last gate that has held it.
-        gated_until: the time at which it tries the gates again.
-        progress: the last known state of its response; None if that is not timed.
-        batch_size: the requests on its engine once it was sent. Later ones may still be queued while it is decoded.
+        gate: what it last lacked; None if it waits only for a slot.
+        searches_at: when it may look for an engine again.
     """
 
     held: HeldRequest
     request: Request
     arrived_at: float
+    tenant: Tenant
+    priority: int
     is_counted: bool
+    is_low_priority: bool
+    has_slo: bool
     is_decided: bool = False
     had_cold_start: bool = False
     need: Need = Need.NOTHING
     prompt: Prompt | None = None
     deadline: float = inf
-    rank: float = 0.0
-    exceeds_slo: bool = False
-    server: Engine | None = None
-    server_tier: Tier = Tier.NORMAL
-    declined: frozenset[Engine] = frozenset()
+    slot_rank: float = 0.0
+    has_slot: bool = False
     uncached_bytes: int = 0
-    reserved_work: int = 0
-    slot: Permit | None = None
-    permit: Permit | None = None
-    tenant: Tenant | None = None
-    tenant_bytes: int = 0
-    is_low_priority: bool = False
     yield_reason: YieldReason | None = None
-    is_burst: bool = False
-    is_running_session: bool = False
     cache_share: float | None = None
-    cache_wait_ends_at: float = inf
+    is_running_session: bool = False
     gate: Gate | None = None
-    gated_until: float = -inf
-    progress: Progress | None = None
-    batch_size: float = 0.0
+    searches_at: float = -inf
+    permit: Permit | None = None
 
     @property
-    def is_gated(self) -> bool:
-        """Whether it may go only to an engine with spare capacity."""
-        return self.yield_reason is not None or self.cache_share is not None or self.is_burst
+    def is_stream(self) -> bool:
+        """Whether it is a generation whose client sees the first token."""
+        return self.need is Need.ROOM and self.request.is_streaming
 
     @property
-    def backlog_bytes(self) -> int:
-        """What it adds to its tenant's backlog while it waits. A gated request waits although there is room."""
-        return 0 if self.is_gated or self.need is Need.SLOT else max(self.tenant_bytes, REQUEST_BYTES)
+    def work(self) -> int:
+        """What it counts for in its tenant's share."""
+        return self.uncached_bytes + WORK_PER_REQUEST_BYTES
 
-    def resource_at(self, server: Engine) -> str:
-        """Return the resource from which the request needs a permit to be sent to a server."""
-        return server.name + HIDDEN_SUFFIX if self.need is Need.HIDDEN_PREFILL else server.name
+    @property
+    def uncached_share(self) -> float:
+        """The uncached part of its prompt, from 0 to 1."""
+        return 1.0 if self.prompt is None else self.uncached_bytes / max(self.prompt.size_bytes, 1)
+
+    def uncached_bytes_on(self, engine: Engine) -> int:
+        """Return the part of its prompt that an engine would have to process."""
+        if self.prompt is None:
+            return self.request.body_bytes
+        return self.prompt.size_bytes - engine.pool.state.cached_bytes(engine.stats, self.prompt)

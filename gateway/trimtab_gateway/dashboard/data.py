@@ -12,7 +12,7 @@ from typing import Any
 from trimtab.contract import Admission
 from trimtab_gateway.admission.counters import WAIT_SECONDS_BUCKETS
 from trimtab_gateway.admission.hold_queue import HoldQueue
-from trimtab_gateway.admission.waiter import BURST, Gate, YieldReason
+from trimtab_gateway.admission.waiter import Gate, YieldReason
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.load import load_of
 from trimtab_gateway.pool.pool import Server, Tier
@@ -110,24 +110,20 @@ class DashboardData:
         return {
             "waiting": len(queue),
             "refused": refused,
-            "yielding": _describe_yielding(queue, self._clock.monotonic()),
+            "yielding": _describe_yielding(queue),
             "mean_wait_seconds": queue.counters.wait_seconds.since(earlier.wait_seconds).mean(),
         }
 
 
-def _describe_yielding(queue: HoldQueue, now: float) -> list[dict[str, Any]]:
+def _describe_yielding(queue: HoldQueue) -> list[dict[str, Any]]:
     """Describe who may use only spare capacity, why, and what most of their waiting requests wait for."""
     gates: dict[tuple[str, str | None], Counter[Gate | None]] = defaultdict(Counter)
     if any(queue.low_priority_requests):
         gates[YieldReason.LOW_PRIORITY, None] = Counter()
-    for tenant in queue.gatekeeper.tenants.flooding(now):
-        gates[YieldReason.FLOOD, tenant.name] = Counter()
     for waiter in queue.waiters:
-        if waiter.yield_reason is YieldReason.FLOOD and waiter.tenant is not None:
+        if waiter.yield_reason is YieldReason.FLOOD:
             gates[YieldReason.FLOOD, waiter.tenant.name][waiter.gate] += 1
-        elif waiter.is_burst and waiter.tenant is not None:
-            gates[BURST, waiter.tenant.name][waiter.gate] += 1
-        elif waiter.is_gated:
+        elif waiter.is_low_priority or waiter.cache_share is not None:
             session = "evicted_session" if waiter.is_running_session else "new_session"
             gates[waiter.yield_reason or session, None][waiter.gate] += 1
     rows = [

@@ -14,12 +14,13 @@ class Slots:
     """The slots of one engine: as reported, or else the largest recent batch. Times are monotonic.
 
     Attributes:
+        reported: the number that the server gives, if any.
         assumed: the default of a kind that reports neither its slots nor its queue.
     """
 
     def __init__(self) -> None:
         self.assumed: int | None = None
-        self._reported: float | None = None
+        self.reported: float | None = None
         self._largest_batch = 0.0
         self._observed_at = -inf
         self._limited_at: float | None = None
@@ -27,15 +28,15 @@ class Slots:
     @property
     def count(self) -> float:
         """The number of slots; infinity while no limit is known."""
-        if self._reported:
-            return self._reported
+        if self.reported:
+            return self.reported
         if self.assumed:
             return max(self.assumed, self._largest_batch)
         return inf if self._limited_at is None else self._largest_batch
 
     def record_reading(self, reading: EngineReading, last: EngineReading, now: float) -> None:
         """Take the largest batch for the limit if requests have waited behind it in two readings in a row."""
-        self._reported = reading.slots
+        self.reported = reading.slots
         if not reading.running:
             return
         self.record_batch(reading.running, now)

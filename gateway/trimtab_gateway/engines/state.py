@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from math import inf
 
 from trimtab.balancer.shared_state import BYTES_PER_TOKEN, EndpointStats
+from trimtab_gateway.engines.backlog import PrefillBacklog
+from trimtab_gateway.engines.decoding import DecodeSpeed
 from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.engines.slots import Slots
 
@@ -24,6 +26,8 @@ DURATION_WEIGHT = 0.1
 """The weight of one response in the mean time for which a request holds a slot."""
 OVERLAP_SECONDS = 0.1
 """Two requests have run at once if they overlap by this much. Less could be reordering in the proxy."""
+FULL_KV_USAGE = 0.9
+"""From this usage on, a queue waits for the KV cache and not for prefills."""
 NO_READING = EngineReading()
 
 
@@ -38,6 +42,8 @@ class SentRequest:
 
     model: str
     sent_at: float
+    prompt_bytes: int
+    uncached_bytes: int
     batches_ahead: float
     answered_at: float = inf
 
@@ -46,6 +52,7 @@ class EngineState:
     """One engine's load and capacity. Times are monotonic.
 
     Attributes:
+        batch_limit: the largest batch that it can run at present; infinity if no limit is known.
         cache_tokens: the size of its KV cache; None if that is unknown.
         reading: the reading in force; `NO_READING` if the metrics are missing, old or frozen.
         is_frozen: whether the metrics have stopped changing, and contradict the gateways' counts.
@@ -64,7 +71,11 @@ class EngineState:
         self._unexplained = deque([0.0], maxlen=CONFIRMING_READINGS)
         self._has_standing_queue = False
         self.batch_limit = inf
+        self._prompt_bytes = 0
+        self._unstarted: dict[SentRequest, None] = {}  # streams without a first token that none has overtaken
         self.slots = Slots()
+        self.backlog = PrefillBacklog()
+        self.decoding = DecodeSpeed()
         self.cache_tokens: int | None = None
         self.reading = NO_READING
         self.is_frozen = False
@@ -106,22 +117,52 @@ class EngineState:
         return max(usage + growth_bytes / (BYTES_PER_TOKEN * self.cache_tokens), 0.0)
 
     @property
+    def answers_kv_usage(self) -> float:
+        """A low estimate of the part of the KV cache that holds answers, and not prompts."""
+        if not (self._sent and self.cache_tokens):
+            return 0.0
+        prompt_tokens = self.requests * self._prompt_bytes / len(self._sent) / BYTES_PER_TOKEN
+        return max((self.reading.kv_usage or 0.0) - prompt_tokens / self.cache_tokens, 0.0)
+
+    @property
+    def is_capacity_reported(self) -> bool:
+        """Whether the server reports its queue or its slots."""
+        return self.reading.waiting is not None or self.slots.reported is not None
+
+    @property
+    def oldest_unstarted(self) -> SentRequest | None:
+        """The stream that has waited longest for its first token, unless a later one has overtaken it."""
+        return next(iter(self._unstarted), None)
+
+    @property
     def _work(self) -> float:
         """The uncached prompt bytes that all gateways have in flight."""
         return self._stats.work + self._stats.shared_work
 
     # The gateway's own requests
 
-    def record_sent(self, model: str, now: float) -> SentRequest:
-        """Follow a request that is about to be counted as in flight. The caller must call `record_end`."""
-        sent = SentRequest(model, now, self.batches_ahead)
+    def record_sent(self, sent: SentRequest, *, shows_start: bool) -> None:
+        """Follow a request. The caller must call `record_end`, and `record_first_token` if `shows_start` is set."""
         self._sent.add(sent)
-        self.models_in_flight[model] += 1
-        return sent
+        self._prompt_bytes += sent.prompt_bytes
+        self.models_in_flight[sent.model] += 1
+        self.backlog.add(sent, sent.uncached_bytes, sent.sent_at)
+        if shows_start:
+            self._unstarted[sent] = None
+
+    def record_first_token(self, sent: SentRequest, now: float) -> None:
+        """Note the end of a prefill. Earlier requests without a token wait for something other than the engine."""
+        self.progressed_at = now
+        self.backlog.remove(sent, now, was_processed=True)
+        while sent in self._unstarted:
+            del self._unstarted[next(iter(self._unstarted))]
 
     def record_end(self, sent: SentRequest, now: float, *, succeeded: bool) -> None:
         """Stop following a request, and learn from it if it has succeeded."""
         self._sent.remove(sent)
+        self._prompt_bytes -= sent.prompt_bytes
+        self._unstarted.pop(sent, None)
+        self.backlog.remove(sent, now, was_processed=succeeded)
         self.models_in_flight[sent.model] -= 1
         if not self.models_in_flight[sent.model]:
             del self.models_in_flight[sent.model]
@@ -137,8 +178,8 @@ class EngineState:
 
     # The server's readings
 
-    def record_reading(self, reading: EngineReading, now: float) -> None:
-        """Correct the state by a reading."""
+    def record_reading(self, reading: EngineReading, now: float) -> float:
+        """Correct the state by a reading, and return the output tokens since the last one."""
         last = self._last_reading
         self._last_reading = reading
         known = self._stats.fleet_requests()
@@ -152,15 +193,25 @@ class EngineState:
         elif now - self._changed_at > VALID_SECONDS:
             self.is_frozen |= reading.waiting is not None and abs(reported - known) > 1.0
             self.refresh(now)
-            return
-        if (reading.itl_count or 0.0) > (last.itl_count or 0.0):
+            return 0.0
+        if tokens := self.decoding.record(reading, last, now):
             self.progressed_at = now
         self.reading = reading
         self.direct_requests = min(self._unexplained)
         is_growing = (reading.running or 0.0) > STEADY_BATCH_FACTOR * (last.running or 0.0)
         self._has_standing_queue = bool(reading.waiting and last.waiting) and not is_growing
         self.slots.record_reading(reading, last, now)
+        if reading.waiting is not None:
+            self._correct_backlog(reading.waiting, max(known - reported, 0.0), now)
         self.refresh(now)
+        return tokens
+
+    def _correct_backlog(self, waiting: float, unseen: float, now: float) -> None:
+        """Bound the backlog by this gateway's part of the queue. Requests that the gauges lack may have started."""
+        own_share = self._stats.in_flight / max(self.requests, 1.0)
+        most = own_share * (waiting + unseen)
+        is_full = (self.reading.running or 0.0) >= self.slots.count or (self.reading.kv_usage or 0.0) > FULL_KV_USAGE
+        self.backlog.record_queue(most if waiting else 0.0, most + 1.0, now, is_batch_full=is_full)
 
     def refresh(self, now: float) -> None:
         """Drop what has expired. Call this regularly."""
@@ -168,6 +219,9 @@ class EngineState:
             self.reading = NO_READING
             self.direct_requests = 0.0
             self._has_standing_queue = False
+        if self.reading.waiting is None:  # first tokens stand in for the gauge
+            unstarted = len(self._unstarted)
+            self.backlog.record_queue(max(unstarted - 1, 0), unstarted, now, is_batch_full=False)
         self.slots.expire(now)
         # Behind a standing queue, the batch is as large as the slots, the KV cache and the prefill speed allow.
         self.batch_limit = (self.reading.running or 1.0) if self._has_standing_queue else self.slots.count

@@ -14,8 +14,7 @@ from trimtab_gateway import http_status
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.messages import describe_refusal
 from trimtab_gateway.admission.routes import is_inference
-from trimtab_gateway.admission.timing import Need
-from trimtab_gateway.admission.waiter import Waiter
+from trimtab_gateway.admission.waiter import Need, Waiter
 from trimtab_gateway.envoy import replies
 from trimtab_gateway.envoy.body_modes import BodyModes
 from trimtab_gateway.envoy.protos import ProcessingRequest, header_map, metadata_string, namespace_of, parse_message
@@ -37,8 +36,6 @@ PATH = b"/envoy.service.ext_proc.v3.ExternalProcessor/Process"
 SERVED = "x-gateway-destination-endpoint-served"
 UPLOAD_NAMESPACE = "trimtab.upload"
 """Metadata in which the bundled Envoy names a body that has no length, for its reports of the size."""
-USAGE_NAMESPACE = "trimtab.usage"
-"""Metadata in which the bundled Envoy gives the output tokens of a timed response that is not streamed."""
 SUBSET = "x-gateway-destination-endpoint-subset"
 
 
@@ -219,7 +216,7 @@ class ExtProcStream(ServiceFinder):
         if reason is Refusal.COLD_START:
             reply = replies.retry_later(retry_after_seconds)
         else:
-            tenant = None if self._waiter.tenant is None else self._waiter.tenant.name
+            tenant = None if self._waiter.is_low_priority else self._waiter.tenant.name
             message = describe_refusal(reason, self._service.hold_queue.stated_rules, tenant, retry_after_seconds)
             answer = lookup.error(http_status.TOO_MANY_REQUESTS, message, str(reason))
             reply = replies.json_response(answer.status, answer.document, retry_after_seconds)
@@ -289,7 +286,7 @@ class ExtProcStream(ServiceFinder):
             service.poller.on_request()
         tracks_id = service.pool.settings.prefix_aware and self._request.creates_response
         marker = ""
-        if self._waiter.need is Need.PREFILL or (self._request.is_streaming and assignment.wants_speed_sample()):
+        if self._request.awaits_first_token or (self._request.is_streaming and assignment.wants_speed_sample()):
             marker = marker_for(self._request.path)
             self.picker.awaiting_first_token[assignment.id] = partial(self._on_first_token, assignment)
         self._response = ResponseTracker(
@@ -298,25 +295,11 @@ class ExtProcStream(ServiceFinder):
         report: replies.Report = "response-id" if tracks_id else "hang-up" if is_llm else ""
         route = self._route_to(assignment.address, assignment.rank)
         may_retry = assignment.may_retry and self._fits_other_servers(assignment)
-        timing = self._start_timing(self._response)
-        reply = replies.route(
-            self.phase, route, assignment.id, may_retry=may_retry, report=report, marker=marker, timing=timing
-        )
+        reply = replies.route(self.phase, route, assignment.id, may_retry=may_retry, report=report, marker=marker)
         self.send(reply)
         self.return_body()
         if service.pool.models.servers_differ:
             service.spread_adapter(self._request.model)
-
-    def _start_timing(self, response: ResponseTracker) -> replies.Timing:
-        """Have a response's tokens counted if admission wants that, and return what the proxy should look for."""
-        if self._waiter.progress is None:
-            return ""
-        on_tokens = partial(self._service.hold_queue.on_tokens, self._waiter)
-        response.count_tokens(on_tokens, is_streaming=self._request.is_streaming)
-        if not self._request.is_streaming:
-            return "usage"
-        self.picker.timed_streams[response.assignment.id] = on_tokens
-        return "events"
 
     def _fits_other_servers(self, assignment: Assignment) -> bool:
         """Return whether a retry is safe from a shorter context, which would turn a 429 or 503 into a final 400."""
@@ -363,8 +346,6 @@ class ExtProcStream(ServiceFinder):
             response.on_headers(headers, status if is_from_server else 0, served_by, has_body=has_body)
             if response.awaits_id_report:
                 self.picker.awaiting_response_id.add(response.assignment.id)
-            if tokens := as_integer(metadata_string(message.metadata_context, USAGE_NAMESPACE, "output_tokens")):
-                self._service.hold_queue.on_tokens(self._waiter, tokens)
             self._learn_models(status)
         if response is not None and is_from_server and self._request.origin:
             self._learn_cors(headers)
@@ -377,7 +358,7 @@ class ExtProcStream(ServiceFinder):
             self.send(replies.CONTINUE_RESPONSE_HEADERS)
 
     def _on_first_token(self, assignment: Assignment) -> None:
-        """Measure the server's TTFT, and free the request's permit."""
+        """Measure the server's TTFT, and tell admission control."""
         assignment.on_first_token(may_be_withheld=self._request.may_withhold_output)
         self._service.hold_queue.on_first_token(self._waiter)
 
@@ -410,7 +391,6 @@ class ExtProcStream(ServiceFinder):
         response = self._response
         if response is not None:
             self.picker.awaiting_first_token.pop(response.assignment.id, None)
-            self.picker.timed_streams.pop(response.assignment.id, None)
             self.picker.awaiting_response_id.discard(response.assignment.id)
             response.on_closed()
         if self._has_service:

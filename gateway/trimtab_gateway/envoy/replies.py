@@ -106,7 +106,7 @@ def extend_timeout(seconds: int) -> bytes:
 
 
 def route(
-    phase: Phase, to: Route, request_id: str, *, may_retry: bool, report: Report, marker: str, timing: Timing
+    phase: Phase, to: Route, request_id: str, *, may_retry: bool, report: Report, marker: str, timing: Timing = ""
 ) -> bytes:
     """Route the request, in answer to its headers or its body. For `marker`, see `FIRST_TOKEN`."""
     template = _route_template(
@@ -129,7 +129,7 @@ def _rank_header(phase: Phase, rank: int) -> bytes:
 
 @lru_cache(maxsize=4096)
 def _route_template(
-    phase: Phase, destination: str, pool: str, *, may_retry: bool, report: Report, marker: str, timing: Timing
+    phase: Phase, destination: str, pool: str, *, may_retry: bool, report: Report, marker: str, timing: Timing = ""
 ) -> bytes:
     """Serialize a routing response with a placeholder for the request id, so that it can be cached."""
     metadata = {REQUEST_ID: _ID_PLACEHOLDER.decode(), MAY_RETRY: "yes" if may_retry else "no", POOL: pool}

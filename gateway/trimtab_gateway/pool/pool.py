@@ -28,6 +28,10 @@ The controller announces it first, and then removes them. If they are still ther
 """
 PROGRESS_SECONDS = 15.0
 """An engine that has produced output this recently is full, and not hung. Its prefixes then stay with it."""
+MIN_STALL_SECONDS = 0.6
+"""The margin by which a first token must be overdue. More sends more requests to an engine that hangs."""
+MAX_STALL_SECONDS = 60.0
+"""A stalled engine is tried again after this long, so that one request that hangs cannot close it for good."""
 
 
 class Tier(IntEnum):
@@ -71,7 +75,7 @@ class Server:
         for number, engine in enumerate(self.engines):
             engine.state.slots.assumed = reading.assumed_slots
             if len(by_rank) == len(self.engines):
-                engine.state.record_reading(by_rank[number], now)
+                self.pool.timed_tokens += engine.state.record_reading(by_rank[number], now)
             else:
                 engine.state.refresh(now)
 
@@ -113,6 +117,14 @@ class Engine:
         slowdown = self.pool.slowdowns(now).get(self.endpoint, 1.0)
         return uncached_bytes * (self.pool.speeds.seconds_per_byte or DEFAULT_SECONDS_PER_BYTE) * slowdown
 
+    def is_stalled(self, now: float) -> bool:
+        """Return whether a first token is overdue, and the engine produces no other output."""
+        oldest = self.state.oldest_unstarted
+        if oldest is None or now - self.state.progressed_at <= PROGRESS_SECONDS:
+            return False
+        overdue_seconds = now - oldest.sent_at - 2.0 * self.prefill_seconds(oldest.uncached_bytes, now)
+        return MIN_STALL_SECONDS < overdue_seconds < MAX_STALL_SECONDS
+
     def has_loaded(self, model: str) -> bool:
         """Return whether a model is in memory, or is being loaded for another request."""
         loaded = self.server.loaded_models
@@ -137,6 +149,7 @@ class Pool:
         servers: those that have an address, and so can get requests.
         engines: the engines of those servers.
         speeds: how fast each server prefills, compared with the others.
+        timed_tokens: the output tokens whose latency the readings have reported.
         neighbours: the pools of other services that have one of this service's models.
         is_asleep: whether the service is scaled to zero, and will scale up for a request.
         on_update: called after `update`.
@@ -165,6 +178,7 @@ class Pool:
         self.servers: list[Server] = []
         self.engines: list[Engine] = []
         self.speeds = Speeds()
+        self.timed_tokens = 0.0
         self.neighbours: Sequence[Pool] = ()
         self.addresses = AddressBook()
         self.models = ModelCatalog()
@@ -282,6 +296,7 @@ class Pool:
                 self.update_health(server, now)
             for engine in self.engines:
                 engine.state.refresh(now)
+            self._record_stalls(now)
 
     def update_health(self, server: Server, now: float) -> None:
         """Derive a server's health state and tier from the latest evidence."""
@@ -313,11 +328,10 @@ class Pool:
         if has_changed:
             self.on_availability()
 
-    def record_stalls(self, names: Collection[str], now: float) -> None:
-        """Set the engines on which a first token is overdue. One stalled rank does not stall its server's others."""
+    def _record_stalls(self, now: float) -> None:
+        """Find the engines that may hang. One stalled rank does not stall its server's others."""
         earlier = self._stalled
-        overdue = filter(None, map(self.engine, names))
-        names = {engine.name for engine in overdue if now - engine.state.progressed_at > PROGRESS_SECONDS}
+        names = {engine.name for engine in self.engines if engine.is_stalled(now)}
         self._stalled = names
         self._stalled_at = now
         for name in {*names, *earlier}:

@@ -41,6 +41,7 @@ class Request:
         model: the model that the request names; empty if there is none, or it is not known yet.
         is_streaming: whether the body asks for the response as a stream.
         may_withhold_output: whether the stream may stay silent after the prefill, as while a tool call is generated.
+        awaits_first_token: whether admission control has the proxy report the first token.
         is_later_turn: whether the prompt continues a conversation in which the model has answered.
         max_output_tokens: the limit that the body sets for the response; 0 if it sets none.
         body_bytes: the body's size, once it has been read.
@@ -56,6 +57,7 @@ class Request:
     model: str = ""
     is_streaming: bool = False
     may_withhold_output: bool = False
+    awaits_first_token: bool = False
     is_later_turn: bool = False
     max_output_tokens: int = 0
     body_bytes: int = 0

@@ -6,6 +6,7 @@ from trimtab._clock import Clock
 from trimtab.balancer.prompt import least_uncached_bytes
 from trimtab.balancer.shared_state import REFUSAL_STATUSES
 from trimtab_gateway import http_status
+from trimtab_gateway.engines.state import SentRequest
 from trimtab_gateway.pool.pool import Engine, Pool, Server, Tier
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.context import Prompts
@@ -81,7 +82,13 @@ class Assignment:
         prompt = self._prompts.get(server.pool)
         now = self._clock.monotonic()
         model = server.pool.models.listed_name(self._request.model)
-        self._sent = engine.state.record_sent(model, now) if self._request.calls_generation_api else None
+        self._sent: SentRequest | None = None
+        if self._request.calls_generation_api:
+            size_bytes = self._request.body_bytes if prompt is None else prompt.size_bytes
+            cached_bytes = 0 if prompt is None else server.pool.state.cached_bytes(engine.stats, prompt)
+            shows_start = self._request.awaits_first_token and not self._request.may_withhold_output
+            self._sent = SentRequest(model, now, size_bytes, size_bytes - cached_bytes, engine.state.batches_ahead)
+            engine.state.record_sent(self._sent, shows_start=shows_start)
         self.ticket = server.pool.state.open_ticket(engine.stats, prompt, now)
         self._server_metrics = metrics_of(server)
         self._server_metrics.count_request(self.ticket)
@@ -126,6 +133,8 @@ class Assignment:
     def on_first_token(self, *, may_be_withheld: bool = False) -> None:
         """Record the time to the response's first token, and learn the server's speed from it."""
         self._record_elapsed(self._server_metrics.ttft_seconds)
+        if self._sent is not None:
+            self._engine.state.record_first_token(self._sent, self._clock.monotonic())
         if self._is_timed and not may_be_withheld:
             ticket = self.ticket
             now = self._clock.monotonic()

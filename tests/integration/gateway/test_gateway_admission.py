@@ -8,10 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from integration.gateway.model_fleet import NAMESPACE, Fleet, post
 from support.eventually import PATIENCE_SECONDS, eventually
+from trimtab_gateway.admission.window import OPEN_PERMITS, PERMIT_BYTES
 
 from trimtab import RequestQueue
 from trimtab.contract import Admission, Keys
-from trimtab_gateway.admission.window import OPEN_PERMITS, PERMIT_BYTES
 
 POLICY = f"{NAMESPACE}/web"
 KEYS = Keys(POLICY)

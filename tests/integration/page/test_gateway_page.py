@@ -6,10 +6,10 @@ import pytest
 from support.browser import shown, text_of
 from support.gateway_dashboard import running_dashboard
 from support.gateway_pools import endpoint
+from trimtab_gateway.admission.floods import FLOOD_SECONDS
 
 from trimtab.contract import Admission, Endpoint, ranking_document
 from trimtab_gateway.admission.counters import Refusal
-from trimtab_gateway.admission.floods import FLOOD_SECONDS
 from trimtab_gateway.dashboard.data import DashboardData
 from trimtab_gateway.pool.models import parse_cards
 

@@ -8,12 +8,12 @@ import pytest
 from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingResponse
 from hypothesis import given
 from hypothesis import strategies as st
+from trimtab_gateway.admission.window import OPEN_PERMITS, Window
 
 from lab.clock import VirtualClock, VirtualEventLoop
 from lab.http2 import Peer, grpc_message
 from trimtab.contract import Admission, Endpoint, ranking_document
 from trimtab_gateway.admission.permits import PREFILL_PERMIT_SECONDS
-from trimtab_gateway.admission.window import OPEN_PERMITS, Window
 from trimtab_gateway.envoy import ext_proc
 from trimtab_gateway.envoy.body_modes import FULL_DUPLEX_STREAMED
 from trimtab_gateway.envoy.protos import ProcessingRequest

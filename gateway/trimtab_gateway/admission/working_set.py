@@ -11,15 +11,15 @@ from collections import deque
 from collections.abc import Sequence
 
 from trimtab.balancer.prompt import Prompt
-from trimtab_gateway.admission.timing import DecayingRatio
+from trimtab_gateway.admission.waiter import Waiter
+from trimtab_gateway.averages import DecayingRatio
 from trimtab_gateway.pool.pool import Engine, Pool
 
 EVICTED_SESSION_SHARE = 0.9
 NEW_SESSION_SHARE = 0.8
-YIELDING_SHARE = 0.7
-"""A prompt waits until the working set, with it, fits into this share of a cache. So sessions resume before new ones
-begin, and the rest of the cache is left for the running sessions to grow.
-"""
+"""A session waits until the working set, with it, fits into this share of a cache. The rest lets sessions grow."""
+EXPENSIVE_MISS_SHARE = 1 / 3
+"""The caches are guarded only against misses that take this part of the SLO. Shorter ones cost less than the wait."""
 MIN_LATER_TURN_SHARE = 0.8
 """The caches are guarded only while this share of the text is in later turns. Short sessions would only lose by it."""
 MIN_HIT_SHARE = 0.5
@@ -63,14 +63,22 @@ class WorkingSet:
             self._gaps.append(now - used_at)
             self._recent_seconds = None
 
-    def is_evicted(self, engines: Sequence[Engine], prompt: Prompt) -> bool:
-        """Return whether no engine has much more of a prompt than what all of them have."""
-        cached = [self._state.cached_bytes(engine.stats, prompt) for engine in engines]
-        return max(cached) - min(cached) < (prompt.size_bytes - min(cached)) / 4
+    def classify(self, waiter: Waiter, engine: Engine, slo_seconds: float, now: float) -> None:
+        """Note whether a request begins or continues a session, while sessions are long and a miss is expensive."""
+        cheap_seconds = EXPENSIVE_MISS_SHARE * slo_seconds
+        is_guarded = engine.prefill_seconds(self.session_bytes, now) > cheap_seconds
+        waiter.is_running_session = is_guarded and waiter.request.is_later_turn
+        waiter.cache_share = NEW_SESSION_SHARE if is_guarded else None
+        if waiter.is_running_session:
+            is_expensive = engine.prefill_seconds(waiter.uncached_bytes, now) > cheap_seconds
+            is_evicted = is_expensive and 1.0 - waiter.uncached_share < MIN_HIT_SHARE
+            waiter.cache_share = EVICTED_SESSION_SHARE if is_evicted else None
 
-    def keep(self, engines: Sequence[Engine], prompt: Prompt, share: float, now: float) -> Sequence[Engine]:
-        """Drop the engines on which the prompt does not fit into this share of the cache."""
-        return [engine for engine in engines if self._has_room(engine, prompt, share, now)]
+    def keep(self, engines: Sequence[Engine], waiter: Waiter, now: float) -> Sequence[Engine]:
+        """Drop the engines on which a new or evicted session would evict running ones."""
+        if waiter.prompt is None or waiter.cache_share is None:
+            return engines
+        return [engine for engine in engines if self._has_room(engine, waiter.prompt, waiter.cache_share, now)]
 
     def _has_room(self, engine: Engine, prompt: Prompt, share: float, now: float) -> bool:
         """Return whether a prompt fits. A nearly empty cache takes any prompt, as does one of unknown size."""

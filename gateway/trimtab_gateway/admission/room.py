@@ -1,0 +1,97 @@
+"""Whether an engine can take one more request, by its state. This module is pure.
+
+One rule applies to all requests. The classes of traffic differ only in their limits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+from typing import NamedTuple
+
+from trimtab.contract import Admission
+from trimtab_gateway.admission.refusal import first_token_slo_seconds
+from trimtab_gateway.admission.waiter import Gate
+from trimtab_gateway.engines.decoding import SMALL_BATCH
+from trimtab_gateway.engines.state import EngineState
+from trimtab_gateway.pool.pool import Engine
+
+
+class Limits(NamedTuple):
+    """How far a request may fill an engine.
+
+    Attributes:
+        queue: the wait in the engine, as a share of the TTFT target.
+        itl: the inter-token latency, as a share of its target.
+        slots: the batch, as a share of the largest one that the engine can run.
+        kv_cache: the usage of the KV cache, once the running answers have grown.
+        growth: the batch, relative to that of the last reading.
+        min_batch: the batch that is allowed at any ITL, so that the engine can show a higher throughput.
+    """
+
+    queue: float
+    itl: float
+    slots: float
+    kv_cache: float
+    growth: float = inf
+    min_batch: int = SMALL_BATCH
+
+
+NORMAL = Limits(queue=0.5, itl=1.0, slots=1.0, kv_cache=1.1, min_batch=16)
+"""Holds a request only if it would miss the SLO in the engine."""
+OVERLOAD = Limits(queue=0.15, itl=0.8, slots=1.0, kv_cache=0.95, growth=1.25)
+"""An overloaded engine stays at its limits, so these leave a margin for the differences between requests."""
+BACKGROUND = Limits(queue=0.05, itl=0.6, slots=0.8, kv_cache=0.8, growth=1.25)
+"""Leaves room for the other requests that arrive before this one ends."""
+THROUGHPUT = Limits(queue=1.0, itl=inf, slots=1.25, kv_cache=inf)
+"""Without a latency to protect, an engine gets enough of a queue never to run dry."""
+
+ANSWER_GROWTH = 0.35
+"""How much the answers in a KV cache are assumed to grow before others end. Less lets the engine preempt them."""
+
+
+def find_shortage(state: EngineState, limits: Limits, rules: Admission, now: float) -> Gate | None:
+    """Return what an engine lacks for one more request, or None if it has room. An idle engine always has."""
+    requests = state.requests
+    if requests < 1.0 or (limits is THROUGHPUT and not state.is_capacity_reported):
+        return None
+    queue_seconds = limits.queue * first_token_slo_seconds(rules)
+    if state.backlog.seconds(now) > queue_seconds:
+        return Gate.PREFILL_TIME
+    # By Little's law, the engine starts one batch in each service time.
+    queued_batches = queue_seconds / (state.service_seconds or inf)
+    if state.is_capacity_reported and requests + 0.5 > state.batch_limit * (limits.slots + queued_batches):
+        return Gate.BATCH_SLOTS
+    if state.reading.waiting is not None:
+        by_itl = state.decoding.batch_size_for(limits.itl * (rules.inter_token_seconds or inf))
+        by_growth = limits.growth * (state.reading.running or 1.0) + SMALL_BATCH
+        if requests >= max(min(by_itl, by_growth), limits.min_batch):
+            return Gate.BATCH_SLOTS
+    usage = state.kv_usage()
+    if usage is not None and usage + ANSWER_GROWTH * state.answers_kv_usage > limits.kv_cache:
+        return Gate.KV_CACHE
+    return None
+
+
+class Vacancies:
+    """The engines that have room under each class's limits, computed once for a round."""
+
+    def __init__(self, engines: Sequence[Engine], rules: Admission, now: float) -> None:
+        self._engines = engines
+        self._rules = rules
+        self._now = now
+        self._known: dict[Limits, tuple[list[Engine], Gate]] = {}
+
+    def under(self, limits: Limits) -> tuple[Sequence[Engine], Gate]:
+        """Return the engines with room, and what the first of the others lacks."""
+        if limits not in self._known:
+            gates = {engine: find_shortage(engine.state, limits, self._rules, self._now) for engine in self._engines}
+            free = [engine for engine, gate in gates.items() if gate is None]
+            self._known[limits] = free, next(filter(None, gates.values()), Gate.PREFILL_TIME)
+        return self._known[limits]
+
+    def update(self, engine: Engine | None) -> None:
+        """Check an engine again, because it has got a request."""
+        for limits, (free, _) in self._known.items():
+            if engine and engine in free and (gate := find_shortage(engine.state, limits, self._rules, self._now)):
+                self._known[limits] = [each for each in free if each is not engine], gate
