@@ -13,7 +13,7 @@ from math import ceil, inf
 from typing import Any, NamedTuple
 
 from bench.report import Report
-from bench.scaling.gateway import AdmittingService
+from bench.scaling.gateway import AdmittingService, LimitedService, LlmService
 from bench.scaling.profiles import PROFILES
 from bench.scaling.scalers import DesiredReplicas, Trimtab, TrimtabOverKeda
 from bench.scaling.service import SYNC_SECONDS, Observation, Service, simulate_scaling
@@ -102,7 +102,11 @@ def run_step(
             spec["admission"] = {}
 
     trimtab = setup.scaler(profile, SYNC_SECONDS, edit_spec=edit_spec)
-    gateway = AdmittingService(profile, SYNC_SECONDS, seed, setup.per_instance)
+    gateway: AdmittingService
+    if setup.per_instance is None:
+        gateway = LlmService(profile, SYNC_SECONDS, seed)
+    else:
+        gateway = LimitedService(profile, SYNC_SECONDS, seed, setup.per_instance)
 
     def scaler(observation: Observation) -> tuple[int, int, Metric, Read]:
         if admission and reports:

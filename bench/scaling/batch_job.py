@@ -19,8 +19,8 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from bench.report import Cell, Report
-from bench.scaling.gates import FleetGates, prompt_bytes
-from bench.scaling.gateway import AdmittingService
+from bench.scaling.gateway import LlmService
+from bench.scaling.observed_server import prompt_bytes
 from bench.scaling.profiles import PROFILES
 from bench.scaling.scalers import Trimtab
 from bench.scaling.service import SYNC_SECONDS, Observation, generate_requests, simulate_scaling
@@ -29,6 +29,7 @@ from lab.sim.profile import ServerProfile
 from lab.sim.server import Request, Server
 from trimtab_controller.hpa_model.replica_calculator import Metric, Read
 from trimtab_controller.model.snapshot import AdmissionCounters, Known
+from trimtab_gateway.admission import room
 
 FLEETS = ("cache", "slots", "few", "computing", "room")
 REPLICAS = 4
@@ -71,17 +72,15 @@ class BatchRequest(Request):
     """A request with low priority."""
 
 
-class BatchService(AdmittingService):
+class BatchService(LlmService):
     """An LLM service whose gateway fills spare capacity with a job's requests, from `job_at` on."""
 
     def __init__(self, profile: ServerProfile, seed: int, job: Job | None, job_at: float) -> None:
-        super().__init__(profile, SYNC_SECONDS, seed, None)
+        super().__init__(profile, SYNC_SECONDS, seed)
         self._job = job
         self._paced_at = inf if job is None else job_at
         self._job_at = self._paced_at
         self._job_rng = random.Random(f"{seed}:job")
-        self._next_request: BatchRequest | None = None
-        self._gates = FleetGates(profile, job_at)
         self._measure_from = job_at
         self._measured_arrivals = 0
         self._measured_admissions: list[tuple[float, Request]] = []
@@ -101,11 +100,6 @@ class BatchService(AdmittingService):
         refused = self._measured_arrivals - len(admitted) - len(self._waiting)
         return (late + refused) / max(self._measured_arrivals, 1)
 
-    def update_ready(self, at: float) -> None:
-        """Refresh the ready pods, also at the gates."""
-        super().update_ready(at)
-        self._gates.set_replicas(self.ready)
-
     def counters(self) -> AdmissionCounters:
         """Return what the gateways would have written to Redis, with the job's requests counted apart."""
         counters = super().counters()
@@ -123,7 +117,6 @@ class BatchService(AdmittingService):
             at = self._paced_at
             super()._run_until(at)
             self._admit(at)
-            self._gates.poll(at)
             if not self._waiting:
                 self._submit_batch_requests(at)
             self._paced_at += PACING_SECONDS
@@ -132,28 +125,18 @@ class BatchService(AdmittingService):
     def _submit(self, server: Server, request: Request, arrived_at: float) -> None:
         """Send an interactive request, and count its prefill."""
         self._totals["prefill_bytes"] += prompt_bytes(request)
-        if self._job is not None:
-            self._gates.poll(request.at)
-            self._gates.record_admission(server, request, is_low_priority=False)
         if arrived_at >= self._measure_from:
             self._measured_admissions.append((arrived_at, request))
         super()._submit(server, request, arrived_at)
 
     def _submit_batch_requests(self, at: float) -> None:
-        """Send the job's next requests, one to each server whose gates are open."""
-        servers = self._gates.open_servers(at)
-        while servers:
-            request = self._next_request = self._next_request or self._draw_batch_request(at)
-            request.at = at
-            server = self._gates.choose_server(servers, request)
-            if server is None:
-                return
-            servers.remove(server)
-            self._next_request = None
-            self._totals["low_priority_admitted"] += 1
-            self._totals["low_priority_prefill_bytes"] += prompt_bytes(request)
-            self._gates.record_admission(server, request, is_low_priority=True)
-            server.submit(request)
+        """Send the job's next requests, one to each server that has room for background traffic."""
+        for server, observed in self._observed.items():
+            if self._has_room(server, room.BACKGROUND):
+                request = self._draw_batch_request(at)
+                self._totals["low_priority_admitted"] += 1
+                self._totals["low_priority_prefill_bytes"] += prompt_bytes(request)
+                observed.submit(request, at)
 
     def _draw_batch_request(self, at: float) -> BatchRequest:
         """Return a request of the job with random lengths."""

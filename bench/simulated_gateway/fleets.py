@@ -18,11 +18,9 @@ from bench.simulated_gateway.gateways import Gateways, Timeline
 from lab.llm.profile import PROFILE
 from lab.llm.prompts import BLOCK_TOKENS
 from lab.sim.engine import Request as EngineRequest
-from lab.sim.engine_profile import EngineProfile
 from trimtab.balancer.prefix_router import BYTES_PER_TOKEN
 from trimtab.balancer.prompt import BLOCK_ENDS, Prompt
 from trimtab.contract import Admission
-from trimtab_gateway.envoy.token_counts import REPORTED_EVENTS
 from trimtab_gateway.pool.membership import Member
 from trimtab_gateway.request.headers import Request
 
@@ -33,13 +31,9 @@ CLIENT_RETRIES = 2
 
 
 class Sender(NamedTuple):
-    """How some users send their requests. Each request is from a random one of `tenants` equal tenants."""
+    """How some users send their requests."""
 
-    tenant: str = "main"
-    priority: str = "normal"
-    is_streaming: bool = True
     retries: bool = False
-    tenants: int = 1
     is_direct: bool = False
 
 
@@ -55,11 +49,9 @@ class Peer(Protocol):
 
 
 class Result(NamedTuple):
-    """The requests that were first sent after the warm-up. All but the last two fields leave out the background.
+    """The requests that were first sent after the warm-up. They leave out direct traffic.
 
     Attributes:
-        within_deadline: those that ended within the TTFT target plus one ITL target for each token. A client that does
-            not stream sees nothing else.
         refused: those that were refused at least once.
         stalled: the share of the finished answers that paused for over `STALL_SECONDS`.
         longest_idle_seconds: the longest time in which some server got none of them.
@@ -67,15 +59,12 @@ class Result(NamedTuple):
 
     goodput_rps: float
     within_slo: float
-    within_deadline: float
     failed_sessions: int
     refused: float
     hit_rate: float
     stalled: float
     longest_pause_seconds: float
     longest_idle_seconds: float
-    background_rps: float
-    tokens_per_second: float
 
 
 @dataclass(eq=False)
@@ -91,7 +80,6 @@ class _Call:
     request: EngineRequest | None = None
     ended_at: float = inf
     is_within_slo: bool = False
-    is_within_deadline: bool = False
 
 
 class _Attempt:
@@ -101,13 +89,10 @@ class _Attempt:
         self._fleet = fleet
         self._call = call
         self._service = fleet.random.choice(fleet.gateways.services)
-        sender = call.sender
         headers = {":method": "POST", ":path": "/v1/chat/completions", "x-stainless-retry-count": str(call.refusals)}
-        tenant = f"{sender.tenant}-{fleet.tenant_random.randrange(sender.tenants)}"
-        headers |= {"x-trimtab-tenant": tenant, "x-trimtab-priority": sender.priority}
-        self._request = Request(headers, True, is_streaming=sender.is_streaming)
+        self._request = Request(headers, True, is_streaming=True)
         self._request.is_later_turn = call.turn.is_later_turn
-        self._prompt = _prompt_of(call.turn)
+        self._prompt = prompt_of(call.turn)
         queue = self._service.hold_queue
         self._waiter = queue.arrive(self, self._request)
         queue.admit(self._waiter, queue.need_of(self._waiter, sees_first_token=True), self._prompt)
@@ -122,22 +107,15 @@ class _Attempt:
         service = self._service
         assignment = service.scheduler.assign(self._request, {service.pool: self._prompt}, endpoint=endpoint)
         self._assignment = assignment
-        has_permit = self._waiter.permit is not None
-        self._is_reported = self._request.is_streaming and (has_permit or assignment.wants_speed_sample())
-        reported_tokens = REPORTED_EVENTS if self._request.is_streaming and self._waiter.progress is not None else ()
-        self._fleet.submit(self._call, assignment.address, self._on_tokens, assignment.rank, reported_tokens)
+        self._is_reported = self._request.awaits_first_token or assignment.wants_speed_sample()
+        self._fleet.submit(self._call, assignment.address, self._on_tokens, assignment.rank)
 
     def _on_tokens(self, tokens: int) -> None:
         queue = self._service.hold_queue
-        is_streaming = self._request.is_streaming
         if tokens == 1 and self._is_reported:
             self._assignment.on_first_token()
             queue.on_first_token(self._waiter)
-        if is_streaming and tokens in REPORTED_EVENTS:
-            queue.on_tokens(self._waiter, tokens)
         if tokens == self._call.turn.output_tokens:
-            if not is_streaming:
-                queue.on_tokens(self._waiter, tokens)
             self._assignment.status = 200
             self._assignment.finish()
             queue.leave(self._waiter, succeeded=True)
@@ -147,12 +125,8 @@ class Fleet:
     """One run.
 
     Args:
-        tenants: the equal tenants that share the measured requests.
-        is_streaming: whether the measured requests are streamed.
         announces_ranks: whether the gateways know the servers' ranks.
-        redis_fails_at: the time from which the gateways share nothing.
         has_readings: whether the servers report their load.
-        profile: replaces the workload's engine.
 
     Attributes:
         peer: if set, it routes the requests instead of the gateways.
@@ -164,12 +138,8 @@ class Fleet:
         *,
         has_admission: bool = True,
         gateways: int = 1,
-        tenants: int = 1,
-        is_streaming: bool = True,
         announces_ranks: bool = True,
-        redis_fails_at: float = inf,
         has_readings: bool = True,
-        profile: EngineProfile | None = None,
         ttft_slo_seconds: float = PROFILE.ttft_slo_seconds,
         itl_slo_seconds: float = PROFILE.itl_slo_seconds,
     ) -> None:
@@ -181,10 +151,9 @@ class Fleet:
         self.peer: Peer | None = None
         self.timeline = Timeline()
         self.random = Random(run.name)
-        self.tenant_random = Random(f"tenants of {run.name}")
-        self._main = Sender(is_streaming=is_streaming, retries=run.workload.has_agents, tenants=tenants)
+        self._main = Sender(retries=run.workload.has_agents)
         workload = run.workload
-        profile = profile or workload.engine
+        profile = workload.engine
         self.engines = {
             f"127.0.0.{number}:80": [TimedEngine(profile, self.timeline, speed) for _ in range(workload.ranks)]
             for number, speed in enumerate(workload.speeds, 1)
@@ -194,18 +163,13 @@ class Fleet:
         members = [Member(f"http://{name}", cache_tokens=cache_tokens, engines=engines) for name in self.engines]
         rules = Admission(ttft_slo_seconds, inter_token_seconds=itl_slo_seconds)
         self.gateways = Gateways(self.timeline, members, rules if has_admission else None, gateways, run.seed)
-        self.gateways.redis_fails_at = redis_fails_at
 
-    def play(self, background: Sequence[User] | None = None, background_sender: Sender | None = None) -> Result:
-        """Play the workload, beside its own background or another."""
+    def play(self) -> Result:
+        """Play the workload, without its background."""
         workload = self._run.workload
-        is_batch = workload.background is not None and workload.background.is_batch
-        default_sender = Sender("background", "low" if is_batch else "normal", not is_batch, retries=True)
         main = self._main
         for user in self._run.users():
             self.schedule(user, main)
-        for user in self._run.background_users() if background is None else background:
-            self.schedule(user, background_sender or default_sender)
         for user in self._run.direct_users():
             self.schedule(user, Sender(is_direct=True))
         drained_at = workload.seconds + DRAIN_SECONDS
@@ -223,22 +187,18 @@ class Fleet:
         main = self._main
         seconds = workload.seconds - workload.warm_up_seconds
         measured = [call for call in self._calls if call.sender is main and call.sent_at >= workload.warm_up_seconds]
-        ended = [call for call in self._calls if workload.warm_up_seconds <= call.ended_at <= workload.seconds]
         served = [call.request for call in measured if call.ended_at < inf]
         pauses = [request.longest_pause_seconds for request in served]
         good = sum(call.is_within_slo for call in measured)
         return Result(
             goodput_rps=good / seconds,
             within_slo=good / len(measured),
-            within_deadline=sum(call.is_within_deadline for call in measured) / len(measured),
             failed_sessions=sum(call.turn.is_later_turn and call.refusals > CLIENT_RETRIES for call in measured),
             refused=sum(call.refusals > 0 for call in measured) / len(measured),
             hit_rate=sum(each.cached_tokens for each in served) / max(sum(each.input_tokens for each in served), 1),
             stalled=sum(pause > STALL_SECONDS for pause in pauses) / max(len(pauses), 1),
             longest_pause_seconds=max(pauses, default=0.0),
             longest_idle_seconds=max(self._longest_idle_seconds(address, measured) for address in self.engines),
-            background_rps=sum(call.sender is not main for call in ended) / seconds,
-            tokens_per_second=sum(call.turn.input_tokens + call.turn.output_tokens for call in ended) / seconds,
         )
 
     def _longest_idle_seconds(self, address: str, calls: Sequence[_Call]) -> float:
@@ -253,14 +213,7 @@ class Fleet:
             self._calls.append(_Call(turn, user, sender, at))
             self.timeline.call_later(turn.pause_seconds, partial(self._send, self._calls[-1]))
 
-    def submit(
-        self,
-        call: _Call,
-        address: str,
-        on_tokens: Callable[[int], None],
-        rank: int | None = None,
-        reported_tokens: Sequence[int] = (),
-    ) -> None:
+    def submit(self, call: _Call, address: str, on_tokens: Callable[[int], None], rank: int | None = None) -> None:
         """Give a request to a rank, or else to the least loaded one, as vLLM does."""
 
         def report(tokens: int) -> None:
@@ -274,7 +227,6 @@ class Fleet:
         call.address = address
         call.request = call.turn.to_request(self.timeline.monotonic())
         call.request.on_tokens = report
-        call.request.reported_tokens = reported_tokens
         engine.submit(call.request)
 
     def _send(self, call: _Call) -> None:
@@ -301,13 +253,11 @@ class Fleet:
         itl_seconds = (request.finished_at - request.first_token_at) / request.output_tokens
         meets_ttft = request.first_token_at - call.sent_at <= self._ttft_slo_seconds
         call.is_within_slo = meets_ttft and itl_seconds <= self._itl_slo_seconds
-        deadline = call.sent_at + self._ttft_slo_seconds + request.output_tokens * self._itl_slo_seconds
-        call.is_within_deadline = request.finished_at <= deadline
         call.ended_at = request.finished_at
         self.schedule(call.user, call.sender)
 
 
-def _prompt_of(turn: Turn) -> Prompt:
+def prompt_of(turn: Turn) -> Prompt:
     """Return a prompt whose hashes are equal where the turn's blocks are."""
     block_bytes = BYTES_PER_TOKEN * BLOCK_TOKENS
     size_bytes = BYTES_PER_TOKEN * turn.input_tokens

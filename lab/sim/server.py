@@ -105,8 +105,8 @@ class Server:
         self.speed = speed
         self.failing = False
         self.next_event_at = inf
-        self._on_finish = on_finish
-        self._on_first_token = on_first_token
+        self.on_finish = on_finish
+        self.on_first_token = on_first_token
 
         self.batch: list[tuple[float, float, Request]] = []
         self.queue: deque[Request] = deque()
@@ -191,15 +191,6 @@ class Server:
             return inf
         event_step, step_seconds = self._next_event()
         return self.at + (event_step - self._step) * step_seconds
-
-    def tokens_of(self, request: Request, now: float) -> int:
-        """Return a running request's output tokens at a time before the next event; 0 if it is not running."""
-        last_step = next((step for step, _, running in self.batch if running is request), None)
-        if last_step is None:
-            return 0
-        _, step_seconds = self._next_event()
-        step = self._step + (now - self.at) / step_seconds
-        return int(request.output_tokens - (last_step - step))
 
     def scrape(self) -> ServerMetrics:
         """Return the metrics at the server's current time."""
@@ -337,8 +328,8 @@ class Server:
             request.first_token_at = at
             if self.profile.ttft_slo_seconds < inf:
                 self.latency_buckets[bisect_left(self.profile.latency_bounds, at - request.at)] += 1
-            if self._on_first_token is not None:
-                self._on_first_token(request)
+            if self.on_first_token is not None:
+                self.on_first_token(request)
         self._join_batch(request)
 
     def _join_batch(self, request: Request) -> None:
@@ -355,8 +346,8 @@ class Server:
         self.slo_violations += request.violates_slo(self.profile, at)
         if self.profile.ttft_slo_seconds == inf:
             self.latency_buckets[bisect_left(self.profile.latency_bounds, latency)] += 1
-        if self._on_finish is not None:
-            self._on_finish(request)
+        if self.on_finish is not None:
+            self.on_finish(request)
 
     def _preempt_newest(self) -> None:
         """Evict the request that joined the batch last, and put it at the head of the queue to be recomputed."""

@@ -1,14 +1,11 @@
-"""Ranks, mixed GPUs, tenants, batch jobs and sessions, through the gateway's code in virtual time."""
+"""Ranks, mixed GPUs and sessions, through the gateway's code in virtual time."""
 
 from dataclasses import replace
 
 import pytest
 
 from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths
-from bench.simulated_gateway import regressions
-from bench.simulated_gateway.comparisons import BATCH, workers
-from bench.simulated_gateway.fleets import Fleet, Sender
-from trimtab_gateway.admission.waiter import YieldReason
+from bench.simulated_gateway.fleets import Fleet
 from trimtab_gateway.engines.speed import MIN_SAMPLES
 
 
@@ -39,23 +36,6 @@ def test_sessions_that_began_on_slow_gpus_move_to_fast_ones_that_have_room():
     requests = [engine.finished for (engine,) in mixed.engines.values()]
     # A slow server is measured when it is new, and then about once a minute.
     assert max(requests[1::2]) <= MIN_SAMPLES + 450 // 60 < min(requests[::2])
-
-
-def test_a_flood_gets_spare_capacity_and_leaves_the_others_within_the_slo(capsys):
-    assert regressions.main(["spare capacity, flood, 1 gateways"]) == 0, capsys.readouterr().out
-
-
-@pytest.mark.parametrize("gateways", [1, 3])
-def test_a_batch_job_makes_no_other_tenant_yield(gateways):
-    shared = fleet("batch", servers=4, load=2.0, options={"gateways": gateways, "tenants": 4})
-    result = shared.play(workers(48, 8000, 300, 50.0), BATCH)
-    assert not any(service.hold_queue.counters.yielded[YieldReason.FLOOD] for service in shared.gateways.services)
-    assert result.within_slo >= 0.95
-
-
-def test_the_same_background_from_the_same_tenant_takes_the_slo():
-    unmarked = Sender(retries=True, tenant="main")
-    assert fleet("flood", load=0.5).play(workers(64, 8000, 300, 50.0), unmarked).within_slo < 0.6
 
 
 def test_no_running_session_fails_when_there_are_more_agents_than_the_caches_hold():
