@@ -140,7 +140,6 @@ class Peer:
             "waiting": sum(len(service.hold_queue) for service in self.directory) + len(self.picker.model_search),
             "permits": sum(service.hold_queue.ledger.held for service in self.directory),
             "work": sum(server.stats.work for service in self.directory for server in service.pool.servers),
-            "timed streams": self.picker.timed_streams,
             "first tokens": self.picker.awaiting_first_token,
             "proxy bytes": self.directory.proxy_buffers.used_bytes,
             "uploads": self.picker.uploads,

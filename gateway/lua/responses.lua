@@ -1,12 +1,10 @@
--- Finds first tokens, token counts, error events and the ids of stored responses, by the same rules as token_events.py,
--- token_counts.py and trimtab/integrations/. It also routes by service or model while the picker is down.
+-- Finds first tokens, error events and the ids of stored responses, by the same rules as token_events.py and
+-- trimtab/integrations/. It also routes by service or model while the picker is down.
 
 local LONGEST_ID_BYTES = 205
 local LONGEST_EVENT_BYTES = 16384
 local MAX_SCANNED_BYTES = 65536
 local MAX_FALLBACK_BODY_BYTES = 4194304 -- bounds what is buffered to find the model
-local MAX_USAGE_BODY_BYTES = 30000 -- Envoy answers 500 past per_connection_buffer_limit_bytes, which is often 32 KiB
-local REPORTED_EVENTS = { 8, 16, 64, 256 }
 local EARLY_EVENT_TYPES = {
   ['response.created'] = true, ['response.queued'] = true, ['response.in_progress'] = true, ping = true,
 }
@@ -41,15 +39,13 @@ local function string_field(number, text)
   return string.char(8 * number + 2) .. length .. text
 end
 
--- Send the picker a FirstToken (messages.proto): the response's id or events if given, and else its first token.
-local function report_progress(response, response_id, events)
+-- Send the picker a FirstToken (messages.proto): the response's id if given, and else its first token.
+local function report_progress(response, response_id)
   local route = response:streamInfo():dynamicMetadata():get('envoy.lb')
   local message = string_field(1, route['trimtab-request'])
   if response_id then
     local server = route['x-gateway-destination-endpoint-served'] or ''
     message = message .. string_field(2, response_id) .. string_field(3, server)
-  elseif events then
-    message = message .. string.char(37, events % 256, math.floor(events / 256) % 256, 0, 0)
   end
   local headers = {
     [':method'] = 'POST', [':path'] = '/trimtab.gateway.Responses/FirstToken',
@@ -98,31 +94,6 @@ local function token_scanner()
   end
 end
 
--- Return a function that counts one chunk's events, reports them when that is due, and returns whether to go on.
-local function event_counter(response, marker)
-  local tail, events, due = '\n', 0, 1
-  return function(bytes)
-    local text = tail .. bytes
-    tail = text:sub(1 - #marker)
-    for _ in text:gmatch(marker) do events = events + 1 end
-    if events >= REPORTED_EVENTS[due] then report_progress(response, nil, events) end
-    while REPORTED_EVENTS[due] and events >= REPORTED_EVENTS[due] do due = due + 1 end
-    return REPORTED_EVENTS[due] ~= nil
-  end
-end
-
--- Buffer a small body, so that its output tokens reach the picker with the headers. Return the body if it was read.
-local function read_usage(response)
-  local length = tonumber(response:headers():get('content-length') or '0') or 0
-  if length == 0 or length > MAX_USAGE_BODY_BYTES then return end
-  local body = response:body()
-  local text = body and body:getBytes(0, body:length()) or ''
-  local tokens = text:match('"completion_tokens"%s*:%s*(%d+)') or text:match('"output_tokens"%s*:%s*(%d+)')
-    or text:match('"eval_count"%s*:%s*(%d+)') or text:match('"tokens_predicted"%s*:%s*(%d+)')
-  if tokens then response:streamInfo():dynamicMetadata():set('trimtab.usage', 'output_tokens', tokens) end
-  return text
-end
-
 -- Without an answer from the picker, keep the request to the servers of its service or model.
 function envoy_on_request(request)
   local metadata = request:streamInfo():dynamicMetadata()
@@ -148,15 +119,7 @@ function envoy_on_response(response)
   local scan_for_id = picked and picked.report == 'response-id' and id_scanner(response)
   local is_ok = response:headers():get(':status') == '200'
   local scan_for_token = picked and is_ok and picked.first_token and token_scanner()
-  local timed = picked and is_ok and picked.timed
-  local event_marker = has_events and '\ndata:' or content_type:lower():find('ndjson', 1, true) and '\n{'
-  local count_events = timed == 'events' and event_marker and event_counter(response, event_marker)
-  local whole_body = timed == 'usage' and not has_events and read_usage(response)
-  if whole_body then
-    if scan_for_id then scan_for_id(whole_body) end
-    return
-  end
-  if not (has_events or scan_for_id or scan_for_token or count_events) then return end
+  if not (has_events or scan_for_id or scan_for_token) then return end
   local unfinished = '\n'
   for chunk in response:bodyChunks() do
     local bytes = chunk:getBytes(0, chunk:length())
@@ -164,9 +127,8 @@ function envoy_on_response(response)
       scan_for_token = nil
       report_progress(response)
     end
-    if count_events and not count_events(bytes) then count_events = nil end
     if scan_for_id and not scan_for_id(bytes) then scan_for_id = nil end
-    if not (has_events or scan_for_id or count_events) then return end
+    if not (has_events or scan_for_id) then return end
     local text = has_events and unfinished .. bytes or ''
     unfinished = unfinished_event(text)
     if #unfinished > LONGEST_EVENT_BYTES then

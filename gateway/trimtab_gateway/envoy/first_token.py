@@ -1,4 +1,4 @@
-"""The call in which the bundled Envoy reports a response's tokens or id, so that no body passes the picker."""
+"""The call in which the bundled Envoy reports a response's first token or id, so that no body passes the picker."""
 
 from __future__ import annotations
 
@@ -17,13 +17,10 @@ class FirstTokenStream(GrpcStream):
         self._picker = picker
 
     def on_message(self, message: bytes) -> None:
-        """Record where a response is stored, or the progress of a request that is still in flight."""
+        """Record where a response is stored, or the first token of a request that is still in flight."""
         report = parse_message(FirstToken, message)
         if report.response_id:
             self._record_response(report)
-        elif report.events:
-            if on_tokens := self._picker.timed_streams.get(report.request_id):
-                on_tokens(report.events)
         elif on_first_token := self._picker.awaiting_first_token.pop(report.request_id, None):
             on_first_token()
         self.send(b"")

@@ -874,30 +874,26 @@ global___HttpResponseProperties = HttpResponseProperties
 
 @typing.final
 class FirstToken(google.protobuf.message.Message):
-    """Sent by the Lua filter of the bundled Envoy, when a response's first token, a later token or its id passes."""
+    """Sent by the Lua filter of the bundled Envoy, when a response's first token or its id passes."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     REQUEST_ID_FIELD_NUMBER: builtins.int
     RESPONSE_ID_FIELD_NUMBER: builtins.int
     SERVER_FIELD_NUMBER: builtins.int
-    EVENTS_FIELD_NUMBER: builtins.int
     request_id: builtins.str
     response_id: builtins.str
     """empty for the first token"""
     server: builtins.str
     """the IP:PORT that stores the response"""
-    events: builtins.int
-    """the events of a timed stream so far; 0 for the first token"""
     def __init__(
         self,
         *,
         request_id: builtins.str = ...,
         response_id: builtins.str = ...,
         server: builtins.str = ...,
-        events: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["events", b"events", "request_id", b"request_id", "response_id", b"response_id", "server", b"server"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["request_id", b"request_id", "response_id", b"response_id", "server", b"server"]) -> None: ...
 
 global___FirstToken = FirstToken
 

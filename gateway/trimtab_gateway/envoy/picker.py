@@ -19,7 +19,6 @@ class Picker:
 
     Attributes:
         names_server: whether responses get a header that names their server.
-        timed_streams: what to call when Envoy reports the number of a stream's events, by request id.
         awaiting_first_token: what to call when Envoy reports a request's first token, by request id.
         awaiting_response_id: the requests whose stored response has begun, but whose id Envoy has yet to report.
         uploads: what to call when Envoy reports the size of a body that has no length, by upload id.
@@ -35,7 +34,6 @@ class Picker:
         self.names_server = names_server
         self.allowed_origins = AllowedOrigins()
         self.body_budget = BodyBudget()
-        self.timed_streams: dict[str, Callable[[int], None]] = {}
         self.awaiting_first_token: dict[str, Callable[[], None]] = {}
         self.awaiting_response_id: set[str] = set()
         self.uploads: dict[str, Callable[[int], None]] = {}

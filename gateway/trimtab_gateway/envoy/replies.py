@@ -23,8 +23,6 @@ REPORT = "report"
 """Metadata that asks Envoy to log a client that hangs up (`hang-up`), or also to report the id (`response-id`)."""
 FIRST_TOKEN = "first_token"  # noqa: S105 - not a secret
 """Metadata that asks Envoy to report the response's first token. For its value, see `marker_for`."""
-TIMED = "timed"
-"""Metadata that asks Envoy to count a response's tokens, by its `events` or from its `usage`."""
 BUFFERED_PARTIAL = 3
 """The body mode in which the proxy sends the body in one message. Unlike BUFFERED, it never answers 413."""
 ECHO_CHUNK_BYTES = 1 << 16
@@ -32,7 +30,6 @@ ECHO_CHUNK_BYTES = 1 << 16
 
 Phase = Literal["request_headers", "request_body"]
 Report = Literal["", "hang-up", "response-id"]
-Timing = Literal["", "events", "usage"]
 
 CONTINUE_RESPONSE_HEADERS = ProcessingResponse(response_headers=HeadersResponse()).SerializeToString()
 NO_SERVER = ProcessingResponse(
@@ -105,13 +102,9 @@ def extend_timeout(seconds: int) -> bytes:
     return response.SerializeToString()
 
 
-def route(
-    phase: Phase, to: Route, request_id: str, *, may_retry: bool, report: Report, marker: str, timing: Timing = ""
-) -> bytes:
+def route(phase: Phase, to: Route, request_id: str, *, may_retry: bool, report: Report, marker: str) -> bytes:
     """Route the request, in answer to its headers or its body. For `marker`, see `FIRST_TOKEN`."""
-    template = _route_template(
-        phase, to.destination, to.pool, may_retry=may_retry, report=report, marker=marker, timing=timing
-    )
+    template = _route_template(phase, to.destination, to.pool, may_retry=may_retry, report=report, marker=marker)
     # The id comes before the pool, whose name could contain the placeholder.
     reply = template.replace(_ID_PLACEHOLDER, request_id.encode(), 1) + _new_target(to.target)
     return reply if to.rank is None else reply + _rank_header(phase, to.rank)
@@ -129,13 +122,13 @@ def _rank_header(phase: Phase, rank: int) -> bytes:
 
 @lru_cache(maxsize=4096)
 def _route_template(
-    phase: Phase, destination: str, pool: str, *, may_retry: bool, report: Report, marker: str, timing: Timing = ""
+    phase: Phase, destination: str, pool: str, *, may_retry: bool, report: Report, marker: str
 ) -> bytes:
     """Serialize a routing response with a placeholder for the request id, so that it can be cached."""
     metadata = {REQUEST_ID: _ID_PLACEHOLDER.decode(), MAY_RETRY: "yes" if may_retry else "no", POOL: pool}
     response = _with_destination(phase, destination, metadata)
     if report:
-        _add_metadata(response, "trimtab", {REPORT: report, FIRST_TOKEN: marker, TIMED: timing})
+        _add_metadata(response, "trimtab", {REPORT: report, FIRST_TOKEN: marker})
     return response.SerializeToString()
 
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from trimtab.integrations.responses_api import ResponseIdScanner
 from trimtab.integrations.streams import ErrorEventScanner, is_event_stream
 from trimtab_gateway import http_status
 from trimtab_gateway.envoy.body_modes import BodyModes
 from trimtab_gateway.envoy.protos import ProcessingRequest, header_map
-from trimtab_gateway.envoy.token_counts import EventCounter, UsageScanner
 from trimtab_gateway.envoy.token_events import FirstTokenScanner
 from trimtab_gateway.scheduling.assignment import Assignment, failure_of
 from trimtab_gateway.scheduling.metrics import Failure
@@ -39,8 +38,6 @@ class ResponseTracker:
         self._token_scanner = FirstTokenScanner() if awaits_token else None
         self._error_scanner: ErrorEventScanner | None = None
         self._id_scanner: ResponseIdScanner | None = None
-        self._token_counter: EventCounter | UsageScanner | None = None
-        self._on_tokens: Callable[[int], None] | None = None
         self._has_events = self._awaits_body_end = self._has_bytes = self._may_be_logged = False
 
     @property
@@ -53,19 +50,12 @@ class ResponseTracker:
         """Whether the proxy, which passes on the body by itself, is going to report the response's id."""
         return self._tracks_id and self.is_success and self._id_scanner is None
 
-    def count_tokens(self, on_tokens: Callable[[int], None], *, is_streaming: bool) -> None:
-        """Report the output tokens, if the proxy sends the body here."""
-        self._token_counter = EventCounter() if is_streaming else UsageScanner()
-        self._on_tokens = on_tokens
-
     def on_headers(self, headers: Mapping[str, str], status: int, served_by: str, *, has_body: bool) -> None:
         """Report the status, which is 0 if the proxy made the response, and prepare to detect failures in the body."""
         self.assignment.on_response(status, served_by, as_integer(headers.get("x-envoy-attempt-count", "")))
         self._check_grpc_status(headers)
         if self.is_success and has_body:
             self._has_events = is_event_stream(headers.get("content-type"))
-            if isinstance(self._token_counter, EventCounter) and "ndjson" in headers.get("content-type", "").lower():
-                self._token_counter = EventCounter(is_ndjson=True)
             if self._modes.must_echo("response_body"):
                 self._awaits_body_end = self._modes.are_announced
                 self._error_scanner = ErrorEventScanner() if self._has_events else None
@@ -86,9 +76,6 @@ class ResponseTracker:
             self.assignment.on_stream_failure(status, Failure.ERROR_EVENT)
         if self._id_scanner is not None and (response_id := self._id_scanner.scan(chunk.body)):
             self.assignment.on_response_id(response_id)
-        tokens = 0 if self._token_counter is None else self._token_counter.scan(chunk.body)
-        if tokens and self.is_success and self._on_tokens is not None:
-            self._on_tokens(tokens)
         if self._token_scanner is None or not self.is_success:
             return False
         if self._has_events and not self._token_scanner.scan(chunk.body):
@@ -98,7 +85,6 @@ class ResponseTracker:
 
     def on_closed(self) -> None:
         """Stop counting the request, after a short grace period for its access log entry."""
-        self._on_tokens = None  # it refers back to the stream, which would otherwise wait for the garbage collector
         if self._may_be_logged:
             asyncio.get_running_loop().call_later(LOG_GRACE_SECONDS, self.assignment.finish)
             return

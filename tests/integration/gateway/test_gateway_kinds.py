@@ -3,7 +3,7 @@
 import pytest
 import requests
 from integration.gateway.model_fleet import NAMESPACE, Fleet, Handler, be_patient, get, post
-from integration.gateway.test_gateway_token_counts import send_bodies_to_picker
+from integration.gateway.test_gateway_prefixes import ext_proc_filters
 from integration.gateway.test_serve import serve_llms
 from support.eventually import PATIENCE_SECONDS, eventually
 
@@ -39,20 +39,29 @@ class Ollama(Handler):
         self.chunk(b"")
 
 
+def send_bodies_to_picker(config):
+    be_patient(config)
+    for settings in ext_proc_filters(config):
+        settings["allow_mode_override"] = False
+        settings["processing_mode"].update(request_body_mode="BUFFERED", response_body_mode="FULL_DUPLEX_STREAMED")
+    filters = config["static_resources"]["listeners"][0]["filter_chains"][0]["filters"][0]["typed_config"][
+        "http_filters"
+    ]
+    filters[:] = [entry for entry in filters if entry["name"] != "envoy.filters.http.lua"]
+
+
 @pytest.mark.parametrize("change", [be_patient, send_bodies_to_picker], ids=["bundled Envoy", "another proxy"])
-def test_ollamas_responses_are_timed_whether_they_stream_or_not(fleet, change):
+def test_the_first_line_of_an_ollama_stream_is_its_first_token(fleet, change):
     server = fleet.server("a", handler=Ollama)
     fleet.publish("web", [server], admission=Admission(PATIENCE_SECONDS), llm=True, prefix_aware=True)
     gateway = fleet.gateway(f"{NAMESPACE}/web", change=change)
     eventually(lambda: get(gateway, "/api/tags").json() == {"models": [{"name": "m:1"}]})
     body = {"model": "m:1", "prompt": "Hello"}
     assert post(gateway, "/api/generate", **body, stream=False).ok
-    eventually(lambda: fleet.metric(gateway, "timed_tokens_total") == 100)
     with requests.post(f"{gateway.url}/api/generate", json=body, stream=True, timeout=PATIENCE_SECONDS) as response:
         assert response.raw.read(8 * len(LINE)) == 8 * LINE
-        server.first_tokens.release()
-        eventually(lambda: fleet.metric(gateway, "timed_tokens_total") == 108)
-        server.first_tokens.release()
+        eventually(lambda: fleet.metric(gateway, "server_ttft_seconds_count") == 1)
+        server.first_tokens.release(2)
         assert response.raw.read() == 8 * LINE
 
 

@@ -24,11 +24,15 @@ const REFUSALS = {
 const YIELDING = {
   low_priority: ["batch requests", "their priority is low"],
   flood: ["requests without a tenant or API key", "has more than its share"],
-  burst: ["requests without a tenant or API key", "has more requests than the servers are known to decode in time"],
   new_session: ["new sessions", "running sessions go first"],
   evicted_session: ["evicted sessions", "cached sessions go first"],
 };
-const GATES = { prefill_time: "spare prefill time", batch_slots: "room in a batch", working_set: "room in a cache" };
+const GATES = {
+  prefill_time: "spare prefill time",
+  batch_slots: "room in a batch",
+  kv_cache: "room in a KV cache",
+  working_set: "room in a prefix cache",
+};
 
 const main = document.getElementById("main");
 const age = document.getElementById("age");
