@@ -128,6 +128,11 @@ class BodyReader(GrpcStream):
         """Whether the body is in the picker's memory, and not in the proxy's."""
         return self._collector is not None
 
+    @property
+    def is_body_arriving(self) -> bool:
+        """Whether the proxy may still stream chunks here of which it keeps no copy."""
+        return self.modes.must_echo("request_body") and not self._is_body_complete
+
     def return_body(self) -> None:
         """Return a collected body to the proxy, now that the request is routed."""
         if self._collector is None:

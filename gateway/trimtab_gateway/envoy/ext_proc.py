@@ -191,16 +191,20 @@ class ExtProcStream(ServiceFinder):
         need = queue.need_of(self._waiter, sees_first_token=sees_first_token)
         if self._delay_for_stored_response(self._seek_admission):
             self.wait()
-        elif (
-            need is not Need.NOTHING
-            and (queue.is_backed_up or self._waiter.is_low_priority)
-            and self._is_out_of_memory()
-        ):
+        elif need is not Need.NOTHING and not self._can_hold_body():
             queue.refuse(self._waiter, Refusal.QUEUE_FULL)
         else:
             queue.admit(self._waiter, need, self._prompts.get(self._service.pool))
             if not self._waiter.is_decided:
                 self.wait()
+
+    def _can_hold_body(self) -> bool:
+        """Return whether the request's body can stay in memory while it waits for admission."""
+        queue = self._service.hold_queue
+        if queue.is_exempt(self._waiter) and self.is_body_arriving:
+            return False  # a memory shortage would drop its further chunks, and it could no longer be forwarded
+        is_likely_to_wait = queue.is_backed_up or self._waiter.is_low_priority
+        return not (is_likely_to_wait and self._is_out_of_memory())
 
     def _is_out_of_memory(self) -> bool:
         """Return whether this request's body, if it waited, would take memory that other requests need."""
@@ -249,7 +253,12 @@ class ExtProcStream(ServiceFinder):
             super().shed(reason)
             return
         queue = self._service.hold_queue
-        queue.refuse(self._waiter, Refusal.COLD_START if queue.cold_start.is_active else Refusal.QUEUE_FULL)
+        if queue.cold_start.is_active:
+            queue.refuse(self._waiter, Refusal.COLD_START)
+        elif queue.is_exempt(self._waiter) and self.is_body_arriving:
+            self._refuse_body()  # chunks have been dropped, so forwarding would truncate it
+        else:
+            queue.refuse(self._waiter, Refusal.QUEUE_FULL)
         self.finish()
 
     def _answer(self, answer: lookup.Answer) -> None:
