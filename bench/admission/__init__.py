@@ -1,0 +1,1 @@
+"""Benchmarks of admission control, which run the gateway's own code in virtual time."""

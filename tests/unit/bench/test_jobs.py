@@ -1,0 +1,20 @@
+"""Without an SLO, the hold queue makes jobs finish sooner. These are small versions of `python -m bench jobs`."""
+
+from dataclasses import replace
+
+from bench.admission.jobs import DESKTOP, H100_8B, JOBS, run_job
+from bench.admission.testbed import Deployment
+
+HALF_SIZE = {"groups": 80, "deployment": Deployment(replace(H100_8B, kv_cache_tokens=H100_8B.kv_cache_tokens // 2))}
+
+
+def test_shuffled_questions_finish_twice_as_fast_as_with_least_connections():
+    job = JOBS["shuffled"]._replace(**HALF_SIZE)
+    assert run_job(job, "trimtab") <= 0.5 * run_job(job, "least-connections")
+
+
+def test_a_job_does_not_wait_for_the_slowest_one_slot_server():
+    job = JOBS["one-slot"]._replace(groups=60, output_tokens=(24, 24))
+    request_seconds = 24 * DESKTOP.overhead_seconds + job.input_tokens * DESKTOP.prefill_token_seconds
+    ideal_seconds = job.groups * request_seconds / sum(job.deployment.speeds)
+    assert run_job(job, "trimtab") < 1.4 * ideal_seconds < run_job(job, "least-connections")

@@ -1,0 +1,24 @@
+"""The random fleets are reproducible and varied, and their command reports them."""
+
+import pytest
+
+from bench.admission.random_fleets import main
+from bench.admission.random_scenes import TRAITS, draw_scene
+
+
+def test_a_seed_determines_its_scene():
+    assert draw_scene(3) == draw_scene(3) != draw_scene(4)
+
+
+def test_the_default_seeds_cover_every_trait():
+    assert {trait for seed in range(100) for trait in draw_scene(seed).traits} == set().union(*TRAITS)
+
+
+def test_an_overloaded_scene_meets_its_target(capsys):
+    assert main(["--seeds", "0", "1", "--processes", "1"]) == 0
+    assert "score of the overloaded scenes" in capsys.readouterr().out
+
+
+def test_an_empty_selection_is_rejected():
+    with pytest.raises(SystemExit):
+        main(["--seeds", "1", "1"])
