@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect
 from collections.abc import Mapping
 from dataclasses import replace
+from itertools import count
 from math import ceil
 from random import Random
 from typing import Any, NamedTuple
@@ -35,6 +36,8 @@ MAX_REQUESTS = 3000
 MAX_WORKERS = 400
 MAX_SECONDS = 450.0
 MIN_SECONDS = 100.0
+ATTEMPTS_PER_BUDGET = 200
+"""The limit on requests rises after this many draws, because long sessions cannot overload a large fleet within it."""
 
 
 class Capacity(NamedTuple):
@@ -62,9 +65,8 @@ def draw_scene(seed: int) -> RandomScene:
     rng = Random(f"random fleet {seed}")
     traits = tuple(rng.choices(list(group), list(group.values()))[0] for group in TRAITS)
     load = _log_uniform(rng, 0.35, 2.8 if "alone" in traits else 0.6)
-    while (drawn := _draw_sizes(rng, traits, load, seed)) is None:
-        pass
-    return drawn
+    budgets = (MAX_REQUESTS * (1 + attempt // ATTEMPTS_PER_BUDGET) for attempt in count())
+    return next(filter(None, (_draw_sizes(rng, traits, load, seed, budget) for budget in budgets)))
 
 
 def estimate_capacity(deployment: Deployment, client: Client, itl_seconds: float) -> Capacity | None:
@@ -91,7 +93,7 @@ def estimate_capacity(deployment: Deployment, client: Client, itl_seconds: float
     return Capacity(deployment.ranks * rps, deployment.ranks * in_flight)
 
 
-def _draw_sizes(rng: Random, traits: tuple[str, ...], load: float, seed: int) -> RandomScene | None:
+def _draw_sizes(rng: Random, traits: tuple[str, ...], load: float, seed: int, max_requests: int) -> RandomScene | None:
     """Return a scene with these traits; None if its SLO is out of reach, or it would take too much CPU time."""
     deployment = _draw_deployment(rng, traits)
     ttft_seconds = rng.choice((1.0, 2.0, 3.0, 5.0, 10.0))
@@ -105,7 +107,7 @@ def _draw_sizes(rng: Random, traits: tuple[str, ...], load: float, seed: int) ->
     rps = load * capacity.rps
     turn_seconds = capacity.response_seconds + main.think_seconds
     seconds = max(MIN_SECONDS, MIN_REQUESTS / rps, (4 + 2 * main.turns) * turn_seconds)
-    if seconds > MAX_SECONDS or rps * seconds > MAX_REQUESTS:
+    if seconds > MAX_SECONDS or rps * seconds > max_requests:
         return None
     is_closed_loop = "closed loop" in traits
     main = replace(main, workers=ceil(rps * turn_seconds), retries=2) if is_closed_loop else replace(main, rps=rps)

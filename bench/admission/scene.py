@@ -166,7 +166,7 @@ class Simulation:
         self._timeline.run(until=scene.seconds)
         for calls in self.calls.values():
             for call in calls:
-                if not (call.served or call.refusals):
+                if not (call.served or call.refusals or call.priority == "low"):
                     self._timeline.run(until=scene.deadline_of(call))
         return {name: self._tally(calls) for name, calls in self.calls.items()}
 

@@ -76,4 +76,4 @@ def test_admitted_answers_do_not_stall_when_the_kv_cache_is_the_limit():
     served = [call.served for call in simulation.calls["app"] if call.served and call.sent_at > 70.0]
     smooth = sum(max(each.first_token_at - each.at, each.longest_pause_seconds) <= 2.0 for each in served)
     assert smooth >= 0.9 * len(served)
-    assert smooth >= 100  # caches that are 70 % full serve about 120
+    assert smooth >= 0.85 * 137  # what a router serves that refuses above a cache usage of 70 %
