@@ -4,11 +4,11 @@ import json
 import socket
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import pytest
 from integration.gateway.model_fleet import NAMESPACE, Fleet, post
 from support.eventually import PATIENCE_SECONDS, eventually
-from trimtab_gateway.admission.window import OPEN_PERMITS, PERMIT_BYTES
 
 from trimtab import RequestQueue
 from trimtab.contract import Admission, Keys
@@ -17,8 +17,8 @@ POLICY = f"{NAMESPACE}/web"
 KEYS = Keys(POLICY)
 PATIENT = Admission(max_wait_seconds=10 * PATIENCE_SECONDS, queue="jobs")
 LLM = {"llm": True, "prefix_aware": True}
-LONG_PROMPT_CHARACTERS = int(OPEN_PERMITS) * PERMIT_BYTES * 2
-"""Fills a server's window, even after that has grown a little."""
+LONG_PROMPT_CHARACTERS = 1_000_000
+"""Takes a server that has shown no speed yet many seconds."""
 
 
 @pytest.fixture
@@ -78,19 +78,15 @@ def test_gateways_and_queue_workers_share_the_limit(fleet, pool):
 
 
 @pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/responses"])
-def test_an_llm_server_with_a_full_window_gets_its_next_request_after_the_first_token_of_the_last(fleet, pool, path):
+def test_a_stream_waits_behind_a_long_prefill_and_not_for_the_concurrency_limit(fleet, pool, path):
     server = fleet.server("a", ["m"])
-    fleet.publish("web", [server], admission=PATIENT, limit=1, **LLM)
-    gateways = [fleet.gateway(POLICY) for _ in range(2)]
-    prompts = [str(n) * LONG_PROMPT_CHARACTERS for n in range(4)]
-    replies = [
-        pool.submit(post, gateways[n % 2], path, model="m", input=prompt, stream=True)
-        for n, prompt in enumerate(prompts)
-    ]
-    for started in range(1, 5):
-        eventually(lambda n=started: (len(fleet.arrivals), counters(fleet).get("waiting")) == (n, 4 - n))
-        server.first_tokens.release()
-    eventually(lambda: fleet.running == 4)  # the limit does not apply to streams
+    fleet.publish("web", [server], admission=replace(PATIENT, first_token_seconds=0.1), limit=1, **LLM)
+    gateway = fleet.gateway(POLICY)
+    prompts = [str(n) * LONG_PROMPT_CHARACTERS for n in range(2)]
+    replies = [pool.submit(post, gateway, path, model="m", input=prompt, stream=True) for prompt in prompts]
+    eventually(lambda: (len(fleet.arrivals), counters(fleet).get("waiting")) == (1, 1))
+    server.first_tokens.release(2)
+    eventually(lambda: (fleet.running, fleet.metric(gateway, "server_ttft_seconds_count")) == (2, 2))
     fleet.gate.set()
     assert all(reply.result().text.endswith("[DONE]\n\n") for reply in replies)
 

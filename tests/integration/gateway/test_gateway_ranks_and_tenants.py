@@ -43,17 +43,26 @@ def test_each_prompt_stays_on_one_rank_whatever_rank_the_client_names(fleet):
 
 def test_a_flooding_key_yields_and_appears_nowhere(fleet, tmp_path):
     server = fleet.server("a", ["m"], Recording)
-    fleet.publish("llm", [server], admission=Admission(max_wait_seconds=10 * PATIENCE_SECONDS), **LLM)
+    fleet.publish("llm", [server], admission=Admission(first_token_seconds=2.0), **LLM)
     gateway = fleet.gateway(POLICY)
     url = f"http://127.0.0.1:{fleet.metrics_ports[gateway]}"
-    assert post(gateway, headers={"X-Api-Key": "sk-of-another"}, model="m", input="hello").ok
-    with ThreadPoolExecutor(8) as pool, fleet:
-        for number in range(6):
-            body = {"model": "m", "input": str(number) * 1_000_000, "stream": True}
-            pool.submit(post, gateway, headers={"Authorization": f"Bearer {FLOODING_KEY}"}, **body)
-            eventually(lambda n=number: fleet.metric(gateway, "arrivals_total") == n + 2)
-        eventually(lambda: fleet.metric(gateway, "yielded_total", "flood") > 0)
+    replies = []
+
+    def send(key, characters):
+        body = {"model": "m", "input": f"{len(replies)} ".ljust(characters, "x"), "stream": True}
+        replies.append(pool.submit(post, gateway, headers={"Authorization": f"Bearer {key}"}, **body))
+        eventually(lambda: fleet.metric(gateway, "arrivals_total") == len(replies))
+
+    def flood_until_listed():
+        """Keep a queue in front of the server, which sends no tokens."""
+        if fleet.metric(gateway, "waiting_requests") < 4:
+            send(FLOODING_KEY, 100_000)
         (service,) = requests.get(f"{url}/trimtab/services", timeout=PATIENCE_SECONDS).json()["services"]
+        return service["queue"]["yielding"] and fleet.metric(gateway, "yielded_total", "flood") and service
+
+    with ThreadPoolExecutor(32) as pool, fleet:
+        send("sk-of-another", 50_000)
+        service = eventually(flood_until_listed)
         metrics = requests.get(f"{url}/metrics", timeout=PATIENCE_SECONDS).text
         stored = repr([fleet.redis.hgetall(key) for key in fleet.redis.scan_iter(_type="hash")])
     (row,) = service["queue"]["yielding"]

@@ -3,10 +3,10 @@
 import re
 
 import pytest
+from support.admission_fleet import Fleet
 from support.browser import shown, text_of
 from support.gateway_dashboard import running_dashboard
 from support.gateway_pools import endpoint
-from trimtab_gateway.admission.floods import FLOOD_SECONDS
 
 from trimtab.contract import Admission, Endpoint, ranking_document
 from trimtab_gateway.admission.counters import Refusal
@@ -57,13 +57,21 @@ def test_an_llm_shows_its_slo_its_queue_and_each_servers_figures(gateway, render
     assert cells(page, "mean TTFT") == [MISSING, "250 ms"]
 
 
-def test_a_flooding_tenant_is_listed_as_yielding_and_its_name_stays_text(gateway, render, clock):
-    service = gateway.add("chat", [1], llm=True, prefix_aware=True, admission=Admission())
-    service.hold_queue.gatekeeper.tenants.arrive(MARKUP).floods_until = clock.monotonic() + FLOOD_SECONDS
+def test_a_flooding_tenant_is_listed_as_yielding_and_its_name_stays_text(gateway, render):
+    Fleet(pools=gateway).play(15, 30, tenants=["light", *[MARKUP] * 15])
     page = render()
     assert cells(page, "why") == ["has more than its share"]
     assert "&lt;img" in page
     assert "<img" not in page
+
+
+def test_a_batch_job_is_shown_to_wait_for_the_kv_cache(gateway, render):
+    fleet = Fleet(pools=gateway)
+    fleet.change_engines(kv_cache_tokens=2200)
+    fleet.send(2000, 150)
+    fleet.wait(1.0)
+    fleet.send(priority="low")
+    assert cells(render(), "waiting for") == ["room in a KV cache"]
 
 
 def test_a_service_that_is_not_an_llm_shows_latency_instead_of_ttft(gateway, render):

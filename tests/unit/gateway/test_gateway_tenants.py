@@ -2,7 +2,7 @@
 
 import pytest
 
-from trimtab_gateway.admission.tenants import ACTIVE_SECONDS, MAX_IDLE_TENANTS, Tenants
+from trimtab_gateway.admission.tenants import ACTIVE_SECONDS, MAX_TENANTS, Tenants
 from trimtab_gateway.request.headers import Request
 
 KEY = "sk-secret-0123456789"
@@ -32,42 +32,32 @@ def test_a_tenant_is_short_and_does_not_contain_its_key():
     assert len(tenant_of({"x-trimtab-tenant": "x" * 60_000})) == 100
 
 
-def test_many_tenants_leave_a_bounded_number_behind():
+def send(tenants, names, now=0.0):
+    """Admit one request for each name, and return the last one's tenant."""
+    for name in names:
+        tenant = tenants.find(name, now)
+        tenants.record_demand(tenant, 1000, now)
+        tenants.record_admission(tenant, 1000, now)
+    return tenant
+
+
+def test_only_a_bounded_number_of_tenants_is_remembered():
     tenants = Tenants()
-    for number in range(10 * MAX_IDLE_TENANTS):
-        tenants.leave(tenants.arrive(str(number)), 0, 0.0)
-    assert len(tenants) == MAX_IDLE_TENANTS
+    first = tenants.find("first", 0.0)
+    for number in range(MAX_TENANTS):
+        tenants.find(str(number), 0.0).open_requests += 1
+    assert tenants.find("first", 0.0) is not first
 
 
-def test_a_tenant_exceeds_its_share_only_while_another_is_active():
+def test_a_tenant_floods_only_while_another_is_active():
     tenants = Tenants()
-    *_, busy = (tenants.arrive("busy") for _ in range(10))
-    assert not tenants.exceeds_share(busy, 2, 0.0)
-    tenants.leave(tenants.arrive("rare"), 0, 0.0)
-    assert tenants.exceeds_share(busy, 2, 1.0)
-    assert not tenants.exceeds_share(busy, 10, 1.0)
-    assert not tenants.exceeds_share(busy, 2, ACTIVE_SECONDS + 1.0)
+    assert not tenants.is_flooding(send(tenants, "a" * 10), 0.0)
+    assert tenants.is_flooding(send(tenants, "bba"), 0.0)
+    later = ACTIVE_SECONDS + 1.0
+    assert not tenants.is_flooding(send(tenants, "a", later), later)
 
 
-def test_one_of_several_gateways_remembers_a_rare_tenant_for_longer():
+@pytest.mark.parametrize(("requests", "floods"), [(24, False), (40, True)], ids=["by chance", "far more"])
+def test_a_tenant_floods_only_with_far_more_than_the_others(requests, floods):
     tenants = Tenants()
-    *_, busy = (tenants.arrive("busy") for _ in range(10))
-    tenants.leave(tenants.arrive("rare"), 0, 0.0)
-    assert tenants.exceeds_share(busy, 2, 3 * ACTIVE_SECONDS - 1.0, gateways=3)
-    assert not tenants.exceeds_share(busy, 2, 3 * ACTIVE_SECONDS + 1.0, gateways=3)
-
-
-@pytest.mark.parametrize(("requests", "exceeds"), [(24, False), (40, True)], ids=["by chance", "far more"])
-def test_a_tenant_exceeds_its_share_only_with_far_more_than_another(requests, exceeds):
-    tenants = Tenants()
-    *_, largest = (tenants.arrive(name) for name in ["a"] * 20 + ["b"] * 20 + ["c"] * requests)
-    assert tenants.exceeds_share(largest, 2, 0.0) is exceeds
-
-
-def test_a_flood_that_was_told_to_retry_keeps_its_share_until_then():
-    tenants = Tenants()
-    *_, steady = (tenants.arrive("steady") for _ in range(5))
-    flood = tenants.arrive("flood")
-    tenants.expect_retry(flood, 100_000, retry_at=5.0)
-    assert not tenants.exceeds_share(steady, 2, 4.0)
-    assert tenants.exceeds_share(steady, 2, 5.0)
+    assert tenants.is_flooding(send(tenants, "ab" * 20 + "c" * requests), 0.0) is floods

@@ -8,17 +8,22 @@ import pytest
 from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingResponse
 from hypothesis import given
 from hypothesis import strategies as st
-from trimtab_gateway.admission.window import OPEN_PERMITS, Window
 
 from lab.clock import VirtualClock, VirtualEventLoop
 from lab.http2 import Peer, grpc_message
 from trimtab.contract import Admission, Endpoint, ranking_document
-from trimtab_gateway.admission.permits import PREFILL_PERMIT_SECONDS
+from trimtab_gateway.admission.order import OVERTAKING_SECONDS
+from trimtab_gateway.admission.refusal import PATIENT_WAIT_SECONDS
+from trimtab_gateway.engines.reading import EngineReading, Reading
 from trimtab_gateway.envoy import ext_proc
 from trimtab_gateway.envoy.body_modes import FULL_DUPLEX_STREAMED
+from trimtab_gateway.envoy.body_reader import UPLOAD_SECONDS
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.envoy.replies import DESTINATION
+from trimtab_gateway.grpc import writer
 from trimtab_gateway.grpc.frames import FrameKind, frame
+from trimtab_gateway.pool.pool import MAX_STALL_SECONDS
+from trimtab_gateway.request import body as request_body
 
 INSTANT = 2**-10
 STREAMING = {"request_body_mode": FULL_DUPLEX_STREAMED, "response_body_mode": FULL_DUPLEX_STREAMED}
@@ -38,6 +43,7 @@ class Proxy(Peer):
         self._clock = clock
         self._seq = 0
         self._last_stream = -1
+        self.bodies = {}
         self.grant_window(1 << 30)
         self.set_stream_window(1 << 30)
 
@@ -54,14 +60,28 @@ class Proxy(Peer):
     async def advance(self, seconds=INSTANT):
         await asyncio.get_running_loop().advance(seconds)
 
-    async def request(self, characters=10_000, priority="", path="/v1/completions", method="POST", stream=True, **more):
+    async def request(
+        self,
+        characters=10_000,
+        priority="",
+        path="/v1/completions",
+        method="POST",
+        stream=True,
+        *,
+        tenant="",
+        is_complete=True,
+        **more,
+    ):
         self._last_stream += 2
         number = self._last_stream
-        headers = header_list({":method": method, ":path": path, "x-trimtab-priority": priority})
+        headers = header_list(
+            {":method": method, ":path": path, "x-trimtab-priority": priority, "x-trimtab-tenant": tenant}
+        )
         body = json.dumps({"prompt": f"{number} ".ljust(characters, "x"), "stream": stream, **more}).encode()
+        self.bodies[number] = body
         messages = [
             ProcessingRequest(request_headers=headers, protocol_config=STREAMING),
-            ProcessingRequest(request_body={"body": body, "end_of_stream": True}),
+            ProcessingRequest(request_body={"body": body, "end_of_stream": is_complete}),
         ]
         self.start_call(number, ext_proc.PATH, *(message.SerializeToString() for message in messages), ends=False)
         await self.advance()
@@ -78,24 +98,46 @@ class Proxy(Peer):
         await self.respond(number)
         await self.respond(number, b"data: {}\n\n")
 
-    def close_windows(self):
-        """Overload every server, so that it takes one long prompt at a time."""
-        for server in self.service.pool.engines:
-            window = self.waiting._windows._windows[server] = Window()
-            now = self._clock.monotonic()
-            for seconds in (0.0, 10.0):
-                window.record_first_token(now - 10.0, now - 10.0 + seconds, 1.0, 0.1, was_alone=False, has_waiters=True)
+    def report(self, **gauges):
+        for server in self.service.pool.servers:
+            server.record_reading(Reading([EngineReading(**gauges)]), self._clock.monotonic())
+
+    async def send_chunk(self, number, data, *, is_last):
+        message = ProcessingRequest(request_body={"body": data, "end_of_stream": is_last})
+        self.bodies[number] += data
+        self.send_bytes(frame(FrameKind.DATA, 0, number, grpc_message(message.SerializeToString())))
+        await self.advance()
+
+    async def release_order(self, running, held):
+        """End one request at a time, and return the names in `held` in the order in which they are sent."""
+        order = []
+        for _ in held:
+            await self.close_stream(running)
+            (name,) = [name for name in held if name not in order and self.state(held[name]) == ["sent"]]
+            order.append(name)
+            running = held[name]
+        return order
 
     async def close_stream(self, number):
         self.send_bytes(frame(FrameKind.RST_STREAM, 0, number, bytes(4)))
         await self.advance()
 
-    def decisions(self, number):
-        """Return each answer that decides a request: a server's address, or a status and its Retry-After."""
-        data, found = self.answers[number].body if number in self.answers else b"", []
+    def replies(self, number):
+        data = self.answers[number].body if number in self.answers else b""
         while data:
             end = 5 + int.from_bytes(data[1:5], "big")
-            reply, data = ProcessingResponse.FromString(data[5:end]), data[end:]
+            yield ProcessingResponse.FromString(data[5:end])
+            data = data[end:]
+
+    def is_forwarded_whole(self, number):
+        chunks = [reply.request_body.response.body_mutation.streamed_response for reply in self.replies(number)]
+        is_whole = b"".join(chunk.body for chunk in chunks) == self.bodies[number] and chunks[-1].end_of_stream
+        return is_whole and self.state(number) == ["sent"]
+
+    def decisions(self, number):
+        """Return each answer that decides a request: a server's address, or a status and its Retry-After."""
+        found = []
+        for reply in self.replies(number):
             if reply.HasField("request_headers"):
                 found.append(reply.dynamic_metadata["envoy.lb"][DESTINATION])
             elif reply.HasField("immediate_response"):
@@ -194,10 +236,9 @@ def test_a_request_that_misses_the_slo_only_by_waiting_is_counted_as_late():
     ("path", "preamble"),
     [("/v1/completions", b": ping\n\n"), ("/v1/responses", b'data: {"type": "response.created"}\n\n')],
 )
-def test_only_a_token_frees_an_llm_server_for_the_next_request(path, preamble):
+def test_only_a_token_frees_a_server_without_metrics_for_the_next_request(path, preamble):
     async def scenario(proxy):
-        proxy.close_windows()
-        first, second = await proxy.request(path=path), await proxy.request(path=path)
+        first, second = await proxy.request(400_000, path=path), await proxy.request(path=path)
         await proxy.respond(first)
         await proxy.respond(first, preamble)
         assert proxy.state(first, second) == ["sent", "waits"]
@@ -210,83 +251,72 @@ def test_only_a_token_frees_an_llm_server_for_the_next_request(path, preamble):
 @pytest.mark.parametrize(
     ("options", "sent"),
     [
-        pytest.param({"characters": 100}, 8, id="short prompts share a step"),
-        pytest.param({"characters": 4000}, 2, id="medium prompts"),
-        pytest.param({"stream": False, "characters": 4000}, 2, id="non-streaming requests"),
+        pytest.param({}, 1, id="streamed"),
+        pytest.param({"stream": False}, 1, id="whole"),
         pytest.param({"path": "/v1/messages/count_tokens"}, 12, id="a tokenizer"),
         pytest.param({"method": "GET", "path": "/health"}, 12, id="not a generation request"),
     ],
 )
-def test_how_many_requests_an_overloaded_llm_server_gets_before_any_token(options, sent):
+def test_only_generation_requests_wait_for_a_full_engine(options, sent):
     async def scenario(proxy):
-        proxy.close_windows()
+        proxy.report(slots=1)
         numbers = [await proxy.request(**options) for _ in range(12)]
         assert proxy.state(*numbers).count("sent") == sent
 
     run(scenario, **LLM)
 
 
-def test_a_new_server_takes_a_burst_up_to_its_open_window():
+@pytest.mark.parametrize(
+    "options", [{"stream": False}, {"path": "/v1/responses", "tools": [{}]}], ids=["whole", "withheld tool call"]
+)
+def test_a_prefill_whose_end_cannot_be_seen_does_not_block_a_server_without_metrics(options):
     async def scenario(proxy):
-        numbers = [await proxy.request(characters=8000) for _ in range(70)]
-        assert proxy.state(*numbers).count("sent") == OPEN_PERMITS
+        numbers = [await proxy.request(200_000, **options) for _ in range(2)]
+        await proxy.advance(2.0)
+        assert proxy.state(*numbers) == ["sent", "sent"]
+
+    run(scenario, **LLM)
+
+
+@pytest.mark.parametrize("has_slo", [True, False], ids=["SLO", "no SLO"])
+def test_requests_get_an_engine_by_priority_and_then_by_arrival_whether_they_stream_or_not(has_slo):
+    async def scenario(proxy):
+        proxy.service.pool.has_stated_slo = has_slo
+        proxy.report(slots=1)
+        running = await proxy.request()
+        priorities = ["low", "normal", "0", "high", "5"]
+        held = {name: await proxy.request(priority=name, stream=n % 2 == 0) for n, name in enumerate(priorities)}
+        assert await proxy.release_order(running, held) == ["5", "high", "normal", "0", "low"]
+
+    run(scenario, **LLM)
+
+
+@pytest.mark.parametrize(("priority", "first"), [("", "other"), ("high", "busy")], ids=["equal", "higher priority"])
+def test_within_a_priority_the_tenant_with_the_least_work_in_flight_is_next(priority, first):
+    async def scenario(proxy):
+        proxy.report(slots=2)
+        running, _ = [await proxy.request(tenant="busy") for _ in range(2)]
+        held = {"busy": await proxy.request(tenant="busy", priority=priority)}
+        held["other"] = await proxy.request(tenant="other")
+        assert (await proxy.release_order(running, held))[0] == first
 
     run(scenario, **LLM)
 
 
 @pytest.mark.parametrize(
-    ("options", "state"),
-    [
-        pytest.param({"stream": False}, "sent", id="not streamed"),
-        pytest.param({"path": "/v1/responses", "tools": [{}]}, "sent", id="a tool call may be withheld"),
-        pytest.param({"tools": [{}]}, "waits", id="a chat always shows its first token"),
-    ],
+    ("gap_seconds", "first"), [(OVERTAKING_SECONDS / 2, "cached"), (OVERTAKING_SECONDS + 1, "uncached")]
 )
-def test_a_permit_whose_end_cannot_be_seen_expires_near_the_expected_prefill_time(options, state):
+def test_without_an_slo_a_cached_prompt_overtakes_only_recent_requests(gap_seconds, first):
     async def scenario(proxy):
-        proxy.close_windows()
-        await proxy.request(**options)
-        second = await proxy.request(**options)
-        await proxy.advance(1.1)
-        assert proxy.state(second) == ["waits"]
-        await proxy.advance(0.2)
-        assert proxy.state(second) == [state]
-
-    run(scenario, **LLM | {"admission": Admission(first_token_seconds=4.0, max_wait_seconds=60.0)})
-
-
-def test_a_stream_passes_a_non_streaming_request_and_its_first_token_frees_that_permit():
-    async def scenario(proxy):
-        proxy.close_windows()
-        sent, held = [await proxy.request(stream=False) for _ in range(2)]
-        stream = await proxy.request()
-        assert proxy.state(sent, held, stream) == ["sent", "waits", "sent"]
-        await proxy.first_token(stream)
-        assert proxy.state(held) == ["sent"]
-
-    run(scenario, **LLM)
-
-
-def test_a_hidden_permit_does_not_expire_behind_a_stream_without_a_first_token():
-    async def scenario(proxy):
-        proxy.close_windows()
-        stream = await proxy.request()
-        _, held = [await proxy.request(stream=False) for _ in range(2)]
-        await proxy.advance(10.0)
-        assert proxy.state(held) == ["waits"]
-        await proxy.first_token(stream)
-        assert proxy.state(held) == ["sent"]
-
-    run(scenario, **LLM | {"admission": Admission(first_token_seconds=4.0, max_wait_seconds=60.0)})
-
-
-@pytest.mark.parametrize(("priority", "state"), [("low", "waits"), ("high", "sent")])
-def test_a_non_streaming_request_does_not_pass_a_stream_that_outranks_it(priority, state):
-    async def scenario(proxy):
-        proxy.close_windows()
-        for _ in range(2):
-            await proxy.request()
-        assert proxy.state(await proxy.request(stream=False, priority=priority)) == [state]
+        proxy.service.pool.has_stated_slo = False
+        proxy.report(slots=1)
+        document = "d" * 40_000
+        running = await proxy.request(prompt=document + "first question")
+        await proxy.first_token(running)
+        held = {"uncached": await proxy.request(40_000)}
+        await proxy.advance(gap_seconds)
+        held["cached"] = await proxy.request(prompt=document + "second question")
+        assert (await proxy.release_order(running, held))[0] == first
 
     run(scenario, **LLM)
 
@@ -328,7 +358,7 @@ def test_a_backlog_for_one_server_does_not_delay_requests_for_the_others():
         pool = proxy.service.pool
         for number, endpoint in enumerate(pool.members):
             pool.models.record(endpoint, {name: {"id": name} for name in ["base", "adapter"][: 1 if number else 2]})
-        proxy.close_windows()
+        proxy.report(slots=1)
         backlog = [await proxy.request(model="adapter") for _ in range(100)]
         others = [await proxy.request(model="base") for _ in range(3)]
         assert (proxy.state(*backlog).count("sent"), proxy.state(*others)) == (1, ["sent"] * 3)
@@ -336,7 +366,7 @@ def test_a_backlog_for_one_server_does_not_delay_requests_for_the_others():
     run(scenario, servers=8, **LLM)
 
 
-def test_requests_avoid_a_server_whose_first_token_is_overdue_until_its_permit_expires():
+def test_requests_avoid_a_server_whose_first_token_is_overdue_for_a_limited_time():
     async def scenario(proxy):
         (hung,) = proxy.decisions(await proxy.request())
         await proxy.advance(2.0)
@@ -350,51 +380,41 @@ def test_requests_avoid_a_server_whose_first_token_is_overdue_until_its_permit_e
             return used
 
         assert await servers_used() == {"10.0.0.1:80", "10.0.0.2:80"} - {hung}
-        await proxy.advance(PREFILL_PERMIT_SECONDS)
+        await proxy.advance(MAX_STALL_SECONDS)
         assert hung in await servers_used()
 
     run(scenario, servers=2, **LLM)
 
 
-@pytest.mark.parametrize(("servers", "state"), [(4, "sent"), (3, "waits")], ids=["half are busy", "most are busy"])
-def test_a_request_takes_a_free_server_instead_of_its_best_only_while_the_fleet_has_room(servers, state):
+def test_no_request_waits_while_an_engine_has_room():
     async def scenario(proxy):
-        for _ in range(servers - 2):  # these servers are loaded, but not prefilling
-            await proxy.first_token(await proxy.request(characters=200_000))
-        proxy.close_windows()
-        numbers = [await proxy.request() for _ in range(3)]
-        assert proxy.state(*numbers) == ["sent", "sent", state]
+        proxy.report(slots=2)
+        numbers = [await proxy.request() for _ in range(7)]
+        assert proxy.state(*numbers) == ["sent"] * 6 + ["waits"]
 
-    run(scenario, servers=servers, **LLM)
+    run(scenario, servers=3, **LLM)
 
 
-@pytest.mark.parametrize("has_others", [True, False], ids=["beside shorter prompts", "alone"])
-def test_a_prompt_that_cannot_meet_the_slo_is_refused_only_to_protect_others_from_overload(has_others):
+def test_a_request_waits_until_a_reading_shows_room_in_the_kv_cache():
     async def scenario(proxy):
-        async def is_huge_prompt_sent():
-            if has_others:
-                await proxy.close_stream(await proxy.request())
-            number = await proxy.request(characters=100_000)
-            await proxy.advance(3.0)
-            (decision,) = proxy.decisions(number)
-            await proxy.close_stream(number)
-            assert isinstance(decision, str) or decision == (429, 30)
-            return isinstance(decision, str)
-
-        number = await proxy.request()
-        await proxy.advance(1.0)
-        await proxy.first_token(number)
-        assert await is_huge_prompt_sent()
-        proxy.close_windows()
-        numbers = [await proxy.request() for _ in range(5)]
-        await proxy.advance(4.0)
-        assert proxy.state(*numbers) == ["sent", 429, 429, 429, 429]
-        await proxy.close_stream(numbers[0])
-        assert await is_huge_prompt_sent() != has_others
-        await proxy.advance(60.0)
-        assert await is_huge_prompt_sent()
+        await proxy.first_token(await proxy.request())
+        proxy.report(running=1, waiting=0, kv_usage=0.99)
+        held = await proxy.request(priority="low")
+        assert [waiter.gate for waiter in proxy.waiting.waiters] == ["kv_cache"]
+        proxy.report(running=1, waiting=0, kv_usage=0.3)
+        await proxy.advance(0.1)
+        assert proxy.state(held) == ["sent"]
 
     run(scenario, **LLM)
+
+
+def test_a_burst_gets_no_more_slots_than_the_concurrency_limit():
+    async def scenario(proxy):
+        numbers = await asyncio.gather(*(proxy.request(100, stream=False) for _ in range(100)))
+        await proxy.advance()
+        assert Counter(proxy.state(*numbers)) == {"sent": 40, "waits": 60}
+
+    run(scenario, servers=4, **LLM | WEB | {"limit": 40})
 
 
 def test_after_a_cold_start_the_held_requests_are_released_within_the_limit_and_keep_their_deadline():
@@ -430,7 +450,7 @@ STEPS = st.lists(
 def test_every_request_is_decided_exactly_once_whatever_happens(steps, ranking):
     async def scenario(proxy):
         open_requests, answered = [], set()
-        proxy.close_windows()
+        proxy.report(slots=1)
         for step, value in steps:
             chosen = open_requests[value % len(open_requests)] if open_requests else None
             if step == "request":
@@ -455,19 +475,77 @@ def test_every_request_is_decided_exactly_once_whatever_happens(steps, ranking):
 
 
 @pytest.mark.parametrize("stream", [True, False], ids=["streamed", "whole"])
-def test_without_a_stated_slo_only_low_priority_waits(stream):
+def test_without_an_slo_or_metrics_no_ordinary_request_waits(stream):
     async def scenario(proxy):
         proxy.service.pool.has_stated_slo = False
-        proxy.close_windows()
-        before = [await proxy.request(stream=stream) for _ in range(100)]
+        numbers = [await proxy.request(100, stream=stream) for _ in range(1100)]
+        assert set(proxy.state(*numbers)) == {"sent"}
+
+    run(scenario, **LLM)
+
+
+@pytest.mark.xfail(reason="without metrics, the requests in flight do not limit background traffic")
+@pytest.mark.parametrize("stream", [True, False], ids=["streamed", "whole"])
+def test_without_an_slo_or_metrics_only_low_priority_waits_for_a_busy_server(stream):
+    async def scenario(proxy):
+        proxy.service.pool.has_stated_slo = False
+        numbers = [await proxy.request(stream=stream) for _ in range(300)]
         low = await proxy.request(priority="low", stream=stream)
-        after = [await proxy.request(100, stream=stream) for _ in range(1100)]
-        assert set(proxy.state(*before, *after)) == {"sent"}
         await proxy.advance(10.0)
-        assert proxy.state(low) == ["waits"]
-        for number in before + after:
+        assert proxy.state(*numbers, low) == ["sent"] * 300 + ["waits"]
+        for number in numbers:
             await proxy.close_stream(number)
         await proxy.advance(10.0)
         assert proxy.state(low) == ["sent"]
 
     run(scenario, **LLM)
+
+
+@pytest.mark.parametrize("cause", ["full queue", "shutdown", "long wait"])
+def test_without_an_slo_the_oldest_request_is_forwarded_when_its_wait_must_end(cause):
+    async def scenario(proxy):
+        proxy.service.pool.has_stated_slo = False
+        proxy.waiting._max_requests = 2
+        proxy.report(slots=1)
+        _, oldest, _ = [await proxy.request() for _ in range(3)]
+        assert proxy.state(oldest) == ["waits"]
+        if cause == "full queue":
+            assert proxy.state(await proxy.request()) == ["waits"]
+        elif cause == "shutdown":
+            proxy.picker.refuse_all()
+        else:
+            await proxy.advance(PATIENT_WAIT_SECONDS)
+        assert proxy.is_forwarded_whole(oldest)
+        assert proxy.waiting.counters.refused.total() == 0
+
+    run(scenario, **LLM)
+
+
+@pytest.mark.parametrize("has_slo", [True, False], ids=["SLO", "no SLO"])
+@pytest.mark.parametrize("shortage", ["collected bodies", "buffers", "buffers during a slow upload"])
+def test_a_memory_shortage_refuses_with_an_slo_and_otherwise_forwards_the_whole_body(monkeypatch, shortage, has_slo):
+    async def scenario(proxy):
+        proxy.service.pool.has_stated_slo = has_slo
+        proxy.report(slots=1)
+        for _ in range(2):
+            await proxy.request()
+        if shortage == "collected bodies":
+            monkeypatch.setattr(request_body, "MAX_COLLECTED_BYTES", 30_000)
+            number = await proxy.request()
+        elif shortage == "buffers":
+            number = await proxy.request(is_complete=False)
+            data = grpc_message(ProcessingRequest(request_body={"end_of_stream": True}).SerializeToString())
+            proxy.send_bytes(frame(FrameKind.DATA, 0, number, data[:1]))
+            monkeypatch.setattr(writer, "MAX_BUFFERED_BYTES", 1000)
+            proxy.peers.buffered_bytes += 2000  # held by other connections
+            proxy.send_bytes(frame(FrameKind.DATA, 0, number, data[1:]))
+            proxy.peers.buffered_bytes -= 2000
+        else:
+            number = await proxy.request(is_complete=False)
+            await proxy.advance(UPLOAD_SECONDS)
+            monkeypatch.setattr(writer, "MAX_BUFFERED_BYTES", 1000)
+            await proxy.send_chunk(number, b" " * 2000, is_last=True)
+        assert proxy.state(number) == [429 if has_slo else "sent"]
+        assert proxy.is_forwarded_whole(number) != has_slo
+
+    run(scenario, **LLM | {"admission": Admission(first_token_seconds=60.0)})

@@ -1,9 +1,11 @@
 """The script through which gateways share permits, on a real Redis in virtual time."""
 
 import json
+from random import Random
 
 import pytest
 import redis
+from support import stored_data
 
 from trimtab.contract import Keys
 from trimtab_gateway.admission.exchange import SCRIPT
@@ -12,6 +14,8 @@ KEYS = Keys("models/web")
 QUEUE = KEYS.queue("jobs")
 SLOT = ""
 SERVER = "http://10.0.0.1:8000"
+OLD_SCRIPT = (stored_data.FOLDER / "2843da6" / "permits.lua").read_text()
+EACH_PAIR = pytest.mark.parametrize(("first", "second"), [("a", "b"), ("old", "new"), ("new", "old")])
 
 
 @pytest.fixture
@@ -21,46 +25,47 @@ def client(virtual_redis):
         yield client
 
 
-def ask(client, gateway, *claims, held=None, stalled=(), fallback_limit=0):
-    """Run a round with claims of (resource, weight, ms waited[, ms booked, yields]), and return the script's reply."""
-    row = {
-        "held": held or {},
-        "claims": [(resource, weight, -waited_ms, *booking) for resource, weight, waited_ms, *booking in claims],
-        "stalled": stalled,
-        "waiting": len(claims),
-        "in_flight": 0,
-        "counts": {},
-    }
-    return client.eval(SCRIPT, 1, KEYS.admission, gateway, json.dumps(row), 1, fallback_limit, QUEUE.prefix)
+def ask(client, gateway, *waited_ms, held=0, fallback_limit=0):
+    """Run a round with one claim for each wait, and return the reply. The gateway "old" is of release 2843da6."""
+    row = {"held": {SLOT: held}, "waiting": len(waited_ms), "in_flight": held, "counts": {}, "protects": True}
+    script = SCRIPT
+    row["claims"] = [(-ms, False) for ms in waited_ms]
+    if gateway == "old":  # it also holds a server's whole window, and claims more of it
+        script = OLD_SCRIPT
+        row["held"] = {SERVER: 1.0, SLOT: held} if held else {SERVER: 1.0}
+        row["claims"] = [(SLOT, 1, -ms, 0, False) for ms in waited_ms] + [(SERVER, 0.5, -60_000, 100, False)]
+        row["stalled"] = [SERVER]
+    reply = client.eval(script, 1, KEYS.admission, gateway, json.dumps(row), 1, fallback_limit, QUEUE.prefix)
+    return reply[0][: len(waited_ms)], *reply[1:]
 
 
 def granted(*arguments, **options):
     return ask(*arguments, **options)[0]
 
 
-@pytest.mark.parametrize(("resource", "weight"), [(SLOT, 1), (SERVER, 0.5)], ids=["slots", "prefill"])
-def test_a_freed_permit_goes_to_the_gateway_whose_request_ranks_first(client, resource, weight):
-    assert granted(client, "a", *[(resource, weight, 0)] * 3) == "110"
-    assert granted(client, "b", (resource, weight, 500)) == "0"
-    assert granted(client, "a", (resource, weight, 100), held={resource: weight}) == "0"
-    assert granted(client, "b", (resource, weight, 500)) == "1"
+@EACH_PAIR
+def test_a_freed_slot_goes_to_the_gateway_whose_request_ranks_first(client, first, second):
+    assert granted(client, first, 0, 0, 0) == "110"
+    assert granted(client, second, 500) == "0"
+    assert granted(client, first, 100, held=1) == "0"
+    assert granted(client, second, 500) == "1"
 
 
 def test_a_dead_gateway_loses_first_its_precedence_and_then_its_permits(client, clock):
-    assert granted(client, "dead", (SLOT, 1, 0)) == "1"
-    assert granted(client, "a", (SLOT, 1, 0)) == "1"
-    assert granted(client, "dead", (SLOT, 1, 9000), held={SLOT: 1}) == "0"
-    assert granted(client, "a", (SLOT, 1, 0)) == "0"
+    assert granted(client, "dead", 0) == "1"
+    assert granted(client, "a", 0) == "1"
+    assert granted(client, "dead", 9000, held=1) == "0"
+    assert granted(client, "a", 0) == "0"
     clock.advance(0.3)
-    assert granted(client, "a", (SLOT, 1, 0), (SLOT, 1, 0)) == "10"
+    assert granted(client, "a", 0, 0) == "10"
     clock.advance(2.75)
-    assert granted(client, "a", (SLOT, 1, 0), held={SLOT: 1}) == "1"
+    assert granted(client, "a", 0, held=1) == "1"
 
 
 def test_a_backlog_without_workers_blocks_one_slot(client):
     client.set(KEYS.limit, 10)
     client.zadd(QUEUE.waiting, {"job": 1})
-    assert granted(client, "a", *[(SLOT, 1, 0)] * 10).count("1") == 9
+    assert granted(client, "a", *[0] * 10).count("1") == 9
 
 
 @pytest.mark.parametrize(
@@ -72,25 +77,32 @@ def test_the_published_limit_applies_and_then_the_last_known_one(client, publish
     client.delete(KEYS.limit)
     if published is not None:
         client.set(KEYS.limit, published)
-    assert granted(client, "a", *[(SLOT, 1, 0)] * 5, fallback_limit=fallback_limit).count("1") == count
+    assert granted(client, "a", *[0] * 5, fallback_limit=fallback_limit).count("1") == count
 
 
-def test_gateways_learn_their_share_and_each_others_stalled_servers_and_permits(client):
+@EACH_PAIR
+def test_gateways_learn_their_share_and_add_up_their_requests(client, first, second):
     client.set(KEYS.limit, 9)
-    ask(client, "a", stalled=[SERVER], held={SERVER: 1})
-    _, share, stalled, held, *_ = ask(client, "b")
-    assert (share, stalled, json.loads(held)) == (4, [SERVER], {SERVER: 1})
+    ask(client, first, held=2)
+    _, share, *_, protects = ask(client, second, held=3)
+    assert (share, protects, client.hget(KEYS.admission_counters, "in_flight")) == (4, 1, "5")
+    assert set(client.hkeys(KEYS.admission)) == {first, second}
 
 
-def test_a_yielding_request_waits_until_another_gateways_booking_has_ended(client, clock):
-    assert granted(client, "a", (SERVER, 0.1, 0, 2000, False)) == "1"
-    assert granted(client, "b", (SERVER, 0.1, 0, 500, True), (SERVER, 0.1, 0, 0, False)) == "01"
-    clock.advance(2.0)
-    assert granted(client, "b", *[(SERVER, 0.1, 0, 500, True)] * 2) == "10"
+def test_bursts_at_gateways_of_two_releases_fill_the_limit_and_never_exceed_it(client):
+    client.set(KEYS.limit, 10)
+    random = Random(1)
+    held = dict.fromkeys(["old", "a", "b"], 0)
+    totals = []
+    for gateway in random.choices(list(held), k=300):
+        held[gateway] = random.randint(0, held[gateway])
+        held[gateway] += granted(client, gateway, *[0] * random.randrange(32), held=held[gateway]).count("1")
+        totals.append(sum(held.values()))
+    assert max(totals) == 10
 
 
 @pytest.mark.parametrize("row", ["", "[]", '{"at": "x"}', '{"at": 1e400, "held": 3}'])
 def test_a_malformed_row_is_deleted_and_blocks_nobody(client, row):
     client.hset(KEYS.admission, "other", row)
-    assert granted(client, "a", (SLOT, 1, 0)) == "1"
+    assert granted(client, "a", 0) == "1"
     assert client.hkeys(KEYS.admission) == ["a"]
