@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Collection, Iterator, Sequence
 
+from trimtab.balancer.prompt import BLOCK_ENDS
 from trimtab.contract import Admission
 from trimtab_gateway.admission import room
 from trimtab_gateway.admission.order import in_fair_order
 from trimtab_gateway.admission.refusal import StandingQueue, first_token_slo_seconds
 from trimtab_gateway.admission.tenants import Tenant, Tenants
-from trimtab_gateway.admission.waiter import Gate, Waiter, YieldReason
+from trimtab_gateway.admission.waiter import Gate, Need, Waiter, YieldReason
 from trimtab_gateway.admission.working_set import WorkingSet
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import NEGLIGIBLE_BYTES, detour_limit
+from trimtab_gateway.scheduling.filters.kv_cache import FULL_USAGE
 from trimtab_gateway.scheduling.scheduler import Scheduler
 
 SEARCHES_PER_ROUND = 32
 """Bounds a round's CPU time: the requests that may look at the engines with room and take none."""
 SEARCH_SECONDS = 0.04
-"""How long such a request then leaves the search to the others, for each round's worth of waiting requests."""
+"""How long such a request then leaves the search to the others, for each round's worth of its tenant's requests."""
 LONG_PREFILL_SHARE = 0.7
 """A prefill cannot be interrupted. One engine gets no background prompt that takes this part of the TTFT target."""
 DETOUR_WEIGHT = 4.0
@@ -58,6 +61,12 @@ class Dispatcher:
         waiter.gate = room.find_shortage(engine.state, self._limits_for(waiter, now), rules, now)
         return waiter.gate is None and bool(self._guard(waiter, [engine], rules, now))
 
+    def may_fit(self, waiters: Collection[Waiter], rules: Admission, now: float) -> list[Waiter]:
+        """Return the requests for whose class some engine has room. This is cheap, because it routes none of them."""
+        vacancies = room.Vacancies(self._pool.serving_engines(), rules, now)
+        self._limits_by_tenant.clear()
+        return [each for each in waiters if now >= each.searches_at and self._free_engines(each, vacancies, now)]
+
     def match(
         self, waiters: Collection[Waiter], rules: Admission, now: float
     ) -> Iterator[tuple[Waiter, Engine | None]]:
@@ -66,17 +75,13 @@ class Dispatcher:
         The caller sends a request before it asks for the next one.
         """
         vacancies = room.Vacancies(self._pool.serving_engines(), rules, now)
-        self._limits_by_tenant.clear()
-
-        def free_engines(waiter: Waiter) -> Sequence[Engine]:
-            engines, waiter.gate = vacancies.under(self._limits_for(waiter, now))
-            return engines
-
-        hopeful = [waiter for waiter in waiters if now >= waiter.searches_at and free_engines(waiter)]
+        is_shedding = self._standing_queue.is_overloaded and rules.max_wait_seconds is None
         searches = 0
         detours = []
-        for waiter in in_fair_order(hopeful, now, is_overloaded=self._standing_queue.is_overloaded):
-            if searches >= SEARCHES_PER_ROUND or not (free := free_engines(waiter)):
+        for waiter in in_fair_order(self.may_fit(waiters, rules, now), now, is_shedding=is_shedding):
+            if searches >= SEARCHES_PER_ROUND:
+                break
+            if not (free := self._free_engines(waiter, vacancies, now)):
                 continue
             home = self.choose_home(waiter, rules, now)
             free = self._guard(waiter, free, rules, now)
@@ -86,7 +91,8 @@ class Dispatcher:
                 vacancies.update(engine)
                 continue
             searches += 1
-            waiter.searches_at = now + SEARCH_SECONDS * (1 + len(waiters) // SEARCHES_PER_ROUND)
+            turns = min(len(waiters), waiter.tenant.open_requests) // SEARCHES_PER_ROUND
+            waiter.searches_at = now + SEARCH_SECONDS * (turns + (waiter.need is Need.ROOM_AND_SLOT))
             if engine and _is_worth_detour(waiter, engine, home, now):
                 detours.append((waiter, engine))
         # A prefix is computed again only on an engine that no other request can use.
@@ -105,10 +111,16 @@ class Dispatcher:
         """Move up the waiting requests whose prefix a request has just brought to an engine."""
         if sent.prompt is None or sent.uncached_bytes < NEGLIGIBLE_BYTES:
             return
-        first_block = sent.prompt.hashes[:1]
+        start = bisect(BLOCK_ENDS, sent.prompt.size_bytes - sent.uncached_bytes)
+        new_block = sent.prompt.hashes[start : start + 1]
         for waiter in waiters:
-            if waiter.prompt is not None and waiter.prompt.hashes[:1] == first_block:
+            if waiter.prompt is not None and waiter.prompt.hashes[start : start + 1] == new_block:
                 waiter.uncached_bytes = min(waiter.uncached_bytes, waiter.uncached_bytes_on(engine))
+
+    def _free_engines(self, waiter: Waiter, vacancies: room.Vacancies, now: float) -> Sequence[Engine]:
+        """Return the engines that have room for a request's class, and note what the others lack."""
+        engines, waiter.gate = vacancies.under(self._limits_for(waiter, now))
+        return engines
 
     def _limits_for(self, waiter: Waiter, now: float) -> room.Limits:
         """Return how far a request may fill an engine, and note whether its tenant yields."""
@@ -151,6 +163,8 @@ class Dispatcher:
 
 def _is_worth_detour(waiter: Waiter, engine: Engine, home: Engine, now: float) -> bool:
     """Return whether the wait for a request's prefix costs more than computing it on another engine."""
+    if (engine.state.kv_usage() or 0.0) > FULL_USAGE:
+        return False
     extra_seconds = engine.prefill_seconds(waiter.uncached_bytes_on(engine) - waiter.uncached_bytes, now)
     wait_seconds = now - waiter.arrived_at + home.state.backlog.seconds(now)
     return wait_seconds >= extra_seconds * (1.0 + DETOUR_WEIGHT * engine.state.requests / (home.state.requests + 1.0))

@@ -17,7 +17,13 @@ from trimtab_gateway.admission.cold_start import ColdStart, as_retry_after
 from trimtab_gateway.admission.counters import AdmissionCounters, Refusal
 from trimtab_gateway.admission.dispatch import Dispatcher
 from trimtab_gateway.admission.permits import CLAIMS_PER_ROUND, PermitLedger
-from trimtab_gateway.admission.refusal import StandingQueue, allowed_wait_seconds, longest_wait_seconds, slo_of
+from trimtab_gateway.admission.refusal import (
+    StandingQueue,
+    allowed_wait_seconds,
+    longest_wait_seconds,
+    slack_seconds,
+    slo_of,
+)
 from trimtab_gateway.admission.routes import is_inference
 from trimtab_gateway.admission.tenants import FLOOD_FACTOR, Tenant, Tenants
 from trimtab_gateway.admission.waiter import HeldRequest, Need, Permit, Waiter, YieldReason
@@ -256,13 +262,11 @@ class HoldQueue:
         now = self._clock.monotonic()
         self._pool.refresh(now)
         self._observe(now)
-        with_room: list[Waiter] = []
-        for waiter, engine in self._dispatcher.match([w for w in self.waiters if w.need is not Need.SLOT], rules, now):
-            if waiter.need is Need.ROOM:
-                self._release(waiter, engine)
-            else:
-                waiter.gate = None
-                with_room.append(waiter)
+        for waiter, engine in self._dispatcher.match([w for w in self.waiters if w.need is Need.ROOM], rules, now):
+            self._release(waiter, engine)
+        with_room = self._dispatcher.may_fit([w for w in self.waiters if w.need is Need.ROOM_AND_SLOT], rules, now)
+        for waiter in with_room:
+            waiter.gate = None
         claims = with_room + [waiter for waiter in self.waiters if waiter.need is Need.SLOT]
         return sorted(claims, key=_BY_SLOT_RANK)[:CLAIMS_PER_ROUND]
 
@@ -313,7 +317,8 @@ class HoldQueue:
             server_seconds = home.prefill_seconds(waiter.uncached_bytes, now)
         elif rules.response_seconds:
             server_seconds = self._response_seconds.value
-        wait_seconds = allowed_wait_seconds(waiter, rules, server_seconds)
+        waiter.slack_seconds = slack_seconds(waiter, rules, server_seconds)
+        wait_seconds = allowed_wait_seconds(waiter, rules)
         if waiter.had_cold_start:
             wait_seconds = max(wait_seconds, self.cold_start_seconds)
         waiter.deadline = waiter.arrived_at + min(wait_seconds, MAX_WAIT_SECONDS)
@@ -340,7 +345,10 @@ class HoldQueue:
 
     def _release(self, waiter: Waiter, engine: Engine | None = None, *, has_slot: bool = False) -> None:
         """Take a request out of the queue, and have it sent to this engine, or to any."""
+        if waiter.is_decided:
+            return
         now = self._clock.monotonic()
+        was_waiting = waiter in self._awaiting_permits
         self._awaiting_permits.pop(waiter, None)
         waiter.is_decided = True
         waiter.has_slot = has_slot
@@ -349,11 +357,11 @@ class HoldQueue:
             self._dispatcher.record_admission(waiter, engine, now)
         if waiter.need is not Need.NOTHING:
             waiter.permit = Permit(now, waiter.work)
-            waiter.request.awaits_first_token = waiter.is_stream and not self.is_exempt(waiter)
+            waiter.request.awaits_first_token = waiter.is_stream
             self._tenants_of(waiter).record_admission(waiter.tenant, waiter.work, now)
         if waiter.is_counted:
             self._count_admission(waiter, now)
-        if not has_slot:
+        if not was_waiting:  # otherwise a round is under way
             self._notify(waiter)
         waiter.held.on_admitted("" if engine is None else engine.name)
         if engine is not None:

@@ -7,6 +7,7 @@ may be late, but none is lost.
 from __future__ import annotations
 
 from collections.abc import Collection
+from math import inf
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission.counters import Refusal
@@ -16,6 +17,8 @@ WAIT_SHARE = 0.6
 """The part of its slack within the SLO that a request may wait. The rest is for the wait in the server."""
 STANDING_SECONDS = 5.0
 """A queue that stands for this long is an overload. Less refuses bursts that would have drained."""
+LASTING_SHARE = 0.3
+"""An overload lasts while requests use this part of their slack. With less, it would outlast its cause."""
 PATIENT_WAIT_SECONDS = 300.0
 """The longest wait of a request that has no SLO. It leaves OpenAI's client as long for the response."""
 DEFAULT_SLO_SECONDS = 10.0
@@ -26,7 +29,7 @@ class StandingQueue:
     """Detects an overload. Times are monotonic.
 
     Attributes:
-        is_overloaded: set once requests have been late for `STANDING_SECONDS`, until none has waited for as long.
+        is_overloaded: set once requests have been late for `STANDING_SECONDS`, until waits are short for as long.
     """
 
     def __init__(self) -> None:
@@ -41,7 +44,8 @@ class StandingQueue:
         self._standing_seconds = min(max(seconds, 0.0), STANDING_SECONDS)
         if self._standing_seconds != seconds:
             self.is_overloaded = self._is_standing
-        self._is_standing = any(each.has_slo and (self.is_overloaded or now >= each.deadline) for each in waiters)
+        share = LASTING_SHARE if self.is_overloaded else 1.0
+        self._is_standing = any(each.gate and now - each.arrived_at >= share * each.slack_seconds for each in waiters)
 
     def refusal_of(self, waiter: Waiter, rules: Admission, now: float) -> Refusal | None:
         """Return why a request's wait ends now, or None if it goes on. A wait for a slot or `maxWait` is strict."""
@@ -53,14 +57,20 @@ class StandingQueue:
         return Refusal.CACHE_FULL if waiter.gate is Gate.WORKING_SET else Refusal.TIMEOUT
 
 
-def allowed_wait_seconds(waiter: Waiter, rules: Admission, server_seconds: float) -> float:
-    """Return how long a request may wait, given the part of its SLO that the server is expected to take."""
+def slack_seconds(waiter: Waiter, rules: Admission, server_seconds: float) -> float:
+    """Return how long a request can wait, given the part of its SLO that the server is expected to take."""
+    if not waiter.has_slo:
+        return inf
+    slo_seconds = slo_of(waiter, rules) or first_token_slo_seconds(rules)
+    seconds = slo_seconds - server_seconds if server_seconds < slo_seconds else slo_seconds
+    return WAIT_SHARE * min(seconds, longest_wait_seconds(waiter, rules))
+
+
+def allowed_wait_seconds(waiter: Waiter, rules: Admission) -> float:
+    """Return how long a request may wait before it can be refused."""
     if rules.max_wait_seconds is not None:
         return rules.max_wait_seconds
-    if not waiter.has_slo:
-        return PATIENT_WAIT_SECONDS
-    slo_seconds = longest_wait_seconds(waiter, rules)
-    return WAIT_SHARE * (slo_seconds - server_seconds if server_seconds < slo_seconds else slo_seconds)
+    return waiter.slack_seconds if waiter.has_slo else PATIENT_WAIT_SECONDS
 
 
 def longest_wait_seconds(waiter: Waiter, rules: Admission) -> float:

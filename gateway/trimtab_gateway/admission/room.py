@@ -26,6 +26,7 @@ class Limits(NamedTuple):
         slots: the batch, as a share of the largest one that the engine can run.
         kv_cache: the usage of the KV cache, once the running answers have grown.
         growth: the batch, relative to that of the last reading.
+        blind_batch: the batch on a server that reports neither its queue nor its slots.
         min_batch: the batch that is allowed at any ITL, so that the engine can show a higher throughput.
     """
 
@@ -34,20 +35,18 @@ class Limits(NamedTuple):
     slots: float
     kv_cache: float
     growth: float = inf
+    blind_batch: float = inf
     min_batch: int = SMALL_BATCH
 
 
-NORMAL = Limits(queue=0.5, itl=1.0, slots=1.0, kv_cache=1.1, min_batch=16)
+NORMAL = Limits(queue=0.3, itl=1.0, slots=1.0, kv_cache=1.0, min_batch=16)
 """Holds a request only if it would miss the SLO in the engine."""
 OVERLOAD = Limits(queue=0.15, itl=0.8, slots=1.0, kv_cache=0.95, growth=1.25)
 """An overloaded engine stays at its limits, so these leave a margin for the differences between requests."""
-BACKGROUND = Limits(queue=0.05, itl=0.6, slots=0.8, kv_cache=0.8, growth=1.25)
+BACKGROUND = Limits(queue=0.05, itl=0.55, slots=0.7, kv_cache=0.8, growth=1.25, blind_batch=16)
 """Leaves room for the other requests that arrive before this one ends."""
 THROUGHPUT = Limits(queue=1.0, itl=inf, slots=1.25, kv_cache=inf)
 """Without a latency to protect, an engine gets enough of a queue never to run dry."""
-
-ANSWER_GROWTH = 0.35
-"""How much the answers in a KV cache are assumed to grow before others end. Less lets the engine preempt them."""
 
 
 def find_shortage(state: EngineState, limits: Limits, rules: Admission, now: float) -> Gate | None:
@@ -58,19 +57,27 @@ def find_shortage(state: EngineState, limits: Limits, rules: Admission, now: flo
     queue_seconds = limits.queue * first_token_slo_seconds(rules)
     if state.backlog.seconds(now) > queue_seconds:
         return Gate.PREFILL_TIME
-    # By Little's law, the engine starts one batch in each service time.
-    queued_batches = queue_seconds / (state.service_seconds or inf)
-    if state.is_capacity_reported and requests + 0.5 > state.batch_limit * (limits.slots + queued_batches):
+    if requests >= _largest_batch(state, limits, queue_seconds, rules.inter_token_seconds or inf):
         return Gate.BATCH_SLOTS
-    if state.reading.waiting is not None:
-        by_itl = state.decoding.batch_size_for(limits.itl * (rules.inter_token_seconds or inf))
-        by_growth = limits.growth * (state.reading.running or 1.0) + SMALL_BATCH
-        if requests >= max(min(by_itl, by_growth), limits.min_batch):
-            return Gate.BATCH_SLOTS
-    usage = state.kv_usage()
-    if usage is not None and usage + ANSWER_GROWTH * state.answers_kv_usage > limits.kv_cache:
+    usage = state.grown_kv_usage()
+    if usage is not None and usage > limits.kv_cache:
         return Gate.KV_CACHE
     return None
+
+
+def _largest_batch(state: EngineState, limits: Limits, queue_seconds: float, itl_seconds: float) -> float:
+    """Return the requests from which an engine takes no more."""
+    if not state.is_capacity_reported:
+        # Assumed slots may be too few, so they hold back only the traffic that should leave room anyway.
+        return inf if limits.blind_batch == inf else min(limits.blind_batch, state.batch_limit)
+    # By Little's law, the engine starts one batch in each service time.
+    queued_batches = queue_seconds / (state.service_seconds or inf)
+    by_slots = state.batch_limit * (limits.slots + queued_batches) - 0.5  # rounds to the nearest request
+    if state.reading.running is None:
+        return by_slots
+    by_itl = state.decoding.batch_size_for(limits.itl * itl_seconds)
+    by_growth = limits.growth * max(state.reading.running, 1.0) + SMALL_BATCH
+    return min(by_slots, max(min(by_itl, by_growth), limits.min_batch))
 
 
 class Vacancies:

@@ -46,6 +46,7 @@ class Tenants:
     def __init__(self) -> None:
         self._by_name: OrderedDict[str, Tenant] = OrderedDict()  # least recently seen first
         self._all = Tenant("")
+        self._largest = Tenant("")
 
     def find(self, name: str, now: float) -> Tenant:
         """Return the tenant of a new request, and forget those that are no longer active."""
@@ -63,6 +64,7 @@ class Tenants:
         """Count a request that asks for admission."""
         for each in (tenant, self._all):
             each.demand.add(work, 1.0, now)
+        self._largest = max(self._largest, tenant, key=lambda each: each.demand.total(now))
 
     def record_admission(self, tenant: Tenant, work: int, now: float) -> None:
         """Count a request that is being sent."""
@@ -83,4 +85,5 @@ class Tenants:
         """Return whether a tenant asks for far more than the others, and already has its share."""
         has_share = len(self._by_name) * tenant.work_in_flight >= self._all.work_in_flight
         has_others = tenant.admitted.total(now) <= (1.0 - MIN_OTHERS_SHARE) * self._all.admitted.total(now)
-        return has_share and has_others and self.demand_factor(tenant, now) > FLOOD_FACTOR
+        is_among_largest = FLOOD_FACTOR * tenant.demand.total(now) >= self._largest.demand.total(now)
+        return has_share and has_others and is_among_largest and self.demand_factor(tenant, now) > FLOOD_FACTOR

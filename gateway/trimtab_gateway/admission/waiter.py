@@ -69,6 +69,7 @@ class Waiter:
         has_slo: whether the user has stated an SLO that applies to it.
         is_decided: whether it has been admitted or refused, or has left.
         had_cold_start: whether it has waited for a cold start, and so keeps that longer deadline.
+        slack_seconds: how long it can wait and still meet the SLO.
         slot_rank: a time that orders the claims for slots at all gateways.
         uncached_bytes: the part of its prompt that its best engine has to process.
         cache_share: the share of a cache into which its prompt and the working set must fit; None if any will do.
@@ -89,6 +90,7 @@ class Waiter:
     need: Need = Need.NOTHING
     prompt: Prompt | None = None
     deadline: float = inf
+    slack_seconds: float = inf
     slot_rank: float = 0.0
     has_slot: bool = False
     uncached_bytes: int = 0

@@ -17,6 +17,8 @@ CORRECTION_SECONDS = 1.0
 """The time over which an error in the level corrects the rate. Less follows a change sooner, and is noisier."""
 PROBE_GROWTH = 0.1
 """How much the rate rises per second while the bucket is never empty and the engine has no queue."""
+UNUSED_DECAY = 0.03
+"""How much a rate above the initial one falls per second otherwise, because only a queue could disprove it."""
 
 
 class PrefillBacklog:
@@ -57,6 +59,8 @@ class PrefillBacklog:
         self._observed_at = now
         if not fewest and self.seconds(now):
             self.bytes_per_second *= 1.0 + PROBE_GROWTH * elapsed_seconds
+        elif self.bytes_per_second > INITIAL_RATE:
+            self.bytes_per_second *= 1.0 - UNUSED_DECAY * elapsed_seconds
         gain = 0.0 if is_batch_full else 1.0 / (CORRECTION_SECONDS + elapsed_seconds)
         self._confine(self._newest_bytes(fewest), self._newest_bytes(most), now, gain=gain)
 

@@ -25,7 +25,7 @@ RETEST_SECONDS = 45.0
 RETEST_DOUBLING_SECONDS = 15.0
 """That budget doubles at this interval. A longer one waits longer for a short prompt, and so delays fewer long ones."""
 FORGET_SECONDS = 110.0
-"""A slow server that has had no sample for this long no longer counts as slow."""
+"""The speed of a server that has had no sample for this long is unknown again."""
 DEFAULT_SECONDS_PER_BYTE = 50e-6
 """The prefill time before the first samples: 5,000 tokens/s, between a desktop and a data center GPU."""
 BEST_SECONDS = 300.0
@@ -101,8 +101,8 @@ class Speeds:
         return self._slowdowns
 
     def _expire(self, now: float) -> None:
-        """Forget the slow servers that could not be tested again."""
-        for endpoint in self._slowdowns.keys() & self._samples.keys():
+        """Forget the servers that have no recent sample."""
+        for endpoint in list(self._samples):
             if now - self._sampled_at[endpoint] > FORGET_SECONDS:
                 self.forget(endpoint)
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from math import inf
 
 from trimtab.balancer.shared_state import BYTES_PER_TOKEN, EndpointStats
+from trimtab_gateway.averages import DecayingRatio
 from trimtab_gateway.engines.backlog import PrefillBacklog
 from trimtab_gateway.engines.decoding import DecodeSpeed
 from trimtab_gateway.engines.reading import EngineReading
@@ -28,6 +29,10 @@ OVERLAP_SECONDS = 0.1
 """Two requests have run at once if they overlap by this much. Less could be reordering in the proxy."""
 FULL_KV_USAGE = 0.9
 """From this usage on, a queue waits for the KV cache and not for prefills."""
+ANSWER_GROWTH = 1.35
+"""How much the answers in a KV cache may grow before others end. Less lets the engine preempt them."""
+ANSWER_MEMORY_SECONDS = 30.0
+"""The time constant of the usual answer's size."""
 NO_READING = EngineReading()
 
 
@@ -72,6 +77,8 @@ class EngineState:
         self._has_standing_queue = False
         self.batch_limit = inf
         self._prompt_bytes = 0
+        self._answers_usage = 0.0
+        self._usage_per_answer = DecayingRatio(ANSWER_MEMORY_SECONDS)
         self._unstarted: dict[SentRequest, None] = {}  # streams without a first token that none has overtaken
         self.slots = Slots()
         self.backlog = PrefillBacklog()
@@ -116,13 +123,16 @@ class EngineState:
         growth_bytes = self._work - self._work_at_reading + added_bytes
         return max(usage + growth_bytes / (BYTES_PER_TOKEN * self.cache_tokens), 0.0)
 
-    @property
-    def answers_kv_usage(self) -> float:
-        """A low estimate of the part of the KV cache that holds answers, and not prompts."""
-        if not (self._sent and self.cache_tokens):
-            return 0.0
-        prompt_tokens = self.requests * self._prompt_bytes / len(self._sent) / BYTES_PER_TOKEN
-        return max((self.reading.kv_usage or 0.0) - prompt_tokens / self.cache_tokens, 0.0)
+    def grown_kv_usage(self) -> float | None:
+        """Estimate the usage of the KV cache once the present answers have grown; None if it is unknown.
+
+        New requests count with the usual answer, or else a group that starts together would later overflow the cache.
+        """
+        usage = self.kv_usage()
+        if usage is None:
+            return None
+        usual_usage = self.requests * self._usage_per_answer.value
+        return usage - self._answers_usage + ANSWER_GROWTH * max(self._answers_usage, usual_usage)
 
     @property
     def is_capacity_reported(self) -> bool:
@@ -201,10 +211,19 @@ class EngineState:
         is_growing = (reading.running or 0.0) > STEADY_BATCH_FACTOR * (last.running or 0.0)
         self._has_standing_queue = bool(reading.waiting and last.waiting) and not is_growing
         self.slots.record_reading(reading, last, now)
+        self._measure_answers(reading.running or 0.0, reading.kv_usage or 0.0, now)
         if reading.waiting is not None:
             self._correct_backlog(reading.waiting, max(known - reported, 0.0), now)
         self.refresh(now)
         return tokens
+
+    def _measure_answers(self, running: float, usage: float, now: float) -> None:
+        """Take the part of the KV cache that the prompts do not explain for answers. Shared prefixes lower it."""
+        self._answers_usage = 0.0
+        if self._sent and self.cache_tokens:
+            prompt_tokens = running * self._prompt_bytes / len(self._sent) / BYTES_PER_TOKEN
+            self._answers_usage = max(usage - prompt_tokens / self.cache_tokens, 0.0)
+            self._usage_per_answer.add(self._answers_usage, running, now)
 
     def _correct_backlog(self, waiting: float, unseen: float, now: float) -> None:
         """Bound the backlog by this gateway's part of the queue. Requests that the gauges lack may have started."""

@@ -120,7 +120,8 @@ class Engine:
     def is_stalled(self, now: float) -> bool:
         """Return whether a first token is overdue, and the engine produces no other output."""
         oldest = self.state.oldest_unstarted
-        if oldest is None or now - self.state.progressed_at <= PROGRESS_SECONDS:
+        may_be_loading = self.server.loaded_models is not None
+        if oldest is None or may_be_loading or now - self.state.progressed_at <= PROGRESS_SECONDS:
             return False
         overdue_seconds = now - oldest.sent_at - 2.0 * self.prefill_seconds(oldest.uncached_bytes, now)
         return MIN_STALL_SECONDS < overdue_seconds < MAX_STALL_SECONDS
