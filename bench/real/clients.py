@@ -15,6 +15,7 @@ import resource
 import shutil
 import subprocess
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -117,6 +118,11 @@ def _run(command: Sequence[str | Path], folder: Path, result_file: str) -> dict:
     return json.loads((folder / result_file).read_text())
 
 
+def own_cpu_seconds(process: Process) -> float:
+    """Return a process's CPU time without its children's, from the clock that clock_getcpuclockid(3) would name."""
+    return time.clock_gettime((~process.pid << 3) | 2)
+
+
 @contextmanager
 def run_serve(folder: Path, urls: Sequence[str], *flags: str) -> Iterator[Serve]:
     """Run `trimtab serve`, once it has identified all servers."""
@@ -131,7 +137,9 @@ def run_router(name: str, folder: Path, urls: Sequence[str]) -> Iterator[str]:
     """Run nginx or Trimtab, and yield its URL."""
     if name == "trimtab":
         with run_serve(folder, urls) as gateway:
+            startup_seconds = own_cpu_seconds(gateway.process)
             yield gateway.url
+            print(f"the picker took {own_cpu_seconds(gateway.process) - startup_seconds:.1f} s of CPU time")
         return
     port = free_port()
     servers = " ".join(f"server {url.removeprefix('http://')};" for url in urls)

@@ -20,7 +20,7 @@ from uuid import uuid4
 
 import requests
 
-from bench.real.clients import run_serve
+from bench.real.clients import own_cpu_seconds, run_serve
 from bench.real.sleeping import MODEL, SleepingServer, sleeping_servers
 from bench.real.withheld import TIMEOUT_SECONDS, chat, start_vllm, write_model
 from bench.report import Report
@@ -35,11 +35,6 @@ SAMPLE_READINGS = 100
 FLEET_SIZE = 160
 MAX_VLLM_PERCENT = 3.0
 MAX_PICKER_PERCENT = 15.0
-
-
-def own_cpu_seconds(process: Process) -> float:
-    """Return a process's CPU time without its children's, from the clock that clock_getcpuclockid(3) would name."""
-    return time.clock_gettime((~process.pid << 3) | 2)
 
 
 def measure_core_percent(process: Process) -> float:

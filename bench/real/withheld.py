@@ -1,4 +1,4 @@
-"""Check on real vLLM that tool calls which its parser withholds get no other request a 429.
+"""Check on real vLLM that tool calls which its parser withholds neither delay other requests nor get them a 429.
 
 The model is a lookup table that opens a tool call and never closes it, so vLLM's own parser holds back the whole
 answer. Two such requests run on two servers while short chats arrive. The previous release runs first, for comparison.
@@ -29,11 +29,12 @@ from trimtab.contract import Admission, Endpoint, Keys, ranking_document
 
 POLICY = "models/llm"
 TOOL_CALL_TOKENS = 2400
+TTFT_SECONDS = 2.0
 CHATS = 24
 CHAT_GAP_SECONDS = 0.25
 TIMEOUT_SECONDS = 300.0
 LONG_PROMPT = "word " * 2000
-"""More than a permit of uncached text, like an agent's instructions and tools."""
+"""Enough uncached text to pass for a backlog of prefills, like an agent's instructions and tools."""
 FLAGS = (
     "--served-model-name=tiny --dtype=bfloat16 --enforce-eager --max-model-len=8192 --max-num-seqs=32 --block-size=32"
     " --num-gpu-blocks-override=1024 --distributed-executor-backend=uni --enable-auto-tool-choice"
@@ -62,11 +63,12 @@ def write_model(folder: Path) -> Path:
     return programs
 
 
-def start_vllm(programs: Path, folder: Path, port: int, **variables: str) -> Process:
-    """Start a server for the model in a folder, without waiting for it."""
+def start_vllm(programs: Path, folder: Path, port: int, *flags: str, **variables: str) -> Process:
+    """Start a server for the model in a folder, without waiting for it. `flags` override the defaults."""
     command = [f"{programs}/python", "-m", "vllm.entrypoints.openai.api_server", f"--model={folder / 'model'}"]
     env = {**_environment(folder), **variables}
-    return Process.start("vLLM", [*command, f"--port={port}", *FLAGS.split()], log=folder / f"{port}.log", env=env)
+    command += [f"--port={port}", *FLAGS.split(), *flags]
+    return Process.start("vLLM", command, log=folder / f"{port}.log", env=env)
 
 
 def _environment(folder: Path) -> dict[str, str]:
@@ -92,6 +94,15 @@ def chat(url: str) -> int:
     return requests.post(f"{url}/v1/chat/completions", json=body, timeout=TIMEOUT_SECONDS).status_code
 
 
+def judge_chat(url: str) -> str:
+    """Return "timely", "late", or the status of a chat that has failed. A short hold makes it late, and not refused."""
+    started_at = time.monotonic()
+    status = chat(url)
+    if status != requests.codes.ok:
+        return str(status)
+    return "timely" if time.monotonic() - started_at <= TTFT_SECONDS else "late"
+
+
 def call_tool(url: str, path: str, number: int) -> float:
     """Stream a tool call, and return the longest time without an event."""
     body = {"model": "tiny", "stream": True, **TOOL_REQUESTS[path](f"{number} {LONG_PROMPT}")}
@@ -105,14 +116,14 @@ def call_tool(url: str, path: str, number: int) -> float:
     return max(silences)
 
 
-def measure(url: str, path: str) -> tuple[Counter[int], float]:
-    """Return the statuses of the chats beside two tool calls, and for how long those were withheld at least."""
+def measure(url: str, path: str) -> tuple[Counter[str], float]:
+    """Return the outcomes of the chats beside two tool calls, and for how long those were withheld at least."""
     with ThreadPoolExecutor(CHATS + 2) as threads:
         calls = [threads.submit(call_tool, url, path, number) for number in range(2)]
         time.sleep(3.0)  # their prefill ends
         chats = []
         for _ in range(CHATS):
-            chats.append(threads.submit(chat, url))
+            chats.append(threads.submit(judge_chat, url))
             time.sleep(CHAT_GAP_SECONDS)
         return Counter(future.result() for future in chats), min(future.result() for future in calls)
 
@@ -124,7 +135,7 @@ def main(argv: list[str]) -> int:
         folder = Path(name)
         rows = [Endpoint(url, url, 1, 0.5, "serving") for url in start_servers(folder, stack)]
         redis = stack.enter_context(RedisServer.start(folder / "redis"))
-        rules = Admission(first_token_seconds=2.0, inter_token_seconds=0.1)
+        rules = Admission(first_token_seconds=TTFT_SECONDS, inter_token_seconds=0.1)
         fields = {"seq": 1, "published_at": time.time(), "valid_for": 3600, "limit": None, "panic": False}
         document = ranking_document(
             policy=POLICY, endpoints=rows, llm=True, prefix_aware=True, admission=rules, **fields
@@ -133,16 +144,18 @@ def main(argv: list[str]) -> int:
         for release, source in (("previous", extract_previous_release()), ("this", ROOT)):
             with Gateway(folder / release, POLICY, redis.url, source=source) as gateway:
                 for path in TOOL_REQUESTS:
-                    statuses, silent_seconds = measure(gateway.url, path)
+                    outcomes, silent_seconds = measure(gateway.url, path)
+                    timely = outcomes["timely"]
                     report.row(
                         release=release,
                         api=path,
                         withheld_s=silent_seconds,
-                        served=statuses[200],
-                        refused=statuses[429],
+                        timely=timely,
+                        late=outcomes["late"],
+                        refused=outcomes["429"],
                     )
                     if source == ROOT:
-                        report.check(f"{path}: chats served", statuses[200], f"{CHATS}", statuses[200] == CHATS)
+                        report.check(f"{path}: timely chats", timely, f"{CHATS}", timely == CHATS)
                     else:  # or else this scene does not show the fault
-                        report.check(f"{path}: chats refused before", statuses[429], "> 0", statuses[429] > 0)
+                        report.check(f"{path}: chats refused before", outcomes["429"], "> 0", outcomes["429"] > 0)
     return report.finish()
