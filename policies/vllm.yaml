@@ -17,7 +17,7 @@ spec:
     ejectAfter: 60s                   # eject a server that misses the SLO with tokens over twice as slow as its peers' for this long
     # prefixAware: false              # by default, a request goes to a server that has its prompt's prefix cached
     # models: [llama-3-8b]            # by default, the gateway asks the servers for their model names
-  # admission: {}                     # the gateway holds requests while the fleet is full, and refuses those that would miss the SLO
+  # admission: {}                     # the gateway holds requests while the fleet is full, and refuses the excess of a lasting overload
   concurrency:
     queue: llm_requests
     perInstance: 32                   # near the server's --max-num-seqs
