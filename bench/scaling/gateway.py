@@ -21,7 +21,7 @@ from trimtab.contract import Admission
 from trimtab_controller.model.snapshot import AdmissionCounters
 from trimtab_gateway.admission import room
 from trimtab_gateway.admission.refusal import WAIT_SHARE, StandingQueue
-from trimtab_gateway.admission.waiter import Waiter
+from trimtab_gateway.admission.waiter import Gate, Waiter
 from trimtab_gateway.pool.poll_schedule import BUSY_SECONDS
 
 SLOT_WAIT_SHARE = 0.5
@@ -153,7 +153,8 @@ class LlmService(AdmittingService):
         super()._admit(at)
         waiters = []
         if self._waiting:  # the oldest request decides whether the queue stands
-            waiters.append(SimpleNamespace(has_slo=True, deadline=self._waiting[0].at + self._wait_seconds))
+            since = self._waiting[0].at
+            waiters.append(SimpleNamespace(gate=Gate.BATCH_SLOTS, arrived_at=since, slack_seconds=self._wait_seconds))
         self._standing_queue.update(cast("list[Waiter]", waiters), at)
 
     def _submit(self, server: Server, request: Request, arrived_at: float) -> None:
