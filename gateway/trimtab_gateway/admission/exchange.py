@@ -33,6 +33,10 @@ outages.
 """
 RECHECK_SECONDS = 0.05
 """Interval of rounds while requests wait. It covers what sends no event, such as a reading or a queue worker."""
+PAUSE_SECONDS_PER_WAITER = 20e-6
+"""A round visits every waiting request, so this pause bounds the rounds' share of the CPU. More delays admissions."""
+MIN_PAUSE_SECONDS = 0.002
+"""A shorter pause is skipped, because timers round it up, and rounds on a short queue are cheap."""
 RENEW_SECONDS = 1.0
 """Interval at which held permits are renewed, and at which a failed Redis is probed."""
 
@@ -101,7 +105,13 @@ class PermitExchange:
                 self._wake.set()
             if not all(granted):
                 self._has_waited.set()
-            await asyncio.sleep(0)  # local rounds never block, and must not starve other services
+            pause_seconds = 0.0 if claims else self._pause_seconds()
+            await asyncio.sleep(pause_seconds)  # local rounds never block, and must not starve other services
+
+    def _pause_seconds(self) -> float:
+        """Return how long events must collect before the next round."""
+        seconds = min(PAUSE_SECONDS_PER_WAITER * len(self._queue.waiters), RECHECK_SECONDS)
+        return seconds if seconds >= MIN_PAUSE_SECONDS else 0.0
 
     def _seconds_until_round(self) -> float | None:
         """Return how long to wait for an event at most; None if nothing is waiting or held."""

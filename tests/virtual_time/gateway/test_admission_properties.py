@@ -135,12 +135,9 @@ def recovered_estimates(incident, seed, stream):
 
 @pytest.mark.parametrize(("seed", "stream"), [(1, True), (2, False)], ids=["streamed", "whole"])
 @pytest.mark.parametrize("name", ["backlog rate", "decode speed", "best ITL", "slots", "service time", "prefill time"])
-def test_two_minutes_after_any_incident_an_estimate_is_within_a_factor_of_two(request, name, seed, stream):
-    if name == "backlog rate":
-        request.applymarker(pytest.mark.xfail(reason="a rate that is too high falls only behind a queue"))
+def test_two_minutes_after_any_incident_an_estimate_is_within_a_factor_of_two(name, seed, stream):
     ordinary = [ordinary_estimates(seed, stream)[name]]
     if name == "prefill time" and not stream:
-        request.applymarker(pytest.mark.xfail(reason="samples of the prefill speed never expire"))
         ordinary.append(ordinary_estimates(1, True)[name])  # the measured value is as good as the default
     values = {incident: recovered_estimates(incident, seed, stream)[name] for incident in INCIDENTS}
     assert {key: value for key, value in values.items() if not min(ordinary) / 2 < value < max(ordinary) * 2} == {}
@@ -159,15 +156,7 @@ def test_two_minutes_after_an_overload_a_burst_loses_no_request(incident, has_me
 # Hang-ups
 
 
-@pytest.mark.parametrize(
-    "reaction",
-    [
-        "nothing",
-        "it hangs up",
-        "another arrives",
-        pytest.param("another hangs up", marks=pytest.mark.xfail(reason="a round admits a request that has left")),
-    ],
-)
+@pytest.mark.parametrize("reaction", ["nothing", "it hangs up", "another arrives", "another hangs up"])
 @settings(max_examples=15)
 @given(random=st.randoms(use_true_random=True), has_slo=st.booleans())
 def test_hang_ups_leak_no_slot_or_tenant_count_whatever_happens_during_an_admission(reaction, random, has_slo):

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from collections import Counter
+from unittest.mock import patch
 
 import pytest
 from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingResponse
@@ -361,6 +362,7 @@ def test_a_backlog_for_one_server_does_not_delay_requests_for_the_others():
         proxy.report(slots=1)
         backlog = [await proxy.request(model="adapter") for _ in range(100)]
         others = [await proxy.request(model="base") for _ in range(3)]
+        await proxy.advance(0.01)
         assert (proxy.state(*backlog).count("sent"), proxy.state(*others)) == (1, ["sent"] * 3)
 
     run(scenario, servers=8, **LLM)
@@ -484,7 +486,6 @@ def test_without_an_slo_or_metrics_no_ordinary_request_waits(stream):
     run(scenario, **LLM)
 
 
-@pytest.mark.xfail(reason="without metrics, the requests in flight do not limit background traffic")
 @pytest.mark.parametrize("stream", [True, False], ids=["streamed", "whole"])
 def test_without_an_slo_or_metrics_only_low_priority_waits_for_a_busy_server(stream):
     async def scenario(proxy):
@@ -549,3 +550,15 @@ def test_a_memory_shortage_refuses_with_an_slo_and_otherwise_forwards_the_whole_
         assert proxy.is_forwarded_whole(number) != has_slo
 
     run(scenario, **LLM | {"admission": Admission(first_token_seconds=60.0)})
+
+
+def test_arrivals_at_a_long_queue_share_rounds():
+    async def scenario(proxy):
+        proxy.report(slots=1)
+        await asyncio.gather(*(proxy.request(100) for _ in range(500)))
+        with patch.object(proxy.waiting, "start_round", wraps=proxy.waiting.start_round) as start_round:
+            for _ in range(100):
+                await proxy.request(100)
+        assert 0 < start_round.call_count < 20
+
+    run(scenario, **LLM)
