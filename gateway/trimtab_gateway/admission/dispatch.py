@@ -24,6 +24,8 @@ SEARCH_SECONDS = 0.04
 """How long such a request then leaves the search to the others, for each round's worth of its tenant's requests."""
 LONG_PREFILL_SHARE = 0.7
 """A prefill cannot be interrupted. One engine gets no background prompt that takes this part of the TTFT target."""
+SPARE_LOAD = 0.5
+"""A cache of unknown usage has room for a copy of a prefix if its engine has this part of the other's requests."""
 DETOUR_WEIGHT = 4.0
 """How many times its extra prefill a request waits before it leaves its prefix for an equally busy engine."""
 LIGHT_TENANT_FACTOR = 0.5
@@ -59,7 +61,7 @@ class Dispatcher:
         """Return whether a request may go to an engine now."""
         self._limits_by_tenant.clear()
         waiter.gate = room.find_shortage(engine.state, self._limits_for(waiter, now), rules, now)
-        return waiter.gate is None and bool(self._guard(waiter, [engine], rules, now))
+        return bool(self._guard(waiter, [engine], rules, now)) and waiter.gate is None
 
     def may_fit(self, waiters: Collection[Waiter], rules: Admission, now: float) -> list[Waiter]:
         """Return the requests for whose class some engine has room. This is cheap, because it routes none of them."""
@@ -145,8 +147,8 @@ class Dispatcher:
             reserve = max(self._pool.serving_engines(), key=lambda each: each.name)  # the same at all gateways
             seconds = reserve.prefill_seconds(waiter.uncached_bytes_on(reserve), now)
             if seconds > LONG_PREFILL_SHARE * first_token_slo_seconds(rules):
-                waiter.gate = Gate.PREFILL_TIME
                 engines = [engine for engine in engines if engine is not reserve]
+                waiter.gate = waiter.gate if engines else Gate.PREFILL_TIME
         with_room = self._working_set.keep(engines, waiter, now)
         if engines and not with_room:
             waiter.gate = Gate.WORKING_SET
@@ -163,8 +165,11 @@ class Dispatcher:
 
 def _is_worth_detour(waiter: Waiter, engine: Engine, home: Engine, now: float) -> bool:
     """Return whether the wait for a request's prefix costs more than computing it on another engine."""
-    if (engine.state.kv_usage() or 0.0) > FULL_USAGE:
+    usage = engine.state.kv_usage()
+    relative_load = engine.state.requests / (home.state.requests + 1.0)
+    has_room = relative_load <= SPARE_LOAD if usage is None else usage <= FULL_USAGE
+    if not has_room:
         return False
     extra_seconds = engine.prefill_seconds(waiter.uncached_bytes_on(engine) - waiter.uncached_bytes, now)
     wait_seconds = now - waiter.arrived_at + home.state.backlog.seconds(now)
-    return wait_seconds >= extra_seconds * (1.0 + DETOUR_WEIGHT * engine.state.requests / (home.state.requests + 1.0))
+    return wait_seconds >= extra_seconds * (1.0 + DETOUR_WEIGHT * relative_load)

@@ -23,6 +23,8 @@ PATIENT_WAIT_SECONDS = 300.0
 """The longest wait of a request that has no SLO. It leaves OpenAI's client as long for the response."""
 DEFAULT_SLO_SECONDS = 10.0
 """Stands in for the SLO if a policy has admission control but no target."""
+EVICTED_WAIT_SECONDS = 60.0
+"""The deadline of a session whose history is in no cache. Another has to end first, and it should not fail by that."""
 
 
 class StandingQueue:
@@ -70,7 +72,10 @@ def allowed_wait_seconds(waiter: Waiter, rules: Admission) -> float:
     """Return how long a request may wait before it can be refused."""
     if rules.max_wait_seconds is not None:
         return rules.max_wait_seconds
-    return waiter.slack_seconds if waiter.has_slo else PATIENT_WAIT_SECONDS
+    if not waiter.has_slo:
+        return PATIENT_WAIT_SECONDS
+    is_evicted = waiter.is_running_session and waiter.gate is Gate.WORKING_SET
+    return max(waiter.slack_seconds, EVICTED_WAIT_SECONDS) if is_evicted else waiter.slack_seconds
 
 
 def longest_wait_seconds(waiter: Waiter, rules: Admission) -> float:

@@ -27,7 +27,7 @@ class Limits(NamedTuple):
         kv_cache: the usage of the KV cache, once the running answers have grown.
         growth: the batch, relative to that of the last reading.
         blind_batch: the batch on a server that reports neither its queue nor its slots.
-        min_batch: the batch that is allowed at any ITL, so that the engine can show a higher throughput.
+        min_batch: the batch that is allowed while the ITL is met, so that the engine can show a higher throughput.
     """
 
     queue: float
@@ -77,7 +77,8 @@ def _largest_batch(state: EngineState, limits: Limits, queue_seconds: float, itl
         return by_slots
     by_itl = state.decoding.batch_size_for(limits.itl * itl_seconds)
     by_growth = limits.growth * max(state.reading.running, 1.0) + SMALL_BATCH
-    return min(by_slots, max(min(by_itl, by_growth), limits.min_batch))
+    min_batch = limits.min_batch if by_itl >= state.reading.running else SMALL_BATCH
+    return min(by_slots, max(min(by_itl, by_growth), min_batch))
 
 
 class Vacancies:

@@ -30,8 +30,6 @@ MIN_RECENT_SECONDS = 20.0
 """The shortest such time. With less, sessions are admitted faster than they grow."""
 GAP_FACTOR = 2.0
 """Between those, it is this multiple of the longer gaps between turns, so that ended sessions soon make room."""
-RESERVATION_SECONDS = 35.0
-"""How long new sessions leave room for an evicted one that has found none. It covers the wait for its retry."""
 RECENT_GAPS = 200
 """The turns from which those gaps are taken."""
 
@@ -46,8 +44,6 @@ class WorkingSet:
         self._later_turn_bytes = DecayingRatio(MEMORY_SECONDS)
         self._gaps: deque[float] = deque(maxlen=RECENT_GAPS)
         self._recent_seconds: float | None = None
-        self._reserved_bytes = 0
-        self._reserved_until = 0.0
 
     @property
     def session_bytes(self) -> int:
@@ -82,14 +78,7 @@ class WorkingSet:
         """Drop the engines on which a new or evicted session would evict running ones."""
         if waiter.prompt is None or waiter.cache_share is None:
             return engines
-        is_behind = not waiter.is_running_session and now < self._reserved_until
-        reserved_bytes = self._reserved_bytes if is_behind else 0
-        share = waiter.cache_share
-        with_room = [e for e in engines if self._has_room(e, waiter.uncached_bytes_on(e) + reserved_bytes, share, now)]
-        if engines and waiter.is_running_session:
-            self._reserved_bytes = 0 if with_room else waiter.uncached_bytes
-            self._reserved_until = now + RESERVATION_SECONDS
-        return with_room
+        return [e for e in engines if self._has_room(e, waiter.uncached_bytes_on(e), waiter.cache_share, now)]
 
     def _has_room(self, engine: Engine, added_bytes: int, share: float, now: float) -> bool:
         """Return whether a prompt fits. A nearly empty cache takes any prompt, as does one of unknown size."""
