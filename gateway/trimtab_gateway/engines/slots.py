@@ -7,7 +7,7 @@ from math import inf
 from trimtab_gateway.engines.reading import EngineReading
 
 MEMORY_SECONDS = 60.0
-"""How long an observed batch size applies. Requests then test it again, and a few of them may have to wait."""
+"""How long an observed batch size applies. One more request then tests it again, and may have to wait."""
 
 
 class Slots:
@@ -24,6 +24,7 @@ class Slots:
         self._largest_batch = 0.0
         self._observed_at = -inf
         self._limited_at: float | None = None
+        self._is_test_due = False
 
     @property
     def count(self) -> float:
@@ -32,7 +33,7 @@ class Slots:
             return self.reported
         if self.assumed:
             return max(self.assumed, self._largest_batch)
-        return inf if self._limited_at is None else self._largest_batch
+        return inf if self._limited_at is None else self._largest_batch + self._is_test_due
 
     def record_reading(self, reading: EngineReading, last: EngineReading, now: float) -> None:
         """Take the largest batch for the limit if requests have waited behind it in two readings in a row."""
@@ -55,5 +56,5 @@ class Slots:
         """Forget what has not been observed recently."""
         if now - self._observed_at > MEMORY_SECONDS:
             self._largest_batch = 0.0
-        if self._limited_at is not None and now - self._limited_at > MEMORY_SECONDS:
             self._limited_at = None
+        self._is_test_due = self._limited_at is not None and now - self._limited_at > MEMORY_SECONDS

@@ -94,6 +94,9 @@ def test_slots_are_learned_from_a_queue_and_overruled_by_a_larger_batch_or_after
     fleet.report_load(1, 5, 1)
     fleet.clock.advance(60.0)
     fleet.report_load(1, 5, 0)
+    assert slots.count == 6, "one request tests the limit"
+    fleet.clock.advance(60.0)
+    fleet.report_load(1, 2, 0)
     assert slots.count == inf
 
 
