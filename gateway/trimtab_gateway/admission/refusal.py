@@ -46,8 +46,12 @@ class StandingQueue:
         self._standing_seconds = min(max(seconds, 0.0), STANDING_SECONDS)
         if self._standing_seconds != seconds:
             self.is_overloaded = self._is_standing
-        share = LASTING_SHARE if self.is_overloaded else 1.0
-        self._is_standing = any(each.gate and now - each.arrived_at >= share * each.slack_seconds for each in waiters)
+        waits = [(now - each.arrived_at, each.slack_seconds) for each in waiters if each.gate]
+        self._is_standing = any(waited >= slack for waited, slack in waits)
+        if self.is_overloaded and self._is_standing:
+            self._standing_seconds = STANDING_SECONDS  # the queue is about to shrink only by a refusal
+        elif self.is_overloaded:
+            self._is_standing = any(waited >= LASTING_SHARE * slack for waited, slack in waits)
 
     def refusal_of(self, waiter: Waiter, rules: Admission, now: float) -> Refusal | None:
         """Return why a request's wait ends now, or None if it goes on. A wait for a slot or `maxWait` is strict."""
