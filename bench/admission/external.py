@@ -8,6 +8,7 @@ cache usage, and the count and sum of its inter-token latencies. `Run` must stop
 from __future__ import annotations
 
 import argparse
+import runpy
 import sys
 from importlib import import_module
 from math import inf
@@ -45,6 +46,7 @@ def add_polling(run_class: type) -> type:
 
 def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser("python -m bench external-fleets", description=__doc__)
+    parser.add_argument("--no-polling", action="store_true", help="run any script, on servers without metrics")
     parser.add_argument("script", type=existing_file, help="a Python file")
     parser.add_argument("flags", nargs=argparse.REMAINDER, help="passed on to it")
     options = parser.parse_args(argv)
@@ -53,8 +55,11 @@ def main(argv: list[str]) -> int:
     restore_old_names()
     sys.path.insert(0, str(options.script.parent))
     sys.argv = [str(options.script), *options.flags]
+    if options.no_polling:
+        runpy.run_path(str(options.script), run_name="__main__")
+        return 0
     script = import_module(options.script.stem)
     if not (hasattr(script, "Run") and hasattr(script, "main")):
-        parser.error(f"{options.script} must define Run and main")
+        parser.error(f"{options.script} must define Run and main, or be run with --no-polling")
     script.Run = add_polling(script.Run)
     return script.main() or 0
