@@ -140,7 +140,7 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--seconds", type=float, default=30.0, help="length of each phase; default: %(default)s")
     parser.add_argument("--slots", type=int, default=8, help="vLLM's --max-num-seqs; default: %(default)s")
     parser.add_argument("--input-tokens", type=int, default=300, help="mean; default: %(default)s")
-    parser.add_argument("--output-tokens", type=int, default=150, help="mean; default: %(default)s")
+    parser.add_argument("--output-tokens", type=int, default=50, help="mean; default: %(default)s")
     options = parser.parse_args(argv)
     report = Report("admission control on real vLLM")
     with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as name:
