@@ -22,6 +22,8 @@ SEARCHES_PER_ROUND = 32
 """Bounds a round's CPU time: the requests that may look at the engines with room and take none."""
 SEARCH_SECONDS = 0.04
 """How long such a request then leaves the search to the others, for each round's worth of its tenant's requests."""
+SESSION_SEARCH_SECONDS = 0.25
+"""The further pause of a session that fits into no cache, because working sets change slowly."""
 LONG_PREFILL_SHARE = 0.7
 """A prefill cannot be interrupted. One engine gets no background prompt that takes this part of the TTFT target."""
 SPARE_LOAD = 0.5
@@ -44,7 +46,7 @@ class Dispatcher:
         self._pool = scheduler.pool
         self._tenants = tenants
         self._standing_queue = standing_queue
-        self._working_set = WorkingSet(self._pool)
+        self.working_set = WorkingSet(self._pool)
         self._limits_by_tenant: dict[Tenant, room.Limits] = {}  # valid until the next arrival, admission or round
         self.has_foreground = False
 
@@ -54,7 +56,7 @@ class Dispatcher:
         if home is not None:
             waiter.uncached_bytes = waiter.uncached_bytes_on(home)
             if waiter.has_slo or waiter.is_low_priority:
-                self._working_set.classify(waiter, home, first_token_slo_seconds(rules), now)
+                self.working_set.classify(waiter, home, first_token_slo_seconds(rules), now)
         return home
 
     def fits(self, waiter: Waiter, engine: Engine, rules: Admission, now: float) -> bool:
@@ -93,8 +95,7 @@ class Dispatcher:
                 vacancies.update(engine)
                 continue
             searches += 1
-            turns = min(len(waiters), waiter.tenant.open_requests) // SEARCHES_PER_ROUND
-            waiter.searches_at = now + SEARCH_SECONDS * (turns + (waiter.need is Need.ROOM_AND_SLOT))
+            waiter.searches_at = now + _pause_seconds(waiter, len(waiters))
             if engine and _is_worth_detour(waiter, engine, home, now):
                 detours.append((waiter, engine))
         # A prefix is computed again only on an engine that no other request can use.
@@ -107,7 +108,7 @@ class Dispatcher:
         self._limits_by_tenant.clear()
         waiter.uncached_bytes = waiter.uncached_bytes_on(engine)
         if waiter.prompt is not None and not waiter.is_low_priority:
-            self._working_set.record(engine, waiter.prompt, now, is_later_turn=waiter.request.is_later_turn)
+            self.working_set.record(engine, waiter.prompt, now, is_later_turn=waiter.request.is_later_turn)
 
     def share_prefix(self, sent: Waiter, engine: Engine, waiters: Collection[Waiter]) -> None:
         """Move up the waiting requests whose prefix a request has just brought to an engine."""
@@ -132,13 +133,13 @@ class Dispatcher:
         if self._standing_queue.is_overloaded and not waiter.is_running_session:
             limits = self._limits_by_tenant.get(waiter.tenant) or self._limits_in_overload(waiter.tenant, now)
             self._limits_by_tenant[waiter.tenant] = limits
-        waiter.yield_reason = YieldReason.FLOOD if limits is room.BACKGROUND else None
+        waiter.yield_reason = YieldReason.FLOOD if limits is room.FLOOD else None
         return limits
 
     def _limits_in_overload(self, tenant: Tenant, now: float) -> room.Limits:
         """Return a tenant's limits, which are stricter the more it contributes to the overload."""
         if self._tenants.is_flooding(tenant, now):
-            return room.BACKGROUND
+            return room.FLOOD
         return room.NORMAL if self._tenants.demand_factor(tenant, now) < LIGHT_TENANT_FACTOR else room.OVERLOAD
 
     def _guard(self, waiter: Waiter, engines: Sequence[Engine], rules: Admission, now: float) -> Sequence[Engine]:
@@ -149,7 +150,7 @@ class Dispatcher:
             if seconds > LONG_PREFILL_SHARE * first_token_slo_seconds(rules):
                 engines = [engine for engine in engines if engine is not reserve]
                 waiter.gate = waiter.gate if engines else Gate.PREFILL_TIME
-        with_room = self._working_set.keep(engines, waiter, now)
+        with_room = self.working_set.keep(engines, waiter, now)
         if engines and not with_room:
             waiter.gate = Gate.WORKING_SET
         return with_room
@@ -161,6 +162,12 @@ class Dispatcher:
         full = {engine.name for engine in self._pool.engines}.difference(engine.name for engine in free)
         engine = self._scheduler.choose(waiter.request, waiter.prompt, full=full)
         return engine if engine in free else None
+
+
+def _pause_seconds(waiter: Waiter, waiting: int) -> float:
+    """Return how long a request that has found no engine pauses. One that claims a slot must let others have it."""
+    turns = min(waiting, waiter.tenant.open_requests) // SEARCHES_PER_ROUND + (waiter.need is Need.ROOM_AND_SLOT)
+    return SEARCH_SECONDS * turns + SESSION_SEARCH_SECONDS * (waiter.gate is Gate.WORKING_SET)
 
 
 def _is_worth_detour(waiter: Waiter, engine: Engine, home: Engine, now: float) -> bool:

@@ -409,5 +409,5 @@ class HoldQueue:
         if reason is Refusal.COLD_START or rules is None:
             return self.cold_start.retry_after(self._clock.monotonic())
         if reason is Refusal.CACHE_FULL:
-            return as_retry_after(MEMORY_SECONDS)  # a running session has to end first
+            return as_retry_after(self._dispatcher.working_set.window_seconds() / 2)  # a session has to end first
         return as_retry_after(longest_wait_seconds(waiter, rules))  # by then, all that wait now are gone

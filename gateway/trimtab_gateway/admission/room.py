@@ -43,6 +43,8 @@ NORMAL = Limits(queue=0.3, itl=1.0, slots=1.0, kv_cache=1.0, min_batch=16)
 """Holds a request only if it would miss the SLO in the engine."""
 OVERLOAD = Limits(queue=0.15, itl=0.8, slots=1.0, kv_cache=0.95, growth=1.25)
 """An overloaded engine stays at its limits, so these leave a margin for the differences between requests."""
+FLOOD = Limits(queue=0.05, itl=0.6, slots=0.9, kv_cache=0.85, growth=1.25, blind_batch=32)
+"""Lets other tenants go first. The largest tenant may be ordinary traffic, so these give up little capacity."""
 BACKGROUND = Limits(queue=0.05, itl=0.55, slots=0.7, kv_cache=0.8, growth=1.25, blind_batch=16)
 """Leaves room for the other requests that arrive before this one ends."""
 THROUGHPUT = Limits(queue=1.0, itl=inf, slots=1.25, kv_cache=inf)

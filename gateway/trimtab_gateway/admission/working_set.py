@@ -26,9 +26,9 @@ MIN_HIT_SHARE = 0.5
 """And only while this share of that text is found in a cache. If sessions pause for long, no guard can keep them."""
 MEMORY_SECONDS = 120.0
 """The time constant of both shares, and the longest time for which a prompt counts towards the working set."""
-MIN_RECENT_SECONDS = 20.0
-"""The shortest such time. With less, sessions are admitted faster than they grow."""
-GAP_FACTOR = 2.0
+MIN_RECENT_SECONDS = 3.0
+"""The shortest such time. The index knows the last use only to a second."""
+GAP_FACTOR = 1.3
 """Between those, it is this multiple of the longer gaps between turns, so that ended sessions soon make room."""
 RECENT_GAPS = 200
 """The turns from which those gaps are taken."""
@@ -85,11 +85,11 @@ class WorkingSet:
         index = self._state.index_of(engine.stats)
         if index is None or not index.is_size_known:
             return True
-        used_bytes = index.bytes_used_between(now - self._working_set_seconds(), now)
+        used_bytes = index.bytes_used_between(now - self.window_seconds(), now)
         room_bytes = share * index.capacity_bytes
         return used_bytes + added_bytes <= room_bytes or used_bytes < room_bytes / 4
 
-    def _working_set_seconds(self) -> float:
+    def window_seconds(self) -> float:
         """Return how long a prompt counts towards the working set."""
         if self._recent_seconds is None:
             long_gap = sorted(self._gaps)[len(self._gaps) * 95 // 100] if self._gaps else MEMORY_SECONDS
