@@ -18,7 +18,7 @@ BACKOFF_FACTOR = 0.9
 """The share of an overloaded replica's throughput that is planned with. Higher saves replicas, but overloads again."""
 MIN_CAPACITY_SHARE = 0.6
 """Without a queue, the estimate stays above this share of the proven one. Lower spends more on an unreachable SLO."""
-MAX_PROBE_STEP = 0.5
+MAX_PROBE_STEP = 0.57
 """A replica far from saturation is assumed to sustain this much more. Higher shrinks a fleet sooner, but too far."""
 AMPLE_SLO_RATIO = 0.6
 """Above this share of the SLO, the probe step shrinks. A lower latency does not show how far away saturation is."""
