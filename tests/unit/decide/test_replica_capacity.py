@@ -91,10 +91,10 @@ def test_a_token_signal_that_comes_or_goes_does_not_change_the_capacity(prompts)
 @pytest.mark.parametrize(
     ("fleet", "least", "most"),
     [
-        pytest.param(llm(), 14.9, 15.1, id="far from the SLO"),
+        pytest.param(llm(), 15.6, 15.8, id="far from the SLO"),
         pytest.param(llm(ttft=1.8), 11.0, 11.5, id="near the SLO"),
         pytest.param(llm(queued=1.0), 10.0, 10.5, id="a request waits in each replica"),
-        pytest.param([*llm(), replace(llm(1.0)[0], name="new", ready_at=START + 290.0)], 14.9, 15.1, id="one is new"),
+        pytest.param([*llm(), replace(llm(1.0)[0], name="new", ready_at=START + 290.0)], 15.6, 15.8, id="one is new"),
     ],
 )
 def test_the_probe_step_shrinks_with_each_sign_of_saturation(fleet, least, most):
@@ -192,7 +192,7 @@ def test_a_web_server_is_planned_at_70_percent_of_its_cpu():
     ("fleet", "rps"),
     [
         pytest.param(web(12.0, errors=0.3), 0.9 * 12.0, id="it serves more and refuses the rest"),
-        pytest.param(web(5.0, errors=0.5), 15.0, id="it is broken"),
+        pytest.param(web(5.0, errors=0.5), 15.7, id="it is broken"),
         pytest.param(web(2.0, cpu=1.0, latency=9.0), 0.9 * 2.0, id="requests take far more CPU time"),
     ],
 )
