@@ -27,6 +27,7 @@ class Limits(NamedTuple):
         kv_cache: the usage of the KV cache, once the running answers have grown.
         growth: the batch, relative to that of the last reading.
         blind_batch: the batch on a server that reports neither its queue nor its slots.
+        burst_bytes: the backlog that is allowed while the engine reports no queue, as it may be faster than assumed.
         min_batch: the batch that is allowed while the ITL is met, so that the engine can show a higher throughput.
     """
 
@@ -36,6 +37,7 @@ class Limits(NamedTuple):
     kv_cache: float
     growth: float = inf
     blind_batch: float = inf
+    burst_bytes: int = 0
     min_batch: int = SMALL_BATCH
 
 
@@ -47,7 +49,7 @@ FLOOD = Limits(queue=0.05, itl=0.6, slots=0.9, kv_cache=0.85, growth=1.25, blind
 """Lets other tenants go first. The largest tenant may be ordinary traffic, so these give up little capacity."""
 BACKGROUND = Limits(queue=0.05, itl=0.55, slots=0.7, kv_cache=0.8, growth=1.25, blind_batch=16)
 """Leaves room for the other requests that arrive before this one ends."""
-THROUGHPUT = Limits(queue=1.0, itl=inf, slots=1.25, kv_cache=inf)
+THROUGHPUT = Limits(queue=1.0, itl=inf, slots=1.25, kv_cache=inf, burst_bytes=1 << 20)
 """Without a latency to protect, an engine gets enough of a queue never to run dry."""
 
 
@@ -57,7 +59,8 @@ def find_shortage(state: EngineState, limits: Limits, rules: Admission, now: flo
     if requests < 1.0 or (limits is THROUGHPUT and not state.is_capacity_reported):
         return None
     queue_seconds = limits.queue * first_token_slo_seconds(rules)
-    if state.backlog.seconds(now) > queue_seconds:
+    unconfirmed_seconds = 0.0 if state.reading.waiting else limits.burst_bytes / state.backlog.bytes_per_second
+    if state.backlog.seconds(now) > max(queue_seconds, unconfirmed_seconds):
         return Gate.PREFILL_TIME
     if requests >= _largest_batch(state, limits, queue_seconds, rules.inter_token_seconds or inf):
         return Gate.BATCH_SLOTS
