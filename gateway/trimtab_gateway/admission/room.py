@@ -27,7 +27,7 @@ class Limits(NamedTuple):
         kv_cache: the usage of the KV cache, once the running answers have grown.
         growth: the batch, relative to that of the last reading.
         blind_batch: the batch on a server that reports neither its queue nor its slots.
-        burst_bytes: the backlog that is allowed while the engine reports no queue, as it may be faster than assumed.
+        burst_bytes: the backlog that is allowed until requests queue for prefills, which shows the real rate.
         min_batch: the batch that is allowed while the ITL is met, so that the engine can show a higher throughput.
     """
 
@@ -59,7 +59,8 @@ def find_shortage(state: EngineState, limits: Limits, rules: Admission, now: flo
     if requests < 1.0 or (limits is THROUGHPUT and not state.is_capacity_reported):
         return None
     queue_seconds = limits.queue * first_token_slo_seconds(rules)
-    unconfirmed_seconds = 0.0 if state.reading.waiting else limits.burst_bytes / state.backlog.bytes_per_second
+    is_prefill_bound = state.reading.waiting and requests < state.slots.count
+    unconfirmed_seconds = 0.0 if is_prefill_bound else limits.burst_bytes / state.backlog.bytes_per_second
     if state.backlog.seconds(now) > max(queue_seconds, unconfirmed_seconds):
         return Gate.PREFILL_TIME
     if requests >= _largest_batch(state, limits, queue_seconds, rules.inter_token_seconds or inf):
