@@ -82,10 +82,10 @@ def cache_tokenizer(folder: Path) -> None:
 
 
 def run_aiperf(url: str, folder: Path, seed: int, prompts: int = 384) -> Outcome:
-    """Stream long prompts at a concurrency of 128."""
+    """Stream long prompts at a concurrency of 128. Equal answers would end in waves, and round the time to those."""
     command = (
         f"profile --url={url} --model={MODEL} --tokenizer=lab/tiny --endpoint-type=chat --streaming"
-        f" --concurrency=128 --isl=8000 --osl=200 --request-count={prompts} --random-seed={seed}"
+        f" --concurrency=128 --isl=8000 --osl=200 --osl-stddev=40 --request-count={prompts} --random-seed={seed}"
         " --no-gpu-telemetry --no-server-metrics --ui-type=none --artifact-dir=aiperf"
     )
     result = _run([ENVIRONMENTS / "clients/bin/aiperf", *command.split()], folder, "aiperf/profile_export_aiperf.json")
