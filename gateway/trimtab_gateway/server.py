@@ -12,6 +12,7 @@ from typing import Self
 
 from trimtab_gateway.envoy import access_log, eds, ext_proc, first_token, health, upload_size
 from trimtab_gateway.envoy.picker import Picker
+from trimtab_gateway.envoy_config.feature import Features
 from trimtab_gateway.grpc.connection import GrpcServer
 from trimtab_gateway.grpc.listener import Listener
 from trimtab_gateway.grpc.stream import GrpcStream
@@ -127,6 +128,7 @@ async def serve(
     listen: str,
     certificate: Certificate | None = None,
     *,
+    features: Features | None = None,
     metrics_listen: str | None = None,
     names_server: bool = False,
 ) -> None:
@@ -151,6 +153,8 @@ async def serve(
     async with PickerServer(shared, names_server=names_server) as server:
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, on_signal)
+        features = features or Features()
+        server.tasks.start(features.follow_files)
         with Supervisor(sources, server.directory, server.tasks):
             await server.wait_for_servers()
             if metrics_listen:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass
 from typing import Any
 
+from trimtab_gateway.envoy_config.config import EnvoyConfig, named
 from trimtab_gateway.standalone.urls import LOOPBACK, Address
 
 DASHBOARD_PATH = "/trimtab"
@@ -30,21 +30,18 @@ class Addresses:
     status_port: int | None
 
 
-def adapt_config(shipped: Any, addresses: Addresses) -> str:
-    """Return the configuration as JSON."""
-    config = json.loads(json.dumps(shipped))  # a copy in which YAML's aliases are separate values
-    config["admin"] = {"address": {"pipe": {"path": addresses.admin_socket}}}
-    resources = config["static_resources"]
-    listener = _named(resources["listeners"], "gateway")
+def adapt_config(config: EnvoyConfig, addresses: Addresses) -> None:
+    """Set the addresses, and add the routes of the metrics and the dashboard."""
+    config.root["admin"] = {"address": {"pipe": {"path": addresses.admin_socket}}}
+    listener = config.listener
     listener["address"] = _socket_address(addresses.listen)
     listener["enable_reuse_port"] = False  # or a second gateway would share the port instead of failing
-    _named(resources["clusters"], "picker")["load_assignment"] = _on_loopback("picker", addresses.picker_port)
+    named(config.clusters, "picker")["load_assignment"] = _on_loopback("picker", addresses.picker_port)
     if addresses.status_port is not None:
         assignment = _on_loopback(_STATUS_CLUSTER, addresses.status_port)
-        resources["clusters"].append({"name": _STATUS_CLUSTER, "connect_timeout": "1s", "load_assignment": assignment})
-        for chain in listener["filter_chains"]:
-            _add_status_routes(chain["filters"][0]["typed_config"])
-    return json.dumps(config)
+        config.clusters.append({"name": _STATUS_CLUSTER, "connect_timeout": "1s", "load_assignment": assignment})
+        for manager in config.connection_managers:
+            _add_status_routes(manager)
 
 
 def _add_status_routes(connection_manager: Any) -> None:
@@ -59,11 +56,6 @@ def _add_status_routes(connection_manager: Any) -> None:
         for match in ({"path": METRICS_PATH}, {"path_separated_prefix": DASHBOARD_PATH})
     ]
     connection_manager["route_config"]["virtual_hosts"][0]["routes"][:0] = routes
-
-
-def _named(entries: Any, name: str) -> Any:
-    """Return the listener or cluster with this name."""
-    return next(entry for entry in entries if entry["name"] == name)
 
 
 def _on_loopback(cluster: str, port: int) -> dict[str, Any]:

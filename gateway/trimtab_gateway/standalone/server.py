@@ -11,6 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
 from typing import Any
 
+from trimtab_gateway.envoy_config.feature import Features
 from trimtab_gateway.server import ListenError, PickerServer
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.standalone.envoy_config import Addresses, adapt_config
@@ -35,6 +36,7 @@ class Options:
 
     envoy_program: str
     envoy_config: Any
+    features: Features
     listen: Address
     metrics_listen: str | None = None
     names_server: bool = False
@@ -81,6 +83,7 @@ async def serve(listed: ListedServers, shared: Shared, options: Options, on_read
             proxied_port = None if options.metrics_listen else status_port
             addresses = Addresses(options.listen, f"{folder}/admin", listener.port, proxied_port)
             envoy = _prepare_envoy(options, addresses, Path(folder))
+            picker.tasks.start(options.features.follow_files)
             dashboard_port = status_port if options.metrics_listen else options.listen.port
             picking = asyncio.create_task(_run_picker(picker))
             try:
@@ -102,9 +105,9 @@ async def _run_picker(picker: PickerServer) -> None:
 
 def _prepare_envoy(options: Options, addresses: Addresses, folder: Path) -> Envoy:
     """Write Envoy's configuration into a folder, and return the Envoy that will use it."""
-    config_file = folder / "envoy.json"
-    config_file.write_text(adapt_config(options.envoy_config, addresses), encoding="utf-8")
-    return Envoy(options.envoy_program, config_file, addresses.admin_socket)
+    config = options.features.apply(options.envoy_config, folder)
+    adapt_config(config, addresses)
+    return Envoy(options.envoy_program, config.save(), addresses.admin_socket)
 
 
 async def _until_first(background: asyncio.Task[None], *coroutines: Coroutine[Any, Any, object]) -> None:

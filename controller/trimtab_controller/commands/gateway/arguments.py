@@ -4,6 +4,11 @@ from __future__ import annotations
 
 import argparse
 
+from trimtab_controller.commands.gateway import fleet_options, listener_options, telemetry_options, upstream_options
+
+FEATURE_OPTIONS = (upstream_options, fleet_options, telemetry_options, listener_options)
+"""Each has `add_arguments` and `configure`. The listener is last, so that it can put its key check before all filters."""
+
 
 def add_gateway_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `trimtab gateway`."""
@@ -38,6 +43,11 @@ def add_gateway_arguments(parser: argparse.ArgumentParser) -> None:
         help="while a service starts from zero replicas, hold a request at most this long; default: 600",
     )
     add_picker_arguments(parser)
+    parser.add_argument(
+        "--envoy-dir", metavar="DIR", help="write envoy.json and the files that Envoy watches into this private folder"
+    )
+    parser.add_argument("--envoy-config", metavar="FILE", help="the envoy.yaml to start from; default: the shipped one")
+    parser.add_argument("--render-only", action="store_true", help="exit after writing --envoy-dir")
     parser.add_argument("--tls", action="store_true", help="also accept TLS, with a self-signed certificate")
     parser.add_argument("--tls-cert", metavar="FILE", default="", help="also accept TLS, with this certificate (PEM)")
     parser.add_argument(
@@ -75,6 +85,8 @@ def add_picker_arguments(parser: argparse.ArgumentParser) -> None:
         default="",
         help="the API keys that the servers need for GET /v1/models, one on each line",
     )
+    for options in FEATURE_OPTIONS:
+        options.add_arguments(parser)
 
 
 def _parse_wait_seconds(text: str) -> float:

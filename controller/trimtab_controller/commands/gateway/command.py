@@ -14,11 +14,12 @@ import uvloop
 from trimtab.balancer.shared_state import SharedState
 from trimtab_controller.clients.redis import asyncio_connector
 from trimtab_controller.commands.gateway.cluster import find_cluster
-from trimtab_controller.commands.gateway.picker import build_shared, read_prefix_key
+from trimtab_controller.commands.gateway.picker import build_features, build_shared, read_envoy_config, read_prefix_key
 from trimtab_controller.commands.gateway.policies import PolicyFolder
 from trimtab_controller.errors import ConfigError, TrimtabError
 from trimtab_controller.report.logs import configure
 from trimtab_controller.settings import Settings, env_var_name
+from trimtab_gateway.envoy_config.feature import Features
 from trimtab_gateway.grpc.tls import certificate
 from trimtab_gateway.server import ListenError, serve
 from trimtab_gateway.services.supervisor import Sources
@@ -35,7 +36,8 @@ def run(arguments: argparse.Namespace) -> None:
     """
     policies = _split_names(arguments.policy)
     namespaces = _split_names(arguments.namespace)
-    _check_names(policies, namespaces)
+    if not arguments.render_only:
+        _check_names(policies, namespaces)
     routes_by_model = bool(namespaces) or len(policies) > 1
     if routes_by_model and arguments.fallback:
         raise ConfigError(
@@ -56,6 +58,10 @@ def run(arguments: argparse.Namespace) -> None:
         wait_seconds=arguments.wait_seconds,
         fallback=arguments.fallback,
     )
+    features = build_features(arguments, shared)
+    _render_envoy_config(arguments, features)
+    if arguments.render_only:
+        return
     cluster = find_cluster(settings)
     has_policy_files = arguments.policies is not None or env_var_name("policies") in os.environ
     sources = Sources(
@@ -68,12 +74,33 @@ def run(arguments: argparse.Namespace) -> None:
     )
     options = {"metrics_listen": arguments.metrics_listen, "names_server": arguments.server_header}
     try:
-        uvloop.run(serve(sources, shared, settings.listen, tls_certificate, **options))
+        uvloop.run(serve(sources, shared, settings.listen, tls_certificate, features=features, **options))
     except ValueError as error:
         raise ConfigError(str(error)) from error
     except ListenError as error:
         flag = "--listen" if error.address == settings.listen else "--metrics-listen"
         raise TrimtabError(f"{flag} {error.address}: {error}") from error
+
+
+def _render_envoy_config(arguments: argparse.Namespace, features: Features) -> None:
+    """Write `--envoy-dir`. Raise `ConfigError` if that fails, or if an option would have no effect without it."""
+    if not arguments.envoy_dir:
+        flags = [feature.flag for feature in features.enabled]
+        flags += [arguments.envoy_config and "--envoy-config", arguments.render_only and "--render-only"]
+        if flag := next(filter(None, flags), None):
+            raise ConfigError(f"{flag} needs --envoy-dir DIR, and an Envoy that runs with DIR/envoy.json")
+        return
+    shipped = read_envoy_config(arguments.envoy_config)
+    folder = Path(arguments.envoy_dir).absolute()
+    try:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        features.apply(shipped, folder).save()
+    except OSError as error:
+        raise ConfigError(f"--envoy-dir {folder}: {error.strerror}") from error
+    except (LookupError, TypeError) as error:
+        raise ConfigError(
+            f"--envoy-config {arguments.envoy_config}: a part of the shipped envoy.yaml is missing ({error})"
+        ) from error
 
 
 def _split_names(values: Iterable[str]) -> list[str]:

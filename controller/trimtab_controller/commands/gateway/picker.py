@@ -8,10 +8,16 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
+import yaml
+
+from trimtab_controller.commands.gateway.arguments import FEATURE_OPTIONS
 from trimtab_controller.errors import ConfigError
+from trimtab_controller.manifests import manifests_folder
 from trimtab_controller.settings import Settings, read_secret
 from trimtab_gateway.admission.hold_queue import WAIT_SECONDS
+from trimtab_gateway.envoy_config.feature import Features
 from trimtab_gateway.pool.model_client import ModelClient
 from trimtab_gateway.services.service import Shared
 
@@ -35,6 +41,21 @@ def build_shared(
         redis_timeout_seconds=settings.redis_timeout_seconds,
         fallback=fallback,
     )
+
+
+def build_features(arguments: argparse.Namespace, shared: Shared) -> Features:
+    """Return the features that are turned on, and set their fields of `shared`. May raise `ConfigError`."""
+    return Features([feature for options in FEATURE_OPTIONS for feature in options.configure(arguments, shared)])
+
+
+def read_envoy_config(path: str | None = None) -> Any:
+    """Parse an `envoy.yaml`, by default the shipped one. Raise `ConfigError` if that fails."""
+    file = Path(path) if path else manifests_folder() / "components" / "gateway" / "envoy.yaml"
+    try:
+        return yaml.load(file.read_bytes(), getattr(yaml, "CSafeLoader", yaml.SafeLoader))  # noqa: S506 - both are safe
+    except (OSError, yaml.YAMLError) as error:
+        reason = getattr(error, "strerror", None) or " ".join(str(error).split())
+        raise ConfigError(f"cannot read {file}: {reason}") from error
 
 
 def read_prefix_key(arguments: argparse.Namespace) -> str:

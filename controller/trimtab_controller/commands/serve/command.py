@@ -15,14 +15,12 @@ from pathlib import Path
 from typing import Any
 
 import uvloop
-import yaml
 
-from trimtab_controller.commands.gateway.picker import build_shared, read_prefix_key
+from trimtab_controller.commands.gateway.picker import build_features, build_shared, read_envoy_config, read_prefix_key
 from trimtab_controller.commands.serve.arguments import DEFAULT_PORT
 from trimtab_controller.commands.serve.memory import raise_memory_limits, read_memory_bytes
 from trimtab_controller.commands.serve.policy import describe_admission, service_settings
 from trimtab_controller.errors import ConfigError, TrimtabError
-from trimtab_controller.manifests import manifests_folder
 from trimtab_controller.policy.presets import load_preset, preset_names
 from trimtab_controller.report.logs import configure
 from trimtab_controller.settings import Settings, env_var_name
@@ -64,6 +62,7 @@ def run(arguments: argparse.Namespace) -> None:
         raise ConfigError(f"--listen {arguments.gateway_listen!r}: {error}") from error
     urls = _parse_urls(arguments, listen.url)
     shared = build_shared(arguments, settings, routes_by_model=False)
+    features = build_features(arguments, shared)
     inspector = Inspector(shared.model_client, _llm_kinds())
     listed = ListedServers(urls, inspector.inspect, service_settings(arguments), prefix_key=read_prefix_key(arguments))
     if arguments.redis_url or os.environ.get(env_var_name("redis_url")):
@@ -75,7 +74,9 @@ def run(arguments: argparse.Namespace) -> None:
         raise TrimtabError(f"--listen {error.address}: {error}; choose another address with --listen") from error
     if arguments.url_file:
         listed = replace(listed, file=UrlFile(Path(arguments.url_file), listen.url))
-    options = Options(program, _read_envoy_config(), listen, arguments.metrics_listen, arguments.server_header)
+    options = Options(
+        program, _read_envoy_config(), features, listen, arguments.metrics_listen, arguments.server_header
+    )
     try:
         uvloop.run(serve(listed, shared, options, partial(_print_ready, options, describe_admission(listed.settings))))
     except ListenError as error:
@@ -137,8 +138,7 @@ def _find_envoy(given: str | None) -> str:
 
 def _read_envoy_config() -> Any:
     """Return the shipped configuration, with memory limits for this machine."""
-    text = (manifests_folder() / "components" / "gateway" / "envoy.yaml").read_text(encoding="utf-8")
-    config = yaml.load(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))  # noqa: S506 - both are safe
+    config = read_envoy_config()
     raise_memory_limits(config, read_memory_bytes())
     return config
 

@@ -1,0 +1,97 @@
+"""Envoy's parsed configuration, and the folder from which Envoy reads it."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+CONFIG_FILE = "envoy.json"
+EXT_PROC = "envoy.filters.http.ext_proc"
+ROUTER = "envoy.filters.http.router"
+LUA = "extensions.filters.http.lua.v3.Lua"
+
+
+def message(kind: str, /, **fields: Any) -> dict[str, Any]:
+    """Build a protobuf `Any`, given the name of its type after `envoy.`."""
+    return {"@type": f"type.googleapis.com/envoy.{kind}", **fields}
+
+
+def extension(name: str, kind: str, /, **fields: Any) -> dict[str, Any]:
+    """Build a filter, logger or other named extension."""
+    return {"name": name, "typed_config": message(kind, **fields)}
+
+
+def lua_filter(file_name: str, prelude: str = "") -> dict[str, Any]:
+    """Build a filter that runs `prelude` and then a script of this package, and has the script's name."""
+    source = Path(__file__).with_name(file_name).read_text(encoding="utf-8")
+    return extension(file_name, LUA, default_source_code={"inline_string": prelude + source})
+
+
+def named(entries: Any, name: str) -> Any:
+    """Return the listener, cluster or filter with this name. Raise `KeyError` if there is none."""
+    return {entry["name"]: entry for entry in entries}[name]
+
+
+class EnvoyConfig:
+    """A copy of `envoy.yaml` that features edit. YAML's aliases are separate values in it.
+
+    Attributes:
+        root: the bootstrap configuration.
+        folder: holds secrets, so only Envoy and the picker may have access to it.
+        has_api_keys: whether the listener checks keys, so that `x-trimtab-tenant` is authenticated.
+    """
+
+    def __init__(self, shipped: Any, folder: Path, *, has_api_keys: bool = False) -> None:
+        self.root = json.loads(json.dumps(shipped))
+        self.folder = folder
+        self.has_api_keys = has_api_keys
+
+    @property
+    def listener(self) -> Any:
+        """The listener that clients connect to."""
+        return named(self.root["static_resources"]["listeners"], "gateway")
+
+    @property
+    def clusters(self) -> Any:
+        """The list of clusters."""
+        return self.root["static_resources"]["clusters"]
+
+    @property
+    def connection_managers(self) -> list[Any]:
+        """The listener's HTTP connection managers: one for HTTP/1, and one for HTTP/2."""
+        return [chain["filters"][0]["typed_config"] for chain in self.listener["filter_chains"]]
+
+    @property
+    def virtual_hosts(self) -> list[Any]:
+        """The virtual hosts of all connection managers."""
+        return [host for manager in self.connection_managers for host in manager["route_config"]["virtual_hosts"]]
+
+    def add_http_filter(self, http_filter: Any, *, before: str | None = None) -> None:
+        """Insert a filter into each connection manager, before the named one or else before all."""
+        for manager in self.connection_managers:
+            filters = manager["http_filters"]
+            position = filters.index(named(filters, before)) if before else 0
+            filters.insert(position, http_filter)
+
+    def write_resource(self, file_name: str, resource: Any) -> dict[str, Any]:
+        """Write an xDS resource, and return its config source. Envoy reloads it whenever it is written again."""
+        path = self.write_file(file_name, json.dumps({"resources": [resource]}))
+        return {"path_config_source": {"path": str(path)}}
+
+    def write_filter(self, http_filter: Any) -> dict[str, Any]:
+        """Write a filter as a resource, and return the entry that stands for it in a list of filters."""
+        name = http_filter["name"]
+        source = self.write_resource(f"{name}.json", message("config.core.v3.TypedExtensionConfig", **http_filter))
+        type_url = http_filter["typed_config"]["@type"]
+        return {"name": name, "config_discovery": {"config_source": source, "type_urls": [type_url]}}
+
+    def write_file(self, file_name: str, text: str) -> Path:
+        """Replace a file of the folder by a rename, which is atomic and the only change that Envoy watches for."""
+        draft = self.folder / f".{file_name}"
+        draft.write_text(text, encoding="utf-8")
+        return draft.replace(self.folder / file_name)
+
+    def save(self) -> Path:
+        """Write the bootstrap configuration, and return its path."""
+        return self.write_file(CONFIG_FILE, json.dumps(self.root))
