@@ -379,7 +379,9 @@ class ImmediateResponse(google.protobuf.message.Message):
     STATUS_FIELD_NUMBER: builtins.int
     HEADERS_FIELD_NUMBER: builtins.int
     BODY_FIELD_NUMBER: builtins.int
+    DETAILS_FIELD_NUMBER: builtins.int
     body: builtins.bytes
+    details: builtins.str
     @property
     def status(self) -> global___HttpStatus: ...
     @property
@@ -390,9 +392,10 @@ class ImmediateResponse(google.protobuf.message.Message):
         status: global___HttpStatus | None = ...,
         headers: global___HeaderMutation | None = ...,
         body: builtins.bytes = ...,
+        details: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["headers", b"headers", "status", b"status"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["body", b"body", "headers", b"headers", "status", b"status"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["body", b"body", "details", b"details", "headers", b"headers", "status", b"status"]) -> None: ...
 
 global___ImmediateResponse = ImmediateResponse
 
@@ -504,9 +507,11 @@ global___StructEntry = StructEntry
 class Value(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    NUMBER_VALUE_FIELD_NUMBER: builtins.int
     STRING_VALUE_FIELD_NUMBER: builtins.int
     STRUCT_VALUE_FIELD_NUMBER: builtins.int
     LIST_VALUE_FIELD_NUMBER: builtins.int
+    number_value: builtins.float
     string_value: builtins.str
     @property
     def struct_value(self) -> global___Struct: ...
@@ -515,12 +520,13 @@ class Value(google.protobuf.message.Message):
     def __init__(
         self,
         *,
+        number_value: builtins.float = ...,
         string_value: builtins.str = ...,
         struct_value: global___Struct | None = ...,
         list_value: global___ListValue | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["list_value", b"list_value", "struct_value", b"struct_value"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["list_value", b"list_value", "string_value", b"string_value", "struct_value", b"struct_value"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["list_value", b"list_value", "number_value", b"number_value", "string_value", b"string_value", "struct_value", b"struct_value"]) -> None: ...
 
 global___Value = Value
 
@@ -693,6 +699,30 @@ class Endpoint(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     ADDRESS_FIELD_NUMBER: builtins.int
+    HOSTNAME_FIELD_NUMBER: builtins.int
+    ADDITIONAL_ADDRESSES_FIELD_NUMBER: builtins.int
+    hostname: builtins.str
+    @property
+    def address(self) -> global___Address: ...
+    @property
+    def additional_addresses(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AdditionalAddress]: ...
+    def __init__(
+        self,
+        *,
+        address: global___Address | None = ...,
+        hostname: builtins.str = ...,
+        additional_addresses: collections.abc.Iterable[global___AdditionalAddress] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["address", b"address"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["additional_addresses", b"additional_addresses", "address", b"address", "hostname", b"hostname"]) -> None: ...
+
+global___Endpoint = Endpoint
+
+@typing.final
+class AdditionalAddress(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ADDRESS_FIELD_NUMBER: builtins.int
     @property
     def address(self) -> global___Address: ...
     def __init__(
@@ -703,7 +733,7 @@ class Endpoint(google.protobuf.message.Message):
     def HasField(self, field_name: typing.Literal["address", b"address"]) -> builtins.bool: ...
     def ClearField(self, field_name: typing.Literal["address", b"address"]) -> None: ...
 
-global___Endpoint = Endpoint
+global___AdditionalAddress = AdditionalAddress
 
 @typing.final
 class Address(google.protobuf.message.Message):
@@ -760,21 +790,40 @@ class SocketAddress(google.protobuf.message.Message):
 global___SocketAddress = SocketAddress
 
 @typing.final
-class StreamAccessLogsMessage(google.protobuf.message.Message):
+class AccessLogIdentifier(google.protobuf.message.Message):
     """The access log service."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    LOG_NAME_FIELD_NUMBER: builtins.int
+    log_name: builtins.str
+    def __init__(
+        self,
+        *,
+        log_name: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["log_name", b"log_name"]) -> None: ...
+
+global___AccessLogIdentifier = AccessLogIdentifier
+
+@typing.final
+class StreamAccessLogsMessage(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    IDENTIFIER_FIELD_NUMBER: builtins.int
     HTTP_LOGS_FIELD_NUMBER: builtins.int
+    @property
+    def identifier(self) -> global___AccessLogIdentifier: ...
     @property
     def http_logs(self) -> global___HttpAccessLogEntries: ...
     def __init__(
         self,
         *,
+        identifier: global___AccessLogIdentifier | None = ...,
         http_logs: global___HttpAccessLogEntries | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["http_logs", b"http_logs"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["http_logs", b"http_logs"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["http_logs", b"http_logs", "identifier", b"identifier"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["http_logs", b"http_logs", "identifier", b"identifier"]) -> None: ...
 
 global___StreamAccessLogsMessage = StreamAccessLogsMessage
 

@@ -36,6 +36,9 @@ class Shared:
     Attributes:
         routes_by_model: whether the gateway chooses between services. If not, it has one, which gets every request.
         has_public_model_list: whether a client needs no API key to list the models of several services.
+        forwards_fleet_commands: whether a command for all servers, such as a weight update, may go to only one.
+        describes_requests: whether the proxy logs, traces or meters each request.
+        has_authenticated_tenants: whether the proxy derives the tenant from an API key.
         wait_seconds: how long a request is held during a cold start.
         wait_requests: the capacity of each service's hold queue.
         fallback: the servers to use until any others are known.
@@ -44,6 +47,9 @@ class Shared:
 
     routes_by_model: bool = False
     has_public_model_list: bool = False
+    forwards_fleet_commands: bool = False
+    describes_requests: bool = False
+    has_authenticated_tenants: bool = False
     wait_seconds: float = WAIT_SECONDS
     wait_requests: int = WAIT_REQUESTS
     model_client: ModelClient = field(default_factory=ModelClient)
