@@ -75,8 +75,9 @@ class Watched:
         self.client = self._sentinel.master_for("main", socket_timeout=1)
 
     def fail(self, _key):
-        """Kill the master."""
+        """Kill the master, and wait for the end of the failover. Until then, `client` would find no master."""
         self._first.kill()
+        until(lambda: self._sentinel.sentinels[0].sentinel_master("main")["port"] != self._first.port)
 
     def close(self):
         self.client.close()
