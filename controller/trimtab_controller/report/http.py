@@ -7,6 +7,7 @@ import json
 import socket
 import threading
 from collections import deque
+from contextlib import suppress
 from http import HTTPStatus
 from importlib.resources import files
 from typing import Any
@@ -60,13 +61,21 @@ class _Server(HTTPServer):
         super().handle_stream(stream, address)
 
 
+def _bind(host: str, port: int) -> socket.socket:
+    """Open a listening socket. A wildcard host accepts both IPv4 and IPv6, if the kernel allows it."""
+    if host in ("0.0.0.0", "::") and socket.has_dualstack_ipv6():  # noqa: S104 - requested by the user
+        with suppress(OSError):
+            return socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True)
+    return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+
+
 class HttpServer:
     """The metrics, probe and dashboard server. It binds on construction, so that a port conflict fails early."""
 
     def __init__(self, address: tuple[str, int], metrics: Metrics, health: Health, history: RecentTicks) -> None:
         host, port = address
         try:
-            self._socket = socket.create_server(address, family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+            self._socket = _bind(host, port)
         except OSError as error:
             raise TrimtabError(
                 f"cannot listen on {host}:{port}: {error.strerror or error}; another address: --listen=HOST:PORT"

@@ -29,7 +29,7 @@ class Listener:
         self, listen: str, protocol_factory: Callable[[], asyncio.Protocol], certificate: Certificate | None
     ) -> None:
         host, _, port = listen.rpartition(":")
-        self._sockets = _bind_sockets(host.strip("[]"), int(port))
+        self._sockets = bind_sockets(host.strip("[]"), int(port))
         self._protocol_factory = protocol_factory
         self._certificate = certificate
         self._tasks: set[asyncio.Task[None]] = set()
@@ -98,7 +98,7 @@ async def _peek_first_byte(peer: socket.socket) -> bytes:
         loop.remove_reader(peer)
 
 
-def _bind_sockets(host: str, port: int) -> list[socket.socket]:
+def bind_sockets(host: str, port: int) -> list[socket.socket]:
     """Open a listening socket on each address of `host`. A wildcard host gets one dual-stack socket if possible."""
     if host in ("0.0.0.0", "::") and socket.has_dualstack_ipv6():  # noqa: S104 - requested by the user
         with suppress(OSError):

@@ -152,7 +152,7 @@ def gateway(clock, monkeypatch):
             gateway.accepted[peer.getpeername()] = peer
             return enter(self, peer)
 
-        monkeypatch.setattr(listener, "_bind_sockets", lambda *_: [gateway.listener])
+        monkeypatch.setattr(listener, "bind_sockets", lambda *_: [gateway.listener])
         monkeypatch.setattr(listener.Listener, "_set_up_connection", record_and_enter)
         yield gateway
         gateway.stop()
