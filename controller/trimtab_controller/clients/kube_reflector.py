@@ -9,7 +9,7 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.clients.kube_watch import Watch
-from trimtab_controller.errors import Denied, Rejected
+from trimtab_controller.errors import Denied, NotFound, Rejected
 
 PAGE_SIZE = 100
 """Objects per call of a list. Parsing a page takes several times its size in memory, and blocks other threads."""
@@ -42,6 +42,7 @@ class Reflector(Generic[T]):
         connect: returns the client. It is called in the thread, and again after a failure.
         parse: reduces an object to what the store needs, or returns None to leave it out.
         if_denied: the next step to report if permission is missing.
+        is_optional: whether the collection counts as empty while its CRD is not installed.
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class Reflector(Generic[T]):
         store: Store[T],
         *,
         if_denied: str,
+        is_optional: bool = False,
         clock: Clock = SYSTEM_CLOCK,
     ) -> None:
         self._connect = connect
@@ -59,6 +61,7 @@ class Reflector(Generic[T]):
         self._parse = parse
         self._store = store
         self._if_denied = if_denied
+        self._is_optional = is_optional
         self._clock = clock
         self._watch: Watch | None = None
         self._retry_seconds = RETRY_SECONDS
@@ -77,8 +80,11 @@ class Reflector(Generic[T]):
             try:
                 self._list_and_watch(self._connect())
             except Exception as error:  # noqa: BLE001 - nothing would restart this thread
-                remedy = f"; {self._if_denied}" if isinstance(error, Denied) else ""
-                self._store.fail(f"{error}{remedy}")
+                if self._is_optional and isinstance(error, NotFound):
+                    self._store.replace({})
+                else:
+                    remedy = f"; {self._if_denied}" if isinstance(error, Denied) else ""
+                    self._store.fail(f"{error}{remedy}")
                 self._stopped.wait(self._retry_seconds)
                 self._retry_seconds = min(2 * self._retry_seconds, MAX_RETRY_SECONDS)
 

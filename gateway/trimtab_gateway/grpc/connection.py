@@ -352,6 +352,7 @@ class Connection(ConnectionWriter):
             service = self._server.services.get(path)
             stream = service() if service else GrpcStream()
             stream.connection = self
+            stream.authority = self._paths.authority
             stream.stream_id = stream_id
             stream.send_window = self._initial_send_window
             self._streams[stream_id] = stream

@@ -116,7 +116,7 @@ def encode_headers(*pairs: tuple[str, str]) -> bytes:
 
 
 class PathDecoder:
-    """An HPACK decoder that extracts only the `:path` of each request.
+    """An HPACK decoder that extracts only the `:path` of each request, and the `:authority` of the first.
 
     The server's SETTINGS disable the dynamic table. Once the peer complies, equal header blocks have equal meaning, so
     results can be cached.
@@ -125,6 +125,7 @@ class PathDecoder:
     def __init__(self) -> None:
         self._decoder = Decoder(MAX_HEADER_BYTES)
         self._is_stateless = False
+        self.authority = b""
 
     def disable_dynamic_table(self) -> None:
         """Require an empty HPACK dynamic table from now on, as the peer has acknowledged that setting."""
@@ -135,16 +136,17 @@ class PathDecoder:
         try:
             if self._is_stateless:
                 return _decode_path_cached(block)
-            path = _decode_path(self._decoder, block)
+            headers = _decode(self._decoder, block)
         except HPACKError as error:
             raise Http2Error(ErrorCode.COMPRESSION_ERROR) from error
         self._is_stateless = self._decoder.max_allowed_table_size == 0
-        return path
+        self.authority = self.authority or headers.get(b":authority", b"")
+        return headers.get(b":path", b"")
 
 
-def _decode_path(decoder: Decoder, block: bytes) -> bytes:
-    """Decode an HPACK header block and return its `:path`, or b"" if it has none."""
-    return next((bytes(value) for name, value in decoder.decode(block, raw=True) if name == b":path"), b"")
+def _decode(decoder: Decoder, block: bytes) -> dict[bytes, bytes]:
+    """Decode an HPACK header block."""
+    return {bytes(name): bytes(value) for name, value in decoder.decode(block, raw=True)}
 
 
 _STATELESS_DECODER = Decoder(MAX_HEADER_BYTES)
@@ -154,4 +156,4 @@ _STATELESS_DECODER.header_table_size = _STATELESS_DECODER.max_allowed_table_size
 @lru_cache(maxsize=1024)
 def _decode_path_cached(block: bytes) -> bytes:
     """Return the `:path` of a header block that uses no dynamic table, and cache the result."""
-    return _decode_path(_STATELESS_DECODER, block)
+    return _decode(_STATELESS_DECODER, block).get(b":path", b"")

@@ -43,6 +43,7 @@ class GrpcStream:
 
     connection: StreamTransport
     stream_id: int
+    authority = b""  # the name by which the peer called this server first on the connection
     send_window: int  # bytes that flow control allows us to send
     max_message_bytes: int | None = None  # set while the call expects a body; see `on_oversized_message`
 

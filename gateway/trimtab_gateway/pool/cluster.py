@@ -1,4 +1,4 @@
-"""The gateway's copy of the pods and Services of one Kubernetes namespace. This module does no I/O."""
+"""The gateway's copy of the pods, Services and InferencePools of one Kubernetes namespace. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -48,14 +48,22 @@ class Mirror(Generic[T]):
     Args:
         description: names the objects in the log.
         on_change: called with the old and new versions of an object that has changed, or None if any may have.
+        if_unknown: what the log gives as the effect if they cannot be listed.
 
     Attributes:
         items: None until they have been listed.
         failed_at: the Unix time since which the watch has been failing; infinity while it works.
     """
 
-    def __init__(self, description: str, on_change: Callable[[list[T] | None], None], clock: Clock) -> None:
+    def __init__(
+        self,
+        description: str,
+        on_change: Callable[[list[T] | None], None],
+        clock: Clock,
+        if_unknown: str = "the servers come from the ranking",
+    ) -> None:
         self._description = description
+        self._if_unknown = if_unknown
         self._on_change = on_change
         self._clock = clock
         self.items: dict[str, T] | None = None
@@ -70,6 +78,8 @@ class Mirror(Generic[T]):
         """Apply a complete list."""
         if self.failed_at < inf:
             log.info("watching %s again", self._description)
+        elif items == self.items:
+            return
         self.items = items
         self.failed_at = inf
         self._on_change(None)
@@ -90,7 +100,7 @@ class Mirror(Generic[T]):
         if self.failed_at < inf:
             return
         self.failed_at = self._clock.time()
-        effect = "the servers come from the ranking" if self.items is None else "the last known ones stay in use"
+        effect = self._if_unknown if self.items is None else "the last known ones stay in use"
         log.warning("cannot watch %s, so %s: %s", self._description, effect, error)
         self._on_change(None)
 
@@ -99,6 +109,7 @@ class Namespace:
     """The ready pods of a namespace, and the pod selectors of its Services.
 
     Attributes:
+        inference_pools: the pod selectors of those that name this picker. It is empty unless they are watched.
         listeners: each is called with the old and new versions of a pod that has changed, or None after other changes.
     """
 
@@ -108,12 +119,16 @@ class Namespace:
         self.name = name
         self.pods: Mirror[Pod] = Mirror(f"the pods of namespace {name}", self._notify, clock)
         self.services: Mirror[Labels] = Mirror(f"the Services of namespace {name}", self._on_services, clock)
+        self.inference_pools: Mirror[Labels] = Mirror(
+            f"the InferencePools of namespace {name}", self._on_services, clock, "picks are not limited to their pods"
+        )
+        self.inference_pools.items = {}
         self.listeners: dict[str, Callable[[list[Pod] | None], None]] = {}
 
     @property
     def has_answered(self) -> bool:
-        """Whether the first attempts to list the pods and the Services have both ended."""
-        return self.pods.has_answered and self.services.has_answered
+        """Whether the first attempts to list the objects have all ended."""
+        return self.pods.has_answered and self.services.has_answered and self.inference_pools.has_answered
 
     @property
     def is_loading(self) -> bool:
@@ -121,7 +136,7 @@ class Namespace:
         return not self.has_answered and self._clock.monotonic() - self._created_at < LOAD_SECONDS
 
     def _on_services(self, _: object) -> None:
-        """Report that any pod may have joined or left a Service."""
+        """Report that any pod may have joined or left a Service or an InferencePool."""
         self._notify(None)
 
     def _notify(self, pods: list[Pod] | None) -> None:

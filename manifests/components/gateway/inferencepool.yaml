@@ -1,5 +1,6 @@
 # Connects a Gateway API Inference Extension gateway to Trimtab's picker. This file is not part of the component:
-# set your pods' labels and port and the gateway's name, then run `kubectl apply -f`.
+# set your pods' labels and port and the gateway's name, then run `kubectl apply -f` in the picker's namespace. The picker then keeps
+# that gateway's requests to the pool's pods.
 apiVersion: inference.networking.k8s.io/v1
 kind: InferencePool
 metadata:

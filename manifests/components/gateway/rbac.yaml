@@ -1,4 +1,4 @@
-# The gateway's read-only permissions in its own namespace. manifests/managed-namespace grants the same in others.
+# The gateway's read-only permissions in its own namespace. manifests/managed-namespace grants the first rule in others.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -12,6 +12,9 @@ metadata:
 rules:
   - apiGroups: [""]
     resources: [pods, services]
+    verbs: [list, watch]
+  - apiGroups: [inference.networking.k8s.io]
+    resources: [inferencepools]
     verbs: [list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1

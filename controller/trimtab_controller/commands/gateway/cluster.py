@@ -7,7 +7,7 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
@@ -18,6 +18,9 @@ from trimtab_controller.settings import Settings
 from trimtab_gateway.pool.cluster import Labels, Mirror, Namespace, Pod
 
 RBAC_FILE = "manifests/components/gateway/rbac.yaml"
+INFERENCE_API = "inference.networking.k8s.io/v1"
+PICKER_SERVICE = "trimtab-gateway"
+"""The Service by which an InferencePool names this picker. An overlay may add a prefix or suffix."""
 
 T = TypeVar("T")
 
@@ -41,21 +44,29 @@ class Cluster:
 
     @contextmanager
     def watch(self, namespace: Namespace) -> Iterator[None]:
-        """Keep a namespace's pods and Services current from background threads, for the running event loop."""
-        pods = self._reflect("pods", namespace.name, _parse_ready_pod, namespace.pods)
-        services = self._reflect("services", namespace.name, _parse_selector, namespace.services)
-        try:
+        """Keep a namespace's objects current from background threads, for the running event loop."""
+        name = namespace.name
+        with ExitStack() as stack:
+            stack.callback(self._reflect("pods", name, _parse_ready_pod, namespace.pods).stop)
+            stack.callback(self._reflect("services", name, _parse_selector, namespace.services).stop)
+            if os.environ.get("POD_NAMESPACE", name) == name:  # a pool can name only a picker of its own namespace
+                pools = namespace.inference_pools
+                pools.items = None
+                stack.callback(self._reflect("inferencepools", name, _parse_own_pool, pools, INFERENCE_API).stop)
             yield
-        finally:
-            pods.stop()
-            services.stop()
 
     def _reflect(
-        self, plural: str, namespace: str, parse: Callable[[Mapping[str, Any]], T | None], mirror: Mirror[T]
+        self,
+        plural: str,
+        namespace: str,
+        parse: Callable[[Mapping[str, Any]], T | None],
+        mirror: Mirror[T],
+        api: str = "v1",
     ) -> Reflector[T]:
         """Start filling a mirror with one collection."""
         remedy = f"let the gateway list and watch {plural} in that namespace, as {RBAC_FILE} does"
-        return Reflector(self.connect, resource_path("v1", plural, namespace), parse, _InLoop(mirror), if_denied=remedy)
+        path = resource_path(api, plural, namespace)
+        return Reflector(self.connect, path, parse, _InLoop(mirror), if_denied=remedy, is_optional=api != "v1")
 
 
 def find_cluster(settings: Settings) -> Cluster | None:
@@ -118,3 +129,10 @@ def _parse_selector(raw: Mapping[str, Any]) -> Labels | None:
     """Return a Service's pod selector, or None if it has none."""
     selector: Labels | None = (raw.get("spec") or {}).get("selector")
     return selector or None
+
+
+def _parse_own_pool(raw: Mapping[str, Any]) -> Labels | None:
+    """Return an InferencePool's pod selector, or None if it names another picker."""
+    spec = raw.get("spec") or {}
+    selector: Labels | None = (spec.get("selector") or {}).get("matchLabels")
+    return selector if PICKER_SERVICE in (spec.get("endpointPickerRef") or {}).get("name", "") else None
