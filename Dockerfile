@@ -24,7 +24,8 @@ ENV PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 PATH=/opt/trimtab/bin:/usr/loca
 # glibc keeps what it has freed in pieces, by thread: memory would grow by a tenth in a day of odd answers.
 ENV MALLOC_ARENA_MAX=1 MALLOC_MMAP_THRESHOLD_=65536
 USER 65532:65532
-EXPOSE 8080
+# The controller, and `serve --listen=0.0.0.0:10000`, whose Envoy is in the environment.
+EXPOSE 8080 10000
 LABEL org.opencontainers.image.title="trimtab" \
       org.opencontainers.image.description="Load balancer and autoscaling controller for AI model servers" \
       org.opencontainers.image.licenses="Apache-2.0"

@@ -98,7 +98,7 @@ LOCK := uv pip compile --generate-hashes --universal --python-version 3.11 --no-
 
 lock:  ## compile the constraints files anew (needs uv)
 	$(LOCK) pyproject.toml --extra gateway --extra demo --extra dev --output-file hack/constraints/all.txt
-	$(LOCK) pyproject.toml --extra gateway --constraint hack/constraints/all.txt --output-file hack/constraints/image.txt
+	$(LOCK) pyproject.toml --extra gateway --extra serve --constraint hack/constraints/all.txt --output-file hack/constraints/image.txt
 	printf 'hatchling\npip\n' | $(LOCK) - --constraint hack/constraints/all.txt --output-file hack/constraints/build.txt
 	$(LOCK) $(EXAMPLE)/requirements.in --output-file $(EXAMPLE)/requirements.txt
 	$(LOCK) lab/e2e/model/requirements.in --constraint $(EXAMPLE)/requirements.txt --output-file lab/e2e/model/requirements.txt

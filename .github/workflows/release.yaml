@@ -32,9 +32,10 @@ jobs:
       - name: Image
         run: |
           image=$REGISTRY/trimtab:${GITHUB_REF_NAME#v}
-          docker build --pull --tag "$image" .
-          docker push "$image"
-          cosign sign --yes "$(docker inspect --format '{{ index .RepoDigests 0 }}' "$image")"
+          sudo apt-get update -qq && sudo apt-get install -y -qq qemu-user-static
+          docker buildx create --use
+          docker buildx build --pull --push --platform linux/amd64,linux/arm64 --tag "$image" --metadata-file image.json .
+          cosign sign --yes --recursive "$REGISTRY/trimtab@$(jq -r '."containerimage.digest"' image.json)"
       - name: Chart
         run: |
           sed -i "s|newName: trimtab|newName: $REGISTRY/trimtab|" manifests/base/kustomization.yaml
