@@ -17,6 +17,7 @@ from trimtab_gateway.grpc.connection import GrpcServer
 from trimtab_gateway.grpc.listener import Listener
 from trimtab_gateway.grpc.stream import GrpcStream
 from trimtab_gateway.grpc.tls import Certificate
+from trimtab_gateway.hangup import handle_hangups
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.services.supervisor import Sources, Supervisor
@@ -134,7 +135,7 @@ async def serve(
 ) -> None:
     """Serve Envoy's gRPC services on `listen` (HOST:PORT) until SIGTERM or SIGINT, with TLS if there is a certificate.
 
-    The first signal drains the responses in progress, and a second one stops at once.
+    The first signal drains the responses in progress, and a second one stops at once. SIGHUP rereads the files.
 
     Args:
         metrics_listen: HOST:PORT for Prometheus metrics, if any.
@@ -155,6 +156,7 @@ async def serve(
             asyncio.get_running_loop().add_signal_handler(number, on_signal)
         features = features or Features()
         server.tasks.start(features.follow_files)
+        handle_hangups(server.tasks, features.reload, on_signal)
         with Supervisor(sources, server.directory, server.tasks):
             await server.wait_for_servers()
             if metrics_listen:

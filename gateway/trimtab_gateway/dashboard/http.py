@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import json
-import socket
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from http import HTTPStatus
 from pathlib import Path
-from socketserver import TCPServer, ThreadingMixIn
+from socketserver import ThreadingMixIn
 from typing import Any, NamedTuple
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
+
+from trimtab_gateway.grpc.listener import bind_sockets
 
 PREFIX = "/trimtab/"
 SOCKET_TIMEOUT_SECONDS = 10.0
@@ -113,13 +114,11 @@ class _Server(ThreadingMixIn, WSGIServer):
     daemon_threads = True
 
     def __init__(self, host: str, port: int) -> None:
-        addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        self.address_family, _, _, _, address = addresses[0]
-        super().__init__((str(address[0]), port), _Handler)
-
-    def server_bind(self) -> None:
-        """Bind without the base class's reverse DNS lookup, which can delay the start by seconds."""
-        TCPServer.server_bind(self)
+        super().__init__((host, port), _Handler, bind_and_activate=False)
+        self.socket.close()
+        self.socket, *unused_sockets = bind_sockets(host, port)
+        for unused in unused_sockets:
+            unused.close()
         self.server_name, self.server_port = self.socket.getsockname()[:2]
         self.setup_environ()
 

@@ -6,9 +6,12 @@ import json
 from pathlib import Path
 from typing import Any
 
-CONFIG_FILE = "envoy.json"
+CONFIG_FILE = "envoy.yaml"
+"""Holds JSON, which is also YAML. With this name, Envoy needs the same arguments as for the shipped file."""
 EXT_PROC = "envoy.filters.http.ext_proc"
 ROUTER = "envoy.filters.http.router"
+DISABLED = {"@type": "type.googleapis.com/envoy.config.route.v3.FilterConfig", "disabled": True}
+"""Turns a filter off for a route."""
 LUA = "extensions.filters.http.lua.v3.Lua"
 
 
@@ -92,6 +95,6 @@ class EnvoyConfig:
         draft.write_text(text, encoding="utf-8")
         return draft.replace(self.folder / file_name)
 
-    def save(self) -> Path:
+    def save(self, file_name: str = CONFIG_FILE) -> Path:
         """Write the bootstrap configuration, and return its path."""
-        return self.write_file(CONFIG_FILE, json.dumps(self.root))
+        return self.write_file(file_name, json.dumps(self.root))

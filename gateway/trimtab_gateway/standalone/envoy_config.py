@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from trimtab_gateway.envoy_config.config import EnvoyConfig, named
+from trimtab_gateway.envoy_config.api_keys import protect_status_route
+from trimtab_gateway.envoy_config.config import DISABLED, EnvoyConfig, named
 from trimtab_gateway.standalone.urls import LOOPBACK, Address
 
 DASHBOARD_PATH = "/trimtab"
 METRICS_PATH = "/metrics"
 _STATUS_CLUSTER = "status"
 _IS_GET = {"name": ":method", "string_match": {"exact": "GET"}}
-_DISABLED = {"@type": "type.googleapis.com/envoy.config.route.v3.FilterConfig", "disabled": True}
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,20 +41,23 @@ def adapt_config(config: EnvoyConfig, addresses: Addresses) -> None:
         assignment = _on_loopback(_STATUS_CLUSTER, addresses.status_port)
         config.clusters.append({"name": _STATUS_CLUSTER, "connect_timeout": "1s", "load_assignment": assignment})
         for manager in config.connection_managers:
-            _add_status_routes(manager)
+            _add_status_routes(manager, has_api_keys=config.has_api_keys)
 
 
-def _add_status_routes(connection_manager: Any) -> None:
-    """Send GET requests for the metrics and the dashboard to their HTTP server, past all filters but the router."""
-    filters = {entry["name"]: _DISABLED for entry in connection_manager["http_filters"][:-1]}
+def _add_status_routes(connection_manager: Any, *, has_api_keys: bool) -> None:
+    """Send GET requests for the metrics and the dashboard to their HTTP server, past all filters but the key check."""
+    filters = {entry["name"]: DISABLED for entry in connection_manager["http_filters"][:-1]}
     routes = [
         {
             "match": {**match, "headers": [_IS_GET]},
             "route": {"cluster": _STATUS_CLUSTER},
-            "typed_per_filter_config": filters,
+            "typed_per_filter_config": dict(filters),
         }
         for match in ({"path": METRICS_PATH}, {"path_separated_prefix": DASHBOARD_PATH})
     ]
+    if has_api_keys:
+        for route in routes:
+            protect_status_route(route)
     connection_manager["route_config"]["virtual_hosts"][0]["routes"][:0] = routes
 
 

@@ -72,6 +72,13 @@ class Envoy:
                 while await self._is_busy():  # noqa: ASYNC110 - Envoy has no event for this
                     await asyncio.sleep(5 * POLL_SECONDS)
 
+    async def reopen_logs(self) -> None:
+        """Have Envoy reopen its access log, which may have been renamed."""
+        try:
+            await self._call_admin("POST", "/reopen_logs")
+        except OSError as error:
+            log.warning("Envoy has not reopened its access log: %s", error.strerror or "it does not answer")
+
     def kill(self) -> None:
         """End Envoy at once. It has no state to save."""
         if self._process is not None:

@@ -7,16 +7,18 @@ import signal
 import socket
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
 from typing import Any
 
 from trimtab_gateway.envoy_config.feature import Features
+from trimtab_gateway.hangup import handle_hangups
 from trimtab_gateway.server import ListenError, PickerServer
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.standalone.envoy_config import Addresses, adapt_config
 from trimtab_gateway.standalone.envoy_process import Envoy
-from trimtab_gateway.standalone.supervisor import ListedServers, StaticSupervisor
+from trimtab_gateway.standalone.supervisor import ListedServers, ServiceSettings, StaticSupervisor
 from trimtab_gateway.standalone.urls import LOOPBACK, Address
 
 MAX_FOLDER_CHARACTERS = 70
@@ -29,6 +31,7 @@ class Options:
 
     Attributes:
         envoy_config: the shipped `envoy.yaml`, parsed.
+        reread_settings: returns the settings after a SIGHUP, or None to keep them.
         listen: as `check_address` has returned it.
         metrics_listen: HOST:PORT for the metrics and the dashboard; None to serve them at `listen`.
         names_server: whether responses get a header that names their server.
@@ -37,6 +40,7 @@ class Options:
     envoy_program: str
     envoy_config: Any
     features: Features
+    reread_settings: Callable[[], ServiceSettings | None]
     listen: Address
     metrics_listen: str | None = None
     names_server: bool = False
@@ -59,7 +63,9 @@ def check_address(address: Address) -> Address:
 
 
 async def serve(listed: ListedServers, shared: Shared, options: Options, on_ready: Callable[[int], None]) -> None:
-    """Serve the listed servers until SIGTERM, SIGINT or SIGHUP. A second signal does not wait for running responses.
+    """Serve the listed servers until SIGTERM, SIGINT or the end of the terminal.
+
+    A second signal does not wait for running responses. SIGHUP rereads the files.
 
     Args:
         on_ready: called with the port of the dashboard, once requests are accepted.
@@ -69,21 +75,22 @@ async def serve(listed: ListedServers, shared: Shared, options: Options, on_read
         EnvoyError: Envoy does not start.
     """
     stop = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # as `nohup` asks
-            asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
     parent = gettempdir() if len(gettempdir().encode()) <= MAX_FOLDER_CHARACTERS else "/tmp"  # noqa: S108 - a private subfolder
     with TemporaryDirectory(prefix="trimtab-", dir=parent) as folder:
         async with (
             PickerServer(shared, names_server=options.names_server) as picker,
             picker.listener(f"{LOOPBACK}:0") as listener,
         ):
-            StaticSupervisor(listed, picker.directory, picker.tasks).start()
+            supervisor = StaticSupervisor(listed, picker.directory, picker.tasks)
+            supervisor.start()
             status_port = picker.serve_metrics(options.metrics_listen or f"{LOOPBACK}:0")
             proxied_port = None if options.metrics_listen else status_port
             addresses = Addresses(options.listen, f"{folder}/admin", listener.port, proxied_port)
             envoy = _prepare_envoy(options, addresses, Path(folder))
             picker.tasks.start(options.features.follow_files)
+            handle_hangups(picker.tasks, partial(_reload, options, supervisor, picker, envoy), stop.set)
             dashboard_port = status_port if options.metrics_listen else options.listen.port
             picking = asyncio.create_task(_run_picker(picker))
             try:
@@ -97,6 +104,14 @@ async def serve(listed: ListedServers, shared: Shared, options: Options, on_read
                     connection.abort()
 
 
+def _reload(options: Options, supervisor: StaticSupervisor, picker: PickerServer, envoy: Envoy) -> None:
+    """Handle SIGHUP. The file of URLs needs nothing, because it is polled."""
+    options.features.reload()
+    picker.tasks.start(envoy.reopen_logs)
+    if settings := options.reread_settings():
+        supervisor.apply_settings(settings)
+
+
 async def _run_picker(picker: PickerServer) -> None:
     """Run the picker until cancelled, also while Envoy drains, because requests may still wait for admission."""
     await picker.wait_for_servers()
@@ -107,7 +122,7 @@ def _prepare_envoy(options: Options, addresses: Addresses, folder: Path) -> Envo
     """Write Envoy's configuration into a folder, and return the Envoy that will use it."""
     config = options.features.apply(options.envoy_config, folder)
     adapt_config(config, addresses)
-    return Envoy(options.envoy_program, config.save(), addresses.admin_socket)
+    return Envoy(options.envoy_program, config.save("envoy.json"), addresses.admin_socket)
 
 
 async def _until_first(background: asyncio.Task[None], *coroutines: Coroutine[Any, Any, object]) -> None:

@@ -143,7 +143,7 @@ def test_instances_that_share_redis_keep_one_concurrency_limit(fleet):
     assert "ranking" not in gateways[0].output()
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP], ids=lambda number: number.name)
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda number: number.name)
 def test_a_signal_to_the_process_group_lets_a_stream_finish_and_leaves_nothing_behind(fleet, number, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(fleet.folder))
     server = fleet.server("one", ["m"])
@@ -153,7 +153,7 @@ def test_a_signal_to_the_process_group_lets_a_stream_finish_and_leaves_nothing_b
     url = f"{gateway.url}/v1/chat/completions"
     with requests.post(url, json={"model": "m", "stream": True}, stream=True, timeout=PATIENCE_SECONDS) as stream:
         previous = signal.getsignal(number)
-        os.killpg(gateway.process.pid, signal.SIGTERM if previous is signal.SIG_IGN else number)  # as under nohup
+        os.killpg(gateway.process.pid, signal.SIGTERM if previous is signal.SIG_IGN else number)  # as in a background job
         eventually(lambda: "waiting for responses" in gateway.output())
         eventually(lambda: not is_listening(gateway.port))
         server.first_tokens.release()

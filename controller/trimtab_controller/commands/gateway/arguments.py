@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from trimtab_controller.commands.gateway import fleet_options, listener_options, telemetry_options, upstream_options
+from trimtab_controller.settings import env_var_name
 
 FEATURE_OPTIONS = (upstream_options, fleet_options, telemetry_options, listener_options)
-"""Each has `add_arguments` and `configure`. The listener is last, so that it can put its key check before all filters."""
+"""Each has `add_arguments` and `configure`. The listener is last, to put its key check before all filters."""
 
 
 def add_gateway_arguments(parser: argparse.ArgumentParser) -> None:
@@ -43,10 +46,15 @@ def add_gateway_arguments(parser: argparse.ArgumentParser) -> None:
         help="while a service starts from zero replicas, hold a request at most this long; default: 600",
     )
     add_picker_arguments(parser)
-    parser.add_argument(
-        "--envoy-dir", metavar="DIR", help="write envoy.json and the files that Envoy watches into this private folder"
-    )
-    parser.add_argument("--envoy-config", metavar="FILE", help="the envoy.yaml to start from; default: the shipped one")
+    with _with_variables(parser):
+        parser.add_argument(
+            "--envoy-dir",
+            metavar="DIR",
+            help="write envoy.yaml and the files that Envoy watches into this private folder",
+        )
+        parser.add_argument(
+            "--envoy-config", metavar="FILE", help="the envoy.yaml to start from; default: the shipped one"
+        )
     parser.add_argument("--render-only", action="store_true", help="exit after writing --envoy-dir")
     parser.add_argument("--tls", action="store_true", help="also accept TLS, with a self-signed certificate")
     parser.add_argument("--tls-cert", metavar="FILE", default="", help="also accept TLS, with this certificate (PEM)")
@@ -85,8 +93,23 @@ def add_picker_arguments(parser: argparse.ArgumentParser) -> None:
         default="",
         help="the API keys that the servers need for GET /v1/models, one on each line",
     )
-    for options in FEATURE_OPTIONS:
-        options.add_arguments(parser)
+    with _with_variables(parser):
+        for options in FEATURE_OPTIONS:
+            options.add_arguments(parser)
+
+
+@contextmanager
+def _with_variables(parser: argparse.ArgumentParser) -> Iterator[None]:
+    """Give each option that the block adds an environment variable, which `load_settings` reads."""
+    actions = parser._actions  # noqa: SLF001 - argparse has no public list of options
+    count_before = len(actions)
+    yield
+    variables = parser.get_default("variables") or {}
+    for action in actions[count_before:]:
+        name = env_var_name(action.option_strings[-1].removeprefix("--").replace("-", "_"))
+        action.help = f"{action.help} [{name}]"
+        variables[name] = action
+    parser.set_defaults(variables=variables)
 
 
 def _parse_wait_seconds(text: str) -> float:

@@ -14,11 +14,19 @@ import uvloop
 from trimtab.balancer.shared_state import SharedState
 from trimtab_controller.clients.redis import asyncio_connector
 from trimtab_controller.commands.gateway.cluster import find_cluster
-from trimtab_controller.commands.gateway.picker import build_features, build_shared, read_envoy_config, read_prefix_key
+from trimtab_controller.commands.gateway.picker import (
+    build_features,
+    build_shared,
+    load_settings,
+    read_envoy_config,
+    read_prefix_key,
+)
 from trimtab_controller.commands.gateway.policies import PolicyFolder
 from trimtab_controller.errors import ConfigError, TrimtabError
 from trimtab_controller.report.logs import configure
-from trimtab_controller.settings import Settings, env_var_name
+from trimtab_controller.settings import env_var_name
+from trimtab_gateway.envoy_config.config import CONFIG_FILE
+from trimtab_gateway.envoy_config.dual_stack import listen_on_both_families
 from trimtab_gateway.envoy_config.feature import Features
 from trimtab_gateway.grpc.tls import certificate
 from trimtab_gateway.server import ListenError, serve
@@ -47,7 +55,7 @@ def run(arguments: argparse.Namespace) -> None:
         tls_certificate = certificate(arguments.tls, arguments.tls_cert, arguments.tls_key)
     except ValueError as error:
         raise ConfigError(str(error)) from error
-    settings = Settings.load(vars(arguments))
+    settings = load_settings(arguments)
     configure(settings.log_format, settings.log_level)
     prefix_key = read_prefix_key(arguments)
     shared = build_shared(
@@ -88,16 +96,20 @@ def _render_envoy_config(arguments: argparse.Namespace, features: Features) -> N
         flags = [feature.flag for feature in features.enabled]
         flags += [arguments.envoy_config and "--envoy-config", arguments.render_only and "--render-only"]
         if flag := next(filter(None, flags), None):
-            raise ConfigError(f"{flag} needs --envoy-dir DIR, and an Envoy that runs with DIR/envoy.json")
+            raise ConfigError(f"{flag} needs --envoy-dir DIR, and an Envoy that runs with DIR/envoy.yaml")
         return
     shipped = read_envoy_config(arguments.envoy_config)
     folder = Path(arguments.envoy_dir).absolute()
+    if arguments.envoy_config and Path(arguments.envoy_config).resolve() == (folder / CONFIG_FILE).resolve():
+        raise ConfigError(f"--envoy-dir {folder} would overwrite --envoy-config; choose another folder")
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        features.apply(shipped, folder).save()
+        config = features.apply(shipped, folder)
+        listen_on_both_families(config)
+        config.save()
     except OSError as error:
         raise ConfigError(f"--envoy-dir {folder}: {error.strerror}") from error
-    except (LookupError, TypeError) as error:
+    except (LookupError, TypeError, AttributeError) as error:
         raise ConfigError(
             f"--envoy-config {arguments.envoy_config}: a part of the shipped envoy.yaml is missing ({error})"
         ) from error

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,28 @@ from trimtab_gateway.admission.hold_queue import WAIT_SECONDS
 from trimtab_gateway.envoy_config.feature import Features
 from trimtab_gateway.pool.model_client import ModelClient
 from trimtab_gateway.services.service import Shared
+
+_SWITCH_VALUES = {"true": True, "1": True, "false": False, "0": False, "": False}
+
+
+def load_settings(arguments: argparse.Namespace) -> Settings:
+    """Fill the options that have their defaults from the environment, and return the settings.
+
+    Raises:
+        ConfigError: a variable is unknown, or has an invalid value.
+    """
+    environ = dict(os.environ)
+    for name, action in arguments.variables.items():
+        text = environ.pop(name, None)
+        if text is None or getattr(arguments, action.dest) != action.default:
+            continue
+        is_switch = action.nargs == 0
+        text = text.lower() if is_switch else text
+        choices = _SWITCH_VALUES if is_switch else action.choices
+        if choices and text not in choices:
+            raise ConfigError(f"{name} is {text!r}; expected one of {', '.join(filter(None, choices))}")
+        setattr(arguments, action.dest, _SWITCH_VALUES[text] if is_switch else text)
+    return Settings.load(vars(arguments), environ)
 
 
 def build_shared(

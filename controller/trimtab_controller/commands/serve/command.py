@@ -11,15 +11,22 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
 import uvloop
 
-from trimtab_controller.commands.gateway.picker import build_features, build_shared, read_envoy_config, read_prefix_key
+from trimtab_controller.commands.gateway.picker import (
+    build_features,
+    build_shared,
+    load_settings,
+    read_envoy_config,
+    read_prefix_key,
+)
 from trimtab_controller.commands.serve.arguments import DEFAULT_PORT
 from trimtab_controller.commands.serve.memory import raise_memory_limits, read_memory_bytes
-from trimtab_controller.commands.serve.policy import describe_admission, service_settings
+from trimtab_controller.commands.serve.policy import describe_admission, reread_settings, service_settings
 from trimtab_controller.errors import ConfigError, TrimtabError
 from trimtab_controller.policy.presets import load_preset, preset_names
 from trimtab_controller.report.logs import configure
@@ -53,7 +60,7 @@ def run(arguments: argparse.Namespace) -> None:
         ConfigError: an argument is invalid, or there is no Envoy.
         TrimtabError: an address cannot be bound, or Envoy does not start.
     """
-    settings = Settings.load(vars(arguments))
+    settings = load_settings(arguments)
     # People read this log, also in a file. JSON is for those who ask for it.
     configure("console" if settings.log_format == "auto" else settings.log_format, settings.log_level, sys.stderr)
     try:
@@ -74,11 +81,20 @@ def run(arguments: argparse.Namespace) -> None:
         raise TrimtabError(f"--listen {error.address}: {error}; choose another address with --listen") from error
     if arguments.url_file:
         listed = replace(listed, file=UrlFile(Path(arguments.url_file), listen.url))
+    _warn_if_exposed(arguments, listen)
     options = Options(
-        program, _read_envoy_config(), features, listen, arguments.metrics_listen, arguments.server_header
+        envoy_program=program,
+        envoy_config=_read_envoy_config(),
+        features=features,
+        reread_settings=partial(reread_settings, arguments, listed.settings.namespace),
+        listen=listen,
+        metrics_listen=arguments.metrics_listen,
+        names_server=arguments.server_header,
     )
+    scheme = "https" if arguments.listener_tls_cert else "http"
+    on_ready = partial(_print_ready, options, scheme, describe_admission(listed.settings))
     try:
-        uvloop.run(serve(listed, shared, options, partial(_print_ready, options, describe_admission(listed.settings))))
+        uvloop.run(serve(listed, shared, options, on_ready))
     except ListenError as error:
         raise TrimtabError(f"--metrics-listen {error.address}: {error}") from error
     except EnvoyError as error:
@@ -107,6 +123,20 @@ def _parse_urls(arguments: argparse.Namespace, own_url: str) -> list[str]:
         else:
             urls.append(url)
     return urls
+
+
+def _warn_if_exposed(arguments: argparse.Namespace, listen: Address) -> None:
+    """Warn if other machines can use the gateway without a key, or must send their keys unencrypted."""
+    if ip_address(listen.host).is_loopback:
+        return
+    if not arguments.api_keys_file:
+        log.warning(
+            "listening on %s without API keys: anyone who can connect can call the servers, "
+            "and vLLM's --api-key does not cover all routes; use --api-keys-file",
+            listen,
+        )
+    elif not arguments.listener_tls_cert:
+        log.info("clients' keys are not encrypted; use --tls-cert unless a proxy in front terminates TLS")
 
 
 def _llm_kinds() -> Mapping[str, tuple[str, ...]]:
@@ -143,13 +173,14 @@ def _read_envoy_config() -> Any:
     return config
 
 
-def _print_ready(options: Options, admission: str, dashboard_port: int) -> None:
+def _print_ready(options: Options, scheme: str, admission: str, dashboard_port: int) -> None:
     """Print the gateway's URLs, and the targets that apply."""
-    status_host = options.metrics_listen.rpartition(":")[0].strip("[]") if options.metrics_listen else None
-    status_url = Address(status_host or options.listen.host, dashboard_port).url
+    url = status_url = options.listen.url.replace("http", scheme, 1)
+    if options.metrics_listen:
+        status_url = Address(options.metrics_listen.rpartition(":")[0].strip("[]"), dashboard_port).url
     scope = "" if options.listen.url == f"http://{options.listen}" else f" (listening on {options.listen})"
-    print_safe(f"Trimtab is serving at {options.listen.url}{scope}", sys.stdout)
-    print_safe(f"  base URL   {options.listen.url}/v1", sys.stdout)
+    print_safe(f"Trimtab is serving at {url}{scope}", sys.stdout)
+    print_safe(f"  base URL   {url}/v1", sys.stdout)
     print_safe(f"  dashboard  {status_url}{DASHBOARD_PATH}/", sys.stdout)
     print_safe(f"  metrics    {status_url}{METRICS_PATH}", sys.stdout)
     print_safe(f"  admission  {admission}", sys.stdout)

@@ -58,6 +58,21 @@ def service_settings(arguments: argparse.Namespace) -> ServiceSettings:
     return replace(settings, llm=llm, other=other)
 
 
+def reread_settings(arguments: argparse.Namespace, namespace: str) -> ServiceSettings | None:
+    """Return the settings for the current `--policy`, or None if there is none or it is invalid."""
+    if not arguments.policy:
+        return None
+    try:
+        settings = service_settings(arguments)
+    except ConfigError as error:
+        log.warning("the last valid policy stays in use: %s", error)
+        return None
+    if settings.namespace != namespace:
+        log.warning("%s: the policy's new name applies after a restart", arguments.policy)
+    log.info("reloaded --policy %s; admission: %s", arguments.policy, describe_admission(settings))
+    return replace(settings, namespace=namespace)
+
+
 def describe_admission(settings: ServiceSettings) -> str:
     """Say when LLM requests are refused."""
     if settings.llm.admission is None:

@@ -194,7 +194,10 @@ function showStatus(text, isOld) {
 async function refresh() {
   let data;
   try {
-    const response = await fetch("services", { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    // fetch refuses a relative URL if the page's address includes a password.
+    const url = new URL("services", location.origin + location.pathname);
+    const response = await fetch(url, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    if (response.status === 401) return showStatus("The API key is no longer valid; reload the page to enter another", true);
     if (!response.ok) throw new Error(`status ${response.status}`);
     data = await response.json();
   } catch {
