@@ -83,7 +83,7 @@ check: env  ## lint (Python and Lua), types, import contracts
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports
 	@hack/tools.sh lint
-	@luacheck --quiet --config gateway/lua/.luacheckrc gateway/lua
+	@luacheck --quiet --config gateway/lua/.luacheckrc gateway/lua gateway/trimtab_gateway/envoy_config
 	@$(BIN)/python hack/embed_lua.py --check
 
 format: env  ## format and fix what can be fixed

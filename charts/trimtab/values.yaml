@@ -22,6 +22,21 @@ gateway:
   replicas: null
   # Autoscale by CPU use, from `replicas` up to this many pods. It needs the metrics server.
   maxReplicas: null
+  # Names of existing Secrets, whose changes apply without a restart.
+  tlsSecret: "" # `tls.crt` and `tls.key`: serve clients over HTTPS, on port 443
+  apiKeysSecret: "" # `keys`: the clients' API keys (docs/security.md)
+  serverCaSecret: "" # `ca.crt`: the CA of the servers' certificates
+  serverKeysSecret: "" # `keys`: the servers' own API keys (docs/servers.md)
+  # Allow https://, host names and base paths in the policies' endpoints. The two Secrets for servers imply it.
+  serverUrls: false
+  # Log each request as a line of JSON, in the container `envoy`.
+  accessLog: false
+  # Send spans to this OpenTelemetry collector, such as http://otel-collector.monitoring:4318.
+  otlpEndpoint: ""
+  # Forward commands such as /sleep and weight updates to one server, instead of refusing them.
+  forwardFleetCommands: false
+  # More environment variables for `trimtab gateway`, such as OTEL_SERVICE_NAME.
+  env: {}
   # More flags for `trimtab gateway` (docs/commands.md), such as "--wait-requests=200".
   extraArgs: []
 

@@ -20,9 +20,7 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: 30 # long enough to finish an evaluation
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
+        runAsNonRoot: true # as the image's user, or any that the cluster assigns
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: trimtab

@@ -14,6 +14,17 @@ from support.pages import shown
 
 CHART = ROOT / "charts" / "trimtab"
 COMPONENTS = sorted(folder.name for folder in (ROOT / "manifests" / "components").iterdir())
+FEATURES = {
+    "gateway-tls": {"tlsSecret": "trimtab-tls"},
+    "gateway-api-keys": {"apiKeysSecret": "trimtab-api-keys"},
+    "gateway-server-urls": {"serverUrls": True},
+    "gateway-server-ca": {"serverCaSecret": "trimtab-server-ca"},
+    "gateway-server-keys": {"serverKeysSecret": "trimtab-server-keys"},
+    "gateway-access-log": {"accessLog": True},
+    "gateway-tracing": {"otlpEndpoint": "http://otel-collector.monitoring:4318"},
+    "gateway-fleet-commands": {"forwardFleetCommands": True},
+}
+"""The components that need the gateway, and the chart's values for the same."""
 POLICIES = {path.stem: path.read_text() for path in (ROOT / "policies").glob("*.yaml") if path.stem != "kustomization"}
 PICKER_FLAGS = ["--listen=0.0.0.0:9002", "--metrics-listen=0.0.0.0:9003", "--tls"]
 DEPLOYMENT = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "trimtab"}}
@@ -30,7 +41,18 @@ def in_container(**fields):
 
 RENDERED = {
     "base": ({}, {}),
-    **{name: ({"components": [f"../components/{name}"]}, {"components": [name]}) for name in COMPONENTS},
+    **{
+        name: ({"components": [f"../components/{name}"]}, {"components": [name]})
+        for name in COMPONENTS
+        if name not in FEATURES
+    },
+    **{
+        name: (
+            {"components": ["../components/gateway", f"../components/{name}"]},
+            {"components": ["gateway"], "gateway": values},
+        )
+        for name, values in FEATURES.items()
+    },
     "all components": ({"components": [f"../components/{name}" for name in COMPONENTS]}, {"components": COMPONENTS}),
     "a setting": (
         {"patches": [in_container(env=[{"name": "TRIMTAB_REDIS_URL", "value": "redis://other:1/0"}])]},
@@ -158,6 +180,20 @@ def test_gateway_uses_the_controllers_redis(helm):
         folder = env["TRIMTAB_REDIS_PASSWORD_FILE"].rpartition("/")[0]
         (volume,) = [mount["name"] for mount in container["volumeMounts"] if mount["mountPath"] == folder]
         assert {"name": volume, "secret": {"secretName": "trimtab-redis"}} in pod["volumes"]
+
+
+def test_the_values_replace_the_components_secret_names_and_collector(helm):
+    gateway = {"enabled": True, "tlsSecret": "mine", "otlpEndpoint": "http://mine:1", "env": {"OTEL_SERVICE_NAME": 1}}
+    chart = objects(helm("template", "trimtab", CHART, gateway=gateway))
+    volumes = chart["Deployment", None, "trimtab-gateway"]["spec"]["template"]["spec"]["volumes"]
+    assert {"name": "tls", "secret": {"secretName": "mine"}} in volumes
+    env = {each["name"]: each.get("value") for each in picker_of(chart)["env"]}
+    assert (env["OTEL_EXPORTER_OTLP_ENDPOINT"], env["OTEL_SERVICE_NAME"]) == ("http://mine:1", "1")
+
+
+def test_keys_listed_before_the_gateway_are_an_error_and_not_an_open_gateway(kustomize):
+    with pytest.raises(Exception, match="trimtab-gateway"):
+        kustomize(components=["../components/gateway-api-keys", "../components/gateway"])
 
 
 def picker_of(chart):

@@ -8,6 +8,12 @@
 {{- $components := .Values.components }}
 {{- if $gateway.enabled }}{{ $components = append $components "gateway" | uniq }}{{ end }}
 {{- if and $gateway.maxReplicas (has "gateway" $components) }}{{ $components = append $components "gateway-autoscaling" | uniq }}{{ end }}
+{{- /* Each of these values turns on the component gateway-NAME, whose volume is NAME. */}}
+{{- $secrets := dict "tlsSecret" "tls" "apiKeysSecret" "api-keys" "serverCaSecret" "server-ca" "serverKeysSecret" "server-keys" }}
+{{- $switches := dict "serverUrls" "server-urls" "accessLog" "access-log" "otlpEndpoint" "tracing" "forwardFleetCommands" "fleet-commands" }}
+{{- range $value, $name := merge dict $secrets $switches }}
+  {{- if and (get $gateway $value) (has "gateway" $components) }}{{ $components = printf "gateway-%s" $name | append $components | uniq }}{{ end }}
+{{- end }}
 
 {{- range $folder := prepend $components "../base" }}
   {{- $folder = printf "manifests/components/%s" $folder | clean }}
@@ -49,9 +55,17 @@
 {{- range $name, $value := .Values.env }}{{ $env = append $env (dict "name" $name "value" (toString $value)) }}{{ end }}
 {{- $pod := dict "spec" (dict "containers" (list (dict "name" "trimtab" "env" $env))) }}
 {{- $patches = append $patches (dict "kind" "Deployment" "metadata" (dict "name" "trimtab") "spec" (dict "template" $pod)) }}
-{{- with .Values.env.TRIMTAB_REDIS_URL }}
-  {{- $pod := dict "spec" (dict "initContainers" (list (dict "name" "picker" "env" (list (dict "name" "TRIMTAB_REDIS_URL" "value" .))))) }}
-  {{- $optional = append $optional (dict "kind" "Deployment" "metadata" (dict "name" "trimtab-gateway") "spec" (dict "template" $pod)) }}
+{{- if has "gateway" $components }}
+  {{- $env := list }}
+  {{- with .Values.env.TRIMTAB_REDIS_URL }}{{ $env = append $env (dict "name" "TRIMTAB_REDIS_URL" "value" .) }}{{ end }}
+  {{- with $gateway.otlpEndpoint }}{{ $env = append $env (dict "name" "OTEL_EXPORTER_OTLP_ENDPOINT" "value" .) }}{{ end }}
+  {{- range $name, $value := $gateway.env }}{{ $env = append $env (dict "name" $name "value" (toString $value)) }}{{ end }}
+  {{- $volumes := list }}
+  {{- range $value, $name := $secrets }}
+    {{- with get $gateway $value }}{{ $volumes = append $volumes (dict "name" $name "secret" (dict "secretName" .)) }}{{ end }}
+  {{- end }}
+  {{- $pod := dict "spec" (dict "initContainers" (list (dict "name" "picker" "env" $env)) "volumes" $volumes) }}
+  {{- $patches = append $patches (dict "kind" "Deployment" "metadata" (dict "name" "trimtab-gateway") "spec" (dict "template" $pod)) }}
 {{- end }}
 
 {{- range $object := $objects }}

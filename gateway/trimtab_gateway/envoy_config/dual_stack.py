@@ -11,7 +11,8 @@ def listen_on_both_families(config: EnvoyConfig) -> None:
     """Make each port that accepts any IPv4 address accept IPv6 too, if the kernel allows it."""
     if not socket.has_dualstack_ipv6():
         return
-    for listener in (config.root.get("admin", {}), config.listener):
+    listeners = config.root.get("static_resources", {}).get("listeners", [])
+    for listener in (config.root.get("admin", {}), *listeners):
         address = listener.get("address", {}).get("socket_address", {})
         if address.get("address") == "0.0.0.0" and "additional_addresses" not in listener:  # noqa: S104 - a comparison
             address.update(address="::", ipv4_compat=True)

@@ -27,9 +27,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: { matchLabels: { app.kubernetes.io/name: trimtab-gateway } }
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
+        runAsNonRoot: true # as the image's user, or any that the cluster assigns
         seccompProfile: { type: RuntimeDefault }
       initContainers:
         - name: picker
@@ -41,9 +39,18 @@ spec:
             - { name: TRIMTAB_POLICIES, value: /etc/trimtab/policies }
             - { name: TRIMTAB_REDIS_URL, value: "redis://redis:6379/0" }
             - { name: TRIMTAB_LOG_FORMAT, value: json }
+            # The picker writes Envoy's configuration: envoy.yaml, plus IPv6 and whatever the gateway-* components turn on.
+            - { name: TRIMTAB_ENVOY_CONFIG, value: /etc/trimtab/envoy/envoy.yaml }
+            - { name: TRIMTAB_ENVOY_DIR, value: /etc/envoy }
+            - name: POD_NAMESPACE
+              valueFrom: { fieldRef: { fieldPath: metadata.namespace } }
           ports:
             - { name: picker, containerPort: 9002 }
             - { name: picker-metrics, containerPort: 9003 }
+          startupProbe: # holds Envoy back until its configuration is written
+            tcpSocket: { port: 9002 }
+            periodSeconds: 1
+            failureThreshold: 120
           livenessProbe: # no readiness probe: without a picker, Envoy still serves
             grpc: { port: 9002 }
             initialDelaySeconds: 10
@@ -57,11 +64,14 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: policies, mountPath: /etc/trimtab/policies, readOnly: true }
+            - { name: config, mountPath: /etc/trimtab/envoy, readOnly: true }
+            - { name: rendered, mountPath: /etc/envoy }
             - { name: api-access, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
       containers:
         - name: envoy
           image: envoyproxy/envoy:distroless-v1.40.0
-          args: [--config-path, /etc/envoy/envoy.yaml, --concurrency, "2", --log-level, warn, --disable-hot-restart]
+          args: [--config-path, /etc/envoy/envoy.yaml, --concurrency, "2", --log-level, warn, --disable-hot-restart, --file-flush-interval-msec, "1000"]
+          workingDir: / # the image's is the home folder of its own user
           ports:
             - { name: http, containerPort: 10000 }
             - { name: admin, containerPort: 9901 }
@@ -80,10 +90,12 @@ spec:
             limits: { memory: 1Gi } # request bodies are buffered for retries
           securityContext: *restricted
           volumeMounts:
-            - { name: config, mountPath: /etc/envoy, readOnly: true }
+            - { name: rendered, mountPath: /etc/envoy, readOnly: true }
       volumes:
         - name: config
           configMap: { name: trimtab-gateway }
+        - name: rendered
+          emptyDir: { medium: Memory, sizeLimit: 32Mi } # may hold keys, which must not reach the node's disk
         - name: policies
           configMap: { name: trimtab-policies, optional: true }
         - name: api-access
