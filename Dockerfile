@@ -4,11 +4,11 @@ ARG PYTHON=python:3.13-slim
 # Builder: the environment and the build tool from hashed locks, then our own wheel with no further resolving.
 FROM ${PYTHON} AS builder
 WORKDIR /src
-COPY pyproject.toml README.md LICENSE ./
 COPY hack/constraints/image.txt hack/constraints/build.txt hack/constraints/
 RUN pip install --no-cache-dir --require-hashes --requirement hack/constraints/build.txt \
     && python -m venv --without-pip /opt/trimtab \
     && pip --python /opt/trimtab install --no-cache-dir --require-hashes --requirement hack/constraints/image.txt
+COPY pyproject.toml README.md LICENSE ./
 COPY controller controller
 COPY gateway gateway
 COPY trimtab trimtab
