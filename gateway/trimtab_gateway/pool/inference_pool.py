@@ -1,4 +1,4 @@
-"""Limits another gateway's requests to the pods of the InferencePool that names this picker. This module does no I/O."""
+"""Limits another gateway's requests to the pods of the InferencePool that uses this picker. This module does no I/O."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ import pytest
 from lab.clock import VirtualEventLoop
 from trimtab_controller.errors import TrimtabError
 from trimtab_controller.report.health import Health
-from trimtab_controller.report.http import HttpServer
+from trimtab_controller.report.http import HttpServer, _bind
 from trimtab_controller.report.metrics import Metrics
 from trimtab_controller.report.recent_ticks import RecentTicks
 
@@ -58,6 +58,14 @@ def test_http_routes_return_the_expected_responses(server):
 def test_port_in_use_is_a_one_line_error(server):
     with pytest.raises(TrimtabError, match=rf"cannot listen on 127.0.0.1:{server.port}: Address already in use"):
         HttpServer(("127.0.0.1", server.port), Metrics(), Health(15.0), RecentTicks())
+
+
+@pytest.mark.parametrize("has_ipv6", sorted({False, socket.has_dualstack_ipv6()}))
+def test_the_default_host_accepts_every_family_that_the_kernel_has(monkeypatch, has_ipv6):
+    monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: has_ipv6)
+    with _bind("0.0.0.0", 0) as listener:
+        assert listener.family == (socket.AF_INET6 if has_ipv6 else socket.AF_INET)
+        socket.create_connection(("127.0.0.1", listener.getsockname()[1])).close()
 
 
 def slow(server):
