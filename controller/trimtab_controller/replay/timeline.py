@@ -128,7 +128,7 @@ def _running_instances(past: MetricHistory) -> list[float]:
     minute.
     """
     recent = past.column(Column.RUNNING)
-    minutes = zip(recent, past.column(Column.LAST_ROUND), [*recent[1:], nan], strict=True)
+    minutes = zip(recent, past.column(Column.LAST_ROUND), [*recent, nan][1:], strict=True)
     return [max(last, later) if last < count and later < count else count for count, last, later in minutes]
 
 

@@ -69,3 +69,7 @@ def test_warm_up_of_replicas_started_together_is_the_typical_one():
     world.columns["running"][:] = [2, 12, 12, 12, 12, 12, 12, 12]
     world.columns["serving"][:] = [2, 2, 2, 3, 10, 11, 11, 12]
     assert warm_up_seconds(build_timeline(world, SLO)) == 180.0
+
+
+def test_an_empty_history_gives_an_empty_timeline():
+    assert len(build_timeline(past(days=0), SLO)) == 0
