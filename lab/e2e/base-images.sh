@@ -4,11 +4,11 @@
 set -euo pipefail
 work=$1 envoy=$2
 
-commit_layer() { # PARENT FOLDER NAME ENTRYPOINT
+commit_layer() { # PARENT FOLDER NAME ENTRYPOINT [SETTING...]
     local container
     container=$(buildah from --pull-never "$1")
     buildah add --quiet "$container" "$2" /
-    buildah config --env PATH=/usr/local/bin:/bin --entrypoint "$4" "$container"
+    buildah config --env PATH=/usr/local/bin:/bin --entrypoint "$4" "${@:5}" "$container"
     buildah commit --quiet --rm "$container" "$3"
 }
 
@@ -32,5 +32,6 @@ rm -rf "${prefix:?}"/{conda-meta,include,man,share}
 "$prefix/bin/python" -m compileall -qq -s "$work/python" -p / "$prefix/lib/python3.13" # pods start faster
 commit_layer localhost/sandbox:e2e "$work/python" localhost/python:e2e '[]'
 
+# The user and the working directory are those of Envoy's distroless image.
 install -D "$envoy" "$work/envoy/usr/local/bin/envoy"
-commit_layer localhost/sandbox:e2e "$work/envoy" localhost/envoy:e2e '["/usr/local/bin/envoy"]'
+commit_layer localhost/sandbox:e2e "$work/envoy" localhost/envoy:e2e '["/usr/local/bin/envoy"]' --user 65532 --workingdir /home/nonroot

@@ -8,10 +8,12 @@ from contextlib import contextmanager
 
 import requests
 
-from lab.e2e.cluster import GATEWAY, READY_TIMEOUT_SECONDS, SERVERS, Cluster
+from lab.e2e.cluster import CONTROLLER, GATEWAY, READY_TIMEOUT_SECONDS, SERVERS, Cluster
 from lab.e2e.commands import poll, wait_for
+from lab.e2e.install import start_upgrade
 from lab.e2e.load import Load
 from lab.e2e.pods import Pod
+from lab.e2e.production import check_production_features
 from lab.e2e.server import PORT, READINESS_PATH
 from lab.e2e.verdict import MAX_DELAY_SECONDS, Route, Verdict, judge_addition, judge_losses, judge_removal
 
@@ -75,6 +77,19 @@ def roll_out_gateway(cluster: Cluster) -> Iterator[Verdict]:
     yield judge_losses("gateway-rollout", load.outcomes)
 
 
+def upgrade(cluster: Cluster) -> Iterator[Verdict]:
+    """Replace the previous release's controller and gateways."""
+    old_gateways = cluster.pods.of(GATEWAY.name)
+    old_controllers = cluster.pods.of(CONTROLLER.name)
+    with _disruption_load(cluster) as load:
+        start_upgrade()
+        cluster.wait_until_replaced(GATEWAY, old_gateways)
+        cluster.wait_until_replaced(CONTROLLER, old_controllers)
+        load.stream_seconds = SHORT_STREAMS
+    cluster.kill(old_gateways)
+    yield judge_losses("upgrade", load.outcomes)
+
+
 def start_gateway(cluster: Cluster) -> Iterator[Verdict]:
     """Kill all gateways, and send load once their replacements are ready."""
     old_pods = cluster.pods.of(GATEWAY.name)
@@ -116,6 +131,8 @@ EVENTS: dict[str, Callable[[Cluster], Iterator[Verdict]]] = {
     "gateway-rollout": roll_out_gateway,
     "readiness": change_readiness,
     "gateway-start": start_gateway,
+    "upgrade": upgrade,
+    "production": check_production_features,
 }
 
 

@@ -14,9 +14,10 @@ import yaml
 
 from lab.e2e.commands import report, run
 from lab.e2e.options import Options
-from lab.e2e.paths import CACHE, IMAGES, PACKAGE, SOURCE, STATE
+from lab.e2e.paths import CACHE, IMAGES, PACKAGE, PREVIOUS_SOURCE, SOURCE, STATE
 
 TRIMTAB_IMAGE = "localhost/trimtab:e2e"
+PREVIOUS_IMAGE = "localhost/trimtab:previous"
 PYTHON_IMAGE = "localhost/python:e2e"
 MODEL_IMAGE = "localhost/model:e2e"
 BUILD_TIMEOUT_SECONDS = 1800.0
@@ -35,6 +36,9 @@ def build_images(options: Options) -> None:
         _export(PYTHON_IMAGE, "python")
         if options.scenarios:
             _export("localhost/envoy:e2e", "envoy", name=_envoy_image_name())
+        if options.has_upgrade:
+            _build(PREVIOUS_IMAGE, PREVIOUS_SOURCE)
+            _export(PREVIOUS_IMAGE, "previous")
         if options.scaling:
             _build(MODEL_IMAGE, PACKAGE / "model")
             _export(MODEL_IMAGE, "model")

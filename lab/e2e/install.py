@@ -10,13 +10,14 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 
 import requests
 
 from lab.e2e.cluster import CONTROLLER, GATEWAY, NAMESPACE, PROMETHEUS, REDIS, SERVERS, Cluster
 from lab.e2e.commands import run, wait_for
-from lab.e2e.images import TRIMTAB_IMAGE
-from lab.e2e.paths import LOGS, ROOT, SOURCE
+from lab.e2e.images import PREVIOUS_IMAGE, TRIMTAB_IMAGE
+from lab.e2e.paths import LOGS, PREVIOUS_SOURCE, ROOT, SOURCE
 from lab.manual import find_commands, read_section
 
 PAGE = ROOT / "docs" / "install.md"
@@ -30,8 +31,27 @@ TIMEOUT_SECONDS = 60.0
 def install_quick_start(cluster: Cluster) -> None:
     """Install with `trimtab init` and kustomize, first in observe mode and then enforced."""
     _lower_cpu_request()
+    _remove_quick_start(cluster)
     _run_commands(quick_start_commands())
     cluster.wait_until_ready(CONTROLLER)
+
+
+def install_previous_release(cluster: Cluster) -> None:
+    """Follow the quick start with the previous release's command, manifests and image."""
+    _lower_cpu_request(PREVIOUS_SOURCE)
+    commands = [command.replace(TRIMTAB_IMAGE, PREVIOUS_IMAGE) for command in quick_start_commands()]
+    _run_commands(commands, PREVIOUS_SOURCE)
+    cluster.wait_until_ready(CONTROLLER)
+
+
+def start_upgrade() -> None:
+    """Apply the previous release's `fleet/` with the new manifests and image, as after a `git pull`."""
+    _lower_cpu_request()
+    shutil.copytree(PREVIOUS_SOURCE / "fleet", SOURCE / "fleet")
+    kustomization = SOURCE / "fleet/kustomization.yaml"
+    new_tag = TRIMTAB_IMAGE.rpartition(":")[2]
+    kustomization.write_text(re.sub(r'newTag: "?\w+"?', f"newTag: {new_tag}", kustomization.read_text()))
+    run("kubectl", "apply", "-k", "fleet", cwd=SOURCE)
 
 
 def install_chart(cluster: Cluster) -> None:
@@ -40,13 +60,12 @@ def install_chart(cluster: Cluster) -> None:
     The servers lose their HPA first, so that `init` writes the other kind of policy: one without `scaling`.
     """
     _lower_cpu_request()
-    if (SOURCE / "fleet").exists():
-        _remove_quick_start(cluster)
+    _remove_quick_start(cluster)
     run("kubectl", "-n", NAMESPACE, "delete", "hpa", SERVERS.name)
     _run_commands(chart_commands())
 
 
-INSTALLERS = {"quickstart": install_quick_start, "helm": install_chart}
+INSTALLERS = {"previous": install_previous_release, "quickstart": install_quick_start, "helm": install_chart}
 
 
 def quick_start_commands() -> list[str]:
@@ -67,7 +86,7 @@ def _read_commands(*headings: str) -> list[str]:
     return [re.sub(r"REGISTRY/trimtab:\S+", TRIMTAB_IMAGE, command) for command in commands]
 
 
-def _run_commands(commands: list[str]) -> None:
+def _run_commands(commands: list[str], source: Path = SOURCE) -> None:
     """Run each command in turn. Those in the background forward ports, and end with the last command."""
     with ExitStack() as background:
         for command in commands:
@@ -76,17 +95,19 @@ def _run_commands(commands: list[str]) -> None:
                 continue
             if command.startswith("trimtab init"):
                 _wait_for_metrics()
-            _run_in_shell(command)
+            _run_in_shell(command, source)
 
 
-def _lower_cpu_request() -> None:
+def _lower_cpu_request(source: Path = SOURCE) -> None:
     """Let the four gateway pods of a rollout be scheduled on a node with two cores."""
-    manifest = SOURCE / "manifests/components/gateway/deployment.yaml"
+    manifest = source / "manifests/components/gateway/deployment.yaml"
     manifest.write_text(manifest.read_text().replace("cpu: 500m", "cpu: 100m"))
 
 
 def _remove_quick_start(cluster: Cluster) -> None:
     """Delete the installation with its pods and its data in Redis, so that none of it serves the next one."""
+    if not (SOURCE / "fleet").exists():
+        return
     run("kubectl", "delete", "-k", "fleet", cwd=SOURCE)
     shutil.rmtree(SOURCE / "fleet")
     wait_for("the gateway's deletion", lambda: not cluster.pods.serving(GATEWAY.name), TIMEOUT_SECONDS)
@@ -96,11 +117,11 @@ def _remove_quick_start(cluster: Cluster) -> None:
     cluster.start(REDIS, PROMETHEUS)
 
 
-def _run_in_shell(command: str) -> None:
-    """Run a command in a shell where `trimtab` is the source under test, with default settings."""
+def _run_in_shell(command: str, source: Path) -> None:
+    """Run a command in a shell where `trimtab` is that source tree, with default settings."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("TRIMTAB_")}
     define_trimtab = f'trimtab() {{ {shlex.quote(sys.executable)} -m controller "$@"; }}'
-    run("bash", "-c", f"{define_trimtab}; {command}", cwd=SOURCE, env=env)
+    run("bash", "-c", f"{define_trimtab}; {command}", cwd=source, env=env)
 
 
 @contextmanager

@@ -11,11 +11,13 @@ from pathlib import Path
 from lab.e2e.paths import ROOT
 
 SUITES = ("gateway", "scaling")
+PREVIOUS_RELEASE = "2843da6"
 INSTALLS = ("quickstart", "helm")
 OUTAGES = ("none", "controller", "prometheus", "redis", "all")
 """Redis restarts empty, so it goes down after the outages in which its stale ranking matters."""
 DISRUPTIONS = ("scale-down", "eviction", "rollout", "gateway-rollout")
-EVENTS = (*DISRUPTIONS, "readiness", "gateway-start")
+REPEATABLE_EVENTS = (*DISRUPTIONS, "readiness", "gateway-start")
+EVENTS = (*REPEATABLE_EVENTS, "upgrade", "production")
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +27,10 @@ class Scenario:
     install: str
     down: str
     event: str
+
+
+UPGRADE = Scenario("previous", "none", "upgrade")
+PRODUCTION = Scenario("helm", "none", "production")
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +48,11 @@ class Options:
     tree: Path
     revision: str | None
     keep: bool
+
+    @property
+    def has_upgrade(self) -> bool:
+        """Whether the previous release is needed."""
+        return UPGRADE in self.scenarios
 
 
 def parse_options(arguments: Sequence[str]) -> Options:
@@ -73,17 +84,21 @@ def parse_options(arguments: Sequence[str]) -> Options:
 
 def select_scenarios(installs: Sequence[str], outages: Sequence[str], events: Sequence[str]) -> list[Scenario]:
     """Return the selected scenarios, ordered so that each installation and outage is set up once."""
-    scenarios = [Scenario(*values) for values in product(INSTALLS, OUTAGES, EVENTS)]
+    combinations = [Scenario(*values) for values in product(INSTALLS, OUTAGES, REPEATABLE_EVENTS)]
+    scenarios = [UPGRADE, *combinations, PRODUCTION]  # these two change the installation
     if outages or events:
-        selection = set(product(installs or INSTALLS[:1], outages or OUTAGES, events or EVENTS))
+        selection = set(product(installs or INSTALLS[:1], outages or OUTAGES, events or REPEATABLE_EVENTS))
+        selection |= {astuple(scenario) for scenario in (UPGRADE, PRODUCTION) if scenario.event in events}
         return [scenario for scenario in scenarios if astuple(scenario) in selection]
-    return [scenario for scenario in scenarios if _is_default(scenario) and scenario.install in (installs or INSTALLS)]
+    return [
+        scenario for scenario in scenarios if _is_default(scenario) and (not installs or scenario.install in installs)
+    ]
 
 
 def _is_default(scenario: Scenario) -> bool:
     """Return whether a run without flags includes the scenario. All combinations would take half an hour."""
     if scenario.install == "helm":  # the chart renders the same objects, so only its wiring is in question
-        return scenario.down == "all" and scenario.event in ("rollout", "gateway-start")
+        return scenario == PRODUCTION or (scenario.down == "all" and scenario.event in ("rollout", "gateway-start"))
     if scenario.event == "readiness":
         return scenario.down in ("none", "all")
     if scenario.event == "gateway-start":

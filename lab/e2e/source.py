@@ -20,10 +20,10 @@ def copy_work_tree(tree: Path) -> None:
             shutil.copy2(tree / name, SOURCE / name, follow_symlinks=False)
 
 
-def copy_revision(revision: str) -> None:
+def copy_revision(revision: str, folder: Path = SOURCE) -> None:
     """Copy the files of a revision of this repository."""
     archive = STATE / "source.tar"
     run("git", "archive", f"--output={archive}", "--end-of-options", revision, cwd=ROOT)
-    SOURCE.mkdir()
+    folder.mkdir()
     # Git's archives are group-writable, and file modes are part of the build cache's keys.
-    run("tar", "--extract", "--no-same-permissions", f"--file={archive}", cwd=SOURCE)
+    run("tar", "--extract", "--no-same-permissions", f"--file={archive}", cwd=folder)

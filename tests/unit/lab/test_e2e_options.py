@@ -26,7 +26,7 @@ def test_an_outage_and_an_event_select_one_scenario():
 
 
 def test_an_installation_alone_selects_its_part_of_the_default_run():
-    assert select("--install quickstart") + select("--install helm") == select("")
+    assert select("--event upgrade") + select("--install quickstart") + select("--install helm") == select("")
 
 
 def test_flags_select_combinations_outside_the_default_run_once_and_in_a_fixed_order():
@@ -58,6 +58,6 @@ def test_a_gateway_flag_without_the_gateway_suite_is_rejected(capsys):
 
 
 def test_every_choice_on_the_command_line_is_implemented():
-    assert set(options.INSTALLS) == set(install.INSTALLERS)
+    assert {*options.INSTALLS, options.UPGRADE.install} == set(install.INSTALLERS)
     assert set(options.OUTAGES) == set(runner.OUTAGES)
     assert set(options.EVENTS) == set(events.EVENTS)
