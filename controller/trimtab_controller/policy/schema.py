@@ -119,6 +119,9 @@ class Routing(Section):
         description="Size of each server's prefix cache in CPU memory or on disk, in tokens, for all its ranks "
         "together. At most 1000M.",
     )
+    serverName: Annotated[str, Field(pattern=DNS_NAME)] | None = Field(
+        None, description="DNS name that the gateway expects in the certificates of HTTPS servers given by IP address."
+    )
 
 
 MAX_WAIT_SECONDS = 3500.0

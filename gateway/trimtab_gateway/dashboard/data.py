@@ -161,7 +161,7 @@ def _describe_servers(service: Service, earlier: _Sample, now: float) -> list[di
             "description": server.description,
             "health": server.health.state.value if server.address else None,
             "probe_error": server.health.probe_error,
-            "unweighted": server.tier is Tier.UNWEIGHTED,
+            "unweighted": server.tier in (Tier.UNWEIGHTED, Tier.ASLEEP),
             "ranks": len(server.engines) if len(server.engines) > 1 else None,
             "slowdown": slowdowns.get(server.endpoint),
             "in_flight": server.stats.in_flight,

@@ -33,11 +33,13 @@ class Reading(NamedTuple):
         engines: one for each data-parallel rank, in their order; empty if the server reports no load.
         loaded_models: the listed names of the models in memory, if the server loads them on demand.
         assumed_slots: the default slots of a kind that reports neither its slots nor its queue.
+        is_asleep: whether it has been put to sleep, so that a request would hang.
     """
 
     engines: Sequence[EngineReading] = ()
     loaded_models: frozenset[str] | None = None
     assumed_slots: int | None = None
+    is_asleep: bool | None = None
 
 
 def combine(readings: Sequence[EngineReading]) -> EngineReading:

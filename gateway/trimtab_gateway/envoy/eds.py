@@ -7,10 +7,19 @@ from collections.abc import Mapping, Sequence
 from hashlib import sha256
 
 from trimtab_gateway.envoy.picker import Picker
-from trimtab_gateway.envoy.protos import ClusterLoadAssignment, DiscoveryRequest, DiscoveryResponse, parse_message
+from trimtab_gateway.envoy.protos import (
+    Address,
+    ClusterLoadAssignment,
+    DiscoveryRequest,
+    DiscoveryResponse,
+    LbEndpoint,
+    parse_message,
+)
 from trimtab_gateway.envoy.replies import POOL
 from trimtab_gateway.envoy.response import as_integer
+from trimtab_gateway.envoy_config.upstream import NODE_FLAG, endpoint_metadata
 from trimtab_gateway.grpc.stream import WatchStream
+from trimtab_gateway.pool.upstream import Upstream, Upstreams
 from trimtab_gateway.services.directory import ANY_POOL, Directory
 
 PATH = b"/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints"
@@ -49,7 +58,8 @@ class ServerList:
                 self._version = SCALED_TO_ZERO_VERSION
             else:
                 self.pools = directory.pools()
-                self._version = f"servers: {sha256(json.dumps(self.pools).encode()).hexdigest()[:16]}"
+                upstreams = [repr(directory.shared.upstreams.at(address)) for address in self.pools]
+                self._version = f"servers: {sha256(json.dumps([self.pools, upstreams]).encode()).hexdigest()[:16]}"
         return self._version
 
 
@@ -61,6 +71,7 @@ class EdsStream(WatchStream):
         self._picker = picker
         self._servers = servers
         self._request: DiscoveryRequest | None = None
+        self._knows_urls = False
 
     def on_request(self, message: bytes) -> None:
         """Store Envoy's discovery request. Every cluster that it names gets all servers."""
@@ -76,6 +87,11 @@ class EdsStream(WatchStream):
     def _read_node_metadata(self, metadata: Mapping[str, str]) -> None:
         """Note what Envoy says about its configuration."""
         self._picker.has_current_config[self] = CONFIG_VERSION in metadata
+        self._knows_urls = NODE_FLAG in metadata
+        if self._picker.directory.shared.upstreams.is_enabled and not self._knows_urls:
+            self._picker.warn_about_proxy(
+                "Envoy does not read --envoy-dir, so it cannot use HTTPS, host names, base paths or the servers' keys"
+            )
         if mebibytes := as_integer(metadata.get(BUFFER_MIB, "")):
             self._picker.directory.proxy_buffers.capacity_bytes = mebibytes << 20
         elif BUFFER_MIB in metadata:
@@ -93,9 +109,13 @@ class EdsStream(WatchStream):
         if request is None or version is None or version == request.response_nonce:
             return
         response = DiscoveryResponse(version_info=version, nonce=version, type_url=request.type_url)
+        upstreams = self._picker.directory.shared.upstreams
+        pools = self._servers.pools
+        if not self._knows_urls:  # it would send plain text to an HTTPS server
+            pools = {address: own for address, own in pools.items() if not upstreams.at(address).real_addresses}
         for cluster in request.resource_names:
             is_unused = cluster == WAKING and self._picker.directory.shared.routes_by_model
-            assignment = _load_assignment(cluster, {} if is_unused else self._servers.pools)
+            assignment = _load_assignment(cluster, {} if is_unused else pools, upstreams)
             response.resources.add(type_url=request.type_url, value=assignment)
         self._request = None
         self.send(response.SerializeToString())
@@ -105,7 +125,7 @@ class EdsStream(WatchStream):
         return self._request is not None and self._request.response_nonce == self._servers.version()
 
 
-def _load_assignment(cluster: str, pools_by_address: Mapping[str, Sequence[str]]) -> bytes:
+def _load_assignment(cluster: str, pools_by_address: Mapping[str, Sequence[str]], upstreams: Upstreams) -> bytes:
     """Serialize a ClusterLoadAssignment that lists these addresses, each with its pools, for an Envoy cluster."""
     assignment = ClusterLoadAssignment(cluster_name=cluster)
     group = assignment.endpoints.add()
@@ -118,7 +138,25 @@ def _load_assignment(cluster: str, pools_by_address: Mapping[str, Sequence[str]]
         if address == WAKING != cluster:
             target.envoy_internal_address.server_listener_name = WAKING
             continue
-        host, _, port = (UNREACHABLE_ADDRESS if address == WAKING else address).rpartition(":")
-        target.socket_address.address = host.strip("[]")
-        target.socket_address.port_value = int(port)
+        upstream = upstreams.at(UNREACHABLE_ADDRESS if address == WAKING else address)
+        _describe_upstream(entry, upstream)
     return bytes(assignment.SerializeToString())
+
+
+def _describe_upstream(entry: LbEndpoint, upstream: Upstream) -> None:
+    """Fill in how Envoy reaches a server. Anyone may read this, so it holds no key."""
+    _set_address(entry.endpoint.address, upstream.address)
+    for address in upstream.real_addresses:
+        _set_address(entry.endpoint.additional_addresses.add().address, address)
+    entry.endpoint.hostname = upstream.server_name
+    for namespace, values in endpoint_metadata(upstream).items():
+        fields = entry.metadata.filter_metadata.add(key=namespace).value.fields
+        for key, value in values.items():
+            fields.add(key=key).value.string_value = value
+
+
+def _set_address(target: Address, address: str) -> None:
+    """Fill in Envoy's form of an IP:PORT."""
+    host, _, port = address.rpartition(":")
+    target.socket_address.address = host.strip("[]")
+    target.socket_address.port_value = int(port)

@@ -7,6 +7,7 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from trimtab_gateway.envoy.messages_pb2 import (
+    Address,
     ClusterLoadAssignment,
     DiscoveryRequest,
     DiscoveryResponse,
@@ -19,6 +20,7 @@ from trimtab_gateway.envoy.messages_pb2 import (
     HttpHeaders,
     HttpStatus,
     ImmediateResponse,
+    LbEndpoint,
     Metadata,
     ProcessingRequest,
     ProcessingResponse,
@@ -30,6 +32,7 @@ from trimtab_gateway.envoy.messages_pb2 import (
 from trimtab_gateway.grpc.stream import INTERNAL, GrpcError
 
 __all__ = [
+    "Address",
     "ClusterLoadAssignment",
     "DiscoveryRequest",
     "DiscoveryResponse",
@@ -41,6 +44,7 @@ __all__ = [
     "HttpHeaders",
     "HttpStatus",
     "ImmediateResponse",
+    "LbEndpoint",
     "Metadata",
     "ProcessingRequest",
     "ProcessingResponse",

@@ -115,9 +115,9 @@ class AdapterLoader:
     async def _load(self, server: Server, model: str) -> bool:
         """Return whether a server has loaded a model. Only its list proves that, as some servers accept any name."""
         try:
-            if not await self._client.request_adapter(server.address, model):
+            if not await self._client.request_adapter(server.upstream, model):
                 return False
-            cards = await self._client.fetch(server.address)
+            cards = await self._client.fetch(server.upstream)
         except NoModelList:
             return False
         except ModelListError as error:

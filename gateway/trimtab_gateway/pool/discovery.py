@@ -7,7 +7,6 @@ servers count the call as a request, which would keep an idle service from scali
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -19,22 +18,19 @@ from trimtab_gateway.engines.kinds.parsing import read_entries
 from trimtab_gateway.pool.model_client import KeyRefused, ModelClient, ModelListError, NoModelList
 from trimtab_gateway.pool.models import ModelList
 from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
 
 REFRESH_SECONDS = 10.0
-"""Age at which a list of models is read again while requests arrive, and the interval of DNS lookups."""
+"""Age at which a list of models is read again while requests arrive."""
 MIN_REFRESH_SECONDS = 1.0
 """The least time between two calls to a server, however many requests name unknown models."""
 MAX_RETRY_SECONDS = 60.0
 """Once the backoff after failed calls has reached this, only requests prompt another call."""
-LOOKUP_SECONDS = 2.0
-"""Timeout of a DNS lookup."""
 SIGNATURE_ATTEMPTS = 3
 """Unanswered attempts to recognise a server by its pages. Each one delays a refresh of the models by its timeout."""
 CALLS_PER_SERVICE = 4
-"""New servers of one service that are asked at once, and as many known ones. One that hangs thus leaves threads for
-the other services.
-"""
+"""New servers of one service that are asked at once, and as many known ones. More would delay requests."""
 
 
 @dataclass(slots=True)
@@ -80,7 +76,6 @@ class Discovery:
         self._first_calls = asyncio.Semaphore(CALLS_PER_SERVICE)
         self._repeated_calls = asyncio.Semaphore(CALLS_PER_SERVICE)
         self._is_refresh_wanted = False
-        self._resolved_at = -inf
         self.refreshed_at = -inf
 
     def on_members(self) -> None:
@@ -127,40 +122,22 @@ class Discovery:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._ask_known_servers())
             while not is_cancelled():
-                await self._resolve_host_names()
-                new = {endpoint: _ServerState() for endpoint in self._pool.models.unasked()}
+                await self._pool.resolver.resolve_due(self._pool.down_endpoints(), self._pool.update)
+                is_resolving = self._pool.addresses.resolver.is_resolving
+                new = {
+                    endpoint: _ServerState() for endpoint in self._pool.models.unasked() if not is_resolving(endpoint)
+                }
                 new = {endpoint: server for endpoint, server in new.items() if endpoint not in self._servers}
                 if new:
                     self._servers |= new
                     tasks.create_task(self._ask_new_servers(new))
                 self._on_change()
-                lookup_at = self._resolved_at + REFRESH_SECONDS if self._pool.addresses.host_names else inf
+                lookup_at = min(self._pool.resolver.due_times(self._pool.down_endpoints()).values(), default=inf)
                 await wait_for_event(self._has_new_members, self._seconds_until(lookup_at))
 
     def _seconds_until(self, due_at: float) -> float | None:
         """Return how long to wait for an event at most; None if nothing is due."""
         return None if due_at == inf else max(due_at - self._clock.monotonic(), 0.0)
-
-    async def _resolve_host_names(self) -> None:
-        """Look up the host names that are new, or all of them if that is due."""
-        addresses = self._pool.addresses
-        hosts = addresses.unresolved()
-        if self._clock.monotonic() - self._resolved_at >= REFRESH_SECONDS:
-            self._resolved_at = self._clock.monotonic()
-            hosts = addresses.host_names
-        await asyncio.gather(*map(self._resolve, hosts))
-
-    async def _resolve(self, host: str) -> None:
-        """Look up one host name."""
-        addresses = self._pool.addresses
-        try:
-            async with asyncio.timeout(LOOKUP_SECONDS):
-                entries = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
-        except (OSError, ValueError) as error:
-            addresses.record_lookup_error(host, str(error) or f"no answer within {LOOKUP_SECONDS:g} s")
-        else:
-            addresses.record_lookup(host, {str(entry[4][0]) for entry in entries})
-        self._pool.apply_addresses()
 
     async def _ask_new_servers(self, new: dict[str, _ServerState]) -> None:
         """Ask servers for the first time."""
@@ -198,11 +175,11 @@ class Discovery:
         is_reachable = True
         try:
             async with calls:
-                address = self._pool.addresses.address(endpoint)  # empty if it has left in the meantime
-                cards = await self._client.fetch(address) if address else None
+                upstream = self._pool.addresses.upstream(endpoint)  # without an address if it has left in the meantime
+                cards = await self._client.fetch(upstream) if upstream.address else None
             if cards is not None:
                 server.has_answered = True
-                server.api_key = self._client.key_of(address)
+                server.api_key = self._client.key_of(upstream)
         except NoModelList:
             server.has_answered = True
             server.has_list = False
@@ -216,15 +193,17 @@ class Discovery:
                 server.signature_attempts_left = SIGNATURE_ATTEMPTS  # another program may take over the port
         server.asked_at = self._clock.monotonic()
         server.error = error
-        server.failures = min(server.failures + 1, 10) if error or not address else 0
+        server.failures = min(server.failures + 1, 10) if error or not upstream.address else 0
         self._pool.models.record(endpoint, cards)
         self._on_change()
-        if address and is_reachable:
+        if upstream.address and is_reachable:
             async with calls:
-                await self._recognise(endpoint, address, server, cards)
-                await self._read_native_list(endpoint, address, server)
+                await self._recognise(endpoint, upstream, server, cards)
+                await self._read_native_list(endpoint, upstream, server)
 
-    async def _recognise(self, endpoint: str, address: str, server: _ServerState, cards: ModelList | None) -> None:
+    async def _recognise(
+        self, endpoint: str, upstream: Upstream, server: _ServerState, cards: ModelList | None
+    ) -> None:
         """Look once for the signature of a kind, on an LLM server whose models do not identify it."""
         is_identified = cards is not None and cards.kind is not GENERIC
         if is_identified or not (self._pool.settings.llm and server.signature_attempts_left):
@@ -232,7 +211,7 @@ class Discovery:
         server.signature_attempts_left -= 1
         paths = signature_paths(cards)
         try:
-            kind = await self._client.recognise(address, paths)
+            kind = await self._client.recognise(upstream, paths)
         except ModelListError as failure:
             server.signature_error = f"GET {' or '.join(paths)}: {failure}"
         else:
@@ -241,14 +220,14 @@ class Discovery:
             self._pool.models.record_kind(endpoint, kind)
         self._on_change()
 
-    async def _read_native_list(self, endpoint: str, address: str, server: _ServerState) -> None:
+    async def _read_native_list(self, endpoint: str, upstream: Upstream, server: _ServerState) -> None:
         """Read a server's models from its own API, if its kind has one. After a failure, the last list stays."""
         path = self._pool.models.kind_of(endpoint).listing_path
         if not path:
             return
         entries = None
         with suppress(ModelListError):
-            entries = read_entries(await self._client.read_page(address, path), "models", "name")
+            entries = read_entries(await self._client.read_page(upstream, path), "models", "name")
         if entries is None:
             server.error = server.error or f"GET {path} returned no list"
         else:

@@ -22,6 +22,7 @@ class Member:
         cache_tokens: the size of its prefix cache, if the source knows it.
         description: what else the source knows about it, for the dashboard.
         engines: the number of its data-parallel ranks, if the source knows that it has several.
+        is_asleep: whether it sleeps when it joins the pool.
     """
 
     endpoint: str
@@ -31,6 +32,7 @@ class Member:
     cache_tokens: int | None = None
     description: str = ""
     engines: int | None = None
+    is_asleep: bool = False
 
 
 class MembershipSource(Protocol):

@@ -6,6 +6,8 @@ about twice a second. Each reads in proportion to its share of the server's requ
 
 from __future__ import annotations
 
+from math import inf
+
 from trimtab_gateway.engines.state import VALID_SECONDS
 from trimtab_gateway.pool.pool import Pool, Server
 
@@ -19,10 +21,19 @@ IDLE_SECONDS = VALID_SECONDS / 2
 """The interval for an idle server, which direct traffic may make busy. It is within a reading's validity."""
 ACTIVE_SECONDS = 10.0
 """Polling ends this long after a service's last request, so that its servers can sleep."""
+SLEEP_CHECK_SECONDS = 15.0
+"""The interval for an unused server that can be put to sleep, which a request would hang on. Less fills its log."""
+
+
+def sleep_check_at(server: Server, last_read_at: float) -> float:
+    """Return when to read a server even without requests. One that has slept before is likely to do so again."""
+    if server.has_slept or last_read_at == -inf:
+        return last_read_at + BUSY_SECONDS
+    return last_read_at + SLEEP_CHECK_SECONDS if server.reports_sleep else inf
 
 
 def is_in_use(pool: Pool, last_request_at: float, now: float) -> bool:
-    """Return whether a service has had requests recently. If not, only servers that were never read are due."""
+    """Return whether a service has had requests recently. If not, only `sleep_check_at` applies."""
     return now - last_request_at < ACTIVE_SECONDS or any(engine.state.models_in_flight for engine in pool.engines)
 
 

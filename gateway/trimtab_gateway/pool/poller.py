@@ -16,10 +16,11 @@ from trimtab._clock import Clock
 from trimtab_gateway.engines.kinds.kind import Kind
 from trimtab_gateway.engines.reading import Reading, combine
 from trimtab_gateway.engines.state import VALID_SECONDS
+from trimtab_gateway.pool.client import ClientError, NoAnswer, Page, TooLarge
 from trimtab_gateway.pool.model_client import ModelClient
-from trimtab_gateway.pool.poll_client import NoAnswer, PageClient, PageError, PageTooLarge
-from trimtab_gateway.pool.poll_schedule import BUSY_SECONDS, TICK_SECONDS, is_due, is_in_use
+from trimtab_gateway.pool.poll_schedule import BUSY_SECONDS, TICK_SECONDS, is_due, is_in_use, sleep_check_at
 from trimtab_gateway.pool.pool import Pool, Server, Tier
+from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
 
 FIRST_BACKOFF_SECONDS = 1.0
@@ -58,9 +59,9 @@ class _Target:
     """
 
     server: Server
-    address: str
+    upstream: Upstream
     kind: Kind
-    client: PageClient
+    client: Page
     read_at: float = -inf
     paused_until: float = -inf
     backoff_seconds: float = 0.0
@@ -74,11 +75,11 @@ class Poller:
 
     Args:
         model_client: knows each server's API key.
-        page_client: returns a client for an IP:PORT and a path.
+        page_client: returns a client for a server and a path.
     """
 
     def __init__(
-        self, pool: Pool, model_client: ModelClient, page_client: Callable[[str, str], PageClient], clock: Clock
+        self, pool: Pool, model_client: ModelClient, page_client: Callable[[Upstream, str], Page], clock: Clock
     ) -> None:
         self._pool = pool
         self._model_client = model_client
@@ -115,9 +116,15 @@ class Poller:
                         await asyncio.sleep(TICK_SECONDS)
                     else:
                         self._close_connections()
-                        await wait_for_event(self._wake, None)
+                        await wait_for_event(self._wake, self._seconds_until_sleep_check())
         finally:
             self._close_connections()
+
+    def _seconds_until_sleep_check(self) -> float | None:
+        """Return the time until a server of an unused service is due; None if none can sleep."""
+        up = (target for target in self._targets.values() if target.server.tier is not Tier.DOWN)
+        due_at = min((max(sleep_check_at(t.server, t.read_at), t.paused_until) for t in up), default=inf)
+        return None if due_at == inf else max(due_at - self._clock.monotonic(), TICK_SECONDS)
 
     def _tick(self, tasks: asyncio.TaskGroup) -> bool:
         """Start the readings that have been due for longest, and return whether another tick is needed."""
@@ -130,7 +137,11 @@ class Poller:
         if is_used:
             self._pool.refresh(now)  # the other gateways' counts, without which theirs would look like direct traffic
         ready = (t for t in self._targets.values() if now >= t.paused_until and t.server.tier is not Tier.DOWN)
-        due = [t for t in ready if t.read_at == -inf or (is_used and is_due(t.server, t.read_at, now))]
+        due = [
+            t
+            for t in ready
+            if now >= sleep_check_at(t.server, t.read_at) or (is_used and is_due(t.server, t.read_at, now))
+        ]
         limit = max(ceil(len(self._targets) * TICK_SECONDS / BUSY_SECONDS), MIN_READINGS_PER_TICK)
         for target in sorted(due, key=lambda target: target.read_at)[:limit]:
             target.read_at = now
@@ -146,11 +157,11 @@ class Poller:
         for server in self._pool.servers if self._pool.settings.llm else ():
             kind = self._pool.models.kind_of(server.endpoint)
             target = previous.get(server)
-            if target is not None and target.kind is kind and target.address == server.address:
+            if target is not None and target.kind is kind and target.upstream == server.upstream:
                 self._targets[server] = previous.pop(server)
             elif kind.poll_path:
-                client = self._page_client(server.address, kind.poll_path)
-                self._targets[server] = _Target(server, server.address, kind, client)
+                client = self._page_client(server.upstream, kind.poll_path)
+                self._targets[server] = _Target(server, server.upstream, kind, client)
         for target in previous.values():
             if target.paused_until < inf:  # otherwise `_poll` closes it
                 target.client.close()
@@ -172,7 +183,11 @@ class Poller:
         if reading.engines:
             target.itl_count = combine(reading.engines).itl_count
         target.server.record_reading(reading._replace(engines=()) if failure else reading, now)
-        is_frozen = any(engine.state.is_frozen for engine in target.server.engines)
+        # An unreadable server counts as awake. A reading that began before a command may not show its effect.
+        if target.read_at > target.server.commanded_at:
+            self._pool.record_sleep(target.server, is_asleep=bool(reading.is_asleep))
+        target.server.reports_sleep |= reading.is_asleep is not None
+        is_frozen = not reading.is_asleep and any(engine.state.is_frozen for engine in target.server.engines)
         target.frozen_since = min(target.frozen_since, now) if is_frozen else inf
         if not failure and now - target.frozen_since > VALID_SECONDS:
             failure = Fault.FROZEN, "the values do not change, and contradict the requests in flight"
@@ -182,17 +197,17 @@ class Poller:
         else:
             target.problem = ""
             target.backoff_seconds = 0.0
-        target.paused_until = now + target.backoff_seconds
+        target.paused_until = now if reading.is_asleep else now + target.backoff_seconds
 
     async def _fetch(self, target: _Target) -> tuple[bytes, tuple[Fault, str] | None]:
         """Return a server's page, or an empty one with the fault and its cause."""
         try:
-            return await target.client.fetch(self._model_client.key_of(target.address)), None
+            return await target.client.fetch(self._model_client.key_of(target.upstream)), None
         except NoAnswer as error:
             return b"", (Fault.UNANSWERED, str(error))
-        except PageTooLarge as error:
+        except TooLarge as error:
             return b"", (Fault.OVERSIZED, str(error))
-        except PageError as error:
+        except ClientError as error:
             return b"", (Fault.MISSING, str(error))
 
     def _report(self, target: _Target, fault: Fault, cause: str, now: float) -> None:

@@ -6,20 +6,23 @@ This module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
+from math import inf
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.shared_state import EndpointStats, SharedState
-from trimtab.contract import GatewaySettings
+from trimtab.contract import Endpoint, GatewaySettings
 from trimtab_gateway.engines.reading import Reading, combine
 from trimtab_gateway.engines.speed import DEFAULT_SECONDS_PER_BYTE, Speeds, beyond_tolerance
 from trimtab_gateway.engines.state import EngineState
-from trimtab_gateway.pool.address import AddressBook
+from trimtab_gateway.pool.address import NO_UPSTREAM, AddressBook
 from trimtab_gateway.pool.advice import advise
+from trimtab_gateway.pool.dns import Resolver
 from trimtab_gateway.pool.health import NOT_PROBED, STALL_MEMORY_SECONDS, Health, HealthState
 from trimtab_gateway.pool.membership import Member, MembershipSource
 from trimtab_gateway.pool.models import ModelCatalog
+from trimtab_gateway.pool.upstream import Upstream, Upstreams
 
 SLEEP_SECONDS = 60.0
 """How long the pods that were running at a scale to zero get no requests.
@@ -42,6 +45,8 @@ class Tier(IntEnum):
     UNWEIGHTED = 2
     """Ejected by the controller, or terminating."""
     DOWN = 3
+    ASLEEP = 4
+    """Put to sleep. It gets no inference even as a last resort, because that would hang."""
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
@@ -51,10 +56,13 @@ class Server:
     Attributes:
         endpoint: its name in the ranking and in Redis.
         stats: its weight, load, latency and failures.
-        address: its IP:PORT; empty if it has none.
+        upstream: how to reach it.
+        address: the IP:PORT by which the proxy knows it; empty if it has none.
         description: what its membership source knows about it, such as its kind; may be empty.
         engines: one for each data-parallel rank.
         loaded_models: the models in memory; None unless it loads them on demand.
+        reports_sleep: whether its readings say if it has been put to sleep.
+        commanded_at: when it last confirmed a command to sleep or wake up.
     """
 
     pool: Pool
@@ -67,6 +75,11 @@ class Server:
     description: str = ""
     engines: Sequence[Engine] = ()
     loaded_models: frozenset[str] | None = None
+    upstream: Upstream = NO_UPSTREAM
+    reports_sleep: bool = False
+    is_asleep: bool = False
+    has_slept: bool = False
+    commanded_at: float = -inf
 
     def record_reading(self, reading: Reading, now: float) -> None:
         """Correct the engines' states. The load of another number of ranks cannot be assigned to them."""
@@ -158,7 +171,7 @@ class Pool:
         on_suspicion: called when a server needs a probe.
     """
 
-    def __init__(self, state: SharedState, clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(self, state: SharedState, clock: Clock = SYSTEM_CLOCK, upstreams: Upstreams | None = None) -> None:
         self._clock = clock
         self._by_address: dict[str, Server] = {}
         self._serving: list[Server] | None = None  # caches `serving`
@@ -181,7 +194,8 @@ class Pool:
         self.speeds = Speeds()
         self.timed_tokens = 0.0
         self.neighbours: Sequence[Pool] = ()
-        self.addresses = AddressBook()
+        self.resolver = Resolver(clock)
+        self.addresses = AddressBook(self.resolver, upstreams or Upstreams())
         self.models = ModelCatalog()
         self.is_asleep = False
         self.on_update: Callable[[], None] = lambda: None
@@ -209,6 +223,9 @@ class Pool:
         self.settings = self.policy_settings if ranking is None else ranking.gateway_settings
         members = self._without_sleeping(self._read_members())
         rows = advise(members, ranking, self.settings, have_weights_expired=self.state.have_weights_expired)
+        if self.addresses.resolver is self.resolver:
+            self.resolver.set_endpoints(member.endpoint for member in members)
+            members, rows = self._expand_names(members, rows)
         all_stats = self.state.install(rows, self.settings)
         self.members = {m.endpoint: self._server_for(m, stats) for m, stats in zip(members, all_stats, strict=True)}
         for row in rows:
@@ -220,14 +237,26 @@ class Pool:
         self._slowdowns_by_weight = beyond_tolerance({r.endpoint: top_weight / r.weight for r in rows if r.weight})
         self.addresses.set_endpoints(self.members)
         self.models.set_endpoints(list(self.members), self.settings.models)
-        self.apply_addresses()
+        self._apply_addresses()
         self.on_update()
 
-    def apply_addresses(self) -> None:
+    def _expand_names(self, members: Sequence[Member], rows: list[Endpoint]) -> tuple[list[Member], list[Endpoint]]:
+        """Repeat each member and its row for every server behind its host name."""
+        all_members = []
+        all_rows = []
+        for member, row in zip(members, rows, strict=True):
+            for endpoint in self.resolver.expand(member.endpoint):
+                is_same = endpoint == member.endpoint
+                all_members.append(member if is_same else replace(member, endpoint=endpoint))
+                all_rows.append(row if is_same else replace(row, endpoint=endpoint))
+        return all_members, all_rows
+
+    def _apply_addresses(self) -> None:
         """Give each server its current address from the address book."""
         now = self._clock.monotonic()
         for server in self.members.values():
-            server.address = self.addresses.address(server.endpoint)
+            server.upstream = self.addresses.upstream(server.endpoint)
+            server.address = server.upstream.address
             self.update_health(server, now)
         self.servers = [server for server in self.members.values() if server.address]
         self.engines = [engine for server in self.servers for engine in server.engines]
@@ -275,6 +304,7 @@ class Pool:
             # A ready pod may not listen at all, like the workers of a multi-node replica.
             is_proven = member.ready_at is None
             server = Server(self, member.endpoint, member.ready_at, stats, Health(stats, is_proven=is_proven))
+            server.is_asleep = server.has_slept = member.is_asleep
             self.speeds.forget(member.endpoint)
         server.description = member.description
         rank_stats = self.state.ranks_of(stats)
@@ -305,6 +335,8 @@ class Pool:
         health.update(now, is_implausibly_fast=self.state.is_implausibly_fast(server.stats))
         if health.state is HealthState.DOWN:
             tier = Tier.DOWN
+        elif server.is_asleep:
+            tier = Tier.ASLEEP
         elif not server.stats.weight:
             tier = Tier.UNWEIGHTED
         else:
@@ -329,6 +361,20 @@ class Pool:
         if has_changed:
             self.on_availability()
 
+    def record_sleep(self, server: Server, *, is_asleep: bool) -> None:
+        """Note whether a server has been put to sleep."""
+        if is_asleep != server.is_asleep:
+            server.is_asleep = is_asleep
+            server.has_slept = True
+            self.update_health(server, self._clock.monotonic())
+            self.on_availability()
+
+    def record_command(self, server: Server, path: str) -> None:
+        """Apply a successful request to sleep or wake up at once, since the client's next one follows at once."""
+        if server.reports_sleep and path.endswith(("/sleep", "/wake_up")):
+            server.commanded_at = self._clock.monotonic()
+            self.record_sleep(server, is_asleep=path.endswith("/sleep"))
+
     def _record_stalls(self, now: float) -> None:
         """Find the engines that may hang. One stalled rank does not stall its server's others."""
         earlier = self._stalled
@@ -346,13 +392,27 @@ class Pool:
     def problems(self) -> list[str]:
         """Describe what is wrong with the membership sources and the servers, for the log."""
         problems = [source.problem for source in self.sources if source.problem]
-        down = [server for server in self.servers if server.health.probe_error not in ("", NOT_PROBED)]
-        if down:
-            more = f", and so are {len(down) - 1} more" if len(down) > 1 else ""
-            problems.append(f"{down[0].endpoint} is down ({down[0].health.probe_error}){more}")
+        by_state: dict[str, list[str]] = {}
+        for server in self.servers:
+            if server.health.probe_error not in ("", NOT_PROBED):
+                by_state.setdefault(f"down ({server.health.probe_error})", []).append(server.endpoint)
+            elif server.is_asleep:
+                by_state.setdefault("asleep", []).append(server.endpoint)
+        for state, (first, *others) in by_state.items():
+            more = f", and so are {len(others)} more" if others else ""
+            problems.append(f"{first} is {state}{more}")
         return problems
 
     # Lookups
+
+    @property
+    def are_all_servers_asleep(self) -> bool:
+        """Whether there are servers, and all have been put to sleep. Unlike with `is_asleep`, no request wakes them."""
+        return bool(self.servers) and self.serving()[0].tier is Tier.ASLEEP
+
+    def down_endpoints(self) -> list[str]:
+        """Return the endpoints that fail the probe."""
+        return [endpoint for endpoint, server in self.members.items() if server.tier is Tier.DOWN]
 
     def serving(self) -> list[Server]:
         """Return the servers that requests go to: those that are up and have a weight, or else the last resorts."""

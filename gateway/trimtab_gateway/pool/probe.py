@@ -7,14 +7,15 @@ because some servers count every call as a request, which would keep an idle ser
 from __future__ import annotations
 
 import asyncio
-import os
-import re
 from collections.abc import Awaitable, Callable
 from contextlib import closing
+from http import HTTPStatus
 from typing import NamedTuple
 
+from trimtab_gateway.pool.client import ClientError, Connection, NoAnswer
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.pool import Pool, Server
+from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
 
 PATH = "/health"
@@ -24,10 +25,6 @@ INTERVAL_SECONDS = 1.0
 TIMEOUT_SECONDS = 3.0
 """Time to connect and answer. A shorter one finds a frozen server sooner, but takes more busy servers for frozen."""
 
-_SERVER_ERROR = re.compile(rb"HTTP/1\.[01] (5(?!01)\d\d)")
-"""501 only says that the server has no GET routes."""
-_STATUS_LINE_BYTES = len(b"HTTP/1.1 200")
-
 
 class ProbeResult(NamedTuple):
     """Why a probe has failed, or "" if it has passed, and whether the server accepted the connection."""
@@ -36,30 +33,24 @@ class ProbeResult(NamedTuple):
     is_connected: bool = True
 
 
-Probe = Callable[[str, str | None], Awaitable[ProbeResult]]
+Probe = Callable[[Upstream, str | None], Awaitable[ProbeResult]]
 
 
-async def probe(address: str, path: str | None) -> ProbeResult:
-    """Connect to IP:PORT, and GET a path unless it is None. Any reply but a 5xx passes, also one in gRPC."""
-    host, _, port = address.rpartition(":")
-    is_connected = False
-    try:
-        async with asyncio.timeout(TIMEOUT_SECONDS):
-            reader, writer = await asyncio.open_connection(host.strip("[]"), int(port))
-            is_connected = True
-            with closing(writer):
-                if path is None:
-                    return ProbeResult()
-                writer.write(f"GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n".encode())
-                reply = await reader.readexactly(_STATUS_LINE_BYTES)
-    except TimeoutError:
-        return ProbeResult(f"no answer within {TIMEOUT_SECONDS:g} s", is_connected)
-    except asyncio.IncompleteReadError:
-        return ProbeResult("connection closed without an answer")
-    except OSError as error:
-        return ProbeResult(os.strerror(error.errno) if error.errno else str(error), is_connected)
-    status = _SERVER_ERROR.match(reply)
-    return ProbeResult(f"GET {path} answers {status[1].decode()}" if status else "")
+async def probe(upstream: Upstream, path: str | None) -> ProbeResult:
+    """Connect to a server, and GET a path unless it is None. Any reply but a 5xx passes, also one in gRPC."""
+    with closing(Connection(upstream, TIMEOUT_SECONDS, max_bytes=0)) as connection:
+        try:
+            if path is None:
+                await connection.open()
+                return ProbeResult()
+            status = (await connection.request("GET", path, headers={"Connection": "close"})).status
+        except NoAnswer as error:
+            return ProbeResult(str(error), connection.has_connected)
+        except ClientError:
+            return ProbeResult()
+    # 501 only says that the server has no GET routes.
+    is_server_error = status >= HTTPStatus.INTERNAL_SERVER_ERROR and status != HTTPStatus.NOT_IMPLEMENTED
+    return ProbeResult(f"GET {path} answers {status}" if is_server_error else "")
 
 
 class Prober:
@@ -100,13 +91,13 @@ class Prober:
 
     async def _find_fault(self, server: Server) -> str:
         """Return why a server is down, or "" if it is not. A new pod only has to accept a connection."""
-        result = await self._send_probe(server.address, PATH if server.health.is_proven else None)
+        result = await self._send_probe(server.upstream, PATH if server.health.is_proven else None)
         if not (result.error and result.is_connected) or self._is_route_trusted:
             return result.error
         # If a server that serves requests well fails the probe too, the probe says nothing about this kind of server.
         healthy = [s for s in self._pool.servers if s is not server and s.health.state is HealthState.HEALTHY]
         reference = max(healthy, key=lambda other: other.stats.last_success_at, default=None)
-        if reference is not None and (await self._send_probe(reference.address, PATH)).error:
+        if reference is not None and (await self._send_probe(reference.upstream, PATH)).error:
             return ""
         self._is_route_trusted = reference is not None
         return result.error

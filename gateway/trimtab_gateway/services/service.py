@@ -16,14 +16,15 @@ from trimtab_gateway.admission.hold_queue import WAIT_REQUESTS, WAIT_SECONDS, Ho
 from trimtab_gateway.admission.messages import RefusalSummary
 from trimtab_gateway.grpc.stream import WatchRegistry
 from trimtab_gateway.pool.adapter_loader import AdapterLoader
+from trimtab_gateway.pool.client import Page
 from trimtab_gateway.pool.discovery import REFRESH_SECONDS, Discovery
 from trimtab_gateway.pool.membership import RankingMembership, fallback_membership
 from trimtab_gateway.pool.model_client import ModelClient
 from trimtab_gateway.pool.model_store import ModelStore
-from trimtab_gateway.pool.poll_client import PageClient
 from trimtab_gateway.pool.poller import Poller
 from trimtab_gateway.pool.pool import Pool, Tier
 from trimtab_gateway.pool.probe import Probe, Prober, probe
+from trimtab_gateway.pool.upstream import Upstream, Upstreams
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.scheduler import Scheduler
@@ -57,7 +58,8 @@ class Shared:
     fallback: Sequence[str] = ()
     clock: Clock = SYSTEM_CLOCK
     send_probe: Probe = probe
-    page_client: Callable[[str, str], PageClient] = PageClient
+    page_client: Callable[[Upstream, str], Page] = Page
+    upstreams: Upstreams = field(default_factory=Upstreams)
     random: Random = field(default_factory=Random)
     watches: WatchRegistry = field(default_factory=WatchRegistry)
     assignments: dict[str, Assignment] = field(default_factory=dict)
@@ -78,7 +80,7 @@ class Service:
         self._shared = shared
         self.policy = state.policy
         self.on_change: Callable[[], None] = lambda: None
-        self.pool = pool = Pool(state, clock)
+        self.pool = pool = Pool(state, clock, shared.upstreams)
         self.scheduler = Scheduler(pool, shared.assignments, shared.random, clock)
         cold_start = ColdStart(pool, self._are_servers_usable)
         self.hold_queue = HoldQueue(self.scheduler, cold_start, shared.wait_seconds, shared.wait_requests, clock=clock)
@@ -91,7 +93,7 @@ class Service:
         self.poller = Poller(pool, shared.model_client, shared.page_client, clock)
         pool.sources = (RankingMembership(), fallback_membership(shared.fallback))
         pool.on_update = self._on_pool_update
-        pool.on_availability = self._report_change
+        pool.on_availability = self._on_availability
         pool.update()
 
     @property
@@ -99,7 +101,7 @@ class Service:
         """Whether every server has been looked up, and asked for its models if routing depends on them."""
         pool = self.pool
         lacks_models = self._shared.routes_by_model and (pool.models.unasked() or not self._model_store.has_loaded)
-        return not (lacks_models or pool.addresses.unresolved())
+        return not (lacks_models or pool.resolver.unresolved())
 
     @property
     def reads_prompts(self) -> bool:
@@ -155,6 +157,8 @@ class Service:
         routing = f"requests go to {_count(len(pool.serving()), 'server')}"
         if pool.is_asleep:
             routing = "the service sleeps, and requests wait"
+        elif pool.are_all_servers_asleep:
+            routing = "all servers sleep, and inference requests get 503"
         elif pool.settings.prefix_aware:
             routing += " by prompt prefix"
         summary = f"ranking {status.state}, {routing}" if pool.state.expects_ranking else routing
@@ -176,6 +180,11 @@ class Service:
         """Have any new servers discovered."""
         settings = self.pool.settings
         self.pool.models.is_enabled = self._shared.routes_by_model or settings.llm or settings.prefix_aware
+        self.discovery.on_members()
+        self._report_change()
+
+    def _on_availability(self) -> None:
+        """Have the name of a server that is down looked up again."""
         self.discovery.on_members()
         self._report_change()
 

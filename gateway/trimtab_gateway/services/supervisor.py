@@ -31,10 +31,12 @@ class PolicyFile:
 
     Attributes:
         pods: None if the policy's servers need not be pods.
+        server_name: the name in the pods' certificates. A ranking cannot change it.
     """
 
     settings: GatewaySettings = field(default_factory=GatewaySettings)
     pods: PodRule | None = field(default_factory=PodRule)
+    server_name: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +148,8 @@ class Supervisor:
         pool = running.service.pool
         file = self._files.get(pool.policy) or PolicyFile()
         pool.policy_settings = file.settings
+        pool.addresses.key_owner = pool.policy
+        pool.addresses.server_name = file.server_name
         if running.pods is not None:
             running.pods.set_rule(file.pods)
         pool.update()

@@ -12,6 +12,7 @@ from trimtab_gateway.engines.kinds import GENERIC, Kind, recognise_page, signatu
 from trimtab_gateway.engines.kinds.kind import METRICS_PATH
 from trimtab_gateway.pool.model_client import ModelClient, ModelListError, NoModelList
 from trimtab_gateway.pool.models import ModelList
+from trimtab_gateway.pool.upstream import Upstream
 
 _METRIC_NAME = re.compile(r"^[a-zA-Z_:][\w:]*", re.MULTILINE)
 
@@ -47,8 +48,6 @@ class Identity:
         if self.engines and self.engines > 1:
             parts.append(f"{self.engines} data-parallel ranks")
         parts.append(f"cache of {self.cache_tokens:,} tokens" if self.cache_tokens else "cache size not reported")
-        if self.is_asleep:
-            parts.append("asleep")
         return ", ".join(parts)
 
 
@@ -63,17 +62,17 @@ class Inspector:
         self._model_client = model_client
         self._llm_kinds = llm_kinds
 
-    async def inspect(self, address: str) -> Identity:
-        """Return what the server at this IP:PORT is."""
+    async def inspect(self, upstream: Upstream) -> Identity:
+        """Return what a server is."""
         cards = None
         error = ""
         try:
-            cards = await self._model_client.fetch(address)
+            cards = await self._model_client.fetch(upstream)
         except NoModelList:
             pass
         except ModelListError as failure:
             error = str(failure)
-        kind, page = await self._recognise(address, cards)
+        kind, page = await self._recognise(upstream, cards)
         preset = await asyncio.to_thread(self._match_preset, page)
         is_llm = cards is not None or kind is not GENERIC
         base_models = sorted(name for name, card in (cards or {}).items() if not card.get("parent"))
@@ -88,14 +87,14 @@ class Inspector:
             swaps_models=kind.swaps_models,
         )
 
-    async def _recognise(self, address: str, cards: ModelList | None) -> tuple[Kind, bytes]:
+    async def _recognise(self, upstream: Upstream, cards: ModelList | None) -> tuple[Kind, bytes]:
         """Return a server's kind, and the page that describes it: its kind's own, or else its metrics."""
         kind = GENERIC if cards is None else cards.kind
         paths = signature_paths(cards) if kind is GENERIC else filter(None, [kind.poll_path])
         pages = {}
         with suppress(ModelListError):  # the monitor keeps what it knows, and asks again
             for path in paths:
-                pages[path] = page = await self._model_client.read_page(address, path)
+                pages[path] = page = await self._model_client.read_page(upstream, path)
                 if (signed := recognise_page(path, page)) is not GENERIC:
                     return signed, page
         return kind, pages.get(kind.poll_path or METRICS_PATH, b"")

@@ -13,6 +13,7 @@ from math import inf
 
 from trimtab_gateway.pool.membership import Member
 from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.standalone.inspection import Identity
 from trimtab_gateway.tasks import is_cancelled
@@ -34,7 +35,7 @@ class ServerMonitor:
 
     Args:
         find_server: returns the record of an endpoint in its current pool.
-        inspect: returns the identity of the server at an IP:PORT.
+        inspect: returns the identity of a server.
         on_change: called when `identity`, `is_checked` or `member` may have changed.
 
     Attributes:
@@ -48,7 +49,7 @@ class ServerMonitor:
         endpoint: str,
         shared: Shared,
         find_server: Callable[[str], Server],
-        inspect: Callable[[str], Awaitable[Identity]],
+        inspect: Callable[[Upstream], Awaitable[Identity]],
         on_change: Callable[[], None],
     ) -> None:
         self.endpoint = endpoint
@@ -70,7 +71,8 @@ class ServerMonitor:
         return Member(
             self.endpoint,
             ready_at=self._came_up_at,
-            is_last_resort=is_doubtful or self.identity.is_asleep,
+            is_last_resort=is_doubtful,
+            is_asleep=self.is_identified and self.identity.is_asleep,
             cache_tokens=self.identity.cache_tokens,
             description=self.identity.describe(),
             engines=self.identity.engines if has_ranks else None,
@@ -79,7 +81,7 @@ class ServerMonitor:
     async def run(self) -> None:
         """Check the server until cancelled."""
         while not is_cancelled():
-            if self._find_server(self.endpoint).pool.addresses.is_resolving(self.endpoint):
+            if self._find_server(self.endpoint).pool.addresses.resolver.is_resolving(self.endpoint):
                 await asyncio.sleep(RESOLVE_SECONDS)
                 continue
             before = (self.identity, self.is_checked, self.is_identified, self._came_up_at)
@@ -91,8 +93,8 @@ class ServerMonitor:
 
     async def _check(self) -> None:
         """Connect to the server, and inspect it if that is due."""
-        address = self._find_server(self.endpoint).address
-        error = (await self._shared.send_probe(address, None)).error if address else "no address"
+        upstream = self._find_server(self.endpoint).upstream
+        error = (await self._shared.send_probe(upstream, None)).error if upstream.address else "no address"
         if error:
             self._is_down = True
             self.is_identified = False
@@ -105,7 +107,7 @@ class ServerMonitor:
             self._came_up_at = self._shared.clock.time()  # with an empty cache
             self._inspect_at = -inf
         if self._shared.clock.monotonic() >= self._inspect_at:
-            self._record(await self._inspect(address))
+            self._record(await self._inspect(upstream))
 
     def _record(self, identity: Identity) -> None:
         """Take in the result of an inspection, and schedule the next one."""
@@ -125,5 +127,8 @@ class ServerMonitor:
         self._inspect_at = self._shared.clock.monotonic() + INSPECT_SECONDS if identity.llm_kind else inf
         if not self.is_identified or identity.describe() != last.describe():
             log.info("%s is up: %s", self.endpoint, identity.describe())
+        server = self._find_server(self.endpoint)
+        if not server.reports_sleep:  # otherwise the poller knows better
+            server.pool.record_sleep(server, is_asleep=identity.is_asleep)
         self.identity = identity
         self.is_identified = True

@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import GatewaySettings, Keys
+from trimtab_gateway.pool.dns import Resolver
 from trimtab_gateway.pool.membership import StaticMembership
 from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service
 from trimtab_gateway.standalone.grouping import HTTP_GROUP, group_servers, service_name_of
@@ -53,13 +56,13 @@ class ListedServers:
 
     Attributes:
         urls: those on the command line.
-        inspect: returns the identity of the server at an IP:PORT.
+        inspect: returns the identity of a server.
         connect: returns an asyncio Redis client for the shard of a key, or None to share nothing.
         prefix_key: a secret for hashing prompts.
     """
 
     urls: Sequence[str]
-    inspect: Callable[[str], Awaitable[Identity]]
+    inspect: Callable[[Upstream], Awaitable[Identity]]
     settings: ServiceSettings
     file: UrlFile | None = None
     connect: Callable[[str], Any] = lambda _: None
@@ -82,6 +85,8 @@ class StaticSupervisor:
         self._listed = listed
         self._directory = directory
         self._tasks = tasks
+        self._resolver = Resolver(directory.shared.clock)
+        self._url_of: dict[str, str] = {}  # by endpoint
         self._monitors: dict[str, ServerMonitor] = {}
         self._monitor_tasks: dict[str, asyncio.Task[None]] = {}
         self._running: dict[str, _Running] = {}
@@ -93,8 +98,21 @@ class StaticSupervisor:
         self._directory.is_complete = False
         self._apply_list()
         asyncio.get_running_loop().call_later(FIRST_CHECK_SECONDS, self._mark_complete)
+        self._tasks.start(self._follow_dns)
         if self._listed.file is not None:
             self._tasks.start(self._follow_file)
+
+    def apply_settings(self, settings: ServiceSettings) -> None:
+        """Apply a new version of the policy. The services keep their names."""
+        self._listed = replace(self._listed, settings=replace(settings, namespace=self._listed.settings.namespace))
+        self._regroup()
+
+    async def _follow_dns(self) -> None:
+        """Apply changes of the listed names' addresses, until cancelled."""
+        while not is_cancelled():
+            down = [endpoint for each in self._running.values() for endpoint in each.service.pool.down_endpoints()]
+            await self._resolver.resolve_due(down, self._apply_list)
+            await asyncio.sleep(REREAD_SECONDS)
 
     async def _follow_file(self) -> None:
         """Apply changes of the file of URLs, until cancelled."""
@@ -108,16 +126,40 @@ class StaticSupervisor:
         """Monitor the servers that are listed now, and no others."""
         listed = self._listed
         urls = dict.fromkeys((*listed.urls, *(listed.file.current.urls if listed.file else ())))
-        for url in self._monitors.keys() - urls.keys():
-            log.info("%s is no longer listed, so it gets no more requests", url)
-            del self._monitors[url]
-            self._monitor_tasks.pop(url).cancel()
-        for url in urls:
-            if url not in self._monitors:
-                monitor = ServerMonitor(url, self._directory.shared, self._find_server, listed.inspect, self._on_change)
-                self._monitors[url] = monitor
-                self._monitor_tasks[url] = self._tasks.start(monitor.run)
+        self._resolver.set_endpoints(urls)
+        identities = {url: self._monitors[endpoint].identity for endpoint, url in self._url_of.items()}
+        self._url_of = {endpoint: url for url in urls for endpoint in self._resolver.expand(url)}
+        for endpoint in self._monitors.keys() - self._url_of.keys():
+            self._monitor_tasks.pop(endpoint).cancel()
+            if self._monitors.pop(endpoint).is_checked:
+                self._tasks.start(partial(self._log_drain, endpoint, self._find_server(endpoint).address))
+        for endpoint, url in self._url_of.items():
+            if endpoint not in self._monitors:
+                monitor = ServerMonitor(
+                    endpoint, self._directory.shared, self._find_server, listed.inspect, self._on_change
+                )
+                monitor.identity = identities.get(url, monitor.identity)  # so that the name's service goes on
+                self._monitors[endpoint] = monitor
+                self._monitor_tasks[endpoint] = self._tasks.start(monitor.run)
         self._regroup()
+
+    async def _log_drain(self, endpoint: str, address: str) -> None:
+        """Log that a server was removed, and when its last request has ended, unless it is listed again by then."""
+        if self._is_listed(address):  # under another name
+            return
+        log.info("%s is no longer listed, so it gets no more requests", endpoint)
+        assignments = self._directory.shared.assignments
+        while True:
+            await asyncio.sleep(REREAD_SECONDS)
+            if self._is_listed(address):
+                return
+            if not any(assignment.address == address for assignment in assignments.values()):
+                log.info("%s is drained and idle: this gateway has no requests in flight on it", endpoint)
+                return
+
+    def _is_listed(self, address: str) -> bool:
+        """Return whether any service has a server at an address."""
+        return any(running.service.pool.server_at(address) for running in self._running.values())
 
     def _find_server(self, endpoint: str) -> Server:
         """Return a listed server's record."""
@@ -156,7 +198,7 @@ class StaticSupervisor:
             running = self._running.pop(name)
             self._directory.remove(running.service)
             running.task.cancel()
-        if all(monitor.is_checked for monitor in self._monitors.values()):
+        if all(monitor.is_checked for monitor in self._monitors.values()) and not self._resolver.unresolved():
             self._mark_complete()
 
     def _add(self, name: str) -> _Running:
@@ -169,8 +211,7 @@ class StaticSupervisor:
         service = Service(state, redis, shared)
         membership = StaticMembership("the command line" if listed.file is None else "--url-file")
         service.pool.sources = (membership,)
-        service.pool.limit_for = listed.settings.limit_for
-        service.pool.has_stated_slo = listed.settings.has_stated_slo
+        service.pool.addresses.resolver = self._resolver
         self._running[name] = running = _Running(service, self._tasks.start(service.run, redis), membership)
         self._directory.add(service)
         return running
@@ -184,6 +225,8 @@ class StaticSupervisor:
         file_problem = listed.file.current.problem if listed.file else ""
         running.membership.problem = file_problem or ("" if monitors else "no server is listed; add URLs to the file")
         running.service.pool.policy_settings = listed.settings.llm if is_llm else listed.settings.other
+        running.service.pool.limit_for = listed.settings.limit_for
+        running.service.pool.has_stated_slo = listed.settings.has_stated_slo
         running.service.pool.update()
 
     def _mark_complete(self) -> None:

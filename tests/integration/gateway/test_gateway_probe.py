@@ -8,6 +8,7 @@ from support.eventually import eventually
 
 from lab.ports import free_port
 from trimtab_gateway.pool.probe import PATH, ProbeResult, probe
+from trimtab_gateway.pool.upstream import Upstream
 
 pytestmark = pytest.mark.integration
 
@@ -33,13 +34,15 @@ def test_a_probe_passes_on_any_reply_but_a_server_error(reply, error):
 
     async def main():
         async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
-            return await probe(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", PATH)
+            return await probe(Upstream(f"127.0.0.1:{server.sockets[0].getsockname()[1]}"), PATH)
 
     assert asyncio.run(main()) == ProbeResult(error)
 
 
 def test_a_probe_of_a_closed_port_fails():
-    assert asyncio.run(probe(f"127.0.0.1:{free_port()}", None)) == ProbeResult("Connection refused", is_connected=False)
+    assert asyncio.run(probe(Upstream(f"127.0.0.1:{free_port()}"), None)) == ProbeResult(
+        "Connection refused", is_connected=False
+    )
 
 
 def test_a_failing_canary_is_retried_in_the_other_service_and_stays_out_until_it_recovers(tmp_path):

@@ -299,6 +299,7 @@ EDITS = [
         Edit("prefixAware", value=False, fleets=VLLM),
         Edit("models", ["llama"]),
         Edit("dataParallelSize", 2),
+        Edit("serverName", "llm.default.svc"),
         Edit("offloadedCacheTokens", 1_000_000),
     ),
     *under(

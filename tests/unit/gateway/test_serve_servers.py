@@ -25,6 +25,9 @@ OWN = "http://127.0.0.1:10000"
         ("gpu1:8000/v1/", "http://gpu1:8000"),
         ("http://gpu1:8000/v1/chat/completions", "http://gpu1:8000"),
         ("my_service", "http://my_service:80"),
+        ("HTTPS://GPU1/OpenAI/v1/", "https://gpu1:443/OpenAI"),
+        ("https://gpu1/v1/tenant/v1/models", "https://gpu1:443/v1/tenant"),
+        ("https://localhost:8443", "https://localhost:8443"),
         ("8000", "http://127.0.0.1:8000"),
         (":8000", "http://127.0.0.1:8000"),
         ("localhost:8000", "http://127.0.0.1:8000"),
@@ -39,9 +42,9 @@ def test_each_spelling_of_a_server_gives_its_one_url(text, url):
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("https://gpu1:8000", "plain HTTP"),
-        ("http://gpu1:8000/api", "leave out the path"),
-        ("http://gpu1:8000?key=1", "leave out the path"),
+        ("grpc://gpu1:8000", "expected http:// or https://"),
+        ("http://gpu1:8000/a|b", "invalid base path"),
+        ("http://gpu1:8000?key=1", "leave out the query"),
         ("http://me:secret@gpu1:8000", "credentials"),
         ("gpu1:http", "expected http://HOST:PORT"),
         ("gpu1:70000", "expected http://HOST:PORT"),

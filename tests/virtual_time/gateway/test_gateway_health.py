@@ -25,9 +25,9 @@ class Fleet(Pools):
         self.probes = []
         self.service = self.add("llm", [1, 2, 3])
 
-    async def _probe(self, address, path):
-        self.probes.append((number_of(address), path))
-        return self.faults.get(number_of(address), ProbeResult())
+    async def _probe(self, upstream, path):
+        self.probes.append((number_of(upstream.address), path))
+        return self.faults.get(number_of(upstream.address), ProbeResult())
 
     async def send(self, seconds):
         """Send ten short requests a second, and return their servers."""

@@ -7,9 +7,9 @@ import pytest
 from support.gateway_pools import MODEL, Pools, answer, number_of
 
 from lab.clock import VirtualEventLoop
+from trimtab_gateway.pool.client import ClientError, NoAnswer, TooLarge
 from trimtab_gateway.pool.load import load_of
 from trimtab_gateway.pool.models import parse_cards
-from trimtab_gateway.pool.poll_client import NoAnswer, PageError, PageTooLarge
 
 
 def page(running, tokens, waiting=0):
@@ -43,7 +43,7 @@ class Gateway(Pools):
     """One polled service, whose servers answer with what `reply` returns for the time."""
 
     def __init__(self, clock, reply=lambda _: page(0, 0), servers=1, owner="vllm", **fields):
-        super().__init__(clock, page_client=lambda address, _: Client(self, number_of(address)))
+        super().__init__(clock, page_client=lambda upstream, _: Client(self, number_of(upstream.address)))
         self.reply = reply
         self.readings = Counter()
         self.connections = set()
@@ -121,9 +121,9 @@ def test_requests_that_fall_between_ticks_make_a_server_busy(run, clock):
 @pytest.mark.parametrize(
     ("reply", "next_step"),
     [
-        pytest.param(lambda _: PageError("status 404"), "--enable-metrics", id="missing"),
+        pytest.param(lambda _: ClientError("status 404"), "--enable-metrics", id="missing"),
         pytest.param(lambda _: NoAnswer("no answer"), "enough CPU", id="slow"),
-        pytest.param(lambda _: PageTooLarge("large"), "reduce the labels", id="oversized"),
+        pytest.param(lambda _: TooLarge("large"), "reduce the labels", id="oversized"),
         pytest.param(lambda _: b"\xff<html>", "no valid load", id="malformed"),
         pytest.param(lambda _: page("NaN", "x", -1), "no valid load", id="invalid values"),
         pytest.param(lambda _: page(50, 1e9), "not hung", id="frozen"),

@@ -36,17 +36,19 @@ class World:
         listed = ListedServers([f"http://{address}" for address in servers], self.inspect, SETTINGS)
         StaticSupervisor(listed, self.directory, self.tasks).start()
 
-    async def probe(self, address, _path):
-        return ProbeResult() if self.servers[address] else ProbeResult("Connection refused", is_connected=False)
+    async def probe(self, upstream, _path):
+        return (
+            ProbeResult() if self.servers[upstream.address] else ProbeResult("Connection refused", is_connected=False)
+        )
 
-    async def inspect(self, address):
+    async def inspect(self, upstream):
         self.inspections += 1
-        return self.servers[address]
+        return self.servers[upstream.address]
 
-    async def fetch(self, _address):
+    async def fetch(self, _upstream):
         raise NoModelList
 
-    async def recognise(self, _address, _paths):
+    async def recognise(self, _upstream, _paths):
         return GENERIC
 
     async def after(self, seconds):

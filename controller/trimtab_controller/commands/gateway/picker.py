@@ -19,7 +19,6 @@ from trimtab_controller.manifests import manifests_folder
 from trimtab_controller.settings import Settings, read_secret
 from trimtab_gateway.admission.hold_queue import WAIT_SECONDS
 from trimtab_gateway.envoy_config.feature import Features
-from trimtab_gateway.pool.model_client import ModelClient
 from trimtab_gateway.services.service import Shared
 
 _SWITCH_VALUES = {"true": True, "1": True, "false": False, "0": False, "": False}
@@ -54,13 +53,12 @@ def build_shared(
     wait_seconds: float = WAIT_SECONDS,
     fallback: Sequence[str] = (),
 ) -> Shared:
-    """Return what all services of the picker have in common. Raise `ConfigError` if the API key file is invalid."""
+    """Return what all services of the picker have in common."""
     return Shared(
         routes_by_model=routes_by_model,
         has_public_model_list=has_public_model_list,
         wait_seconds=wait_seconds,
         wait_requests=arguments.wait_requests,
-        model_client=ModelClient(_read_api_keys(arguments.models_key_file)),
         redis_timeout_seconds=settings.redis_timeout_seconds,
         fallback=fallback,
     )
@@ -88,20 +86,3 @@ def read_prefix_key(arguments: argparse.Namespace) -> str:
     if path and not key:
         raise ConfigError(f"--prefix-key-file {path}: it is empty")
     return key
-
-
-def _read_api_keys(path: str) -> list[str]:
-    """Return the servers' API keys, one from each line. Raise `ConfigError` if one cannot be sent in a header."""
-    if not path:
-        return []
-    try:
-        lines = Path(path).read_text(encoding="utf-8-sig").splitlines()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = getattr(error, "strerror", None) or "it is not UTF-8 text"
-        raise ConfigError(f"--models-key-file {path}: {reason}") from error
-    keys = [line.strip() for line in lines if line.strip()]
-    if not keys:
-        raise ConfigError(f"--models-key-file {path}: it is empty")
-    if not all(key.isascii() and key.isprintable() for key in keys):
-        raise ConfigError(f"--models-key-file {path}: expected one key of ASCII text on each line")
-    return keys

@@ -38,8 +38,13 @@ class PolicyFolder:
         if current.changed:
             for fault in current.faults:
                 log.warning("%s", fault)
-            served = (p for p in current.policies if p.spec.mode is Mode.ENFORCE and p.spec.routing is not None)
-            self._files = {p.key: PolicyFile(gateway_settings(p.spec), pod_rule(p, current.policies)) for p in served}
+            self._files = {
+                p.key: PolicyFile(
+                    gateway_settings(p.spec), pod_rule(p, current.policies), p.spec.routing.serverName or ""
+                )
+                for p in current.policies
+                if p.spec.mode is Mode.ENFORCE and p.spec.routing is not None
+            }
         return self._files
 
 

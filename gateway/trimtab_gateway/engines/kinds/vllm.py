@@ -35,7 +35,14 @@ def parse(page: bytes) -> Reading:
         )
         for rank in sort_ranks(running or waiting or kv_usage)
     ]
-    return Reading(tuple(engines))
+    return Reading(tuple(engines), is_asleep=_read_sleep(page))
+
+
+def _read_sleep(page: bytes) -> bool | None:
+    """Return whether all ranks sleep, or None if the page does not say."""
+    states = read_samples(page, b"vllm:engine_sleep_state")
+    awake = {value for labels, value in states if labels.get("sleep_state") == "awake"}
+    return awake == {0.0} if awake else None
 
 
 def _read_by_rank(page: bytes, *names: bytes, limit: float = MAX_COUNTER) -> dict[str, float | None]:
@@ -68,13 +75,11 @@ def parse_setup(page: bytes) -> Setup:
     # kv_cache_size_tokens is per engine, whereas every engine's num_gpu_blocks is the total of all engines.
     by_engine = sum(to_size(config.get("kv_cache_size_tokens")) for config in configs)
     by_blocks = (to_size(config.get("num_gpu_blocks")) * to_size(config.get("block_size")) for config in configs)
-    sleep_states = read_samples(page, b"vllm:engine_sleep_state")
-    awake = {value for labels, value in sleep_states if labels.get("sleep_state") == "awake"}
     return Setup(
         cache_tokens=by_engine or max(by_blocks, default=0) or None,
         # The rank header is an index into this port's engines, whatever their labels are.
         engines=count_ranks("engine", read_samples(page, _RUNNING)),
-        is_asleep=awake == {0.0},
+        is_asleep=bool(_read_sleep(page)),
     )
 
 

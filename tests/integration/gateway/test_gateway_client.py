@@ -1,4 +1,4 @@
-"""The poller's HTTP client, against a server on loopback that sends given bytes."""
+"""The gateway's HTTP client, against a server on loopback that sends given bytes."""
 
 import asyncio
 from contextlib import closing, suppress
@@ -6,16 +6,17 @@ from contextlib import closing, suppress
 import pytest
 import uvloop
 
-from trimtab_gateway.pool import poll_client
-from trimtab_gateway.pool.poll_client import MAX_PAGE_BYTES, NoAnswer, PageClient, PageError, PageTooLarge
+from trimtab_gateway.pool.client import MAX_BODY_BYTES, ClientError, NoAnswer, Page, TooLarge
+from trimtab_gateway.pool.upstream import Upstream
 
 OK = b"HTTP/1.1 200 OK\r\n"
 PAGE = OK + b"Content-Length: 4\r\n\r\npage"
 CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
+LARGE = bytes(MAX_BODY_BYTES + 1)
 REDIRECT = b"HTTP/1.1 307 Temporary Redirect\r\nLocation: /other\r\nContent-Length: 0\r\n\r\n"
 
 
-def fetch_twice(reply, *, hangs_up=False):
+def fetch_twice(reply, *, hangs_up=False, seconds=30):
     """Return the requests that each connection has carried."""
     connections = []
 
@@ -29,7 +30,9 @@ def fetch_twice(reply, *, hangs_up=False):
 
     async def main():
         async with await asyncio.start_server(handle, "127.0.0.1", 0) as server:
-            with closing(PageClient(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", "/metrics")) as client:
+            with closing(
+                Page(Upstream(f"127.0.0.1:{server.sockets[0].getsockname()[1]}"), "/metrics", seconds)
+            ) as client:
                 assert [await client.fetch("secret") for _ in range(2)] == [b"page"] * 2
 
     uvloop.run(main())
@@ -59,15 +62,15 @@ def test_a_redirect_only_adds_a_slash_and_is_remembered():
 @pytest.mark.parametrize(
     ("response", "error", "message"),
     [
-        pytest.param(b"HTTP/1.1 404 No\r\n\r\n", PageError, "status 404", id="missing"),
-        pytest.param(REDIRECT, PageError, "status 307", id="endless redirects"),
-        pytest.param(b"hello\r\n\r\n", PageError, "invalid HTTP", id="not HTTP"),
-        pytest.param(OK + b"x" * 100_000, PageError, "invalid HTTP", id="endless headers"),
-        pytest.param(OK + b"Content-Length: -1\r\n\r\n", PageError, "invalid HTTP", id="negative length"),
+        pytest.param(b"HTTP/1.1 404 No\r\n\r\n", ClientError, "status 404", id="missing"),
+        pytest.param(REDIRECT, ClientError, "status 307", id="endless redirects"),
+        pytest.param(b"hello\r\n\r\n", ClientError, "invalid HTTP", id="not HTTP"),
+        pytest.param(OK + b"x" * 100_000, ClientError, "invalid HTTP", id="endless headers"),
+        pytest.param(OK + b"Content-Length: -1\r\n\r\n", ClientError, "invalid HTTP", id="negative length"),
         pytest.param(PAGE[:-1], NoAnswer, "closed", id="cut off"),
-        pytest.param(OK + b"Content-Length: 999999999\r\n\r\n", PageTooLarge, "MiB", id="large length"),
-        pytest.param(CHUNKED + b"fffffff\r\n", PageTooLarge, "MiB", id="large chunk"),
-        pytest.param(OK + b"\r\n" + bytes(MAX_PAGE_BYTES + 1), PageTooLarge, "MiB", id="large without a length"),
+        pytest.param(OK + b"Content-Length: 999999999\r\n\r\n" + LARGE, TooLarge, "MiB", id="large length"),
+        pytest.param(CHUNKED + b"fffffff\r\n" + LARGE, TooLarge, "MiB", id="large chunk"),
+        pytest.param(OK + b"\r\n" + LARGE, TooLarge, "MiB", id="large without a length"),
     ],
 )
 def test_a_bad_response_raises_an_error_with_its_cause(response, error, message):
@@ -75,7 +78,6 @@ def test_a_bad_response_raises_an_error_with_its_cause(response, error, message)
         fetch_twice(lambda _: response, hangs_up=True)
 
 
-def test_a_page_that_does_not_end_times_out(monkeypatch):
-    monkeypatch.setattr(poll_client, "TIMEOUT_SECONDS", 0.05)
+def test_a_page_that_does_not_end_times_out():
     with pytest.raises(NoAnswer, match="no answer within"):
-        fetch_twice(lambda _: PAGE[:-1])
+        fetch_twice(lambda _: PAGE[:-1], seconds=0.05)

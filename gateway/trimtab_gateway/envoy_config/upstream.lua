@@ -1,0 +1,78 @@
+-- Gives a request its server's base path, Host and API key, and makes that server's redirects lead to the gateway.
+-- It runs for each attempt, on headers that all attempts share, so it always starts from the client's values.
+-- luacheck: read globals KEYS, HAS_API_KEYS
+
+local SERVER_HEADER = 'x-trimtab-upstream' -- "=HOST|BASE_PATH|KEY_OWNER|...", from the endpoint's metadata
+
+local function read_server(headers)
+  local text = headers:get(SERVER_HEADER) or ''
+  headers:remove(SERVER_HEADER)
+  local host, base_path, owners = text:match('^=([^|]*)|([^|]*)|(.*)$')
+  return host or '', base_path or '', owners
+end
+
+-- Filter state holds the client's values, because dynamic metadata would take its key to the access log service.
+local function read_original(state)
+  return (state:get('trimtab.original') or ''):match('^(.-)\n(.-)\n(.-)\n(.-)\n(.*)$')
+end
+
+local function save_original(state, headers)
+  local values = {}
+  for position, name in ipairs({ ':scheme', ':authority', ':path', 'x-forwarded-host', 'authorization' }) do
+    values[position] = headers:get(name) or ''
+  end
+  state:set('trimtab.original', 'envoy.string', table.concat(values, '\n'))
+  return unpack(values)
+end
+
+local function set_header(headers, name, value)
+  if value == '' then headers:remove(name) else headers:replace(name, value) end
+end
+
+local function find_key(owners)
+  for owner in (owners or ''):gmatch('[^|]+') do
+    if KEYS[owner] then return KEYS[owner] end
+  end
+end
+
+function envoy_on_request(request)
+  local headers = request:headers()
+  local host, base_path, owners = read_server(headers)
+  local is_anonymous = HAS_API_KEYS and headers:get(':method') == 'OPTIONS' and not headers:get('x-trimtab-tenant')
+  local key = not is_anonymous and find_key(owners)
+  local state = request:streamInfo():filterState()
+  local _, authority, path, forwarded_host, authorization = read_original(state)
+  if not authority then
+    if not owners then return end -- a plain server
+    _, authority, path, forwarded_host, authorization = save_original(state, headers)
+  end
+  set_header(headers, 'authorization', key and 'Bearer ' .. key or authorization)
+  set_header(headers, 'x-forwarded-host', host ~= '' and forwarded_host == '' and authority or forwarded_host)
+  headers:replace(':authority', host ~= '' and host or authority)
+  headers:replace(':path', base_path .. path)
+end
+
+local function without_default_port(authority)
+  return (authority:lower():gsub(':80$', ''):gsub(':443$', ''))
+end
+
+function envoy_on_response(response)
+  local headers = response:headers()
+  local host, base_path = read_server(headers)
+  local location = headers:get('location')
+  if not location then return end
+  local scheme, authority = read_original(response:streamInfo():filterState())
+  if not authority then return end
+  local target, path = location:gsub('^[Hh][Tt][Tt][Pp][Ss]?:', ''):match('^//([^/?#]+)(.*)$')
+  if target then
+    target = without_default_port(target)
+    if target ~= without_default_port(host) and target ~= without_default_port(authority) then return end
+  elseif location:sub(1, 1) == '/' then
+    path = location
+  else
+    return
+  end
+  local rest = path:sub(#base_path + 1)
+  if path:sub(1, #base_path) == base_path and not rest:find('^[^/?#]') then path = rest end
+  headers:replace('location', scheme .. '://' .. authority .. path)
+end
