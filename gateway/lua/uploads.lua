@@ -33,7 +33,8 @@ local function report_size(request, id, size)
   local kib = math.ceil(size / 1024)
   local size_field = string.char(21, kib % 256, math.floor(kib / 256) % 256, math.floor(kib / 65536), 0)
   local message = string.char(10, #id) .. id .. size_field -- UploadSize in messages.proto
-  request:httpCall('picker', headers, string.char(0, 0, 0, 0, #message) .. message, 1000, true)
+  local options = { timeout_ms = 1000, asynchronous = true, trace_sampled = false }
+  request:httpCall('picker', headers, string.char(0, 0, 0, 0, #message) .. message, options)
 end
 
 local function set_key_digest(headers)

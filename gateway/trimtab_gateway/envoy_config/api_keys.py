@@ -6,16 +6,18 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-from trimtab_gateway.envoy_config.config import DISABLED, EnvoyConfig, extension, lua_filter
+from trimtab_gateway.envoy_config.config import DISABLED, EnvoyConfig, extension, lua_filter, message
 from trimtab_gateway.envoy_config.key_file import parse_keys
 from trimtab_gateway.envoy_config.watched_files import WatchedFiles
 from trimtab_gateway.request.headers import TENANT_HEADER
 
 CREDENTIALS_FILTER = "credentials.lua"
 KEYS_FILTER = "api_keys"
+BUFFER_FILTER = "exempt_buffer"
 KEY_HEADER = "x-trimtab-key"
 EXEMPT_BUFFER_BYTES = 65536
 """Bounds the memory for the body of a request that must have none."""
+_BUFFER = "extensions.filters.http.buffer.v3.Buffer"
 _HEALTH_METHODS = {"name": ":method", "string_match": {"safe_regex": {"regex": "GET|HEAD"}}}
 _PREFLIGHT = (
     {"name": ":method", "string_match": {"exact": "OPTIONS"}},
@@ -24,7 +26,6 @@ _PREFLIGHT = (
 )
 _NO_PAYLOAD = (
     {"name": "upgrade", "present_match": False},
-    {"name": "transfer-encoding", "present_match": False},
     {"name": "content-length", "string_match": {"safe_regex": {"regex": "0?"}}, "treat_missing_header_as_empty": True},
 )
 EXEMPT_MATCHES = (
@@ -68,6 +69,8 @@ class ApiKeys(WatchedFiles):
         """Add the filters, the exempt routes and the JSON error."""
         config.add_http_filter(self.publish(config))
         config.add_http_filter(lua_filter(CREDENTIALS_FILTER))
+        buffer = extension(BUFFER_FILTER, _BUFFER, max_request_bytes=EXEMPT_BUFFER_BYTES)
+        config.add_http_filter({**buffer, "disabled": True})
         for host in config.virtual_hosts:
             default_route = host["routes"][-1]
             host["routes"][:0] = [_exempt_route(default_route, match) for match in EXEMPT_MATCHES]
@@ -85,8 +88,10 @@ def protect_status_route(route: Any) -> None:
 
 def _exempt_route(default_route: Any, match: Any) -> Any:
     """Return a copy of the default route that needs no key."""
-    route = {**deepcopy(default_route), "match": match, "request_body_buffer_limit": EXEMPT_BUFFER_BYTES}
-    route.setdefault("typed_per_filter_config", {})[KEYS_FILTER] = DISABLED
+    route = {**deepcopy(default_route), "match": match}
+    filters = route.setdefault("typed_per_filter_config", {})
+    filters[KEYS_FILTER] = DISABLED
+    filters[BUFFER_FILTER] = message(f"{_BUFFER}PerRoute", buffer={"max_request_bytes": EXEMPT_BUFFER_BYTES})
     _mark_route(route, "is_exempt")
     return route
 

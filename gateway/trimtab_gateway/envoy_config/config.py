@@ -70,6 +70,12 @@ class EnvoyConfig:
         """The virtual hosts of all connection managers."""
         return [host for manager in self.connection_managers for host in manager["route_config"]["virtual_hosts"]]
 
+    @property
+    def has_access_log(self) -> bool:
+        """Whether requests are logged to a file or to standard output."""
+        loggers = (logger for manager in self.connection_managers for logger in manager.get("access_log", ()))
+        return any(logger["typed_config"]["@type"].endswith(("FileAccessLog", "StdoutAccessLog")) for logger in loggers)
+
     def add_http_filter(self, http_filter: Any, *, before: str | None = None) -> None:
         """Insert a filter into each connection manager, before the named one or else before all."""
         for manager in self.connection_managers:

@@ -32,11 +32,12 @@ end
 
 function envoy_on_request(request)
   local headers = request:headers()
+  local is_exempt = request:metadata():get('is_exempt') -- first, because editing a header selects the route again
   local key = authorization_key(request) or headers:get('x-api-key') or headers:get('api-key')
   for _, name in ipairs(REMOVED_HEADERS) do headers:remove(name) end
-  if request:metadata():get('is_exempt') then
-    local body = request:body() -- in HTTP/2, no header has to announce a body
-    if body and body:length() > 0 then request:respond({ [':status'] = '401' }, '') end
+  if is_exempt then
+    local length = headers:get('content-length') or '0' -- the buffer filter has measured any body without a length
+    if length ~= '0' then request:respond({ [':status'] = '401' }, '') end
   elseif key then
     headers:add(KEY_HEADER, key)
   end

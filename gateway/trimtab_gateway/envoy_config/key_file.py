@@ -45,13 +45,13 @@ def _parse_entry(entry: str) -> tuple[str, str]:
     """Return the tenant and the key of a line without comments or padding."""
     match = _ENTRY.fullmatch(entry)
     if match is None or len(match["tenant"]) > MAX_TENANT_CHARACTERS:
-        raise ValueError("expected `TENANT KEY`: a name such as team-a, then an ASCII key without spaces or commas")
+        raise ValueError("expected `TENANT KEY`: two fields of ASCII text, such as team-a sk-3f9c, or a # comment")
     tenant, key = match.group("tenant", "key")
     if len(key) < UNGUESSABLE_CHARACTERS:
         if tenant.startswith("sk-"):
             raise ValueError("expected the tenant first, and then its key")
         if key.isalpha() or not any(map(str.isalpha, key)):
-            raise ValueError("a word or number is too weak as a key; use `openssl rand -hex 24`, or # for a comment")
+            raise ValueError("expected `TENANT KEY`, and a word or number is too weak; try `openssl rand -hex 24`")
     return tenant, key
 
 

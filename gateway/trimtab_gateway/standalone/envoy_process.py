@@ -29,6 +29,13 @@ MAX_MESSAGE_CHARACTERS = 400
 """Envoy repeats its whole configuration in some errors."""
 WORKERS = 2
 """As in the manifests. By default Envoy starts a worker, with its own memory, for every core of the machine."""
+LOG_FLUSH_MS = 500
+"""The longest delay of a line in the access log. Envoy's default is 10 s."""
+LOG_CHECK_SECONDS = 5.0
+"""Interval for checking that the access log can be written."""
+EXIT_SECONDS = 2.0
+"""Time for Envoy to flush its access log before it is killed."""
+_LOG_FAILURE_STATS = r"/stats?filter=^filesystem\.(write|reopen)_failed$"
 _BUSY_STATS = r"/stats?filter=^http\.gateway\.downstream_(rq_active|cx_tx_bytes_buffered)$"
 _PR_SET_PDEATHSIG = 1
 
@@ -42,7 +49,8 @@ class EnvoyError(Exception):
 class Envoy:
     """One Envoy, which must be used from the main thread's event loop."""
 
-    def __init__(self, program: str, config_file: Path, admin_socket: str) -> None:
+    def __init__(self, program: str, config_file: Path, admin_socket: str, *, has_access_log: bool = False) -> None:
+        self._has_access_log = has_access_log
         self._program = program
         self._config_file = config_file
         self._admin_socket = admin_socket
@@ -79,9 +87,28 @@ class Envoy:
         except OSError as error:
             log.warning("Envoy has not reopened its access log: %s", error.strerror or "it does not answer")
 
+    async def watch_access_log(self) -> None:
+        """Warn at the start of each run of failed writes, which Envoy only counts, until cancelled."""
+        last_failures = 0
+        was_failing = False
+        while self._has_access_log:
+            await asyncio.sleep(LOG_CHECK_SECONDS)
+            with suppress(OSError):  # `run` reports an Envoy that has ended
+                stats = await self._call_admin("GET", _LOG_FAILURE_STATS)
+                failures = sum(map(int, re.findall(r": (\d+)", stats)))
+                is_failing = failures > last_failures
+                if is_failing and not was_failing:
+                    log.warning("cannot write the access log; check the disk and the file's permissions")
+                last_failures = failures
+                was_failing = is_failing
+
     def kill(self) -> None:
-        """End Envoy at once. It has no state to save."""
+        """End Envoy without waiting for responses, once it has flushed any access log."""
         if self._process is not None:
+            if self._has_access_log:
+                self._process.terminate()
+                with suppress(subprocess.TimeoutExpired):
+                    self._process.wait(EXIT_SECONDS)
             self._process.kill()
             self._process.wait()
 
@@ -89,7 +116,7 @@ class Envoy:
         """Start the process, and wait until it accepts requests."""
         command = [self._program, "--config-path", str(self._config_file), "--concurrency", str(WORKERS)]
         command += ["--disable-hot-restart", "--drain-strategy", "immediate", "--log-level", "error"]
-        command += ["--log-format", "%v"]
+        command += ["--log-format", "%v", "--file-flush-interval-msec", str(LOG_FLUSH_MS)]
         self._is_ready = False
         self._exited.clear()
         self._last_lines.clear()
@@ -97,8 +124,8 @@ class Envoy:
             self._process = process = subprocess.Popen(  # noqa: S603, ASYNC220 - the user's own Envoy, and a brief fork
                 command,
                 stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
+                stdout=None if self._has_access_log else subprocess.DEVNULL,
+                stderr=subprocess.PIPE,
                 start_new_session=True,  # or Ctrl-C would reach it before it is drained
                 preexec_fn=_with_parent(),  # noqa: PLW1509 - it makes one system call, and takes no lock
             )
@@ -123,9 +150,9 @@ class Envoy:
 
     def _follow(self, process: subprocess.Popen[bytes], loop: asyncio.AbstractEventLoop) -> None:
         """Log Envoy's errors until it exits, in a thread. Those of a failed start are left to `EnvoyError`."""
-        assert process.stdout is not None  # noqa: S101 - it is a pipe
-        with process.stdout:
-            for raw in process.stdout:
+        assert process.stderr is not None  # noqa: S101 - it is a pipe
+        with process.stderr:
+            for raw in process.stderr:
                 if line := raw.decode(errors="replace").strip()[-MAX_MESSAGE_CHARACTERS:]:
                     self._last_lines.append(line)
                     log.log(logging.WARNING if self._is_ready else logging.DEBUG, "Envoy: %s", line)

@@ -90,6 +90,7 @@ async def serve(listed: ListedServers, shared: Shared, options: Options, on_read
             addresses = Addresses(options.listen, f"{folder}/admin", listener.port, proxied_port)
             envoy = _prepare_envoy(options, addresses, Path(folder))
             picker.tasks.start(options.features.follow_files)
+            picker.tasks.start(envoy.watch_access_log)
             handle_hangups(picker.tasks, partial(_reload, options, supervisor, picker, envoy), stop.set)
             dashboard_port = status_port if options.metrics_listen else options.listen.port
             picking = asyncio.create_task(_run_picker(picker))
@@ -122,7 +123,9 @@ def _prepare_envoy(options: Options, addresses: Addresses, folder: Path) -> Envo
     """Write Envoy's configuration into a folder, and return the Envoy that will use it."""
     config = options.features.apply(options.envoy_config, folder)
     adapt_config(config, addresses)
-    return Envoy(options.envoy_program, config.save("envoy.json"), addresses.admin_socket)
+    return Envoy(
+        options.envoy_program, config.save("envoy.json"), addresses.admin_socket, has_access_log=config.has_access_log
+    )
 
 
 async def _until_first(background: asyncio.Task[None], *coroutines: Coroutine[Any, Any, object]) -> None:

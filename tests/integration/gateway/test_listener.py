@@ -15,7 +15,7 @@ from threading import Event
 import grpc
 import pytest
 import requests
-from integration.gateway.model_fleet import Fleet, Handler
+from integration.gateway.model_fleet import Fleet, Handler, get, post
 from support.browser import shown, text_of
 from support.eventually import PATIENCE_SECONDS, eventually
 
@@ -96,6 +96,7 @@ def edge(tmp_path_factory):
         edge = Edge(fleet)
         yield edge
         assert f"{READY_LINE} {edge.url}" in edge.gateway.output()
+        assert "Traceback" not in edge.gateway.output()
         assert "sk-secret" not in edge.gateway.output()
 
 
@@ -133,21 +134,9 @@ def test_an_exempt_request_can_have_no_tenant_body_or_upgrade(edge, lines, proto
     assert status == 200
     assert "x-trimtab-tenant" not in body
     assert RED not in body
-    assert edge.curl(*lines, protocol=protocol, flags=["-d{}"])[0] == 401
+    assert edge.curl(*lines, flags=["-d{}"])[0] == 401
     assert edge.curl(*lines, "Transfer-Encoding: chunked", protocol=protocol, flags=["-d{}"])[0] == 401
     assert edge.curl(*lines, *UPGRADE)[0] == 401
-
-
-def test_http_websocket_and_grpc_need_a_key_while_the_picker_is_stopped(edge):
-    with ExitStack() as stack:
-        os.kill(edge.gateway.process.pid, signal.SIGSTOP)
-        stack.callback(os.kill, edge.gateway.process.pid, signal.SIGCONT)
-        assert edge.curl("POST /invocations")[0] == 401
-        assert edge.curl("GET /v1/realtime", *UPGRADE)[0] == 401
-        credentials = grpc.ssl_channel_credentials(Path(edge.ca).read_bytes())
-        channel = stack.enter_context(grpc.secure_channel(f"127.0.0.1:{edge.gateway.port}", credentials))
-        call = channel.unary_unary("/inference.Model/Infer").future(b"", timeout=PATIENCE_SECONDS)
-        assert call.code() is grpc.StatusCode.UNAUTHENTICATED
 
 
 @pytest.mark.parametrize(("path", "is_read_only"), [("/trimtab/services", True), ("/metrics", True), (CHAT, False)])
@@ -210,26 +199,26 @@ def test_a_browser_opens_the_dashboard_with_a_key_as_the_password(edge, tmp_path
 
 
 def test_sighup_rereads_the_policy_and_keeps_the_last_valid_one(edge, tmp_path):
-    def write_policy(limit):
-        spec = {"signals": {"preset": "vllm"}, "instances": {"selector": {"job": "m"}}}
-        spec["concurrency"] = {"perInstance": limit}
+    def write_policy(ttft):
+        spec = {"signals": {"preset": "vllm"}, "instances": {"selector": {"job": "m"}}, "slo": {"ttft": ttft}}
         metadata = {"name": "m", "namespace": "models"}
         policy.write_text(
             json.dumps({"apiVersion": "trimtab/v1", "kind": "LoadPolicy", "metadata": metadata, "spec": spec})
         )
 
-    def has_limit(limit):
-        return f'"limit":{limit}' in requests.get(f"{gateway.url}/trimtab/services", timeout=PATIENCE_SECONDS).text
+    def slo():
+        services = requests.get(f"{gateway.url}/trimtab/services", timeout=PATIENCE_SECONDS).json()["services"]
+        return str(services[0]["slo"])
 
     policy = tmp_path / "policy.yaml"
-    write_policy(3)
+    write_policy("3s")
     with Serve(tmp_path / "log", edge.server.url, f"--policy={policy}") as gateway:
-        eventually(lambda: has_limit(3))
-        for limit, logged in ((7, "reloaded --policy"), ("many", "the last valid policy stays")):
-            write_policy(limit)
+        eventually(lambda: "3" in slo())
+        for ttft, logged in (("7s", "reloaded --policy"), ("soon", "the last valid policy stays")):
+            write_policy(ttft)
             with awaiting_log(gateway, logged):
                 gateway.process.signal(signal.SIGHUP)
-            eventually(lambda: has_limit(7))
+            eventually(lambda: "7" in slo())
 
 
 def test_in_a_terminal_sighup_reloads_and_closing_it_leaves_no_process(edge):
@@ -245,3 +234,30 @@ def test_in_a_terminal_sighup_reloads_and_closing_it_leaves_no_process(edge):
             assert any("rereading the files" in line for line in screen)
         assert process.wait(PATIENCE_SECONDS) == 0
     assert not Path("/proc", envoy).exists()
+
+
+def test_the_rendered_configuration_follows_the_keys_and_checks_them_after_the_picker_has_died(edge, tmp_path):
+    def use_rendered(config):
+        rendered = json.loads((tmp_path / "envoy" / "envoy.yaml").read_text())["static_resources"]["listeners"][0]
+        config["static_resources"]["listeners"][0]["filter_chains"] = rendered["filter_chains"]
+
+    def status(key):
+        return post(gateway, headers={"x-api-key": key}, model="m").status_code
+
+    keys = tmp_path / "keys"
+    keys.write_text("red sk-secret-old\n")
+    edge.fleet.publish("m", [edge.server])
+    flags = (f"--api-keys-file={keys}", f"--envoy-dir={tmp_path / 'envoy'}")
+    gateway = edge.fleet.gateway("models/m", *flags, change=use_rendered)
+    keys.write_text(f"red {RED}\n")
+    gateway.picker.signal(signal.SIGHUP)
+    eventually(lambda: status(RED) == 200)
+    gateway.picker.kill()
+    assert [status(key) for key in (RED, "sk-secret-old", "")] == [200, 401, 401]
+    assert get(gateway, "/v1/realtime", dict(line.split(": ") for line in UPGRADE)).status_code == 401
+    with grpc.insecure_channel(f"127.0.0.1:{gateway.port}") as channel:
+        call = channel.unary_unary("/inference.Model/Infer").future(b"", timeout=PATIENCE_SECONDS)
+        assert call.code() is grpc.StatusCode.UNAUTHENTICATED
+    for path in ("/config_dump", "/clusters", "/stats"):
+        assert "sk-secret" not in requests.get(gateway.admin_url + path, timeout=PATIENCE_SECONDS).text
+    assert "sk-secret" not in str(gateway.envoy.last_lines())

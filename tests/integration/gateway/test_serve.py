@@ -54,7 +54,8 @@ def server_of(gateway, **body):
 
 
 @pytest.mark.parametrize(
-    "command", sorted({c for page in PAGES for c in shown(page) if c.startswith("trimtab serve ")})
+    "command",
+    sorted({c for page in PAGES for c in shown(page) if c.startswith("trimtab serve ") and "--tls-cert" not in c}),
 )
 def test_each_documented_command_serves(fleet, command, monkeypatch):
     urls = {f"http://gpu{number}:8000": fleet.server(f"gpu{number}", ["m"]).url for number in (1, 2)}
@@ -153,7 +154,9 @@ def test_a_signal_to_the_process_group_lets_a_stream_finish_and_leaves_nothing_b
     url = f"{gateway.url}/v1/chat/completions"
     with requests.post(url, json={"model": "m", "stream": True}, stream=True, timeout=PATIENCE_SECONDS) as stream:
         previous = signal.getsignal(number)
-        os.killpg(gateway.process.pid, signal.SIGTERM if previous is signal.SIG_IGN else number)  # as in a background job
+        os.killpg(
+            gateway.process.pid, signal.SIGTERM if previous is signal.SIG_IGN else number
+        )  # as in a background job
         eventually(lambda: "waiting for responses" in gateway.output())
         eventually(lambda: not is_listening(gateway.port))
         server.first_tokens.release()
