@@ -142,7 +142,7 @@ class _Attempt:
         call = self._call
         prompts = {self._service.pool: self._prompt}
         self._assignment = self._service.scheduler.assign(self._request, prompts, endpoint=endpoint)
-        if self._request.awaits_first_token or (call.is_streaming and self._assignment.wants_speed_sample()):
+        if call.is_streaming:
             self._reported_token = call.turn.output_tokens if call.is_withheld else 1
         self._testbed.timeline.call_later(call.preprocess_seconds, self._reach_engine)
 

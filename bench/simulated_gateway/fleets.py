@@ -107,12 +107,11 @@ class _Attempt:
         service = self._service
         assignment = service.scheduler.assign(self._request, {service.pool: self._prompt}, endpoint=endpoint)
         self._assignment = assignment
-        self._is_reported = self._request.awaits_first_token or assignment.wants_speed_sample()
         self._fleet.submit(self._call, assignment.address, self._on_tokens, assignment.rank)
 
     def _on_tokens(self, tokens: int) -> None:
         queue = self._service.hold_queue
-        if tokens == 1 and self._is_reported:
+        if tokens == 1:
             self._assignment.on_first_token()
             queue.on_first_token(self._waiter)
         if tokens == self._call.turn.output_tokens:

@@ -1,13 +1,23 @@
 -- Finds first tokens, error events and the ids of stored responses, by the same rules as token_events.py and
--- trimtab/integrations/. It also routes by service or model while the picker is down.
+-- trimtab/integrations/. It also routes by service or model while the picker is down, and on request notes the TTFT
+-- and the tokens for the access log.
 
 local LONGEST_ID_BYTES = 205
 local LONGEST_EVENT_BYTES = 16384
 local MAX_SCANNED_BYTES = 65536
 local MAX_FALLBACK_BODY_BYTES = 4194304 -- bounds what is buffered to find the model
+local REPORT_OPTIONS = { timeout_ms = 1000, asynchronous = true, trace_sampled = false }
 local EARLY_EVENT_TYPES = {
   ['response.created'] = true, ['response.queued'] = true, ['response.in_progress'] = true, ping = true,
 }
+local USAGE_FIELDS = { -- of OpenAI's and Anthropic's APIs, Ollama and llama.cpp
+  prompt_tokens = 'input_tokens', input_tokens = 'input_tokens',
+  prompt_eval_count = 'input_tokens', tokens_evaluated = 'input_tokens',
+  completion_tokens = 'output_tokens', output_tokens = 'output_tokens',
+  eval_count = 'output_tokens', tokens_predicted = 'output_tokens',
+  cached_tokens = 'cached_tokens', cache_read_input_tokens = 'cached_tokens',
+}
+local LONGEST_USAGE_FIELD_BYTES = 64
 local ERROR_EVENTS = {
   '\nevent: ?error\r?\ndata:[^\n]*\n',
   '\nevent: ?response%.failed\r?\ndata:[^\n]*\n',
@@ -52,7 +62,7 @@ local function report_progress(response, response_id)
     [':authority'] = 'picker', ['content-type'] = 'application/grpc',
   }
   local grpc_prefix = string.char(0, 0, 0, math.floor(#message / 256), #message % 256)
-  response:httpCall('picker', headers, grpc_prefix .. message, 1000, true)
+  response:httpCall('picker', headers, grpc_prefix .. message, REPORT_OPTIONS)
 end
 
 -- Return a function that scans one chunk for the response's id, and returns whether to go on.
@@ -94,6 +104,24 @@ local function token_scanner()
   end
 end
 
+local function set_fact(response, name, value)
+  response:streamInfo():dynamicMetadata():set('trimtab.facts', name, value)
+end
+
+-- Return a function that scans one chunk for token counts. Generated text cannot match, as JSON escapes its quotes.
+local function usage_scanner(response)
+  local tail = ''
+  return function(bytes)
+    local text = tail .. bytes
+    tail = text:sub(-2) == '\n\n' and '' or text:sub(-LONGEST_USAGE_FIELD_BYTES)
+    local start = math.min(text:find('tokens', 1, true) or #text, text:find('_count"', 1, true) or #text)
+    if start == #text then return end
+    for field, count in text:sub(math.max(start - LONGEST_USAGE_FIELD_BYTES, 1)):gmatch('"([%l_]+)"%s*:%s*(%d+)%D') do
+      if USAGE_FIELDS[field] and #count < 10 then set_fact(response, USAGE_FIELDS[field], tonumber(count)) end
+    end
+  end
+end
+
 -- Without an answer from the picker, keep the request to the servers of its service or model.
 function envoy_on_request(request)
   local metadata = request:streamInfo():dynamicMetadata()
@@ -119,16 +147,20 @@ function envoy_on_response(response)
   local scan_for_id = picked and picked.report == 'response-id' and id_scanner(response)
   local is_ok = response:headers():get(':status') == '200'
   local scan_for_token = picked and is_ok and picked.first_token and token_scanner()
-  if not (has_events or scan_for_id or scan_for_token) then return end
+  local facts = picked and is_ok and response:streamInfo():dynamicMetadata():get('trimtab.facts')
+  local scan_for_usage = facts and facts.arrived_ms and usage_scanner(response)
+  if not (has_events or scan_for_id or scan_for_token or scan_for_usage) then return end
   local unfinished = '\n'
   for chunk in response:bodyChunks() do
     local bytes = chunk:getBytes(0, chunk:length())
     if scan_for_token and (not has_events or scan_for_token(bytes)) then
       scan_for_token = nil
       report_progress(response)
+      if scan_for_usage then set_fact(response, 'ttft_ms', response:timestamp() - facts.arrived_ms) end
     end
+    if scan_for_usage then scan_for_usage(bytes) end
     if scan_for_id and not scan_for_id(bytes) then scan_for_id = nil end
-    if not (has_events or scan_for_id) then return end
+    if not (has_events or scan_for_id or scan_for_usage) then return end
     local text = has_events and unfinished .. bytes or ''
     unfinished = unfinished_event(text)
     if #unfinished > LONGEST_EVENT_BYTES then

@@ -69,6 +69,19 @@ def _service_metrics(directory: Directory) -> Iterator[Metric]:
     for reason, count in directory.unrouted.items():
         unrouted.add_metric([str(reason)], count)
     yield unrouted
+    usage = directory.usage
+    yield _by_tenant(
+        "tokens", "Tokens that the responses have reported, by authenticated tenant.", usage.tokens, "type"
+    )
+    yield _by_tenant("unmetered_responses", "Successful responses that have reported no tokens.", usage.unmetered)
+
+
+def _by_tenant(name: str, text: str, counts: Mapping[tuple[str, ...], int], *more_labels: str) -> Metric:
+    """Build a counter with series for each service and tenant."""
+    family = CounterMetricFamily(f"{PREFIX}{name}_total", text, labels=["policy", "tenant", *more_labels])
+    for labels, count in counts.items():
+        family.add_metric(labels, count)
+    return family
 
 
 def _read_servers(directory: Directory) -> Iterator[list[_ServerReading]]:
@@ -147,6 +160,9 @@ def _routing_metrics(services: Sequence[Service]) -> Iterator[Metric]:
     yield _servers_by_health(services)
     text = "Time spent hashing a prompt and choosing a server."
     yield _histogram("pick_seconds", text, services, lambda s: s.scheduler.metrics.pick_seconds)
+    text = "Time from a stream's arrival to its first token, including its wait for admission."
+    llms = [service for service in services if service.pool.settings.llm]
+    yield _histogram("ttft_seconds", text, llms, lambda s: s.scheduler.metrics.ttft_seconds)
 
 
 def _servers_by_health(services: Sequence[Service]) -> Metric:

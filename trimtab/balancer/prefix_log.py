@@ -39,6 +39,7 @@ _START = "0-0"
 _PROMPT = "p"
 _RETRACTED = "x"
 _RESPONSE = "r"
+_RESET = "c"
 _MAX_HASHES_CHARACTERS = HASH_CHARACTERS * len(BLOCK_ENDS)
 _MAX_RESPONSE_CHARACTERS = 16
 
@@ -125,6 +126,8 @@ class PrefixLog:
         """Serialize one of this client's records."""
         if record.response:
             return f"{self._client} {_RESPONSE} {record.response} {record.endpoint}"
+        if record.is_reset:
+            return f"{self._client} {_RESET} - {record.endpoint}"
         kind = _PROMPT if record.is_cached else _RETRACTED
         return f"{self._client} {kind} {''.join(record.hashes)} {record.endpoint}"
 
@@ -136,6 +139,8 @@ class PrefixLog:
         _, kind, text, endpoint = parts
         if kind == _RESPONSE and len(text) <= _MAX_RESPONSE_CHARACTERS:
             return Record(endpoint, response=text)
+        if kind == _RESET:
+            return Record(endpoint, is_reset=True)
         if kind in (_PROMPT, _RETRACTED) and len(text) <= _MAX_HASHES_CHARACTERS:
             starts = range(0, len(text), HASH_CHARACTERS)
             hashes = tuple(text[start : start + HASH_CHARACTERS] for start in starts)

@@ -58,12 +58,13 @@ MIN_FAILURES = 0.5
 
 
 class Record(NamedTuple):
-    """A fact that clients tell each other: a server has a prompt's blocks, lacks them, or has stored a response."""
+    """A fact that clients share: a server has a prompt's blocks, lacks them, has stored a response, or was reset."""
 
     endpoint: str
     hashes: tuple[str, ...] = ()
     response: str = ""
     is_cached: bool = True
+    is_reset: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,7 +222,7 @@ class PrefixRouter:
 
     def record(self, record: Record, now: float = 0.0) -> None:
         """Apply one of this client's own records, and queue it for the other clients."""
-        if record.hashes or record.response:
+        if record.hashes or record.response or record.is_reset:
             self.apply(record, now)
             self.unsent.append(record)
 
@@ -239,6 +240,8 @@ class PrefixRouter:
             self._responses[record.response] = sys.intern(record.endpoint)
             while len(self._responses) > self.memory_share * MAX_STORED_RESPONSES:
                 self._responses.popitem(last=False)
+        elif record.is_reset:
+            index.clear()
         elif not record.is_cached:
             index.discard(record.hashes)
         elif recorded_at is None or recorded_at >= index.valid_since:

@@ -23,7 +23,7 @@ from trimtab.balancer.base import (
 )
 from trimtab.balancer.health import Endpoint as EndpointStats
 from trimtab.balancer.prefix_index import PrefixIndex
-from trimtab.balancer.prefix_router import BYTES_PER_TOKEN, MIN_FAILURES, prompt_cost, request_bound
+from trimtab.balancer.prefix_router import BYTES_PER_TOKEN, MIN_FAILURES, Record, prompt_cost, request_bound
 from trimtab.balancer.prompt import Prompt, PromptSource, hash_response_id
 from trimtab.balancer.ranking_cache import State
 from trimtab.balancer.ranks import Rank
@@ -213,6 +213,10 @@ class SharedState(AsyncBalancer):
     def index_blocks(self) -> int:
         """Return the number of blocks in the prefix index."""
         return self._selector.prefixes.block_count()
+
+    def clear_index(self, stats: EndpointStats) -> None:
+        """Forget the prompts of a server or a rank whose cache has been reset, and tell the other clients."""
+        self._selector.prefixes.record(Record(stats.name, is_reset=True))
 
     def limit_index_memory(self, share: float) -> None:
         """Limit the prefix index to a share of the process's budget, from the next `install`."""

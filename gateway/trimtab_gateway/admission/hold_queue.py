@@ -254,7 +254,7 @@ class HoldQueue:
     def start_round(self) -> list[Waiter]:
         """Send the requests that have room and need nothing else. Return those that claim a slot, best first."""
         rules = self.rules
-        if rules is None or not self._pool.engines:
+        if rules is None or not self._pool.engines or self._pool.are_all_servers_asleep:
             for waiter in list(self._awaiting_permits):
                 self._release(waiter)
         if rules is None or not self._awaiting_permits:

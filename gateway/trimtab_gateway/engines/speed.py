@@ -15,7 +15,7 @@ SAMPLES = 12
 MIN_SAMPLES = 2
 """The first tokens that are needed to judge a server. Each further one is a request that a slow server may delay."""
 SAMPLE_SECONDS = 1.0
-"""The shortest time between two samples of a server. Without admission control, each costs a call from Envoy."""
+"""The interval of the comparison. Two samples of a server are kept in this time, so that a burst cannot replace all."""
 MIN_SAMPLE_BYTES = 1024
 """Less uncached text says little about a server's speed, because the cached part is known only in blocks."""
 MIN_FLOOR_SECONDS = 0.02
@@ -52,17 +52,9 @@ class Speeds:
         self._samples: dict[str, deque[_Sample]] = {}
         self._best: dict[str, tuple[Sequence[_Sample], float]] = {}
         self._sampled_at: dict[str, float] = {}
-        self._asked_at: dict[str, float] = {}
         self._slowdowns: Mapping[str, float] = {}
         self._updated_at = -inf
         self.seconds_per_byte = 0.0
-
-    def take_turn(self, endpoint: str, uncached_bytes: int, now: float) -> bool:
-        """Return whether a request that is sent now should be a sample, and if so, wait for the next turn."""
-        if uncached_bytes < MIN_SAMPLE_BYTES or now - self._asked_at.get(endpoint, -inf) < SAMPLE_SECONDS:
-            return False
-        self._asked_at[endpoint] = now
-        return True
 
     def record(self, endpoint: str, seconds: float, uncached_bytes: int, now: float, cached_bytes: int = 0) -> None:
         """Learn from the time between sending a prompt and its first token, unless a cache miss can explain it."""
@@ -83,13 +75,13 @@ class Speeds:
 
     def forget(self, endpoint: str) -> None:
         """Discard what is known about a server."""
-        for values in (self._samples, self._best, self._sampled_at, self._asked_at):
+        for values in (self._samples, self._best, self._sampled_at):
             values.pop(endpoint, None)
         self._updated_at = -inf
 
     def keep_only(self, endpoints: Collection[str]) -> None:
         """Forget all other servers."""
-        for endpoint in {*self._samples, *self._asked_at}.difference(endpoints):
+        for endpoint in set(self._samples).difference(endpoints):
             self.forget(endpoint)
 
     def slowdowns(self, now: float) -> Mapping[str, float]:

@@ -1,7 +1,8 @@
 """Receives Envoy's access log, which reports what the picker cannot see without reading response bodies.
 
 Envoy logs only responses that failed after their headers, and LLM requests whose client hung up. The configurations of
-earlier releases also log the ids of stored responses. Any other response costs nothing here.
+earlier releases also log the ids of stored responses. Any other response costs nothing here. An optional second log
+reports the tokens of all LLM responses, in batches.
 """
 
 from __future__ import annotations
@@ -11,14 +12,17 @@ from trimtab_gateway.envoy.protos import (
     HttpAccessLogEntry,
     StreamAccessLogsMessage,
     metadata_string,
+    namespace_of,
     parse_message,
 )
-from trimtab_gateway.envoy.replies import REQUEST_ID
+from trimtab_gateway.envoy.replies import FACTS, REQUEST_ID
 from trimtab_gateway.grpc.stream import WatchStream
 from trimtab_gateway.scheduling.metrics import Failure
 from trimtab_gateway.services.directory import Directory
+from trimtab_gateway.services.usage import TOKEN_TYPES
 
 PATH = b"/envoy.service.accesslog.v3.AccessLogService/StreamAccessLogs"
+USAGE_LOG = "usage"
 TRUNCATED_STATUS = 502
 """The HTTP status recorded for a response stream that the server cut short."""
 
@@ -29,11 +33,22 @@ class AccessLogStream(WatchStream):
     def __init__(self, directory: Directory) -> None:
         super().__init__(directory.shared.watches)
         self._directory = directory
+        self._log_name = ""  # only the first message has it
 
     def on_request(self, message: bytes) -> None:
         """Report each logged response to the scheduler."""
-        for entry in parse_message(StreamAccessLogsMessage, message).http_logs.log_entry:
-            self._report(entry)
+        batch = parse_message(StreamAccessLogsMessage, message)
+        self._log_name = self._log_name or batch.identifier.log_name
+        report = self._count_tokens if self._log_name == USAGE_LOG else self._report
+        for entry in batch.http_logs.log_entry:
+            report(entry)
+
+    def _count_tokens(self, entry: HttpAccessLogEntry) -> None:
+        """Count one response's tokens for its tenant."""
+        facts = namespace_of(entry.common_properties.metadata, FACTS)
+        policy, tenant = (facts[name].string_value if name in facts else "" for name in ("policy", "tenant"))
+        tokens = {kind: int(facts[name].number_value) for kind in TOKEN_TYPES if (name := f"{kind}_tokens") in facts}
+        self._directory.usage.record(policy, tenant, tokens)
 
     def _report(self, entry: HttpAccessLogEntry) -> None:
         """Report one response's failure, hang-up or id."""

@@ -7,9 +7,9 @@ the chunks before it answers the headers. The bundled Envoy sends one only when 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from trimtab.balancer.prompt import MAX_BODY_BYTES
 from trimtab_gateway.envoy import replies
@@ -32,6 +32,8 @@ MESSAGE_OVERHEAD_BYTES = 1 << 16
 """Room for what an ext_proc message holds besides a body."""
 BODIES: Final = ("request_body", "response_body")
 TRAILERS: Final = ("request_trailers", "response_trailers")
+
+T = TypeVar("T")
 
 
 class BodyReader(GrpcStream):
@@ -171,6 +173,13 @@ class BodyReader(GrpcStream):
         """Buffer the proxy's further messages until `proceed`, or until `on_wait_expired` is called."""
         self.paused = True
         self._extend_timeout()
+
+    def wait_for(self, work: Coroutine[Any, Any, T], action: Callable[[T], None]) -> None:
+        """Make the proxy wait for work that has its own timeout, and then run `action` unless the stream has closed."""
+        self.paused = True
+        self.send(replies.extend_timeout(PROXY_TIMEOUT_SECONDS))
+        self._work = asyncio.create_task(work)
+        self._work.add_done_callback(lambda done: done.cancelled() or self.resume(lambda: action(done.result())))
 
     def on_wait_expired(self) -> None:
         """Refuse the request if it still waits, because the proxy is about to give up. Subclasses override this."""

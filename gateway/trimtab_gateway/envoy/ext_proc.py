@@ -24,12 +24,13 @@ from trimtab_gateway.envoy.token_events import marker_for
 from trimtab_gateway.grpc.stream import INTERNAL, UNAVAILABLE, GrpcError
 from trimtab_gateway.request.cors import ALLOW_ORIGIN
 from trimtab_gateway.request.document import ModelScanner, read_body
-from trimtab_gateway.request.headers import PRIORITY_HEADER, Request
+from trimtab_gateway.request.headers import PRIORITY_HEADER, TENANT_HEADER, Request
 from trimtab_gateway.request.proxy_buffers import UNKNOWN_SERVICE
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.filters.context_length import estimate_tokens
 from trimtab_gateway.scheduling.scheduler import UnknownServers
 from trimtab_gateway.services import lookup
+from trimtab_gateway.services.fleet_commands import FleetCommand, is_command
 from trimtab_gateway.services.service import Service
 
 PATH = b"/envoy.service.ext_proc.v3.ExternalProcessor/Process"
@@ -52,6 +53,7 @@ class ExtProcStream(ServiceFinder):
     """One proxied HTTP request, from its headers until the response ends or the client disconnects."""
 
     _response: ResponseTracker | None = None
+    _reset: FleetCommand | None = None
     _upload_id = ""
     _body_bytes = 0  # as announced or reported
     _policy = UNKNOWN_SERVICE  # whose share of the proxy's memory the body takes
@@ -151,6 +153,8 @@ class ExtProcStream(ServiceFinder):
             self._answer(lookup.error(http_status.BAD_REQUEST, message, "invalid_priority"))
             return
         self._policy = service.policy
+        if service.pool.settings.llm and is_command(self._request) and not self._accept_command(service):
+            return
         # The copy is reserved now, so that no request is refused for it after a cold start.
         will_be_copied = not self.has_read_body and service.needs_body(self._request)
         if not self._reserve_buffer(is_copied=will_be_copied):
@@ -167,6 +171,21 @@ class ExtProcStream(ServiceFinder):
             queue.await_cold_start(self._waiter)
             if not self._waiter.is_decided:
                 self.wait()
+
+    def _accept_command(self, service: Service) -> bool:
+        """Return whether a command may go to a server, and refuse it if not. Unless it is addressed, it is for all."""
+        directory = self.picker.directory
+        if self._destination or self._request.model:
+            services = directory.by_model(self._request.model) or [service]
+        else:
+            services = [each for each in directory if each.pool.settings.llm]
+        command = FleetCommand(self._request, services, directory.shared.model_client)
+        if command.is_reset:
+            self._reset = command
+        elif not directory.shared.forwards_fleet_commands and (refusal := command.refusal()):
+            self._answer(refusal)
+            return False
+        return True
 
     def on_cold_start_over(self) -> None:
         """Resume a held request."""
@@ -270,7 +289,24 @@ class ExtProcStream(ServiceFinder):
         """Send one of the gateway's own responses, with the CORS headers that the servers give to its origin."""
         if origin := self._request.origin:
             reply = replies.with_headers(reply, self.picker.allowed_origins.headers_for(origin))
-        self.send(reply)
+        self.send(reply + self._describe())
+
+    def _describe(self, *, is_metered: bool = False) -> bytes:
+        """Serialize what the proxy needs to log the request, and to time and count its tokens if it is metered."""
+        shared = self.picker.directory.shared
+        if not shared.describes_requests:
+            return b""
+        request = self._request
+        facts: dict[str, str | int] = {"policy": self._policy, "model": request.model}
+        if self._response is not None:
+            facts["server"] = self._response.assignment.engine.name
+        if self._has_service and not (self._response and self._response.assignment.status):
+            facts["wait_ms"] = wait_ms = round(1000 * (shared.clock.monotonic() - self._waiter.arrived_at))
+            if is_metered:
+                facts["arrived_ms"] = int(1000 * shared.clock.time()) - wait_ms
+        if shared.has_authenticated_tenants:
+            facts["tenant"] = request.headers.get(TENANT_HEADER, "").encode("latin-1").decode(errors="replace")
+        return replies.describe(facts)
 
     # Scheduling
 
@@ -288,14 +324,15 @@ class ExtProcStream(ServiceFinder):
                 now = self.picker.directory.shared.clock.monotonic()
                 self._send_answer(replies.retry_later(service.hold_queue.cold_start.retry_after(now)))
             else:
-                self._send_answer(replies.NO_SERVER)
+                self._send_answer(replies.no_server(are_asleep=service.pool.are_all_servers_asleep))
             return
         is_llm = service.pool.settings.llm
-        if is_llm and is_inference(self._request, is_llm=True):
+        runs_llm = is_llm and is_inference(self._request, is_llm=True)
+        if runs_llm:
             service.poller.on_request()
         tracks_id = service.pool.settings.prefix_aware and self._request.creates_response
         marker = ""
-        if self._request.awaits_first_token or (self._request.is_streaming and assignment.wants_speed_sample()):
+        if self._request.is_streaming:
             marker = marker_for(self._request.path)
             self.picker.awaiting_first_token[assignment.id] = partial(self._on_first_token, assignment)
         self._response = ResponseTracker(
@@ -305,7 +342,7 @@ class ExtProcStream(ServiceFinder):
         route = self._route_to(assignment.address, assignment.rank)
         may_retry = assignment.may_retry and self._fits_other_servers(assignment)
         reply = replies.route(self.phase, route, assignment.id, may_retry=may_retry, report=report, marker=marker)
-        self.send(reply)
+        self.send(reply + self._describe(is_metered=runs_llm))
         self.return_body()
         if service.pool.models.servers_differ:
             service.spread_adapter(self._request.model)
@@ -350,6 +387,7 @@ class ExtProcStream(ServiceFinder):
         if self.has_asked_for_body and status < http_status.BAD_REQUEST:
             self.picker.withholding_bodies.add(self.connection)
         response = self._response
+        has_moved = response is not None and served_by not in ("", response.assignment.address)
         if response is not None:
             has_body = not message.response_headers.end_of_stream
             response.on_headers(headers, status if is_from_server else 0, served_by, has_body=has_body)
@@ -361,14 +399,29 @@ class ExtProcStream(ServiceFinder):
         destination = self._destination
         if response is not None and destination and destination.answer and status in destination.replaced_statuses:
             self._answer(destination.answer)
-        elif self.picker.names_server and response is not None and is_from_server:
-            self.send(replies.name_server(response.assignment.address))
+            return
+        reply = replies.CONTINUE_RESPONSE_HEADERS
+        if self.picker.names_server and response is not None and is_from_server:
+            reply = replies.name_server(self.picker.directory.shared.upstreams.name_of(response.assignment.address))
+        if has_moved:
+            reply += self._describe()
+        if self._reset is not None and response is not None and response.is_success:
+            self.wait_for(self._reset.complete_reset(response.assignment.address), partial(self._end_reset, reply))
         else:
-            self.send(replies.CONTINUE_RESPONSE_HEADERS)
+            self.send(reply)
+
+    def _end_reset(self, reply: bytes, failure: lookup.Answer | None) -> None:
+        """Let the first server's response to a cache reset continue, unless another server has failed."""
+        if failure is None:
+            self.send(reply)
+        else:
+            self._answer(failure)
 
     def _on_first_token(self, assignment: Assignment) -> None:
         """Measure the server's TTFT, and tell admission control."""
         assignment.on_first_token(may_be_withheld=self._request.may_withhold_output)
+        elapsed_seconds = self.picker.directory.shared.clock.monotonic() - self._waiter.arrived_at
+        self._service.scheduler.metrics.ttft_seconds.observe(elapsed_seconds)
         self._service.hold_queue.on_first_token(self._waiter)
 
     def _learn_models(self, status: int) -> None:

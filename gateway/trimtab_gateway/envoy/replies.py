@@ -8,6 +8,7 @@ from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
 from trimtab_gateway.envoy.protos import HeadersResponse, HttpStatus, ImmediateResponse, ProcessingResponse
+from trimtab_gateway.http_status import BAD_REQUEST
 
 DESTINATION = "x-gateway-destination-endpoint"
 SERVER_HEADER = "x-trimtab-server"
@@ -23,6 +24,10 @@ REPORT = "report"
 """Metadata that asks Envoy to log a client that hangs up (`hang-up`), or also to report the id (`response-id`)."""
 FIRST_TOKEN = "first_token"  # noqa: S105 - not a secret
 """Metadata that asks Envoy to report the response's first token. For its value, see `marker_for`."""
+FACTS = "trimtab.facts"
+"""The metadata namespace that describes a request. `responses.lua` adds the TTFT and the tokens."""
+MAX_FACT_CHARACTERS = 400
+"""Bounds what a client can write into the log as a model's name."""
 BUFFERED_PARTIAL = 3
 """The body mode in which the proxy sends the body in one message. Unlike BUFFERED, it never answers 413."""
 ECHO_CHUNK_BYTES = 1 << 16
@@ -32,9 +37,6 @@ Phase = Literal["request_headers", "request_body"]
 Report = Literal["", "hang-up", "response-id"]
 
 CONTINUE_RESPONSE_HEADERS = ProcessingResponse(response_headers=HeadersResponse()).SerializeToString()
-NO_SERVER = ProcessingResponse(
-    immediate_response=ImmediateResponse(status=HttpStatus(code=503), body=b"no model server is ready\n")
-).SerializeToString()
 
 _SEND = 1
 _ID_PLACEHOLDER = b"?" * 16
@@ -57,31 +59,49 @@ class Route(NamedTuple):
     rank: int | None = None
 
 
+def no_server(*, are_asleep: bool) -> bytes:
+    """Reject the request with 503, because no server can take it."""
+    if are_asleep:
+        return _unavailable("all model servers are asleep; send /wake_up to each of them", "no_server", 1)
+    return _unavailable("no model server is ready; the gateway's log says why", "no_server")
+
+
 def retry_later(seconds: int) -> bytes:
     """Reject the request with 503 and a Retry-After of `seconds`."""
-    body = b"the model is starting; try again in %d s\n" % seconds
-    return _immediate_response(503, body, {"retry-after": str(seconds)})
+    return _unavailable(f"the model is starting; try again in {seconds} s", "cold_start", seconds)
 
 
 def no_room_for_body() -> bytes:
     """Reject the request with 503, because the proxy's memory for its service's bodies is used up."""
-    message = "The gateway has no memory left for this request's body. Try again in 1 s."
-    error = {"message": message, "type": "server_error", "param": None, "code": "buffer_full"}
-    return json_response(503, {"error": error}, retry_after_seconds=1)
+    return _unavailable("The gateway has no memory left for this request's body. Try again in 1 s.", "buffer_full", 1)
+
+
+def _unavailable(message: str, code: str, retry_after_seconds: int | None = None) -> bytes:
+    """Reject the request with 503."""
+    error = {"message": message, "type": "server_error", "param": None, "code": code}
+    return json_response(503, {"error": error}, retry_after_seconds)
 
 
 def json_response(status: int, document: Any, retry_after_seconds: int | None = None) -> bytes:
-    """Answer the request with a JSON document."""
+    """Answer the request with a JSON document. An error's code becomes the reason in the proxy's access log."""
     headers = {"content-type": "application/json"}
     if retry_after_seconds is not None:
         headers["retry-after"] = str(retry_after_seconds)
-    return _immediate_response(status, json.dumps(document).encode(), headers)
+    reason = document["error"]["code"] if status >= BAD_REQUEST else "via_gateway"
+    answer = ImmediateResponse(status=HttpStatus(code=status), body=json.dumps(document).encode(), details=reason)
+    return with_headers(ProcessingResponse(immediate_response=answer).SerializeToString(), headers)
 
 
-def _immediate_response(status: int, body: bytes, headers: dict[str, str]) -> bytes:
-    """Answer the request without a server."""
-    response = ProcessingResponse(immediate_response=ImmediateResponse(status=HttpStatus(code=status), body=body))
-    return with_headers(response.SerializeToString(), headers)
+def describe(facts: Mapping[str, str | int]) -> bytes:
+    """Serialize facts for the proxy's access log and spans. Appended to any other reply, it merges into that."""
+    response = ProcessingResponse()
+    fields = response.dynamic_metadata.fields.add(key=FACTS).value.struct_value.fields
+    for name, value in facts.items():
+        if isinstance(value, int):
+            fields.add(key=name).value.number_value = value
+        elif value:  # JSON can spell a lone surrogate, which protobuf rejects
+            fields.add(key=name).value.string_value = value[:MAX_FACT_CHARACTERS].encode(errors="replace").decode()
+    return response.SerializeToString()
 
 
 def with_headers(immediate_response: bytes, headers: Mapping[str, str]) -> bytes:

@@ -112,6 +112,8 @@ class Assignment:
         if served_by in ("", self.address):
             if self._sent is not None:
                 self._sent.answered_at = self._clock.monotonic()
+            elif status == http_status.OK:
+                chosen.pool.record_command(chosen, self._request.path)
             if chosen.tier is Tier.DOWN and http_status.OK <= status < http_status.BAD_REQUEST:
                 chosen.pool.record_probe(chosen, "")  # a response proves more than a probe
             return
@@ -125,10 +127,10 @@ class Assignment:
             rank = self.rank or 0
             self._start_on(server.engines[rank if rank < len(server.engines) else 0])
 
-    def wants_speed_sample(self) -> bool:
-        """Return whether the proxy should report this stream's first token, so that the server's speed is learned."""
-        ticket = self.ticket
-        return self._server.pool.speeds.take_turn(ticket.endpoint, self._least_uncached_bytes(), ticket.started)
+    @property
+    def engine(self) -> Engine:
+        """The engine that has the request."""
+        return self._engine
 
     def on_first_token(self, *, may_be_withheld: bool = False) -> None:
         """Record the time to the response's first token, and learn the server's speed from it."""

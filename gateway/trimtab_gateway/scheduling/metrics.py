@@ -130,11 +130,16 @@ def metrics_of(server: Server) -> ServerMetrics:
 
 
 class PickerMetrics:
-    """The choices and failures of one service."""
+    """The choices and failures of one service.
+
+    Attributes:
+        ttft_seconds: from a stream's arrival to its first token, which includes its wait for admission.
+    """
 
     def __init__(self) -> None:
         self.prompt_bytes = self.cached_bytes = 0
         self.pick_seconds = Histogram(PICK_SECONDS_BUCKETS)
+        self.ttft_seconds = Histogram(RESPONSE_SECONDS_BUCKETS)
         self.picks = dict.fromkeys(PICK_METHODS, 0)
         self.failures = Counter(dict.fromkeys(Failure, 0))
         self.unread_prompts = 0

@@ -12,6 +12,7 @@ from trimtab_gateway.pool.models import merge_cards
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.proxy_buffers import ProxyBuffers
 from trimtab_gateway.services.service import Service, Shared
+from trimtab_gateway.services.usage import Usage
 
 PATH_PREFIX = "/services/"
 ANY_POOL = "*"
@@ -67,6 +68,7 @@ class Directory:
         self.is_complete = True
         self.unrouted = Counter(dict.fromkeys(Unrouted, 0))
         self.proxy_buffers = ProxyBuffers()
+        self.usage = Usage()
         self.on_change: Callable[[], None] = lambda: None
         self._services: dict[str, Service] = {}
         self._listings: dict[Service, _Listing] = {}

@@ -241,6 +241,8 @@ def _may_have_more_models(service: Service) -> bool:
 def error(status: int, message: str, code: str, param: str | None = None) -> Answer:
     """Build an error in the format of OpenAI's API."""
     kind = "rate_limit_error" if status == HTTPStatus.TOO_MANY_REQUESTS else "invalid_request_error"
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        kind = "server_error"
     return Answer(status, {"error": {"message": message, "type": kind, "param": param, "code": code}})
 
 

@@ -1,0 +1,110 @@
+"""Requests that change an LLM server, and so must not succeed on only a part of the fleet.
+
+A cache reset first goes to one server through the proxy, where that server checks the client's credentials. The
+gateway then repeats it on the others. Other commands cannot be repeated safely, because they may carry one server's
+rank or tensors, and a failure halfway could not be undone. They are refused.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Sequence
+from http import HTTPStatus
+from urllib.parse import unquote
+
+from trimtab_gateway.pool import client
+from trimtab_gateway.pool.model_client import KEY_REFUSALS, ModelClient
+from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.request.headers import Request
+from trimtab_gateway.services.lookup import Answer, error
+from trimtab_gateway.services.service import Service
+
+RESET_SECONDS = 30.0
+"""How long a server may take to reset its cache."""
+MAX_NAMED_FAILURES = 10
+
+_PREFIX_RESETS = frozenset({"/reset_prefix_cache", "/flush_cache"})
+_RESETS = _PREFIX_RESETS | {"/reset_mm_cache", "/reset_encoder_cache", "/clear_hicache_storage_backend"}
+_OTHER_COMMANDS = re.compile(
+    r"""/(
+        (update|init|start|finish|shutdown|destroy|send|post_process)_(draft_)?weight\w*
+        | sleep | wake_up | (release|resume)_memory_occupation | release_kv_cache_memory
+        | pause | resume | (pause|continue)_generation | abort_requests?
+        | collective_rpc | scale_elastic_ep | set_internal_state | (start|stop)_profile
+        | api/(pull|create|copy|delete)
+    )""",
+    re.VERBOSE,
+)
+"""Routes of vLLM, SGLang and Ollama. They apply to any LLM server, because its kind may not be recognized."""
+_REPORTED_FAILURE = re.compile(rb'"success"\s*:\s*false')
+"""vLLM answers this with status 200 while requests still hold blocks."""
+
+
+def is_command(request: Request) -> bool:
+    """Return whether a request would change the LLM server that gets it. SGLang accepts some of these by GET."""
+    route = unquote(request.path)
+    return (route in _RESETS or bool(_OTHER_COMMANDS.fullmatch(route))) and request.method not in ("OPTIONS", "HEAD")
+
+
+class FleetCommand:
+    """One such request, for the servers of some services."""
+
+    def __init__(self, request: Request, services: Sequence[Service], model_client: ModelClient) -> None:
+        self._model_client = model_client
+        self._request = request
+        self._route = unquote(request.path)
+        self._servers = [server for service in services for server in service.pool.members.values()]
+        self.is_reset = self._route in _RESETS
+
+    def refusal(self) -> Answer | None:
+        """Return the error for a command that would reach only one of several servers."""
+        count = len(self._servers)
+        if self.is_reset or count <= 1:
+            return None
+        message = (
+            f"Trimtab did not forward {self._route}, because it would reach only one of {count} servers. "
+            "Send it to each server directly, or start the gateway with --forward-fleet-commands."
+        )
+        return error(HTTPStatus.BAD_REQUEST, message, "fleet_command")
+
+    async def complete_reset(self, served_by: str) -> Answer | None:
+        """Repeat a reset that the server at this address has accepted. Return an error unless all others succeed."""
+        servers = self._servers
+        problems = await asyncio.gather(*(self._reset(server, served_by) for server in servers))
+        failures = [f"{server.endpoint}: {text}" for server, text in zip(servers, problems, strict=True) if text]
+        if not failures:
+            return None
+        named = "; ".join(failures[:MAX_NAMED_FAILURES])
+        message = f"{self._route} failed on {len(failures)} of {len(servers)} servers, and is safe to repeat. {named}"
+        return error(HTTPStatus.BAD_GATEWAY, message, "partial_reset")
+
+    async def _reset(self, server: Server, served_by: str) -> str:
+        """Reset one server's cache and its prefix index, and return what went wrong, if anything."""
+        problem = "" if server.address == served_by else await self._send(server)
+        if not problem and self._route in _PREFIX_RESETS:
+            for engine in server.engines:
+                server.pool.state.clear_index(engine.stats)
+        return problem
+
+    async def _send(self, server: Server) -> str:
+        """Send the reset to one server, and return what went wrong, if anything."""
+        if not server.address:
+            return "its name has no address"
+        key = self._model_client.key_of(server.upstream)
+        headers = {"authorization": f"Bearer {key}"} if key else {}
+        try:
+            response = await client.request(
+                server.upstream,
+                self._request.method,
+                self._request.target,
+                headers=headers,
+                timeout_seconds=RESET_SECONDS,
+            )
+        except client.ClientError as failure:
+            return str(failure)
+        if response.status in KEY_REFUSALS:
+            return f"status {response.status}; give the gateway its key with --models-key-file"
+        if response.status >= HTTPStatus.MULTIPLE_CHOICES:
+            return f"status {response.status}"
+        return "requests still hold its blocks" if _REPORTED_FAILURE.search(response.body) else ""
