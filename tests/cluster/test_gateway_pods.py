@@ -5,9 +5,13 @@ import threading
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+import grpc
 import pytest
 import requests
+import yaml
 from acceptance_world import ROOT
+from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingRequest
+from envoy.service.ext_proc.v3.external_processor_pb2_grpc import ExternalProcessorStub
 from integration.gateway.model_fleet import Fleet, be_patient
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.objects import Paths
@@ -17,6 +21,20 @@ from lab.ports import free_port
 from trimtab.contract import Endpoint, Keys, ranking_document
 
 RBAC = ROOT / "manifests" / "components" / "gateway" / "rbac.yaml"
+POOL_CRD = """
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: { name: inferencepools.inference.networking.k8s.io, annotations: { api-approved.kubernetes.io: unapproved } }
+spec:
+  group: inference.networking.k8s.io
+  scope: Namespaced
+  names: { kind: InferencePool, plural: inferencepools }
+  versions:
+    - name: v1
+      served: true
+      storage: true
+      schema: { openAPIV3Schema: { type: object, x-kubernetes-preserve-unknown-fields: true } }
+"""
 
 
 class NamedServer(BaseHTTPRequestHandler):
@@ -54,16 +72,17 @@ class Site(ExitStack):
         (folder / "policies").mkdir()
         (folder / "policies" / "llm.yaml").write_text(json.dumps(policy))
 
-    def add_pod(self, name):
+    def add_pod(self, name, **labels):
         api = self.cluster.api()
         spec = {"containers": [{"name": "main", "image": "none"}]}
-        api.post(self.pods, {"metadata": {"name": name, "labels": {"app": "llm"}}, "spec": spec})
+        api.post(self.pods, {"metadata": {"name": name, "labels": {"app": "llm", **labels}}, "spec": spec})
         ip = eventually(lambda: api.get(f"{self.pods}/{name}")["status"].get("podIP"))
         server = ThreadingHTTPServer((ip, self.port), NamedServer)
         server.pod = name
         threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
         self.callback(server.server_close)
         self.callback(server.shutdown)
+        return f"{ip}:{self.port}"
 
     def start_gateway(self, target, redis_url=None, account="trimtab-gateway"):
         """Start a gateway, by default without any Redis."""
@@ -72,6 +91,19 @@ class Site(ExitStack):
         redis_url = redis_url or f"redis://127.0.0.1:{free_port()}"
         gateway = Gateway(self.folder / "gateway", target, redis_url, change=be_patient, flags=flags)
         self.url = self.enter_context(gateway).url
+        self.picker = ExternalProcessorStub(
+            self.enter_context(grpc.insecure_channel(f"127.0.0.1:{gateway.picker_port}"))
+        )
+
+    def picks(self, path):
+        """Return the servers that another gateway is given for 40 requests, with the status of any that is refused."""
+        headers = [{"key": ":method", "raw_value": b"POST"}, {"key": ":path", "raw_value": path.encode()}]
+        request = ProcessingRequest(request_headers={"headers": {"headers": headers}, "end_of_stream": True})
+        replies = [next(self.picker.Process(iter([request]), timeout=PATIENCE_SECONDS)) for _ in range(40)]
+        return {
+            reply.immediate_response.status.code or reply.dynamic_metadata["envoy.lb"]["x-gateway-destination-endpoint"]
+            for reply in replies
+        }
 
     def serving(self):
         """Return the pods that answer 40 requests, with None for any that fails."""
@@ -104,6 +136,30 @@ def test_a_gateway_without_controller_and_redis_follows_the_ready_pods(site, tar
     eventually(lambda: site.serving() == {None})
     site.cluster.kubelet.set_ready(site.namespace, "second", None)
     eventually(lambda: site.serving() == {"second"})
+
+
+def test_another_gateway_gets_only_its_inference_pools_pods_and_the_bundled_envoy_gets_all(site):
+    api = site.cluster.api()
+    api.post("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", yaml.safe_load(POOL_CRD))
+    site.cluster.kubectl("wait", "--for=condition=Established", "crd/inferencepools.inference.networking.k8s.io")
+    pools = f"/apis/inference.networking.k8s.io/v1/namespaces/{site.namespace}/inferencepools"
+    pool = next(yaml.safe_load_all(RBAC.with_name("inferencepool.yaml").read_text()))
+    pool["spec"]["selector"]["matchLabels"] = {"track": "stable"}
+    api.post(pools, pool)
+    of_another_picker = {"selector": {"matchLabels": {"app": "llm"}}, "endpointPickerRef": {"name": "other"}}
+    api.post(pools, pool | {"metadata": {"name": "other"}, "spec": of_another_picker})
+    policy = (site.folder / "policies/llm.yaml").read_text().replace('"vllm"', '"fastapi"')
+    (site.folder / "policies/images.yaml").write_text(policy.replace('"llm"', '"images"'))
+    stable = site.add_pod("stable", track="stable")
+    canary = site.add_pod("canary", track="canary")
+    site.start_gateway(f"--namespace={site.namespace}")
+
+    eventually(lambda: site.serving() == {"stable", "canary"})
+    assert site.picks("/v1/completions?model=m") == site.picks("/predict") == {stable}
+    api.merge(f"{site.pods}/stable", {"metadata": {"labels": {"track": "old"}}})
+    eventually(lambda: site.picks("/v1/completions?model=m") == {503})
+    api.delete(f"{pools}/model-service")
+    eventually(lambda: site.picks("/v1/completions?model=m") == {stable, canary})
 
 
 def test_a_gateway_without_permission_uses_the_ranking_and_says_so_once(site, tmp_path):

@@ -86,6 +86,7 @@ class ExtProcStream(ServiceFinder):
         subset = _subset_hint(message)
         headers = header_map(message.request_headers.headers)
         self._request = request = Request(headers, not message.request_headers.end_of_stream, subset)
+        request.pool_ips = self.picker.directory.inference_pools.ips_for(self.authority)
         self._body_bytes = request.content_length
         if not self._body_bytes and (upload_id := metadata_string(message.metadata_context, UPLOAD_NAMESPACE, "id")):
             self._upload_id = upload_id

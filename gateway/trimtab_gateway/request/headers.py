@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from secrets import token_bytes
@@ -46,6 +46,7 @@ class Request:
         max_output_tokens: the limit that the body sets for the response; 0 if it sets none.
         body_bytes: the body's size, once it has been read.
         has_several_services: whether it is routed by its model, and more than one service has that.
+        pool_ips: the pods of the InferencePool through which it came, if any.
         prompt_api: the servers' own inference API that it calls, if any.
         content_length: the announced size of the body; 0 if there is none.
         is_body_readable: whether the body is uncompressed, and not announced to be over the size limit.
@@ -62,6 +63,7 @@ class Request:
     max_output_tokens: int = 0
     body_bytes: int = 0
     has_several_services: bool = False
+    pool_ips: Container[str] | None = None
     prompt_api: PromptApi | None = None
     content_length: int = field(init=False)
     is_body_readable: bool = field(init=False)

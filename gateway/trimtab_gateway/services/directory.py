@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from trimtab_gateway.engines.kinds.kind import ModelCard
+from trimtab_gateway.pool.inference_pool import InferencePools
 from trimtab_gateway.pool.models import merge_cards
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.proxy_buffers import ProxyBuffers
@@ -69,6 +70,7 @@ class Directory:
         self.unrouted = Counter(dict.fromkeys(Unrouted, 0))
         self.proxy_buffers = ProxyBuffers()
         self.usage = Usage()
+        self.inference_pools = InferencePools()
         self.on_change: Callable[[], None] = lambda: None
         self._services: dict[str, Service] = {}
         self._listings: dict[Service, _Listing] = {}

@@ -176,10 +176,12 @@ def for_no_model(directory: Directory, request: Request) -> list[Service] | Answ
     An LLM server uses its own model for such a request. Between other services, a guess could give a wrong prediction.
     """
     services = sorted(directory, key=attrgetter("policy"))
+    if request.pool_ips is not None:
+        services = [each for each in services if directory.inference_pools.identifies(each.pool.members)] or services
     are_llms = all(service.pool.settings.llm for service in services)
     owners = _route_owners(services, request)
     if not is_inference(request, is_llm=are_llms):
-        if service := _first_running(owners) or _first_running(directory):
+        if service := _first_running(owners) or _first_running(services):
             return [service]
         if request.path == HEALTH_PATH:  # a health check must not start a service
             can_start = any(service.hold_queue.cold_start.is_active for service in services)

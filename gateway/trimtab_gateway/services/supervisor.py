@@ -90,6 +90,7 @@ class Supervisor:
         if sources.watch is not None:
             for name in {*sources.namespaces, *map(_namespace_of, sources.policies)}:
                 self._namespaces[name] = Namespace(name, clock)
+                self._directory.inference_pools.follow(self._namespaces[name])
                 self._watches.enter_context(sources.watch(self._namespaces[name]))
         if sources.read_files is not None:
             self._files = sources.read_files()
