@@ -178,8 +178,11 @@ class BodyReader(GrpcStream):
         """Make the proxy wait for work that has its own timeout, and then run `action` unless the stream has closed."""
         self.paused = True
         self.send(replies.extend_timeout(PROXY_TIMEOUT_SECONDS))
-        self._work = asyncio.create_task(work)
-        self._work.add_done_callback(lambda done: done.cancelled() or self.resume(lambda: action(done.result())))
+
+        async def run() -> None:
+            self.resume(partial(action, await work))
+
+        self._work = asyncio.create_task(run())
 
     def on_wait_expired(self) -> None:
         """Refuse the request if it still waits, because the proxy is about to give up. Subclasses override this."""

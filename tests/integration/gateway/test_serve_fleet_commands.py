@@ -7,7 +7,7 @@ from support.eventually import eventually
 
 
 class Commands(Handler):
-    def do_POST(self):
+    def do_POST(self):  # noqa: N802 - the name is that of http.server
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.fleet.arrivals.append((self.server.name, self.path))
         status = 401 if self.headers["Authorization"] == "Bearer wrong" else self.server.status

@@ -22,7 +22,7 @@ USAGE = '{"usage": {"prompt_tokens": 12, "completion_tokens": 345}}'
 class Scripted(Handler):
     """Sends the `chunks` of the request's body. It also stands in for an OTLP collector."""
 
-    def do_POST(self):
+    def do_POST(self):  # noqa: N802 - the name is that of http.server
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         if self.path == "/v1/traces":
             self.server.fleet.spans += spans_of(body)
