@@ -13,15 +13,12 @@ _ENDPOINT = ("spec", "instances", "endpoint")
 
 
 def gateway_errors(spec: Spec) -> Iterator[tuple[Path, str]]:
-    """Yield the field and message of each reason why `admission` or `routing.models` could not take effect."""
+    """Yield the field and message of each reason why `admission` could not take effect."""
     if spec.admission is not None and spec.routing is None:
         yield _ADMISSION, "the gateway applies admission control, and it needs a ranking: add `routing: {}`"
     if spec.admission is not None and spec.concurrency is None and not spec.is_llm:
         fix = "add `concurrency: {perInstance: N}`, with the requests that one server handles at once"
         yield _ADMISSION, f"a service that is not an LLM is admitted by its concurrency limit: {fix}"
-    field = _gateway_only_field(spec)
-    if field and (problem := _endpoint_problem(spec.instances.endpoint)):
-        yield _ENDPOINT, f"{problem}, or remove {field}, which only the gateway uses"
 
 
 def gateway_warnings(spec: Spec) -> Iterator[tuple[Path, str]]:
@@ -32,8 +29,9 @@ def gateway_warnings(spec: Spec) -> Iterator[tuple[Path, str]]:
     if _admits_streams_by_latency(spec):
         fix = "set a target for the first token, such as `slo: {ttft: 2s}`"
         yield _ADMISSION, f"without slo.ttft, a stream may wait as long as slo.latency for its first token; {fix}"
-    if spec.routing is not None and (problem := _endpoint_problem(spec.instances.endpoint)):
-        yield _ENDPOINT, f"{problem}, or use the Python client, which supports this endpoint"
+    may_overlook_options = spec.routing is not None and spec.routing.serverName is None
+    if may_overlook_options and (problem := _endpoint_problem(spec.instances.endpoint)):
+        yield _ENDPOINT, problem
 
 
 def _admits_streams_by_latency(spec: Spec) -> bool:
@@ -43,18 +41,11 @@ def _admits_streams_by_latency(spec: Spec) -> bool:
     return spec.slo.ttft is None and spec.slo.sets("latency") and Signal.TTFT in spec.measured_signals
 
 
-def _gateway_only_field(spec: Spec) -> str:
-    """Return the name of a field that the policy sets and only the gateway uses; empty if there is none."""
-    if spec.admission is not None:
-        return "admission"
-    return "routing.models" if spec.routing is not None and spec.routing.models is not None else ""
-
-
 def _endpoint_problem(template: str) -> str:
-    """Explain why the gateway cannot use an endpoint template, and name the fix; empty if it can."""
+    """Name what the gateway needs in order to use an endpoint template; empty if it needs nothing."""
     scheme, _, address = template.rpartition("://")
     if scheme.lower() == "https":
-        return "the gateway connects to servers without TLS, so it cannot use https: give an http:// endpoint"
+        return "the gateway needs --server-urls for https, and routing.serverName for servers given by IP address"
     if address.partition("/")[2]:
-        return "the gateway forwards each request's own path, so it cannot use an endpoint with a path: drop the path"
+        return "the gateway ignores an endpoint's path unless it has --server-urls"
     return ""

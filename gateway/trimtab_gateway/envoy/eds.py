@@ -17,7 +17,6 @@ from trimtab_gateway.envoy.protos import (
 )
 from trimtab_gateway.envoy.replies import POOL
 from trimtab_gateway.envoy.response import as_integer
-from trimtab_gateway.envoy_config.upstream import NODE_FLAG, endpoint_metadata
 from trimtab_gateway.grpc.stream import WatchStream
 from trimtab_gateway.pool.upstream import Upstream, Upstreams
 from trimtab_gateway.services.directory import ANY_POOL, Directory
@@ -31,6 +30,10 @@ UNREACHABLE_ADDRESS = "127.0.0.1:1"
 SCALED_TO_ZERO_VERSION = f"servers: {WAKING}"
 CONFIG_VERSION = "trimtab-config"
 """Key in Envoy's node metadata. The configurations of earlier releases lack it."""
+SERVER_URLS = "trimtab-server-urls"
+"""Key in the node metadata of an Envoy that is configured for TLS, host names, base paths and keys."""
+TLS_MATCH = {"scheme": "https"}
+"""The endpoint metadata that selects that configuration's TLS socket."""
 BUFFER_MIB = "trimtab-buffer-mib"
 """Key in Envoy's node metadata: the memory that request bodies may take."""
 
@@ -87,7 +90,7 @@ class EdsStream(WatchStream):
     def _read_node_metadata(self, metadata: Mapping[str, str]) -> None:
         """Note what Envoy says about its configuration."""
         self._picker.has_current_config[self] = CONFIG_VERSION in metadata
-        self._knows_urls = NODE_FLAG in metadata
+        self._knows_urls = SERVER_URLS in metadata
         if self._picker.directory.shared.upstreams.is_enabled and not self._knows_urls:
             self._picker.warn_about_proxy(
                 "Envoy does not read --envoy-dir, so it cannot use HTTPS, host names, base paths or the servers' keys"
@@ -149,10 +152,21 @@ def _describe_upstream(entry: LbEndpoint, upstream: Upstream) -> None:
     for address in upstream.real_addresses:
         _set_address(entry.endpoint.additional_addresses.add().address, address)
     entry.endpoint.hostname = upstream.server_name
-    for namespace, values in endpoint_metadata(upstream).items():
+    for namespace, values in _endpoint_metadata(upstream).items():
         fields = entry.metadata.filter_metadata.add(key=namespace).value.fields
         for key, value in values.items():
             fields.add(key=key).value.string_value = value
+
+
+def _endpoint_metadata(upstream: Upstream) -> dict[str, dict[str, str]]:
+    """Return what Envoy's filters and logs need to know about a server, by namespace."""
+    metadata = {"trimtab": {"server": upstream.name}}
+    host = upstream.authority if upstream.rewrites_host else ""
+    if host or upstream.base_path or upstream.key_owners or upstream.server_name:
+        metadata["trimtab"]["upstream"] = f"{host}|{upstream.base_path}|{'|'.join(upstream.key_owners)}"
+    if upstream.server_name:
+        metadata["envoy.transport_socket_match"] = TLS_MATCH
+    return metadata
 
 
 def _set_address(target: Address, address: str) -> None:

@@ -1,6 +1,6 @@
 -- Gives a request its server's base path, Host and API key, and makes that server's redirects lead to the gateway.
 -- It runs for each attempt, on headers that all attempts share, so it always starts from the client's values.
--- luacheck: read globals KEYS, HAS_API_KEYS
+-- luacheck: read globals KEYS HAS_API_KEYS
 
 local SERVER_HEADER = 'x-trimtab-upstream' -- "=HOST|BASE_PATH|KEY_OWNER|...", from the endpoint's metadata
 

@@ -6,42 +6,29 @@ It is all part of the clusters, so it applies to retries, to requests without th
 from __future__ import annotations
 
 import json
-import logging
-from collections.abc import Callable
 from typing import Any
 
+from trimtab_gateway.envoy.eds import SERVER_URLS, TLS_MATCH
 from trimtab_gateway.envoy_config.config import ROUTER, EnvoyConfig, extension, lua_filter, message, named
 from trimtab_gateway.envoy_config.feature import Feature
-from trimtab_gateway.pool.upstream import Credentials, Upstream
+from trimtab_gateway.pool.upstream import Credentials
 
-NODE_FLAG = "trimtab-server-urls"
-"""Key in the node metadata of an Envoy that has this configuration."""
 CLUSTERS = ("servers", "grpc_servers", "waking")
 _HTTP_OPTIONS = "extensions.upstreams.http.v3.HttpProtocolOptions"
-_TLS_MATCH = {"scheme": "https"}
 _CODEC = extension("envoy.filters.http.upstream_codec", "extensions.filters.http.upstream_codec.v3.UpstreamCodec")
-
-log = logging.getLogger("gateway")
 
 
 class ServerUrls(Feature):
-    """Configures the clusters of servers, and keeps their keys and CAs current.
+    """Configures the clusters of servers, with the credentials that the picker's own client also uses."""
 
-    Args:
-        credentials: those in force, which the picker's own client shares.
-        read: returns the present content of their files, or raises `ValueError`.
-    """
-
-    def __init__(self, flag: str, credentials: Credentials, read: Callable[[], Credentials]) -> None:
+    def __init__(self, flag: str, credentials: Credentials) -> None:
         self.flag = flag
         self._credentials = credentials
-        self._read = read
-        self._last_read: Credentials | str = credentials
 
     def edit(self, config: EnvoyConfig) -> None:
         """Add the filters and the TLS socket to each cluster of servers."""
-        config.root["node"].setdefault("metadata", {})[NODE_FLAG] = "1"
-        rewriting = [_metadata_to_header(), _write_script(config, self._credentials)]
+        config.root["node"].setdefault("metadata", {})[SERVER_URLS] = "1"
+        rewriting = [_metadata_to_header(), write_script(config, self._credentials)]
         # A cluster's filters replace those of the router.
         router = named(config.connection_managers[0]["http_filters"], ROUTER)["typed_config"]
         for cluster in config.clusters:
@@ -54,40 +41,8 @@ class ServerUrls(Feature):
             # Responses pass the filters in reverse, so the header is set on both sides of the script.
             options["http_filters"] = [*rewriting, _metadata_to_header("response"), *others]
             if self._credentials.trusted_cas:
-                match = _tls_match(_write_cas(config, self._credentials))
+                match = _tls_match(write_cas(config, self._credentials))
                 cluster.setdefault("transport_socket_matches", []).insert(0, match)
-
-    def refresh(self, config: EnvoyConfig) -> None:
-        """Apply changed files once two reads agree, so that a half-written one never applies."""
-        previous = self._last_read
-        try:
-            self._last_read = latest = self._read()
-        except ValueError as error:
-            self._last_read = str(error)
-            if self._last_read != previous:
-                log.warning("%s; the servers' last keys and CAs stay in force", error)
-            return
-        if latest != previous:
-            return
-        if latest.keys != self._credentials.keys:
-            _write_script(config, latest)
-            self._credentials.keys = latest.keys
-            log.info("reloaded the servers' API keys")
-        if latest.trusted_cas != self._credentials.trusted_cas:
-            _write_cas(config, latest)
-            self._credentials.trusted_cas = latest.trusted_cas
-            log.info("reloaded the servers' CAs")
-
-
-def endpoint_metadata(upstream: Upstream) -> dict[str, dict[str, str]]:
-    """Return what Envoy's filters and logs need to know about a server, by namespace."""
-    metadata = {"trimtab": {"server": upstream.name}}
-    host = upstream.authority if upstream.rewrites_host else ""
-    if host or upstream.base_path or upstream.key_owners or upstream.server_name:
-        metadata["trimtab"]["upstream"] = f"{host}|{upstream.base_path}|{'|'.join(upstream.key_owners)}"
-    if upstream.server_name:
-        metadata["envoy.transport_socket_match"] = _TLS_MATCH
-    return metadata
 
 
 def _metadata_to_header(direction: str = "request") -> dict[str, Any]:
@@ -100,7 +55,7 @@ def _metadata_to_header(direction: str = "request") -> dict[str, Any]:
     return extension(f"upstream.{direction}", kind, mutations=mutations)
 
 
-def _write_script(config: EnvoyConfig, credentials: Credentials) -> dict[str, Any]:
+def write_script(config: EnvoyConfig, credentials: Credentials) -> dict[str, Any]:
     """Write the Lua filter with the keys. They are not on its first line, which Lua quotes in errors."""
     entries = (f"[{json.dumps(owner)}] = {json.dumps(key)}" for owner, key in credentials.keys.items())
     keys = f"local KEYS = {{{', '.join(entries)}}}"
@@ -108,7 +63,7 @@ def _write_script(config: EnvoyConfig, credentials: Credentials) -> dict[str, An
     return config.write_filter(lua_filter("upstream.lua", prelude))
 
 
-def _write_cas(config: EnvoyConfig, credentials: Credentials) -> dict[str, Any]:
+def write_cas(config: EnvoyConfig, credentials: Credentials) -> dict[str, Any]:
     """Write the trusted CAs as a secret, and return the reference to it."""
     context = {"trusted_ca": {"inline_string": credentials.trusted_cas}}
     secret = message("extensions.transport_sockets.tls.v3.Secret", name="server-cas", validation_context=context)
@@ -128,4 +83,4 @@ def _tls_match(cas: dict[str, Any]) -> dict[str, Any]:
             "tls_params": {"tls_maximum_protocol_version": "TLSv1_3"},
         },
     )
-    return {"name": "https", "match": _TLS_MATCH, "transport_socket": socket}
+    return {"name": "https", "match": TLS_MATCH, "transport_socket": socket}

@@ -21,10 +21,7 @@ ANY_SERVER = "*"
 IP_SUFFIX = "?ip="
 """Narrows an endpoint to one address of its host name."""
 BASE_PATH = re.compile(r"(/[\w.~%:@+=-]+)*", re.ASCII)
-_API_SUFFIX = re.compile(
-    r"(/+v1(/+(chat|chat/completions|completions|embeddings|messages|models|responses|rerank|score|audio/\w+))?)?/*$",
-    re.IGNORECASE,
-)
+_BEFORE_API = re.compile(r"(.*)/v1(/.*)?", re.IGNORECASE)
 
 
 class ServerUrl(NamedTuple):
@@ -37,7 +34,8 @@ class ServerUrl(NamedTuple):
     ip: str = ""
 
     def __str__(self) -> str:
-        return f"{self.scheme}://{join_address(self.host, self.port)}{self.base_path}"
+        suffix = "/v1" if _BEFORE_API.fullmatch(self.base_path) else ""  # so that it parses to itself
+        return f"{self.scheme}://{join_address(self.host, self.port)}{self.base_path}{suffix}"
 
 
 @dataclass(slots=True)
@@ -175,10 +173,9 @@ def parse_url(endpoint: str) -> ServerUrl | None:
 
 
 def base_path_of(path: str) -> str:
-    """Return a URL's path without a final `/v1` or OpenAI route, which requests bring themselves."""
-    while (shorter := _API_SUFFIX.sub("", path)) != path:
-        path = shorter
-    return path
+    """Return a URL's path up to its last `/v1`, which requests bring themselves."""
+    match = _BEFORE_API.fullmatch(path)
+    return (match[1] if match else path).rstrip("/")
 
 
 def join_address(host: str, port: int) -> str:

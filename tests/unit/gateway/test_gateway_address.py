@@ -1,6 +1,7 @@
 """Endpoints become the IP:PORT addresses that Envoy needs, or are left out with a reason."""
 
 import pytest
+from support.gateway_pools import Pools
 
 from trimtab_gateway.pool.address import AddressBook
 from trimtab_gateway.pool.dns import Resolver
@@ -48,6 +49,13 @@ def test_each_address_of_one_family_of_a_plain_name_is_a_server(endpoint, ips, s
     resolver = Resolver()
     resolver.record_lookup("llm-0.llm", ips)
     assert resolver.expand(endpoint) == [endpoint + suffix for suffix in suffixes]
+
+
+def test_a_policys_pool_has_a_server_for_each_address_of_a_name(clock):
+    pool = Pools(clock, fallback=[NAMED]).add("llm").pool
+    pool.resolver.record_lookup("llm-0.llm", ["10.0.0.1", "10.0.0.2"])
+    pool.update()
+    assert [server.address for server in pool.serving()] == ["10.0.0.1:8000", "10.0.0.2:8000"]
 
 
 def test_a_failed_lookup_is_reported_unless_an_earlier_address_is_known():

@@ -26,7 +26,7 @@ OWN = "http://127.0.0.1:10000"
         ("http://gpu1:8000/v1/chat/completions", "http://gpu1:8000"),
         ("my_service", "http://my_service:80"),
         ("HTTPS://GPU1/OpenAI/v1/", "https://gpu1:443/OpenAI"),
-        ("https://gpu1/v1/tenant/v1/models", "https://gpu1:443/v1/tenant"),
+        ("https://gpu1/v1/tenant/v1/models", "https://gpu1:443/v1/tenant/v1"),
         ("https://localhost:8443", "https://localhost:8443"),
         ("8000", "http://127.0.0.1:8000"),
         (":8000", "http://127.0.0.1:8000"),

@@ -1,4 +1,4 @@
-"""The policy fields that only the gateway uses, and the endpoints that it cannot use."""
+"""The policy fields that only the gateway uses, and the endpoints for which it needs an option."""
 
 import pytest
 
@@ -64,14 +64,15 @@ def test_an_llm_without_a_limit_is_warned_about_non_streaming_requests():
     assert not load(*LIMITED, "admission: {}", preset="vllm").warnings
 
 
-@pytest.mark.parametrize(("endpoint", "reason"), [("https://{pod_ip}", "TLS"), ("http://{pod_ip}:80/v1", "a path")])
-def test_an_endpoint_that_the_gateway_cannot_use_is_refused_only_with_gateway_settings(endpoint, reason):
-    for sections in ((*LIMITED, "admission: {}"), ("routing: {models: a}",)):
-        (fault,) = load(*sections, endpoint=endpoint).faults
-        assert (fault.field, reason in fault.message) == ("spec.instances.endpoint", True)
-    result = load("routing: {}", endpoint=endpoint)
-    assert result.policies
-    assert [reason in warning.message for warning in result.warnings] == [True]
+@pytest.mark.parametrize(
+    ("endpoint", "reason"), [("https://{pod_ip}", "serverName"), ("http://{pod_ip}:80/v1", "path")]
+)
+def test_an_endpoint_that_needs_server_urls_is_accepted_with_a_warning(endpoint, reason):
+    for sections in ((*LIMITED, "admission: {}"), ("routing: {models: a}",), ("routing: {}",)):
+        result = load(*sections, endpoint=endpoint)
+        assert result.policies
+        assert [reason in warning.message for warning in result.warnings] == [True]
+    assert not load("routing: {serverName: llm.svc}", endpoint=endpoint).warnings
     assert not load("concurrency: {}", endpoint=endpoint).warnings
 
 

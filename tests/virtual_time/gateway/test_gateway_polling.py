@@ -10,6 +10,7 @@ from lab.clock import VirtualEventLoop
 from trimtab_gateway.pool.client import ClientError, NoAnswer, TooLarge
 from trimtab_gateway.pool.load import load_of
 from trimtab_gateway.pool.models import parse_cards
+from trimtab_gateway.pool.poll_schedule import SLEEP_CHECK_SECONDS
 
 
 def page(running, tokens, waiting=0):
@@ -188,5 +189,42 @@ def test_a_server_that_leaves_is_disconnected(run, clock, seconds):
         await asyncio.sleep(5)
         assert gateway.readings == {1: 1}
         assert not gateway.connections
+
+    run(scenario)
+
+
+def sleep_page(*, is_asleep):
+    return lambda _: page(0, 0) + b'vllm:engine_sleep_state{engine="0",sleep_state="awake"} %d\n' % (not is_asleep)
+
+
+def test_an_unused_server_that_falls_asleep_gets_only_commands_until_it_wakes(run, clock):
+    async def scenario():
+        gateway = Gateway(clock, sleep_page(is_asleep=False))
+        await asyncio.sleep(100)
+        gateway.reply = sleep_page(is_asleep=True)
+        await asyncio.sleep(SLEEP_CHECK_SECONDS + 1)
+        for path in ("/v1/chat/completions", "/v1/embeddings", "/invocations"):
+            assert gateway.route({":path": path}) is None
+        for method, path in (("POST", "/wake_up?tags=weights"), ("POST", "/collective_rpc"), ("GET", "/is_sleeping")):
+            answer(gateway.route({":method": method, ":path": path}))
+        await asyncio.sleep(100)
+        assert gateway.route() is None
+        gateway.reply = sleep_page(is_asleep=False)
+        await asyncio.sleep(0.7)
+        assert gateway.route() is not None
+
+    run(scenario)
+
+
+def test_a_confirmed_command_to_sleep_or_wake_applies_before_the_next_reading(run, clock):
+    async def scenario():
+        gateway = Gateway(clock, sleep_page(is_asleep=False), servers=2)
+        await asyncio.sleep(1)
+        for path, servers in (("/sleep", {2}), ("/wake_up", {1, 2})):
+            gateway.service.pool.record_command(gateway.server, path)
+            assignments = gateway.send(40)
+            assert {number_of(each.address) for each in assignments} == servers
+            for assignment in assignments:
+                answer(assignment)
 
     run(scenario)

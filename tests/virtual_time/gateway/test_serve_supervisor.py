@@ -10,6 +10,7 @@ from trimtab.contract import GatewaySettings
 from trimtab_gateway.engines.kinds import GENERIC
 from trimtab_gateway.pool.model_client import NoModelList
 from trimtab_gateway.pool.probe import ProbeResult
+from trimtab_gateway.request.headers import Request
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.standalone.inspection import Identity
@@ -28,12 +29,12 @@ SETTINGS = ServiceSettings(llm=GatewaySettings(llm=True, prefix_aware=True), lim
 class World:
     """`servers` has each address's identity, or None while it is down."""
 
-    def __init__(self, clock, servers):
+    def __init__(self, clock, servers, urls):
         self.servers = servers
         self.inspections = 0
         self.tasks = BackgroundTasks()
         self.directory = Directory(Shared(clock=clock, send_probe=self.probe, model_client=self, random=Random(1)))
-        listed = ListedServers([f"http://{address}" for address in servers], self.inspect, SETTINGS)
+        listed = ListedServers(urls or [f"http://{address}" for address in servers], self.inspect, SETTINGS)
         StaticSupervisor(listed, self.directory, self.tasks).start()
 
     async def probe(self, upstream, _path):
@@ -64,9 +65,9 @@ class World:
 
 @pytest.fixture
 def play(clock):
-    def run(servers, scene):
+    def run(servers, scene, urls=()):
         async def main():
-            world = World(clock, servers)
+            world = World(clock, servers, urls)
             try:
                 await scene(world)
             finally:
@@ -175,3 +176,44 @@ def test_a_plain_http_server_is_inspected_only_once(play):
         assert world.inspections == 1
 
     play({C: PLAIN}, scene)
+
+
+@pytest.fixture
+def dns(monkeypatch):
+    """The addresses of every host name."""
+    addresses = [A]
+
+    async def look_up(*_, **__):
+        return [(0, 0, 0, "", address.split(":")) for address in addresses]
+
+    monkeypatch.setattr(VirtualEventLoop, "getaddrinfo", look_up)
+    return addresses
+
+
+def test_a_names_addresses_are_followed_within_one_service_and_sooner_after_a_failure(play, dns):
+    async def scene(world):
+        assert await world.after(1) == {"llama": [A]}
+        pool = world.pool
+        dns.append(B)
+        assert await world.after(11) == {"llama": [A, B]}
+        world.servers[A] = None
+        dns[0] = C
+        assert await world.after(3) == {"llama": [B, C]}
+        assert world.pool is pool
+
+    play(dict.fromkeys((A, B, C), LLAMA), scene, ["http://llm:8000"])
+
+
+def test_a_removed_server_is_logged_as_idle_only_after_its_last_request(play, dns, caplog):
+    async def scene(world):
+        await world.after(1)
+        assignment = world.directory.only().scheduler.assign(Request({}, has_body=False), {})
+        dns[:] = [B, C]
+        assert await world.after(60) == {"llama": [B, C]}
+        assert "idle" not in caplog.text
+        assignment.finish()
+        await world.after(1)
+        assert "is drained and idle" in caplog.text
+
+    caplog.set_level("INFO")
+    play(dict.fromkeys((A, B, C), LLAMA), scene, ["http://llm:8000"])

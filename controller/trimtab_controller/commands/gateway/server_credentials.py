@@ -6,77 +6,112 @@ import codecs
 import logging
 import re
 import ssl
-from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
-from functools import cache, lru_cache
 from pathlib import Path
-from typing import TypeVar
 
+from trimtab_gateway.envoy_config.config import EnvoyConfig
 from trimtab_gateway.envoy_config.feature import Feature
+from trimtab_gateway.envoy_config.upstream import write_cas, write_script
+from trimtab_gateway.envoy_config.watched_files import WatchedFiles
 from trimtab_gateway.pool.model_client import ModelClient
 from trimtab_gateway.pool.upstream import ANY_SERVER, Credentials, tls_context
 from trimtab_gateway.standalone.urls import parse_server_url
 
-MAX_BYTES = 4 << 20
-"""Far more than a system's CAs. A larger file is something else."""
 _POLICY = re.compile(r"[a-z0-9-]+/(?!v1$)[a-z0-9.-]+")
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\r\n ]+-----END CERTIFICATE-----")
 
-T = TypeVar("T")
 
 log = logging.getLogger("gateway")
 
 
 class ModelKeys(Feature):
-    """The keys of `--models-key-file`, which SIGHUP reloads."""
+    """The keys of `--models-key-file`, which SIGHUP reloads. It is not watched, because it may be a pipe."""
 
     def __init__(self, path: str, client: ModelClient) -> None:
         self._path = path
         self._client = client
-        client.api_keys = _read("--models-key-file", path, _parse_key_list)
+        client.api_keys = self._read()
 
     def reload(self) -> None:
         """Read the file again."""
         try:
-            self._client.api_keys = _read("--models-key-file", self._path, _parse_key_list)
+            self._client.api_keys = self._read()
         except ValueError as error:
             log.warning("%s; its last keys stay in force", error)
 
-
-@dataclass(frozen=True, slots=True)
-class CredentialFiles:
-    """The files with the servers' credentials. Without a `keys_file`, all get the key in `shared_key_file`, if any."""
-
-    ca_file: str | None = None
-    keys_file: str | None = None
-    shared_key_file: str | None = None
-
-    def read(self) -> Credentials:
-        """Return their present content."""
-        keys = {}
-        if self.keys_file:
-            keys = _read("--server-keys-file", self.keys_file, _parse_server_keys)
-        elif self.shared_key_file:
-            keys = _read("--models-key-file", self.shared_key_file, _parse_shared_key)
-        trusted_cas = _read("--server-ca-file", self.ca_file, _parse_cas) if self.ca_file else _read_system_cas()
-        return Credentials(keys, trusted_cas)
+    def _read(self) -> list[str]:
+        """Return the file's keys."""
+        try:
+            return _parse_key_list(_decode(Path(self._path).read_bytes()))
+        except (OSError, ValueError) as error:
+            raise ValueError(f"--models-key-file {self._path}: {getattr(error, 'strerror', error)}") from error
 
 
-def _read(flag: str, path: str, parse: Callable[[str], T]) -> T:
-    """Parse a file in UTF-8 or PowerShell's UTF-16, and name it in any error."""
+class ServerKeys(WatchedFiles):
+    """The keys of `--server-keys-file`."""
+
+    flag = "--server-keys-file"
+
+    def __init__(self, path: str, credentials: Credentials) -> None:
+        self._credentials = credentials
+        super().__init__(self.flag, Path(path))
+
+    def load(self, contents: list[bytes]) -> None:
+        """Give the picker the keys."""
+        self._credentials.keys = _parse_server_keys(_decode(contents[0]))
+
+    def publish(self, config: EnvoyConfig) -> object:
+        """Give Envoy the keys."""
+        return write_script(config, self._credentials)
+
+
+class SharedKey(ServerKeys):
+    """The only key of `--models-key-file`, as that of all servers."""
+
+    flag = "--models-key-file"
+
+    def load(self, contents: list[bytes]) -> None:
+        """Give the picker the key."""
+        key, *others = set(_parse_key_list(_decode(contents[0])))
+        if others:
+            raise ValueError("it has several keys; with --api-keys-file, assign them to servers in --server-keys-file")
+        self._credentials.keys = {ANY_SERVER: key}
+
+
+class ServerCas(WatchedFiles):
+    """The CAs of `--server-ca-file`."""
+
+    def __init__(self, path: str, credentials: Credentials) -> None:
+        self._credentials = credentials
+        super().__init__("--server-ca-file", Path(path))
+
+    def load(self, contents: list[bytes]) -> None:
+        """Give the picker the CAs."""
+        self._credentials.trusted_cas = _parse_cas(_decode(contents[0]))
+
+    def publish(self, config: EnvoyConfig) -> object:
+        """Give Envoy the CAs."""
+        return write_cas(config, self._credentials)
+
+
+def read_system_cas() -> str:
+    """Return the CAs of `SSL_CERT_FILE` or OpenSSL, or else Mozilla's. If they are unusable, warn and return ""."""
+    path = ssl.get_default_verify_paths().cafile
+    if path is None:
+        from requests.utils import DEFAULT_CA_BUNDLE_PATH  # noqa: PLC0415 - slow, and rarely needed
+
+        path = DEFAULT_CA_BUNDLE_PATH
     try:
-        with Path(path).open("rb") as file:
-            data = file.read(MAX_BYTES + 1)
-        if len(data) <= MAX_BYTES:
-            is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-            return parse(data.decode("utf-16" if is_utf16 else "utf-8-sig"))
-        reason = f"it is larger than {MAX_BYTES >> 20} MiB"
-    except UnicodeDecodeError:
-        reason = "it is not UTF-8 text"
+        return _parse_cas(Path(path).read_text(encoding="latin-1"))
     except (OSError, ValueError) as error:
-        reason = getattr(error, "strerror", None) or str(error)
-    raise ValueError(f"{flag} {path}: {reason}")
+        log.warning("cannot read the CAs in %s, so HTTPS servers need --server-ca-file: %s", path, error)
+        return ""
+
+
+def _decode(data: bytes) -> str:
+    """Decode UTF-8, or PowerShell's UTF-16."""
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return data.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
 
 
 def _parse_key_list(text: str) -> list[str]:
@@ -89,15 +124,6 @@ def _parse_key_list(text: str) -> list[str]:
     return keys
 
 
-def _parse_shared_key(text: str) -> dict[str, str]:
-    """Return the only key of a list as that of all servers."""
-    key, *others = set(_parse_key_list(text))
-    if others:
-        raise ValueError("it has several keys; with --api-keys-file, assign them to servers in --server-keys-file")
-    return {ANY_SERVER: key}
-
-
-@lru_cache(maxsize=1)
 def _parse_server_keys(text: str) -> dict[str, str]:
     """Return the keys by their owners: URLs, policies and `*`."""
     keys: dict[str, str] = {}
@@ -106,10 +132,7 @@ def _parse_server_keys(text: str) -> dict[str, str]:
         if not words:
             continue
         try:
-            owner, key = words
-            _parse_key_list(key)
-            if owner != ANY_SERVER and not _POLICY.fullmatch(owner):
-                owner = parse_server_url(owner)
+            owner, key = _parse_entry(words)
         except ValueError:
             raise ValueError(
                 f"line {number}: expected `URL KEY`, `NAMESPACE/POLICY KEY` or `* KEY`, in ASCII"
@@ -121,7 +144,15 @@ def _parse_server_keys(text: str) -> dict[str, str]:
     return keys
 
 
-@lru_cache(maxsize=1)
+def _parse_entry(words: list[str]) -> tuple[str, str]:
+    """Return a line's owner in its usual spelling, and its key."""
+    owner, key = words
+    if key == ANY_SERVER or "://" in key:
+        raise ValueError("the columns are swapped")
+    is_url = owner != ANY_SERVER and not _POLICY.fullmatch(owner)
+    return parse_server_url(owner) if is_url else owner, _parse_key_list(key)[0]
+
+
 def _parse_cas(text: str) -> str:
     """Return the certificates of a PEM file, without any private key beside them."""
     certificates = _CERTIFICATE.findall(text)
@@ -131,18 +162,3 @@ def _parse_cas(text: str) -> str:
             tls_context(trusted_cas)
             return trusted_cas
     raise ValueError("expected complete certificates in PEM format")
-
-
-@cache
-def _read_system_cas() -> str:
-    """Return the CAs of `SSL_CERT_FILE` or OpenSSL, or else Mozilla's. Empty if unusable, which only HTTPS minds."""
-    path = ssl.get_default_verify_paths().cafile
-    if path is None:
-        from requests.utils import DEFAULT_CA_BUNDLE_PATH
-
-        path = DEFAULT_CA_BUNDLE_PATH
-    try:
-        return _read("CA file", path, _parse_cas)
-    except ValueError as error:
-        log.warning("%s", error)
-        return ""

@@ -10,6 +10,7 @@ from trimtab_controller.errors import ConfigError
 
 if TYPE_CHECKING:
     from trimtab_gateway.envoy_config.feature import Feature
+    from trimtab_gateway.pool.upstream import Upstreams
     from trimtab_gateway.services.service import Shared
 
 _OPTIONS = ("server_urls", "server_ca_file", "server_keys_file", "server_name", "host_header")
@@ -42,37 +43,45 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
     """Set the fields of `shared`, and return the features that are turned on. May raise `ConfigError`."""
-    from trimtab_controller.commands.gateway.server_credentials import CredentialFiles, ModelKeys
-    from trimtab_gateway.envoy_config.upstream import ServerUrls
-    from trimtab_gateway.pool.upstream import Upstreams
-    from trimtab_gateway.standalone.urls import is_plain_address, split_urls
+    from trimtab_controller.commands.gateway.server_credentials import ModelKeys
 
-    options = vars(arguments)
-    if arguments.host_header and arguments.host_header not in _HOST_HEADERS:  # from the environment
-        raise ConfigError(f"--host-header {arguments.host_header!r}: expected auto, client or server")
-    flag = next((f"--{name.replace('_', '-')}" for name in _OPTIONS if options.get(name)), "")
-    lists_urls = options.get("url_file") or not all(
-        map(is_plain_address, split_urls(" ".join(options.get("urls", ()))))
-    )
-    features: list[Feature] = []
     try:
+        features = _configure_upstreams(arguments, shared.upstreams)
         if arguments.models_key_file:
             features.append(ModelKeys(arguments.models_key_file, shared.model_client))
-        # A gateway with its own keys does not pass the clients' on, so the servers need another.
-        shared_key_file = arguments.models_key_file if options.get("api_keys_file") else None
-        if flag or lists_urls or shared_key_file:
-            files = CredentialFiles(arguments.server_ca_file, arguments.server_keys_file, shared_key_file)
-            shared.upstreams = Upstreams(
-                is_enabled=True,
-                host_header=arguments.host_header or "auto",
-                server_name=_parse_dns_name(arguments.server_name or ""),
-                has_keys=bool(arguments.server_keys_file or shared_key_file),
-                credentials=files.read(),
-            )
-            features.append(ServerUrls(flag, shared.upstreams.credentials, files.read))
     except ValueError as error:
         raise ConfigError(str(error)) from error
     return features
+
+
+def _configure_upstreams(arguments: argparse.Namespace, upstreams: Upstreams) -> list[Feature]:
+    """Turn on server URLs if an option or a server needs them, or a file may list one. May raise `ValueError`."""
+    from trimtab_controller.commands.gateway.server_credentials import ServerCas, ServerKeys, SharedKey, read_system_cas
+    from trimtab_gateway.envoy_config.upstream import ServerUrls
+    from trimtab_gateway.standalone.urls import is_plain_address, split_urls
+
+    options = vars(arguments)
+    credentials = upstreams.credentials
+    files: list[Feature] = []
+    if arguments.server_keys_file:
+        files.append(ServerKeys(arguments.server_keys_file, credentials))
+    elif arguments.api_keys_file and arguments.models_key_file:  # the clients' keys no longer reach the servers
+        files.append(SharedKey(arguments.models_key_file, credentials))
+    flag = next((f"--{name.replace('_', '-')}" for name in _OPTIONS if options.get(name)), "")
+    urls = split_urls(" ".join(options.get("urls", ())))
+    if not (flag or files or options.get("url_file")) and all(map(is_plain_address, urls)):
+        return []
+    upstreams.is_enabled = True
+    upstreams.has_keys = bool(files)
+    upstreams.server_name = _parse_dns_name(arguments.server_name or "")
+    upstreams.host_header = arguments.host_header or "auto"
+    if upstreams.host_header not in _HOST_HEADERS:  # argparse does not check the environment
+        raise ValueError(f"--host-header {arguments.host_header!r}: expected auto, client or server")
+    if arguments.server_ca_file:
+        files.append(ServerCas(arguments.server_ca_file, credentials))
+    else:
+        credentials.trusted_cas = read_system_cas()
+    return [ServerUrls(flag, credentials), *files]
 
 
 def _parse_dns_name(text: str) -> str:
