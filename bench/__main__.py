@@ -13,6 +13,7 @@ SCENARIOS = {
     "capacity": ("llm_routing.capacity", "the highest load within the SLO, beside vllm-router, smg and Envoy"),
     "contention": ("llm_routing.contention", "mixed GPUs, a flooding tenant, a batch job and overload, beside them"),
     "router-cpu": ("llm_routing.cpu", "CPU time per request, beside them and the previous release"),
+    "feature-cpu": ("feature_cpu", "CPU time per request of `serve` with TLS, keys, a log and traces, and without"),
     "random-fleets": ("admission.random_fleets", "admission control beside its absence, on random fleets and traffic"),
     "external-fleets": ("admission.external", "the same with the scenes and the engine of a script, given by its path"),
     "jobs": ("admission.jobs", "how soon a job finishes without an SLO, beside least connections"),

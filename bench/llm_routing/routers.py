@@ -35,8 +35,8 @@ ENVOY = "envoy"
 VLLM_ROUTER = "vllm-router"
 SMG = "smg"
 PEER_VERSIONS = {VLLM_ROUTER: "0.1.17", SMG: "1.13.0"}
-PREVIOUS_REVISION = "8760708"
-"""Release 0.3.0."""
+PREVIOUS_REVISION = "2843da6"
+"""Release 0.4.0."""
 RANKING_TIMEOUT_SECONDS = 180.0
 DURATION = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m)")
 UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}

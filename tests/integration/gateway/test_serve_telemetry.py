@@ -25,6 +25,10 @@ class Scripted(Handler):
     def do_POST(self):  # noqa: N802 - the name is that of http.server
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         if self.path == "/v1/traces":
+            while self.headers["Transfer-Encoding"] and (
+                chunk := self.rfile.read(int(self.rfile.readline(), 16) + 2)[:-2]
+            ):
+                body += chunk
             self.server.fleet.spans += spans_of(body)
             self.server.fleet.collector_token = self.headers["x-token"]
             self.reply(200, {})
@@ -41,7 +45,8 @@ class Scripted(Handler):
 
 def spans_of(body):
     resources = ExportTraceServiceRequest.FromString(body).resource_spans
-    return [span for resource in resources for scope in resource.scope_spans for span in scope.spans]
+    # xds-protos has the earlier name of the field `scope_spans`.
+    return [span for each in resources for scope in each.instrumentation_library_spans for span in scope.spans]
 
 
 @pytest.fixture(scope="module")
