@@ -116,6 +116,6 @@ def test_waiting_requests_beyond_the_memory_limit_get_503_with_retry_after(proxy
     proxy.upload()
     refusal = list(proxy.replies(139))[-1].immediate_response
     assert refusal.status.code == 503
-    assert refusal.headers.set_headers[0].header.key == "retry-after"
+    assert [each.header.key for each in refusal.headers.set_headers] == ["content-type", "retry-after"]
     assert proxy.answers[139].headers["grpc-status"] == "0"
     assert len(proxy.waiting) == 64

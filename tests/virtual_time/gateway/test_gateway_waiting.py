@@ -120,7 +120,7 @@ def test_full_hold_queue_answers_503_with_retry_after(clock, wake_seconds, says)
     service.start_call(3, PATH, HEADERS, ends=False)
     (refused,) = service.said(3)
     assert refused["immediate_response"]["status"] == {"code": "ServiceUnavailable"}
-    (option,) = refused["immediate_response"]["headers"]["set_headers"]
+    _content_type, option = refused["immediate_response"]["headers"]["set_headers"]
     assert option["header"] == {"key": "retry-after", "raw_value": b64encode(says.encode()).decode()}
 
 
@@ -223,7 +223,8 @@ def test_requests_are_not_held_unless_the_service_is_scaled_to_zero(clock):
     service.publish()
     service.start_call(1, PATH, HEADERS, ends=False)
     (answer,) = service.said(1)
-    assert "headers" not in answer["immediate_response"]
+    assert answer["immediate_response"]["details"] == "no_server"
+    assert "retry-after" not in str(answer)
 
 
 def test_bodies_of_held_requests_stay_within_the_memory_limit(clock):
