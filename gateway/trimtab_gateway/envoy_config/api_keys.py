@@ -68,7 +68,9 @@ class ApiKeys(WatchedFiles):
     def edit(self, config: EnvoyConfig) -> None:
         """Add the filters, the exempt routes and the JSON error."""
         config.add_http_filter(self.publish(config))
-        config.add_http_filter(lua_filter(CREDENTIALS_FILTER))
+        credentials = lua_filter(CREDENTIALS_FILTER)
+        credentials["typed_config"]["clear_route_cache"] = False  # it must see the route that has chosen the filters
+        config.add_http_filter(credentials)
         buffer = extension(BUFFER_FILTER, _BUFFER, max_request_bytes=EXEMPT_BUFFER_BYTES)
         config.add_http_filter({**buffer, "disabled": True})
         for host in config.virtual_hosts:

@@ -32,10 +32,9 @@ end
 
 function envoy_on_request(request)
   local headers = request:headers()
-  local is_exempt = request:metadata():get('is_exempt') -- first, because editing a header selects the route again
   local key = authorization_key(request) or headers:get('x-api-key') or headers:get('api-key')
   for _, name in ipairs(REMOVED_HEADERS) do headers:remove(name) end
-  if is_exempt then
+  if request:metadata():get('is_exempt') then
     local length = headers:get('content-length') or '0' -- the buffer filter has measured any body without a length
     if length ~= '0' then request:respond({ [':status'] = '401' }, '') end
   elseif key then

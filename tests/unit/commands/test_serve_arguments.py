@@ -112,7 +112,7 @@ def run(*arguments, code="from trimtab_controller.cli import main"):
     ("arguments", "cause"),
     [
         pytest.param([], "name the servers", id="no-servers"),
-        pytest.param(["https://me:secret@gpu:1"], "server 'https://gpu:1': https:// is not supported", id="tls"),
+        pytest.param(["https://me:secret@gpu:1"], "server 'https://gpu:1': a URL cannot hold credentials", id="tls"),
         pytest.param([__file__], "write --url-file", id="file"),
         pytest.param([SERVER, "--listen=8000"], "the gateway's own address", id="loop"),
         pytest.param([SERVER, "--slo=errors=1%"], "errors has no effect", id="slo"),
