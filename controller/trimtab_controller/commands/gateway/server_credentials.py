@@ -42,7 +42,9 @@ class ModelKeys(Feature):
     def _read(self) -> list[str]:
         """Return the file's keys."""
         try:
-            return _parse_key_list(_decode(Path(self._path).read_bytes()))
+            return _parse_key_list(Path(self._path).read_text(encoding="utf-8-sig"))
+        except UnicodeDecodeError:
+            raise ValueError(f"--models-key-file {self._path}: it is not UTF-8 text") from None
         except (OSError, ValueError) as error:
             raise ValueError(f"--models-key-file {self._path}: {getattr(error, 'strerror', error)}") from error
 
