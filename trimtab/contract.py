@@ -158,7 +158,7 @@ the scripts share the limit with their workers and migrate their requests.
 
 @dataclass(frozen=True, slots=True)
 class QueueKeys:
-    """The Redis keys of one request queue. trimtab/queue/README.md describes their contents.
+    """The Redis keys of one request queue. docs/queue-protocol.md describes their contents.
 
     Keys that contain the format version belong to that format; all formats share the others.
     """

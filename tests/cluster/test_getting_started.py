@@ -131,7 +131,7 @@ def fleet(scaling_cluster, namespace, tmp_path):
 INSTALL = "docs/install.md"
 QUICK_START = ("Generate the policies", "Install the controller and the gateway", "Enforce a policy", "Send a request")
 OTHER_INSTALLS = ("Install with Helm", "Install without `init`")
-OF_THEIR_OWN = {INSTALL, "docs/quickstart-vllm.zh.md", "trimtab/queue/README.md"}
+OF_THEIR_OWN = {INSTALL, "docs/quickstart-vllm.zh.md", "docs/queue-protocol.md"}
 OF_THEIR_OWN |= {"docs/replay.md"}  # this Prometheus has no past
 OF_THEIR_OWN |= {"docs/gitops.md"}  # test_gitops_recipes.py
 OF_THEIR_OWN |= {"docs/serve.md", "docs/quickstart-fastapi.zh.md"}  # tests/integration/gateway

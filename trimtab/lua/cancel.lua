@@ -1,5 +1,5 @@
 -- Cancel requests. ARGV: at most 500 ids.
--- KEYS: the queue's prefix and the limit; trimtab/queue/README.md lists all keys.
+-- KEYS: the queue's prefix and the limit; docs/queue-protocol.md lists all keys.
 -- Reply: text, one flag per id: 0 unknown or finished; 1 was queued, and will never start; 2 is in flight. Its worker is
 --   notified on the channel `cancelled` and in the reply of `renew`. It ends as cancelled, whatever its handler returns.
 local call, match = redis.call, string.match

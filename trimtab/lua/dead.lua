@@ -1,4 +1,4 @@
--- Manage dead letters. KEYS: the queue's prefix and the limit; trimtab/queue/README.md lists all keys.
+-- Manage dead letters. KEYS: the queue's prefix and the limit; docs/queue-protocol.md lists all keys.
 -- ARGV: verb, then
 --   list, offset, count: reply {id, died_ms, attempts, reason, payload, ...}, the oldest first
 --   requeue, nonce, aging_us, id...: enqueue again with all attempts and no deadline; reply: how many

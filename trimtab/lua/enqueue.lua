@@ -1,5 +1,5 @@
 -- Enqueue requests atomically: a full queue, or an id with a different payload, refuses the whole batch.
--- KEYS: the queue's prefix and the limit; trimtab/queue/README.md has all keys.
+-- KEYS: the queue's prefix and the limit; docs/queue-protocol.md has all keys.
 -- ARGV: `known default_limit max_length aging_us`, then for each request: id, payload, about
 --   known: 1 if the ids may already exist, 0 if they were generated for this call. max_length: 0 for no limit.
 --   about: `priority deadline_ms cost digest`. The deadline is from now (0: none); the digest is the payload's

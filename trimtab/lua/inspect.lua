@@ -1,5 +1,5 @@
 -- Return a read-only snapshot of the queue.
--- KEYS: the queue's prefix and the limit; trimtab/queue/README.md lists all keys.
+-- KEYS: the queue's prefix and the limit; docs/queue-protocol.md lists all keys.
 -- ARGV: default_limit; optionally, the most requests in flight to list
 -- Reply: {now_ms, limit, waiting, delayed, leases, dead, oldest_us (0: none waits), counter, value, ...}; a
 --   last pair is `running` and the leases that started first, if they were asked for

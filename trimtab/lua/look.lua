@@ -1,4 +1,4 @@
--- Return a request's state. KEYS: the queue's prefix and the limit; trimtab/queue/README.md lists all keys.
+-- Return a request's state. KEYS: the queue's prefix and the limit; docs/queue-protocol.md lists all keys.
 -- ARGV: id, register (1: publish on the channel `waiters:ID` when it ends).
 -- Reply: {state, text}: done and its result; dead and the reason; expired; cancelled; pending (waiting or in flight); unknown.
 local call, id = redis.call, ARGV[1]

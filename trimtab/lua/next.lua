@@ -1,5 +1,5 @@
 -- Settle leases and take requests atomically. The order keeps the limit safe: settle, reclaim, then check the limit.
--- KEYS: the queue's prefix and the limit; trimtab/queue/README.md has all keys.
+-- KEYS: the queue's prefix and the limit; docs/queue-protocol.md has all keys.
 -- ARGV: `repeated n alone lease_ms default_limit result_ttl_ms max_attempts aging_us max_dead dead_ttl_ms`, nonce,
 --       then for each lease to settle: verb, lease, value
 --   repeated 1: this is a retry after a lost reply. alone 1: this worker holds nothing else, and takes nothing until the

@@ -1,5 +1,5 @@
 -- Wake one idle worker if there is work and a free slot; that worker wakes the next.
--- KEYS: the queue's prefix and the limit; trimtab/queue/README.md lists all keys.
+-- KEYS: the queue's prefix and the limit; docs/queue-protocol.md lists all keys.
 -- ARGV: default_limit. Call it after changing the limit. Reply: 1 if a worker was woken, else 0.
 local call = redis.call
 local own, shared = KEYS[1] .. ':3:', KEYS[1] .. ':'

@@ -1,5 +1,5 @@
 -- Renew leases. ARGV: lease_ms, then the leases.
--- KEYS: the queue's prefix and the limit; trimtab/queue/README.md lists all keys.
+-- KEYS: the queue's prefix and the limit; docs/queue-protocol.md lists all keys.
 -- Reply: one flag per lease: 1 renewed; 2 renewed, but the request was cancelled; 0 lost: it expired or was
 --   settled.
 local call = redis.call

@@ -9,7 +9,7 @@
     Due                 a group of deferred requests, as reported by `inspect()`
 
 `inspect_command` and `parse_inspection` read the counters in your own pipeline, and `between` computes rates from two
-readings. Both queues run the same Lua scripts, which trimtab/queue/README.md documents for other languages.
+readings. Both queues run the same Lua scripts, which docs/queue-protocol.md documents for other languages.
 """
 
 from __future__ import annotations

@@ -55,7 +55,7 @@ class Job:
 
     @property
     def lease(self) -> bytes:
-        """The opaque token that proves ownership, described in trimtab/queue/README.md.
+        """The opaque token that proves ownership, described in docs/queue-protocol.md.
 
         Anyone who has it can settle the request, so once it has been read, the lease is renewed even without this
         object.

@@ -1,6 +1,6 @@
 """A stand-in for KEDA 2.20: its operator, metrics adapter and admission webhook.
 
-The real HPA controller scales between the bounds. `tests/README.md` lists what is modelled.
+The real HPA controller scales between the bounds. `tests/README.md` lists how it differs from KEDA.
 """
 
 from lab.cluster.keda.admission import AdmissionError

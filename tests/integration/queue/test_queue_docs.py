@@ -1,4 +1,4 @@
-"""The examples of docs/queue.md and trimtab/queue/README.md run as they are printed, one after the other."""
+"""The examples of docs/queue.md and docs/queue-protocol.md run as they are printed, one after the other."""
 
 import contextlib
 import io
@@ -16,7 +16,7 @@ from trimtab.queue.protocol import script
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = "\n".join((ROOT / name).read_text() for name in ("docs/queue.md", "trimtab/queue/README.md"))
+PAGE = "\n".join((ROOT / name).read_text() for name in ("docs/queue.md", "docs/queue-protocol.md"))
 
 
 def stored(keys):
