@@ -24,6 +24,7 @@ ADMISSION_GAUGE_SECONDS = 5.0
 """Age from which the gauges in `Keys.admission_counters` mean 0. Gateways with requests refresh them every second."""
 MAX_ENGINES = 256
 """The most data-parallel ranks behind one address. Gateways keep a prefix index and a window for each."""
+MAX_PREFILL_MIN_BYTES = 1_000_000_000
 MAX_OFFLOADED_CACHE_TOKENS = 1_000_000_000
 """The largest offloaded cache of one server. A gateway's prefix index grows with it."""
 
@@ -348,6 +349,9 @@ class GatewaySettings:
     admission: Admission | None = None
     data_parallel_size: int | None = None
     offloaded_cache_tokens: int | None = None
+    prefill: str | None = None
+    prefill_min_bytes: int | None = None
+    prefill_sidecar: bool = False
 
     def as_document(self) -> dict[str, Any]:
         """Return the fields of a ranking document. Those that are off or unset are left out."""
@@ -388,6 +392,12 @@ class Ranking:
     """The ranks of every server, in place of each row's `engines`. 1 turns routing by rank off."""
     offloaded_cache_tokens: int | None = None
     """The size of each server's prefix cache outside GPU memory, for all its engines together."""
+    prefill: str | None = None
+    """The name of the policy, in the same namespace, whose servers prefill for these."""
+    prefill_min_bytes: int | None = None
+    """The uncached prompt size from which a request goes to a prefill server; None for the gateway's default."""
+    prefill_sidecar: bool = False
+    """Whether a sidecar of the decode server calls the prefill server, which the gateway names in a header."""
 
     @property
     def gateway_settings(self) -> GatewaySettings:
@@ -505,6 +515,9 @@ def parse_ranking(text: str | bytes) -> Ranking:
         admission=_parse_admission(document.get("admission")),
         data_parallel_size=_count_field(document, "data_parallel_size", 1, MAX_ENGINES),
         offloaded_cache_tokens=_count_field(document, "offloaded_cache_tokens", 1, MAX_OFFLOADED_CACHE_TOKENS),
+        prefill=None if document.get("prefill") is None else _string_field(document, "prefill"),
+        prefill_min_bytes=_count_field(document, "prefill_min_bytes", 0, MAX_PREFILL_MIN_BYTES),
+        prefill_sidecar=document.get("prefill_sidecar") is True,
     )
 
 

@@ -337,6 +337,9 @@ class Published:
     data_parallel_size: int | None = None
     """The ranking's override of those."""
     offloaded_cache_tokens: int | None = None
+    prefill: str | None = None
+    prefill_min_bytes: int | None = None
+    prefill_sidecar: bool = False
     """The ranking's size of each server's offloaded cache."""
 
 

@@ -40,7 +40,7 @@ RANKING_MAX_BYTES = 2 << 20
 TEXT_MAX_BYTES = 1000
 MAX_SAFE_INTEGER = 1 << 53
 """The largest integer that Redis' Lua scripts represent exactly."""
-GATEWAY_SETTING_KEYS = ('"models":', '"admission":', '"data_parallel_size":', '"offloaded_cache_tokens":')
+GATEWAY_SETTING_KEYS = ('"models":', '"admission":', '"data_parallel_size":', '"offloaded_cache_tokens":', '"prefill')
 RANK_SUFFIX = re.compile(r"#[0-9]+$")
 """Ends the names under which a gateway repeats a server's load rank by rank."""
 
@@ -194,6 +194,9 @@ def _parse_published(
             engines=read_only({name: int(count) for name, count in _column(llm_rows, "engines").items()}),
             data_parallel_size=None if for_gateways is None else for_gateways.data_parallel_size,
             offloaded_cache_tokens=None if for_gateways is None else for_gateways.offloaded_cache_tokens,
+            prefill=None if for_gateways is None else for_gateways.prefill,
+            prefill_min_bytes=None if for_gateways is None else for_gateways.prefill_min_bytes,
+            prefill_sidecar=for_gateways is not None and for_gateways.prefill_sidecar,
         )
     )
 

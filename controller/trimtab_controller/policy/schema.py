@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
-from trimtab.contract import MAX_ENGINES
+from trimtab.contract import MAX_ENGINES, MAX_PREFILL_MIN_BYTES
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.snapshot import ScalerKind
 from trimtab_controller.policy.assumed_slo import assume_llm_targets
@@ -121,6 +121,15 @@ class Routing(Section):
     )
     serverName: Annotated[str, Field(pattern=DNS_NAME)] | None = Field(
         None, description="DNS name that the gateway expects in the certificates of HTTPS servers given by IP address."
+    )
+    prefill: Annotated[str, Field(pattern=DNS_NAME)] | None = Field(
+        None, description="Name of the policy, in this namespace, whose servers prefill for these decode servers."
+    )
+    prefillMinBytes: Annotated[int, Field(ge=0, le=MAX_PREFILL_MIN_BYTES)] | None = Field(
+        None, description="Uncached prompt size from which a request goes to a prefill server. Default: 2048."
+    )
+    prefillSidecar: bool = Field(
+        False, description="Name the prefill server in a header for llm-d's sidecar, instead of calling it."
     )
 
 

@@ -9,7 +9,15 @@ from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.policy.schema import Spec
 
-AMENDED_SETTINGS = ("models", "admission", "data_parallel_size", "offloaded_cache_tokens")
+AMENDED_SETTINGS = (
+    "models",
+    "admission",
+    "data_parallel_size",
+    "offloaded_cache_tokens",
+    "prefill",
+    "prefill_min_bytes",
+    "prefill_sidecar",
+)
 """The fields of `GatewaySettings` that take effect even while the ranking cannot be renewed."""
 
 
@@ -38,6 +46,9 @@ def gateway_settings(spec: Spec) -> GatewaySettings:
         admission=admission_settings(spec),
         data_parallel_size=None if spec.routing is None else spec.routing.dataParallelSize,
         offloaded_cache_tokens=None if spec.routing is None else spec.routing.offloadedCacheTokens or None,
+        prefill=None if spec.routing is None else spec.routing.prefill,
+        prefill_min_bytes=None if spec.routing is None else spec.routing.prefillMinBytes,
+        prefill_sidecar=spec.routing is not None and spec.routing.prefillSidecar,
     )
 
 
