@@ -17,7 +17,7 @@ from bench.report import Report
 from lab.llm.prompts import BLOCK_TOKENS, chain_blocks
 from lab.process import LabError
 from lab.sim.engine_profile import EngineProfile
-from trimtab_controller.commands.serve.policy import DEFAULT_ADMISSION
+from trimtab_gateway.admission.hold_queue import PACING
 
 H100_8B = EngineProfile(
     overhead_seconds=0.001,
@@ -76,7 +76,7 @@ JOBS = {
 
 def run_job(job: Job, router: str, seed: int = 1) -> float:
     """Return the seconds until a job's last response. Raise `LabError` if a request is refused or never ends."""
-    testbed = Testbed(job.deployment, DEFAULT_ADMISSION if router == "trimtab" else None, seed)
+    testbed = Testbed(job.deployment, PACING if router == "trimtab" else None, seed)
     for service in testbed.gateways.services:
         service.pool.has_stated_slo = False
     send = partial(send_to_least_loaded, testbed) if router == "least-connections" else testbed.send

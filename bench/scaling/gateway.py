@@ -21,7 +21,7 @@ from trimtab.contract import Admission
 from trimtab_controller.model.snapshot import AdmissionCounters
 from trimtab_gateway.admission import room
 from trimtab_gateway.admission.refusal import WAIT_SHARE, StandingQueue
-from trimtab_gateway.admission.waiter import Gate, Waiter
+from trimtab_gateway.admission.waiter import Gate, Limits, Waiter
 from trimtab_gateway.pool.poll_schedule import BUSY_SECONDS
 
 SLOT_WAIT_SHARE = 0.5
@@ -169,5 +169,5 @@ class LlmService(AdmittingService):
         by_load = sorted(self._observed, key=lambda server: server.in_flight)
         return next((server for server in by_load if self._has_room(server, limits)), None)
 
-    def _has_room(self, server: Server, limits: room.Limits) -> bool:
+    def _has_room(self, server: Server, limits: Limits) -> bool:
         return room.find_shortage(self._observed[server].state, limits, self._rules, self._at) is None

@@ -60,7 +60,7 @@ class Collector:
 
 def _service_metrics(directory: Directory) -> Iterator[Metric]:
     """Yield the metrics that have series for each service."""
-    services = list(directory)
+    services = directory.all_services
     buffers = directory.proxy_buffers
     yield from _routing_metrics(services)
     yield from _admission_metrics(services, buffers)
@@ -86,7 +86,7 @@ def _by_tenant(name: str, text: str, counts: Mapping[tuple[str, ...], int], *mor
 
 def _read_servers(directory: Directory) -> Iterator[list[_ServerReading]]:
     """Yield each service's servers, up to `MAX_SERVERS`. The order by name keeps the same series in every scrape."""
-    for service in directory:
+    for service in directory.all_services:
         servers = sorted(service.pool.servers, key=lambda server: server.endpoint)[:MAX_SERVERS]
         now = directory.shared.clock.monotonic()
         yield [
@@ -157,6 +157,8 @@ def _routing_metrics(services: Sequence[Service]) -> Iterator[Metric]:
     yield _counter("unread_prompts", text, services, lambda s: s.scheduler.metrics.unread_prompts)
     text = "Blocks in the prefix index."
     yield _gauge("index_blocks", text, services, lambda s: s.pool.state.index_blocks())
+    text = "Prompts of a decode service, by whether a prefill server has processed them, or why not."
+    yield _labelled("prefills", text, "outcome", services, lambda s: s.prefill.outcomes if s.prefill else {})
     yield _servers_by_health(services)
     text = "Time spent hashing a prompt and choosing a server."
     yield _histogram("pick_seconds", text, services, lambda s: s.scheduler.metrics.pick_seconds)

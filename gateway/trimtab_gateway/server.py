@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import Self
 
-from trimtab_gateway.envoy import access_log, eds, ext_proc, first_token, health, upload_size
+from trimtab_gateway.envoy import access_log, eds, ext_proc, first_token, health, prefill, upload_size
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy_config.feature import Features
 from trimtab_gateway.grpc.connection import GrpcServer
@@ -47,6 +47,7 @@ def grpc_methods(picker: Picker) -> dict[bytes, Callable[[], GrpcStream]]:
         ext_proc.PATH: partial(ext_proc.ExtProcStream, picker),
         first_token.PATH: partial(first_token.FirstTokenStream, picker),
         upload_size.PATH: partial(upload_size.UploadSizeStream, picker),
+        prefill.PATH: partial(prefill.PrefilledStream, picker),
         access_log.PATH: partial(access_log.AccessLogStream, directory),
         eds.PATH: partial(eds.EdsStream, picker, eds.ServerList(directory)),
         health.CHECK: partial(health.HealthCheckStream, directory),
@@ -171,7 +172,7 @@ async def serve(
 def _log_changes(picker: Picker, logged: dict[str, str]) -> dict[str, str]:
     """Log each service's status line if it differs from the one in `logged`, and return the current lines."""
     lines = {}
-    for service in picker.directory:
+    for service in picker.directory.all_services:
         summary, problems = service.describe()
         lines[service.policy] = line = "; ".join([summary, *problems])
         if line != logged.get(service.policy):

@@ -37,6 +37,15 @@ class AdmissionCounters:
         self.yielded: Counter[str] = Counter()
         self.wait_seconds = Histogram(WAIT_SECONDS_BUCKETS)
 
+    def count_admission(self, wait_seconds: float, uncached_bytes: int, *, is_low_priority: bool) -> None:
+        """Count a request that is about to be routed."""
+        self.wait_seconds.observe(wait_seconds)
+        if is_low_priority:
+            self.low_priority_admitted += 1
+            self.low_priority_prefill_bytes += uncached_bytes
+        else:
+            self.prefill_bytes += uncached_bytes
+
     def totals(self) -> dict[str, int]:
         """Return the totals under their names in `Keys.admission_counters`."""
         return {

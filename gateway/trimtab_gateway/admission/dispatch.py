@@ -11,7 +11,7 @@ from trimtab_gateway.admission import room
 from trimtab_gateway.admission.order import in_fair_order
 from trimtab_gateway.admission.refusal import StandingQueue, first_token_slo_seconds
 from trimtab_gateway.admission.tenants import Tenant, Tenants
-from trimtab_gateway.admission.waiter import Gate, Need, Waiter, YieldReason
+from trimtab_gateway.admission.waiter import Gate, Limits, Need, Waiter, YieldReason
 from trimtab_gateway.admission.working_set import WorkingSet
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import NEGLIGIBLE_BYTES, detour_limit
@@ -47,7 +47,7 @@ class Dispatcher:
         self._tenants = tenants
         self._standing_queue = standing_queue
         self.working_set = WorkingSet(self._pool)
-        self._limits_by_tenant: dict[Tenant, room.Limits] = {}  # valid until the next arrival, admission or round
+        self._limits_by_tenant: dict[Tenant, Limits] = {}  # valid until the next arrival, admission or round
         self.has_foreground = False
 
     def choose_home(self, waiter: Waiter, rules: Admission, now: float) -> Engine | None:
@@ -122,10 +122,13 @@ class Dispatcher:
 
     def _free_engines(self, waiter: Waiter, vacancies: room.Vacancies, now: float) -> Sequence[Engine]:
         """Return the engines that have room for a request's class, and note what the others lack."""
-        engines, waiter.gate = vacancies.under(self._limits_for(waiter, now))
+        limits = self._limits_for(waiter, now)
+        engines, waiter.gate = vacancies.under(limits)
+        if waiter.remote_prefill is not None:
+            return waiter.remote_prefill.keep(engines, waiter, limits, vacancies.rules, now)
         return engines
 
-    def _limits_for(self, waiter: Waiter, now: float) -> room.Limits:
+    def _limits_for(self, waiter: Waiter, now: float) -> Limits:
         """Return how far a request may fill an engine, and note whether its tenant yields."""
         if not waiter.has_slo:
             return room.BACKGROUND if waiter.is_low_priority and self.has_foreground else room.THROUGHPUT
@@ -136,15 +139,16 @@ class Dispatcher:
         waiter.yield_reason = YieldReason.FLOOD if limits is room.FLOOD else None
         return limits
 
-    def _limits_in_overload(self, tenant: Tenant, now: float) -> room.Limits:
+    def _limits_in_overload(self, tenant: Tenant, now: float) -> Limits:
         """Return a tenant's limits, which are stricter the more it contributes to the overload."""
         if self._tenants.is_flooding(tenant, now):
             return room.FLOOD
         return room.NORMAL if self._tenants.demand_factor(tenant, now) < LIGHT_TENANT_FACTOR else room.OVERLOAD
 
     def _guard(self, waiter: Waiter, engines: Sequence[Engine], rules: Admission, now: float) -> Sequence[Engine]:
-        """Drop the engines on which a prompt would evict running sessions, or block the last free prefill."""
-        if waiter.yield_reason is not None and self.has_foreground and len(self._pool.serving_engines()) > 1:
+        """Drop the engines where a prompt would evict sessions, block the last free prefill, or lack a remote one."""
+        is_background = waiter.yield_reason is not None and self.has_foreground
+        if is_background and waiter.remote_prefill is None and len(self._pool.serving_engines()) > 1:
             reserve = max(self._pool.serving_engines(), key=lambda each: each.name)  # the same at all gateways
             seconds = reserve.prefill_seconds(waiter.uncached_bytes_on(reserve), now)
             if seconds > LONG_PREFILL_SHARE * first_token_slo_seconds(rules):
@@ -153,6 +157,12 @@ class Dispatcher:
         with_room = self.working_set.keep(engines, waiter, now)
         if engines and not with_room:
             waiter.gate = Gate.WORKING_SET
+        if with_room and (remote := waiter.remote_prefill) is not None:
+            limits = self._limits_for(waiter, now)
+            with_room = remote.keep(with_room, waiter, limits, rules, now)
+            if not (with_room and remote.choose_source(waiter, limits, rules, now)):
+                waiter.gate = Gate.PREFILL_TIME
+                return ()
         return with_room
 
     def _choose_among(self, waiter: Waiter, free: Sequence[Engine]) -> Engine | None:

@@ -120,7 +120,7 @@ class PermitExchange:
             deadline = min((waiter.deadline for waiter in self._queue.waiters if waiter.deadline > now), default=inf)
             return min(RECHECK_SECONDS, deadline - now)
         is_in_use = len(self._queue) or self._queue.ledger.held or self._state.own_in_flight
-        return RENEW_SECONDS if is_in_use and self._queue.rules is not None else None
+        return RENEW_SECONDS if is_in_use and (self._queue.rules or self._queue.decode_queues) else None
 
     async def _call(self, claims: Sequence[Waiter], *, is_leaving: bool = False) -> list[bool] | None:
         """Report to Redis, and return which claims it grants; None if it cannot be used."""
@@ -161,7 +161,7 @@ class PermitExchange:
         row = {
             "held": {SLOTS: queue.ledger.held},
             "claims": [(round(1000 * (waiter.slot_rank - now)), waiter.is_low_priority) for waiter in claims],
-            "waiting": len(queue) - low_priority_waiting,
+            "waiting": queue.waiting_for_servers,
             "in_flight": max(round(self._state.own_in_flight) - low_priority_in_flight, 0),
             "low_priority": (low_priority_waiting, low_priority_in_flight),
             "protects": queue.protects_requests(now),

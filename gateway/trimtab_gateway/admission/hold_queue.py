@@ -41,6 +41,9 @@ MAX_WAIT_SECONDS = 3500.0
 MEMORY_SECONDS = 30.0
 """How long a request of normal priority makes others yield, and the time constant of the mean response time."""
 
+PACING = Admission(first_token_seconds=2.0, inter_token_seconds=0.1)
+"""The targets of an interactive chat. They pace requests where nobody has stated an SLO."""
+
 _BY_SLOT_RANK = attrgetter("slot_rank")
 
 
@@ -49,6 +52,7 @@ class HoldQueue:
 
     Attributes:
         cold_start_seconds: the longest time for which a request is held during a cold start.
+        decode_queues: those of the services for which this one prefills. Its requests wait there.
         is_backed_up: whether the last round has left a request waiting that is not of low priority.
         needs_another_round: whether the last round has left requests that may get a slot at once.
         on_change: called when a request arrives or leaves, with whether it has freed a slot.
@@ -76,6 +80,7 @@ class HoldQueue:
         self._awaiting_permits: dict[Waiter, None] = {}
         self.cold_start = cold_start
         self.cold_start_seconds = seconds
+        self.decode_queues: list[HoldQueue] = []
         self.ledger = PermitLedger()
         self.counters = AdmissionCounters()
         self._low_priority_waiting: set[Waiter] = set()
@@ -88,13 +93,27 @@ class HoldQueue:
 
     @property
     def rules(self) -> Admission | None:
-        """The policy's admission settings; None if it has no admission control."""
-        return self._pool.settings.admission
+        """The policy's admission settings; None if it has no admission control. A decode policy is always paced."""
+        settings = self._pool.settings
+        return settings.admission or (PACING if settings.prefill and self._pool.state.expects_ranking else None)
+
+    @property
+    def _has_stated_slo(self) -> bool:
+        """Whether requests of normal priority may be refused."""
+        return self._pool.has_stated_slo and (self._pool.settings.admission is not None or self.rules is None)
+
+    @property
+    def waiting_for_servers(self) -> int:
+        """The requests above low priority that lack room on this service's servers, in whichever queue they wait."""
+        own = len(self) - len(self._low_priority_waiting)
+        if self._pool.settings.prefill:
+            own -= _count_waiting_for_prefill(self.waiters)
+        return own + sum(_count_waiting_for_prefill(queue.waiters) for queue in self.decode_queues)
 
     @property
     def stated_rules(self) -> Admission | None:
         """Those settings, unless they are defaults that only pace requests of low priority."""
-        return self.rules if self._pool.has_stated_slo else None
+        return self.rules if self._has_stated_slo else None
 
     @property
     def limit(self) -> int | None:
@@ -126,7 +145,7 @@ class HoldQueue:
         tenants = self._low_priority_tenants if is_low_priority else self._tenants
         tenant = tenants.find(request.tenant, now) if is_counted else Tenant("")
         tenant.open_requests += 1
-        has_slo = self._pool.has_stated_slo and not is_low_priority
+        has_slo = self._has_stated_slo and not is_low_priority
         waiter = Waiter(held, request, now, tenant, priority, is_counted, is_low_priority, has_slo)
         if is_low_priority:
             waiter.yield_reason = YieldReason.LOW_PRIORITY
@@ -152,7 +171,7 @@ class HoldQueue:
 
     def is_exempt(self, waiter: Waiter) -> bool:
         """Return whether a request may not be refused for load, because nobody has stated an SLO."""
-        return not (self._pool.has_stated_slo or waiter.is_low_priority)
+        return not (self._has_stated_slo or waiter.is_low_priority)
 
     def is_at_limit(self, request: Request) -> bool:
         """Return whether a request that arrived now would have to wait for a slot of the concurrency limit."""
@@ -374,8 +393,11 @@ class HoldQueue:
         self._awaiting_permits.pop(waiter, None)
         waiter.is_decided = True
         if waiter.is_counted or was_waiting or reason is not Refusal.ABANDONED:
-            self.counters.refused[reason] += 1
-            self.counters.low_priority_refused += waiter.is_low_priority
+            counters = self._counters_for_wait(waiter)
+            counters.refused[reason] += 1
+            counters.low_priority_refused += waiter.is_low_priority
+            if counters is not self.counters:
+                counters.arrived += not (waiter.is_low_priority or waiter.request.is_retry)
         self._low_priority_waiting.discard(waiter)
         self._notify(waiter)
 
@@ -386,22 +408,23 @@ class HoldQueue:
 
     def _count_admission(self, waiter: Waiter, now: float) -> None:
         """Count a request that is about to be routed."""
-        counters = self.counters
-        counters.wait_seconds.observe(now - waiter.arrived_at)
+        wait_seconds = now - waiter.arrived_at
+        self.counters.count_admission(wait_seconds, waiter.uncached_bytes, is_low_priority=waiter.is_low_priority)
         if waiter.is_low_priority:
             self._low_priority_waiting.discard(waiter)
             self._low_priority_in_flight.add(waiter)
-            counters.low_priority_admitted += 1
-            counters.low_priority_prefill_bytes += waiter.uncached_bytes
-        else:
-            counters.prefill_bytes += waiter.uncached_bytes
+
+    def _counters_for_wait(self, waiter: Waiter) -> AdmissionCounters:
+        """Return the counters of the service whose servers a request has waited for, so that only that one grows."""
+        return waiter.remote_prefill.counters if waiter.remote_prefill and waiter.waits_for_prefill else self.counters
 
     def _count_if_late(self, waiter: Waiter) -> None:
         """Count a request that has missed the SLO only by its wait, which the server's own metrics do not show."""
         slo_seconds = None if self.rules is None else slo_of(waiter, self.rules)
         if slo_seconds is not None and waiter.has_slo and waiter.permit is not None:
             now = self._clock.monotonic()
-            self.counters.late += now - waiter.permit.granted_at <= slo_seconds < now - waiter.arrived_at
+            is_late = now - waiter.permit.granted_at <= slo_seconds < now - waiter.arrived_at
+            self._counters_for_wait(waiter).late += is_late
 
     def _retry_after(self, waiter: Waiter, reason: Refusal) -> int:
         """Return the seconds after which a refused request has a better chance."""
@@ -411,3 +434,8 @@ class HoldQueue:
         if reason is Refusal.CACHE_FULL:
             return as_retry_after(self._dispatcher.working_set.window_seconds() / 2)  # a session has to end first
         return as_retry_after(longest_wait_seconds(waiter, rules))  # by then, all that wait now are gone
+
+
+def _count_waiting_for_prefill(waiters: Collection[Waiter]) -> int:
+    """Count the requests above low priority that only their prefill servers hold back."""
+    return sum(each.waits_for_prefill and not each.is_low_priority for each in waiters)

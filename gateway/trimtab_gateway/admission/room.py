@@ -7,39 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import inf
-from typing import NamedTuple
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission.refusal import first_token_slo_seconds
-from trimtab_gateway.admission.waiter import Gate
+from trimtab_gateway.admission.waiter import Gate, Limits
 from trimtab_gateway.engines.decoding import SMALL_BATCH
 from trimtab_gateway.engines.state import EngineState
 from trimtab_gateway.pool.pool import Engine
-
-
-class Limits(NamedTuple):
-    """How far a request may fill an engine.
-
-    Attributes:
-        queue: the wait in the engine, as a share of the TTFT target.
-        itl: the inter-token latency, as a share of its target.
-        slots: the batch, as a share of the largest one that the engine can run.
-        kv_cache: the usage of the KV cache, once the running answers have grown.
-        growth: the batch, relative to that of the last reading.
-        blind_batch: the batch on a server that reports neither its queue nor its slots.
-        burst_bytes: the backlog that is allowed until requests queue for prefills, which shows the real rate.
-        min_batch: the batch that is allowed while the ITL is met, so that the engine can show a higher throughput.
-    """
-
-    queue: float
-    itl: float
-    slots: float
-    kv_cache: float
-    growth: float = inf
-    blind_batch: float = inf
-    burst_bytes: int = 0
-    min_batch: int = SMALL_BATCH
-
 
 NORMAL = Limits(queue=0.3, itl=1.0, slots=1.0, kv_cache=1.0, min_batch=16)
 """Holds a request only if it would miss the SLO in the engine."""
@@ -92,14 +66,14 @@ class Vacancies:
 
     def __init__(self, engines: Sequence[Engine], rules: Admission, now: float) -> None:
         self._engines = engines
-        self._rules = rules
+        self.rules = rules
         self._now = now
         self._known: dict[Limits, tuple[list[Engine], Gate]] = {}
 
     def under(self, limits: Limits) -> tuple[Sequence[Engine], Gate]:
         """Return the engines with room, and what the first of the others lacks."""
         if limits not in self._known:
-            gates = {engine: find_shortage(engine.state, limits, self._rules, self._now) for engine in self._engines}
+            gates = {engine: find_shortage(engine.state, limits, self.rules, self._now) for engine in self._engines}
             free = [engine for engine, gate in gates.items() if gate is None]
             self._known[limits] = free, next(filter(None, gates.values()), Gate.PREFILL_TIME)
         return self._known[limits]
@@ -107,5 +81,5 @@ class Vacancies:
     def update(self, engine: Engine | None) -> None:
         """Check an engine again, because it has got a request."""
         for limits, (free, _) in self._known.items():
-            if engine and engine in free and (gate := find_shortage(engine.state, limits, self._rules, self._now)):
+            if engine and engine in free and (gate := find_shortage(engine.state, limits, self.rules, self._now)):
                 self._known[limits] = [each for each in free if each is not engine], gate

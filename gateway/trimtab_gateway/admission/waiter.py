@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, StrEnum
 from math import inf
 from typing import NamedTuple, Protocol
 
 from trimtab.balancer.prompt import Prompt
-from trimtab_gateway.admission.counters import Refusal
+from trimtab.contract import Admission
+from trimtab_gateway.admission.counters import AdmissionCounters, Refusal
 from trimtab_gateway.admission.tenants import WORK_PER_REQUEST_BYTES, Tenant
+from trimtab_gateway.engines.decoding import SMALL_BATCH
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.request.headers import Request
 
@@ -52,6 +55,48 @@ class HeldRequest(Protocol):
         """Answer the request with an error."""
 
 
+class Limits(NamedTuple):
+    """How far a request may fill an engine.
+
+    Attributes:
+        queue: the wait in the engine, as a share of the TTFT target.
+        itl: the inter-token latency, as a share of its target.
+        slots: the batch, as a share of the largest one that the engine can run.
+        kv_cache: the usage of the KV cache, once the running answers have grown.
+        growth: the batch, relative to that of the last reading.
+        blind_batch: the batch on a server that reports neither its queue nor its slots.
+        burst_bytes: the backlog that is allowed until requests queue for prefills, which shows the real rate.
+        min_batch: the batch that is allowed while the ITL is met, so that the engine can show a higher throughput.
+    """
+
+    queue: float
+    itl: float
+    slots: float
+    kv_cache: float
+    growth: float = inf
+    blind_batch: float = inf
+    burst_bytes: int = 0
+    min_batch: int = SMALL_BATCH
+
+
+class RemotePrefill(Protocol):
+    """A second pool in which a request may need room.
+
+    Attributes:
+        counters: those of that pool's service.
+    """
+
+    counters: AdmissionCounters
+
+    def keep(
+        self, engines: Sequence[Engine], waiter: Waiter, limits: Limits, rules: Admission, now: float
+    ) -> Sequence[Engine]:
+        """Return those of the engines to which the request may go. This must be cheap."""
+
+    def choose_source(self, waiter: Waiter, limits: Limits, rules: Admission, now: float) -> bool:
+        """Route the request in that pool, and return whether it can go now."""
+
+
 class Permit(NamedTuple):
     """When a request was admitted, and the work that its tenant has in flight for it."""
 
@@ -75,6 +120,7 @@ class Waiter:
         cache_share: the share of a cache into which its prompt and the working set must fit; None if any will do.
         gate: what it last lacked; None if it waits only for a slot.
         searches_at: when it may look for an engine again.
+        waits_for_prefill: whether it was last held back by the pool of its `remote_prefill` alone.
     """
 
     held: HeldRequest
@@ -100,6 +146,13 @@ class Waiter:
     gate: Gate | None = None
     searches_at: float = -inf
     permit: Permit | None = None
+    remote_prefill: RemotePrefill | None = None
+    waits_for_prefill: bool = False
+
+    @property
+    def prompt_bytes(self) -> int:
+        """The size of its prompt, or else of its body."""
+        return self.request.body_bytes if self.prompt is None else self.prompt.size_bytes
 
     @property
     def is_stream(self) -> bool:

@@ -64,7 +64,7 @@ class DashboardData:
             await asyncio.sleep(SAMPLE_SECONDS)
             sampled_at = self._clock.monotonic()
             samples = {}
-            for service in self._directory:
+            for service in self._directory.all_services:
                 samples[service] = self._sample(service)
                 await asyncio.sleep(0)
             self._samples.append((sampled_at, samples))
@@ -83,7 +83,7 @@ class DashboardData:
 
     def services(self) -> Iterator[dict[str, Any]]:
         """Yield each service's description as JSON, with None for what has not been measured."""
-        for service in sorted(self._directory, key=lambda service: service.policy):
+        for service in sorted(self._directory.all_services, key=lambda service: service.policy):
             sampled_at, samples = self._samples[0]
             earlier = samples.get(service) or _Sample()
             pool = service.pool

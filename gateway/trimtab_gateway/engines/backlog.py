@@ -44,6 +44,11 @@ class PrefillBacklog:
         self._pending_bytes += work_bytes
         self._empty_at = max(self._empty_at, now) + work_bytes / self.bytes_per_second
 
+    def withdraw(self, request: Hashable, now: float) -> None:
+        """Undo the last `add`."""
+        self._empty_at -= self._pending[request] / self.bytes_per_second
+        self.remove(request, now, was_processed=False)
+
     def remove(self, request: Hashable, now: float, *, was_processed: bool) -> None:
         """Take out a request that has had its first token, or has ended."""
         self._pending_bytes -= self._pending.pop(request, 0)

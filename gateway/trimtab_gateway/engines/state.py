@@ -160,6 +160,11 @@ class EngineState:
         if shows_start:
             self._unstarted[sent] = None
 
+    def record_remote_prefill(self, sent: SentRequest, now: float) -> None:
+        """Note that another engine prefills a request that has just been sent."""
+        self._unstarted.pop(sent, None)
+        self.backlog.withdraw(sent, now)
+
     def record_first_token(self, sent: SentRequest, now: float) -> None:
         """Note the end of a prefill. Earlier requests without a token wait for something other than the engine."""
         self.progressed_at = now

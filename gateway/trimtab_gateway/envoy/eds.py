@@ -19,7 +19,7 @@ from trimtab_gateway.envoy.replies import POOL
 from trimtab_gateway.envoy.response import as_integer
 from trimtab_gateway.grpc.stream import WatchStream
 from trimtab_gateway.pool.upstream import Upstream, Upstreams
-from trimtab_gateway.services.directory import ANY_POOL, Directory
+from trimtab_gateway.services.directory import ANY_POOL, PREFILL_POOL, Directory
 
 PATH = b"/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints"
 
@@ -32,6 +32,8 @@ CONFIG_VERSION = "trimtab-config"
 """Key in Envoy's node metadata. The configurations of earlier releases lack it."""
 SERVER_URLS = "trimtab-server-urls"
 """Key in the node metadata of an Envoy that is configured for TLS, host names, base paths and keys."""
+PREFILL_SCRIPT = "trimtab-prefill"
+"""Key in the node metadata of an Envoy that can call prefill servers."""
 TLS_MATCH = {"scheme": "https"}
 """The endpoint metadata that selects that configuration's TLS socket."""
 BUFFER_MIB = "trimtab-buffer-mib"
@@ -77,7 +79,7 @@ class EdsStream(WatchStream):
         self._knows_urls = False
 
     def on_request(self, message: bytes) -> None:
-        """Store Envoy's discovery request. Every cluster that it names gets all servers."""
+        """Store Envoy's discovery request. One cluster gets the prefill servers, and every other all the rest."""
         self._request = request = parse_message(DiscoveryRequest, message)
         directory = self._picker.directory
         if request.HasField("node"):
@@ -90,6 +92,7 @@ class EdsStream(WatchStream):
     def _read_node_metadata(self, metadata: Mapping[str, str]) -> None:
         """Note what Envoy says about its configuration."""
         self._picker.has_current_config[self] = CONFIG_VERSION in metadata
+        self._picker.has_prefill_script |= PREFILL_SCRIPT in metadata
         self._knows_urls = SERVER_URLS in metadata
         if self._picker.directory.shared.upstreams.is_enabled and not self._knows_urls:
             self._picker.warn_about_proxy(
@@ -118,7 +121,8 @@ class EdsStream(WatchStream):
             pools = {address: own for address, own in pools.items() if not upstreams.at(address).real_addresses}
         for cluster in request.resource_names:
             is_unused = cluster == WAKING and self._picker.directory.shared.routes_by_model
-            assignment = _load_assignment(cluster, {} if is_unused else pools, upstreams)
+            listed = {address: own for address, own in pools.items() if _is_in_cluster(own, cluster)}
+            assignment = _load_assignment(cluster, {} if is_unused else listed, upstreams)
             response.resources.add(type_url=request.type_url, value=assignment)
         self._request = None
         self.send(response.SerializeToString())
@@ -126,6 +130,11 @@ class EdsStream(WatchStream):
     def is_acknowledged(self) -> bool:
         """Return whether Envoy has acknowledged the current endpoint list."""
         return self._request is not None and self._request.response_nonce == self._servers.version()
+
+
+def _is_in_cluster(pools: Sequence[str], cluster: str) -> bool:
+    """Return whether a cluster lists a server of these pools. If policies overlap, it may have both roles."""
+    return any((pool == PREFILL_POOL) == (cluster == PREFILL_POOL) for pool in pools)
 
 
 def _load_assignment(cluster: str, pools_by_address: Mapping[str, Sequence[str]], upstreams: Upstreams) -> bytes:

@@ -17,6 +17,7 @@ from trimtab_gateway.admission.routes import is_inference
 from trimtab_gateway.admission.waiter import Need, Waiter
 from trimtab_gateway.envoy import replies
 from trimtab_gateway.envoy.body_modes import BodyModes
+from trimtab_gateway.envoy.prefill import PrefillPlan
 from trimtab_gateway.envoy.protos import ProcessingRequest, header_map, metadata_string, namespace_of, parse_message
 from trimtab_gateway.envoy.response import ResponseTracker, as_integer
 from trimtab_gateway.envoy.service_finder import NO_REQUEST, ServiceFinder
@@ -54,6 +55,7 @@ class ExtProcStream(ServiceFinder):
 
     _response: ResponseTracker | None = None
     _reset: FleetCommand | None = None
+    _prefill: PrefillPlan | None = None
     _upload_id = ""
     _body_bytes = 0  # as announced or reported
     _policy = UNKNOWN_SERVICE  # whose share of the proxy's memory the body takes
@@ -180,6 +182,8 @@ class ExtProcStream(ServiceFinder):
             services = directory.by_model(self._request.model) or [service]
         else:
             services = [each for each in directory if each.pool.settings.llm]
+        prefill_policies = {each.prefill_policy for each in services}
+        services = [*services, *(each for each in directory.all_services if each.policy in prefill_policies)]
         command = FleetCommand(self._request, services, directory.shared.model_client)
         if command.is_reset:
             self._reset = command
@@ -209,7 +213,13 @@ class ExtProcStream(ServiceFinder):
         queue = self._service.hold_queue
         sees_first_token = not self.picker.has_outdated_envoy or self.modes.must_echo("response_body")
         need = queue.need_of(self._waiter, sees_first_token=sees_first_token)
-        if self._delay_for_stored_response(self._seek_admission):
+        if self._service.prefill is not None:
+            self._prefill = self._plan_prefill(self._service, None)
+            self._waiter.remote_prefill = self._prefill.split if self._prefill else None
+        if self._prefill and self._prefill.refusal:
+            self._waiter.is_decided = True
+            self._answer(self._prefill.refusal)
+        elif self._delay_for_stored_response(self._seek_admission):
             self.wait()
         elif need is not Need.NOTHING and not self._can_hold_body():
             queue.refuse(self._waiter, Refusal.QUEUE_FULL)
@@ -301,6 +311,8 @@ class ExtProcStream(ServiceFinder):
         facts: dict[str, str | int] = {"policy": self._policy, "model": request.model}
         if self._response is not None:
             facts["server"] = self._response.assignment.engine.name
+        if self._prefill is not None:
+            facts["prefill_server"] = self._prefill.server_name
         if self._has_service and not (self._response and self._response.assignment.status):
             facts["wait_ms"] = wait_ms = round(1000 * (shared.clock.monotonic() - self._waiter.arrived_at))
             if is_metered:
@@ -341,9 +353,10 @@ class ExtProcStream(ServiceFinder):
         )
         report: replies.Report = "response-id" if tracks_id else "hang-up" if is_llm else ""
         route = self._route_to(assignment.address, assignment.rank)
+        plan = self._prefill.start(assignment, self._waiter, self.phase) if self._prefill else b""
         may_retry = assignment.may_retry and self._fits_other_servers(assignment)
         reply = replies.route(self.phase, route, assignment.id, may_retry=may_retry, report=report, marker=marker)
-        self.send(reply + self._describe(is_metered=runs_llm))
+        self.send(reply + plan + self._describe(is_metered=runs_llm))
         self.return_body()
         if service.pool.models.servers_differ:
             service.spread_adapter(self._request.model)
@@ -423,6 +436,8 @@ class ExtProcStream(ServiceFinder):
         assignment.on_first_token(may_be_withheld=self._request.may_withhold_output)
         elapsed_seconds = self.picker.directory.shared.clock.monotonic() - self._waiter.arrived_at
         self._service.scheduler.metrics.ttft_seconds.observe(elapsed_seconds)
+        if self._prefill is not None:
+            self._prefill.on_first_token()
         self._service.hold_queue.on_first_token(self._waiter)
 
     def _learn_models(self, status: int) -> None:
@@ -455,6 +470,8 @@ class ExtProcStream(ServiceFinder):
         if response is not None:
             self.picker.awaiting_first_token.pop(response.assignment.id, None)
             self.picker.awaiting_response_id.discard(response.assignment.id)
+            if self._prefill is not None:
+                self._prefill.close(response.assignment)
             response.on_closed()
         if self._has_service:
             self._service.hold_queue.leave(self._waiter, succeeded=response is not None and response.is_success)

@@ -325,14 +325,18 @@ class HeaderMutation(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     SET_HEADERS_FIELD_NUMBER: builtins.int
+    REMOVE_HEADERS_FIELD_NUMBER: builtins.int
     @property
     def set_headers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___HeaderValueOption]: ...
+    @property
+    def remove_headers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     def __init__(
         self,
         *,
         set_headers: collections.abc.Iterable[global___HeaderValueOption] | None = ...,
+        remove_headers: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["set_headers", b"set_headers"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["remove_headers", b"remove_headers", "set_headers", b"set_headers"]) -> None: ...
 
 global___HeaderMutation = HeaderMutation
 

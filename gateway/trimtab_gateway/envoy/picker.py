@@ -21,6 +21,8 @@ class Picker:
         names_server: whether responses get a header that names their server.
         awaiting_first_token: what to call when Envoy reports a request's first token, by request id.
         awaiting_response_id: the requests whose stored response has begun, but whose id Envoy has yet to report.
+        awaiting_prefill: what to call when Envoy reports the status of a remote prefill, by its id.
+        has_prefill_script: whether the bundled Envoy can call prefill servers.
         uploads: what to call when Envoy reports the size of a body that has no length, by upload id.
         wait_deadlines: what to call for each request that has had to wait, and at which monotonic time, earliest first.
         reporting_servers: the connections whose proxy has been seen to report which server answered.
@@ -36,6 +38,8 @@ class Picker:
         self.body_budget = BodyBudget()
         self.awaiting_first_token: dict[str, Callable[[], None]] = {}
         self.awaiting_response_id: set[str] = set()
+        self.awaiting_prefill: dict[str, Callable[[int], None]] = {}
+        self.has_prefill_script = False
         self.uploads: dict[str, Callable[[int], None]] = {}
         self.wait_deadlines: dict[Callable[[], None], float] = {}
         self.reporting_servers: WeakSet[object] = WeakSet()
@@ -52,7 +56,7 @@ class Picker:
         """Send the proxies any new servers, and continue the requests that were waiting for them."""
         self.directory.refresh()
         self.directory.shared.watches.push_updates()
-        for service in self.directory:
+        for service in self.directory.all_services:
             service.pool.check_sleep()
             service.hold_queue.poll()
         self.model_search.poll()
@@ -70,7 +74,7 @@ class Picker:
 
     def refuse_all(self) -> None:
         """Answer every waiting request with an error."""
-        for service in self.directory:
+        for service in self.directory.all_services:
             service.hold_queue.refuse_all()
         self.model_search.refuse_all()
 

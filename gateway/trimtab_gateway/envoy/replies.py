@@ -148,7 +148,7 @@ def _route_template(
     metadata = {REQUEST_ID: _ID_PLACEHOLDER.decode(), MAY_RETRY: "yes" if may_retry else "no", POOL: pool}
     response = _with_destination(phase, destination, metadata)
     if report:
-        _add_metadata(response, "trimtab", {REPORT: report, FIRST_TOKEN: marker})
+        add_metadata(response, "trimtab", {REPORT: report, FIRST_TOKEN: marker})
     return response.SerializeToString()
 
 
@@ -187,11 +187,11 @@ def _with_destination(phase: Phase, destination: str, metadata: dict[str, str]) 
         header = getattr(response, phase).response.header_mutation.set_headers.add().header
         header.key = DESTINATION
         header.raw_value = destination.encode()
-        _add_metadata(response, "envoy.lb", {DESTINATION: destination, **metadata})
+        add_metadata(response, "envoy.lb", {DESTINATION: destination, **metadata})
     return response
 
 
-def _add_metadata(response: ProcessingResponse, namespace: str, values: dict[str, str]) -> None:
+def add_metadata(response: ProcessingResponse, namespace: str, values: dict[str, str]) -> None:
     """Add a namespace of dynamic metadata. Empty values are left out, because Envoy's Lua filter crashes on them."""
     fields = response.dynamic_metadata.fields.add(key=namespace).value.struct_value.fields
     for key, value in values.items():

@@ -13,6 +13,7 @@ from typing import Any
 from trimtab.balancer.shared_state import RESPONSE_RECORD_POLL_SECONDS, RESPONSE_RECORD_WAIT_SECONDS
 from trimtab_gateway.envoy import replies
 from trimtab_gateway.envoy.body_reader import BodyReader
+from trimtab_gateway.envoy.prefill import PrefillPlan
 from trimtab_gateway.grpc.stream import UNAVAILABLE, GrpcError
 from trimtab_gateway.pool.discovery import MIN_REFRESH_SECONDS, REFRESH_SECONDS
 from trimtab_gateway.request.headers import Request
@@ -38,6 +39,7 @@ class ServiceFinder(BodyReader):
     _request = NO_REQUEST
     _destination: lookup.Destination | None = None
     _prompts: Prompts = MappingProxyType({})
+    _prefill_plans: Mapping[Service, PrefillPlan] = MappingProxyType({})
     _response_wait_seconds = RESPONSE_RECORD_WAIT_SECONDS  # what is left of the wait for a stored response
     _parse_seconds = 0.0
     _is_model_unlisted = False
@@ -164,6 +166,8 @@ class ServiceFinder(BodyReader):
         elif services := lookup.for_any_model(directory, self._request):
             self._choose_without_model(services, document)
         elif self.picker.model_search.start(self, model):
+            for service in directory:
+                self._plan_prefill(service, document)
             self.wait()
         else:
             self._answer(lookup.unknown_model(directory, model))
@@ -225,7 +229,19 @@ class ServiceFinder(BodyReader):
         for service in services:
             if (prompt := service.scheduler.read_prompt(self._request, document)) is not None:
                 prompts[service.pool] = prompt
+            if service.prefill is not None:
+                self._plan_prefill(service, document)
         self._parse_seconds += clock.monotonic() - started_at
+
+    def _plan_prefill(self, service: Service, document: Mapping[str, Any] | None) -> PrefillPlan | None:
+        """Return the plan for a request to a decode service. The first call makes it, as the body is not kept."""
+        if service.prefill is not None and (document is not None or service not in self._prefill_plans):
+            is_foreign = self.modes.must_echo("request_body")
+            plan = PrefillPlan(
+                self.picker, service, service.prefill, self._request, document, is_foreign_proxy=is_foreign
+            )
+            self._prefill_plans = {**self._prefill_plans, service: plan}
+        return self._prefill_plans.get(service)
 
     def _delay_for_stored_response(self, retry: Callable[[], None]) -> bool:
         """Schedule `retry` and return True if Envoy or another gateway may be about to report the previous response."""

@@ -38,6 +38,7 @@ FIELDS = {
     "duration_ms": "%DURATION%",
     **{name: _fact(name) for name in ("policy", "model", "server", "ttft_ms")},
     **{name: _fact(name) for name in ("input_tokens", "cached_tokens", "output_tokens")},
+    **{name: _fact(name) for name in ("prefill_server", "prefill_status", "prefill_ms")},
 }
 
 

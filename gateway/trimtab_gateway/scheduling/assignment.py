@@ -33,6 +33,7 @@ class Assignment:
         "_engine",
         "_is_timed",
         "_metrics",
+        "_prefills",
         "_prompts",
         "_request",
         "_sent",
@@ -64,7 +65,7 @@ class Assignment:
         self._request = request
         self._prompts = prompts
         self._start_on(engine)
-        self._is_timed = True
+        self._is_timed = self._prefills = True
         self.status = 0
         budget = engine.pool.state.retry_budget
         budget.deposit()
@@ -132,12 +133,23 @@ class Assignment:
         """The engine that has the request."""
         return self._engine
 
+    @property
+    def prompt_and_uncached_bytes(self) -> tuple[int, int]:
+        """The prompt's size, and the part of it that the engine lacked."""
+        return (0, 0) if self._sent is None else (self._sent.prompt_bytes, self._sent.uncached_bytes)
+
+    def skip_prefill(self) -> None:
+        """Note that another server prefills the prompt. A refusal frees its blocks, so that must not be retried."""
+        self._prefills = self.may_retry = False
+        if self._sent is not None:
+            self._engine.state.record_remote_prefill(self._sent, self._clock.monotonic())
+
     def on_first_token(self, *, may_be_withheld: bool = False) -> None:
         """Record the time to the response's first token, and learn the server's speed from it."""
         self._record_elapsed(self._server_metrics.ttft_seconds)
         if self._sent is not None:
             self._engine.state.record_first_token(self._sent, self._clock.monotonic())
-        if self._is_timed and not may_be_withheld:
+        if self._is_timed and self._prefills and not may_be_withheld:
             ticket = self.ticket
             now = self._clock.monotonic()
             cached_bytes = 0 if ticket.placement is None else ticket.placement.cached_bytes

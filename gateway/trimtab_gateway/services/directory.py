@@ -10,6 +10,7 @@ from enum import StrEnum
 from trimtab_gateway.engines.kinds.kind import ModelCard
 from trimtab_gateway.pool.inference_pool import InferencePools
 from trimtab_gateway.pool.models import merge_cards
+from trimtab_gateway.prefill.link import PrefillLink
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.proxy_buffers import ProxyBuffers
 from trimtab_gateway.services.service import Service, Shared
@@ -18,6 +19,8 @@ from trimtab_gateway.services.usage import Usage
 PATH_PREFIX = "/services/"
 ANY_POOL = "*"
 """The pool of a gateway with one service. Envoy falls back to it if a request has no other."""
+PREFILL_POOL = "prefill"
+"""The only pool of a prefill server, and the name of Envoy's cluster for it."""
 
 
 class Unrouted(StrEnum):
@@ -60,6 +63,7 @@ class Directory:
         is_complete: whether it is known which services there are. It starts false if they are read from Redis.
         proxy_buffers: the services' shares of the proxy's memory.
         on_change: called when a service has news, and `refresh` should be called soon.
+        on_roles: called when a service has named another prefill service.
     """
 
     def __init__(self, shared: Shared) -> None:
@@ -72,7 +76,10 @@ class Directory:
         self.usage = Usage()
         self.inference_pools = InferencePools()
         self.on_change: Callable[[], None] = lambda: None
-        self._services: dict[str, Service] = {}
+        self.on_roles: Callable[[], None] = lambda: None
+        self._all_services: dict[str, Service] = {}
+        self._services: dict[str, Service] = {}  # those that clients can reach
+        self._prefill_policies: dict[Service, str] = {}
         self._listings: dict[Service, _Listing] = {}
         self._sources: dict[Service, object] = {}  # what each listing was built from
         self._changed: set[Service] = set()
@@ -83,15 +90,24 @@ class Directory:
     def __iter__(self) -> Iterator[Service]:
         return iter(list(self._services.values()))
 
+    @property
+    def all_services(self) -> list[Service]:
+        """The services with those of prefill servers, which iteration and all lookups leave out."""
+        return list(self._all_services.values())
+
     def add(self, service: Service) -> None:
         """Start routing requests to a service."""
 
         def mark_changed() -> None:
             """Have the service's listing rebuilt."""
             self._changed.add(service)
+            if service.prefill_policy != self._prefill_policies.get(service):
+                self._assign_roles()
+                self.on_roles()
             self.on_change()
 
-        self._services[service.policy] = service
+        self._all_services[service.policy] = service
+        self._assign_roles()
         service.on_change = mark_changed
         if self._has_been_ready:
             service.hold_queue.cold_start.await_proxies()
@@ -99,7 +115,8 @@ class Directory:
 
     def remove(self, service: Service) -> None:
         """Stop routing requests to a service, and refuse those that wait for it."""
-        del self._services[service.policy]
+        del self._all_services[service.policy]
+        self._assign_roles()
         service.on_change = lambda: None
         service.hold_queue.refuse_all()
         self._changed.discard(service)
@@ -108,13 +125,33 @@ class Directory:
         self._rebuild()
         self.on_change()
 
+    def _assign_roles(self) -> None:
+        """Link each decode service to the prefill service that it names, and hide that from clients."""
+        services = self._all_services
+        self._prefill_policies = {service: service.prefill_policy for service in services.values()}
+        hidden = set(self._prefill_policies.values())
+        visible = {policy: service for policy, service in services.items() if policy not in hidden}
+        for policy, service in services.items():
+            if (policy in visible) != (policy in self._services):
+                self._sources.pop(service, None)
+                self._changed.add(service)
+            service.hold_queue.decode_queues = []
+        self._services = visible
+        for service, policy in self._prefill_policies.items():
+            if (prefill := services.get(policy)) is None:
+                service.prefill = None
+                continue
+            prefill.hold_queue.decode_queues.append(service.hold_queue)
+            if service.prefill is None or service.prefill.pool is not prefill.pool:
+                service.prefill = PrefillLink(prefill.scheduler, prefill.hold_queue, prefill.poller.on_request)
+
     def refresh(self) -> None:
         """Take in the services' changes. This is cheap if there are none."""
         has_news = self._routes_by_model != self.shared.routes_by_model
         if has_news:
             self._routes_by_model = self.shared.routes_by_model
             self._sources.clear()
-            for service in self:
+            for service in self.all_services:
                 service.pool.update()
         while self._changed:
             service = self._changed.pop()
@@ -189,6 +226,9 @@ class Directory:
     def _list(self, service: Service) -> _Listing:
         """Build a service's listing."""
         pool = service.pool
+        if service.policy not in self._services:
+            addresses = (server.address for server in pool.servers)
+            return _Listing({}, [], dict.fromkeys(addresses, (PREFILL_POOL,)), pool.source is not None, pool.is_asleep)
         cards = dict(pool.models.cards())
         serving = {server.endpoint for server in pool.serving()}
         all_names = pool.models.names()

@@ -25,6 +25,7 @@ from trimtab_gateway.pool.poller import Poller
 from trimtab_gateway.pool.pool import Pool, Tier
 from trimtab_gateway.pool.probe import Probe, Prober, probe
 from trimtab_gateway.pool.upstream import Upstream, Upstreams
+from trimtab_gateway.prefill.link import PrefillLink
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.scheduler import Scheduler
@@ -73,6 +74,7 @@ class Service:
 
     Attributes:
         on_change: called when the servers or their models may have changed.
+        prefill: the link to its prefill servers, if it has the decode role.
     """
 
     def __init__(self, state: SharedState, redis: Any, shared: Shared) -> None:
@@ -80,6 +82,7 @@ class Service:
         self._shared = shared
         self.policy = state.policy
         self.on_change: Callable[[], None] = lambda: None
+        self.prefill: PrefillLink | None = None
         self.pool = pool = Pool(state, clock, shared.upstreams)
         self.scheduler = Scheduler(pool, shared.assignments, shared.random, clock)
         cold_start = ColdStart(pool, self._are_servers_usable)
@@ -108,7 +111,13 @@ class Service:
         """Whether routing or admission needs the bodies of generation requests."""
         settings = self.pool.settings
         needs_model = self._shared.routes_by_model or self.pool.models.servers_differ
-        return settings.prefix_aware or (settings.llm and (needs_model or settings.admission is not None))
+        return settings.prefix_aware or (settings.llm and bool(needs_model or settings.admission or settings.prefill))
+
+    @property
+    def prefill_policy(self) -> str:
+        """The `namespace/name` of its prefill service; empty if it has none."""
+        name = self.pool.settings.prefill
+        return f"{self.policy.partition('/')[0]}/{name}" if name else ""
 
     @property
     def is_running(self) -> bool:
@@ -119,7 +128,8 @@ class Service:
         """Return whether a request's body holds a prompt to read, or a model on which the choice of server depends."""
         if self.reads_prompts and request.calls_generation_api and request.is_body_readable:
             return True
-        return self.pool.models.servers_differ and self.pool.settings.llm and request.may_name_model
+        is_guarded = self.prefill is not None and request.is_body_readable  # any route may carry transfer parameters
+        return (is_guarded or self.pool.models.servers_differ) and self.pool.settings.llm and request.may_name_model
 
     def refresh_models_if_old(self) -> None:
         """Have the servers' models read again if that is due, because clients are using the gateway."""
@@ -174,7 +184,8 @@ class Service:
     def summarize_refusals(self) -> str:
         """Return a line for the log on the latest refusals; empty if none is due."""
         queue = self.hold_queue
-        return self._refusals.take(queue.counters.refused, queue.stated_rules, self._shared.clock.monotonic())
+        rules = next(iter(queue.decode_queues), queue).stated_rules
+        return self._refusals.take(queue.counters.refused, rules, self._shared.clock.monotonic())
 
     def _on_pool_update(self) -> None:
         """Have any new servers discovered."""

@@ -100,6 +100,7 @@ class Supervisor:
             index = PolicyIndex(name, redis, self._reconcile, clock)
             self._indexes.append(index)
             self._tasks.start(index.run, redis)
+        self._directory.on_roles = self._reconcile
         self._reconcile()
         return self
 
@@ -112,7 +113,7 @@ class Supervisor:
             await asyncio.sleep(REREAD_SECONDS)
             before = self._files
             self._files = await asyncio.to_thread(read_files)
-            for policy, running in self._running.items():
+            for policy, running in list(self._running.items()):
                 if self._files.get(policy) != before.get(policy):
                     self._apply_file(running)
             self._reconcile()
@@ -121,6 +122,9 @@ class Supervisor:
         """Start the services that are wanted, and stop the others."""
         in_files = {policy for policy in self._files if _namespace_of(policy) in self._sources.namespaces}
         wanted = in_files.union(self._sources.policies, *(index.policies or () for index in self._indexes))
+        for policy in sorted(wanted - self._running.keys()):
+            self._add(policy)
+        wanted |= {self._running[policy].service.prefill_policy for policy in wanted} - {""}
         for policy in sorted(wanted - self._running.keys()):
             self._add(policy)
         for policy in self._running.keys() - wanted:

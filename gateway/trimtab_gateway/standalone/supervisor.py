@@ -27,6 +27,7 @@ REREAD_SECONDS = 0.5
 """Interval for reading the file of URLs. It is polled, because network file systems do not report changes."""
 FIRST_CHECK_SECONDS = 0.9
 """How long the first requests wait for all servers to be identified. One that is slower joins later."""
+NO_URLS = "no server is listed; add URLs to the file"
 
 log = logging.getLogger("gateway")
 
@@ -56,6 +57,7 @@ class ListedServers:
 
     Attributes:
         urls: those on the command line.
+        prefill_urls: those of them that have the prefill role.
         inspect: returns the identity of a server.
         connect: returns an asyncio Redis client for the shard of a key, or None to share nothing.
         prefix_key: a secret for hashing prompts.
@@ -67,6 +69,7 @@ class ListedServers:
     file: UrlFile | None = None
     connect: Callable[[str], Any] = lambda _: None
     prefix_key: str = ""
+    prefill_urls: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,10 +187,11 @@ class StaticSupervisor:
         groups = groups or {min(self._running, default=HTTP_GROUP): []}
         self._directory.shared.routes_by_model = len(groups) > 1
         self._service_of = {}
+        prefill_names = self._separate_prefill(groups)
         for name, endpoints in groups.items():
             running = self._running.get(name) or self._add(name)
             self._service_of.update(dict.fromkeys(endpoints, running.service))
-            self._update(running, [self._monitors[endpoint] for endpoint in endpoints])
+            self._update(running, [self._monitors[endpoint] for endpoint in endpoints], prefill_names.get(name))
         self._directory.aliases = {
             prefix + service_name_of(model): self._service_of[endpoint]
             for endpoint, identity in identities.items()
@@ -200,6 +204,16 @@ class StaticSupervisor:
             running.task.cancel()
         if all(monitor.is_checked for monitor in self._monitors.values()) and not self._resolver.unresolved():
             self._mark_complete()
+
+    def _separate_prefill(self, groups: dict[str, list[str]]) -> dict[str, str]:
+        """Move each group's prefill servers into a group of their own, and return its name by that of the rest."""
+        names = {}
+        for name, endpoints in list(groups.items()):
+            if prefill := [each for each in endpoints if self._url_of[each] in self._listed.prefill_urls]:
+                names[name] = f"{name}.prefill"
+                groups[names[name]] = prefill
+                groups[name] = [each for each in endpoints if each not in prefill]
+        return names
 
     def _add(self, name: str) -> _Running:
         """Start a service without servers."""
@@ -216,15 +230,19 @@ class StaticSupervisor:
         self._directory.add(service)
         return running
 
-    def _update(self, running: _Running, monitors: Sequence[ServerMonitor]) -> None:
+    def _update(self, running: _Running, monitors: Sequence[ServerMonitor], prefill: str | None) -> None:
         """Give a service its servers, and the settings for their kind."""
         listed = self._listed
-        is_llm = any(monitor.identity.llm_kind for monitor in monitors)
+        is_llm = prefill or any(monitor.identity.llm_kind for monitor in monitors)
         has_identified = any(monitor.is_identified for monitor in monitors)
         running.membership.listed = [monitor.member(has_identified_peer=has_identified) for monitor in monitors]
         file_problem = listed.file.current.problem if listed.file else ""
-        running.membership.problem = file_problem or ("" if monitors else "no server is listed; add URLs to the file")
-        running.service.pool.policy_settings = listed.settings.llm if is_llm else listed.settings.other
+        if_empty = (
+            "no decode server has this model; give both roles the same --served-model-name" if prefill else NO_URLS
+        )
+        running.membership.problem = file_problem or ("" if monitors else if_empty)
+        settings = listed.settings.llm if is_llm else listed.settings.other
+        running.service.pool.policy_settings = replace(settings, prefill=prefill)
         running.service.pool.limit_for = listed.settings.limit_for
         running.service.pool.has_stated_slo = listed.settings.has_stated_slo
         running.service.pool.update()

@@ -6,11 +6,17 @@ import argparse
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from trimtab_controller.commands.gateway import fleet_options, listener_options, telemetry_options, upstream_options
+from trimtab_controller.commands.gateway import (
+    fleet_options,
+    listener_options,
+    prefill_options,
+    telemetry_options,
+    upstream_options,
+)
 from trimtab_controller.settings import env_var_name
 
-FEATURE_OPTIONS = (upstream_options, fleet_options, telemetry_options, listener_options)
-"""Each has `add_arguments` and `configure`. The listener is last, to put its key check before all filters."""
+FEATURE_OPTIONS = (upstream_options, prefill_options, fleet_options, telemetry_options, listener_options)
+"""Each has `add_arguments` and `configure`. Prefill copies the finished cluster, and the key check goes before all."""
 
 
 def add_gateway_arguments(parser: argparse.ArgumentParser) -> None:

@@ -67,11 +67,13 @@ def run(arguments: argparse.Namespace) -> None:
         listen = parse_listen_address(arguments.gateway_listen, DEFAULT_PORT)
     except ValueError as error:
         raise ConfigError(f"--listen {arguments.gateway_listen!r}: {error}") from error
-    urls = _parse_urls(arguments, listen.url)
+    urls, prefill_urls = _parse_roles(arguments, listen.url)
+    arguments.urls = urls  # the features depend on the servers of all roles
     shared = build_shared(arguments, settings, routes_by_model=False)
     features = build_features(arguments, shared)
     inspector = Inspector(shared.model_client, _llm_kinds())
     listed = ListedServers(urls, inspector.inspect, service_settings(arguments), prefix_key=read_prefix_key(arguments))
+    listed = replace(listed, prefill_urls=prefill_urls)
     if arguments.redis_url or os.environ.get(env_var_name("redis_url")):
         listed = replace(listed, connect=_redis_connector(settings))
     program = _find_envoy(arguments.envoy)
@@ -101,13 +103,26 @@ def run(arguments: argparse.Namespace) -> None:
         raise TrimtabError(f"{error}; --envoy takes the path of an Envoy {ENVOY_VERSION} or later") from error
 
 
-def _parse_urls(arguments: argparse.Namespace, own_url: str) -> list[str]:
-    """Return the distinct URLs on the command line. Raise `ConfigError` for an invalid one, or if there is no list."""
-    entries = [entry for argument in arguments.urls for entry in split_urls(argument)]
-    if not entries and not arguments.url_file:
+def _parse_roles(arguments: argparse.Namespace, own_url: str) -> tuple[list[str], list[str]]:
+    """Return all URLs on the command line, and those of prefill servers. Raise `ConfigError` if a role is missing."""
+    urls = _parse_urls([*arguments.urls, *arguments.decode], own_url)
+    prefill_urls = _parse_urls(arguments.prefill, own_url)
+    if not (urls or arguments.url_file):
+        if prefill_urls:
+            raise ConfigError("--prefill needs servers that generate the answers; name them with --decode URL")
         raise ConfigError(
             "name the servers, as in `trimtab serve http://gpu1:8000 http://gpu2:8000`, or use --url-file"
         )
+    if not prefill_urls and (arguments.decode or arguments.prefill_sidecar or arguments.prefill_min_bytes is not None):
+        raise ConfigError("--decode, --prefill-min-bytes and --prefill-sidecar need --prefill URL")
+    if in_both := set(urls).intersection(prefill_urls):
+        raise ConfigError(f"{min(in_both)} is listed as a prefill and as a decode server; give it one role")
+    return [*urls, *prefill_urls], prefill_urls
+
+
+def _parse_urls(values: list[str], own_url: str) -> list[str]:
+    """Return the distinct URLs in these arguments. Raise `ConfigError` for an invalid one."""
+    entries = [entry for value in values for entry in split_urls(value)]
     if len(entries) > MAX_SERVERS:
         raise ConfigError(f"{len(entries)} servers are listed, and the limit is {MAX_SERVERS}")
     urls = []

@@ -11,13 +11,10 @@ from typing import Any
 
 from trimtab.contract import Admission
 from trimtab_controller.errors import ConfigError, PolicyError
+from trimtab_gateway.admission.hold_queue import PACING
 from trimtab_gateway.admission.messages import describe_slo
 from trimtab_gateway.standalone.supervisor import ServiceSettings
 
-DEFAULT_ADMISSION = Admission(first_token_seconds=2.0, inter_token_seconds=0.1)
-"""The targets of an interactive chat, as in the shipped vLLM policy. They pace requests of low priority, and
-complete an SLO that has no first-token target.
-"""
 USED_FIELDS = {
     "instances": None,
     "signals": None,
@@ -43,11 +40,14 @@ def service_settings(arguments: argparse.Namespace) -> ServiceSettings:
     if llm_admission.first_token_seconds is None:
         llm_admission = replace(
             llm_admission,
-            first_token_seconds=DEFAULT_ADMISSION.first_token_seconds,
-            inter_token_seconds=llm_admission.inter_token_seconds or DEFAULT_ADMISSION.inter_token_seconds,
+            first_token_seconds=PACING.first_token_seconds,
+            inter_token_seconds=llm_admission.inter_token_seconds or PACING.inter_token_seconds,
         )
     is_prefix_aware = settings.llm.prefix_aware or not arguments.policy
     llm = replace(settings.llm, llm=True, prefix_aware=is_prefix_aware, admission=llm_admission)
+    if (arguments.prefill_min_bytes or 0) < 0:
+        raise ConfigError("--prefill-min-bytes cannot be negative")
+    llm = replace(llm, prefill_min_bytes=arguments.prefill_min_bytes, prefill_sidecar=arguments.prefill_sidecar)
     other = settings.other
     if other.llm:  # the policy says so, whatever the servers do
         other = llm
