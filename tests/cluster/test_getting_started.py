@@ -181,6 +181,7 @@ def test_every_documented_getting_started_command_succeeds(scaling_cluster, name
         eventually(lambda: client.exists(Keys(f"{namespace}/llm").ranking))
         assert "http://" in person.types(status)
         person.types(gateway_ready)
+        (person.folder / "requests.jsonl").write_text('{"duration_ms": 1}\n')  # no gateway runs to write it
         for page in sorted({str(page.relative_to(ROOT)) for page in PAGES} - OF_THEIR_OWN):
             for command in commands(page):
                 inside = command.startswith("kubectl exec ")  # with the settings of the pod
