@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from math import inf
 from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission import room
@@ -27,6 +28,8 @@ TRANSFER_SECONDS = 0.5
 """A decode engine that takes longer to answer a prefilled prompt is taken to be full."""
 MIN_TRANSFERS = 4
 """The prompts that any engine may have under way, so that it never waits for the next one."""
+WINDOW_GROWTH = 0.25
+"""A full decode engine gets only those, and this many more for each that ends. More lets a burst follow each pause."""
 WARNING_SECONDS = 60.0
 
 log = logging.getLogger("gateway")
@@ -71,6 +74,7 @@ class PrefillLink:
         self.pool = scheduler.pool
         self.outcomes = Counter(dict.fromkeys(Outcome, 0))
         self._transfers: set[Transfer] = set()
+        self._windows: WeakKeyDictionary[Engine, float] = WeakKeyDictionary()
         self._room: dict[Limits, Room] = {}  # computed once for a round, or until the transfers change
         self._room_at = self._warned_at = -inf
 
@@ -82,6 +86,8 @@ class PrefillLink:
     def remove(self, transfer: Transfer) -> None:
         """Stop counting a transfer."""
         self._transfers.discard(transfer)
+        if transfer.target in self._windows:
+            self._windows[transfer.target] += WINDOW_GROWTH
         self._room.clear()
 
     def sources(self, now: float) -> list[Engine]:
@@ -113,10 +119,12 @@ class PrefillLink:
         return {e for e in busy if sum(sizes[e]) >= PREFILL_QUEUE_SECONDS * e.state.backlog.bytes_per_second}
 
     def _full_targets(self, now: float) -> set[Engine]:
-        """Return the decode engines at which prefilled prompts queue."""
+        """Return the decode engines at which more prefilled prompts would queue."""
         counts = Counter(transfer.target for transfer in self._transfers)
-        slow = (each.target for each in self._transfers if now - each.prefilled_at > TRANSFER_SECONDS)
-        return {engine for engine in slow if counts[engine] >= MIN_TRANSFERS}
+        for transfer in self._transfers:
+            if now - transfer.prefilled_at > TRANSFER_SECONDS:
+                self._windows[transfer.target] = MIN_TRANSFERS
+        return {engine for engine, window in self._windows.items() if counts[engine] >= window}
 
     def warn(self, problem: str, now: float) -> None:
         """Log why decode servers do prefills, at most once a minute."""

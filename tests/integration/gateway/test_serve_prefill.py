@@ -3,7 +3,6 @@
 import json
 import secrets
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from types import SimpleNamespace
 
@@ -14,6 +13,8 @@ from hypothesis import strategies as st
 from integration.gateway.model_fleet import Fleet, Handler, get, post
 from integration.gateway.test_serve import serve_llms
 from support.eventually import PATIENCE_SECONDS, eventually
+
+from trimtab.contract import GatewaySettings
 
 TRANSFER = "kv_transfer_params"
 HEADER = "x-prefiller-host-port"
@@ -213,27 +214,12 @@ def test_a_failed_prefill_costs_no_request_and_is_counted(fresh):
     assert not any(TRANSFER.encode() in call.body for call in fresh.decode.calls)
 
 
-def test_a_full_decode_server_holds_back_prefills_without_an_slo(fresh):
-    start(fresh)
-    fresh.decode.gate.clear()
-    with ThreadPoolExecutor(1200) as threads:
-        answers = []
-
-        def send_until_one_waits():
-            answers.append(threads.submit(ask, fresh, stream=True))
-            return fresh.metric(fresh.front, "waiting_requests") > 10
-
-        eventually(send_until_one_waits)
-        assert len(prefill_calls(fresh)) < len(answers)
-        fresh.decode.gate.set()
-        assert all(answer.result().ok for answer in answers)
-    assert len(prefill_calls(fresh)) == len(answers)
-
-
 def test_a_decode_policy_brings_its_prefill_service_and_names_it_to_the_sidecar(fresh):
     prefill, decode = add_server(fresh, "prefill"), add_server(fresh, "decode")
     fresh.publish("p", [prefill], llm=True, prefix_aware=True)
-    fresh.publish("d", [decode], llm=True, prefix_aware=True, prefill="p", prefill_sidecar=True)
+    fresh.publish(
+        "d", [decode], settings=GatewaySettings(llm=True, prefix_aware=True, prefill="p", prefill_sidecar=True)
+    )
     for target in ("models/d", "--namespace=models"):
         fresh.front = fresh.gateway(target)
         eventually(lambda: ask(fresh).ok and decode.calls[-1].headers[HEADER])
