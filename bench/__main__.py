@@ -12,6 +12,7 @@ from lab.process import LabError
 SCENARIOS = {
     "capacity": ("llm_routing.capacity", "the highest load within the SLO, beside vllm-router, smg and Envoy"),
     "contention": ("llm_routing.contention", "mixed GPUs, a flooding tenant, a batch job and overload, beside them"),
+    "disaggregation": ("disaggregation.goodput", "separate prefill and decode servers, beside vllm-router and smg"),
     "router-cpu": ("llm_routing.cpu", "CPU time per request, beside them and the previous release"),
     "feature-cpu": ("feature_cpu", "CPU time per request of `serve` with TLS, keys, a log and traces, and without"),
     "random-fleets": ("admission.random_fleets", "admission control beside its absence, on random fleets and traffic"),
@@ -26,6 +27,7 @@ SCENARIOS = {
     "scaling-situations": ("scaling.situations", "changing request costs, long requests and an hourly peak"),
     "scaling-rules": ("scaling.rules", "each scaling rule beside its absence"),
     "scaling-admission": ("scaling.admission", "how soon a fleet scales up with and without admission control"),
+    "scaling-pools": ("scaling.pools", "a prefill and a decode pool under a changing mix, beside fixed pools"),
     "scaling-batch": ("scaling.batch_job", "autoscaling beside an endless batch job"),
     "vllm-cache": ("real.cache", "prefix cache hits on two real vLLM servers"),
     "vllm-admission": ("real.admission", "admission control on real vLLM, at half of its capacity and at twice it"),

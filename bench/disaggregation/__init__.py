@@ -1,0 +1,1 @@
+"""Prefill/decode disaggregation: Trimtab and other routers in front of simulated servers."""
