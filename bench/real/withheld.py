@@ -55,10 +55,10 @@ TOOL_REQUESTS = {
 }
 
 
-def write_model(folder: Path) -> Path:
+def write_model(folder: Path, script: str = "tool_call_model.py") -> Path:
     """Install vLLM, write the model into a folder, and return the folder of vLLM's programs."""
     programs, _ = install("vllm")
-    command = [programs / "python", APPS / "tool_call_model.py", folder / "model"]
+    command = [programs / "python", APPS / script, folder / "model"]
     subprocess.run(command, env=_environment(folder), check=True)
     return programs
 
