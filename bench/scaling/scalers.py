@@ -30,6 +30,7 @@ from trimtab_controller.model.snapshot import (
     AdmissionCounters,
     HpaSpec,
     HpaView,
+    Instance,
     Known,
     NotAsked,
     QueueView,
@@ -150,6 +151,9 @@ class Trimtab:
         )
         self._state = replace(self._state, replicas=known)
 
+    def _observe(self, observation: Observation) -> tuple[Instance, ...]:
+        return observe_instances(observation, self._policy.spec.signals, self._profile)
+
     def __call__(self, observation: Observation) -> tuple[int, int, Metric, Read]:
         replicas = len(observation.pods)
         cpu_metrics = pod_cpu_metrics(observation, self._profile)
@@ -164,7 +168,7 @@ class Trimtab:
             cpu_percent=cpu_percent,
             scaler=self.scaler,
         )
-        instances = observe_instances(observation, self._policy.spec.signals, self._profile)
+        instances = self._observe(observation)
         service = ServiceSnapshot(
             self._policy.key,
             observation.at,

@@ -264,21 +264,26 @@ def simulate_scaling(
             service.update_ready(at)
         replicas = len(service.pods)
         outcome.replicas.append(replicas)
-        min_replicas, max_replicas, metric, read = scaler(Observation(at, service.pods))
-        pods = () if isinstance(read, int) else tuple(_hpa_pod(pod, at) for pod in service.pods)
-        result, history = sync(
-            Hpa((metric,), min_replicas, max_replicas),
-            SyncInputs(Replicas(replicas, replicas), pods, (read,)),
-            history,
-            at=at,
-            controller=controller,
-        )
-        if result.desired != replicas:
-            service.resize(result.desired, at, warm_seconds)
+        desired, history = sync_hpa(scaler, Observation(at, service.pods), history, controller)
+        if desired != replicas:
+            service.resize(desired, at, warm_seconds)
         if at >= rollout_at:
             service.step_rollout(rollout_at, at, warm_seconds)
     outcome.slo_violations = service.slo_violations(at) - earlier_violations
     return outcome
+
+
+def sync_hpa(
+    scaler: Scaler, observation: Observation, history: History, controller: Controller | None = None
+) -> tuple[int, History]:
+    """Run a scaler and its HPA once, and return the desired replicas and the HPA's new history."""
+    min_replicas, max_replicas, metric, read = scaler(observation)
+    replicas = len(observation.pods)
+    pods = () if isinstance(read, int) else tuple(_hpa_pod(pod, observation.at) for pod in observation.pods)
+    inputs = SyncInputs(Replicas(replicas, replicas), pods, (read,))
+    hpa = Hpa((metric,), min_replicas, max_replicas)
+    result, history = sync(hpa, inputs, history, at=observation.at, controller=controller)
+    return result.desired, history
 
 
 def _hpa_pod(pod: Replica, at: float) -> Pod:

@@ -61,6 +61,7 @@ class ServerMetrics:
     cache: CacheMetrics | None = None
     prompt_tokens: float = 0.0
     prefill_tokens: float = 0.0
+    kv_usage: float = 0.0
     busy_seconds: float = 0.0
     itl_count: int | None = None
 

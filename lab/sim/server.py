@@ -208,6 +208,7 @@ class Server:
             busy_seconds=self.busy_seconds,
             rejected=self.rejected,
             cache=self._scrape_cache(),
+            kv_usage=min(max(self.kv_cache_used, 0.0) / self.profile.kv_cache_tokens, 1.0),
             prompt_tokens=self.cache_query_tokens,
             prefill_tokens=self.cache_query_tokens - self.cache_hit_tokens,
         )

@@ -12,6 +12,8 @@ from trimtab_controller.commands.slo_text import format_slo
 from trimtab_controller.commands.table import format_value, table
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.slo_status import slo_report
+from trimtab_controller.observe.kubernetes import read_pods
+from trimtab_controller.observe.role_warnings import describe_unused_prefill_pods, namespaces_with_roles
 from trimtab_controller.observe.shutdown import read_shutdown_warnings
 from trimtab_controller.policy.schema import Mode
 from trimtab_controller.report.logs import configure
@@ -48,8 +50,10 @@ def _warnings_about_pods(app: App) -> list[str]:
         return []
     observer = app.loop.observer
     deadline = Deadline.after(2.0 * app.settings.kubernetes_timeout_seconds, app.clock)
-    shutdown = read_shutdown_warnings(app.kube, app.store.policies, observer.membership.rosters, deadline)
-    return [*observer.notices.values(), *shutdown]
+    rosters = observer.membership.rosters
+    pods = read_pods(app.kube, namespaces_with_roles(app.store.policies, rosters), deadline)
+    shutdown = read_shutdown_warnings(app.kube, app.store.policies, rosters, deadline)
+    return [*observer.notices.values(), *describe_unused_prefill_pods(rosters, pods), *shutdown]
 
 
 def _format_plan(plan: Plan, mode: Mode) -> str:

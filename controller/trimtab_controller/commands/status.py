@@ -95,7 +95,7 @@ def _collect_status(app: App) -> tuple[list[dict[str, Any]], list[str]]:
         state["not_measured"] = unmeasurable_objectives(policy.spec.slo, service)
         state["scale"] = encode_reading(service.scale)
         state["queue"] = encode_reading(service.queue)
-        if policy.spec.admission is not None:
+        if policy.spec.queues_at_gateways:
             has_counters = known(service.admission) is not None
             state["admission"] = admission_status(level) if has_counters else encode_reading(service.admission)
         states.append(state)

@@ -43,7 +43,7 @@ class AdmissionView:
         warm: the counts of the overload window, without a cold start.
         latest: the counts since the previous reading, without a cold start.
         is_cold: whether a cold start still affects the arrival rate.
-        is_backlogged: whether more requests have waited than were in flight, in this tick and the one before.
+        is_backlogged: whether more requests have waited than is harmless, in this tick and the one before.
         saturated_rps: the requests/s that one replica was admitted in the last interval, if the fleet was full
             throughout it; otherwise None.
     """
@@ -93,8 +93,8 @@ class AdmissionWindow:
 def measure_admission(
     spec: Spec, service: ServiceSnapshot, serving: Sequence[Member], memory: PolicyState
 ) -> AdmissionView | None:
-    """Derive the gateways' rates from their counters; None without `admission`, or if Redis did not answer."""
-    if spec.admission is None or not isinstance(service.admission, Known):
+    """Derive the gateways' rates from their counters; None if they hold no requests, or if Redis did not answer."""
+    if not spec.queues_at_gateways or not isinstance(service.admission, Known):
         return None
     now, before = service.at, memory.replicas.admission
     counters = service.admission.value or NO_COUNTERS
@@ -121,9 +121,13 @@ def measure_admission(
     if last.at < warm_at:  # a new server's first sample hides the requests that it has taken from the backlog
         unseen = max(unseen, 0.0)
     in_flight = max(counters.in_flight, fsum(member.facts.in_flight or 0.0 for member in serving))
-    has_backlog = now >= warm_at and counters.waiting > max(in_flight, MIN_REQUESTS_FOR_EVIDENCE)
-    is_backlogged = has_backlog and before.has_backlog
     recent = _window(totals)
+    harmless = in_flight
+    if spec.role is not None and spec.slo.ttft is not None:
+        # Without `admission`, no counter shows late requests. By Little's law, a longer queue makes them late.
+        harmless = spec.slo.ttft * recent.per_second(recent.admitted)
+    has_backlog = now >= warm_at and counters.waiting > max(harmless, MIN_REQUESTS_FOR_EVIDENCE)
+    is_backlogged = has_backlog and before.has_backlog
     return AdmissionView(
         level=_level(counters, recent),
         state=AdmissionState(counters, totals, warm_at, has_backlog),

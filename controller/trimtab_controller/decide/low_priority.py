@@ -66,7 +66,7 @@ def track_priority_mix(
     before = memory.replicas.low_priority
     if admission is None:
         is_bridged = before is not None and now - before.mixes[-1].at <= MAX_OUTAGE_SECONDS
-        return before if is_bridged and spec.admission is not None else None
+        return before if is_bridged and spec.queues_at_gateways else None
     counters = admission.state.counters
     if before is None and not _reports_priorities(counters):
         return None

@@ -137,6 +137,8 @@ class LoadState:
     slo_ratio: float = 0.0
     queued_share: float = 0.0
     usual_errors: float = 0.0
+    cache_usage: float = 0.0
+    """The share of a decode server's KV cache that is in use; 0 if that is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +156,7 @@ class CapacityState:
         highest_served: the highest throughput within the SLO. Beyond it, the estimate is extrapolated.
         violated_at: when the fleet was last overloaded.
         revision: the pod template for which this was learned; None if it is unknown.
+        cache_full_at: when the KV caches of decode servers were last above their target.
     """
 
     at: float
@@ -166,6 +169,7 @@ class CapacityState:
     violated_at: float | None = None
     revision: str | None = None
     highest_served: float = 0.0
+    cache_full_at: float | None = None
 
     def scaled(self, factor: float) -> CapacityState:
         """Return the estimate in a unit of work that is `factor` times smaller."""

@@ -52,6 +52,8 @@ class Signal(StrEnum):
     """Size of the prefix cache, tokens."""
     CACHE_HIT_RATE = "cacheHitRate"
     """Share of the prompt tokens that were found in the prefix cache, 0..1."""
+    CACHE_USAGE = "cacheUsage"
+    """The share of the KV cache that running requests hold."""
     ENGINES = "engines"
     """Data-parallel ranks that the header `X-data-parallel-rank` can select."""
 
@@ -62,7 +64,14 @@ class Signal(StrEnum):
 DEMAND_SIGNALS = frozenset({Signal.ARRIVED, Signal.TOKENS, Signal.ITL_MEAN})
 """The signals that `scaling.demand` needs. The routing of LLMs reads them too, but as optional signals."""
 OPTIONAL_SIGNALS = frozenset(
-    {Signal.ITL_QUARTILE, Signal.PREFILL_TOKENS, Signal.CACHE_TOKENS, Signal.CACHE_HIT_RATE, Signal.ENGINES}
+    {
+        Signal.ITL_QUARTILE,
+        Signal.PREFILL_TOKENS,
+        Signal.CACHE_TOKENS,
+        Signal.CACHE_HIT_RATE,
+        Signal.CACHE_USAGE,
+        Signal.ENGINES,
+    }
 )
 """The signals that only refine decisions. Their absence is never a gap in the data."""
 

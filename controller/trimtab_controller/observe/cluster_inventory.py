@@ -12,6 +12,7 @@ from trimtab_controller.clients.kube import KubeApi, list_or_empty, resource_pat
 from trimtab_controller.errors import DependencyError
 from trimtab_controller.model.snapshot import HpaView, ScalerKind
 from trimtab_controller.observe.pods import unfinished_pods
+from trimtab_controller.policy.roles import ROLE_LABEL
 from trimtab_controller.scaler.kinds import HPA, KINDS
 from trimtab_controller.scaler.parse import parse_autoscaler_list, with_status
 
@@ -29,12 +30,6 @@ PARENT_KIND_BY_LABEL = {
     "serving.kserve.io/inferenceservice": "InferenceService",
 }
 """Pod labels that name an object above the pod's direct owner, and that object's kind."""
-
-
-INTERNAL_POD_LABELS = {
-    ("llm-d.ai/role", "prefill"): "its requests come from llm-d's decode pods, which choose a prefill pod themselves"
-}
-"""Labels of pods that receive no client traffic, each with the reason."""
 
 
 class AutoscalerInfo(NamedTuple):
@@ -77,7 +72,9 @@ class ClusterInventory:
     pod_ports: dict[tuple[str, str], PodPorts] = field(default_factory=dict)
     """By namespace and pod."""
     no_traffic_reasons: dict[tuple[str, str], str] = field(default_factory=dict)
-    """Why a pod receives no client traffic, by namespace and pod; empty if it does."""
+    """Why a pod receives no client traffic, by namespace and pod."""
+    roles: dict[tuple[str, str], str] = field(default_factory=dict)
+    """The value of llm-d's role label, by namespace and pod."""
     scalers: dict[tuple[str, Workload], AutoscalerInfo] = field(default_factory=dict)
     refused: list[str] = field(default_factory=list)
 
@@ -117,10 +114,8 @@ def read_cluster(kube: KubeApi, namespaces: Iterable[str], deadline: Deadline) -
             pod_key = namespace, pod["metadata"]["name"]
             cluster.workloads[pod_key], cluster.parents[pod_key] = _owning_workloads(pod["metadata"])
             cluster.pod_ports[pod_key] = _classify_ports(pod, own)
-            labels = (pod["metadata"].get("labels") or {}).items()
-            cluster.no_traffic_reasons[pod_key] = next(
-                (INTERNAL_POD_LABELS[label] for label in labels if label in INTERNAL_POD_LABELS), ""
-            )
+            if role := (pod["metadata"].get("labels") or {}).get(ROLE_LABEL):
+                cluster.roles[pod_key] = role
             if cluster.workloads[pod_key][0] == "Job":
                 cluster.no_traffic_reasons[pod_key] = "it is a batch Job, which serves no clients"
         for scaler in KINDS.values():  # later kinds override the HPAs that they generate

@@ -23,6 +23,7 @@ from trimtab_controller.observe.promql import (
 from trimtab_controller.observe.scrape_detection import ScrapeProfile, adapt_to_scraping
 from trimtab_controller.observe.spelling import in_spellings
 from trimtab_controller.policy.presets import Preset
+from trimtab_controller.policy.roles import Role
 from trimtab_controller.policy.scaling import ScaleTarget
 from trimtab_controller.policy.schema import LoadPolicy, Scaling
 from trimtab_controller.policy.scrape_defaults import SCRAPES_PER_WINDOW
@@ -82,7 +83,7 @@ class HistoryQueryBuilder:
 
     def _gateway_queries(self) -> dict[Column, str]:
         """Build the queries for the gateways' admission control, counting a gateway that is scraped twice once."""
-        if self.policy.spec.admission is None:
+        if not self.policy.spec.queues_at_gateways:
             return {}
         where = matchers([{"policy": self.policy.key}])
         window = duration(self.policy.spec.signals.window)
@@ -175,6 +176,8 @@ class HistoryQueryBuilder:
             for column, name in TOKEN_COUNTERS.items():
                 template = f"sum by ($by) (rate({llm}{name}{{$selector}}[$window]))"
                 by_column[column] = self._fleet_sum(SignalQuery(self.policy, Signal.RATE, template, self.preset.name))
+        if self.policy.spec.role is Role.DECODE:  # its input tokens were computed elsewhere
+            by_column.pop(Column.PROMPT, None)
         return by_column
 
     def _prefix_cache_queries(self) -> dict[Column, str]:

@@ -66,7 +66,7 @@ def warn_multiple_addresses(policy: LoadPolicy, metrics: PolicyMetrics) -> str |
 def warn_unrouted_pods(policy: LoadPolicy, metrics: PolicyMetrics, kube: KubeView, at: float) -> str | None:
     """Return a warning about pods that match the selector but get no traffic, being of another workload, or None."""
     scaling = policy.spec.scaling
-    own_pods = known(kube.pods) if kube.selected else None
+    own_pods = known(kube.pods) if kube.selected and not policy.spec.shares_series else None
     if scaling is None or own_pods is None or not publishes(policy) or SERVICE_LABEL in policy.spec.instances.selector:
         return None
     own = {pod_identity(policy, pod) for pod in own_pods}

@@ -56,6 +56,7 @@ from trimtab_controller.observe.pods import Pod
 from trimtab_controller.observe.prometheus import SYSTEM as PROMETHEUS
 from trimtab_controller.observe.promql import SignalQuery, is_keyed_by_pod
 from trimtab_controller.observe.redis import RedisView, read_redis, unknown_redis
+from trimtab_controller.observe.role_warnings import describe_wrong_roles
 from trimtab_controller.observe.roster import Evidence, Roster, collect_evidence, instance_names, pod_identity
 from trimtab_controller.observe.series_matching import PolicyMetrics, classify_samples
 from trimtab_controller.observe.signal_reader import MetricsReader, MetricsResult, failed_metrics
@@ -278,6 +279,7 @@ class Observer:
         """Add or withdraw the notices about a policy's pods, and pass on each new one."""
         notices = {
             (policy.metadata.namespace, "services"): describe_unread_services(policy, view),
+            (policy.key, "roles"): describe_wrong_roles(policy, roster),
             (policy.key, "unscraped"): describe_unscraped_pods(policy, roster),
             (policy.key, "unselected"): describe_unselected_pods(policy, view, roster),
         }

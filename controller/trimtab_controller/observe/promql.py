@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from trimtab_controller.model.sample import DEMAND_SIGNALS, OPTIONAL_SIGNALS, Signal
 from trimtab_controller.policy.presets import Preset
+from trimtab_controller.policy.roles import Role
 from trimtab_controller.policy.schema import LoadPolicy
 
 UP_AGE = "max by ($by) (timestamp(up{$selector}) and (up{$selector} == 1))"
@@ -177,9 +178,11 @@ def optional_queries_for(policy: LoadPolicy, preset: Preset | None) -> tuple[Sig
     spec = policy.spec
     wanted = {Signal.CACHE_HIT_RATE}
     if spec.follows_demand:
-        wanted.add(Signal.PREFILL_TOKENS)
+        wanted |= {Signal.PREFILL_TOKENS, Signal.CACHE_USAGE}
     if spec.routing is not None and spec.is_llm:
         wanted |= OPTIONAL_SIGNALS if policy.spec.follows_demand else OPTIONAL_SIGNALS | DEMAND_SIGNALS
+    if spec.role is not Role.DECODE:
+        wanted.discard(Signal.CACHE_USAGE)
     wanted -= spec.signals.disabled()
     defined = _defined_queries(policy, preset)
     itl = defined.get(Signal.ITL)

@@ -62,7 +62,7 @@ def unknown_redis(policy: LoadPolicy, reason: str) -> RedisView:
     """Build a view in which everything that the policy needs from Redis is unknown for the given reason."""
     unknown = Unknown(reason)
     queue = unknown if policy.spec.concurrency is not None else NotAsked()
-    counters = unknown if policy.spec.admission is not None else NotAsked()
+    counters = unknown if policy.spec.queues_at_gateways else NotAsked()
     return RedisView(unknown, queue, unknown if policy.spec.sleeps else NotAsked(), admission=counters)
 
 
@@ -99,7 +99,7 @@ def read_redis(
         sizes = [next(replies) for _ in range(0 if policy.spec.concurrency is None else 5)]
         caller_replies = [next(replies) for _ in range(2 if policy.spec.sleeps else 0)]
         rows = None if policy.spec.routing is None else next(replies)
-        counters = None if policy.spec.admission is None else next(replies)
+        counters = next(replies) if policy.spec.queues_at_gateways else None
         try:
             view = _parse_published(policy.key, ranking, limit, fence, problems=problems)
             waiting = _parse_queue(policy, *sizes[:4], problems=problems) if sizes else NotAsked()
@@ -141,7 +141,7 @@ def _add_reads(pipeline: Any, policy: LoadPolicy, *, with_state: bool) -> None:
         pipeline.hget(keys.inflight, "total")
     if policy.spec.routing is not None:
         pipeline.hrandfield(keys.inflight, SAMPLED_CLIENTS, withvalues=True)
-    if policy.spec.admission is not None:
+    if policy.spec.queues_at_gateways:
         pipeline.hmget(keys.admission_counters, admission.FIELDS)
 
 

@@ -17,6 +17,7 @@ from trimtab_controller.observe.kubernetes import KubeView, publishes
 from trimtab_controller.observe.pods import Pod
 from trimtab_controller.observe.promql import MODEL_LABEL, is_keyed_by_pod
 from trimtab_controller.observe.series_matching import DEFAULT_SCRAPE_INTERVAL_SECONDS, PolicyMetrics
+from trimtab_controller.policy.roles import ROLE_LABEL
 from trimtab_controller.policy.schema import LoadPolicy
 
 FIRST_SCRAPE_INTERVALS = 3.0
@@ -199,6 +200,8 @@ class _Selection:
         is_confirmed = bool(selector) and (previous.is_service_confirmed or any(map(self._is_witness, selected)))
         follows_service = is_confirmed or (bool(selector) and self._is_service_plausible(selected))
         candidates = selected if follows_service else self._infer_candidates()
+        if role := self._policy.spec.role:  # one Service or PodMonitor may select both pools
+            candidates = [pod for pod in candidates if pod.labels.get(ROLE_LABEL) != role.opposite]
 
         foreign_roles = self._find_foreign_roles(candidates)
         eligible = [pod for pod in candidates if self._is_own(pod) or _role(pod) not in foreign_roles]

@@ -5,15 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from trimtab_controller.model.sample import Signal
-from trimtab_controller.policy.schema import Spec
+from trimtab_controller.policy.schema import LoadPolicy, Spec
 from trimtab_controller.policy.yaml import Path
 
+PREFILL_FIELD = ("spec", "routing", "prefill")
 _ADMISSION = ("spec", "admission")
 _ENDPOINT = ("spec", "instances", "endpoint")
 
 
-def gateway_errors(spec: Spec) -> Iterator[tuple[Path, str]]:
-    """Yield the field and message of each reason why `admission` could not take effect."""
+def gateway_errors(policy: LoadPolicy) -> Iterator[tuple[Path, str]]:
+    """Yield the field and message of each reason why `admission` or `routing.prefill` could not take effect."""
+    spec = policy.spec
+    if policy.prefill_key == policy.key:
+        yield PREFILL_FIELD, "names this policy itself; give the prefill servers a policy of their own, and name that"
+    if policy.prefill_key and not spec.is_llm:
+        yield PREFILL_FIELD, "only LLM servers have a prefill; use an LLM preset, or set `routing.prefixAware: true`"
     if spec.admission is not None and spec.routing is None:
         yield _ADMISSION, "the gateway applies admission control, and it needs a ranking: add `routing: {}`"
     if spec.admission is not None and spec.concurrency is None and not spec.is_llm:

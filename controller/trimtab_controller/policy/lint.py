@@ -9,11 +9,12 @@ from itertools import chain
 from trimtab_controller.errors import Fault, Suspicious
 from trimtab_controller.model.objective import LATENCY, SIGNALS_BY_OBJECTIVE
 from trimtab_controller.policy.cross_validation import PolicySource
-from trimtab_controller.policy.gateway_checks import gateway_warnings
+from trimtab_controller.policy.gateway_checks import PREFILL_FIELD, gateway_warnings
 from trimtab_controller.policy.lookalikes import describe_lookalike
 from trimtab_controller.policy.model_names import model_name_warnings
+from trimtab_controller.policy.prefill_links import link_problems
 from trimtab_controller.policy.quantity import duration_seconds, duration_text, ratio
-from trimtab_controller.policy.schema import Spec
+from trimtab_controller.policy.schema import LoadPolicy, Spec
 from trimtab_controller.policy.unused_fields import unused_field_warnings
 from trimtab_controller.policy.yaml import Path, dotted, one_line_text
 
@@ -71,6 +72,12 @@ def warn_assumed_slo(source: PolicySource, spec: Spec) -> Iterator[Fault]:
     """Yield a warning that names the targets assumed for an LLM, if its policy states none."""
     for path, message in _check_assumed_slo(spec):
         yield _warning(source, path, message)
+
+
+def warn_prefill_link(source: PolicySource, policies: Mapping[str, LoadPolicy]) -> Iterator[Fault]:
+    """Yield a warning if a policy's `routing.prefill` does not lead to a usable one among all policies, by key."""
+    for message in link_problems(policies[source.key], policies):
+        yield _warning(source, PREFILL_FIELD, message)
 
 
 def _warning(source: PolicySource, path: Path, message: str) -> Fault:

@@ -22,9 +22,11 @@ from trimtab_controller.policy.cross_validation import (
 from trimtab_controller.policy.error_messages import describe_error, error_path
 from trimtab_controller.policy.files import PolicyFile, read_path
 from trimtab_controller.policy.gateway_checks import gateway_errors
-from trimtab_controller.policy.lint import lint, warn_assumed_slo
+from trimtab_controller.policy.lint import lint, warn_assumed_slo, warn_prefill_link
 from trimtab_controller.policy.migrations import migrate
 from trimtab_controller.policy.normalize import normalize
+from trimtab_controller.policy.prefill_links import assign_roles
+from trimtab_controller.policy.roles import Role
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.policy.yaml import Document, one_line_text, read_documents
 
@@ -103,12 +105,21 @@ def load_files(files: Sequence[PolicyFile], last: Sequence[LoadedPolicy] = ()) -
         rejected = {id(conflict.source): conflict.source.place for conflict in conflicts}
         restored = [previous_versions.pop(place) for place in set(rejected.values()) if place in previous_versions]
         chosen = [item for item in chosen if id(item.source) not in rejected] + restored
+    policies = assign_roles({item.policy.key: _without_role(item) for item in chosen})
+    chosen = [replace(item, policy=policies[item.policy.key]) for item in chosen]
+    for item in chosen:
+        warnings += warn_prefill_link(item.source, policies)
     order = {file.name: place for place, file in enumerate(files)}
     return LoadResult(
         tuple(sorted(chosen, key=lambda item: (order.get(item.file, -1), item.source.document.line))),
         _sorted_faults(faults, order),
         _sorted_faults(warnings, order),
     )
+
+
+def _without_role(item: LoadedPolicy) -> LoadPolicy:
+    """Return a policy as it was written. A last good version may have a role from a policy that has changed since."""
+    return item.policy if item.policy.spec.role is None else LoadPolicy.model_validate(item.source.document.value)
 
 
 def assumed_slo_warnings(policies: Sequence[LoadedPolicy]) -> tuple[Fault, ...]:
@@ -127,13 +138,16 @@ def _sorted_faults(faults: Sequence[Fault], order: Mapping[str, int]) -> tuple[F
 
 def serialize_policies(policies: Sequence[LoadedPolicy]) -> str:
     """Serialize the policies' source documents as JSON, for `deserialize_policies`."""
-    sources = [item.source for item in policies]
-    return json.dumps([[source.file, source.document.line, _without_labels(source)] for source in sources])
+    return json.dumps([[item.file, item.source.document.line, _stored_document(item)] for item in policies])
 
 
-def _without_labels(source: PolicySource) -> dict[str, object]:
-    """Drop labels and annotations, which have no effect and may be large or confidential."""
+def _stored_document(item: LoadedPolicy) -> dict[str, object]:
+    """Replace labels and annotations, which may be large or confidential, by what follows from other policies."""
+    source = item.source
+    spec = item.policy.spec
     metadata = {key: value for key, value in source.get("metadata").items() if key not in {"labels", "annotations"}}
+    if spec.role is not None:
+        metadata["annotations"] = {"role": spec.role, "series": "shared" if spec.shares_series else "own"}
     return {**source.document.value, "metadata": metadata}
 
 
@@ -144,8 +158,16 @@ def deserialize_policies(text: str) -> tuple[LoadedPolicy, ...]:
         for file, line, value in json.loads(text):
             with contextlib.suppress(Exception):
                 item, _ = _load_source(PolicySource(str(file), Document(value, int(line), {})))
-                policies += [] if item is None else [item]
+                policies += [] if item is None else [_with_stored_role(item)]
     return tuple(policies)
+
+
+def _with_stored_role(item: LoadedPolicy) -> LoadedPolicy:
+    """Restore the role that `_stored_document` has noted."""
+    notes = item.policy.metadata.annotations or {}
+    if not (role := notes.get("role")):
+        return item
+    return replace(item, policy=item.policy.with_role(Role(role), shares_series=notes.get("series") == "shared"))
 
 
 def _validate_files(
@@ -213,7 +235,7 @@ def _validate(source: PolicySource) -> tuple[list[Fault], LoadPolicy | None]:
     except ValidationError as error:
         details = error.errors(include_url=False)
     else:
-        return [*faults, *(source.fault(path, message) for path, message in gateway_errors(policy.spec))], policy
+        return [*faults, *(source.fault(path, message) for path, message in gateway_errors(policy))], policy
     reported = {error_path(detail) for detail in details}
     faults += [
         source.fault(error_path(one), describe_error(one)) for one in details if error_path(one) not in document.faulty

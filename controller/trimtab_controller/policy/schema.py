@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, PrivateAttr, model_validator
 
 from trimtab.contract import MAX_ENGINES, MAX_PREFILL_MIN_BYTES
 from trimtab_controller.model.sample import Signal
@@ -24,6 +24,7 @@ from trimtab_controller.policy.calendar import (
 )
 from trimtab_controller.policy.presets import load_preset, preset_names
 from trimtab_controller.policy.quantity import Duration, Interval, Ratio, TokenCount, at_most
+from trimtab_controller.policy.roles import FOREIGN_SIGNALS, Role
 from trimtab_controller.policy.scaling import (
     CpuTarget,
     MemoryTarget,
@@ -389,6 +390,38 @@ class Spec(Section):
     scaling: Annotated[Scaling | None, WithDefaults] = Field(
         None, description="Manage the workload's autoscaler. Disabled if omitted."
     )
+    _role: Role | None = PrivateAttr(None)
+    _shares_series: bool = PrivateAttr(False)
+
+    @property
+    def role(self) -> Role | None:
+        """The servers' role, which the loader derives from `routing.prefill`; None if they serve whole requests."""
+        return self._role
+
+    @property
+    def shares_series(self) -> bool:
+        """Whether the selector also matches the other role's series, so that only the pods tell the pools apart."""
+        return self._shares_series
+
+    @property
+    def queues_at_gateways(self) -> bool:
+        """Whether gateways hold requests while these servers are full."""
+        return self.admission is not None or self._role is not None
+
+    def with_role(self, role: Role, *, shares_series: bool) -> Spec:
+        """Return the spec without the preset's signals and the targets that concern only the other role."""
+        disabled = {str(signal): None for signal in FOREIGN_SIGNALS[role] if signal not in self.signals.custom()}
+        spec = self.model_copy(update={"signals": self.signals.model_copy(update=disabled)})
+        spec._role = role  # noqa: SLF001 - its own copy
+        spec._shares_series = shares_series  # noqa: SLF001
+        return spec.with_slo(self.slo)
+
+    def with_slo(self, slo: Slo) -> Spec:
+        """Return the spec with this SLO. A prefill server has no ITL, and an unmeasured target would block scale-in."""
+        if self._role is Role.PREFILL and slo.itl is not None:
+            stated = {name: getattr(slo, name) for name in slo.model_fields_set - {"itl"}}
+            slo = assume_llm_targets(Slo.model_construct(**stated), self.measured_signals - {Signal.ITL})
+        return self.model_copy(update={"slo": slo})
 
     @property
     def spins(self) -> bool:
@@ -479,6 +512,16 @@ class LoadPolicy(Section):
         """The `namespace/name` that identifies this policy in logs, metrics and Redis keys."""
         return f"{self.metadata.namespace}/{self.metadata.name}"
 
+    @property
+    def prefill_key(self) -> str | None:
+        """The key of the policy that `routing.prefill` names, if any."""
+        routing = self.spec.routing
+        return f"{self.metadata.namespace}/{routing.prefill}" if routing and routing.prefill else None
+
+    def with_role(self, role: Role, *, shares_series: bool = False) -> LoadPolicy:
+        """Return the policy as it applies to servers of this role."""
+        return self.model_copy(update={"spec": self.spec.with_role(role, shares_series=shares_series)})
+
     def with_slo(self, slo: Slo) -> LoadPolicy:
-        """Return the policy with exactly this SLO."""
-        return self.model_copy(update={"spec": self.spec.model_copy(update={"slo": slo})})
+        """Return the policy with this SLO."""
+        return self.model_copy(update={"spec": self.spec.with_slo(slo)})

@@ -107,6 +107,9 @@ class Signals(Section):
     cacheHitRate: CustomSignal | None = Field(
         None, description="Share of the prompt tokens that were found in the prefix cache, 0..1."
     )
+    cacheUsage: CustomSignal | None = Field(
+        None, description="Share of the KV cache that running requests hold, 0..1. Read only for decode servers."
+    )
     engines: CustomSignal | None = Field(
         None, description="Data-parallel ranks that the header X-data-parallel-rank can select."
     )

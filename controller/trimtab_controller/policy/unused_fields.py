@@ -45,6 +45,8 @@ def _check_signals(spec: Spec) -> Iterator[Finding]:
     for signal, query in spec.signals.custom().items():
         if needed := _missing_consumer(spec, signal, query):
             yield ("signals", signal.value), f"is not used without {needed}; add that, or remove the query"
+    if spec.signals.cacheUsage and not (spec.routing and spec.routing.prefill):
+        yield ("signals", "cacheUsage"), "is not used without `routing.prefill`; add that, or remove the query"
 
 
 def _missing_consumer(spec: Spec, signal: Signal, query: str) -> str | None:
@@ -98,6 +100,9 @@ def _check_llm_routing(spec: Spec) -> Iterator[Finding]:
         yield ("routing", "dataParallelSize"), f"has no effect: only LLM servers have ranks; {fix}"
     if routing.offloadedCacheTokens and not spec.is_prefix_aware:
         yield ("routing", "offloadedCacheTokens"), f"has no effect without cache-aware routing; {fix}"
+    for name in ("prefillMinBytes", "prefillSidecar"):
+        if name in routing.model_fields_set and routing.prefill is None:
+            yield ("routing", name), "has no effect without `routing.prefill`; add that, or remove it"
 
 
 def _check_ejection(spec: Spec) -> Iterator[Finding]:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from trimtab_controller.model.metric_history import Column, MetricHistory
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.policy.base import Slo
+from trimtab_controller.policy.prefill_links import SHARED_SERIES_ADVICE
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.timeline import MINUTES_PER_DAY, Timeline, slo_columns
 from trimtab_controller.scaler.kinds import HPA
@@ -25,6 +26,8 @@ def uses_mean_latency(slo: Slo, past: MetricHistory) -> bool:
 def data_caveats(policy: LoadPolicy, past: MetricHistory, history: Timeline) -> Iterator[str]:
     """Yield notes on a short history, on gaps, and on metrics that the policy needs but the history lacks."""
     slo = policy.spec.slo
+    if policy.spec.shares_series:
+        yield f"the history mixes prefill and decode servers, so do not size either pool by it; {SHARED_SERIES_ADVICE}"
     if uses_mean_latency(slo, past):
         yield "the servers export only mean latency, so more requests may miss the target than the SLO allows"
     if slo.sets("errors") and round(slo.max_error_ratio - slo.errors, 9) > 0.0:
@@ -37,7 +40,7 @@ def data_caveats(policy: LoadPolicy, past: MetricHistory, history: Timeline) -> 
         for name, (column, _) in slo_columns(past, slo).items():
             if not past.known(column):
                 yield f"the history has no data for `slo.{name}`, so the SLO is evaluated without it"
-    if policy.spec.admission is not None and not past.known(Column.OFFERED):
+    if policy.spec.queues_at_gateways and not past.known(Column.OFFERED):
         yield "the history has no gateway metrics, so requests that the gateway refused are missing from the load"
 
 

@@ -14,12 +14,13 @@ from structlog.typing import FilteringBoundLogger
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.errors import DependencyError, TimedOut, TrimtabError
+from trimtab_controller.errors import ConfigError, DependencyError, TimedOut, TrimtabError
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.observe.prometheus import PrometheusServer
 from trimtab_controller.observe.range_queries import build_history_queries, read_history
 from trimtab_controller.observe.retry import Retrier
+from trimtab_controller.policy.prefill_links import SHARED_SERIES_ADVICE
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.settings import Settings
 from trimtab_controller.warm_start.seed import SEED_COLUMNS, seed_state
@@ -102,6 +103,8 @@ class WarmStartLoader:
         """Read a policy's last day from Prometheus and derive its initial scaling state; None if the data is
         insufficient.
         """
+        if policy.spec.shares_series:
+            raise ConfigError(f"the history mixes prefill and decode servers; {SHARED_SERIES_ADVICE}")
         if waited_seconds > MAX_QUEUE_SECONDS:
             raise TimedOut("Prometheus", f"loading other policies' history took {waited_seconds:.0f} s")
         url = policy.spec.signals.prometheus or self._settings.prometheus_url

@@ -166,7 +166,7 @@ def found(world, command, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     prometheus, kube = world
     flags = (f"--prometheus-url={prometheus.url}", "--kubernetes=kubeconfig", f"--kubeconfig={kube.kubeconfig}")
-    assert len(json.loads(command("init", "-o", "json", *flags, "all").stdout)["services"]) == 5
+    assert len(json.loads(command("init", "-o", "json", *flags, "all").stdout)["services"]) == 6
 
     def run(namespace, *more):
         told = json.loads(command("init", "-o", "json", "-n", namespace, *flags, *more).stdout)
@@ -183,9 +183,10 @@ def test_init_finds_exactly_the_services_endpoints_and_autoscalers_of_each_clust
     assert "scaleTargetRef: {kind: StatefulSet, name: llama}" in written["stack.llama-engine-service.yaml"]
 
     services, written, problems = found("llm-d")
-    assert services == {"llm-d/ms-decode": None}
+    assert services == {"llm-d/ms-decode": None, "llm-d/ms-prefill": None}
     assert 'endpoint: "http://{pod_ip}:8000"' in written["llm-d.ms-decode.yaml"], "the sidecar's port"
-    assert "decode pods" in problems
+    assert "routing: {prefill: ms-prefill, prefillSidecar: true}" in written["llm-d.ms-decode.yaml"]
+    assert "itl" not in yaml.safe_load(written["llm-d.ms-prefill.yaml"])["spec"]["slo"]
 
     services, _, problems = found("dynamo")
     assert services == {}
@@ -227,6 +228,16 @@ def test_init_reports_an_operator_that_holds_the_replicas(world, found, applies)
     assert "configure ModelService ms to leave the replicas alone" in problems
     assert ("scaled-objects/llm-d.ms-decode.yaml" in written) is not applies
     assert ("scaling" in yaml.safe_load(written["llm-d.ms-decode.yaml"])["spec"]) is not applies
+
+
+def test_plan_warns_about_prefill_pods_once_their_policy_is_gone(world, found, command, tmp_path):
+    prometheus, kube = world
+    found("llm-d")
+    flags = ("--policies=fleet", f"--prometheus-url={prometheus.url}", f"--redis-url=unix://{tmp_path}/none")
+    flags += ("--kubernetes=kubeconfig", f"--kubeconfig={kube.kubeconfig}")
+    assert "prefill pods" not in command("plan", *flags).stderr
+    Path("fleet/llm-d.ms-prefill.yaml").unlink()
+    assert "no policy selects the prefill pods of StatefulSet/ms-prefill" in command("plan", *flags).stderr
 
 
 def test_init_generates_a_scaled_object_for_a_workload_without_an_autoscaler(found, command):

@@ -92,6 +92,9 @@ def test_the_policy_fields_reach_the_ranking_even_while_prometheus_is_down():
     controller.rules = vllm(dataParallelSize=1)
     settings = controller.tick(instance("a", cpu=None), instances_complete=False, **OUTAGE).gateway_settings
     assert (settings.data_parallel_size, settings.offloaded_cache_tokens) == (1, None)
+    controller.rules = vllm(dataParallelSize=1, prefill="p", prefillMinBytes=0, prefillSidecar=True)
+    settings = controller.tick(instance("a", cpu=None), instances_complete=False, **OUTAGE).gateway_settings
+    assert (settings.prefill, settings.prefill_min_bytes, settings.prefill_sidecar) == ("p", 0, True)
 
 
 @pytest.mark.parametrize("value", ["4", True, -1, 0, 2.5, 1e300, 10**400, [2], float("nan")], ids=lambda v: str(v)[:9])

@@ -20,6 +20,7 @@ from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.commands.init import discovery, gateway, manifest_copy, operators, scaled_object, templates
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.init.naming import assign_names, file_name, has_real_namespace
+from trimtab_controller.commands.init.pools import link_pools
 from trimtab_controller.commands.table import table
 from trimtab_controller.errors import ConfigError, DependencyError
 from trimtab_controller.observe.cluster_inventory import ClusterInventory, ServicePort, read_cluster
@@ -148,8 +149,13 @@ def _check_folder(folder: Path, fleet: Sequence[DiscoveredService], kept: set[st
     problems = [f"rejected: {fault}" for fault in loaded.faults]
     selectors = [item.policy.spec.instances.selector for item in loaded.policies]
     valid_files = {Path(item.file).name for item in loaded.policies}
+    links = {item.policy.key: item.policy.prefill_key for item in loaded.policies}
     for service in fleet:
         name = file_name(service)
+        if service.prefill and name in kept and not links.get(f"{service.namespace}/{service.name}"):
+            problems.append(
+                f"add `prefill: {service.prefill}` to `routing` in {folder / name}, to use its prefill pods"
+            )
         selector = service.target.selector
         is_covered = any(other.items() <= selector.items() or selector.items() <= other.items() for other in selectors)
         if name in kept and name in valid_files and not is_covered:
@@ -216,6 +222,8 @@ def discover_fleet(
         problems.append(f"Prometheus has series of the clusters {', '.join(sorted(clusters))}; {which}")
     fleet, skipped = discovery.group_into_services(targets, cluster, ask)
     fleet, renamed = assign_names(fleet)
+    fleet, unpaired = link_pools(fleet)
+    skipped += unpaired
     problems += [*cluster.refused, *skipped, *renamed]
     if kube is not None:
         read_deadline = Deadline.after(DISCOVERY_TIMEOUT_SECONDS)

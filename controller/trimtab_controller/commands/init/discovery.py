@@ -17,6 +17,7 @@ from trimtab_controller.observe.prometheus_response import Labels, QueryResult
 from trimtab_controller.observe.promql import INSTANCE_KEY_LABELS, MODEL_LABEL, matcher, matchers
 from trimtab_controller.observe.spelling import respelled_preset, spellings_of
 from trimtab_controller.policy.presets import Preset, load_preset, preset_names
+from trimtab_controller.policy.roles import ROLE_SERIES_LABEL, Role
 from trimtab_controller.policy.signals import fill_placeholders
 
 RunQuery = Callable[[str], QueryResult[Labels]]
@@ -62,7 +63,7 @@ class ModelServer(NamedTuple):
     def selector(self) -> dict[str, str]:
         """The labels that select this server's service: by Service if it has one, else by job and application."""
         names = ("namespace", "service") if "service" in self.labels else ("namespace", "job", *GROUPING_LABELS)
-        return {name: self.labels[name] for name in ("cluster", *names) if name in self.labels}
+        return {name: self.labels[name] for name in ("cluster", *names, ROLE_SERIES_LABEL) if name in self.labels}
 
 
 class DiscoveredService(NamedTuple):
@@ -78,6 +79,9 @@ class DiscoveredService(NamedTuple):
         mean_seconds: the last hour's mean latency, in the same form as `p95_seconds`.
         urls: the endpoints of its instances, as far as their labels give them.
         replicas_conflict: why another controller would undo an autoscaler of its workload, if one would.
+        role: what its pods' label says, if they only prefill or decode.
+        prefill: the name of the service that prefills for it.
+        has_proxy: whether requests go to another port than the one that is scraped, as with llm-d's sidecar.
     """
 
     namespace: str
@@ -93,6 +97,9 @@ class DiscoveredService(NamedTuple):
     mean_seconds: float | None = None
     urls: tuple[str, ...] = ()
     replicas_conflict: str = ""
+    role: Role | None = None
+    prefill: str | None = None
+    has_proxy: bool = False
 
     @property
     def scaler(self) -> AutoscalerInfo | None:
@@ -194,7 +201,9 @@ def group_into_services(
     for target in targets:
         # A Service may lead to several workloads; what one PodMonitor selects need not serve the same model.
         workload = None if "service" in target.selector else cluster.workloads.get(target.place)
-        groups[tuple(target.selector.items()), workload].append(target)
+        # A policy tells prefill pods from the others by their label, so they may share a selector.
+        is_prefill = _role_of([target], cluster) is Role.PREFILL
+        groups[(tuple(target.selector.items()), is_prefill), workload].append(target)
     fleet = []
     skipped = []
     taken = set[tuple[str, str]]()
@@ -213,6 +222,13 @@ def group_into_services(
             else:
                 fleet.append(service)
     return _disambiguate_names(fleet), [*dict.fromkeys(skipped)]
+
+
+def _role_of(group: Sequence[ModelServer], cluster: ClusterInventory) -> Role | None:
+    """Return the role that any of these LLM servers has, by the label of its pod or its series."""
+    servers = (server for server in group if server.preset.llm)
+    labels = {cluster.roles.get(server.place) or server.labels.get(ROLE_SERIES_LABEL) for server in servers}
+    return next((role for role in Role if role in labels), None)
 
 
 def _group_by_model(group: Sequence[ModelServer], cluster: ClusterInventory) -> list[list[ModelServer]]:
@@ -274,9 +290,16 @@ def _build_service(
     mean_seconds = _highest_latency(response_times.pop(Signal.LATENCY))
     key, endpoint = _choose_key_and_endpoint(group, cluster)
     urls = {url for server in group if (url := render_endpoint(endpoint, server.labels, None))}
+    name = _slug(next(named[name] for name in (*titles, *GROUPING_LABELS, "job") if name in named))
+    role = _role_of(group, cluster)
+    if role is Role.PREFILL:
+        del response_times[Signal.ITL]
+        name = name if role in name else f"{name}-{role}"
+    scraped_ports = {server.labels.get("instance", "").rpartition(":")[2] for server in group}
+    port = endpoint.rpartition(":")[2]
     return DiscoveredService(
         namespace=namespace,
-        name=_slug(next(named[name] for name in (*titles, *GROUPING_LABELS, "job") if name in named)),
+        name=name,
         target=target,
         instances=len({(target.place, target.labels.get(key)) for target in group}),
         key=key,
@@ -291,6 +314,8 @@ def _build_service(
         },
         mean_seconds=mean_seconds,
         urls=tuple(sorted(urls)),
+        role=role,
+        has_proxy=port.isdecimal() and port not in scraped_ports,
     )
 
 

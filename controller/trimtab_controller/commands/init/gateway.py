@@ -11,6 +11,7 @@ from typing import Any
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.table import table
 from trimtab_controller.manifests import manifests_folder
+from trimtab_controller.policy.roles import Role
 from trimtab_controller.settings import flag_name
 
 LOCAL_URL = "http://localhost:10000"
@@ -47,6 +48,8 @@ def list_routes(fleet: Sequence[DiscoveredService]) -> list[Route]:
     name_counts = Counter(service.name for service in fleet)
     routes = []
     for service in fleet:
+        if service.role is Role.PREFILL:
+            continue
         policy = f"{service.namespace}/{service.name}"
         is_unique = name_counts[service.name] == 1
         route = Route(
@@ -92,14 +95,21 @@ def format_local_steps(fleet: Sequence[DiscoveredService], given: Mapping[str, A
 
 def _serve_commands(fleet: Sequence[DiscoveredService]) -> list[str]:
     """Return a `trimtab serve` command for each service whose URLs are known."""
-    services = [service for service in fleet if service.urls]
+    services = [service for service in fleet if service.urls and service.role is not Role.PREFILL]
     if len(services) == 1:
-        return [shlex.join(["trimtab", "serve", *services[0].urls])]
+        return [shlex.join(["trimtab", "serve", *_server_arguments(services[0], fleet)])]
     commands = []
     for port, service in enumerate(services, FIRST_EXTRA_PORT):
-        command = shlex.join(["trimtab", "serve", *service.urls, f"--listen=127.0.0.1:{port}"])
+        command = shlex.join(["trimtab", "serve", *_server_arguments(service, fleet), f"--listen=127.0.0.1:{port}"])
         commands.append(f"{command}  # {service.namespace}/{service.name}")
     return commands
+
+
+def _server_arguments(service: DiscoveredService, fleet: Sequence[DiscoveredService]) -> list[str]:
+    """Return the arguments of `trimtab serve` that name a service's servers, and those that prefill for it."""
+    pools = (other for other in fleet if (other.namespace, other.name) == (service.namespace, service.prefill))
+    prefill = [f"--prefill={url}" for pool in pools for url in pool.urls]
+    return [*prefill, *(f"--decode={url}" if prefill else url for url in service.urls)]
 
 
 def _gateway_commands(fleet: Sequence[DiscoveredService], given: Mapping[str, Any]) -> list[str]:

@@ -8,6 +8,7 @@ from typing import NamedTuple, TypeGuard
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.model.objective import LATENCY, SIGNALS_BY_OBJECTIVE
 from trimtab_controller.model.sample import Signal
+from trimtab_controller.policy.roles import Role
 
 SLO_STEPS_SECONDS = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 60, 120, 300, 600)
 """The round values from which a target is chosen."""
@@ -37,7 +38,8 @@ class SuggestedSlo(NamedTuple):
 def suggest_slo(service: DiscoveredService) -> SuggestedSlo:
     """Suggest token targets for an LLM, whose end-to-end latency depends on its output, and else a latency target."""
     preset = service.target.preset
-    token_signals = [signal for signal in DEFAULT_TOKEN_SECONDS if signal in preset.queries]
+    relevant = (Signal.TTFT,) if service.role is Role.PREFILL else DEFAULT_TOKEN_SECONDS
+    token_signals = [signal for signal in relevant if signal in preset.queries]
     # Servers that have answered requests without a first token do not generate text, or do not measure it.
     lacks_tokens = _is_measured(service.p95_seconds) and not service.tokens
     is_llm = preset.llm or bool(service.tokens)

@@ -12,6 +12,7 @@ from trimtab_controller.commands.init.gateway import in_cluster_url, namespace_f
 from trimtab_controller.commands.init.slo import suggest_slo
 from trimtab_controller.observe.scrape_detection import round_scrape_interval
 from trimtab_controller.policy.quantity import duration_text
+from trimtab_controller.policy.roles import Role
 from trimtab_controller.policy.scaling import DEFAULT_API_VERSIONS
 from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
 from trimtab_controller.terminal import printable
@@ -43,7 +44,6 @@ def render_policy(service: DiscoveredService, *, cluster_known: bool = True) -> 
     target = service.target
     selector = ", ".join(f"{name}: {quote(value)}" for name, value in target.selector.items())
     scrape_seconds = round_scrape_interval(target.every)
-    admission_needs = "" if target.preset.llm else "; needs concurrency: {perInstance: N}"
     return f"""\
 # Written by `trimtab init`. A file for Trimtab, not an object for kubectl.
 apiVersion: trimtab/v1
@@ -59,10 +59,26 @@ spec:
     preset: {target.preset.name}  # it exports {target.preset.requires[0]}
     window: {math.ceil(4 * scrape_seconds / 60)}m  # at least four scrapes: they come every {scrape_seconds:.0f} s
   {_render_slo(service)}
-  routing: {{}}  # endpoint weights for clients, in Redis
-{_render_models_hint(service)}\
-  # admission: {{}}  # queue requests at the gateway while the servers are full{admission_needs}
+{_render_routing(service)}\
 {_render_scaling(service, cluster_known=cluster_known)}"""
+
+
+def _render_routing(service: DiscoveredService) -> str:
+    """Render a policy's `routing` section, and the hints on models and admission that apply to it."""
+    if service.role is Role.PREFILL:
+        return "  routing: {}  # prefill servers: enforce this policy together with the one that names it\n"
+    routing = "{}  # endpoint weights for clients, in Redis"
+    if service.prefill:
+        routing = f"{{prefill: {scalar(service.prefill)}}}  # the policy whose servers prefill long prompts"
+        if service.has_proxy or service.target.preset.name != "vllm":  # the gateway speaks only vLLM's protocol
+            routing = (
+                f"{{prefill: {scalar(service.prefill)}, prefillSidecar: true}}  # llm-d's sidecar calls those servers"
+            )
+    admission_needs = "" if service.target.preset.llm else "; needs concurrency: {perInstance: N}"
+    return (
+        f"  routing: {routing}\n{_render_models_hint(service)}"
+        f"  # admission: {{}}  # queue requests at the gateway while the servers are full{admission_needs}\n"
+    )
 
 
 def _render_models_hint(service: DiscoveredService) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from contextlib import closing, suppress
+from dataclasses import replace
 from functools import partial
 
 from trimtab._clock import SYSTEM_CLOCK
@@ -22,6 +23,7 @@ from trimtab_controller.observe.retry import Retrier, connect_for_history
 from trimtab_controller.observe.spelling import respelled_preset, spellings_of
 from trimtab_controller.policy.files import PolicyFile
 from trimtab_controller.policy.load import LoadedPolicy, load_files
+from trimtab_controller.policy.prefill_links import assign_roles
 from trimtab_controller.policy.presets import load_preset, preset_names
 from trimtab_controller.settings import Settings
 from trimtab_controller.terminal import print_safe
@@ -80,7 +82,8 @@ def _policies_at(
         loaded = load_files([PolicyFile(GENERATED_FILE, text.encode())])
         problems += [f"{service.namespace}/{service.name} is left out: {fault.message}" for fault in loaded.faults]
         policies |= {item.policy.key: _with_all_objectives(item, service) for item in loaded.policies}
-    return policies, problems
+    linked = assign_roles({key: item.policy for key, item in policies.items()})
+    return {key: replace(item, policy=linked[key]) for key, item in policies.items()}, problems
 
 
 def _with_all_objectives(item: LoadedPolicy, service: DiscoveredService) -> LoadedPolicy:

@@ -163,7 +163,9 @@ def _replica_capacity(view: ServiceView, state: ReplicasState) -> ReplicaCapacit
     """Return the requests/s that one replica sustains, or None if nothing is known yet."""
     utilisation = mean_utilisation(view.serving)
     if state.capacity is not None:
-        is_measured = state.capacity.ceiling is not None or utilisation > 0.0
+        is_measured = (
+            state.capacity.ceiling is not None or state.capacity.cache_full_at is not None or utilisation > 0.0
+        )
         return ReplicaCapacity(state.capacity.capacity / state.request_cost, is_measured)
     served = [member.facts.served for member in view.serving if member.facts.rate is not None]
     if not utilisation or not any(served):

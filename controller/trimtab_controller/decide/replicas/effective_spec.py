@@ -23,7 +23,7 @@ def effective_scaling(view: ServiceView) -> Scaling | None:
     if spec.scaling is None:
         return None
     rules = resolve_scaling(spec.scaling, view.hpa, spins=spec.spins)
-    if spec.admission is not None and "steps" not in spec.scaling.model_fields_set:
+    if spec.queues_at_gateways and "steps" not in spec.scaling.model_fields_set:
         return rules.model_copy(update={"steps": ADMISSION_STEPS})
     return rules
 

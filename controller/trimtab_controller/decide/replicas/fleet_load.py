@@ -62,6 +62,7 @@ def measure_load(view: ServiceView, before: LoadState | None, arrivals: Arrivals
     cost_change = _work({signal: tokens[signal] for signal in earlier_tokens}) / _work(earlier_tokens)
     slo_ratio = min(view.level.latency / spec.slo.latency, MAX_SLO_RATIO)
     utilisation = mean_utilisation(members)
+    cache_usage = _mean_cache_usage(members)
     excess_errors = (view.level.errors or 0.0) - before.usual_errors
     return LoadState(
         at=view.now,
@@ -70,6 +71,8 @@ def measure_load(view: ServiceView, before: LoadState | None, arrivals: Arrivals
         served_rps=mean_rps,
         in_flight=average(before.in_flight, fmean(member.facts.in_flight or 0.0 for member in members), seconds),
         utilisation=utilisation and average(before.utilisation or utilisation, utilisation, seconds),
+        cache_usage=cache_usage
+        and average(before.cache_usage or cache_usage, cache_usage, seconds + spec.signals.window),
         tokens_per_request=tokens,
         request_cost=before.request_cost * cost_change,
         slo_ratio=average(before.slo_ratio, slo_ratio, QUANTILE_AVERAGING_FACTOR * seconds),
@@ -95,6 +98,7 @@ def observe_fleet(view: ServiceView, load: LoadState, queue_since: float | None)
         has_backlog=has_backlog(view),
         has_standing_queue=bool(admitted_rps or queue_floor(view, queue_since)),
         revision=serving_revision(view),
+        cache_usage=load.cache_usage,
     )
 
 
@@ -109,6 +113,12 @@ def mean_utilisation(members: Sequence[Member]) -> float:
         return 0.0
     values = [member.facts.utilisation or 0.0 for member in members if not UTILISATIONS.isdisjoint(member.facts.fresh)]
     return fmean(values) if values else 0.0
+
+
+def _mean_cache_usage(members: Sequence[Member]) -> float:
+    """Return the mean usage of the replicas' KV caches; 0 if that is unknown. It is read only for decode servers."""
+    values = [member.seen.fresh_value(Signal.CACHE_USAGE) for member in members if member.seen]
+    return fmean([min(value, 1.0) for value in values if value is not None] or [0.0])
 
 
 def _work(tokens: Mapping[Signal, float]) -> float:

@@ -38,7 +38,7 @@ def _remember_admission(view: ServiceView, state: ReplicasState) -> ReplicasStat
         state = replace(state, low_priority=view.priority_mix)
     if view.admission is not None:
         return replace(state, admission=view.admission.state)
-    is_obsolete = state.admission is not None and view.policy.spec.admission is None
+    is_obsolete = state.admission is not None and not view.policy.spec.queues_at_gateways
     return replace(state, admission=None) if is_obsolete else state
 
 

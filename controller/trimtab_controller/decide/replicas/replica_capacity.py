@@ -30,6 +30,8 @@ PROVEN_SECONDS = 3600.0
 """The time constant with which a lower estimate that meets the SLO becomes the proven one."""
 UTILISATION_TARGET = 0.7
 """Servers that report their utilisation are assumed to sustain this one, until they show otherwise."""
+CACHE_USAGE_TARGET = 0.75
+"""The share of a decode server's KV cache that is planned with. Higher saves replicas, but bursts wait for room."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +49,7 @@ class Observation:
         has_backlog: whether many requests wait at this moment.
         has_standing_queue: whether that has lasted, in the servers or at the gateways.
         revision: the pod template of all replicas, if they share one.
+        cache_usage: the share of a decode server's KV cache that is in use; 0 if that is unknown.
     """
 
     at: float
@@ -60,10 +63,30 @@ class Observation:
     has_backlog: bool
     has_standing_queue: bool
     revision: str | None
+    cache_usage: float = 0.0
 
 
 def learn_capacity(before: CapacityState | None, observed: Observation, warm_up_seconds: float) -> CapacityState:
     """Return the estimate after one observation."""
+    state = _learn_from_slo(before, observed, warm_up_seconds)
+    return _fit_into_cache(state, observed, warm_up_seconds) if observed.cache_usage else state
+
+
+def _fit_into_cache(state: CapacityState, observed: Observation, warm_up_seconds: float) -> CapacityState:
+    """Limit the estimate to what the KV cache holds, which varies severalfold with the length of the prompts.
+
+    For the same reason, an overload with full caches leaves no ceiling.
+    """
+    if observed.cache_usage > CACHE_USAGE_TARGET:
+        state = replace(state, cache_full_at=observed.at)
+    recovery_seconds = warm_up_seconds + observed.window_seconds + RATE_WINDOW_SECONDS
+    if state.cache_full_at is not None and observed.at - state.cache_full_at <= recovery_seconds:
+        state = replace(state, ceiling=None)
+    return replace(state, capacity=min(state.capacity, CACHE_USAGE_TARGET * observed.throughput / observed.cache_usage))
+
+
+def _learn_from_slo(before: CapacityState | None, observed: Observation, warm_up_seconds: float) -> CapacityState:
+    """Back off after an overload, and otherwise probe upwards."""
     state = _follow_revision(before, observed)
     elapsed_seconds = observed.at - state.at
     lag_seconds = observed.window_seconds + RATE_WINDOW_SECONDS

@@ -105,5 +105,7 @@ queries:
       > on ($by, instance, model_name) group_left ()
       (max by ($by, instance, model_name) (timestamp(vllm:num_requests_running{$selector})) - 5)
     ))
+  cacheUsage: |-
+    avg by ($by) (vllm:kv_cache_usage_perc{$selector})
   cacheHitRate: |-
     sum by ($by) (rate(vllm:prefix_cache_hits_total{$selector}[$window])) / sum by ($by) (rate(vllm:prefix_cache_queries_total{$selector}[$window]))
