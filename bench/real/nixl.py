@@ -35,6 +35,10 @@ PREFILL_FLAGS = ("--max-num-batched-tokens=16", "--max-num-seqs=8", "--shutdown-
 """Small chunks make a slow prompt's prefill last long enough to be interrupted."""
 RELEASE_SECONDS = 5.0
 """Blocks that are held for longer are stranded. vLLM's lease would free them after 30 s."""
+MAX_QUEUED_PROMPTS = 8
+ARRIVAL_GAP_SECONDS = 0.5
+HEAD_START_SECONDS = 0.05
+"""Orders two groups of requests. After much longer, the gateway would see a full decode server and hold the second."""
 POLL_SECONDS = 0.1
 START_SECONDS = 600.0
 PATHS = (CHAT, COMPLETIONS, MESSAGES, RESPONSES)
@@ -136,6 +140,19 @@ class Checks:
             self._expect(f"{problem}: status", answer.status, HTTPStatus.BAD_REQUEST)
             self._expect_no_blocks(problem)
 
+    def check_backpressure(self) -> None:
+        """Keep sending to a full decode server, without an SLO. Prompts should wait in the gateway, unprefilled."""
+        for path, stream in ((CHAT, True), (RESPONSES, True), (CHAT, False)):
+            with self.serve() as gateway, self.decode.occupied(), ExitStack() as connections:
+                for _ in range(2 * MAX_QUEUED_PROMPTS):
+                    connections.enter_context(closing(gateway.send(Call(self._prompt(), path, stream))))
+                    time.sleep(ARRIVAL_GAP_SECONDS)
+                queued = self.decode.metric("vllm:num_requests_waiting")
+                connections.close()
+                self._expect_no_blocks(f"a backlog cancelled, {path}, {MODES[stream]}")
+            name = f"{self.name}: queued at a full decode server, {path}, {MODES[stream]}"
+            self.report.check(name, queued, f"1 to {MAX_QUEUED_PROMPTS}", 1 <= queued <= MAX_QUEUED_PROMPTS)
+
     def check_gateway_refusals(self) -> None:
         """Overload a gateway that has an SLO."""
         before = self._finished_prefills()
@@ -158,8 +175,9 @@ class Checks:
         later = [Call(self._prompt(), path) for path in PATHS]
         with self.decode.occupied():
             connections = [gateway.send(call) for call in prefilled]
-            self._wait_for_queue(len(prefilled))
+            time.sleep(HEAD_START_SECONDS)
             connections += map(gateway.send, unfinished)
+            self._wait_for_queue(len(prefilled))
             wait_for("the prefills to start", lambda: self.prefill.metric("vllm:num_requests_running"))
             prefill_process.signal(setup.stop_signal)
             if setup.stop_signal == signal.SIGKILL:
@@ -241,10 +259,13 @@ def run_setup(name: str, programs: Path, folder: Path, report: Report) -> None:
         checks = Checks(name, prefill, decode, folder, report)
         gateway = stack.enter_context(checks.serve())
         checks.check_transfers(gateway)
-        if setup.stop_signal == signal.SIGKILL:  # the other setup differs only in how it stops
+        if setup.stop_signal == signal.SIGKILL:  # one such setup has a key, and one has none
             checks.check_cancellations(gateway)
             checks.check_decode_refusals(gateway)
             checks.check_gateway_refusals()
+        else:
+            checks.check_backpressure()
+        gateway = stack.enter_context(checks.serve())  # the first has learned that the decode server has one slot
         checks.check_stop(gateway, prefill_process)
         checks.check_client_parameters(gateway)
 

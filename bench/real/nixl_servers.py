@@ -28,6 +28,8 @@ LOOPBACK_ONLY = {
     "UCX_NET_DEVICES": "lo",
     "UCX_TLS": "tcp,self",  # as between machines; shared memory could outlive a server
 }
+REASONING = '{"reasoning_start_str":"word508","reasoning_end_str":"word509"}'
+"""Without it, vLLM refuses every thinking budget."""
 TIMEOUT_SECONDS = 90.0
 ANSWER_TOKENS = 8
 CHAT = "/v1/chat/completions"
@@ -135,7 +137,7 @@ def start_server(programs: Path, folder: Path, api_key: str, *flags: str, **tran
     port = free_port()
     config = json.dumps({"kv_connector": "NixlConnector", "kv_buffer_device": "cpu", **transfer})
     # In bfloat16, rounding alone changes greedy answers when a prompt is computed in other chunks.
-    flags += ("--dtype=float32", f"--kv-transfer-config={config}")
+    flags += ("--dtype=float32", f"--kv-transfer-config={config}", f"--reasoning-config={REASONING}")
     if api_key:
         flags += (f"--api-key={api_key}",)
     process = start_vllm(programs, folder, port, *flags, VLLM_NIXL_SIDE_CHANNEL_PORT=str(free_port()), **LOOPBACK_ONLY)

@@ -72,7 +72,9 @@ def start_vllm(programs: Path, folder: Path, port: int, *flags: str, **variables
 
 
 def _environment(folder: Path) -> dict[str, str]:
-    return {**os.environ, "OMP_NUM_THREADS": "1", "HOME": str(folder), **SERVERS["vllm"].env}
+    # uv installs no bytecode, and compiling vLLM again would slow down every start.
+    own = {"OMP_NUM_THREADS": "1", "HOME": str(folder), "PYTHONDONTWRITEBYTECODE": ""}
+    return {**os.environ, **own, **SERVERS["vllm"].env}
 
 
 def start_servers(folder: Path, stack: ExitStack) -> list[str]:
