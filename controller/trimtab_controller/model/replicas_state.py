@@ -156,7 +156,7 @@ class CapacityState:
         highest_served: the highest throughput within the SLO. Beyond it, the estimate is extrapolated.
         violated_at: when the fleet was last overloaded.
         revision: the pod template for which this was learned; None if it is unknown.
-        cache_full_at: when the KV caches of decode servers were last above their target.
+        cache_full_at: when the KV caches of decode servers were last nearly full.
     """
 
     at: float

@@ -8,7 +8,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from math import sqrt
+from math import inf, sqrt
 
 from trimtab_controller.decide.replicas.arrival_rate import RATE_WINDOW_SECONDS
 from trimtab_controller.decide.stats import sliding_window_max
@@ -32,6 +32,10 @@ UTILISATION_TARGET = 0.7
 """Servers that report their utilisation are assumed to sustain this one, until they show otherwise."""
 CACHE_USAGE_TARGET = 0.75
 """The share of a decode server's KV cache that is planned with. Higher saves replicas, but bursts wait for room."""
+BUSY_CACHE_USAGE = 0.6
+"""A pool that has reached this usage is trusted with it for any prompts. Higher mistakes bursts for another limit."""
+MAX_CACHE_EXTRAPOLATION = 2.5
+"""How much more than its load a replica with a free cache is trusted with. Higher runs further into the next limit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,16 +77,20 @@ def learn_capacity(before: CapacityState | None, observed: Observation, warm_up_
 
 
 def _fit_into_cache(state: CapacityState, observed: Observation, warm_up_seconds: float) -> CapacityState:
-    """Limit the estimate to what the KV cache holds, which varies severalfold with the length of the prompts.
-
-    For the same reason, an overload with full caches leaves no ceiling.
-    """
-    if observed.cache_usage > CACHE_USAGE_TARGET:
+    """Make the estimate follow what the KV cache holds, which varies severalfold with the length of the prompts."""
+    full_throughput = observed.throughput / observed.cache_usage
+    if observed.cache_usage > BUSY_CACHE_USAGE:
         state = replace(state, cache_full_at=observed.at)
     recovery_seconds = warm_up_seconds + observed.window_seconds + RATE_WINDOW_SECONDS
-    if state.cache_full_at is not None and observed.at - state.cache_full_at <= recovery_seconds:
-        state = replace(state, ceiling=None)
-    return replace(state, capacity=min(state.capacity, CACHE_USAGE_TARGET * observed.throughput / observed.cache_usage))
+    violated_at = -inf if state.violated_at is None else state.violated_at
+    # The cache is the known limit, unless the last overload came long after it was busy.
+    is_cache_bound = state.cache_full_at is not None and violated_at <= state.cache_full_at + recovery_seconds
+    has_recovered = observed.at > violated_at + recovery_seconds
+    has_headroom = has_recovered and observed.slo_ratio < BACKOFF_FACTOR and not observed.has_backlog
+    shown = min(BUSY_CACHE_USAGE * full_throughput, MAX_CACHE_EXTRAPOLATION * state.sustained)
+    if is_cache_bound and has_headroom and shown > state.capacity:
+        state = replace(state, capacity=shown, ceiling=None)
+    return replace(state, capacity=min(state.capacity, CACHE_USAGE_TARGET * full_throughput))
 
 
 def _learn_from_slo(before: CapacityState | None, observed: Observation, warm_up_seconds: float) -> CapacityState:
