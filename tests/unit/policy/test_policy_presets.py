@@ -139,6 +139,8 @@ def beside(pod, sidecar, limits=None):
 
 WORLD = {
     "vllm": [
+        series("vllm:kv_cache_usage_perc", "parallel", "0.25x40", engine="0"),
+        series("vllm:kv_cache_usage_perc", "parallel", "0.75x40", engine="1"),
         *(series(f"{E2E}_sum", pod, "0+15x40") for pod in ("busy", "failing")),
         *(series(f"{E2E}_count", pod, "0+30x40") for pod in ("busy", "failing")),
         series(f"{E2E}_bucket", "busy", "0+30x40", le="1"),
@@ -370,6 +372,7 @@ EXPECTED = [
     ("vllm", Signal.IN_FLIGHT, {"busy": 1, "failing": 1, "idle": 0, "stuck": 15}),
     ("vllm", Signal.QUEUE, {"busy": 2, "idle": 0, "stuck": 3}),
     ("vllm", Signal.CACHE_TOKENS, {"busy": 16000, "idle": 16000, "parallel": 32000, "hybrid": 18000}),
+    ("vllm", Signal.CACHE_USAGE, {"parallel": 0.5}),
     ("vllm", Signal.CACHE_HIT_RATE, {"busy": 0.75}),
     ("sglang", Signal.CACHE_TOKENS, {"stopped": 10000}),
     ("sglang", Signal.CACHE_HIT_RATE, {"stopped": 0.5}),

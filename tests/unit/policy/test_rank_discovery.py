@@ -91,7 +91,8 @@ def served(folder, routing):
         "  instances: {selector: {service: llm}, endpoint: 'http://{instance}'}\n"
         f"  signals: {{preset: vllm}}\n  routing:\n    {routing}\n"
     )
-    return service_settings(argparse.Namespace(policy=str(folder / "policy.yaml"), slo=[], no_admission=False)).llm
+    flags = {"slo": [], "no_admission": False, "prefill": [], "prefill_min_bytes": None, "prefill_sidecar": False}
+    return service_settings(argparse.Namespace(policy=str(folder / "policy.yaml"), **flags)).llm
 
 
 @pytest.mark.parametrize(
