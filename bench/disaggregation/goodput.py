@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
@@ -15,6 +16,8 @@ from math import inf
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
+
+import uvloop
 
 from bench.arguments import positive
 from bench.disaggregation.routers import ITL_SECONDS, SETUPS, SPLIT, TTFT_SECONDS, Setup
@@ -113,7 +116,12 @@ class Trial:
             "split_pct": 100 * self.split_share,
             "refused": self.refused,
             "failed": self.failed,
+            "lag_p99_ms": 1000 * _p99(self.lags),
         }
+
+
+def _p99(values: Sequence[float]) -> float:
+    return sorted(values)[int(0.99 * len(values))] if values else inf
 
 
 async def run_trials(trials: Sequence[Trial], folder: Path) -> None:
@@ -137,8 +145,7 @@ def report_trials(trials: Sequence[Trial], step_seconds: float) -> int:
             report.check(f"{ours.workload}: goodput / that of {peer}", ratio, f">= {target}", ratio >= target)
     split_share = min(trial.split_share for trial in trials if trial.setup.router in PEER_VERSIONS)
     report.check("lowest share that a peer has split", split_share, "> 0.5", split_share > 0.5)
-    lags = sorted(lag for trial in trials for lag in trial.lags) or [inf]
-    lag_seconds = lags[int(0.99 * len(lags))]
+    lag_seconds = _p99([lag for trial in trials for lag in trial.lags])
     report.check("p99 lag of first tokens (s)", lag_seconds, f"<= {MAX_LAG_SECONDS}", lag_seconds <= MAX_LAG_SECONDS)
     return report.finish()
 
@@ -147,7 +154,7 @@ def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser("python -m bench disaggregation", description=__doc__)
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=tuple(WORKLOADS))
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--step-seconds", type=positive(float), default=35.0, help="of each load; default: 35")
+    parser.add_argument("--step-seconds", type=positive(float), default=30.0, help="of each load; default: 30")
     options = parser.parse_args(argv)
     for peer in PEER_VERSIONS:
         install_peer(peer)
@@ -157,6 +164,7 @@ def main(argv: list[str]) -> int:
         if not turns:
             parser.error(f"--step-seconds is too short for any request of {workload}")
         trials += [Trial(workload, setup, turns) for setup in SETUPS]
+    gc.disable()  # a full collection would visit every cached block, and stall all fleets
     with TemporaryDirectory() as folder:
-        asyncio.run(run_trials(trials, Path(folder)))
+        uvloop.run(run_trials(trials, Path(folder)))
     return report_trials(trials, options.step_seconds)

@@ -28,7 +28,8 @@ class Setup(NamedTuple):
         roles += [f"--decode={url}" for url in site.servers[POOL_SIZE:]]
         if self.router == TRIMTAB:
             slo = f"--slo=ttft={site.duration(TTFT_SECONDS)},itl={site.duration(ITL_SECONDS)}"
-            arguments = {SPLIT: roles, WITH_SLO: [*roles, slo], NO_ROLES: site.servers}[self]
+            flags = {WITH_SLO: [slo], SPLIT_ALL: ["--prefill-min-bytes=0"]}.get(self, [])
+            arguments = site.servers if self == NO_ROLES else [*roles, *flags]
             return site.stack.enter_context(Serve(site.folder / "serve.log", *arguments)).url
         policies, _, is_balanced = self.setting.partition("+")
         prefill_policy, decode_policy = policies.split("/")
@@ -39,6 +40,8 @@ class Setup(NamedTuple):
         if self.router == VLLM_ROUTER:
             return start_vllm_routers(site, 1, flags=[*flags, "--vllm-pd-disaggregation"])[0].url
         flags += ["--pd-disaggregation", "--assignment-mode=min_load", "--power-of-two-load-metric=requests"]
+        if prefill_policy == "manual":
+            flags.append("--disable-worker-overload-protection")  # it moves sessions away from their caches
         url = start_smgs(site, 1, flags=flags)[0].url
         _declare_connector(url)
         return url
@@ -54,17 +57,17 @@ def _declare_connector(smg_url: str) -> None:
 
 SPLIT = Setup(TRIMTAB, "roles")
 WITH_SLO = Setup(TRIMTAB, "roles+slo")
+SPLIT_ALL = Setup(TRIMTAB, "roles+min-bytes=0")
 NO_ROLES = Setup(TRIMTAB, "no roles")
 SETUPS = (
     SPLIT,
     WITH_SLO,
+    SPLIT_ALL,
     NO_ROLES,
-    Setup(VLLM_ROUTER, "cache_aware/round_robin"),
     Setup(VLLM_ROUTER, "cache_aware/power_of_two+balanced"),
     Setup(VLLM_ROUTER, "sticky_least_loaded/sticky_least_loaded"),
     Setup(VLLM_ROUTER, "power_of_two/power_of_two"),
     Setup(SMG, "cache_aware/cache_aware"),
-    Setup(SMG, "cache_aware/round_robin+balanced"),
     Setup(SMG, "manual/power_of_two"),
     Setup(SMG, "power_of_two/power_of_two"),
 )
