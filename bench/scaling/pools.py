@@ -1,7 +1,7 @@
 """Scale a prefill pool and a decode pool together, while the mix moves between long answers and long prompts.
 
 A scene holds one mix, moves to the other within an hour, holds that, and moves back. Odd seeds begin with long prompts,
-and every second pair of seeds has admission control. The control is the cheapest pair of fixed pools within the SLO.
+and every second pair of seeds has admission control. The control is fixed pools, enlarged until they meet the SLO.
 """
 
 from __future__ import annotations
@@ -207,7 +207,7 @@ def main(argv: list[str]) -> int:
     """Run the scenes of a range of seeds, and return the exit code."""
     parser = make_parser("scaling-pools", __doc__)
     parser.add_argument(
-        "--seeds", nargs=2, type=int, default=(100, 108), metavar=("FIRST", "END"), help="default: 100 108"
+        "--seeds", nargs=2, type=int, default=(100, 104), metavar=("FIRST", "END"), help="default: 100 104"
     )
     options = parser.parse_args(argv)
     if not (seeds := range(*options.seeds)):
