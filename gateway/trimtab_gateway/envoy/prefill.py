@@ -13,7 +13,7 @@ from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.protos import ProcessingResponse
 from trimtab_gateway.envoy.response import as_integer
 from trimtab_gateway.grpc.stream import GrpcStream
-from trimtab_gateway.prefill.eligibility import TRANSFER_FIELD, can_split
+from trimtab_gateway.prefill.eligibility import TRANSFER_FIELD, can_split, hides_transfer
 from trimtab_gateway.prefill.link import Outcome, PrefillLink
 from trimtab_gateway.prefill.split import Split
 from trimtab_gateway.request.headers import Request
@@ -61,7 +61,7 @@ class PrefillPlan:
         if document is None:
             return
         splits_all = self._uses_sidecar and settings.prefill_min_bytes == 0  # SGLang's decode servers cannot prefill
-        if document.get(TRANSFER_FIELD) is not None and not has_script:
+        if hides_transfer(document) or (document.get(TRANSFER_FIELD) is not None and not has_script):
             message = f"{TRANSFER_FIELD} is set by the gateway; leave it out."
             self.refusal = lookup.error(HTTPStatus.BAD_REQUEST, message, "reserved_parameter", TRANSFER_FIELD)
         elif not (has_script or self._uses_sidecar):

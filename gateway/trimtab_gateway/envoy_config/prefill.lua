@@ -8,7 +8,9 @@ local NOT_FOR_PREFILL = {
   min_tokens = true, max_tokens = true, max_completion_tokens = true, max_output_tokens = true,
 }
 local HEADERS_NOT_FOR_PREFILL = { 'content-length', 'transfer-encoding', 'accept-encoding', 'x-trimtab-key-digest' }
-local GENERATION_ROUTES = { completions = true, messages = true, responses = true, invocations = true, generate = true }
+local GENERATION_ROUTES = {
+  completions = true, messages = true, responses = true, chat = true, invocations = true, generate = true,
+}
 local NO_BLOCKS_STATUS, UNREADABLE_STATUS = 501, 400
 local QUOTE, BACKSLASH, COMMA = ('"\\,'):byte(1, 3)
 local DEPTH_CHANGES = { [('{'):byte()] = 1, [('['):byte()] = 1, [('}'):byte()] = -1, [(']'):byte()] = -1 }

@@ -46,6 +46,7 @@ class PodRule:
         series_labels: the labels of its selector that Prometheus may have copied from the pods.
         endpoint_of: returns a pod's endpoint, or None if the policy forbids it. Without it, a new pod's endpoint has
             the form of the ranked pods' endpoints.
+        excluded_labels: any of these rules a pod out, such as the role of the other pool behind the same Service.
     """
 
     is_keyed_by_address: bool = False
@@ -54,6 +55,7 @@ class PodRule:
     scaled_by_others: Collection[str] = ()
     series_labels: Labels = field(default_factory=dict)
     endpoint_of: Callable[[Pod], str | None] | None = None
+    excluded_labels: Labels = field(default_factory=dict)
 
 
 class PodMembership:
@@ -165,6 +167,8 @@ class PodMembership:
 
     def _is_candidate(self, pod: Pod, rule: PodRule) -> bool:
         """Return whether a pod is the policy's, unless the controller says otherwise."""
+        if rule.excluded_labels.items() & pod.labels.items():
+            return False
         is_own = pod.workload == rule.workload or pod.role in self._ranked_roles
         if self._selector is not None:
             is_selected = self._selector.items() <= pod.labels.items()

@@ -21,13 +21,22 @@ def can_split(request: Request, document: Mapping[str, Any]) -> bool:
     return request.prompt_api is None and is_single and not has_option and _has_valid_output_fields(request, document)
 
 
+def hides_transfer(document: Mapping[str, Any]) -> bool:
+    """Return whether a request has transfer parameters among vLLM's extra arguments, where they also apply."""
+    extra = document.get("vllm_xargs")
+    return isinstance(extra, dict) and TRANSFER_FIELD in extra
+
+
 def _has_valid_output_fields(request: Request, document: Mapping[str, Any]) -> bool:
     """Check the fields that the prefill server never sees. vLLM frees no blocks for a request that fails its schema."""
     for name, least in _LEAST_LIMITS.items():
         limit = document.get(name)
         if limit is not None and not (type(limit) is int and limit >= least):
             return False
-    if request.path.endswith("/messages") and not document.get("max_tokens"):
+    thinking = document.get("thinking")
+    budget = thinking.get("budget_tokens") if isinstance(thinking, dict) else None
+    thinking_tokens = budget if isinstance(budget, int) else 0
+    if request.path.endswith("/messages") and (document.get("max_tokens") or 0) <= thinking_tokens:
         return False
     options = document.get("stream_options")
     if options is None:

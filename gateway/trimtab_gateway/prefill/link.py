@@ -1,6 +1,6 @@
 """A decode service's use of its prefill servers, and the room that both pools have for split requests.
 
-A prefill server keeps a prompt's blocks until a decode server reads them, or for about 30 s. So prompts wait in the
+A prefill server keeps a prompt's blocks until a decode server reads them, or their lease ends. So prompts wait in the
 gateway, and not between the pools: the gateway's own counts bound both queues, with or without an SLO or metrics.
 """
 
@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from math import inf
 from typing import NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission import room
@@ -59,7 +59,7 @@ class Transfer:
 class Room(NamedTuple):
     """The prefill engines that are up, those of them with room, and the decode engines without."""
 
-    sources: Collection[Engine]
+    sources: Sequence[Engine]
     free_sources: Collection[Engine]
     full_targets: Collection[Engine]
 
@@ -73,6 +73,7 @@ class PrefillLink:
         self.hold_queue = hold_queue
         self.pool = scheduler.pool
         self.outcomes = Counter(dict.fromkeys(Outcome, 0))
+        self.timed_out: WeakSet[Engine] = WeakSet()  # the prefill engines whose last prefill has timed out
         self._transfers: set[Transfer] = set()
         self._windows: WeakKeyDictionary[Engine, float] = WeakKeyDictionary()
         self._room: dict[Limits, Room] = {}  # computed once for a round, or until the transfers change
@@ -95,7 +96,9 @@ class PrefillLink:
         self.pool.refresh(now)
         if self.hold_queue.cold_start.is_active:
             return []
-        return [engine for engine in self.pool.engines if engine.tier is Tier.NORMAL]
+        # A slow prefill shows no output, and so looks like a stall. After a timeout, one request at a time tests it.
+        up = (engine for engine in self.pool.engines if engine.tier <= Tier.STALLED)
+        return [engine for engine in up if not (engine in self.timed_out and engine.stats.in_flight)]
 
     def room_under(self, limits: Limits, rules: Admission, now: float) -> Room:
         """Return the room for a class of requests."""

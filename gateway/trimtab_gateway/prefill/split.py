@@ -70,7 +70,7 @@ class Split:
         scheduler = self._link.scheduler
         room = self._link.room_under(limits, rules, now)
         is_needed = room.free_sources and self._pays(waiter.prompt_bytes, waiter.uncached_bytes)
-        self._source = home = scheduler.choose(self._request, self._prompt) if is_needed else None
+        self._source = home = scheduler.choose(self._request, self._prompt, room.sources) if is_needed else None
         if home is None or home in room.free_sources:
             return True
         other = scheduler.choose(self._request, self._prompt, [e for e in room.sources if e in room.free_sources])
@@ -147,12 +147,15 @@ class Split:
             return
         succeeded = status == HTTPStatus.OK
         self._transfer.prefilled_at = now
+        self._link.timed_out.discard(self._transfer.source)
+        if status == HTTPStatus.GATEWAY_TIMEOUT:
+            self._link.timed_out.add(self._transfer.source)
         self._link.add(self._transfer)
         self.assignment.on_response(status, "", 1)
         if succeeded:
             self.assignment.on_first_token()
         elif status == NO_BLOCKS_STATUS:
-            self._link.warn(f"{self._transfer.source.name} offers no blocks; check its --kv-transfer-config", now)
+            self._link.warn(f"{self._transfer.source.name} is stopping, or lacks --kv-transfer-config", now)
         elif status != HTTPStatus.BAD_REQUEST:
             self._link.warn(f"the prefill on {self._transfer.source.name} failed with status {status}", now)
         self.assignment.finish()

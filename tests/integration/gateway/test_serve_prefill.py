@@ -134,6 +134,7 @@ def test_only_the_specified_top_level_members_change(running, others, limits, st
         pytest.param({"prompt": ["a" * 5000, "b"]}, id="several prompts"),
         pytest.param({"prompt": "a" * (5 << 20)}, id="oversized"),
         pytest.param({"path": "/invocations"}, id="another route"),
+        {"path": "/v1/messages", "max_tokens": 1024, "thinking": {"budget_tokens": 1024}},
         {"n": 2},
         {"echo": True},
         {"prompt_logprobs": 0},
@@ -157,8 +158,11 @@ def test_a_malformed_body_is_forwarded_as_it_is(fleet, end):
     assert ([call.body for call in fleet.decode.calls], prefill_calls(fleet)) == ([body], [])
 
 
-def test_parameters_in_an_encoding_that_cannot_be_edited_are_refused(fleet):
-    answer = send(fleet, json.dumps({"model": "m", "prompt": "a", TRANSFER: BLOCKS}).encode("utf-16"))
+@pytest.mark.parametrize(
+    ("members", "encoding"), [({TRANSFER: BLOCKS}, "utf-16"), ({"vllm_xargs": {TRANSFER: "x"}}, "utf-8")]
+)
+def test_parameters_that_cannot_be_removed_are_refused(fleet, members, encoding):
+    answer = send(fleet, json.dumps({"model": "m", "prompt": "a", **members}).encode(encoding))
     assert (answer.status_code, answer.json()["error"]["code"], fleet.decode.calls) == (400, "reserved_parameter", [])
 
 

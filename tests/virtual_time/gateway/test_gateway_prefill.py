@@ -3,9 +3,10 @@
 from collections import deque
 
 import pytest
-from support.gateway_pools import MODEL, Pools, answer
+from support.gateway_pools import MODEL, Pools, answer, namespace_with, pod
 
 from trimtab.contract import Admission, GatewaySettings
+from trimtab_gateway.pool.pod_membership import PodMembership, PodRule
 from trimtab_gateway.prefill.split import Split
 from trimtab_gateway.request.headers import Request
 
@@ -65,7 +66,7 @@ class Call:
             self._decode()
 
     def _decode(self):
-        self._split.on_prefilled(200, self._fleet.clock.monotonic())
+        self._split.on_prefilled(self._fleet.prefill_status, self._fleet.clock.monotonic())
         self._fleet.decodes.submit(self._on_first_token, self._on_end)
 
     def _on_first_token(self):
@@ -81,6 +82,7 @@ class Call:
 class Fleet:
     def __init__(self, clock, admission, prefill_rps, decode_rps):
         self.clock = clock
+        self.prefill_status = 200
         pools = Pools(clock)
         self.prefill = pools.add("p", [1], llm=True, prefix_aware=True)
         self.decode = pools.add("d", [2], settings=GatewaySettings(True, True, admission=admission, prefill="p"))
@@ -127,3 +129,18 @@ def test_a_short_prompt_overtakes_those_that_wait_for_a_prefill_server(clock):
     short = Call(fleet, "Hello")
     fleet.run_round()
     assert short.waiter.permit is not None
+
+
+@pytest.mark.parametrize(("status", "is_bypassed"), [(200, False), (504, True)], ids=["slow", "timed out"])
+def test_a_silent_prefill_server_is_bypassed_only_after_a_timeout(clock, status, is_bypassed):
+    fleet = Fleet(clock, None, 0.1, 20)
+    fleet.prefill_status = status
+    fleet.play()
+    assert bool(fleet.decode.prefill.outcomes["unavailable"]) == is_bypassed
+
+
+def test_a_service_that_selects_both_roles_gives_the_decode_pool_no_prefill_pod(clock):
+    pods = [pod(1, app="llm", role="prefill"), pod(2, app="llm", role="decode")]
+    rule = PodRule(service="llm", endpoint_of=lambda each: each.ip, excluded_labels={"role": "prefill"})
+    members = PodMembership(namespace_with(clock, pods, llm={"app": "llm"}), rule).members(None)
+    assert [member.endpoint for member in members] == ["127.0.0.2"]

@@ -10,6 +10,7 @@ from pathlib import Path
 from trimtab_controller.decide.routing.gateway import gateway_settings
 from trimtab_controller.observe.endpoints import render_pod_endpoint, service_name
 from trimtab_controller.observe.promql import INSTANCE_KEY_LABELS, is_keyed_by_pod, template_labels
+from trimtab_controller.policy.roles import ROLE_LABEL
 from trimtab_controller.policy.schema import LoadPolicy, Mode
 from trimtab_controller.policy.store import PolicyStore
 from trimtab_gateway.pool.cluster import Pod
@@ -69,6 +70,7 @@ def pod_rule(policy: LoadPolicy, all_policies: Sequence[LoadPolicy]) -> PodRule 
         scaled_by_others=frozenset(filter(None, map(_scaled_workload, others))),
         series_labels=series_labels if is_scraped_directly else {},
         endpoint_of=partial(_endpoint_of, policy) if placeholders <= known_labels else None,
+        excluded_labels={ROLE_LABEL: policy.spec.role.opposite} if policy.spec.role else {},
     )
 
 
