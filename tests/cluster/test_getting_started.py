@@ -18,6 +18,7 @@ from support.exporters import Exporters
 from support.objects import Paths, deployment, hpa, objects, scaled_object
 from support.pages import PAGES, commands
 
+from lab.cluster.certificates import Authority
 from lab.prometheus import PrometheusServer
 from lab.redis import RedisServer
 from trimtab.contract import Keys
@@ -140,7 +141,20 @@ OF_THEIR_OWN |= {"lab/e2e/README.md"}  # needs the node of `make e2e`
 
 
 def test_no_section_of_the_installation_page_has_untested_commands():
-    assert sorted(commands(INSTALL, *QUICK_START, *OTHER_INSTALLS, "Uninstall")) == sorted(commands(INSTALL))
+    assert sorted(commands(INSTALL, *QUICK_START, *OTHER_INSTALLS, "Gateway features", "Uninstall")) == sorted(
+        commands(INSTALL)
+    )
+
+
+def test_the_documented_secrets_have_the_keys_that_the_gateway_reads(scaling_cluster, namespace, tmp_path):
+    person = Person(scaling_cluster, tmp_path / "clone", {"models": namespace})
+    Authority.create(person.folder, "ca").issue("tls", "gateway")
+    (person.folder / "keys.txt").write_text("red sk-red\n")
+    for command in commands(INSTALL, "Gateway features"):
+        person.types(command)
+    secrets = scaling_cluster.api().get(f"/api/v1/namespaces/{namespace}/secrets")["items"]
+    keys = {secret["metadata"]["name"]: set(secret["data"]) for secret in secrets}
+    assert keys == {"trimtab-tls": {"tls.crt", "tls.key"}, "trimtab-api-keys": {"keys"}}
 
 
 def test_every_documented_getting_started_command_succeeds(scaling_cluster, namespace, fleet, tmp_path):

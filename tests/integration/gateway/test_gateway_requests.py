@@ -90,7 +90,7 @@ def test_no_request_fails_when_a_listed_server_is_down(stage, weights, body):
 def test_no_request_fails_when_an_endpoint_needs_tls(stage):
     stage.publish(0.1, 0.1, 0.0, 0.0, 0.8)
     assert [answer_of(stage).status_code for _ in range(12)] == [200] * 12
-    eventually(lambda: "https://127.0.0.1:8443 is left out: the gateway needs" in stage.gateway.picker.log.read_text())
+    eventually(lambda: "https://127.0.0.1:8443 is left out: HTTPS servers need" in stage.gateway.picker.log.read_text())
 
 
 def test_thousands_of_requests_with_clients_that_hang_up_leave_no_count(stage):
