@@ -141,7 +141,7 @@ OF_THEIR_OWN |= {"lab/e2e/README.md"}  # needs the node of `make e2e`
 
 
 def test_no_section_of_the_installation_page_has_untested_commands():
-    assert sorted(commands(INSTALL, *QUICK_START, *OTHER_INSTALLS, "Gateway features", "Uninstall")) == sorted(
+    assert sorted(commands(INSTALL, *QUICK_START, *OTHER_INSTALLS, "Components", "Uninstall")) == sorted(
         commands(INSTALL)
     )
 
@@ -150,7 +150,7 @@ def test_the_documented_secrets_have_the_keys_that_the_gateway_reads(scaling_clu
     person = Person(scaling_cluster, tmp_path / "clone", {"models": namespace})
     Authority.create(person.folder, "ca").issue("tls", "gateway")
     (person.folder / "keys.txt").write_text("red sk-red\n")
-    for command in commands(INSTALL, "Gateway features"):
+    for command in commands(INSTALL, "Components"):
         person.types(command)
     secrets = scaling_cluster.api().get(f"/api/v1/namespaces/{namespace}/secrets")["items"]
     keys = {secret["metadata"]["name"]: set(secret["data"]) for secret in secrets}
