@@ -34,6 +34,7 @@ SCENARIOS = {
     "vllm-withheld": ("real.withheld", "admission control while real vLLM withholds tool calls"),
     "vllm-nixl": ("real.nixl", "prefill and decode servers on real vLLM: transfers, answers and stranded blocks"),
     "clients": ("real.clients", "vllm bench serve, aiperf and OpenAI's SDK with default flags, beside nginx"),
+    "recipe": ("real.recipe", "check the command with which the manual has users measure their own GPUs"),
     "polling": ("real.polling", "what reading the servers' load costs real vLLM and the picker"),
     "replay-example": ("replay.example", "regenerate the history of `trimtab replay --example`"),
 }

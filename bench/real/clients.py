@@ -65,7 +65,7 @@ def run_vllm_bench(url: str, folder: Path, seed: int, prompts: int = 200) -> Out
         f"--base-url={url} --model={MODEL} --tokenizer=model --seed={seed}"
         f" --num-prompts={prompts} --save-result --result-filename=result.json"
     )
-    result = _run(
+    result = run_client(
         [ENVIRONMENTS / "vllm/bin/python", APPS / "vllm_bench_serve.py", *command.split()], folder, "result.json"
     )
     return Outcome(prompts - result["completed"], result["duration"])
@@ -88,14 +88,16 @@ def run_aiperf(url: str, folder: Path, seed: int, prompts: int = 384) -> Outcome
         f" --concurrency=128 --isl=8000 --osl=200 --osl-stddev=40 --request-count={prompts} --random-seed={seed}"
         " --no-gpu-telemetry --no-server-metrics --ui-type=none --artifact-dir=aiperf"
     )
-    result = _run([ENVIRONMENTS / "clients/bin/aiperf", *command.split()], folder, "aiperf/profile_export_aiperf.json")
+    result = run_client(
+        [ENVIRONMENTS / "clients/bin/aiperf", *command.split()], folder, "aiperf/profile_export_aiperf.json"
+    )
     return Outcome(prompts - round(result["request_count"]["avg"]), result["benchmark_duration"]["avg"])
 
 
 def run_gather(url: str, folder: Path, _seed: int, prompts: int = 3000) -> Outcome:
     """Await all prompts at once with OpenAI's SDK."""
     command = [ENVIRONMENTS / "clients/bin/python", APPS / "gather.py", f"{url}/v1", str(prompts), "result.json"]
-    result = _run(command, folder, "result.json")
+    result = run_client(command, folder, "result.json")
     return Outcome(prompts - result["completed"], result["duration"])
 
 
@@ -106,7 +108,7 @@ CLIENTS: dict[str, Callable[[str, Path, int], Outcome]] = {
 }
 
 
-def _run(command: Sequence[str | Path], folder: Path, result_file: str) -> dict:
+def run_client(command: Sequence[str | Path], folder: Path, result_file: str) -> dict:
     """Run a client offline, and return the JSON that it has written."""
     env = {**os.environ, **SERVERS["vllm"].env, "HOME": str(folder), "HF_HUB_CACHE": str(folder), "DO_NOT_TRACK": "1"}
     (folder / result_file).unlink(missing_ok=True)

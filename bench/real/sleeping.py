@@ -37,7 +37,9 @@ class SleepingServer:
             while head := await reader.readuntil(b"\r\n\r\n"):
                 length = _LENGTH.search(head)
                 body = await reader.readexactly(int(length[1]) if length else 0)
-                if body:
+                if head.startswith(b"POST /tokenize"):
+                    writer.write(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n")
+                elif body:
                     await self._chat(json.loads(body), writer)
                 elif head.startswith(b"GET /metrics"):
                     _respond(writer, self._read_metrics(), "text/plain")
