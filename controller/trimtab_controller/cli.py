@@ -51,7 +51,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Parse the command line, run the command, and return the process's exit code."""
     parser = _build_parser()
     try:
-        arguments = parser.parse_args(_reject_removed_command(sys.argv[1:] if argv is None else argv))
+        argv = _reject_removed_command(sys.argv[1:] if argv is None else argv)
+        _reject_address_flags(argv)
+        arguments = parser.parse_args(argv)
         if "run" not in arguments:  # no command was given
             parser.print_help(sys.stderr)
             return EXIT_USAGE
@@ -73,6 +75,13 @@ def _reject_removed_command(argv: Sequence[str]) -> Sequence[str]:
     if argv and argv[0] in REMOVED_COMMANDS:
         raise ConfigError(f"{argv[0]} has been removed: {REMOVED_COMMANDS[argv[0]]}")
     return argv
+
+
+def _reject_address_flags(argv: Sequence[str]) -> None:
+    """Raise `ConfigError` if `serve` is given the flags with which model servers take their address."""
+    flags = {argument.partition("=")[0] for argument in argv} & {"--host", "--port"}
+    if flags and argv[0] == "serve":
+        raise ConfigError(f"serve has no {max(flags)}; use --listen HOST:PORT, such as --listen 127.0.0.1:8080")
 
 
 def _print_error(text: str, code: int) -> int:
@@ -224,7 +233,7 @@ def _build_parser() -> argparse.ArgumentParser:
 
     serve = commands.add_parser("serve", help="load balance the model servers at the given URLs; needs nothing else")
     add_serve_arguments(serve)
-    _add_settings(serve, SERVE_SETTINGS, accepted=SERVE_SETTINGS)
+    _add_settings(serve, SERVE_SETTINGS, accepted=SERVE_SETTINGS, without_default=("redis_url",))
     serve.set_defaults(run=_serve)
     init = commands.add_parser("init", help="discover model servers and write a policy for each; changes nothing else")
     init.add_argument("folder", nargs="?", metavar="DIR", help="output folder; default: --policies, or fleet")
@@ -291,14 +300,21 @@ def _add_gateway(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     gateway.set_defaults(run=_gateway)
 
 
-def _add_settings(parser: argparse.ArgumentParser, shown: tuple[str, ...], accepted: tuple[str, ...] = ("",)) -> None:
+def _add_settings(
+    parser: argparse.ArgumentParser,
+    shown: tuple[str, ...],
+    accepted: tuple[str, ...] = ("",),
+    without_default: tuple[str, ...] = (),
+) -> None:
     """Add a flag for each setting with a prefix in `accepted`, and list those with a prefix in `shown` in the help."""
     group = parser.add_argument_group(
         "settings", "each can also be set by the environment variable shown; flags take precedence"
     )
     for setting in (setting for setting in fields(Settings) if setting.name.startswith(accepted)):
         text = f"{setting.metadata['doc']} [{env_var_name(setting.name)}]".replace("%", "%%")
-        if setting.default not in ("", False):
+        if setting.name in without_default:
+            text += " default: none"
+        elif setting.default not in ("", False):
             text += (
                 f" default: {setting.default:g}"
                 if isinstance(setting.default, float)

@@ -65,6 +65,7 @@ class Call:
             return
         if tokens == 1 and self._request.awaits_first_token:
             self._assignment.on_first_token()
+            self._fleet.service.scheduler.metrics.ttft_seconds.observe(self._fleet.now - self.waiter.arrived_at)
             self._fleet.queue.on_first_token(self.waiter)
         if tokens == self._work.output_tokens:
             self._assignment.on_response(200, self._assignment.address, 1)

@@ -23,6 +23,13 @@ class Dashboard(Pools):
     def pass_time(self, seconds):
         self.loop.run_until_complete(self.loop.advance(seconds))
 
+    def play_fleet(self, fleet, seconds, rps, **options):
+        """Send traffic to simulated engines, and let the dashboard take its samples."""
+        for _ in range(seconds // 5):
+            self.pass_time(0)
+            fleet.play(5, rps, seed=len(fleet.calls), **options)
+        self.pass_time(0)
+
     def while_running(self, read, *arguments, **options):
         return self.loop.run_until_complete(asyncio.to_thread(read, *arguments, **options))
 

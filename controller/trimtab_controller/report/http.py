@@ -9,7 +9,6 @@ import threading
 from collections import deque
 from contextlib import suppress
 from http import HTTPStatus
-from importlib.resources import files
 from typing import Any
 
 from prometheus_client import CONTENT_TYPE_LATEST
@@ -17,6 +16,7 @@ from tornado.httpserver import HTTPServer
 from tornado.httputil import HTTPHeaders, HTTPServerRequest, ResponseStartLine
 from tornado.iostream import IOStream
 
+from trimtab._dashboard import CONTENT_TYPES, SECURITY_HEADERS, read_page_file
 from trimtab_controller.errors import TrimtabError
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.metrics import Metrics
@@ -29,20 +29,7 @@ REQUEST_TIMEOUT_SECONDS = 5.0
 MAX_REQUEST_BYTES = 16_384
 TEXT = "text/plain; charset=utf-8"
 JSON = "application/json"
-STATIC_FILES = {
-    "/": ("page.html", "text/html; charset=utf-8"),
-    "/page.css": ("page.css", "text/css; charset=utf-8"),
-    "/page.js": ("page.js", "text/javascript; charset=utf-8"),
-}
-SECURITY_HEADERS = {
-    "Content-Security-Policy": (
-        "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; "
-        "frame-ancestors 'none'"
-    ),
-    "X-Content-Type-Options": "nosniff",
-    "Cache-Control": "no-store",
-}
-"""Headers that stop the dashboard from loading external resources or running injected scripts."""
+PAGE_PATHS = ("/", "/page.css", "/page.js")
 
 
 class _Server(HTTPServer):
@@ -139,9 +126,9 @@ class HttpServer:
         if request.path in ("/healthz", "/readyz"):
             good, sentence = self._health.alive() if request.path == "/healthz" else self._health.ready()
             return HTTPStatus.OK if good else HTTPStatus.SERVICE_UNAVAILABLE, f"{sentence}\n".encode(), TEXT
-        if request.path in STATIC_FILES:
-            name, content_type = STATIC_FILES[request.path]
-            return HTTPStatus.OK, files(__package__).joinpath("page", name).read_bytes(), content_type
+        if request.path in PAGE_PATHS:
+            name = request.path.removeprefix("/")
+            return HTTPStatus.OK, read_page_file(__package__, name), CONTENT_TYPES[name]
         document = self._dashboard_data(request.path)
         if document is not None:
             return (

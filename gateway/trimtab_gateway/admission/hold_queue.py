@@ -24,12 +24,12 @@ from trimtab_gateway.admission.refusal import (
     slack_seconds,
     slo_of,
 )
-from trimtab_gateway.admission.routes import is_inference
 from trimtab_gateway.admission.tenants import FLOOD_FACTOR, Tenant, Tenants
 from trimtab_gateway.admission.waiter import HeldRequest, Need, Permit, Waiter, YieldReason
 from trimtab_gateway.averages import DecayingRatio
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.routes import is_inference
 from trimtab_gateway.scheduling.scheduler import Scheduler
 
 WAIT_REQUESTS = 1000

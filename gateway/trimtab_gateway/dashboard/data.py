@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from math import inf
 from typing import Any
 
 from trimtab.contract import Admission
-from trimtab_gateway.admission.counters import WAIT_SECONDS_BUCKETS
 from trimtab_gateway.admission.hold_queue import HoldQueue
-from trimtab_gateway.admission.waiter import Gate, YieldReason
+from trimtab_gateway.admission.waiter import Gate, Need, Waiter, YieldReason
+from trimtab_gateway.dashboard.bottleneck import Bottleneck, Diagnosis, EngineLoad, diagnose
+from trimtab_gateway.dashboard.traffic import QUANTILE, EngineWork, Sample, Traffic, measure_traffic, read_work
+from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.pool.health import HealthState
-from trimtab_gateway.pool.load import load_of
-from trimtab_gateway.pool.pool import Server, Tier
-from trimtab_gateway.scheduling.metrics import NO_REQUESTS, Histogram, ServerMetrics, metrics_of
+from trimtab_gateway.pool.load import load_of, load_of_engine
+from trimtab_gateway.pool.pool import Engine, Server, Tier
+from trimtab_gateway.scheduling.metrics import NO_REQUESTS, Histogram, metrics_of
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service
 
@@ -24,19 +26,12 @@ WINDOW_SECONDS = 60.0
 """The period that the figures cover. A longer one gives steadier figures, which follow a change later."""
 SAMPLE_SECONDS = 10.0
 """The step in which the window moves. A shorter one keeps more samples in memory."""
+HISTORY_POINTS = 90
+"""The samples that the charts show for a service, which cover 15 minutes."""
 MAX_MODELS = 20
 """The model names that are listed for a service, which may have thousands of adapters."""
 MAX_YIELDING_ROWS = 10
 """The yielding tenants and kinds of request that are listed for a service."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Sample:
-    """A copy of one service's counters. The defaults are those of a new service."""
-
-    servers: Mapping[Server, ServerMetrics] = field(default_factory=dict)
-    refused: Mapping[str, int] = field(default_factory=dict)
-    wait_seconds: Histogram = field(default_factory=lambda: Histogram(WAIT_SECONDS_BUCKETS))
 
 
 class DashboardData:
@@ -45,9 +40,10 @@ class DashboardData:
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
         self._clock = directory.shared.clock
-        self._samples: deque[tuple[float, dict[Service, _Sample]]] = deque(
+        self._samples: deque[tuple[float, dict[Service, Sample]]] = deque(
             [(self._clock.monotonic(), {})], maxlen=round(WINDOW_SECONDS / SAMPLE_SECONDS) + 1
         )
+        self._history: dict[Service, deque[tuple[float, Traffic]]] = {}
 
     @contextmanager
     def sampling(self) -> Iterator[None]:
@@ -64,16 +60,34 @@ class DashboardData:
             await asyncio.sleep(SAMPLE_SECONDS)
             sampled_at = self._clock.monotonic()
             samples = {}
+            history = {}
             for service in self._directory.all_services:
                 samples[service] = self._sample(service)
+                traffic = measure_traffic(*self._counted_since(-1, service, samples[service]))
+                history[service] = self._history.get(service) or deque(maxlen=HISTORY_POINTS)
+                history[service].append((self._clock.time(), traffic))
                 await asyncio.sleep(0)
             self._samples.append((sampled_at, samples))
+            self._history = history
 
-    def _sample(self, service: Service) -> _Sample:
+    def _sample(self, service: Service) -> Sample:
         """Copy a service's counters."""
-        totals = {server: metrics_of(server) for server in service.pool.members.values()}
-        servers = {server: metrics.copy() for server, metrics in totals.items() if metrics.requests}
-        return _Sample(servers, self._refused(service), service.hold_queue.counters.wait_seconds.copy())
+        pool = service.pool
+        if pool.settings.llm:
+            pool.refresh(self._clock.monotonic())  # expires the readings of an unused service
+        totals = {server: metrics_of(server) for server in pool.members.values()}
+        return Sample(
+            servers={server: metrics.copy() for server, metrics in totals.items() if metrics.requests},
+            engines={engine: read_work(engine) for server in totals for engine in server.engines},
+            refused=self._refused(service),
+            wait_seconds=service.hold_queue.counters.wait_seconds.copy(),
+            ttft_seconds=service.scheduler.metrics.ttft_seconds.copy(),
+        )
+
+    def _counted_since(self, index: int, service: Service, present: Sample) -> tuple[Sample, float]:
+        """Return what has been counted since one of the stored samples, and that sample's age in seconds."""
+        sampled_at, samples = self._samples[index]
+        return present.since(samples.get(service) or Sample()), self._clock.monotonic() - sampled_at
 
     def _refused(self, service: Service) -> Counter[str]:
         """Return a service's refused requests since its start, by reason."""
@@ -84,14 +98,17 @@ class DashboardData:
     def services(self) -> Iterator[dict[str, Any]]:
         """Yield each service's description as JSON, with None for what has not been measured."""
         for service in sorted(self._directory.all_services, key=lambda service: service.policy):
-            sampled_at, samples = self._samples[0]
-            earlier = samples.get(service) or _Sample()
+            present = self._sample(service)
+            counted, window_seconds = self._counted_since(0, service, present)
+            # The newest sample may be only a moment old.
+            latest, latest_seconds = self._counted_since(max(len(self._samples) - 2, 0), service, present)
+            traffic = measure_traffic(latest, latest_seconds)
             pool = service.pool
             models = sorted(pool.models.cards())
-            servers = _describe_servers(service, earlier, self._clock.monotonic())
+            servers = _describe_servers(service, counted, self._clock.monotonic())
             yield {
                 "policy": service.policy,
-                "window_seconds": self._clock.monotonic() - sampled_at,
+                "window_seconds": window_seconds,
                 "llm": pool.settings.llm,
                 "prefix_aware": pool.settings.prefix_aware,
                 "asleep": pool.is_asleep,
@@ -99,20 +116,82 @@ class DashboardData:
                 "model_count": len(models),
                 "slo": _describe_slo(service.hold_queue.stated_rules),
                 "problems": service.describe()[1],
-                "queue": self._describe_queue(service, earlier),
+                "queue": _describe_queue(service.hold_queue, counted),
                 "servers": servers,
+                "role": _find_role(service),
+                "prefill_policy": service.prefill.pool.policy if service.prefill else None,
+                "bottleneck": _diagnose(service, latest, latest_seconds)._asdict() if pool.settings.llm else None,
+                "traffic": traffic._asdict(),
+                "violated": _find_violations(service.hold_queue.stated_rules, latest, traffic),
+                "engines_reporting_tokens": len(latest.reported_work()),
+                "history": _describe_history(self._history.get(service, ())),
             }
 
-    def _describe_queue(self, service: Service, earlier: _Sample) -> dict[str, Any]:
-        """Describe the requests that wait now, and those that were admitted or refused since an earlier sample."""
-        queue = service.hold_queue
-        refused = {reason: count - earlier.refused.get(reason, 0) for reason, count in self._refused(service).items()}
-        return {
-            "waiting": len(queue),
-            "refused": refused,
-            "yielding": _describe_yielding(queue),
-            "mean_wait_seconds": queue.counters.wait_seconds.since(earlier.wait_seconds).mean(),
-        }
+
+def _find_role(service: Service) -> str | None:
+    """Return a service's role in disaggregated serving, if it has one."""
+    if service.prefill is not None:
+        return "decode"
+    return "prefill" if service.hold_queue.decode_queues else None
+
+
+def _diagnose(service: Service, counted: Sample, seconds: float) -> Diagnosis:
+    """Find an LLM service's bottleneck. A request that waits for a prefill server counts for the prefill service."""
+    queue = service.hold_queue
+    # The others have room, and go in the next round.
+    waiters = [waiter for waiter in queue.waiters if waiter.gate or waiter.need is not Need.ROOM]
+    held = Counter(_find_gate(waiter) for waiter in waiters if not waiter.waits_for_prefill)
+    held.update(Gate.PREFILL_TIME for each in queue.decode_queues for w in each.waiters if w.waits_for_prefill)
+    engines = [engine for engine in service.pool.serving_engines() if engine.tier < Tier.DOWN]
+    loads = [_measure_load(engine, counted.engines.get(engine, EngineWork()), seconds) for engine in engines]
+    if queue.decode_queues:
+        loads = [load._replace(prefill_tokens_per_step=inf) for load in loads]
+    rules = queue.stated_rules
+    diagnosis = diagnose(loads, held, rules.inter_token_seconds if rules else None)
+    if engines and waiters and diagnosis.kind in (Bottleneck.NONE, Bottleneck.UNKNOWN):
+        return Diagnosis(Bottleneck.PREFILL, "Prefill is the bottleneck: requests wait for the prefill servers.")
+    return diagnosis
+
+
+def _find_gate(waiter: Waiter) -> Gate | None:
+    """Return what a request lacks on its own service. A split one needs no prefill time, but a place in a batch."""
+    is_split = waiter.remote_prefill is not None
+    return Gate.BATCH_SLOTS if is_split and waiter.gate is Gate.PREFILL_TIME else waiter.gate
+
+
+def _measure_load(engine: Engine, work: EngineWork, seconds: float) -> EngineLoad:
+    """Return an engine's load. A step takes one ITL, and other senders' prompts are taken to be like this gateway's."""
+    steps = seconds / (work.itl_seconds or inf)
+    input_tokens = work.input_tokens * engine.state.requests / max(engine.stats.in_flight, 1.0)
+    return EngineLoad(load_of_engine(engine.state), work.itl_seconds, input_tokens / steps if steps else 0.0)
+
+
+def _find_violations(rules: Admission | None, counted: Sample, traffic: Traffic) -> list[str]:
+    """Return the fields of the traffic that are above a stated target."""
+    if rules is None:
+        return []
+    verdicts = {
+        "ttft_seconds": counted.ttft_seconds.exceeds(QUANTILE, rules.first_token_seconds or inf),
+        "itl_seconds": (traffic.itl_seconds or 0.0) > (rules.inter_token_seconds or inf),
+        "latency_seconds": counted.latency_seconds().exceeds(QUANTILE, rules.response_seconds or inf),
+    }
+    return [name for name, is_violated in verdicts.items() if is_violated]
+
+
+def _describe_history(points: Sequence[tuple[float, Traffic]]) -> dict[str, list[float | None]]:
+    """Return the times of the charts' points, and a list of values for each field of the traffic."""
+    columns = {name: [traffic[index] for _, traffic in points] for index, name in enumerate(Traffic._fields)}
+    return {"at": [at for at, _ in points], **columns}
+
+
+def _describe_queue(queue: HoldQueue, counted: Sample) -> dict[str, Any]:
+    """Describe the requests that wait now, and those that were recently admitted or refused."""
+    return {
+        "waiting": len(queue),
+        "refused": counted.refused,
+        "yielding": _describe_yielding(queue),
+        "mean_wait_seconds": counted.wait_seconds.mean(),
+    }
 
 
 def _describe_yielding(queue: HoldQueue) -> list[dict[str, Any]]:
@@ -149,10 +228,10 @@ def _describe_slo(rules: Admission | None) -> dict[str, float | None] | None:
     }
 
 
-def _describe_servers(service: Service, earlier: _Sample, now: float) -> list[dict[str, Any]]:
-    """Describe a service's servers and their traffic since an earlier sample, with the unhealthy ones first."""
+def _describe_servers(service: Service, counted: Sample, now: float) -> list[dict[str, Any]]:
+    """Describe a service's servers and their recent traffic, with the unhealthy ones first."""
     servers = sorted(service.pool.members.values(), key=lambda server: (_is_well(server), server.endpoint))
-    recent = {server: metrics_of(server).since(earlier.servers.get(server, NO_REQUESTS)) for server in servers}
+    recent = {server: counted.servers.get(server, NO_REQUESTS) for server in servers}
     total_requests = sum(metrics.requests for metrics in recent.values())
     slowdowns = service.pool.slowdowns(now) if service.pool.settings.prefix_aware else {}
     return [
@@ -165,7 +244,8 @@ def _describe_servers(service: Service, earlier: _Sample, now: float) -> list[di
             "ranks": len(server.engines) if len(server.engines) > 1 else None,
             "slowdown": slowdowns.get(server.endpoint),
             "in_flight": server.stats.in_flight,
-            "load": _describe_load(server, now),
+            "load": _describe_load(load_of(server, now)),
+            "engines": [_describe_load(load_of_engine(e.state)) for e in server.engines if service.pool.settings.llm],
             "load_problem": service.poller.problem_of(server),
             "requests": metrics.requests,
             "share": metrics.requests / total_requests if total_requests else None,
@@ -177,9 +257,8 @@ def _describe_servers(service: Service, earlier: _Sample, now: float) -> list[di
     ]
 
 
-def _describe_load(server: Server, now: float) -> dict[str, float | None]:
-    """Describe the state of a server's engines."""
-    load = load_of(server, now)
+def _describe_load(load: EngineReading) -> dict[str, float | None]:
+    """Describe the state of an engine, or of all those of a server."""
     return {"running": load.running, "waiting": load.waiting, "kv_usage": load.kv_usage, "slots": load.slots}
 
 
@@ -190,4 +269,4 @@ def _is_well(server: Server) -> bool:
 
 def _summarize(histogram: Histogram) -> dict[str, float | None]:
     """Return the mean and the 95th percentile of some durations."""
-    return {"mean": histogram.mean(), "p95": histogram.quantile(0.95)}
+    return {"mean": histogram.mean(), "p95": histogram.quantile(QUANTILE)}

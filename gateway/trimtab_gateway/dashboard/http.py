@@ -7,12 +7,12 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from http import HTTPStatus
-from pathlib import Path
 from socketserver import ThreadingMixIn
 from typing import Any, NamedTuple
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
+from trimtab._dashboard import CONTENT_TYPES, SECURITY_HEADERS, read_page_file
 from trimtab_gateway.grpc.listener import bind_sockets
 
 PREFIX = "/trimtab/"
@@ -21,21 +21,6 @@ SOCKET_TIMEOUT_SECONDS = 10.0
 STOP_POLL_SECONDS = 0.2
 """The longest delay that the server adds to the gateway's exit. A shorter one wakes an idle gateway more often."""
 TEXT = "text/plain; charset=utf-8"
-PAGE_DIRECTORY = Path(__file__).with_name("page")
-STATIC_FILES = {
-    "": ("page.html", "text/html; charset=utf-8"),
-    "page.css": ("page.css", "text/css; charset=utf-8"),
-    "page.js": ("page.js", "text/javascript; charset=utf-8"),
-}
-SECURITY_HEADERS = {
-    "Content-Security-Policy": (
-        "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; "
-        "frame-ancestors 'none'"
-    ),
-    "X-Content-Type-Options": "nosniff",
-    "Cache-Control": "no-store",
-}
-"""Headers that stop the dashboard from loading external resources or running injected scripts."""
 
 
 class _Reply(NamedTuple):
@@ -83,9 +68,8 @@ class Application:
         if environ["REQUEST_METHOD"] not in ("GET", "HEAD"):
             return _Reply(HTTPStatus.METHOD_NOT_ALLOWED, b"use GET\n", headers={"Allow": "GET, HEAD"})
         name = path.removeprefix(PREFIX)
-        if name in STATIC_FILES:
-            file_name, content_type = STATIC_FILES[name]
-            return _Reply(HTTPStatus.OK, (PAGE_DIRECTORY / file_name).read_bytes(), content_type)
+        if name in CONTENT_TYPES:
+            return _Reply(HTTPStatus.OK, read_page_file(__package__, name), CONTENT_TYPES[name])
         if name == "services":
             body = json.dumps(self._read_services(), separators=(",", ":")).encode()
             return _Reply(HTTPStatus.OK, body, "application/json")

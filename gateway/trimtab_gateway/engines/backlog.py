@@ -26,6 +26,7 @@ class PrefillBacklog:
 
     Attributes:
         bytes_per_second: the rate at which the engine starts this gateway's prompts.
+        processed_bytes: the uncached text of those that it has processed.
     """
 
     def __init__(self) -> None:
@@ -33,6 +34,7 @@ class PrefillBacklog:
         self._pending_bytes = 0
         self._empty_at = self._observed_at = 0.0
         self.bytes_per_second = INITIAL_RATE
+        self.processed_bytes = 0
 
     def seconds(self, now: float) -> float:
         """Return how long the engine needs for the backlog."""
@@ -51,7 +53,10 @@ class PrefillBacklog:
 
     def remove(self, request: Hashable, now: float, *, was_processed: bool) -> None:
         """Take out a request that has had its first token, or has ended."""
-        self._pending_bytes -= self._pending.pop(request, 0)
+        work_bytes = self._pending.pop(request, 0)
+        self._pending_bytes -= work_bytes
+        if work_bytes and was_processed:
+            self.processed_bytes += work_bytes - REQUEST_BYTES
         self._confine(0.0, self._pending_bytes, now, gain=was_processed / CORRECTION_SECONDS)
 
     def record_queue(self, fewest: float, most: float, now: float, *, is_batch_full: bool) -> None:

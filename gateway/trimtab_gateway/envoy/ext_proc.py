@@ -13,7 +13,6 @@ from functools import partial
 from trimtab_gateway import http_status
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.messages import describe_refusal
-from trimtab_gateway.admission.routes import is_inference
 from trimtab_gateway.admission.waiter import Need, Waiter
 from trimtab_gateway.envoy import replies
 from trimtab_gateway.envoy.body_modes import BodyModes
@@ -27,6 +26,7 @@ from trimtab_gateway.request.cors import ALLOW_ORIGIN
 from trimtab_gateway.request.document import ModelScanner, read_body
 from trimtab_gateway.request.headers import PRIORITY_HEADER, TENANT_HEADER, Request
 from trimtab_gateway.request.proxy_buffers import UNKNOWN_SERVICE
+from trimtab_gateway.request.routes import is_inference
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.filters.context_length import estimate_tokens
 from trimtab_gateway.scheduling.scheduler import UnknownServers

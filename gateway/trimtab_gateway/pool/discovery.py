@@ -106,12 +106,14 @@ class Discovery:
         """Describe what could not be found out, for the log."""
         unusable = self._pool.addresses.unusable
         problems = [f"{endpoint} is left out: {reason}" for endpoint, reason in unusable.items()]
-        failed = [(endpoint, server.error) for endpoint, server in self._servers.items() if server.error]
+        down = set(self._pool.down_endpoints())  # the pool reports these
+        servers = {endpoint: server for endpoint, server in self._servers.items() if endpoint not in down}
+        failed = [(endpoint, server.error) for endpoint, server in servers.items() if server.error]
         if failed:
             endpoint, error = failed[0]
             more = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
             problems.append(f"cannot read the models of {endpoint}{more}: {error}")
-        for endpoint, server in self._servers.items():
+        for endpoint, server in servers.items():
             if server.signature_error:
                 problems.append(f"cannot identify {endpoint}, so its load is not read: {server.signature_error}")
                 break

@@ -14,10 +14,10 @@ def load_of(server: Server, now: float) -> EngineReading:
     if not server.pool.settings.llm:
         return NO_READING
     server.pool.refresh(now)  # no request or reading does that for an unused service
-    return combine([_load_of_engine(engine.state) for engine in server.engines])
+    return combine([load_of_engine(engine.state) for engine in server.engines])
 
 
-def _load_of_engine(state: EngineState) -> EngineReading:
+def load_of_engine(state: EngineState) -> EngineReading:
     """Return one engine's state. Without its slots or a report of its queue, the waiting requests are unknown."""
     slots = state.slots.count if state.slots.count < inf else None
     knows_queue = slots is not None or state.reading.waiting is not None or not state.requests

@@ -9,6 +9,7 @@ from trimtab_gateway import http_status
 from trimtab_gateway.engines.state import SentRequest
 from trimtab_gateway.pool.pool import Engine, Pool, Server, Tier
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.routes import is_inference
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.scheduling.filters.context_length import is_last_resort
 from trimtab_gateway.scheduling.metrics import Failure, Histogram, PickerMetrics, metrics_of
@@ -191,7 +192,8 @@ class Assignment:
             # The largest server gets all prompts that are too long, which would make it an outlier.
             self._server.pool.state.release_invalid(self.ticket)
         elif self.status:
-            self._record_elapsed(self._server_metrics.latency_seconds)
+            if is_inference(self._request, is_llm=self._server.pool.settings.llm):
+                self._record_elapsed(self._server_metrics.latency_seconds)
             self.ticket.release_with_status(self.status)
         else:
             self.ticket.release(None)

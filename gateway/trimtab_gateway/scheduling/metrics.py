@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Sequence
 from enum import StrEnum
-from operator import sub
+from operator import add, sub
 from weakref import WeakKeyDictionary
 
 from trimtab.balancer.shared_state import Ticket
@@ -66,6 +66,17 @@ class Histogram:
             lower = upper
         return lower
 
+    def exceeds(self, fraction: float, target: float) -> bool:
+        """Return whether a quantile is above a target. The target's own bucket counts only if the mean is above too."""
+        surely_above = sum(self.counts[bisect_left(self.bounds, target) + 1 :])
+        estimates = (self.mean() or 0.0, self.quantile(fraction) or 0.0)
+        return surely_above > (1.0 - fraction) * self.count or min(estimates) > target
+
+    def add(self, other: Histogram) -> None:
+        """Count the observations of another histogram with the same bounds."""
+        self.counts = list(map(add, self.counts, other.counts))
+        self.total += other.total
+
     def copy(self) -> Histogram:
         """Return a copy that later observations do not change."""
         return self.since(Histogram(self.bounds))
@@ -84,7 +95,7 @@ class ServerMetrics:
     Attributes:
         cached_bytes: the part of `prompt_bytes` that the server was expected to have cached.
         ttft_seconds: from the choice of the server to the first token, for the requests whose first token is reported.
-        latency_seconds: from the choice of the server to the end of a successful response.
+        latency_seconds: from the choice of the server to the end of a successful inference.
     """
 
     __slots__ = ("cached_bytes", "latency_seconds", "prompt_bytes", "requests", "ttft_seconds")

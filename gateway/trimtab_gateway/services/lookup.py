@@ -9,12 +9,12 @@ from operator import attrgetter
 from typing import Any
 from urllib.parse import unquote
 
-from trimtab_gateway.admission.routes import is_inference
 from trimtab_gateway.engines.kinds import NATIVE_PATHS
 from trimtab_gateway.engines.kinds.kind import ModelCard, PromptApi
 from trimtab_gateway.engines.kinds.sglang import SGLANG
 from trimtab_gateway.pool.model_client import KEY_REFUSALS
 from trimtab_gateway.request.headers import SERVICE_HEADER, Request
+from trimtab_gateway.request.routes import is_inference
 from trimtab_gateway.services.directory import PATH_PREFIX, Directory, Unrouted
 from trimtab_gateway.services.service import Service
 

@@ -1,6 +1,7 @@
 """The gateway's dashboard, rendered in Chromium."""
 
 import re
+from html import escape
 
 import pytest
 from support.admission_fleet import Fleet
@@ -8,7 +9,7 @@ from support.browser import shown, text_of
 from support.gateway_dashboard import running_dashboard
 from support.gateway_pools import endpoint
 
-from trimtab.contract import Admission, Endpoint, ranking_document
+from trimtab.contract import Admission, Endpoint, GatewaySettings, ranking_document
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.dashboard.data import DashboardData
 from trimtab_gateway.pool.models import parse_cards
@@ -102,8 +103,58 @@ def test_model_and_server_names_with_markup_stay_text(gateway, render, clock):
     assert "<img" not in re.sub('id="[^"]*"', "", page)
 
 
+def red_texts(page):
+    return re.findall(r'class="[^"]*\b(?:bad|odd)\b[^"]*"[^>]*>([^<]*)', page)
+
+
+def test_an_idle_fleet_shows_its_roles_and_nothing_red(gateway, render):
+    gateway.add("p", [1], llm=True)
+    gateway.add("d", [2], settings=GatewaySettings(llm=True, prefill="p"))
+    gateway.pass_time(30)
+    page = render()
+    assert "models/d decode role" in text_of(page)
+    assert "models/p prefill role" in text_of(page)
+    assert page.count("No bottleneck") == 2
+    assert f"Output tokens per second {MISSING} No engine has reported" in text_of(page)
+    assert red_texts(page) == []
+
+
+@pytest.mark.parametrize("has_slo", [True, False])
+def test_an_overload_is_red_only_against_a_stated_slo(gateway, render, has_slo):
+    fleet = Fleet(pools=gateway)
+    fleet.service.pool.has_stated_slo = has_slo
+    fleet.change_engines(slots=4)
+    gateway.play_fleet(fleet, 20, 6, input_tokens=200, output_tokens=100)
+    for _ in range(10):
+        fleet.service.scheduler.metrics.ttft_seconds.observe(9.0)
+    page = render()
+    assert "Slots are the bottleneck" in page
+    assert (cells(page, "health"), cells(page, "slots in use")) == (["healthy"], ["4 of 4"])
+    assert page.count("<svg viewBox") == 4
+    assert page.count('<line class="slo"') == (2 if has_slo else 0)
+    assert bool(red_texts(page)) == ("above the target" in page) == has_slo
+
+
+def test_a_dead_server_is_the_only_red_and_the_page_fits_360_px(gateway, render, tmp_path):
+    fleet = Fleet(2, pools=gateway)
+    pool = fleet.service.pool
+    pool.record_probe(pool.members[endpoint(1)], "x" * 200)
+    gateway.play_fleet(fleet, 20, 1)
+    page = render()
+    assert red_texts(page) == ["down"]
+    assert cells(page, "queue") == [MISSING, "0"]
+    # Chromium's window cannot be this narrow, so a frame lays out the rendered page.
+    content = f"<!doctype html><style>{gateway.request('/trimtab/page.css').text}</style>"
+    content += page[page.index("<header") : page.index("<noscript")]
+    boxes = "[...this.contentDocument.querySelectorAll('html, .panel, .scroll')]"
+    measure = f"document.title = {boxes}.filter(box => box.scrollWidth > box.clientWidth).length + ' too wide'"
+    frame = tmp_path / "frame.html"
+    frame.write_text(f'<iframe width="360" onload="{measure}" srcdoc="{escape(content)}"></iframe>', "utf-8-sig")
+    assert "<title>0 too wide" in shown(frame.as_uri(), tmp_path / "profile")[0]
+
+
 def test_a_large_fleet_makes_a_short_page(gateway, render):
-    gateway.add("web", range(1, 201))
+    gateway.add("chat", range(1, 201), llm=True)
     page = render()
     assert len(cells(page, "server")) == 50
     assert "Show 150 more" in page

@@ -152,3 +152,15 @@ def test_serve_imports_neither_kubernetes_nor_the_policy_schema():
 def test_the_help_lists_serve(capsys):
     assert main([]) == 2
     assert "load balance the model servers at the given URLs" in " ".join(capsys.readouterr().err.split())
+
+
+@pytest.mark.parametrize("flags", [["--port", "8080"], ["--host=localhost"]], ids=str)
+def test_the_address_flags_of_a_model_server_get_a_hint_about_listen(flags, capsys):
+    assert main(["serve", SERVER, *flags]) == 2
+    assert "use --listen HOST:PORT" in capsys.readouterr().err
+
+
+def test_the_help_names_no_default_redis(capsys):
+    with pytest.raises(SystemExit):
+        main(["serve", "--help"])
+    assert "6379" not in capsys.readouterr().out

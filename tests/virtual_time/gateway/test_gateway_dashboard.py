@@ -96,6 +96,12 @@ def test_failed_requests_do_not_make_a_server_look_fast(gateway):
     assert gateway.column("latency_seconds") == gateway.column("ttft_seconds") == [NOT_MEASURED]
 
 
+def test_a_listing_of_the_models_does_not_count_as_latency(gateway):
+    gateway.add("chat", [1], **LLM)
+    answer(gateway.route({":method": "GET", ":path": "/v1/models"}))
+    assert gateway.column("latency_seconds") == [NOT_MEASURED]
+
+
 def test_a_request_retried_in_another_service_counts_for_both_servers_and_is_not_timed(gateway):
     gateway.add("a", [1])
     gateway.add("b", [2])

@@ -6,6 +6,7 @@ import pytest
 from support.gateway_pools import MODEL, Pools, answer, namespace_with, pod
 
 from trimtab.contract import Admission, GatewaySettings
+from trimtab_gateway.dashboard.data import DashboardData
 from trimtab_gateway.pool.pod_membership import PodMembership, PodRule
 from trimtab_gateway.prefill.split import Split
 from trimtab_gateway.request.headers import Request
@@ -84,6 +85,7 @@ class Fleet:
         self.clock = clock
         self.prefill_status = 200
         pools = Pools(clock)
+        self.dashboard = DashboardData(pools.directory)
         self.prefill = pools.add("p", [1], llm=True, prefix_aware=True)
         self.decode = pools.add("d", [2], settings=GatewaySettings(True, True, admission=admission, prefill="p"))
         self.prefills = Station(clock, 1, 1 / prefill_rps)
@@ -115,6 +117,14 @@ def test_the_excess_waits_in_the_gateway_and_counts_for_the_full_pool(clock, adm
     assert any(queue.counters.refused.total() for queue in queues) == (admission is not None)
     assert max(fleet.prefills.longest_queue, fleet.decodes.longest_queue) <= 12
     assert fleet.decodes.served >= 0.9 * 5 * 28
+
+
+@pytest.mark.parametrize(("prefill_rps", "decode_rps"), [(20, 5), (5, 20)], ids=["decode is full", "prefill is full"])
+def test_the_dashboard_blames_prefill_only_if_the_prefill_pool_is_full(clock, prefill_rps, decode_rps):
+    fleet = Fleet(clock, SLO, prefill_rps, decode_rps)
+    fleet.play()
+    kinds = [service["bottleneck"]["kind"] for service in fleet.dashboard.services()]
+    assert [kind == "prefill" for kind in kinds] == [prefill_rps < decode_rps] * 2
 
 
 def test_pools_with_room_refuse_nothing(clock):

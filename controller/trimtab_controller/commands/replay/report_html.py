@@ -10,6 +10,7 @@ from importlib.resources import files
 
 from tornado.template import Template
 
+from trimtab._dashboard import read_page_file
 from trimtab_controller.commands.replay.charts import build_charts, format_utc
 from trimtab_controller.commands.replay.findings import findings, notes, suggestions
 from trimtab_controller.commands.replay.report import Report
@@ -26,7 +27,7 @@ from trimtab_controller.commands.replay.tables import (
 
 def render_page(services: Iterable[str], summary: Table | None = None) -> str:
     """Wrap the summary and the services' sections, from `render_service`, in a complete page with inline styles."""
-    dashboard_css = files("trimtab_controller.report").joinpath("page", "page.css").read_text(encoding="utf-8")
+    dashboard_css = read_page_file("trimtab_controller.report", "page.css").decode()
     style = dashboard_css + _read_template_file("report.css")
     page = _load_template("page.html").generate(style=style, summary=summary, services=list(services))
     return page.decode()

@@ -1,15 +1,13 @@
-"use strict";
 // Reads `services` every few seconds and draws it. All text goes in as text, never as HTML.
 
 const REFRESH_MS = 2000;
 const TIMEOUT_MS = 5000;
-const MAX_ROWS = 50;
 const MISSING = "–";
 const HEALTH = {
   healthy: ["healthy", "good"],
   implausibly_fast: ["implausibly fast", "wait"],
   failing: ["failing", "bad"],
-  stalled: ["stalled", "bad"],
+  stalled: ["first token overdue", "wait"],
   down: ["down", "bad"],
 };
 const REFUSALS = {
@@ -21,6 +19,8 @@ const REFUSALS = {
   yielded: "no spare capacity",
   cache_full: "caches full",
 };
+// These refusals are intended, or the client's choice, so they are not shown in red.
+const BENIGN_REFUSALS = ["abandoned", "yielded"];
 const YIELDING = {
   low_priority: ["batch requests", "their priority is low"],
   flood: ["requests without a tenant or API key", "has more than its share"],
@@ -34,31 +34,12 @@ const GATES = {
   working_set: "room in a prefix cache",
 };
 
-const main = document.getElementById("main");
-const age = document.getElementById("age");
 const expandedPolicies = new Set();
 let answeredAt = null;
 
-function h(tag, attributes, ...children) {
-  const node = document.createElement(tag);
-  for (const [name, value] of Object.entries(attributes)) {
-    if (typeof value === "function") node.addEventListener(name, value);
-    else if (value) node.setAttribute(name, value);
-  }
-  node.append(...children.flat().filter((child) => known(child) && child !== ""));
-  return node;
-}
-
-const known = (value) => value !== null && value !== undefined;
 const sum = (values) => values.reduce((total, value) => total + value, 0);
-const clock = (date) => date.toLocaleTimeString([], { hour12: false });
-const count = (value) => Math.round(value).toLocaleString("en");
-const percent = (share) => (known(share) ? `${(share * 100).toFixed(share < 0.0995 && share > 0 ? 1 : 0)} %` : MISSING);
-function seconds(value) {
-  if (!known(value)) return MISSING;
-  if (value < 1) return `${Number((value * 1000).toFixed(value < 0.01 ? 1 : 0))} ms`;
-  return `${value < 10 ? value.toFixed(2) : Math.round(value)} s`;
-}
+const count = (value) => (known(value) ? Math.round(value).toLocaleString("en") : MISSING);
+const rate = (value) => (known(value) ? value.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 }) : MISSING);
 
 const label = (text) => (text ? h("span", { class: "label" }, text) : null);
 const figure = (name, value, details, tone) => h("span", {}, label(name), h("span", { class: `value ${tone ?? ""}` }, value), [details].flat().map(label));
@@ -78,7 +59,7 @@ function loadFigures({ servers, queue, window_seconds: windowSeconds }) {
     figure("in flight", count(sum(servers.map((server) => server.in_flight)))),
     figure("waiting", count(queue.waiting), "", queue.waiting ? "wait" : ""),
     figure("mean wait", seconds(queue.mean_wait_seconds)),
-    figure("refused", count(sum(Object.values(queue.refused))), reasons, reasons.length ? "bad" : ""),
+    figure("refused", count(sum(Object.values(queue.refused))), reasons, refusals.some(([reason]) => !BENIGN_REFUSALS.includes(reason)) ? "bad" : ""),
   ];
 }
 
@@ -89,20 +70,74 @@ function healthCell(server) {
   return [h("span", { class: tone }, word), label(server.probe_error || server.load_problem)];
 }
 
-function shareCell({ share }) {
-  if (!known(share)) return MISSING;
+function bar(share) {
+  if (!known(share)) return [MISSING];
   const fill = h("span", {});
   fill.style.width = `${share * 100}%`;
   return [h("span", { class: "bar", "aria-hidden": "true" }, fill), percent(share)];
 }
 
-function loadLabel({ waiting, kv_usage: kvUsage, slots }) {
-  const parts = [slots && `slots: ${count(slots)}`, waiting >= 0.5 && `queued: ${count(waiting)}`, kvUsage && `KV cache: ${percent(kvUsage)}`];
-  return label(parts.filter(Boolean).join(", "));
+function engineLabels({ ranks, slowdown }) {
+  return [label(ranks && `${ranks} data-parallel ranks`), label(slowdown && `counts as ${slowdown.toFixed(1)} times slower`)];
 }
 
-function engineLabels({ ranks, slowdown, load }) {
-  return [label(ranks && `${ranks} data-parallel ranks`), label(slowdown && `counts as ${slowdown.toFixed(1)} times slower`), loadLabel(load)];
+// Return a function that renders a server's cell with one line for each of its engines.
+const perEngine = (render) => ({ engines, health }) => {
+  if (health === "down" || !known(health)) return MISSING;
+  return engines.map((engine) => h("span", { class: engines.length > 1 && "rank" }, render(engine)));
+};
+const ENGINE_COLUMNS = [
+  ["slots in use", "n", perEngine(({ running, slots }) => (known(slots) ? `${count(running)} of ${count(slots)}` : count(running)))],
+  ["queue", "n", perEngine((engine) => count(engine.waiting))],
+  ["KV cache", "", perEngine((engine) => bar(engine.kv_usage))],
+];
+
+function historyChart({ history }, options) {
+  if (options.lines[0].values.some(known)) return chart({ at: history.at, ...options });
+  const reason = history.at.length ? options.ifEmpty : "The chart starts within 10 s.";
+  const head = h("div", { class: "head" }, h("h2", {}, options.title), h("span", { class: "now" }, options.now));
+  return h("section", { class: "panel chart" }, head, h("p", { class: "caption" }, reason));
+}
+
+function latencyChart(service, title, field, ifEmpty) {
+  const value = seconds(service.traffic[field]);
+  const isViolated = service.violated.includes(field);
+  const now = isViolated ? h("b", { class: "bad" }, `${value}, above the target`) : value;
+  const lines = [{ name: title, values: service.history[field], kind: isViolated ? "odd" : "main" }];
+  return historyChart(service, { title, now, lines, ifEmpty, slo: service.slo?.[field], show: seconds });
+}
+
+function requestsChart(service) {
+  const { requests_per_second: sent, refused_per_second: refused } = service.history;
+  const lines = [{ name: "sent to a server", values: sent, kind: "main", label: "sent" }];
+  if (refused.some(Boolean)) lines.push({ name: "refused", values: refused, kind: "waiting", label: "refused" });
+  return historyChart(service, { title: "Requests per second", now: rate(service.traffic.requests_per_second), lines, show: rate });
+}
+
+function tokenCharts(service) {
+  const ifEmpty = "No engine has reported output tokens. vLLM and SGLang do so in their metrics.";
+  const engineCount = sum(service.servers.map((server) => server.engines.length));
+  const reporting = service.engines_reporting_tokens;
+  const coverage = reporting && reporting < engineCount ? `, from ${reporting} of ${engineCount} engines` : "";
+  const lines = [{ name: "output tokens", values: service.history.output_tokens_per_second, kind: "main" }];
+  return [
+    historyChart(service, { title: "Output tokens per second", now: rate(service.traffic.output_tokens_per_second) + coverage, lines, ifEmpty, show: rate }),
+    latencyChart(service, "Time to first token, p95", "ttft_seconds", "No streaming request has been timed."),
+    latencyChart(service, "Inter-token latency, mean", "itl_seconds", ifEmpty),
+  ];
+}
+
+function charts(service) {
+  const generatesTokens = service.llm && service.role !== "prefill";
+  const showsLatency = !generatesTokens || known(service.slo?.latency_seconds);
+  return h("div", { class: "charts" }, requestsChart(service), generatesTokens ? tokenCharts(service) : null,
+    showsLatency ? latencyChart(service, "Latency, p95", "latency_seconds", "No request has succeeded.") : null);
+}
+
+function bottleneckLine({ bottleneck, violated }) {
+  if (!bottleneck) return null;
+  const tone = { none: violated.length ? "soft" : "good", unknown: "soft" }[bottleneck.kind] ?? "wait";
+  return h("p", { class: `bottleneck ${tone}` }, bottleneck.text);
 }
 
 function durationColumns(name, field) {
@@ -114,8 +149,9 @@ function serverColumns(service) {
   return [
     ["server", "long", (server) => [server.endpoint, label(server.description), ...engineLabels(server)]],
     ["health", "long", healthCell],
-    ["share of requests", "", shareCell],
+    ["share of requests", "", (server) => bar(server.share)],
     ["in flight", "n", (server) => count(server.in_flight)],
+    ...(service.llm ? ENGINE_COLUMNS : []),
     ...(service.prefix_aware ? [["est. cache hits", "n", (server) => percent(server.cache_hit_rate)]] : []),
     ...(service.llm ? durationColumns("TTFT", "ttft_seconds") : []),
     ...(service.llm ? durationColumns("latency", "latency_seconds").slice(0, 1) : durationColumns("latency", "latency_seconds")),
@@ -123,17 +159,13 @@ function serverColumns(service) {
 }
 
 function caption(service) {
-  const sentences = [`Measured by this gateway in the last ${Math.round(service.window_seconds)} s. Times exclude the wait in the queue.`];
+  const sentences = [`Measured by this gateway in the last ${Math.round(service.window_seconds)} s. Times in this table exclude the wait in the gateway's queue.`];
   if (service.llm) sentences.push(service.slo ? "TTFT covers streaming requests." : "TTFT covers streaming requests, or a sample of them.");
   sentences.push(`${MISSING} means no data.`);
   return h("p", { class: "caption" }, sentences.join(" "));
 }
 
-function table(columns, items) {
-  const head = h("tr", {}, columns.map(([name, kind]) => h("th", { scope: "col", class: kind }, name)));
-  const rows = items.map((item) => h("tr", {}, columns.map(([name, kind, cell]) => h("td", { class: kind, "data-head": name }, cell(item)))));
-  return h("table", {}, h("thead", {}, head), h("tbody", {}, rows));
-}
+const tableOf = (columns, items, id) => table(columns, items.map((item) => columns.map(([, , cell]) => cell(item))), id);
 
 function serversPanel(service) {
   const title = h("h2", {}, "Servers");
@@ -143,12 +175,12 @@ function serversPanel(service) {
   const hiddenCount = service.servers.length - shown.length;
   const expand = () => { expandedPolicies.add(service.policy); refresh(); };
   return h("section", { class: "panel" }, title,
-    h("div", { class: "scroll", id: `servers-${service.policy}`, tabindex: "0", role: "region", "aria-label": "servers" }, table(columns, shown)),
+    tableOf(columns, shown, `servers-${service.policy}`),
     hiddenCount ? h("button", { id: `more-${service.policy}`, click: expand }, `Show ${hiddenCount} more`) : null,
     caption(service));
 }
 
-function yieldingPanel({ queue }) {
+function yieldingPanel({ queue, policy }) {
   if (!queue.yielding.length) return null;
   const columns = [
     ["who", "long", (row) => row.tenant || YIELDING[row.reason][0]],
@@ -156,7 +188,7 @@ function yieldingPanel({ queue }) {
     ["waiting", "n", (row) => count(row.waiting)],
     ["waiting for", "long", (row) => GATES[row.waits_for] ?? MISSING],
   ];
-  return h("section", { class: "panel" }, h("h2", {}, "Yielding"), table(columns, queue.yielding));
+  return h("section", { class: "panel" }, h("h2", {}, "Yielding"), tableOf(columns, queue.yielding, `yielding-${policy}`));
 }
 
 function modelsLine({ models, model_count: modelCount, llm }) {
@@ -166,12 +198,14 @@ function modelsLine({ models, model_count: modelCount, llm }) {
 }
 
 function serviceSection(service) {
-  const tags = [service.prefix_aware && "cache-aware", service.asleep && "scaled to zero"].filter(Boolean);
-  return h("article", {},
+  const tags = [service.role && `${service.role} role`, service.prefix_aware && "cache-aware", service.asleep && "scaled to zero"].filter(Boolean);
+  return h("article", { class: "stack" },
     h("h1", {}, service.policy, tags.flatMap((tag) => [" ", h("span", { class: "tag soft" }, tag)])),
-    h("p", { class: "models soft" }, modelsLine(service)),
+    h("p", { class: "models soft" }, modelsLine(service), label(service.prefill_policy && `Prefill service: ${service.prefill_policy}`)),
+    bottleneckLine(service),
     service.problems.length ? h("ul", { class: "notes" }, service.problems.map((problem) => h("li", {}, problem))) : null,
     h("section", { class: "panel figures" }, sloFigures(service), loadFigures(service)),
+    charts(service),
     yieldingPanel(service),
     serversPanel(service));
 }
@@ -204,7 +238,7 @@ async function refresh() {
     showStatus(answeredAt ? `The gateway has been unreachable since ${clock(answeredAt)}` : "The gateway is unreachable", true);
     return;
   }
-  answeredAt = new Date();
+  answeredAt = Date.now() / 1000;
   draw(data.services);
   showStatus("live", false);
 }

@@ -1,0 +1,97 @@
+"""Samples of a service's counters, and the traffic between two of them. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from operator import sub
+from typing import NamedTuple
+
+from trimtab.balancer.shared_state import BYTES_PER_TOKEN
+from trimtab_gateway.admission.counters import WAIT_SECONDS_BUCKETS
+from trimtab_gateway.pool.pool import Engine, Server
+from trimtab_gateway.scheduling.metrics import NO_REQUESTS, RESPONSE_SECONDS_BUCKETS, Histogram, ServerMetrics
+
+QUANTILE = 0.95
+
+
+class EngineWork(NamedTuple):
+    """An engine's output tokens, the sum of their ITLs, and this gateway's uncached input tokens."""
+
+    output_tokens: float = 0.0
+    output_seconds: float = 0.0
+    input_tokens: float = 0.0
+
+    @property
+    def itl_seconds(self) -> float | None:
+        """The mean ITL; None without output."""
+        return self.output_seconds / self.output_tokens if self.output_tokens else None
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """A copy of one service's counters. The defaults are those of a new service."""
+
+    servers: Mapping[Server, ServerMetrics] = field(default_factory=dict)
+    engines: Mapping[Engine, EngineWork] = field(default_factory=dict)
+    refused: Mapping[str, int] = field(default_factory=dict)
+    wait_seconds: Histogram = field(default_factory=lambda: Histogram(WAIT_SECONDS_BUCKETS))
+    ttft_seconds: Histogram = field(default_factory=lambda: Histogram(RESPONSE_SECONDS_BUCKETS))
+
+    def since(self, earlier: Sample) -> Sample:
+        """Return what has been counted since an earlier sample, for the servers that are still there."""
+        return Sample(
+            {server: total.since(earlier.servers.get(server, NO_REQUESTS)) for server, total in self.servers.items()},
+            {
+                engine: EngineWork(*map(sub, total, earlier.engines.get(engine, EngineWork())))
+                for engine, total in self.engines.items()
+            },
+            {reason: count - earlier.refused.get(reason, 0) for reason, count in self.refused.items()},
+            self.wait_seconds.since(earlier.wait_seconds),
+            self.ttft_seconds.since(earlier.ttft_seconds),
+        )
+
+    def latency_seconds(self) -> Histogram:
+        """Return the response times of all servers."""
+        merged = Histogram(RESPONSE_SECONDS_BUCKETS)
+        for metrics in self.servers.values():
+            merged.add(metrics.latency_seconds)
+        return merged
+
+    def reported_work(self) -> list[EngineWork]:
+        """Return the work of the engines that report their output tokens."""
+        return [w for e, w in self.engines.items() if w.output_tokens or e.state.reading.itl_count is not None]
+
+
+class Traffic(NamedTuple):
+    """A service's traffic in one period. The ITL is a mean, and the other times are at `QUANTILE`."""
+
+    requests_per_second: float | None = None
+    refused_per_second: float | None = None
+    output_tokens_per_second: float | None = None
+    ttft_seconds: float | None = None
+    itl_seconds: float | None = None
+    latency_seconds: float | None = None
+
+
+def read_work(engine: Engine) -> EngineWork:
+    """Copy an engine's counters."""
+    decoding = engine.state.decoding
+    input_tokens = engine.state.backlog.processed_bytes / BYTES_PER_TOKEN
+    return EngineWork(decoding.total_tokens, decoding.total_seconds, input_tokens)
+
+
+def measure_traffic(counted: Sample, seconds: float) -> Traffic:
+    """Return the rates and latencies of what was counted in a period, with None for what was not measured."""
+    if seconds <= 0.0:
+        return Traffic()
+    reported = counted.reported_work()
+    work = EngineWork(*map(sum, zip(*reported, strict=True)))
+    return Traffic(
+        requests_per_second=sum(metrics.requests for metrics in counted.servers.values()) / seconds,
+        refused_per_second=sum(counted.refused.values()) / seconds,
+        output_tokens_per_second=work.output_tokens / seconds if reported else None,
+        ttft_seconds=counted.ttft_seconds.quantile(QUANTILE),
+        itl_seconds=work.itl_seconds,
+        latency_seconds=counted.latency_seconds().quantile(QUANTILE),
+    )

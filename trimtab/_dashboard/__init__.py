@@ -1,0 +1,32 @@
+"""The styles, charts and file serving that the controller's and the gateway's dashboards share.
+
+They are in this package because it is the only one that both may import.
+"""
+
+from __future__ import annotations
+
+from importlib.resources import files
+
+CONTENT_TYPES = {
+    "": "text/html; charset=utf-8",
+    "page.css": "text/css; charset=utf-8",
+    "page.js": "text/javascript; charset=utf-8",
+}
+"""A dashboard's files, by their path below its root."""
+SECURITY_HEADERS = {
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; "
+        "frame-ancestors 'none'"
+    ),
+    "X-Content-Type-Options": "nosniff",
+    "Cache-Control": "no-store",
+}
+"""Headers that stop a dashboard from loading external resources or running injected scripts."""
+
+
+def read_page_file(package: str, name: str) -> bytes:
+    """Return one of `CONTENT_TYPES` from a package's `page` folder. Styles and scripts start with the shared part."""
+    folder = files(package) / "page"
+    if not name:
+        return (folder / "page.html").read_bytes()
+    return (files(__name__) / name).read_bytes() + (folder / name).read_bytes()

@@ -1,0 +1,83 @@
+"use strict";
+// The elements, formats, charts and tables of both dashboards. All text goes in as text, never as HTML.
+
+const MAX_ROWS = 50, CHART_HEIGHT = 190, LEFT = 52, RIGHT = 84, TOP = 10, BOTTOM = 20, LABEL_HEIGHT = 12;
+const main = document.getElementById("main"), age = document.getElementById("age");
+
+function make(space, tag, attributes, children) {
+  const node = space ? document.createElementNS(space, tag) : document.createElement(tag);
+  for (const [name, value] of Object.entries(attributes || {})) {
+    if (typeof value === "function") node.addEventListener(name, value);
+    else if (value !== null && value !== undefined && value !== false) node.setAttribute(name, value);
+  }
+  node.append(...children.flat().filter((child) => child !== null && child !== undefined && child !== ""));
+  return node;
+}
+const h = (tag, attributes, ...children) => make(null, tag, attributes, children);
+const s = (tag, attributes, ...children) => make("http://www.w3.org/2000/svg", tag, attributes, children);
+
+const known = (value) => value !== null && value !== undefined;
+const clock = (at) => new Date(at * 1000).toLocaleTimeString([], { hour12: false });
+const percent = (share) => (known(share) ? `${(share * 100).toFixed(share < 0.0995 && share > 0 ? 1 : 0)} %` : "–");
+function seconds(value) {
+  if (!known(value)) return "–";
+  if (value < 1) return `${Number((value * 1000).toFixed(value < 0.01 ? 1 : 0))} ms`;
+  return `${value < 10 ? value.toFixed(2) : Math.round(value)} s`;
+}
+const latest = (values) => values.slice(-5).findLast(known) ?? null;
+
+function path(at, values, x, y, steps) {
+  let text = "", drawing = false;
+  values.forEach((value, place) => {
+    if (!known(value)) { drawing = false; return; }
+    const left = x(at[place]).toFixed(1), top = y(value).toFixed(1);
+    text += !drawing ? `M${left} ${top}h0.5` : steps ? `H${left}V${top}` : `L${left} ${top}`; // h0.5 keeps a lone sample visible
+    drawing = true;
+  });
+  return text;
+}
+
+// Return a chart's displayed width, so that its text is the same size on every screen. The gap of 12 matches page.css.
+function chartWidth() {
+  const least = parseFloat(getComputedStyle(main).getPropertyValue("--chart-width"));
+  const inside = main.clientWidth - 2 * parseFloat(getComputedStyle(main).paddingLeft), columns = Math.max(1, Math.floor((inside + 12) / (least + 12)));
+  return Math.max(240, (inside + 12) / columns - 12 - 32);
+}
+// Return the area between two rows of values, in steps, leaving out the times at which either is unknown.
+function bandPath(at, [low, high], x, y) {
+  return at.slice(0, -1).map((instant, place) => (known(low[place]) && known(high[place])
+    ? `M${x(instant).toFixed(1)} ${y(low[place]).toFixed(1)}H${x(at[place + 1]).toFixed(1)}V${y(high[place]).toFixed(1)}H${x(instant).toFixed(1)}Z` : "")).join("");
+}
+const LABEL_CLASSES = { odd: "odd", main: "of-main", waiting: "of-waiting" };
+// lines: {name, values, kind, label}; kinds: usual, main, second, bound, waiting, odd. band: two rows of values.
+function chart({ title, now, at, lines, slo, band, show, steps, caption }) {
+  const width = chartWidth();
+  const all = [...lines.flatMap((line) => line.values), ...(band ? band.flat() : []), slo].filter(known);
+  const most = (Math.max(...all, 0) || 1) * 1.08, from = at[0], to = Math.max(at[at.length - 1], from + 1);
+  const x = (instant) => LEFT + ((instant - from) / (to - from)) * (width - LEFT - RIGHT);
+  const y = (value) => CHART_HEIGHT - BOTTOM - (value / most) * (CHART_HEIGHT - TOP - BOTTOM);
+  const drawn = [s("line", { class: "axis", x1: LEFT, x2: width - RIGHT, y1: y(0), y2: y(0) }),
+    s("text", { x: LEFT - 6, y: y(0), "text-anchor": "end" }, "0"), s("text", { x: LEFT - 6, y: y(most / 1.08) + 4, "text-anchor": "end" }, show(most / 1.08)),
+    s("text", { x: LEFT, y: CHART_HEIGHT - 4 }, clock(from)), s("text", { x: width - RIGHT, y: CHART_HEIGHT - 4, "text-anchor": "end" }, clock(to))];
+  if (band) drawn.push(s("path", { class: "band", d: bandPath(at, band, x, y) }));
+  if (known(slo)) drawn.push(s("line", { class: "slo", x1: LEFT, x2: width - RIGHT, y1: y(slo), y2: y(slo) }));
+  const labels = known(slo) ? [{ text: "target", kind: "slo", at: y(slo) }] : [];
+  for (const line of lines) {
+    drawn.push(s("path", { class: line.kind, d: path(at, line.values, x, y, steps) }, s("title", {}, line.name)));
+    const end = latest(line.values);
+    if (line.label && known(end)) labels.push({ text: line.label, kind: LABEL_CLASSES[line.kind], at: y(end) });
+  }
+  // Push overlapping labels down, then push back up those that have left the chart.
+  labels.sort((a, b) => a.at - b.at).forEach((label, place) => { label.at = Math.max(label.at, place ? labels[place - 1].at + LABEL_HEIGHT : 0); });
+  labels.reverse().forEach((label, place) => { label.at = Math.min(label.at, place ? labels[place - 1].at - LABEL_HEIGHT : y(0)); });
+  drawn.push(labels.map((label) => s("text", { class: label.kind, x: width - RIGHT + 6, y: label.at + 4 }, label.text)));
+  return h("section", { class: "panel chart" }, h("div", { class: "head" }, h("h2", {}, title), h("span", { class: "now" }, [now].flat(2))),
+    s("svg", { viewBox: `0 0 ${width} ${CHART_HEIGHT}`, role: "img", "aria-label": title }, drawn.flat()),
+    caption ? h("p", { class: "caption" }, caption) : null);
+}
+
+function table(heads, rows, id) {
+  return h("div", { class: "scroll", id, tabindex: "0", role: "region", "aria-label": heads.map((head) => head[0]).join(", ") }, h("table", {},
+    h("thead", {}, h("tr", {}, heads.map(([name, kind]) => h("th", { scope: "col", class: kind }, name)))),
+    h("tbody", {}, rows.map((row) => h("tr", {}, row.map((value, place) => h("td", { class: heads[place][1], "data-head": heads[place][0] }, value)))))));
+}
