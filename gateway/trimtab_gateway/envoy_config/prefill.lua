@@ -94,7 +94,7 @@ local function report(request, plan, status)
     [':authority'] = 'picker', ['content-type'] = 'application/grpc',
   }
   local message = plan.id .. ' ' .. status
-  local options = { timeout_ms = 100, trace_sampled = false }
+  local options = { timeout_ms = 1000, trace_sampled = false }
   request:httpCall('picker', headers, string.char(0, 0, 0, 0, #message) .. message, options)
 end
 

@@ -14,7 +14,7 @@ from integration.gateway.model_fleet import Fleet, Handler, get, post
 from integration.gateway.test_serve import serve_llms
 from support.eventually import PATIENCE_SECONDS, eventually
 
-from trimtab.contract import GatewaySettings
+from trimtab.contract import GatewaySettings, Keys
 
 TRANSFER = "kv_transfer_params"
 HEADER = "x-prefiller-host-port"
@@ -166,12 +166,13 @@ def test_parameters_that_cannot_be_removed_are_refused(fleet, members, encoding)
     assert (answer.status_code, answer.json()["error"]["code"], fleet.decode.calls) == (400, "reserved_parameter", [])
 
 
-def test_a_conversation_keeps_its_prefill_server_and_skips_it_for_a_short_turn(fleet):
+def test_a_conversation_keeps_its_prefill_server_and_skips_it_for_a_short_turn(fresh):
+    start(fresh, prefill_count=2)  # a used gateway may have learned from real time that one server is slower
     prompt = ""
     for size in (50_000, 9000, 9000, 9000, 100, 0):
         prompt += secrets.token_hex(size)
-        assert ask(fleet, prompt=prompt).ok
-    assert sorted(len(server.calls) for server in fleet.prefills) == [0, 4]
+        assert ask(fresh, prompt=prompt).ok
+    assert sorted(len(server.calls) for server in fresh.prefills) == [0, 4]
 
 
 def test_the_prefill_gets_the_clients_key_and_the_log_names_both_servers(fleet):
@@ -233,3 +234,4 @@ def test_a_decode_policy_brings_its_prefill_service_and_names_it_to_the_sidecar(
         assert all(ask(fresh, prompt=str(number)).ok for number in range(10))
     assert get(fresh.front, "/services/p/v1/models").status_code == 404
     assert prefill.calls == []
+    eventually(lambda: all(fresh.redis.hget(Keys(f"models/{name}").admission_counters, "admitted") for name in "pd"))
