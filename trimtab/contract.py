@@ -429,6 +429,9 @@ def ranking_document(
     admission: Admission | None = None,
     data_parallel_size: int | None = None,
     offloaded_cache_tokens: int | None = None,
+    prefill: str | None = None,
+    prefill_min_bytes: int | None = None,
+    prefill_sidecar: bool = False,
     settings: GatewaySettings | None = None,
     write: Callable[[Any], str] = _as_json,
 ) -> str:
@@ -443,7 +446,17 @@ def ranking_document(
     """
     if settings is None:
         names = None if models is None else tuple(models)
-        settings = GatewaySettings(llm, prefix_aware, names, admission, data_parallel_size, offloaded_cache_tokens)
+        settings = GatewaySettings(
+            llm,
+            prefix_aware,
+            names,
+            admission,
+            data_parallel_size,
+            offloaded_cache_tokens,
+            prefill,
+            prefill_min_bytes,
+            prefill_sidecar,
+        )
     document = {
         "v": DOCUMENT_VERSION,
         "policy": policy,
