@@ -59,6 +59,8 @@ def test_an_adopted_hpa_keeps_the_bounds_that_the_policy_does_not_name(steered, 
 
 @pytest.mark.parametrize("theirs", [None, hpa(least=2, most=12)], ids=["created by Trimtab", "applied by a person"])
 def test_deleted_hpa_is_not_recreated_until_requested(steered, theirs):
+    # A write that conflicts with the HPA's status takes another tick, which must not be time to lower the floor.
+    steered.policy(steps={"replicas": 2, "every": "1s", "lowerEvery": "1h"})
     if theirs:
         steered.kubectl("apply", body=theirs)
     with steered.daemon() as daemon:
@@ -76,6 +78,9 @@ def test_deleted_hpa_is_not_recreated_until_requested(steered, theirs):
         advice = re.search(r"To have it back: kubectl (.*)", holds(reports[-1]))[1]
         steered.kubectl(*shlex.split(advice))
         daemon.tick_until(lambda _: "trimtab/policy" in steered.hpa()["metadata"].get("annotations", {}))
+        eventually(lambda: steered.hpa()["status"].get("currentMetrics"))
+        for _ in range(3):
+            daemon.tick()
     assert steered.bounds() == (7, 10)
     assert steered.replicas() == 7
 
