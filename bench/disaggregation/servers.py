@@ -13,7 +13,7 @@ from lab.llm.server import RealTimeServer
 from lab.sim.engine import Engine, Request, _Sequence
 
 LEASE_SECONDS = 30.0
-"""How long a prefill server keeps blocks that nobody reads."""
+"""How long a prefill server keeps unread KV blocks."""
 TRANSFER_SECONDS = 0.01
 TRANSFER_TOKEN_SECONDS = 10e-6
 """256 kB for each token, at 200 Gbit/s."""

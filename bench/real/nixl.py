@@ -46,7 +46,7 @@ MODES = {True: "streamed", False: "whole"}
 DECODE_REFUSALS = {
     "min_tokens above the limit": (CHAT, {"min_tokens": 100}),
     "a limit above the context": (COMPLETIONS, {"max_tokens": 100_000}),
-    "a limit that is no number": (CHAT, {"max_tokens": "many"}),
+    "a non-numeric token limit": (CHAT, {"max_tokens": "many"}),
     "a thinking budget above the limit": (MESSAGES, {"thinking": {"type": "enabled", "budget_tokens": 2000}}),
 }
 """Invalid requests whose prefill would succeed."""

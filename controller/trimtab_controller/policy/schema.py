@@ -413,7 +413,7 @@ class Spec(Section):
         disabled = {str(signal): None for signal in FOREIGN_SIGNALS[role] if signal not in self.signals.custom()}
         spec = self.model_copy(update={"signals": self.signals.model_copy(update=disabled)})
         spec._role = role  # noqa: SLF001 - its own copy
-        spec._shares_series = shares_series  # noqa: SLF001
+        spec._shares_series = shares_series  # noqa: SLF001 - its own copy
         return spec.with_slo(self.slo)
 
     def with_slo(self, slo: Slo) -> Spec:

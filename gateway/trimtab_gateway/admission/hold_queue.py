@@ -42,7 +42,7 @@ MEMORY_SECONDS = 30.0
 """How long a request of normal priority makes others yield, and the time constant of the mean response time."""
 
 PACING = Admission(first_token_seconds=2.0, inter_token_seconds=0.1)
-"""The targets of an interactive chat. They pace requests where nobody has stated an SLO."""
+"""The targets of an interactive chat. They pace requests if no SLO is configured."""
 
 _BY_SLOT_RANK = attrgetter("slot_rank")
 

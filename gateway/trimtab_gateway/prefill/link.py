@@ -31,6 +31,7 @@ MIN_TRANSFERS = 4
 WINDOW_GROWTH = 0.25
 """A full decode engine gets only those, and this many more for each that ends. More lets a burst follow each pause."""
 WARNING_SECONDS = 60.0
+"""The shortest time between two warnings. With less, an outage of the prefill servers would flood the log."""
 
 log = logging.getLogger("gateway")
 

@@ -23,6 +23,7 @@ from trimtab_gateway.services.service import Service
 RESET_SECONDS = 30.0
 """How long a server may take to reset its cache."""
 MAX_NAMED_FAILURES = 10
+"""Bounds the length of the error message in a large fleet."""
 
 _PREFIX_RESETS = frozenset({"/reset_prefix_cache", "/flush_cache"})
 _RESETS = _PREFIX_RESETS | {"/reset_mm_cache", "/reset_encoder_cache", "/clear_hicache_storage_backend"}
