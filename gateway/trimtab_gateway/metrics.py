@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from itertools import accumulate, chain
 from typing import Any, NamedTuple
 
-from prometheus_client import CollectorRegistry, ProcessCollector, make_wsgi_app
+from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client.core import (
     CounterMetricFamily,
     GaugeMetricFamily,
@@ -19,7 +19,7 @@ from prometheus_client.core import (
 )
 
 from trimtab_gateway.dashboard.data import DashboardData
-from trimtab_gateway.dashboard.http import Application, serve_http
+from trimtab_gateway.dashboard.http import HttpServer
 from trimtab_gateway.dashboard.loop_reader import read_on_loop
 from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.pool.health import HealthState
@@ -261,6 +261,10 @@ def serve_metrics(directory: Directory, host: str, port: int) -> Iterator[int]:
     registry.register(Collector(directory, loop))
     ProcessCollector(registry=registry)
     data = DashboardData(directory)
-    application = Application(make_wsgi_app(registry), lambda: {"services": read_on_loop(loop, data.services())})
-    with serve_http(application, host, port) as bound_port, data.sampling():
-        yield bound_port
+    server = HttpServer(host, port, registry, lambda: {"services": read_on_loop(loop, data.services())})
+    server.start()
+    try:
+        with data.sampling():
+            yield server.port
+    finally:
+        server.stop()

@@ -1,4 +1,4 @@
-"""The styles, charts and file serving that the controller's and the gateway's dashboards share.
+"""The HTTP server, styles and charts that the controller's and the gateway's dashboards share.
 
 They are in this package because it is the only one that both may import.
 """
@@ -13,15 +13,6 @@ CONTENT_TYPES = {
     "page.js": "text/javascript; charset=utf-8",
 }
 """A dashboard's files, by their path below its root."""
-SECURITY_HEADERS = {
-    "Content-Security-Policy": (
-        "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; "
-        "frame-ancestors 'none'"
-    ),
-    "X-Content-Type-Options": "nosniff",
-    "Cache-Control": "no-store",
-}
-"""Headers that stop a dashboard from loading external resources or running injected scripts."""
 
 
 def read_page_file(package: str, name: str) -> bytes:

@@ -20,7 +20,6 @@ from trimtab_controller.report.recent_ticks import RecentTicks
 def server(clock, monkeypatch):
     """A server whose timeouts only expire when the test advances the clock."""
     monkeypatch.setattr("asyncio.new_event_loop", lambda: VirtualEventLoop(clock, auto_advance=False))
-    monkeypatch.setattr("tornado.ioloop.IOLoop.time", lambda _loop: clock.time())
     server = HttpServer(("127.0.0.1", 0), Metrics(), Health(15.0, clock), RecentTicks())
     server.start()
     yield server
@@ -104,6 +103,20 @@ def test_slow_request_is_closed_after_exactly_five_seconds(server, clock):
         clock.advance(instant)
         with contextlib.suppress(ConnectionResetError):
             assert connection.recv(1) == b""
+
+
+@pytest.mark.parametrize(("pause_seconds", "is_complete"), [(59, True), (61, False)])
+def test_a_client_has_a_minute_to_read_a_large_response(server, clock, monkeypatch, pause_seconds, is_complete):
+    body = bytes(32 * 2**20)  # more than the kernel buffers
+    monkeypatch.setattr(Metrics, "render", lambda _: body)
+    with socket.create_connection(("127.0.0.1", server.port)) as connection, connection.makefile("rb") as response:
+        connection.sendall(b"GET /metrics HTTP/1.1\r\n\r\n")
+        connection.shutdown(socket.SHUT_WR)
+        response.readline()
+        ask(server, "/healthz")
+        clock.advance(pause_seconds)
+        ask(server, "/healthz")
+        assert response.read().endswith(body) == is_complete
 
 
 @pytest.mark.parametrize(
