@@ -10,16 +10,13 @@ from subprocess import CalledProcessError
 from lab.process import LabError
 
 SCENARIOS = {
-    "capacity": ("llm_routing.capacity", "the highest load within the SLO, beside vllm-router, smg and Envoy"),
-    "contention": ("llm_routing.contention", "mixed GPUs, a flooding tenant, a batch job and overload, beside them"),
+    "capacity": ("llm_routing.capacity", "the highest load within the SLO, beside Dynamo, vllm-router, smg and Envoy"),
     "disaggregation": ("disaggregation.goodput", "separate prefill and decode servers, beside vllm-router and smg"),
-    "router-cpu": ("llm_routing.cpu", "CPU time per request, beside them and the previous release"),
+    "router-cpu": ("llm_routing.cpu", "CPU time per request, beside other routers and the previous release"),
     "feature-cpu": ("feature_cpu", "CPU time per request of `serve` with TLS, keys, a log and traces, and without"),
     "random-fleets": ("admission.random_fleets", "admission control beside its absence, on random fleets and traffic"),
     "external-fleets": ("admission.external", "the same with the scenes and the engine of a script, given by its path"),
     "jobs": ("admission.jobs", "how soon a job finishes without an SLO, beside least connections"),
-    "simulated-fleets": ("simulated_gateway.comparisons", "ranks and mixed GPUs in virtual time"),
-    "simulated-routers": ("simulated_gateway.peers", "routing on servers that fill up, beside Dynamo and others"),
     "gateway-latency": ("gateway_latency", "latency of a service that is not an LLM, beside Envoy least-request"),
     "scaling": ("scaling.comparison", "SLO violations and cost beside KEDA and CPU targets, also on the first day"),
     "scaling-random": ("scaling.random_scenes", "random servers and traffic, beside a clairvoyant and a fixed fleet"),

@@ -2,6 +2,7 @@
 
 Runs are stored in the results folder, and are not repeated. The tables and `capacity.svg` cover all runs in it.
 The clock stops while a request is routed. Scrapes and health checks still time out on a starved machine.
+Dynamo runs only as one instance, in front of servers without ranks.
 """
 
 from __future__ import annotations
@@ -20,16 +21,15 @@ from bench.llm_routing import runs
 from bench.llm_routing.chart import draw_chart
 from bench.llm_routing.clocks import RealClock, StopClock
 from bench.llm_routing.results import RunResult
-from bench.llm_routing.routers import PREVIOUS, SERVE, TRIMTAB
+from bench.llm_routing.routers import DYNAMO, PREVIOUS, SERVE, TRIMTAB
 from bench.llm_routing.runs import Conditions, Job, Store
 from bench.llm_routing.search import CHART_STEPS, Capacity, Measure, Search, Tuning, last_passing_step, load_at
 from bench.llm_routing.setups import PEERS, ROUTERS, Setup
+from bench.llm_routing.workloads import WORKLOADS
 from bench.report import Report
 from lab.process import LabError
 
-INSTANCES = {"agents": (1, 3), "system-prompts": (1, 3), "chats": (1,), "ranks": (1,)}
-"""The default workloads, and the numbers of instances that each runs with by default."""
-OTHER_WORKLOADS = ("unshared", "hot", "ranks-chats", "ranks-system-prompts")
+DEFAULT_WORKLOADS = ("agents", "chats", "system-prompts", "reasoning")
 MIN_RATIO = 0.9
 """Of Trimtab's capacity to that of a case which it should equal. The seeds differ by about as much."""
 
@@ -135,7 +135,7 @@ def read_curves(store: Store, seeds: Sequence[int]) -> dict[tuple[str, str, int]
         return results
 
     curves = {}
-    for workload in (*INSTANCES, *OTHER_WORKLOADS):
+    for workload in WORKLOADS:
         for case in ((workload, router, instances) for instances in (1, 3) for router in ROUTERS):
             with suppress(NotMeasuredError):
                 if finalists := trace_finalists(Search(*case, read), seeds, read):
@@ -174,12 +174,12 @@ def report_capacities(curves: dict[tuple[str, str, int], Curve]) -> int:
             seeds=len(curve.capacities),
             failed=sum(result.failed for results in curve.results.values() for result in results.values()),
         )
-        if router != TRIMTAB:
+        if router not in (SERVE, TRIMTAB):
             continue
         separate = "agents" if workload == "ranks" else workload.removeprefix("ranks-")
         equals = {
-            "with one gateway": (workload, TRIMTAB, 1),
-            "on separate servers": (separate, TRIMTAB, instances),
+            "with one gateway": (workload, router, 1),
+            "on separate servers": (separate, router, instances),
             **{f"of {other}": (workload, other, instances) for other in (PREVIOUS, SERVE, *PEERS)},
         }
         for name, case in equals.items():
@@ -193,16 +193,17 @@ def report_capacities(curves: dict[tuple[str, str, int], Curve]) -> int:
 
 def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser("python -m bench capacity", description=__doc__)
-    parser.add_argument("--workloads", nargs="+", choices=(*INSTANCES, *OTHER_WORKLOADS), default=tuple(INSTANCES))
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=DEFAULT_WORKLOADS)
     parser.add_argument("--real-clock", action="store_true", help="never stop the clock; needs an idle machine")
-    runs.add_arguments(parser, routers=(TRIMTAB, *PEERS), jobs=6, speedup=10.0)
+    runs.add_arguments(parser)
     options = parser.parse_args(argv)
     conditions = runs.prepare(options, options.workloads, RealClock if options.real_clock else StopClock)
     cases = [
         (workload, router, instances)
         for workload in options.workloads
-        for instances in options.instances or INSTANCES.get(workload, (1,))
+        for instances in options.instances
         for router in options.routers
+        if router != DYNAMO or instances == WORKLOADS[workload].ranks == 1
     ]
     failures = measure_curves(cases, options, conditions) if cases else 0
     finalists = read_curves(conditions.store, options.seeds)

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 
-from bench.llm_routing.routers import ENVOY, SMG, TRIMTAB, VLLM_ROUTER
+from bench.llm_routing.routers import DYNAMO, ENVOY, SERVE, SMG, VLLM_ROUTER
 from bench.llm_routing.search import TARGET_ATTAINMENT
 from bench.llm_routing.workloads import WORKLOADS
 
@@ -17,11 +17,12 @@ SERIES = {
     ENVOY: ("Envoy least-request", "#8b8b8b", "2 3"),
     SMG: ("smg", "#1a9e74", "8 3 2 3"),
     VLLM_ROUTER: ("vllm-router", "#d9730d", "6 3"),
-    TRIMTAB: ("Trimtab", "#2f81f7", "none"),
+    DYNAMO: ("Dynamo", "#b35fd1", "12 3"),
+    SERVE: ("Trimtab", "#2f81f7", "none"),
 }
 """Each router's label, colour and dashes. These colours, like `INK`, can be read on white and on black."""
 INK = "#777f89"
-TITLES = {"agents": "Coding agents", "chats": "Chats", "system-prompts": "System prompts", "ranks": "Agents on ranks"}
+TITLES = {"agents": "Coding agents", "chats": "Chats", "system-prompts": "System prompts", "reasoning": "Reasoning"}
 COLUMNS = 3
 PANEL_WIDTH = 290
 PANEL_HEIGHT = 220

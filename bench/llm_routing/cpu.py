@@ -1,6 +1,6 @@
 """Compare the routers' CPU time per request, by the size of the prompt.
 
-Requests are sent one at a time to eight servers that answer at once. Every second prompt extends the one before it, and
+Requests are sent one at a time to four servers that answer at once. Every second prompt extends the one before it, and
 the others are new. The routers take turns in short rounds, so that a change in the machine's load affects all alike.
 
 Trimtab's figure covers Envoy and the picker, including the picker's exchange with Redis but not Redis itself.

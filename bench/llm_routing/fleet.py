@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import random
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from http import HTTPStatus
@@ -17,23 +16,14 @@ from bench.llm_routing.clocks import RealClock, StopClock
 from bench.llm_routing.results import Outcome, RunResult, summarize
 from bench.llm_routing.servers import Arrival, HttpServer, StreamedResponse
 from bench.llm_routing.workloads import Run, Turn, User
-from lab.connections import Client, ResponseHead
-from lab.llm.api import CHAT_PATH, ResponseStream, WholeResponse
+from lab.connections import Client
+from lab.llm.api import CHAT_PATH, ResponseStream
 from lab.llm.profile import PROFILE
 from lab.llm.prompts import BLOCK_TOKENS, chat_body
 from lab.sim.engine import Request
 
 ROUTER_TIMEOUT_SECONDS = 30.0
 """The real time for which a stopped clock waits for a router. After that, the request fails."""
-REFUSAL_STATUSES = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.SERVICE_UNAVAILABLE)
-"""The peers answer 408 or 503 for some refusals."""
-AGENT_RETRIES = 2
-FIRST_BACKOFF_SECONDS = 0.5
-MAX_BACKOFF_DOUBLINGS = 4
-RETRY_COUNT_HEADER = "x-stainless-retry-count"
-"""The retries, their backoff and this header are those of OpenAI's SDK."""
-TENANTS = 4
-"""The measured requests are spread over this many tenants."""
 
 
 @dataclass
@@ -46,6 +36,9 @@ class Attempt:
     request: Request | None = None
     call: asyncio.Task[None] | None = None
     routed: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+ChooseUrl = Callable[[Attempt], Awaitable[str]]
 
 
 class Fleet:
@@ -65,7 +58,6 @@ class Fleet:
             for engine in server.engines:
                 engine.speed = speed
         self._engines = [engine for server in self.servers for engine in server.engines]
-        self._rng = random.Random(run.name)
         self._clock: StopClock | RealClock = StopClock(speedup)
         self._is_over = False
         self._ids = count(1)
@@ -78,9 +70,7 @@ class Fleet:
         self._outcomes: list[Outcome] = []
         self._lags: list[float] = []
         for user in run.users():
-            self._schedule_turn(user, next(user), after=0.0, is_background=False)
-        for user in run.background_users():
-            self._schedule_turn(user, next(user), after=0.0, is_background=True)
+            self._schedule_turn(user, next(user), after=0.0)
         for user in run.direct_users():
             self._schedule_direct_turn(user, after=0.0)
 
@@ -90,8 +80,8 @@ class Fleet:
             await server.listen()
         return [server.url for server in self.servers]
 
-    async def play(self, gateways: Sequence[str], clock: StopClock | RealClock) -> RunResult:
-        """Send each request to a random gateway, and wait for the responses."""
+    async def play(self, choose_url: ChooseUrl, clock: StopClock | RealClock) -> RunResult:
+        """Send each request to the URL that is chosen for it, and wait for the responses."""
         self._clock = clock
         real_start = time.monotonic()
         stop_at = self._workload.seconds + PROFILE.ttft_slo_seconds
@@ -99,7 +89,7 @@ class Fleet:
             await clock.wait_until(min(self._due[0][0] if self._due else inf, self._next_server_event(), stop_at))
             self._advance_servers(clock.now())
             while self._due and self._due[0][0] <= clock.now():
-                await self._send_next_request(self._rng.choice(gateways))
+                await self._send_next_request(choose_url)
         speedup = stop_at / (time.monotonic() - real_start)
         await self._drain()
         return summarize(self._workload, self._outcomes, self._lags, speedup)
@@ -141,17 +131,17 @@ class Fleet:
         request.on_tokens = on_tokens
         self._engines[0].submit(request)
 
-    def _schedule_turn(self, user: User, turn: Turn | None, *, after: float, is_background: bool) -> None:
+    def _schedule_turn(self, user: User, turn: Turn | None, *, after: float) -> None:
         if turn is not None:
             at = after + turn.pause_seconds
-            self._schedule(Attempt(user, Outcome(at, turn, is_background)), at)
+            self._schedule(Attempt(user, Outcome(at, turn)), at)
 
     def _schedule(self, attempt: Attempt, at: float) -> None:
         if at < self._workload.seconds:
             heappush(self._due, (at, next(self._ids), attempt))
             self._clock.interrupt()
 
-    async def _send_next_request(self, gateway: str) -> None:
+    async def _send_next_request(self, choose_url: ChooseUrl) -> None:
         """Send the request that is due. A stop clock waits for earlier responses, and until this one is routed."""
         _, request_id, attempt = heappop(self._due)
         if attempt.is_direct:
@@ -160,13 +150,13 @@ class Fleet:
         if self._clock.stops:
             await self._deliver_responses()
         outcome = attempt.outcome
-        if not outcome.attempts:
-            blocks = outcome.turn.blocks
-            seen_blocks = sum(1 for _ in takewhile(self._seen_blocks.__contains__, blocks))
-            outcome.new_tokens = max(outcome.turn.input_tokens - seen_blocks * BLOCK_TOKENS, 0)
-            outcome.prefill_token_seconds = self._workload.engine.prefill_token_seconds
-            self._seen_blocks.update(blocks[seen_blocks:])
-            self._outcomes.append(outcome)
+        blocks = outcome.turn.blocks
+        seen_blocks = sum(1 for _ in takewhile(self._seen_blocks.__contains__, blocks))
+        outcome.new_tokens = max(outcome.turn.input_tokens - seen_blocks * BLOCK_TOKENS, 0)
+        outcome.prefill_token_seconds = self._workload.engine.prefill_token_seconds
+        self._seen_blocks.update(blocks[seen_blocks:])
+        self._outcomes.append(outcome)
+        gateway = await choose_url(attempt)
         self._unrouted[request_id] = attempt
         attempt.call = asyncio.create_task(self._call(gateway, request_id, attempt))
         if self._clock.stops:
@@ -174,26 +164,12 @@ class Fleet:
             await attempt.routed.wait()
             timeout.cancel()
 
-    def _is_streaming(self, outcome: Outcome) -> bool:
-        return not (outcome.is_background and self._workload.background.is_batch)
-
-    def _headers(self, outcome: Outcome) -> dict[str, str]:
-        tenant = "background" if outcome.is_background else f"tenant-{self._rng.randrange(TENANTS)}"
-        headers = {RETRY_COUNT_HEADER: str(outcome.attempts), **self._extra_headers(outcome)}
-        if self._workload.background:
-            headers |= {"Authorization": f"Bearer key-of-{tenant}", "X-Trimtab-Tenant": tenant}
-        if not self._is_streaming(outcome):
-            headers |= {"X-Trimtab-Priority": "low", "X-SMG-Priority": "bulk"}
-        return headers
-
     async def _call(self, gateway: str, request_id: int, attempt: Attempt) -> None:
         """Make the HTTP call. It succeeds only if it ends with status 200, and not before the server has finished."""
         outcome = attempt.outcome
         turn = outcome.turn
-        options = {"answer_block": turn.answer_block, "is_streaming": self._is_streaming(outcome)}
-        body = chat_body(request_id, turn.blocks, turn.input_tokens, turn.output_tokens, **options)
-        headers = self._headers(outcome)
-        outcome.attempts += 1
+        body = chat_body(request_id, turn.blocks, turn.input_tokens, turn.output_tokens, answer_block=turn.answer_block)
+        headers = self._extra_headers(outcome)
         idle_clients = self._idle_clients[gateway]
         client = idle_clients.pop() if idle_clients else Client(CHAT_PATH)
         response = None
@@ -209,24 +185,12 @@ class Fleet:
                 idle_clients.append(client)
             else:  # a router that refuses without reading the body may close the connection under the next request
                 client.close()
-                self._on_error(attempt, response)
+                self._on_error(attempt)
 
-    def _on_error(self, attempt: Attempt, response: ResponseHead | None) -> None:
-        """Count a refusal or a failure. The background always retries, and an agent at last abandons its session."""
-        outcome = attempt.outcome
-        if response and response.status in REFUSAL_STATUSES:
-            outcome.refusals += 1
-        elif attempt.request or not self._is_over:
-            outcome.failures += 1
-        if self._is_over or (attempt.request and attempt.request.finished_at):
-            return
-        now = self._clock.now()
-        if outcome.is_background or (self._workload.has_agents and outcome.attempts <= AGENT_RETRIES):
-            self._schedule(Attempt(attempt.user, outcome), now + retry_delay_seconds(response, outcome.attempts))
-            return
-        outcome.was_abandoned = True
-        first_turn = next((turn for turn in attempt.user if not turn.is_later_turn), None)
-        self._schedule_turn(attempt.user, first_turn, after=now, is_background=False)
+    def _on_error(self, attempt: Attempt) -> None:
+        """Let the user go on to its next turn, unless `_on_finish` already has."""
+        if not (attempt.request and attempt.request.finished_at):
+            self._schedule_turn(attempt.user, next(attempt.user, None), after=self._clock.now())
 
     async def _deliver_responses(self) -> None:
         """Wait until the routers have passed on every response that the servers have finished."""
@@ -238,7 +202,7 @@ class Fleet:
                 call.cancel()
 
     def _on_first_chunk(self, attempt: Attempt) -> None:
-        if attempt.request and self._is_streaming(attempt.outcome) and not (self._clock.stops or self._is_over):
+        if attempt.request and not (self._clock.stops or self._is_over):
             self._lags.append(self._clock.now() - attempt.request.first_token_at)
 
     def _on_request(self, arrival: Arrival) -> None:
@@ -255,10 +219,7 @@ class Fleet:
         rank = arrival.server.choose_rank() if arrival.rank is None else arrival.rank
         outcome.engine = self._engines.index(arrival.server.engines[rank])
         outcome.names_rank = arrival.rank is not None
-        if self._is_streaming(outcome):
-            arrival.server.generate(request, StreamedResponse(arrival.writer, request), rank)
-        else:
-            arrival.server.generate(request, WholeResponse(arrival.writer, request.output_tokens), rank)
+        arrival.server.generate(request, StreamedResponse(arrival.writer, request), rank)
         attempt.routed.set()
         self._clock.interrupt()
 
@@ -274,11 +235,4 @@ class Fleet:
         outcome.finished_at = request.finished_at
         self._finishing.append(attempt)
         turn = next(attempt.user, None)
-        self._schedule_turn(attempt.user, turn, after=request.finished_at, is_background=outcome.is_background)
-
-
-def retry_delay_seconds(response: ResponseHead | None, attempts: int) -> float:
-    """Return the simulated time before a retry. `Retry-After` has whole seconds, so it is not scaled."""
-    retry_after = response.header("retry-after") if response else ""
-    backoff_seconds = FIRST_BACKOFF_SECONDS * 2 ** min(attempts - 1, MAX_BACKOFF_DOUBLINGS)
-    return max(float(retry_after) if retry_after.isdigit() else 0.0, backoff_seconds)
+        self._schedule_turn(attempt.user, turn, after=request.finished_at)

@@ -21,22 +21,17 @@ MAX_P99_LAG_SECONDS = 0.1 * PROFILE.ttft_slo_seconds
 
 @dataclass
 class Outcome:
-    """What happened to one turn and its retries. `at` and `ttft_seconds` count from the first attempt.
+    """What happened to one turn.
 
     Args:
         new_tokens: the input that no earlier request contained, which does not depend on the router.
         names_rank: whether the router chose a data-parallel rank.
-        was_abandoned: whether the client gave up.
     """
 
     at: float
     turn: Turn
-    is_background: bool = False
     new_tokens: int = 0
     prefill_token_seconds: float = ENGINE.prefill_token_seconds
-    attempts: int = 0
-    refusals: int = 0
-    failures: int = 0
     engine: int | None = None
     names_rank: bool = False
     cached_tokens: float = 0.0
@@ -45,15 +40,14 @@ class Outcome:
     longest_pause_seconds: float = 0.0
     finished_at: float = math.inf
     succeeded: bool = False
-    was_abandoned: bool = False
 
     @property
     def within_slo(self) -> bool:
-        """A request that was refused or failed is a violation, even if a retry succeeded in time."""
+        """A request that was refused or failed is a violation."""
         prefill_seconds = self.new_tokens * self.prefill_token_seconds
         max_ttft_seconds = max(PROFILE.ttft_slo_seconds, LONG_PROMPT_SLACK * prefill_seconds)
         is_fast = self.ttft_seconds <= max_ttft_seconds and self.mean_itl_seconds <= PROFILE.itl_slo_seconds
-        return self.succeeded and self.attempts == 1 and is_fast
+        return self.succeeded and is_fast
 
 
 @dataclass(frozen=True)
@@ -61,12 +55,10 @@ class RunResult:
     """The figures of one run after its warm-up, in simulated time. Only `failed` includes the warm-up.
 
     Args:
-        attainment: the share of the requests that met the SLO, without the background's.
-        failed_sessions: running sessions that were abandoned, out of `running_sessions`.
-        refused_sessions: sessions that were abandoned before their first answer.
+        attainment: the share of the requests that met the SLO.
         busiest_share: the largest share of the requests that one engine served.
         named_rank_share: the share of the requests for which the router chose a rank.
-        failed: requests that were neither answered nor refused.
+        failed: requests that were refused or not answered.
         lag_p50_seconds: the time from a server's first token until the client had it, on the real clock.
         speedup: the simulated seconds per real second that were reached.
         stalled_share: the share of the answers that paused for over `STALL_SECONDS`.
@@ -77,12 +69,6 @@ class RunResult:
     attainment: float
     hit_rate: float
     mean_ttft_seconds: float
-    refused_share: float
-    later_turns_refused_share: float
-    running_sessions: int
-    failed_sessions: int
-    refused_sessions: int
-    background_rps: float
     busiest_share: float
     named_rank_share: float
     failed: int
@@ -102,10 +88,8 @@ def summarize(workload: Workload, outcomes: Sequence[Outcome], lags: Sequence[fl
     """Compute a run's figures."""
     start_at = workload.warm_up_seconds
     seconds = workload.seconds - start_at
-    measured = [outcome for outcome in outcomes if outcome.at >= start_at and not outcome.is_background]
+    measured = [outcome for outcome in outcomes if outcome.at >= start_at]
     served = [outcome for outcome in measured if outcome.succeeded]
-    later_turns = [outcome for outcome in measured if outcome.turn.is_later_turn]
-    background = [outcome for outcome in outcomes if outcome.is_background and outcome.succeeded]
     by_engine = Counter(outcome.engine for outcome in served)
     return RunResult(
         offered_rps=len(measured) / seconds,
@@ -113,15 +97,9 @@ def summarize(workload: Workload, outcomes: Sequence[Outcome], lags: Sequence[fl
         attainment=_mean(outcome.within_slo for outcome in measured),
         hit_rate=sum(o.cached_tokens for o in served) / max(sum(o.turn.input_tokens for o in served), 1),
         mean_ttft_seconds=_mean(outcome.ttft_seconds for outcome in served),
-        refused_share=_mean(outcome.refusals > 0 for outcome in measured),
-        later_turns_refused_share=_mean(outcome.refusals > 0 for outcome in later_turns),
-        running_sessions=len({outcome.turn.session for outcome in later_turns}),
-        failed_sessions=sum(outcome.was_abandoned for outcome in later_turns),
-        refused_sessions=sum(outcome.was_abandoned and not outcome.turn.is_later_turn for outcome in measured),
-        background_rps=sum(start_at <= outcome.finished_at < workload.seconds for outcome in background) / seconds,
         busiest_share=max(by_engine.values(), default=0) / max(len(served), 1),
         named_rank_share=_mean(outcome.names_rank for outcome in served),
-        failed=sum(outcome.failures for outcome in outcomes),
+        failed=sum(not outcome.succeeded for outcome in outcomes),
         lag_p50_seconds=_quantile(lags, 0.5),
         lag_p99_seconds=_quantile(lags, 0.99),
         speedup=speedup,

@@ -5,10 +5,9 @@ Each router starts with its defaults, except that its timers are divided by the 
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -31,6 +30,7 @@ PREVIOUS = "previous"
 """The previous release of Trimtab."""
 SERVE = "serve"
 """`trimtab serve`, which has no controller."""
+DYNAMO = "dynamo"
 ENVOY = "envoy"
 VLLM_ROUTER = "vllm-router"
 SMG = "smg"
@@ -38,8 +38,6 @@ PEER_VERSIONS = {VLLM_ROUTER: "0.1.17", SMG: "1.13.0"}
 PREVIOUS_REVISION = "2843da6"
 """Release 0.4.0."""
 RANKING_TIMEOUT_SECONDS = 180.0
-DURATION = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m)")
-UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}
 
 
 class Instance(NamedTuple):
@@ -81,7 +79,7 @@ def install_peer(name: str) -> Path:
         print(f"installing {name} into {folder}", flush=True)
         subprocess.run([sys.executable, "-m", "venv", folder], check=True)
         pip = [folder / "bin/python", "-m", "pip", "--quiet", "--disable-pip-version-check"]
-        subprocess.run([*pip, "install", f"{name}=={PEER_VERSIONS[name]}"], check=True)
+        subprocess.run([*pip, "install", "--only-binary=:all:", f"{name}=={PEER_VERSIONS[name]}"], check=True)
     return program
 
 
@@ -105,17 +103,13 @@ def start_previous_release(site: Site, count: int, **options: Any) -> list[Insta
     return start_trimtab(beside, count, source=extract_previous_release(), **options)
 
 
-def start_trimtab(
-    site: Site, count: int, *, flags: Sequence[str] = (), spec: Mapping[str, Any] | None = None, source: Path = ROOT
-) -> list[Instance]:
+def start_trimtab(site: Site, count: int, *, flags: Sequence[str] = (), source: Path = ROOT) -> list[Instance]:
     """Start Prometheus, Redis, the controller with the shipped vLLM policy, and the gateways.
 
     Args:
         flags: further flags for `trimtab gateway`.
-        spec: fields to merge into the policy's `spec`, with durations in simulated time.
     """
     policy = _scaled_policy(site)
-    merge_scaled(policy["spec"], spec or {}, site)
     key = "{namespace}/{name}".format(**policy["metadata"])
     labels = policy["spec"]["instances"]["selector"]
     targets = [
@@ -154,10 +148,9 @@ def start_trimtab(
     return [Instance(gateway.url, (gateway.envoy, gateway.picker)) for gateway in gateways]
 
 
-def start_serve(site: Site, count: int, *, has_admission: bool = True) -> list[Instance]:
-    """Start `trimtab serve` with the benchmark's SLO in simulated time. Several instances share a Redis."""
-    slo = f"--slo=ttft={site.duration(PROFILE.ttft_slo_seconds)},itl={site.duration(PROFILE.itl_slo_seconds)}"
-    flags = [slo if has_admission else "--no-admission"]
+def start_serve(site: Site, count: int) -> list[Instance]:
+    """Start `trimtab serve` without admission control. Several instances share a Redis."""
+    flags = ["--no-admission"]
     if count > 1:
         flags.append(f"--redis-url={site.stack.enter_context(RedisServer.start(site.folder / 'redis')).url}")
     gateways = [Serve(site.folder / f"serve-{number}.log", *site.servers, *flags) for number in range(count)]
@@ -176,17 +169,6 @@ def _scaled_policy(site: Site) -> dict[str, Any]:
     spec["signals"]["window"] = site.duration(120)
     spec["routing"]["ejectAfter"] = site.duration(60)
     return policy
-
-
-def merge_scaled(spec: dict[str, Any], changes: Mapping[str, Any], site: Site) -> None:
-    """Merge changes into a part of a policy, converting durations such as `2.5s` from simulated to real time."""
-    for name, value in changes.items():
-        if isinstance(value, Mapping):
-            merge_scaled(spec.setdefault(name, {}), value, site)
-        elif isinstance(value, str) and (duration := DURATION.fullmatch(value)):
-            spec[name] = site.duration(float(duration[1]) * UNIT_SECONDS[duration[2]])
-        else:
-            spec[name] = value
 
 
 def start_envoys(site: Site, count: int) -> list[Instance]:

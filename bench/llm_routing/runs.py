@@ -12,26 +12,30 @@ from collections.abc import Collection
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
 from dataclasses import asdict, replace
+from math import inf
 from pathlib import Path
-from threading import Barrier
+from random import Random
 from typing import NamedTuple
 
 import uvloop
 
 from bench.arguments import existing_file, positive
+from bench.llm_routing import dynamo
 from bench.llm_routing.clocks import RealClock, StopClock
-from bench.llm_routing.fleet import Fleet
+from bench.llm_routing.fleet import Attempt, Fleet
 from bench.llm_routing.results import RunResult
 from bench.llm_routing.routers import (
+    DYNAMO,
     PEER_VERSIONS,
     PREVIOUS,
+    SERVE,
     SMG,
     VLLM_ROUTER,
     Site,
     extract_previous_release,
     install_peer,
 )
-from bench.llm_routing.setups import ROUTERS, Setup
+from bench.llm_routing.setups import PEERS, ROUTERS, Setup
 from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths
 from bench.report import describe_machine
 from lab.process import LabError
@@ -112,20 +116,19 @@ class Conditions(NamedTuple):
     logs: Path | None
 
 
-def add_arguments(
-    parser: argparse.ArgumentParser, *, routers: Collection[str], jobs: int | None, speedup: float | None
-) -> None:
-    """Add the flags that all LLM scenarios share."""
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the flags that select and store runs."""
+    routers = (SERVE, *PEERS)
     add = parser.add_argument
     add("--routers", nargs="*", choices=ROUTERS, default=routers, help="what to measure; with none, only report")
-    add("--instances", nargs="+", type=int, choices=(1, 3), help="of each router; the default depends on the workload")
+    add("--instances", nargs="+", type=int, choices=(1, 3), default=(1,), help="of each router; default: 1")
     add("--seeds", nargs="+", type=int, default=(1, 2, 3), metavar="N", help="the first also picks peers' settings")
     add("--agents-trace", type=existing_file, metavar="FILE", help="in the format of traces.py; default: synthetic")
     add("--chats-trace", type=existing_file, metavar="FILE", help="in Mooncake's format; default: synthetic")
     add("--results", type=Path, default=Path("out/results"), metavar="DIR", help="default: %(default)s")
     add("--again", action="store_true", help="first delete the stored runs of the selected routers and workloads")
-    add("--jobs", type=positive(int), default=jobs, metavar="N", help="how many runs to measure side by side")
-    add("--speedup", type=positive(float), default=speedup, metavar="X", help="simulated seconds per real second")
+    add("--jobs", type=positive(int), default=6, metavar="N", help="how many runs to measure side by side")
+    add("--speedup", type=positive(float), default=10.0, metavar="X", help="simulated seconds per real second")
     add("--logs", type=Path, metavar="DIR", help="keep the routers' logs here")
 
 
@@ -141,6 +144,8 @@ def prepare(
         store.delete(workloads, options.routers)
     for peer in PEER_VERSIONS.keys() & set(options.routers):
         install_peer(peer)
+    if DYNAMO in options.routers:
+        dynamo.install()
     if PREVIOUS in options.routers:
         extract_previous_release()
     return Conditions(store, traces, clock_type, options.speedup, options.logs)
@@ -152,26 +157,21 @@ def start_workers(count: int) -> ProcessPoolExecutor:
     return ProcessPoolExecutor(count, PROCESSES, max_tasks_per_child=1)
 
 
-def measure(job: Job, conditions: Conditions, barrier: Barrier | None = None) -> None:
-    """Measure a run and store its result. With a barrier, the run begins when the others' routers have started too."""
+def measure(job: Job, conditions: Conditions) -> None:
+    """Measure a run and store its result."""
     with ExitStack() as stack:
         if conditions.logs:
             conditions.logs.mkdir(parents=True, exist_ok=True)
             folder = tempfile.mkdtemp(prefix=f"{job.name}.", dir=conditions.logs.resolve())
         else:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="trimtab-bench-"))
-        try:
-            result = uvloop.run(_play(job, conditions, Path(folder), barrier))
-        except BaseException:
-            if barrier:
-                barrier.abort()
-            raise
+        result = uvloop.run(_play(job, conditions, Path(folder)))
     conditions.store.write(job, result)
     warning = " (distorted)" if result.is_distorted else ""
     print(f"{job.name}: {result.attainment:.1%} within the SLO, {result.goodput_rps:.2f}/s{warning}", flush=True)
 
 
-async def _play(job: Job, conditions: Conditions, folder: Path, barrier: Barrier | None) -> RunResult:
+async def _play(job: Job, conditions: Conditions, folder: Path) -> RunResult:
     workload = replace(WORKLOADS[job.workload], load=job.load)
     speedup = conditions.speedup
     fleet = Fleet(Run(workload, job.seed, conditions.traces), speedup, job.setup.headers)
@@ -180,12 +180,18 @@ async def _play(job: Job, conditions: Conditions, folder: Path, barrier: Barrier
     with ExitStack() as stack:
         site = Site(await fleet.listen(), folder, stack, speedup)
         site = replace(site, interval_seconds=min(site.interval_seconds, MAX_REAL_INTERVAL_SECONDS * speedup))
+        if job.setup.router == DYNAMO:
+            router = await dynamo.start(fleet.servers, dynamo.SETTINGS[job.setup.setting], stack)
+            return await fleet.play(router.choose_url, StopClock(inf))  # its choices do not depend on time
         instances = await asyncio.to_thread(job.setup.start, site, workload)
         await asyncio.sleep(SETTLE_SECONDS)
         gc.freeze()  # scanning the traces would stall the event loop
-        if barrier:
-            await asyncio.to_thread(barrier.wait)
-        result = await fleet.play([instance.url for instance in instances], conditions.clock_type(speedup))
+        rng = Random(job.seed)
+
+        async def choose_instance(_attempt: Attempt) -> str:
+            return rng.choice(instances).url
+
+        result = await fleet.play(choose_instance, conditions.clock_type(speedup))
     needs_tokens = job.setup.router == VLLM_ROUTER and job.setup.setting.startswith("cache_aware")
     if needs_tokens and not any(server.tokenize_calls for server in fleet.servers):
         raise LabError(f"{job.name}: vllm-router never asked for tokens, so it routed by load alone")

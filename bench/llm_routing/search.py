@@ -5,17 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from bench.llm_routing import dynamo
 from bench.llm_routing.results import RunResult
-from bench.llm_routing.routers import ENVOY, SMG, VLLM_ROUTER
+from bench.llm_routing.routers import DYNAMO, ENVOY, SMG, VLLM_ROUTER
 from bench.llm_routing.runs import Job
 from bench.llm_routing.setups import DEFAULT, MESH, Setup
 from bench.llm_routing.workloads import (
     WORKLOADS,
     generate_agents,
-    generate_chats,
-    generate_hot_prefix,
+    generate_burst,
     generate_system_prompts,
-    generate_unshared,
 )
 
 TARGET_ATTAINMENT = 0.95
@@ -35,25 +34,22 @@ CLOSE_ATTAINMENT = 0.05
 """One seed cannot rule out a runner-up that is this close to the best setting."""
 CHART_STEPS = 3
 """The first seed also runs this far above the capacity, to show how a router degrades."""
-ENVOY_FIRST_STEP = -8
+ENVOY_FIRST_STEP = -4
 """Saves runs, because Envoy ignores the caches. The result does not depend on it."""
 
 _FOR_SESSIONS = {
+    DYNAMO: tuple(dynamo.SETTINGS),
     VLLM_ROUTER: ("cache_aware", "consistent_hash", "sticky_least_loaded"),
     SMG: ("cache_aware", "cache_aware+sticky", "consistent_hashing", "manual", MESH),
 }
 _FOR_PROMPTS = {**_FOR_SESSIONS, SMG: ("cache_aware", "prefix_hash", "consistent_hashing", "manual", MESH)}
-_FOR_CHATS = {
+_FOR_LITTLE_SHARING = {
+    DYNAMO: tuple(dynamo.SETTINGS),
     VLLM_ROUTER: ("cache_aware", "cache_aware+balanced", "consistent_hash", "sticky_least_loaded", "power_of_two"),
     SMG: ("cache_aware", "cache_aware+balanced", "cache_aware+sticky", "prefix_hash", "manual", "least_load", MESH),
 }
-CANDIDATES = {
-    generate_agents: _FOR_SESSIONS,
-    generate_system_prompts: _FOR_PROMPTS,
-    generate_chats: _FOR_CHATS,
-    generate_unshared: _FOR_CHATS,
-    generate_hot_prefix: _FOR_CHATS,
-}
+CANDIDATES = {generate_agents: _FOR_SESSIONS, generate_system_prompts: _FOR_PROMPTS, generate_burst: _FOR_PROMPTS}
+"""The settings to try, by traffic. All other traffic gets `_FOR_LITTLE_SHARING`."""
 
 Measure = Callable[[Sequence[Job]], list[RunResult]]
 """Returns the results of some runs, which it may measure side by side."""
@@ -102,7 +98,7 @@ class Search:
 
     def tune(self, seed: int) -> Tuning:
         """Compare the settings at a load near the capacity of the best."""
-        settings = CANDIDATES[WORKLOADS[self.workload].generator].get(self.router)
+        settings = CANDIDATES.get(WORKLOADS[self.workload].generator, _FOR_LITTLE_SHARING).get(self.router)
         if settings is None:
             return Tuning(Setup(self.router, self.instances, DEFAULT), ENVOY_FIRST_STEP * (self.router == ENVOY), {})
         settings = [setting for setting in settings if setting != MESH or self.instances > 1]

@@ -12,12 +12,11 @@ from typing import NamedTuple
 
 from bench.llm_routing import traces
 from bench.llm_routing.traces import TraceRow
-from lab.llm.profile import ENGINE
 from lab.llm.prompts import BLOCK_TOKENS, chain_blocks
 from lab.sim.engine import Request
 from lab.sim.engine_profile import QWEN_32B, EngineProfile
 
-FLEET_SIZE = 8
+FLEET_SIZE = 4
 """The number of engines, whether they are servers or data-parallel ranks."""
 AGENT_COMMON_BLOCKS = 20
 """The tool definitions and system prompt that all agents share. The trace cannot show this, as its IDs are local."""
@@ -29,9 +28,9 @@ CHAT_TIMESTAMP_STEP_SECONDS = 3.0
 """The resolution of Mooncake's timestamps. Arrivals are spread over it, to avoid bursts that never happened."""
 SYSTEM_PROMPTS = 150
 HOT_SHARE = 0.6
-BACKGROUND_INPUT_TOKENS = 8000
-BACKGROUND_OUTPUT_TOKENS = 300
+DIRECT_INPUT_TOKENS = 8000
 REASONING_LONG_PROMPT_SHARE = 1 / 8
+BURST_PROMPTS = 75
 BURST_FACTOR = 2.5
 BURST_START_SECONDS = 60.0
 BURST_SECONDS = 20.0
@@ -68,15 +67,6 @@ class TracePaths:
 
 
 @dataclass(frozen=True)
-class Background:
-    """A further tenant that keeps a fixed number of unrelated requests open, from the middle of the warm-up."""
-
-    workers: int = 96
-    is_batch: bool = False
-    """Whether its requests have low priority and do not stream."""
-
-
-@dataclass(frozen=True)
 class Workload:
     """One kind of traffic, and the fleet that serves it.
 
@@ -95,16 +85,15 @@ class Workload:
     generator: Callable[[Run], list[User]]
     load: float
     seconds: float
-    engine: EngineProfile = ENGINE
+    engine: EngineProfile = QWEN_32B
     warm_up_share: float = 1 / 3
     speeds: tuple[float, ...] = (1.0,) * FLEET_SIZE
     ranks: int = 1
-    background: Background | None = None
     direct_workers: int = 0
 
     @property
     def has_agents(self) -> bool:
-        """Whether users wait for each response, and retry a request that is refused."""
+        """Whether users wait for each response."""
         return self.generator is generate_agents
 
     @property
@@ -136,22 +125,6 @@ class Run:
         """Generate the traffic."""
         return self.workload.generator(self)
 
-    def background_users(self) -> list[User]:
-        """Generate the background tenant's workers, if there are any."""
-        background = self.workload.background
-        rng = random.Random(self.name)
-        block_count = math.ceil(BACKGROUND_INPUT_TOKENS / BLOCK_TOKENS)
-
-        def work(worker: int, start_at: float) -> User:
-            for number in count():
-                session = f"background-{worker}-{number}"
-                blocks = chain_blocks(range(block_count), session)
-                pause_seconds = 0.0 if number else start_at
-                yield Turn(pause_seconds, blocks, BACKGROUND_INPUT_TOKENS, BACKGROUND_OUTPUT_TOKENS, session=session)
-
-        workers = range(background.workers if background else 0)
-        return [work(worker, rng.uniform(0.5, 0.6) * self.workload.warm_up_seconds) for worker in workers]
-
     def direct_users(self) -> list[User]:
         """Generate the workers that bypass the router, if there are any."""
 
@@ -159,9 +132,7 @@ class Run:
             rng = random.Random(name)
             for number in count():
                 pause_seconds = 0.0 if number else rng.uniform(0.0, self.workload.warm_up_seconds / 2)
-                yield _unrelated_turn(
-                    f"{name}/{number}", pause_seconds, BACKGROUND_INPUT_TOKENS, rng.randint(200, 1000)
-                )
+                yield _unrelated_turn(f"{name}/{number}", pause_seconds, DIRECT_INPUT_TOKENS, rng.randint(200, 1000))
 
         return [work(f"{self.name}, direct {worker}") for worker in range(self.workload.direct_workers)]
 
@@ -265,13 +236,12 @@ def generate_burst(run: Run) -> list[User]:
     """Generate long answers after system prompts that fit the caches only if each stays on one server, with a burst."""
     rng = random.Random(run.name)
     workload = run.workload
-    prompts = SYSTEM_PROMPTS * len(workload.speeds) // FLEET_SIZE
     users = []
     at = 0.0
     while (at := at + rng.expovariate(BURST_FACTOR * workload.load)) < workload.seconds:
         is_in_burst = 0 <= at - BURST_START_SECONDS < BURST_SECONDS
         if is_in_burst or BURST_FACTOR * rng.random() < min(at / BURST_START_SECONDS, 1.0):
-            prompt = f"prompt-{rng.randrange(prompts)}"
+            prompt = f"prompt-{rng.randrange(BURST_PROMPTS)}"
             users.append(_question(run, at, prefix=prompt, prefix_blocks=12, question_tokens=1200, output_tokens=1000))
     return users
 
@@ -351,20 +321,10 @@ def group_conversations(trace: Sequence[TraceRow]) -> list[list[TraceRow]]:
     return conversations
 
 
-_AGENTS = Workload("agents", generate_agents, load=50, seconds=900.0, warm_up_share=2 / 3)
-_CHATS = Workload("chats", generate_chats, load=1.5, seconds=900.0)
-_SYSTEM_PROMPTS = Workload(
-    "system-prompts",
-    generate_system_prompts,
-    load=14.0,
-    seconds=240.0,
-    engine=replace(ENGINE, kv_cache_tokens=307_000),
-    warm_up_share=1 / 2,
-)
-CACHE_BOUND_FLEET = {"engine": QWEN_32B, "speeds": (1.0,) * 4}
-"""Servers whose KV caches fill up before their slots do."""
-_TWO_PODS = {"speeds": (1.0, 1.0), "ranks": 4}
-_FAST_HALF = replace(_CHATS, name="fast-half", load=1.2, seconds=450.0, speeds=(1.0,) * 4)
+_AGENTS = Workload("agents", generate_agents, load=18, seconds=900.0, warm_up_share=1 / 2)
+_CHATS = Workload("chats", generate_chats, load=2.0, seconds=900.0)
+_SYSTEM_PROMPTS = Workload("system-prompts", generate_system_prompts, load=9.0, seconds=240.0, warm_up_share=1 / 2)
+_TWO_PODS = {"speeds": (1.0, 1.0), "ranks": 2}
 
 WORKLOADS = {
     workload.name: workload
@@ -372,18 +332,14 @@ WORKLOADS = {
         _AGENTS,
         _CHATS,
         _SYSTEM_PROMPTS,
-        replace(_CHATS, name="unshared", generator=generate_unshared, load=1.2),
-        Workload("hot", generate_hot_prefix, load=18.0, seconds=120.0),
+        Workload("reasoning", generate_reasoning, load=1.5, seconds=900.0),
+        replace(_CHATS, name="unshared", generator=generate_unshared),
+        replace(_CHATS, name="mixed-gpus", load=1.0, speeds=(1.0, 1 / 3) * 2),
+        Workload("hot", generate_hot_prefix, load=9.0, seconds=120.0),
+        Workload("burst", generate_burst, load=6.0, seconds=450.0, warm_up_share=2 / 3),
+        Workload("direct", generate_short_requests, load=8.0, seconds=180.0, direct_workers=48),
         replace(_AGENTS, name="ranks", **_TWO_PODS),
         replace(_CHATS, name="ranks-chats", **_TWO_PODS),
         replace(_SYSTEM_PROMPTS, name="ranks-system-prompts", **_TWO_PODS),
-        _FAST_HALF,
-        replace(_FAST_HALF, name="mixed-gpus", speeds=(1.0, 1 / 3) * 4),
-        replace(_SYSTEM_PROMPTS, name="flood", load=4.0, background=Background()),
-        replace(_SYSTEM_PROMPTS, name="batch", load=4.0, background=Background(is_batch=True)),
-        replace(_AGENTS, name="overload", load=85, seconds=1000.0, warm_up_share=0.6),
-        Workload("reasoning", generate_reasoning, load=1.5, seconds=900.0, **CACHE_BOUND_FLEET),
-        Workload("burst", generate_burst, load=6.0, seconds=450.0, warm_up_share=2 / 3, **CACHE_BOUND_FLEET),
-        Workload("direct", generate_short_requests, load=8.0, seconds=180.0, direct_workers=48, **CACHE_BOUND_FLEET),
     )
 }

@@ -30,6 +30,8 @@ MIN_PEAK_REPLICAS = 3.0
 CLAIRVOYANT_UTILISATION = 0.8
 BADLY_WRONG_MISS_RATIO = 0.15
 BADLY_WRONG_HOURS_RATIO = 2.0
+COST_NOISE_RATIO = 1.05
+"""A run costs more than another if its hours exceed that one's by this factor."""
 TARGET_WITHIN_SLO_PERCENT = 95.0
 TARGET_BADLY_WRONG_PERCENT = 1.0
 TARGET_HOURS_RATIO = 1.05
@@ -125,6 +127,11 @@ class Score(NamedTuple):
         """Whether the run is far outside the SLO, or far too expensive."""
         return self.miss_ratio > BADLY_WRONG_MISS_RATIO or self.hours_ratio > BADLY_WRONG_HOURS_RATIO
 
+    def is_worse_than(self, other: Score) -> bool:
+        """Return whether the other run meets the SLO, while this one misses it or costs more."""
+        costs_more = self.hours_ratio > COST_NOISE_RATIO * other.hours_ratio
+        return other.miss_ratio <= ALLOWED_VIOLATION_RATIO and (self.miss_ratio > ALLOWED_VIOLATION_RATIO or costs_more)
+
     def __str__(self) -> str:
         return "{:5.1%} miss, {:.2f} x, {:3} starts, peak {:2}".format(*self)
 
@@ -165,6 +172,7 @@ def _report_kind(report: Report, kind: str, scenes: Sequence[dict[str, Score]]) 
         return
     rows = {scaler: summarize([scores[scaler] for scores in counted]) for scaler in counted[0]}
     for scaler, cells in rows.items():
+        cells["worse_than_fixed_%"] = 100.0 * fmean(scores[scaler].is_worse_than(scores["fixed"]) for scores in counted)
         report.row(kind=kind, scenes=f"{len(counted)} of {len(scenes)}", scaler=scaler, **cells)
     own = rows["trimtab"]
     within = own["within_slo_%"]

@@ -9,7 +9,7 @@ from functools import partial
 from itertools import pairwise
 from math import inf
 from random import Random
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from bench.llm_routing.results import STALL_SECONDS
 from bench.llm_routing.workloads import Run, Turn, User
@@ -35,17 +35,6 @@ class Sender(NamedTuple):
 
     retries: bool = False
     is_direct: bool = False
-
-
-class Peer(Protocol):
-    """Another router in place of the gateways. It refuses nothing, and knows each request by a key."""
-
-    def choose(self, key: str, turn: Turn) -> str:
-        """Return a server's address."""
-
-    def on_first_token(self, key: str) -> None: ...
-
-    def on_finish(self, key: str) -> None: ...
 
 
 class Result(NamedTuple):
@@ -126,9 +115,6 @@ class Fleet:
     Args:
         announces_ranks: whether the gateways know the servers' ranks.
         has_readings: whether the servers report their load.
-
-    Attributes:
-        peer: if set, it routes the requests instead of the gateways.
     """
 
     def __init__(
@@ -147,7 +133,6 @@ class Fleet:
         self._has_readings = has_readings
         self._ttft_slo_seconds = ttft_slo_seconds
         self._itl_slo_seconds = itl_slo_seconds
-        self.peer: Peer | None = None
         self.timeline = Timeline()
         self.random = Random(run.name)
         self._main = Sender(retries=run.workload.has_agents)
@@ -164,7 +149,7 @@ class Fleet:
         self.gateways = Gateways(self.timeline, members, rules if has_admission else None, gateways, run.seed)
 
     def play(self) -> Result:
-        """Play the workload, without its background."""
+        """Play the workload."""
         workload = self._run.workload
         main = self._main
         for user in self._run.users():
@@ -172,7 +157,7 @@ class Fleet:
         for user in self._run.direct_users():
             self.schedule(user, Sender(is_direct=True))
         drained_at = workload.seconds + DRAIN_SECONDS
-        if self._has_readings and self.peer is None:
+        if self._has_readings:
             self.gateways.poll_servers(partial(read_server, self.engines), until=drained_at)
         self.gateways.share_state(until=workload.seconds)
         self.timeline.run(until=drained_at)
@@ -231,21 +216,8 @@ class Fleet:
     def _send(self, call: _Call) -> None:
         if call.sender.is_direct:
             self.submit(call, next(iter(self.engines)), lambda _: None, rank=0)
-        elif self.peer is not None:
-            self._send_through_peer(call, self.peer)
         else:
             _Attempt(self, call)
-
-    def _send_through_peer(self, call: _Call, peer: Peer) -> None:
-        key = str(id(call))
-
-        def on_tokens(tokens: int) -> None:
-            if tokens == 1:
-                peer.on_first_token(key)
-            if tokens == call.turn.output_tokens:
-                peer.on_finish(key)
-
-        self.submit(call, peer.choose(key, call.turn), on_tokens)
 
     def _finish(self, call: _Call) -> None:
         request = call.request

@@ -2,7 +2,6 @@
 
 import json
 from collections import Counter
-from contextlib import ExitStack
 from dataclasses import replace
 from itertools import islice
 from xml.etree import ElementTree as ET
@@ -11,16 +10,13 @@ import pytest
 
 from bench.llm_routing.capacity import trace_finalists
 from bench.llm_routing.chart import draw_chart
-from bench.llm_routing.fleet import retry_delay_seconds
 from bench.llm_routing.results import Outcome, summarize
-from bench.llm_routing.routers import Site, merge_scaled
 from bench.llm_routing.runs import Job, Store
 from bench.llm_routing.search import Search
 from bench.llm_routing.servers import HttpServer
 from bench.llm_routing.setups import Setup
 from bench.llm_routing.traces import TraceRow
 from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths, Turn, group_conversations
-from lab.connections import ResponseHead
 from lab.llm.prompts import BLOCK_BYTES, BLOCK_TOKENS, BLOCK_WORDS, chain_blocks, chat_body, tokenize
 from lab.process import LabError
 from lab.sim.engine import Request
@@ -108,16 +104,16 @@ def test_a_server_obeys_the_rank_header_and_otherwise_takes_its_least_loaded_ran
 
 
 TURN = Turn(0.0, (), 100, 10)
-GOOD = Outcome(400.0, TURN, attempts=1, engine=0, ttft_seconds=1.0, mean_itl_seconds=0.05, succeeded=True)
+GOOD = Outcome(400.0, TURN, engine=0, ttft_seconds=1.0, mean_itl_seconds=0.05, succeeded=True)
 
 
 def result(outcomes):
     return summarize(WORKLOADS["chats"], outcomes, [], speedup=1.0)
 
 
-def test_failed_slow_and_retried_requests_are_violations_and_the_warm_up_is_not_counted():
-    changes = [{"succeeded": False}, {"ttft_seconds": 5.1}, {"mean_itl_seconds": 0.11}, {"attempts": 2}]
-    assert result([GOOD, replace(GOOD, at=1.0), *(replace(GOOD, **change) for change in changes)]).attainment == 0.2
+def test_failed_and_slow_requests_are_violations_and_the_warm_up_is_not_counted():
+    changes = [{"succeeded": False}, {"ttft_seconds": 5.1}, {"mean_itl_seconds": 0.11}]
+    assert result([GOOD, replace(GOOD, at=1.0), *(replace(GOOD, **change) for change in changes)]).attainment == 0.25
 
 
 def test_only_new_text_extends_the_ttft_limit():
@@ -126,28 +122,11 @@ def test_only_new_text_extends_the_ttft_limit():
     assert not replace(slow, new_tokens=1000).within_slo
 
 
-def test_background_requests_count_only_as_background_throughput():
-    summary = result([GOOD, replace(GOOD, is_background=True, ttft_seconds=99.0, finished_at=500.0)])
-    assert summary.attainment == 1.0
-    assert summary.background_rps == summary.goodput_rps > 0
-
-
-def test_a_session_fails_only_if_a_later_turn_is_abandoned():
-    refused = replace(GOOD, succeeded=False, refusals=3, was_abandoned=True)
-    summary = result([refused, refused, replace(refused, turn=TURN._replace(is_later_turn=True))])
-    assert (summary.failed_sessions, summary.refused_sessions) == (1, 2)
-
-
-def test_a_retry_waits_for_retry_after_or_else_backs_off():
-    assert retry_delay_seconds(ResponseHead(429, "http/1.1 429\r\nretry-after: 30\r\n"), 1) == 30
-    assert [retry_delay_seconds(None, attempts) for attempts in (1, 2, 99)] == [0.5, 1.0, 8.0]
-
-
 def search_with(attainment_of):
     def measure(jobs):
         return [replace(result([GOOD]), attainment=attainment_of(job)) for job in jobs]
 
-    return Search("chats", "smg", 1, measure)
+    return Search("reasoning", "smg", 1, measure)
 
 
 @pytest.mark.parametrize(("true_capacity", "bound"), [(0.1, "<"), (0.5, ""), (1.55, ""), (3.0, ""), (9.0, ">")])
@@ -177,7 +156,7 @@ def test_a_close_runner_up_is_reported_if_it_has_the_higher_capacity_over_all_se
         shares = [1 - 0.05 * job.load / limit for job, limit in zip(jobs, limits, strict=True)]
         return [replace(result([GOOD]), attainment=share) for share in shares]
 
-    curves = trace_finalists(Search("chats", "smg", 1, measure), (1, 2, 3), measure)
+    curves = trace_finalists(Search("reasoning", "smg", 1, measure), (1, 2, 3), measure)
     assert [curve.setup.setting for curve in curves] == ["manual", "cache_aware"]
 
 
@@ -199,12 +178,5 @@ def test_a_results_folder_returns_its_runs_and_refuses_other_traces(tmp_path):
 
 
 def test_the_chart_is_well_formed_and_has_a_line_for_each_router():
-    chart = draw_chart({("chats", router, 1): {1.0: [1.0, 0.9], 2.0: [0.1]} for router in ("trimtab", "smg")})
+    chart = draw_chart({("chats", router, 1): {1.0: [1.0, 0.9], 2.0: [0.1]} for router in ("serve", "smg")})
     assert len(ET.fromstring(chart).findall(".//{*}polyline")) == 2
-
-
-def test_policy_changes_are_merged_with_their_durations_in_real_time(tmp_path):
-    spec = {"routing": {"ejectAfter": "6s"}}
-    changes = {"routing": {"prefixAware": False}, "admission": {"maxWait": "2.5s"}}
-    merge_scaled(spec, changes, Site([], tmp_path, ExitStack(), speedup=10.0))
-    assert spec == {"routing": {"ejectAfter": "6s", "prefixAware": False}, "admission": {"maxWait": "250ms"}}

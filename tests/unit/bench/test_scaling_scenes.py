@@ -100,3 +100,19 @@ def test_a_malformed_trace_is_rejected(text, message, tmp_path, capsys):
     with pytest.raises(SystemExit):
         days.main([str(path)])
     assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("miss_ratio", "hours_ratio", "fixed_miss_ratio", "is_worse"),
+    [
+        pytest.param(0.04, 0.8, 0.0, False, id="cheaper within the SLO"),
+        pytest.param(0.06, 0.5, 0.0, True, id="cheaper outside the SLO"),
+        pytest.param(0.0, 1.1, 0.04, True, id="more expensive"),
+        pytest.param(0.0, 1.1, 0.2, False, id="the fixed fleet is too small"),
+    ],
+)
+def test_a_run_is_worse_than_an_adequate_fixed_fleet_if_it_misses_the_slo_or_costs_more(
+    miss_ratio, hours_ratio, fixed_miss_ratio, is_worse
+):
+    fixed = random_scenes.Score(fixed_miss_ratio, 1.0, starts=0, peak_replicas=5)
+    assert fixed._replace(miss_ratio=miss_ratio, hours_ratio=hours_ratio).is_worse_than(fixed) == is_worse

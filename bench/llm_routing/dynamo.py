@@ -1,4 +1,4 @@
-"""NVIDIA Dynamo's real KV router as a peer in virtual time: its selection service, without its frontend.
+"""NVIDIA Dynamo's real KV router as a peer: its selection service, without its frontend.
 
 The service runs in this process, and gets each engine's KV events in vLLM's format over ZeroMQ on loopback.
 """
@@ -9,16 +9,16 @@ import asyncio
 import os
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import AsyncIterator, Sequence
+from contextlib import ExitStack, asynccontextmanager
 from importlib import import_module, invalidate_caches
 from itertools import count
-from typing import Any
+from typing import NamedTuple
 from unittest import mock
 
-from bench.llm_routing.workloads import Turn
+from bench.llm_routing.fleet import Attempt
+from bench.llm_routing.servers import HttpServer
 from bench.real.servers import ENVIRONMENTS
-from bench.simulated_gateway.fleets import Fleet
 from lab.llm.prompts import BLOCK_TOKENS
 from lab.process import LabError
 from lab.sim.engine import Engine
@@ -27,12 +27,29 @@ VERSION = "1.6.1"
 WHEELS = (f"ai-dynamo-runtime=={VERSION}", "pyzmq==27.3.0", "msgpack==1.2.4")
 INSTALL_TIMEOUT_SECONDS = 600.0
 TIMEOUT_SECONDS = 30.0
+SESSION_TTL_SECONDS = 3600.0
 PAGE_TOKENS = 64
 """The block size that the router sees. It counts all costs in these."""
 IDS_PER_PAGE = 4
 """Prompts are scaled down to this many token IDs for each page, which saves hashing."""
 TOKENS_PER_ID = PAGE_TOKENS // IDS_PER_PAGE
 PAGES_PER_BLOCK = BLOCK_TOKENS // PAGE_TOKENS
+
+
+class Setting(NamedTuple):
+    """The weights of the router's cost function, and whether clients name their sessions."""
+
+    prefill_load_scale: float = 1.0
+    decode_active_request_weight: float = 0.0
+    needs_session: bool = False
+
+
+SETTINGS = {
+    "default": Setting(),
+    **{f"prefill_scale={scale}": Setting(prefill_load_scale=scale) for scale in (2, 4, 8, 32)},
+    "request_weight=32": Setting(decode_active_request_weight=32),
+    "session_affinity": Setting(needs_session=True),
+}
 
 
 def install() -> None:
@@ -48,13 +65,27 @@ def install() -> None:
         invalidate_caches()
 
 
-@contextmanager
-def start(fleet: Fleet, settings: Mapping[str, str]) -> Iterator[Dynamo]:
-    """Run the router for a fleet without ranks. Its settings are environment variables."""
+async def start(servers: Sequence[HttpServer], setting: Setting, stack: ExitStack) -> Dynamo:
+    """Run the router for servers without ranks, until the stack closes."""
     install()
-    with ExitStack() as stack:
-        stack.enter_context(mock.patch.dict(os.environ, {"DYN_LOG": "error", **settings}))
-        yield Dynamo(fleet, stack)
+    environment = {
+        "DYN_LOG": "error",
+        "DYN_ROUTER_PREFILL_LOAD_SCALE": str(setting.prefill_load_scale),
+        "DYN_ROUTER_DECODE_ACTIVE_REQUEST_WEIGHT": str(setting.decode_active_request_weight),
+    }
+    stack.enter_context(mock.patch.dict(os.environ, environment))
+    router = Dynamo(servers, setting, stack)
+    await router.register_servers()
+    return router
+
+
+@asynccontextmanager
+async def _timeout() -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            yield
+    except TimeoutError:
+        raise LabError(f"Dynamo's router did not answer within {TIMEOUT_SECONDS:g} s") from None
 
 
 class _Publisher:
@@ -88,15 +119,23 @@ class _Publisher:
 class Dynamo:
     """The router. Its index is exact and current at each choice, which favours it."""
 
-    def __init__(self, fleet: Fleet, stack: ExitStack) -> None:
-        self._loop = stack.enter_context(asyncio.Runner()).get_loop()
-        self._addresses = list(fleet.engines)
-        engines = [engine for (engine,) in fleet.engines.values()]
-        self._publishers = [_Publisher(engine, stack) for engine in engines]
+    def __init__(self, servers: Sequence[HttpServer], setting: Setting, stack: ExitStack) -> None:
+        self._servers = servers
+        self._setting = setting
+        self._publishers = [_Publisher(server.engines[0], stack) for server in servers]
         self._sentinels = count(PAGES_PER_BLOCK, PAGES_PER_BLOCK)
-        self._service = import_module("dynamo._core").SelectionService(indexer_threads=1)
+        self._keys = map(str, count())
+        self._reserved: dict[str, Attempt] = {}
+        self._prefilling: set[str] = set()
+        ttl_seconds = SESSION_TTL_SECONDS if setting.needs_session else None
+        core = import_module("dynamo._core")
+        self._service = core.SelectionService(indexer_threads=1, session_affinity_ttl_secs=ttl_seconds)
         stack.callback(self._service.shutdown)
-        for number, (engine, publisher) in enumerate(zip(engines, self._publishers, strict=True)):
+
+    async def register_servers(self) -> None:
+        """Add the servers as workers, and wait until the router listens to their events."""
+        for number, (server, publisher) in enumerate(zip(self._servers, self._publishers, strict=True)):
+            (engine,) = server.engines
             worker = {
                 "worker_id": number,
                 "endpoint": f"http://{publisher.address}",
@@ -105,20 +144,35 @@ class Dynamo:
                 "total_kv_blocks": engine.profile.kv_cache_tokens // PAGE_TOKENS,
                 "max_num_batched_tokens": engine.profile.max_step_tokens // TOKENS_PER_ID,
             }
-            self._call(self._service.upsert_worker, worker)
+            async with _timeout():
+                await self._service.upsert_worker(worker)
             publisher.wait_for_subscriber()
 
-    def choose(self, key: str, turn: Turn) -> str:
-        self._call(self._update_index)
+    async def choose_url(self, attempt: Attempt) -> str:
+        """Reserve a server for a request, and return its URL."""
+        turn = attempt.outcome.turn
+        key = next(self._keys)
         token_ids = _token_ids(turn.blocks)[: max(turn.input_tokens // TOKENS_PER_ID, 1)]
-        selection = self._call(self._service.select_and_reserve, {"selection_id": key, "token_ids": token_ids})
-        return self._addresses[selection["worker_id"]]
+        query = {"selection_id": key, "token_ids": token_ids}
+        if self._setting.needs_session:
+            query["session_id"] = turn.session
+        async with _timeout():
+            await self._report_progress()
+            await self._update_index()
+            selection = await self._service.select_and_reserve(query)
+        self._reserved[key] = attempt
+        self._prefilling.add(key)
+        return self._servers[selection["worker_id"]].url
 
-    def on_first_token(self, key: str) -> None:
-        self._call(self._service.prefill_complete, key)
-
-    def on_finish(self, key: str) -> None:
-        self._call(self._service.free_reservation, key)
+    async def _report_progress(self) -> None:
+        """Report the first tokens and the finished requests since the last choice, as Dynamo's frontend would."""
+        for key, attempt in list(self._reserved.items()):
+            if key in self._prefilling and attempt.request and attempt.request.first_token_at:
+                self._prefilling.remove(key)
+                await self._service.prefill_complete(key)
+            if attempt.call.done():
+                del self._reserved[key]
+                await self._service.free_reservation(key)
 
     async def _update_index(self) -> None:
         """Publish the pending events. The index takes them in real time, so wait for a sentinel that follows them."""
@@ -130,16 +184,6 @@ class Dynamo:
         while pending:
             overlaps = await self._service.overlap_scores({"token_ids": _token_ids(sentinel)})
             pending -= {worker["worker_id"] for worker in overlaps["workers"] if worker["device_blocks"]}
-
-    def _call(self, method: Callable[..., Awaitable[Any]], *arguments: object) -> Any:
-        async def call() -> Any:
-            async with asyncio.timeout(TIMEOUT_SECONDS):
-                return await method(*arguments)
-
-        try:
-            return self._loop.run_until_complete(call())
-        except TimeoutError:
-            raise LabError(f"Dynamo's router did not answer within {TIMEOUT_SECONDS:g} s") from None
 
 
 def _page_hashes(blocks: Sequence[int]) -> list[int]:
