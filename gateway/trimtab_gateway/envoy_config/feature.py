@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from trimtab_gateway.envoy_config.config import EnvoyConfig
 
@@ -16,16 +16,26 @@ REFRESH_SECONDS = 0.5
 log = logging.getLogger("gateway")
 
 
+class Output(NamedTuple):
+    """Telemetry whose loss Envoy counts, but may not log. Regular expressions name the counters."""
+
+    failure_stats: str
+    success_stats: str
+    warning: str
+
+
 class Feature:
     """A feature that is turned on. It overrides the hooks that it needs.
 
     Attributes:
         flag: the option to name in the error if Envoy's configuration is not rendered; "" if that is no error.
         checks_api_keys: whether it authenticates clients.
+        output: what `serve` watches for failures, if anything.
     """
 
     flag = ""
     checks_api_keys = False
+    output: Output | None = None
 
     def edit(self, config: EnvoyConfig) -> None:
         """Edit the configuration and write any watched files, before Envoy starts."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from trimtab_gateway.envoy.access_log import USAGE_LOG
 from trimtab_gateway.envoy.replies import FACTS
 from trimtab_gateway.envoy_config.config import EXT_PROC, EnvoyConfig, extension, named
-from trimtab_gateway.envoy_config.feature import Feature
+from trimtab_gateway.envoy_config.feature import Feature, Output
 
 STDOUT = "-"
 
@@ -65,6 +65,11 @@ class AccessLog(Feature):
 
     path: str
     flag = "--access-log"
+    output = Output(
+        failure_stats=r"filesystem\.(write|reopen)_failed",
+        success_stats=r"filesystem\.write_completed",
+        warning="cannot write the access log; check the disk and the file's permissions",
+    )
 
     def edit(self, config: EnvoyConfig) -> None:
         """Add the logger."""

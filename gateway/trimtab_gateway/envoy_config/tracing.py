@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import re
-import ssl
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from trimtab_gateway.envoy_config.config import EnvoyConfig, extension, message
-from trimtab_gateway.envoy_config.feature import Feature
+from trimtab_gateway.envoy_config.feature import Feature, Output
 from trimtab_gateway.envoy_config.request_log import FIELDS
+from trimtab_gateway.envoy_config.trusted_cas import read_cas
 
 CLUSTER = "otlp"
 GRPC_PORT = 4317
@@ -53,7 +52,12 @@ class Tracing(Feature):
         default_name = self._resource.get("service.name", "trimtab")
         self._resource["service.name"] = environment.get("OTEL_SERVICE_NAME") or default_name
         self._sampler = _sampler(environment)
-        self._authorities = _read_authorities(_option(environment, "CERTIFICATE")) if url.scheme == "https" else ""
+        self._trusted_cas = read_cas(_option(environment, "CERTIFICATE")) if url.scheme == "https" else ""
+        self.output = Output(
+            failure_stats=rf"cluster\.{CLUSTER}\.upstream_(cx_connect_fail|cx_none_healthy|rq_4xx|rq_5xx)",
+            success_stats=rf"cluster\.{CLUSTER}\.upstream_rq_2xx",
+            warning=f"cannot export spans to {url.netloc}; check the collector and the OTEL_EXPORTER_OTLP_ variables",
+        )
 
     def edit(self, config: EnvoyConfig) -> None:
         """Add the tracer and the collector's cluster."""
@@ -99,7 +103,7 @@ class Tracing(Feature):
         if self._is_grpc:
             http2 = message(_HTTP_OPTIONS, explicit_http_config={"http2_protocol_options": {}})
             cluster["typed_extension_protocol_options"] = {f"envoy.{_HTTP_OPTIONS}": http2}
-        if self._authorities:
+        if self._trusted_cas:
             cluster["transport_socket"] = extension(
                 "tls",
                 "extensions.transport_sockets.tls.v3.UpstreamTlsContext",
@@ -107,7 +111,7 @@ class Tracing(Feature):
                 auto_sni_san_validation=True,
                 common_tls_context={
                     "tls_params": {"tls_maximum_protocol_version": "TLSv1_3"},
-                    "validation_context": {"trusted_ca": {"inline_string": self._authorities}},
+                    "validation_context": {"trusted_ca": {"inline_string": self._trusted_cas}},
                 },
             )
         return cluster
@@ -140,13 +144,3 @@ def _sampler(environment: Mapping[str, str]) -> dict[str, Any]:
     if name.startswith("parentbased_"):
         return extension("parent", f"{_TRACER}.samplers.v3.ParentBasedSamplerConfig", wrapped_sampler=sampler)
     return sampler
-
-
-def _read_authorities(path: str) -> str:
-    """Return the certificates of this file, or else the system's, as PEM."""
-    path = path or ssl.get_default_verify_paths().cafile or "/etc/ssl/certs/ca-certificates.crt"
-    try:
-        ssl.create_default_context(cafile=path)
-        return Path(path).read_text(encoding="utf-8")
-    except OSError as error:
-        raise ValueError(f"cannot read the collector's CA certificates from {path}: {error.strerror}") from error

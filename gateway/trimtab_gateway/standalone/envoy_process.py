@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from threading import Thread
 
+from trimtab_gateway.envoy_config.feature import Output
 from trimtab_gateway.shutdown import DRAIN_SECONDS
 
 POLL_SECONDS = 0.02
@@ -31,12 +32,11 @@ WORKERS = 2
 """As in the manifests. By default Envoy starts a worker, with its own memory, for every core of the machine."""
 LOG_FLUSH_MS = 500
 """The longest delay of a line in the access log. Envoy's default is 10 s."""
-LOG_CHECK_SECONDS = 5.0
-"""Interval for checking that the access log can be written."""
+OUTPUT_CHECK_SECONDS = 5.0
+"""Interval for checking that the access log is written and the spans are exported."""
 EXIT_SECONDS = 2.0
 """Time for Envoy to flush its access log before it is killed."""
-_LOG_FAILURE_STATS = r"/stats?filter=^filesystem\.(write|reopen)_failed$"
-_BUSY_STATS = r"/stats?filter=^http\.gateway\.downstream_(rq_active|cx_tx_bytes_buffered)$"
+_BUSY_STATS = r"http\.gateway\.downstream_(rq_active|cx_tx_bytes_buffered)"
 _PR_SET_PDEATHSIG = 1
 
 log = logging.getLogger("gateway")
@@ -87,20 +87,23 @@ class Envoy:
         except OSError as error:
             log.warning("Envoy has not reopened its access log: %s", error.strerror or "it does not answer")
 
-    async def watch_access_log(self) -> None:
-        """Warn at the start of each run of failed writes, which Envoy only counts, until cancelled."""
-        last_failures = 0
-        was_failing = False
-        while self._has_access_log:
-            await asyncio.sleep(LOG_CHECK_SECONDS)
+    async def watch_output(self, output: Output) -> None:
+        """Warn when an output starts to fail, and not again until it has recovered. Run until cancelled."""
+        last_failures = last_successes = 0
+        is_failing = False
+        while True:
+            await asyncio.sleep(OUTPUT_CHECK_SECONDS)
             with suppress(OSError):  # `run` reports an Envoy that has ended
-                stats = await self._call_admin("GET", _LOG_FAILURE_STATS)
-                failures = sum(map(int, re.findall(r": (\d+)", stats)))
-                is_failing = failures > last_failures
-                if is_failing and not was_failing:
-                    log.warning("cannot write the access log; check the disk and the file's permissions")
+                failures = await self._sum_stats(output.failure_stats)
+                successes = await self._sum_stats(output.success_stats)
+                if failures > last_failures:
+                    if not is_failing:
+                        log.warning("%s", output.warning)
+                    is_failing = True
+                elif successes > last_successes:
+                    is_failing = False
                 last_failures = failures
-                was_failing = is_failing
+                last_successes = successes
 
     def kill(self) -> None:
         """End Envoy without waiting for responses, once it has flushed any access log."""
@@ -154,8 +157,10 @@ class Envoy:
         with process.stderr:
             for raw in process.stderr:
                 if line := raw.decode(errors="replace").strip()[-MAX_MESSAGE_CHARACTERS:]:
+                    is_repeat = line.startswith("OTLP") and line in self._last_lines  # one for each batch of spans
                     self._last_lines.append(line)
-                    log.log(logging.WARNING if self._is_ready else logging.DEBUG, "Envoy: %s", line)
+                    level = logging.WARNING if self._is_ready and not is_repeat else logging.DEBUG
+                    log.log(level, "Envoy: %s", line)
         process.wait()
         with suppress(RuntimeError):  # the gateway has stopped
             loop.call_soon_threadsafe(self._exited.set)
@@ -167,7 +172,12 @@ class Envoy:
 
     async def _is_busy(self) -> bool:
         """Return whether a request is running, or a response is still being sent."""
-        return bool(re.search(r": [1-9]", await self._call_admin("GET", _BUSY_STATS)))
+        return await self._sum_stats(_BUSY_STATS) > 0
+
+    async def _sum_stats(self, pattern: str) -> int:
+        """Return the sum of the counters and gauges whose names match a regular expression. May raise `OSError`."""
+        stats = await self._call_admin("GET", f"/stats?filter=^{pattern}$")
+        return sum(map(int, re.findall(r": (\d+)", stats)))
 
     async def _call_admin(self, method: str, target: str) -> str:
         """Return the body of the admin interface's answer, with any chunk sizes. May raise `OSError`."""

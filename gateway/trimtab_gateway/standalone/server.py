@@ -90,7 +90,9 @@ async def serve(listed: ListedServers, shared: Shared, options: Options, on_read
             addresses = Addresses(options.listen, f"{folder}/admin", listener.port, proxied_port)
             envoy = _prepare_envoy(options, addresses, Path(folder))
             picker.tasks.start(options.features.follow_files)
-            picker.tasks.start(envoy.watch_access_log)
+            for feature in options.features.enabled:
+                if feature.output:
+                    picker.tasks.start(partial(envoy.watch_output, feature.output))
             handle_hangups(picker.tasks, partial(_reload, options, supervisor, picker, envoy), stop.set)
             dashboard_port = status_port if options.metrics_listen else options.listen.port
             picking = asyncio.create_task(_run_picker(picker))

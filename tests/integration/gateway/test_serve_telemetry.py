@@ -141,6 +141,7 @@ def test_the_trace_of_an_sdk_continues_to_the_server(fleet):
     assert {each.key: each.value.string_value for each in ingress.attributes}["gen_ai.usage.output_tokens"] == "345"
     assert "private" not in str(fleet.spans)
     assert fleet.collector_token == "a 100%"
+    assert "cannot export" not in fleet.front.output()
 
 
 def test_a_full_disk_and_a_collector_that_is_down_cost_no_request(fleet, monkeypatch):
@@ -154,6 +155,7 @@ def test_a_full_disk_and_a_collector_that_is_down_cost_no_request(fleet, monkeyp
         return condition
 
     eventually(lambda: serves_and("cannot write the access log" in gateway.output()))
+    eventually(lambda: serves_and(f"cannot export spans to {address}" in gateway.output()))
     spans = []
     export = grpc.unary_unary_rpc_method_handler(lambda body, _: spans.extend(spans_of(body)) or b"")
     service = grpc.method_handlers_generic_handler(

@@ -5,21 +5,18 @@ from __future__ import annotations
 import codecs
 import logging
 import re
-import ssl
-from contextlib import suppress
 from pathlib import Path
 
 from trimtab_gateway.envoy_config.config import EnvoyConfig
 from trimtab_gateway.envoy_config.feature import Feature
+from trimtab_gateway.envoy_config.trusted_cas import parse_cas, read_cas
 from trimtab_gateway.envoy_config.upstream import write_cas, write_script
 from trimtab_gateway.envoy_config.watched_files import WatchedFiles
 from trimtab_gateway.pool.model_client import ModelClient
-from trimtab_gateway.pool.upstream import ANY_SERVER, Credentials, tls_context
+from trimtab_gateway.pool.upstream import ANY_SERVER, Credentials
 from trimtab_gateway.standalone.urls import parse_server_url
 
 _POLICY = re.compile(r"[a-z0-9-]+/(?!v1$)[a-z0-9.-]+")
-_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\r\n ]+-----END CERTIFICATE-----")
-
 
 log = logging.getLogger("gateway")
 
@@ -89,7 +86,7 @@ class ServerCas(WatchedFiles):
 
     def load(self, contents: list[bytes]) -> None:
         """Give the picker the CAs."""
-        self._credentials.trusted_cas = _parse_cas(_decode(contents[0]))
+        self._credentials.trusted_cas = parse_cas(_decode(contents[0]))
 
     def publish(self, config: EnvoyConfig) -> object:
         """Give Envoy the CAs."""
@@ -97,16 +94,11 @@ class ServerCas(WatchedFiles):
 
 
 def read_system_cas() -> str:
-    """Return the CAs of `SSL_CERT_FILE` or OpenSSL, or else Mozilla's. If they are unusable, warn and return ""."""
-    path = ssl.get_default_verify_paths().cafile
-    if path is None:
-        from requests.utils import DEFAULT_CA_BUNDLE_PATH  # noqa: PLC0415 - slow, and rarely needed
-
-        path = DEFAULT_CA_BUNDLE_PATH
+    """Return the system's CAs. If they are unusable, warn and return ""."""
     try:
-        return _parse_cas(Path(path).read_text(encoding="latin-1"))
-    except (OSError, ValueError) as error:
-        log.warning("cannot read the CAs in %s, so HTTPS servers need --server-ca-file: %s", path, error)
+        return read_cas()
+    except ValueError as error:
+        log.warning("%s; HTTPS servers need --server-ca-file", error)
         return ""
 
 
@@ -153,14 +145,3 @@ def _parse_entry(words: list[str]) -> tuple[str, str]:
         raise ValueError("the columns are swapped")
     is_url = owner != ANY_SERVER and not _POLICY.fullmatch(owner)
     return parse_server_url(owner) if is_url else owner, _parse_key_list(key)[0]
-
-
-def _parse_cas(text: str) -> str:
-    """Return the certificates of a PEM file, without any private key beside them."""
-    certificates = _CERTIFICATE.findall(text)
-    if certificates and len(certificates) == text.count("BEGIN CERTIFICATE"):
-        trusted_cas = "\n".join([*certificates, ""])
-        with suppress(ssl.SSLError):
-            tls_context(trusted_cas)
-            return trusted_cas
-    raise ValueError("expected complete certificates in PEM format")
