@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -228,9 +229,14 @@ def _describe_slo(rules: Admission | None) -> dict[str, float | None] | None:
     }
 
 
+def _row_order(server: Server) -> tuple[bool, str]:
+    """Return a key that sorts unhealthy servers first, and `gpu-2` before `gpu-10`."""
+    return _is_well(server), re.sub(r"\d+", lambda number: number[0].zfill(5), server.endpoint)
+
+
 def _describe_servers(service: Service, counted: Sample, now: float) -> list[dict[str, Any]]:
     """Describe a service's servers and their recent traffic, with the unhealthy ones first."""
-    servers = sorted(service.pool.members.values(), key=lambda server: (_is_well(server), server.endpoint))
+    servers = sorted(service.pool.members.values(), key=_row_order)
     recent = {server: counted.servers.get(server, NO_REQUESTS) for server in servers}
     total_requests = sum(metrics.requests for metrics in recent.values())
     slowdowns = service.pool.slowdowns(now) if service.pool.settings.prefix_aware else {}

@@ -1,7 +1,9 @@
 """The gateway's dashboard, rendered in Chromium."""
 
+import asyncio
 import re
 from html import escape
+from unittest.mock import AsyncMock
 
 import pytest
 from support.admission_fleet import Fleet
@@ -12,6 +14,7 @@ from support.gateway_pools import endpoint
 from trimtab.contract import Admission, Endpoint, GatewaySettings, ranking_document
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.dashboard.data import DashboardData
+from trimtab_gateway.pool.model_client import ModelClient, ModelListError
 from trimtab_gateway.pool.models import parse_cards
 
 MARKUP = "<img src=x onerror=document.title='taken'>"
@@ -141,7 +144,8 @@ def test_a_dead_server_is_the_only_red_and_the_page_fits_360_px(gateway, render,
     pool.record_probe(pool.members[endpoint(1)], "x" * 200)
     gateway.play_fleet(fleet, 20, 1)
     page = render()
-    assert red_texts(page) == ["down"]
+    assert red_texts(page) == ["1 of 2", "down"]
+    assert "bottleneck good" not in page
     assert cells(page, "queue") == [MISSING, "0"]
     # Chromium's window cannot be this narrow, so a frame lays out the rendered page.
     content = f"<!doctype html><style>{gateway.request('/trimtab/page.css').text}</style>"
@@ -153,10 +157,25 @@ def test_a_dead_server_is_the_only_red_and_the_page_fits_360_px(gateway, render,
     assert "<title>0 too wide" in shown(frame.as_uri(), tmp_path / "profile")[0]
 
 
+def test_a_dead_server_gets_one_banner_although_its_model_list_fails_too(gateway, render, monkeypatch):
+    monkeypatch.setattr(ModelClient, "fetch", AsyncMock(side_effect=ModelListError("Connection refused")))
+    service = gateway.add("chat", [1], llm=True)
+    monkeypatch.setattr(service.pool.models, "unasked", lambda: [endpoint(1)])
+    discovery = gateway.loop.create_task(service.discovery.run())
+    gateway.pass_time(1)
+    discovery.cancel()
+    gateway.loop.run_until_complete(asyncio.wait([discovery]))
+    assert f"cannot read the models of {endpoint(1)}: Connection refused" in gateway.services()[0]["problems"]
+    service.pool.record_probe(service.pool.members[endpoint(1)], "Connection refused")
+    banners = re.findall("<li>(.*?)</li>", render())
+    assert [banner for banner in banners if endpoint(1) in banner] == [f"{endpoint(1)} is down (Connection refused)"]
+
+
 def test_a_large_fleet_makes_a_short_page(gateway, render):
     gateway.add("chat", range(1, 201), llm=True)
     page = render()
-    assert len(cells(page, "server")) == 50
+    assert cells(page, "server") == [endpoint(number) for number in range(1, 51)]
+    assert "servers up 200 of 200" in text_of(page)
     assert "Show 150 more" in page
 
 

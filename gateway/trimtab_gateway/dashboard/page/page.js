@@ -44,6 +44,13 @@ const rate = (value) => (known(value) ? value.toLocaleString("en", { notation: "
 const label = (text) => (text ? h("span", { class: "label" }, text) : null);
 const figure = (name, value, details, tone) => h("span", {}, label(name), h("span", { class: `value ${tone ?? ""}` }, value), [details].flat().map(label));
 
+const isBroken = ({ health }) => !known(health) || HEALTH[health]?.[1] === "bad";
+
+function serversFigure({ servers }) {
+  const working = servers.filter((server) => !isBroken(server));
+  return figure("servers up", `${count(working.length)} of ${count(servers.length)}`, "", servers.some(isBroken) ? "bad" : "");
+}
+
 function sloFigures({ slo }) {
   if (!slo) return [figure("SLO", MISSING, "none is enforced", "soft")];
   const targets = [["TTFT", slo.ttft_seconds], ["ITL", slo.itl_seconds], ["latency", slo.latency_seconds]].filter(([, target]) => known(target));
@@ -134,9 +141,9 @@ function charts(service) {
     showsLatency ? latencyChart(service, "Latency, p95", "latency_seconds", "No request has succeeded.") : null);
 }
 
-function bottleneckLine({ bottleneck, violated }) {
+function bottleneckLine({ bottleneck, violated, servers }) {
   if (!bottleneck) return null;
-  const tone = { none: violated.length ? "soft" : "good", unknown: "soft" }[bottleneck.kind] ?? "wait";
+  const tone = { none: violated.length || servers.some(isBroken) ? "soft" : "good", unknown: "soft" }[bottleneck.kind] ?? "wait";
   return h("p", { class: `bottleneck ${tone}` }, bottleneck.text);
 }
 
@@ -204,7 +211,7 @@ function serviceSection(service) {
     h("p", { class: "models soft" }, modelsLine(service), label(service.prefill_policy && `Prefill service: ${service.prefill_policy}`)),
     bottleneckLine(service),
     service.problems.length ? h("ul", { class: "notes" }, service.problems.map((problem) => h("li", {}, problem))) : null,
-    h("section", { class: "panel figures" }, sloFigures(service), loadFigures(service)),
+    h("section", { class: "panel figures" }, serversFigure(service), sloFigures(service), loadFigures(service)),
     charts(service),
     yieldingPanel(service),
     serversPanel(service));
