@@ -185,10 +185,6 @@ class Selector:
         """Return the endpoints that receive requests, best first: those with weight, or all if none has any."""
         return tuple(e.name for e in self.table.serving or self.table.unweighted)
 
-    def serving_count(self) -> int:
-        """Return how many endpoints requests go to."""
-        return len(self.table.serving or self.table.unweighted)
-
     def best(self) -> str:
         """Return the top-ranked endpoint, preferring those with weight. Raise `NoEndpoints` if there is none."""
         table = self.table
@@ -262,20 +258,6 @@ class Selector:
         pinned = self.prefixes.pinned_server(self.table, prompt, exclude)
         candidates = pinned or self.prefixes.candidates(self.table, prompt, exclude, self.too_fast)
         return self.prefixes.choose(candidates, prompt, key, now), bool(pinned)
-
-    def preview(self, exclude: Collection[str], key: str | None, prompt: Prompt | None) -> tuple[str, int]:
-        """Return the endpoint that a request would get now and its prompt's cached bytes there, without counting it.
-
-        Raises:
-            NoEndpoints: no endpoint is known, or all are excluded.
-        """
-        now = self.clock()
-        with self._lock:
-            if prompt is not None:
-                endpoint, _ = self._choose_for_prompt(prompt, exclude, key, now)
-                return endpoint.name, self.prefixes.cached_bytes(endpoint, prompt)
-            by_affinity = self._choose_by_affinity(key, exclude, 1, now) if key else None
-            return (by_affinity or self.choose(now, exclude)).name, 0
 
     def record_response(self, endpoint: str, response_id: str) -> None:
         """Remember which endpoint has stored a response, and tell the other clients."""

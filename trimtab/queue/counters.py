@@ -22,11 +22,6 @@ TOTALS = (
 """What the field `totals` holds, as little-endian doubles in this order; all are whole numbers below 2^53."""
 
 
-def pack_totals(values: Mapping[str, float]) -> bytes:
-    """Pack counter values into the binary `totals` field. Missing values are 0."""
-    return struct.pack(f"<{len(TOTALS)}d", *(values.get(name, 0) for name in TOTALS))
-
-
 def unpack_totals(packed: bytes) -> dict[str, str]:
     """Unpack the binary `totals` field into decimal strings by counter name."""
     return {name: f"{value:.0f}" for name, value in zip(TOTALS, struct.unpack(f"<{len(TOTALS)}d", packed), strict=True)}

@@ -17,6 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from redis import exceptions as redis_errors
 from redis.asyncio import Redis as AsyncRedis
+from support.queue_totals import pack_totals
 
 import trimtab
 from trimtab import RequestQueue, errors
@@ -24,7 +25,7 @@ from trimtab.contract import Keys, QueueKeys
 from trimtab.errors import QueueUnavailable, RequestDead
 from trimtab.queue import AsyncRequestQueue, Counters, Job, Reject, Retry, to_json
 from trimtab.queue import protocol as wire
-from trimtab.queue.counters import bucket_bound_seconds, pack_totals
+from trimtab.queue.counters import bucket_bound_seconds
 from trimtab.queue.protocol import Protocol, Request, Settings
 from trimtab.queue.transport import call_with_retry, pack
 

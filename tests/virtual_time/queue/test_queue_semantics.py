@@ -5,6 +5,7 @@ import socket
 
 import pytest
 from support.queue_forms import stop_renewing
+from support.queue_totals import pack_totals
 
 from trimtab.errors import (
     IdReused,
@@ -16,7 +17,6 @@ from trimtab.errors import (
     UnknownRequest,
     WaitTimedOut,
 )
-from trimtab.queue.counters import pack_totals
 from trimtab.queue.protocol import Request, script
 
 
