@@ -81,6 +81,7 @@ class DashboardData:
             servers={server: metrics.copy() for server, metrics in totals.items() if metrics.requests},
             engines={engine: read_work(engine) for server in totals for engine in server.engines},
             refused=self._refused(service),
+            failures=service.scheduler.metrics.failures.copy(),
             wait_seconds=service.hold_queue.counters.wait_seconds.copy(),
             ttft_seconds=service.scheduler.metrics.ttft_seconds.copy(),
         )
@@ -118,6 +119,7 @@ class DashboardData:
                 "slo": _describe_slo(service.hold_queue.stated_rules),
                 "problems": service.describe()[1],
                 "queue": _describe_queue(service.hold_queue, counted),
+                "failures": counted.failures,
                 "servers": servers,
                 "role": _find_role(service),
                 "prefill_policy": service.prefill.pool.policy if service.prefill else None,

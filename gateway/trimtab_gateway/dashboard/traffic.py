@@ -10,7 +10,7 @@ from typing import NamedTuple
 from trimtab.balancer.shared_state import BYTES_PER_TOKEN
 from trimtab_gateway.admission.counters import WAIT_SECONDS_BUCKETS
 from trimtab_gateway.pool.pool import Engine, Server
-from trimtab_gateway.scheduling.metrics import NO_REQUESTS, RESPONSE_SECONDS_BUCKETS, Histogram, ServerMetrics
+from trimtab_gateway.scheduling.metrics import NO_REQUESTS, RESPONSE_SECONDS_BUCKETS, Failure, Histogram, ServerMetrics
 
 QUANTILE = 0.95
 
@@ -35,6 +35,7 @@ class Sample:
     servers: Mapping[Server, ServerMetrics] = field(default_factory=dict)
     engines: Mapping[Engine, EngineWork] = field(default_factory=dict)
     refused: Mapping[str, int] = field(default_factory=dict)
+    failures: Mapping[Failure, int] = field(default_factory=dict)
     wait_seconds: Histogram = field(default_factory=lambda: Histogram(WAIT_SECONDS_BUCKETS))
     ttft_seconds: Histogram = field(default_factory=lambda: Histogram(RESPONSE_SECONDS_BUCKETS))
 
@@ -47,6 +48,7 @@ class Sample:
                 for engine, total in self.engines.items()
             },
             {reason: count - earlier.refused.get(reason, 0) for reason, count in self.refused.items()},
+            {failure: count - earlier.failures.get(failure, 0) for failure, count in self.failures.items()},
             self.wait_seconds.since(earlier.wait_seconds),
             self.ttft_seconds.since(earlier.ttft_seconds),
         )

@@ -9,7 +9,7 @@ import pytest
 from support.admission_fleet import Fleet
 from support.browser import shown, text_of
 from support.gateway_dashboard import running_dashboard
-from support.gateway_pools import endpoint
+from support.gateway_pools import answer, endpoint
 
 from trimtab.contract import Admission, Endpoint, GatewaySettings, ranking_document
 from trimtab_gateway.admission.counters import Refusal
@@ -108,6 +108,15 @@ def test_model_and_server_names_with_markup_stay_text(gateway, render, clock):
 
 def red_texts(page):
     return re.findall(r'class="[^"]*\b(?:bad|odd)\b[^"]*"[^>]*>([^<]*)', page)
+
+
+@pytest.mark.parametrize(("status", "label", "is_red"), [(400, "4xx", False), (500, "5xx", True)])
+def test_failed_requests_are_shown_and_red_unless_the_client_is_at_fault(gateway, render, status, label, is_red):
+    gateway.add("web", [1])
+    answer(gateway.route(), status)
+    page = render()
+    assert f"failed 1 status {label}: 1" in text_of(page)
+    assert ("1" in red_texts(page)) is is_red
 
 
 def test_an_idle_fleet_shows_its_roles_and_nothing_red(gateway, render):

@@ -99,6 +99,14 @@ def test_failed_requests_do_not_make_a_server_look_fast(gateway):
     assert gateway.column("latency_seconds") == gateway.column("ttft_seconds") == [NOT_MEASURED]
 
 
+def test_failed_requests_are_counted_for_a_minute(gateway):
+    gateway.add("chat", [1], **LLM)
+    answer(gateway.route(), 400)
+    assert gateway.services()[0]["failures"]["client_error"] == 1
+    gateway.pass_time(80)
+    assert not any(gateway.services()[0]["failures"].values())
+
+
 def test_a_listing_of_the_models_does_not_count_as_latency(gateway):
     gateway.add("chat", [1], **LLM)
     answer(gateway.route({":method": "GET", ":path": "/v1/models"}))

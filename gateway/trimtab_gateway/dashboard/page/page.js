@@ -21,6 +21,15 @@ const REFUSALS = {
 };
 // These refusals are intended, or the client's choice, so they are not shown in red.
 const BENIGN_REFUSALS = ["abandoned", "yielded"];
+// The failures that a client sees. A retried request may still succeed, and an unanswered one has lost its client.
+const FAILURES = {
+  no_server: "no server",
+  refused: "status 429 or 503",
+  server_error: "status 5xx",
+  client_error: "status 4xx",
+  error_event: "error in a stream",
+  cut_stream: "stream cut",
+};
 const YIELDING = {
   low_priority: ["batch requests", "their priority is low"],
   flood: ["requests without a tenant or API key", "has more than its share"],
@@ -68,6 +77,13 @@ function loadFigures({ servers, queue, window_seconds: windowSeconds }) {
     figure("mean wait", seconds(queue.mean_wait_seconds)),
     figure("refused", count(sum(Object.values(queue.refused))), reasons, refusals.some(([reason]) => !BENIGN_REFUSALS.includes(reason)) ? "bad" : ""),
   ];
+}
+
+function failedFigure({ failures }) {
+  const kinds = Object.keys(FAILURES).filter((kind) => failures[kind] > 0);
+  const details = kinds.map((kind) => `${FAILURES[kind]}: ${count(failures[kind])}`);
+  const tone = kinds.some((kind) => kind !== "client_error") ? "bad" : "wait";
+  return figure("failed", count(sum(kinds.map((kind) => failures[kind]))), details, kinds.length ? tone : "");
 }
 
 function healthCell(server) {
@@ -211,7 +227,7 @@ function serviceSection(service) {
     h("p", { class: "models soft" }, modelsLine(service), label(service.prefill_policy && `Prefill service: ${service.prefill_policy}`)),
     bottleneckLine(service),
     service.problems.length ? h("ul", { class: "notes" }, service.problems.map((problem) => h("li", {}, problem))) : null,
-    h("section", { class: "panel figures" }, serversFigure(service), sloFigures(service), loadFigures(service)),
+    h("section", { class: "panel figures" }, serversFigure(service), sloFigures(service), loadFigures(service), failedFigure(service)),
     charts(service),
     yieldingPanel(service),
     serversPanel(service));
