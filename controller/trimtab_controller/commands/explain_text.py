@@ -15,6 +15,7 @@ from trimtab_controller.commands.table import format_number, format_value, table
 from trimtab_controller.commands.time_args import format_age
 from trimtab_controller.decide.replicas.guards import replicas_forced_by_bounds
 from trimtab_controller.model.codec import ALWAYS_WRITTEN
+from trimtab_controller.model.plan import format_rounded
 from trimtab_controller.model.snapshot import HpaView
 
 Row = Mapping[str, Any]
@@ -171,7 +172,7 @@ def _format_sample(signal: str, sample: Row | None) -> str | None:
 
 def _format_signal_value(signal: str, value: float) -> str:
     """Format a signal's value as a percentage or with its unit."""
-    return f"{value:.1%}" if signal in PERCENT_SIGNALS else f"{value:.3g}{UNITS.get(signal, '')}"
+    return f"{value:.1%}" if signal in PERCENT_SIGNALS else format_rounded(value) + UNITS.get(signal, "")
 
 
 def _reading_lines(inputs: Row) -> Iterator[str]:

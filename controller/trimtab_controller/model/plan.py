@@ -338,12 +338,12 @@ class DemandCalculation:
         """State the calculation in one line."""
         noun = "replica" if self.replicas == 1 else "replicas"
         return (
-            f"{_three_digits(self.arriving)} {self.unit} arriving x {self.margin:.2f} margin"
-            f" / {_three_digits(self.capacity)} {self.unit} per replica = {self.replicas} {noun}"
+            f"{format_rounded(self.arriving)} {self.unit} arriving x {self.margin:.2f} margin"
+            f" / {format_rounded(self.capacity)} {self.unit} per replica = {self.replicas} {noun}"
         )
 
 
-def _three_digits(value: float) -> str:
+def format_rounded(value: float) -> str:
     """Format a number with three significant digits and no exponent."""
     return f"{float(f'{value:.3g}'):,.10g}"
 

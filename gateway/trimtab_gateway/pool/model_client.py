@@ -130,7 +130,10 @@ class ModelClient:
             raise NoModelList
         if upstream.api_key:
             raise KeyRefused(f"status {status}; the server refuses its key, so check --server-keys-file")
-        raise KeyRefused(f"status {status}; pass the servers' API keys with --models-key-file, one on each line")
+        raise KeyRefused(
+            f"status {status}; pass the servers' API keys with --models-key-file, one on each line, "
+            "or with --server-keys-file if the gateway has its own --api-keys-file"
+        )
 
     def _parse(self, body: bytes) -> ModelList:
         """Return the models in a reply. Equal lists are parsed once, and share their memory."""

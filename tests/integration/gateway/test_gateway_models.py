@@ -170,6 +170,7 @@ def test_servers_with_an_api_key_need_the_key_file_and_the_log_says_so(fleet):
     fleet.publish("chat", [server], **LLM)
     without_key = fleet.gateway()
     eventually(lambda: "--models-key-file" in without_key.picker.log.read_text())
+    assert "--server-keys-file" in without_key.picker.log.read_text()
     (fleet.folder / "key").write_text("secret\n")
     assert listed(fleet.gateway(f"--namespace={NAMESPACE}", f"--models-key-file={fleet.folder}/key")) == ["chat"]
 

@@ -26,6 +26,12 @@ def test_explain_text_matches_the_golden_file(settings, capsys):
     assert found == GOLDEN.read_text()
 
 
+def test_a_large_signal_is_printed_without_an_exponent(settings, capsys):
+    shown = run(settings, capsys, as_json=True)
+    shown["record"]["inputs"]["instances"]["a"]["signals"]["rate"] = {"is": "fresh", "value": 12345.0}
+    assert "12,300/s" in format_explanation(shown, Style())
+
+
 def test_narrow_terminal_gets_one_block_per_instance(settings, capsys):
     shown = run(settings, capsys, as_json=True)
     lines = format_explanation(shown, Style(width=60)).splitlines()

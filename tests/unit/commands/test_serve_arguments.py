@@ -72,6 +72,7 @@ def test_normal_requests_are_refused_only_if_a_flag_or_the_policy_asks_for_it(tm
     settings = settings_for(*flags, *policy)
     assert settings.has_stated_slo is is_stated
     assert ("429" in describe_admission(settings)) is is_stated
+    assert describe_admission(settings).startswith("requests may wait") is not is_stated
 
 
 @pytest.mark.parametrize(("memory_gb", "buffer_mib"), [(1, "448"), (18, "4480")])

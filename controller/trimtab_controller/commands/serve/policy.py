@@ -78,7 +78,7 @@ def describe_admission(settings: ServiceSettings) -> str:
     if settings.llm.admission is None:
         return "off"
     if not settings.has_stated_slo:
-        return "only requests of low priority wait; to shed load, state an SLO such as --slo ttft=2s,itl=100ms"
+        return "requests may wait for a free server; to shed load, state an SLO such as --slo ttft=2s,itl=100ms"
     slo = describe_slo(settings.llm.admission)
     return f"under overload, LLM requests that would miss {slo} get status 429 (--slo, --no-admission)"
 
