@@ -1,4 +1,4 @@
-"""The examples of docs/client.md, run one after the other against a real Redis and real servers."""
+"""The examples of docs/client.md and docs/redis.md, run against a real Redis and real servers."""
 
 import importlib.util
 import re
@@ -32,3 +32,10 @@ def test_every_balancer_example_in_the_docs_runs(lab, models):
     finally:
         world["balancer"].close()
         world["session"].close()
+
+
+def test_the_redis_example_prints_the_ranking(lab, models, capsys):
+    lab.publish(1, {models[0].url: 1.0})
+    ((_, _, source),) = EXAMPLE.findall(PAGE.with_name("redis.md").read_text())
+    exec(source.replace("redis://localhost:6379/0", lab.url), {})
+    assert capsys.readouterr().out == f"1 {models[0].url} 1.0\n"
