@@ -16,6 +16,7 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import ExitStack
+from math import ceil
 from pathlib import Path
 from statistics import median
 
@@ -26,7 +27,7 @@ from bench.llm_routing.workloads import FLEET_SIZE, WORKLOADS
 from bench.report import Report
 from lab.connections import Client
 from lab.llm.api import CHAT_PATH, ResponseStream
-from lab.llm.prompts import BLOCK_BYTES, BLOCK_TOKENS, chain_blocks, chat_body
+from lab.llm.prompts import BLOCK_TOKENS, WORD_BYTES, chain_blocks, chat_body
 from lab.process import LabError, Process
 from lab.throttle import process_tree
 
@@ -48,14 +49,15 @@ def answer_at_once(arrival: Arrival) -> None:
 
 
 def make_bodies(size_kb: int, round_number: int) -> list[bytes]:
-    """Build one round's requests, in pairs that share the first nine tenths of the prompt."""
-    block_count = round(size_kb * 1000 / BLOCK_BYTES)
-    shared_count = block_count * 9 // 10
+    """Build one round's requests, in pairs that share the first nine tenths of the prompt, in whole blocks."""
+    tokens = size_kb * 1000 // WORD_BYTES
+    block_count = ceil(tokens / BLOCK_TOKENS)
+    shared_count = round(0.9 * block_count)
     bodies = []
     for number in range(REQUESTS_PER_ROUND[size_kb]):
         labels = [number // 2] * shared_count + [number] * (block_count - shared_count)
         blocks = chain_blocks(labels, f"{size_kb} kB, round {round_number}")
-        bodies.append(chat_body(number, blocks, block_count * BLOCK_TOKENS, output_tokens=2))
+        bodies.append(chat_body(number, blocks, tokens, output_tokens=2))
     return bodies
 
 

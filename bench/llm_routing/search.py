@@ -40,9 +40,12 @@ ENVOY_FIRST_STEP = -4
 _FOR_SESSIONS = {
     DYNAMO: tuple(dynamo.SETTINGS),
     VLLM_ROUTER: ("cache_aware", "consistent_hash", "sticky_least_loaded"),
-    SMG: ("cache_aware", "cache_aware+sticky", "consistent_hashing", "manual", MESH),
+    SMG: ("cache_aware", "cache_aware+sticky", "consistent_hashing", "manual", "manual+min_group", MESH),
 }
-_FOR_PROMPTS = {**_FOR_SESSIONS, SMG: ("cache_aware", "prefix_hash", "consistent_hashing", "manual", MESH)}
+_FOR_PROMPTS = {
+    **_FOR_SESSIONS,
+    SMG: ("cache_aware", "prefix_hash", "consistent_hashing", "manual", "manual+min_group", MESH),
+}
 _FOR_LITTLE_SHARING = {
     DYNAMO: tuple(dynamo.SETTINGS),
     VLLM_ROUTER: ("cache_aware", "cache_aware+balanced", "consistent_hash", "sticky_least_loaded", "power_of_two"),

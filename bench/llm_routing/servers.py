@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from lab.llm.api import CHAT_PATH, STATIC_PAGES, ApiServer, ResponseStream, write_response
 from lab.llm.profile import ENGINE
-from lab.llm.prompts import MODEL, TOKENS_PER_WORD, tokenize
+from lab.llm.prompts import MODEL, tokenize
 from lab.sim.engine import Request
 from lab.sim.engine_profile import EngineProfile
 
@@ -39,13 +39,13 @@ class StreamedResponse(ResponseStream):
         self._request = request
 
     def finish(self) -> None:
-        prompt_words = int(self._request.input_tokens // TOKENS_PER_WORD)
-        output_words = max(int(self._request.output_tokens // TOKENS_PER_WORD), 1)
+        input_tokens = self._request.input_tokens
+        output_tokens = self._request.output_tokens
         usage = {
-            "prompt_tokens": prompt_words,
-            "completion_tokens": output_words,
-            "total_tokens": prompt_words + output_words,
-            "prompt_tokens_details": {"cached_tokens": int(self._request.cached_tokens // TOKENS_PER_WORD)},
+            "prompt_tokens": input_tokens,
+            "completion_tokens": output_tokens,
+            "total_tokens": input_tokens + output_tokens,
+            "prompt_tokens_details": {"cached_tokens": int(self._request.cached_tokens)},
         }
         event = {"id": "chat", "object": "chat.completion.chunk", "model": MODEL, "choices": [], "usage": usage}
         self._write_chunk(f"data: {json.dumps(event)}\n\n".encode())
@@ -109,8 +109,8 @@ class HttpServer(ApiServer):
                 "num_running_reqs": engine.gauges.running,
                 "num_waiting_reqs": engine.gauges.waiting,
                 "num_total_reqs": engine.gauges.running + engine.gauges.waiting,
-                "num_used_tokens": int(engine.gauges.kv_usage * engine.profile.kv_cache_tokens // TOKENS_PER_WORD),
-                "max_total_num_tokens": int(engine.profile.kv_cache_tokens // TOKENS_PER_WORD),
+                "num_used_tokens": int(engine.gauges.kv_usage * engine.profile.kv_cache_tokens),
+                "max_total_num_tokens": engine.profile.kv_cache_tokens,
                 "token_usage": engine.gauges.kv_usage,
                 "max_running_requests": engine.profile.slots,
             }

@@ -34,7 +34,6 @@ def _policy(name: str, *flags: str, needs_session: bool = False) -> Setting:
 
 
 _BALANCED = ("--balance-abs-threshold=2", "--balance-rel-threshold=1.2")
-_STICKY = ("--policy=manual", "--assignment-mode=min_load")
 SETTINGS: dict[str, dict[str, Setting]] = {
     VLLM_ROUTER: {
         "cache_aware": _policy("cache_aware"),
@@ -49,7 +48,8 @@ SETTINGS: dict[str, dict[str, Setting]] = {
         "cache_aware+sticky": _policy("cache_aware", "--sticky-sessions", needs_session=True),
         MESH: _policy("cache_aware"),
         "consistent_hashing": _policy("consistent_hashing", needs_session=True),
-        "manual": Setting(_STICKY, needs_session=True),
+        "manual": _policy("manual", "--assignment-mode=min_load", needs_session=True),
+        "manual+min_group": _policy("manual", "--assignment-mode=min_group", needs_session=True),
         "prefix_hash": _policy("prefix_hash"),
         "least_load": _policy("least_load"),
         "power_of_two": _policy("power_of_two", "--power-of-two-load-metric=requests"),

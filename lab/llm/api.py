@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import lru_cache, partial
 from http import HTTPStatus
 
-from lab.llm.prompts import BLOCK_WORDS, MODEL
+from lab.llm.prompts import MODEL
 from lab.sim.engine import Engine, Request
 from lab.sim.engine_profile import EngineProfile
 from lab.sim.metrics import format_vllm_metrics
@@ -162,9 +162,9 @@ class ApiServer:
         for rank, engine in enumerate(self.engines):
             metrics = engine.scrape()
             if metrics.cache is not None:
-                # A router takes each word of a prompt for one token. As in vLLM, each rank reports the blocks of all.
+                # As in vLLM, each rank reports the blocks of all.
                 blocks = metrics.cache.blocks * len(self.engines)
-                metrics = replace(metrics, cache=replace(metrics.cache, block_tokens=BLOCK_WORDS, blocks=blocks))
+                metrics = replace(metrics, cache=replace(metrics.cache, blocks=blocks))
             labels = f'engine="{rank}",model_name="{MODEL}"'
             lines += [line for _, line in format_vllm_metrics(metrics, labels, self._speedup)]
             lines.append(f"vllm:num_preemptions_total{{{labels}}} {engine.preemptions}")

@@ -1,7 +1,6 @@
 """Turn the block IDs of a trace into the body of a chat request.
 
-Prompts are scaled down so that two cores can carry many fleets: each word of four bytes stands for `TOKENS_PER_WORD`
-simulated tokens. The servers describe their caches in words, so a router sees the usual four bytes per token.
+Each word of four bytes is one token. Prompts have their full size, because routers treat short prefixes differently.
 """
 
 from __future__ import annotations
@@ -16,10 +15,11 @@ from hashlib import blake2b
 MODEL = "simulated"
 BLOCK_TOKENS = 512
 """The block size of the traces, and of the servers' prefix caches."""
-TOKENS_PER_WORD = 8
 WORD_BYTES = 4
-BLOCK_WORDS = BLOCK_TOKENS // TOKENS_PER_WORD
+BLOCK_WORDS = 64
+"""The block size of the servers that hash the text of a prompt."""
 BLOCK_BYTES = BLOCK_WORDS * WORD_BYTES
+TRACE_BLOCK_BYTES = BLOCK_TOKENS * WORD_BYTES
 BYTE_TO_LETTER = (string.ascii_letters * 5)[:256].encode()
 
 
@@ -34,10 +34,10 @@ def chain_blocks(labels: Iterable[object], namespace: str) -> tuple[int, ...]:
 
 
 @lru_cache(maxsize=50_000)
-def block_text(block: int) -> str:
+def block_text(block: int, words: int = BLOCK_WORDS) -> str:
     """Return the random words that stand for a block."""
-    letters = bytearray(random.Random(block).randbytes(BLOCK_BYTES).translate(BYTE_TO_LETTER))  # noqa: S311 - test data
-    letters[WORD_BYTES - 1 :: WORD_BYTES] = b" " * BLOCK_WORDS
+    letters = bytearray(random.Random(block).randbytes(words * WORD_BYTES).translate(BYTE_TO_LETTER))  # noqa: S311 - test data
+    letters[WORD_BYTES - 1 :: WORD_BYTES] = b" " * words
     return letters.decode()
 
 
@@ -56,12 +56,12 @@ def chat_body(
         answer_block: makes the first word of this block an assistant message. The turns of a session keep their common
             prefix if all later ones name the first block that its first turn did not fill.
     """
-    words = max(input_tokens // TOKENS_PER_WORD, 2)
-    text = "".join(map(block_text, blocks))[: words * WORD_BYTES]
-    system_bytes = min(BLOCK_BYTES, len(text) - WORD_BYTES)
+    words = max(input_tokens, 2)
+    text = "".join(block_text(block, BLOCK_TOKENS) for block in blocks)[: words * WORD_BYTES]
+    system_bytes = min(TRACE_BLOCK_BYTES, len(text) - WORD_BYTES)
     messages = [{"role": "system", "content": text[:system_bytes]}, {"role": "user", "content": text[system_bytes:]}]
     if answer_block is not None:
-        start = max(min(answer_block * BLOCK_BYTES, len(text) - 2 * WORD_BYTES), system_bytes)
+        start = max(min(answer_block * TRACE_BLOCK_BYTES, len(text) - 2 * WORD_BYTES), system_bytes)
         messages[1:] = [
             {"role": "user", "content": text[system_bytes:start]},
             {"role": "assistant", "content": text[start : start + WORD_BYTES]},

@@ -17,7 +17,7 @@ from bench.llm_routing.servers import HttpServer
 from bench.llm_routing.setups import Setup
 from bench.llm_routing.traces import TraceRow
 from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths, Turn, group_conversations
-from lab.llm.prompts import BLOCK_BYTES, BLOCK_TOKENS, BLOCK_WORDS, chain_blocks, chat_body, tokenize
+from lab.llm.prompts import BLOCK_TOKENS, TRACE_BLOCK_BYTES, chain_blocks, chat_body, tokenize
 from lab.process import LabError
 from lab.sim.engine import Request
 
@@ -73,9 +73,9 @@ def test_a_common_system_prompt_does_not_join_conversations():
 
 def test_prompts_have_the_same_tokens_as_far_as_their_blocks_agree():
     one, other = (tokenize(chat_body(1, chain_blocks(labels, ""), 3 * BLOCK_TOKENS, 1)) for labels in ("abc", "abd"))
-    assert len(one) == 3 * BLOCK_WORDS
-    assert one[: 2 * BLOCK_WORDS] == other[: 2 * BLOCK_WORDS]
-    assert one[2 * BLOCK_WORDS] != other[2 * BLOCK_WORDS]
+    assert len(one) == 3 * BLOCK_TOKENS
+    assert one[: 2 * BLOCK_TOKENS] == other[: 2 * BLOCK_TOKENS]
+    assert one[2 * BLOCK_TOKENS] != other[2 * BLOCK_TOKENS]
 
 
 def test_later_turns_have_an_assistant_message_and_keep_the_earlier_turn_as_their_prefix():
@@ -83,7 +83,7 @@ def test_later_turns_have_an_assistant_message_and_keep_the_earlier_turn_as_thei
     bodies = [chat_body(1, turn.blocks, turn.input_tokens, 1, answer_block=turn.answer_block) for turn in turns]
     assert [b'"assistant"' in body for body in bodies] == [turn.is_later_turn for turn in turns] == [False] + [True] * 4
     for turn, body, next_body in zip(turns, bodies, bodies[1:], strict=False):
-        assert next_body.startswith(body[: turn.input_tokens // BLOCK_TOKENS * BLOCK_BYTES])
+        assert next_body.startswith(body[: turn.input_tokens // BLOCK_TOKENS * TRACE_BLOCK_BYTES])
 
 
 def test_a_conversation_has_at_most_one_first_turn():
