@@ -37,19 +37,18 @@ CHART_STEPS = 3
 ENVOY_FIRST_STEP = -4
 """Saves runs, because Envoy ignores the caches. The result does not depend on it."""
 
+_SMG_ALWAYS = ("cache_aware", "cache_aware+unprotected", "manual", MESH)
+_SMG_BY_SESSION = ("consistent_hashing", "manual+min_group", "manual+min_group+unprotected")
 _FOR_SESSIONS = {
     DYNAMO: tuple(dynamo.SETTINGS),
     VLLM_ROUTER: ("cache_aware", "consistent_hash", "sticky_least_loaded"),
-    SMG: ("cache_aware", "cache_aware+sticky", "consistent_hashing", "manual", "manual+min_group", MESH),
+    SMG: (*_SMG_ALWAYS, *_SMG_BY_SESSION, "cache_aware+sticky"),
 }
-_FOR_PROMPTS = {
-    **_FOR_SESSIONS,
-    SMG: ("cache_aware", "prefix_hash", "consistent_hashing", "manual", "manual+min_group", MESH),
-}
+_FOR_PROMPTS = {**_FOR_SESSIONS, SMG: (*_SMG_ALWAYS, *_SMG_BY_SESSION, "prefix_hash")}
 _FOR_LITTLE_SHARING = {
     DYNAMO: tuple(dynamo.SETTINGS),
     VLLM_ROUTER: ("cache_aware", "cache_aware+balanced", "consistent_hash", "sticky_least_loaded", "power_of_two"),
-    SMG: ("cache_aware", "cache_aware+balanced", "cache_aware+sticky", "prefix_hash", "manual", "least_load", MESH),
+    SMG: (*_SMG_ALWAYS, "cache_aware+balanced", "cache_aware+sticky", "prefix_hash", "least_load"),
 }
 CANDIDATES = {generate_agents: _FOR_SESSIONS, generate_system_prompts: _FOR_PROMPTS, generate_burst: _FOR_PROMPTS}
 """The settings to try, by traffic. All other traffic gets `_FOR_LITTLE_SHARING`."""

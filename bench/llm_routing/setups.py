@@ -34,6 +34,8 @@ def _policy(name: str, *flags: str, needs_session: bool = False) -> Setting:
 
 
 _BALANCED = ("--balance-abs-threshold=2", "--balance-rel-threshold=1.2")
+_UNPROTECTED = "--disable-worker-overload-protection"
+"""By default, smg moves requests off a server with a full KV cache, which scatters their prefixes."""
 SETTINGS: dict[str, dict[str, Setting]] = {
     VLLM_ROUTER: {
         "cache_aware": _policy("cache_aware"),
@@ -46,10 +48,14 @@ SETTINGS: dict[str, dict[str, Setting]] = {
         "cache_aware": _policy("cache_aware"),
         "cache_aware+balanced": _policy("cache_aware", *_BALANCED),
         "cache_aware+sticky": _policy("cache_aware", "--sticky-sessions", needs_session=True),
+        "cache_aware+unprotected": _policy("cache_aware", _UNPROTECTED),
         MESH: _policy("cache_aware"),
         "consistent_hashing": _policy("consistent_hashing", needs_session=True),
         "manual": _policy("manual", "--assignment-mode=min_load", needs_session=True),
         "manual+min_group": _policy("manual", "--assignment-mode=min_group", needs_session=True),
+        "manual+min_group+unprotected": _policy(
+            "manual", "--assignment-mode=min_group", _UNPROTECTED, needs_session=True
+        ),
         "prefix_hash": _policy("prefix_hash"),
         "least_load": _policy("least_load"),
         "power_of_two": _policy("power_of_two", "--power-of-two-load-metric=requests"),

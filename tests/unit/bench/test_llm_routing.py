@@ -138,9 +138,9 @@ def test_the_search_finds_the_capacity_or_reports_a_bound(true_capacity, bound):
 
 
 def test_settings_are_compared_again_near_the_capacity_if_all_fail_at_first():
-    limits = {"cache_aware": 0.6, "cache_aware+sticky": 0.9}
+    limits = {"cache_aware": 0.6, "manual": 0.9}
     search = search_with(lambda job: float(job.load < limits.get(job.setup.setting, 0.0)))
-    assert search.tune(1).setup.setting == "cache_aware+sticky"
+    assert search.tune(1).setup.setting == "manual"
 
 
 def test_settings_that_tie_at_the_first_load_are_compared_again_at_a_higher_one():
