@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 # Demo, benches and tests start many processes: each module is compiled once, whatever the machine's settings say.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help env tools cluster demo example test-tools test test-integration test-cluster test-servers test-realtime test-all e2e check format bench clean lock
+.PHONY: help env tools cluster demo example test-tools test test-slow test-integration test-cluster test-servers test-realtime test-all e2e check format bench clean lock
 .DEFAULT_GOAL := help
 
 help:  ## this list
@@ -46,9 +46,12 @@ test-tools: env
 	@hack/tools.sh tests
 	@hack/oldest-redis/install.sh $(BIN)/python
 
-test: PARALLEL ?= -n auto --maxprocesses 8 --dist worksteal
+test test-slow: PARALLEL ?= -n auto --maxprocesses 8 --dist worksteal
 test: test-tools  ## the fast tier: no Kubernetes, and no dependence on real time
 	@$(PYTEST) --tier fast $(PARALLEL)
+
+test-slow: test-tools  ## simulations and properties that take seconds each
+	@$(PYTEST) --tier slow $(PARALLEL)
 
 # These tests mostly wait for other processes, so there are more workers than cores.
 test-integration: PARALLEL ?= -n 4 --dist loadgroup
@@ -70,8 +73,8 @@ test-realtime: test-tools cluster  ## kills, hangs, failovers, the demo and pack
 	@hack/tools.sh integration
 	@$(PYTEST) --tier realtime
 
-test-all:  ## all five tiers, one after the other
-	@for tier in test test-integration test-cluster test-servers test-realtime; do $(MAKE) --no-print-directory $$tier || exit; done
+test-all:  ## all tiers, one after the other
+	@for tier in test test-slow test-integration test-cluster test-servers test-realtime; do $(MAKE) --no-print-directory $$tier || exit; done
 
 e2e: env cluster  ## the image on a real node, with the gateway beside a Service, and FastAPI under an HPA (as root; E2E_ARGS=--help)
 	@hack/e2e.sh

@@ -106,7 +106,7 @@ def pytest_runtest_teardown(item):
 
 def _leaked_threads(item):
     started = set(threading.enumerate()) - item.stash[_threads_before] - item.config.stash[_shared_threads]
-    if tier_of(item) != "fast":
+    if tier_of(item) not in ("fast", "slow"):
         # Servers that tests share start a thread for each connection, so only the product's own can be attributed.
         started = {thread for thread in started if thread.name.startswith("trimtab")}
     for thread in started:

@@ -5,10 +5,10 @@ import sys
 
 import pytest
 
-TIMEOUT_SECONDS = {"fast": 120, "integration": 300, "cluster": 300, "servers": 300, "realtime": 600}
+TIMEOUT_SECONDS = {"fast": 120, "slow": 120, "integration": 300, "cluster": 300, "servers": 300, "realtime": 600}
 """These only end a test that hangs, so they leave room for a heavily loaded machine. No assertion relies on them."""
 
-FAST_FOLDERS = frozenset({"unit", "surface", "virtual_time"})
+VIRTUAL_TIME_FOLDERS = frozenset({"unit", "surface", "virtual_time"})
 CONTROL_PLANE_FIXTURES = frozenset({"cluster", "scaling_cluster"})
 
 
@@ -19,7 +19,7 @@ def pytest_addoption(parser):
 
 
 def tier_of(item):
-    """Return the tier of a test: by the `realtime` marker, else by its fixtures, else by its folder."""
+    """Return the tier of a test: by its markers, its fixtures and its folder."""
     if item.get_closest_marker("realtime"):
         return "realtime"
     if item.get_closest_marker("cluster") or CONTROL_PLANE_FIXTURES & set(getattr(item, "fixturenames", ())):
@@ -27,7 +27,9 @@ def tier_of(item):
     folder = _folder_of(item.path, item.config)
     if folder == "servers":
         return "servers"
-    return "fast" if folder in FAST_FOLDERS else "integration"
+    if folder not in VIRTUAL_TIME_FOLDERS:
+        return "integration"
+    return "slow" if item.get_closest_marker("slow") else "fast"
 
 
 def _folder_of(path, config):
@@ -37,10 +39,10 @@ def _folder_of(path, config):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Save the fast tier the seconds that importing all other tests takes."""
-    if config.getoption("tier") == ["fast"] and collection_path.is_dir():
+    """Save the fast and slow tiers the seconds that importing all other tests takes."""
+    if config.getoption("tier") in (["fast"], ["slow"]) and collection_path.is_dir():
         folder = _folder_of(collection_path, config)
-        if folder is not None and folder not in FAST_FOLDERS:
+        if folder is not None and folder not in VIRTUAL_TIME_FOLDERS:
             return True
     return None
 

@@ -239,6 +239,7 @@ def requests(balancer, count, seed):
             rng.choice(WAYS)(balancer)
 
 
+@pytest.mark.slow
 def test_sixty_thousand_picks_in_threads_and_forks_leak_nothing(balancer):
     threads = [threading.Thread(target=requests, args=(balancer, 15_000, seed)) for seed in range(4)]
     for thread in threads:
@@ -250,6 +251,7 @@ def test_sixty_thousand_picks_in_threads_and_forks_leak_nothing(balancer):
     assert counts(balancer) == {}
 
 
+@pytest.mark.slow
 def test_forty_thousand_picks_in_tasks_leak_nothing(async_balancer, clock):
     rng = random.Random(7)
 

@@ -108,6 +108,7 @@ def policy_files(draw):
     return documents, draw(st.sampled_from(["", "\ufeff"])) + text.removesuffix(draw(st.sampled_from(["", "\r\n"])))
 
 
+@pytest.mark.slow
 @given(
     policy_files(),
     st.sampled_from([LOWER_MINIMUM, ScalingChange("maxReplicas", 8, 12), ScalingChange("schedules", None, SCHEDULE)]),

@@ -15,6 +15,7 @@ def _empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.slow
 def test_the_example_is_labelled_as_simulated_in_every_format(tmp_path, capsys):
     (tmp_path / "fleet").mkdir()
     (tmp_path / "fleet" / "broken.yaml").write_text("[")
@@ -26,12 +27,14 @@ def test_the_example_is_labelled_as_simulated_in_every_format(tmp_path, capsys):
     assert "Example: simulated vLLM servers" in (tmp_path / "report.html").read_text()
 
 
+@pytest.mark.slow
 def test_the_report_in_the_manual_is_the_examples(capsys):
     assert main(["replay", "--example", "--gpu-hour=2.50"]) == 0
     report = capsys.readouterr().out.partition("\n\nNext:")[0]
     assert f"```text\n{report}\n```" in (ROOT / "docs" / "replay.md").read_text()
 
 
+@pytest.mark.slow
 def test_the_slo_flag_replaces_the_policys_targets(capsys):
     assert main(["replay", "--example", "--slo=ttft=1000s", "-n", "other,Example", "-o", "json"]) == 0
     (service,) = json.loads(capsys.readouterr().out)["services"]

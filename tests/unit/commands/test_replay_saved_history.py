@@ -52,6 +52,7 @@ def save(tmp_path, monkeypatch):
     return save
 
 
+@pytest.mark.slow
 def test_write_applies_the_suggestion_and_keeps_json_on_stdout(save, capsys):
     path = save(POLICY + SCALING)
     assert main(["replay", "--from-file=history", "--write", "-o", "json"]) == 0
@@ -62,6 +63,7 @@ def test_write_applies_the_suggestion_and_keeps_json_on_stdout(save, capsys):
     assert f"wrote `maxReplicas: {after}` to fleet/llm.yaml:8" in printed.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scaling", "exit_code", "words"),
     [

@@ -135,6 +135,7 @@ def test_a_missing_envoy_gives_one_line_with_both_remedies(monkeypatch, tmp_path
     assert "--envoy PATH" in result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flag", ["--listen", "--metrics-listen"])
 def test_a_busy_port_gives_one_line_even_if_its_owner_would_share_it(flag):
     with socket.create_server(("127.0.0.1", 0), reuse_port=True) as owner:

@@ -37,6 +37,7 @@ def service(at, rows):
     return ServiceSnapshot("models/m", at, fleet)
 
 
+@pytest.mark.slow
 @given(ticks)
 def test_weights_stay_finite_and_non_negative_for_any_scrape_sequence(story):
     memory = PolicyState()
@@ -49,6 +50,7 @@ def test_weights_stay_finite_and_non_negative_for_any_scrape_sequence(story):
             assert all(isfinite(share) and share >= 0.0 for share in shares.values())
 
 
+@pytest.mark.slow
 @given(ticks)
 def test_identical_inputs_give_byte_identical_output(story):
     def told():

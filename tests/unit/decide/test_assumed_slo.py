@@ -123,6 +123,7 @@ def test_gap_in_token_latencies_keeps_the_targets_and_is_missing_data():
     assert "no fresh ttft from s0, s1" in plan.level.missing
 
 
+@pytest.mark.slow
 def test_flat_load_within_the_chat_targets_is_scaled_as_if_they_were_stated():
     def values_at(count):
         return CHAT | {"rate": 10.0 / count, "tokens": 2000.0 / count, "inFlight": 40.0 / count}

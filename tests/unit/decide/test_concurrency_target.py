@@ -113,6 +113,7 @@ def test_concurrency_target_is_not_changed_during_the_initial_cooldown():
     assert (memory.replicas.requests_target, memory.replicas.requests_moved_at) == (10, AT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", [6, 90], ids=["far too few", "far too many"])
 def test_concurrency_target_converges_within_the_slo_from_any_start(start):
     """KEDA holds each replica at the target. ITL is 20 ms alone, and reaches the SLO of 40 ms at batch size 41."""

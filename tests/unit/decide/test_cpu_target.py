@@ -102,6 +102,7 @@ def queueing(service_seconds):
     return lambda full: service_seconds / max(1.0 - full, 0.01)
 
 
+@pytest.mark.slow
 def test_cpu_target_rises_until_latency_nears_the_slo_and_stays_there():
     """0.075 s ÷ (1 − use) breaks 0.5 s at 85 %; 10 % above the target must stay off it."""
     service = Service(queueing(0.075)).run(4)
@@ -110,12 +111,14 @@ def test_cpu_target_rises_until_latency_nears_the_slo_and_stays_there():
     assert set(service.moves) == {1}, "no to and fro"
 
 
+@pytest.mark.slow
 def test_sudden_latency_knee_is_probed_at_most_once_a_week():
     service = Service(lambda full: 0.1 if full < 0.80 else 2.0).run(9)
     assert service.violation_seconds < 0.02 * service.minute
     assert sum(move < 0 for move in service.moves) <= 2
 
 
+@pytest.mark.slow
 def test_cpu_target_falls_when_the_service_slows_down():
     service = Service(queueing(0.075)).run(3)
     was, service.latency = service.percent, queueing(0.115)

@@ -42,6 +42,7 @@ POLICIES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rules", POLICIES, ids=lambda rules: rules.metadata.name)
 def test_no_fault_lowers_a_bound_or_limit(rules):
     assert {fault.name: fell for fault in faults(rules) if (fell := fallen(rules, fault))} == {}

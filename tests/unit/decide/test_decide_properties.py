@@ -154,6 +154,7 @@ def running(service):
     return max([*counts, view.current_replicas or 0, view.desired_replicas or 0] if view else counts)
 
 
+@pytest.mark.slow
 @many
 @given(worlds)
 def test_weights_are_normalised_and_plans_are_deterministic(world):
@@ -171,6 +172,7 @@ def test_weights_are_normalised_and_plans_are_deterministic(world):
     assert all(a >= b - 1e-9 for a, b in itertools.pairwise(ranked))
 
 
+@pytest.mark.slow
 @many
 @given(worlds)
 def test_minimum_weight_holds_unless_metrics_are_missing(world):
@@ -184,6 +186,7 @@ def test_minimum_weight_holds_unless_metrics_are_missing(world):
     assert all(e.weight >= least * (1 - 1e-9) for e in routable if e.instance not in dark)
 
 
+@pytest.mark.slow
 @many
 @given(worlds)
 def test_the_limit_stays_in_range(world):
@@ -192,6 +195,7 @@ def test_the_limit_stays_in_range(world):
     assert limit is None or rules.min <= limit <= rules.max
 
 
+@pytest.mark.slow
 @many
 @given(worlds)
 def test_hpa_writes_are_ordered_in_range_and_in_steps(world):
@@ -221,6 +225,7 @@ def test_hpa_writes_are_ordered_in_range_and_in_steps(world):
     assert paused != "out" or (after.min_replicas <= before.min_replicas and after.max_replicas <= before.max_replicas)
 
 
+@pytest.mark.slow
 @many
 @given(worlds, st.sampled_from(["metrics", "instances", "queue", "stale"]))
 def test_nothing_is_lowered_on_unreliable_data(world, fault):
@@ -251,6 +256,7 @@ def test_nothing_is_lowered_on_unreliable_data(world, fault):
         assert plan.hpa.after.max_replicas >= plan.hpa.before.max_replicas
 
 
+@pytest.mark.slow
 @many
 @given(policies(), snapshots())
 def test_empty_state_never_lowers_a_bound(rules, service):
@@ -260,6 +266,7 @@ def test_empty_state_never_lowers_a_bound(rules, service):
         assert write.after.max_replicas >= write.before.max_replicas
 
 
+@pytest.mark.slow
 @many
 @given(worlds, st.randoms(use_true_random=False))
 def test_order_and_names_of_instances_do_not_matter(world, random):

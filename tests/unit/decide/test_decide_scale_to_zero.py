@@ -77,6 +77,7 @@ def test_sleep_is_announced_again_after_a_data_gap():
 BUSY = {"rate": 0.1, "latency": 0.1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "use",
     [
@@ -98,6 +99,7 @@ def test_one_request_resets_the_idle_timer_even_after_sleep_is_announced(use):
 DARK = Absent("no series answered")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "gap",
     [

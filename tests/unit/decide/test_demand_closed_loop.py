@@ -6,6 +6,7 @@ from fleet_world import FULL, Fleet
 HOUR, BURST = 3600.0, 900.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rate", "times", "needed"),
     [

@@ -48,6 +48,7 @@ def test_due_jobs_request_replicas_only_from_the_latest_safe_start(steps, fields
     assert wanted(*steps, **fields) == replicas
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(
     requests=st.integers(1, 50_000),

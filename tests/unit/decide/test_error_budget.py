@@ -79,6 +79,7 @@ def plans_for(rates):
     return plans
 
 
+@pytest.mark.slow
 def test_recurring_peaks_keep_their_replicas_until_the_traffic_calms_down():
     rates = pulses(20, 4) + [QUIET] * 200 + pulses(20, 1) + [QUIET] * 15
     plans = plans_for([(0.85 if rate == PEAK else 0.8) * rate for rate in rates])  # room for the scale-down margin

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from decide_world import hpa, instance, policy, queue, scale, snapshot
 from hypothesis import given
 from hypothesis import strategies as st
@@ -47,6 +48,7 @@ def backwards(memory):
     return replace(memory, instances=read_only(dict(reversed(memory.instances.items()))))
 
 
+@pytest.mark.slow
 @given(runs(), st.integers(0, 50))
 def test_floors_do_not_depend_on_the_order_of_the_instances(ticks, waiting):
     listed, shuffled, low = PolicyState(), PolicyState(), 1

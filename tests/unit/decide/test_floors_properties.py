@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from decide_world import hpa, instance, policy, scale, snapshot
 from hypothesis import given
 from hypothesis import strategies as st
@@ -61,6 +62,7 @@ def broken(service, fault):
     return service
 
 
+@pytest.mark.slow
 @given(policies(), st.integers(0, 96).map(lambda q: START + 900.0 * q), ticks, st.integers(1, 20))
 def test_bounds_stay_valid_under_schedules_demand_and_faults(rules, at, loads, running):
     scaling, memory, history = rules.spec.scaling, PolicyState(), History()

@@ -107,6 +107,7 @@ def after_load_drop(hit_rate, actuator, **options):
     return removals(before, fleet.run(3.5 / (0.1 + 0.5 * (1.0 - hit_rate)), 1.5 * HOUR)), fleet
 
 
+@pytest.mark.slow
 @ACTUATORS
 def test_replicas_with_a_high_hit_rate_are_removed_one_at_a_time(actuator):
     gradual, fleet = after_load_drop(0.8, actuator)
@@ -117,6 +118,7 @@ def test_replicas_with_a_high_hit_rate_are_removed_one_at_a_time(actuator):
     assert sum(size for at, size in abrupt if at < abrupt[0][0] + 300.0) >= 4
 
 
+@pytest.mark.slow
 @ACTUATORS
 def test_low_hit_rate_changes_nothing(actuator):
     assert after_load_drop(0.1, actuator)[0] == after_load_drop(0.1, actuator, reports=False)[0]
@@ -133,6 +135,7 @@ def test_short_gap_in_the_hit_rate_releases_no_replicas_and_a_long_one_does(actu
     assert fleet.run(10.0, 600.0)[-1].replicas <= 3
 
 
+@pytest.mark.slow
 def test_large_fleet_loses_a_twentieth_at_a_time():
     fleet = Fleet(60, lambda _: 0.8, "desired_replicas", most=60)
     fleet.run(245.0, 0.1 * HOUR)
@@ -144,6 +147,7 @@ def shrinking_cache(replicas):
     return max(min(0.9, 0.9 - 0.07 * (14 - replicas)), 0.0)
 
 
+@pytest.mark.slow
 @ACTUATORS
 def test_scale_in_stops_before_a_falling_hit_rate_violates_the_slo(actuator):
     def play(*, reports):
@@ -157,6 +161,7 @@ def test_scale_in_stops_before_a_falling_hit_rate_violates_the_slo(actuator):
     assert any(tick.is_violated for tick in play(reports=False))
 
 
+@pytest.mark.slow
 @ACTUATORS
 def test_capacity_is_relearned_when_cache_aware_routing_raises_the_hit_rate(actuator):
     def replicas_after_the_switch(*, reports):

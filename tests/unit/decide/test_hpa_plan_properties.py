@@ -73,6 +73,7 @@ def cpu_of(spec):
     return next((t.percent for t in spec.targets if t.name == "cpu"), None)
 
 
+@pytest.mark.slow
 @given(worlds)
 def test_hpa_write_is_ordered_bounded_and_steps_towards_the_range(world):
     rules, service, _ = world
@@ -103,6 +104,7 @@ def test_hpa_write_is_ordered_bounded_and_steps_towards_the_range(world):
 FAULTS = ["metrics", "queue", "stale"]
 
 
+@pytest.mark.slow
 @given(worlds, st.sampled_from(FAULTS))
 def test_stale_or_missing_input_lowers_nothing(world, fault):
     rules, service, memory = world
@@ -116,6 +118,7 @@ def test_stale_or_missing_input_lowers_nothing(world, fault):
     assert stood is None or cpu_of(plan.hpa.after) <= stood
 
 
+@pytest.mark.slow
 @given(worlds)
 def test_a_restart_at_any_tick_lowers_nothing(world):
     """An empty memory makes the very next decision as safe as the one with everything in it, or safer."""
@@ -139,6 +142,7 @@ ticks = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(policies(), st.integers(0, 96).map(lambda q: START + 900.0 * q), ticks, st.integers(1, 20))
 def test_invariants_hold_with_faults_and_restarts_against_the_hpa_model(rules, at, steps, running):
     scaling, memory, history = rules.spec.scaling, PolicyState(), History()

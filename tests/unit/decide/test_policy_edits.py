@@ -413,6 +413,7 @@ def test_turning_a_signal_off_and_on_again_does_not_move_a_steady_fleet(fleet, s
     stays(run(without[-1], {}), unedited)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fleet", "signal"),
     [("fastapi", "arrived"), ("vllm", "arrived"), ("vllm", "tokens"), ("vllm", "prefillTokens")],

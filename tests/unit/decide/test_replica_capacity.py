@@ -231,6 +231,7 @@ workloads = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(
     stored=stored_states,
     earlier=workloads,

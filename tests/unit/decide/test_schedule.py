@@ -99,6 +99,7 @@ def day(rules, since, until, *, load=0.2):
     return moves
 
 
+@pytest.mark.slow
 def test_a_window_is_reached_in_steps_before_it_opens_and_left_in_steps_after_it_closes():
     moves = day(ruled(BERLIN), "2026-05-05T05:30", "2026-05-05T19:00")
     up = [(at, low) for at, low, _ in moves if at < 100]

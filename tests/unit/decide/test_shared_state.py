@@ -91,6 +91,7 @@ def plan(one):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_command_and_standby_decide_the_same_as_the_leader(seed):
     world = World(seed)
@@ -118,6 +119,7 @@ def test_command_uses_state_stored_after_it_started(clock):
     assert plan(command) == plan(loop(world, acts=False))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_killed_controller_resumes_with_identical_decisions(seed):
     def story(*kills):

@@ -50,6 +50,7 @@ def test_models_outlast_a_failed_call_and_scale_to_zero():
     assert catalog.cards() == {"m": {"id": "m"}}
 
 
+@pytest.mark.slow
 @given(JSON | st.lists(st.dictionaries(st.sampled_from(["id", "parent", "max_model_len"]), JSON)))
 def test_any_list_of_models_gives_only_printable_names(entries):
     cards = parse_cards(entries)

@@ -3,6 +3,7 @@
 import re
 from pathlib import Path
 
+import pytest
 import yaml
 from support.gateway_series import GATEWAY_SERIES
 
@@ -175,6 +176,7 @@ def test_promtool_accepts_the_alert_rules(promtool, tmp_path):
     assert f"{len(RULES)} rules found" in done.stdout
 
 
+@pytest.mark.slow
 def test_every_alert_fires_when_it_should_and_is_silent_when_not(promtool, tmp_path):
     assert set(CASES) == set(RULES)
     tests = []

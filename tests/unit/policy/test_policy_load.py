@@ -371,6 +371,7 @@ spec.scaling.scaleTargetRef spec.concurrency spec.concurrency.max
 fields = st.sampled_from(PLACES.split())
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.dictionaries(fields, nodes, min_size=1, max_size=4))
 def test_any_value_anywhere_gives_a_policy_or_faults(replaced):

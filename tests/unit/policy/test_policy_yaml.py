@@ -21,6 +21,7 @@ def messages(text):
     return [str(fault) for fault in read_documents(data, "f.yaml")[1]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "message"),
     [

@@ -68,6 +68,7 @@ def test_violations_unrelated_to_load_are_not_claimed_as_fixed():
     assert figures.direction(figures.runs["policy"]) is Direction.UNCERTAIN
 
 
+@pytest.mark.slow
 def test_unrelated_violations_are_not_claimed_as_fixed_when_saturation_also_occurred():
     world, nights = past(days=0.7), range(20, 300, 20)
     for minute in nights:
@@ -109,6 +110,7 @@ def test_single_replica_needs_more_headroom_at_lower_concurrency(inside, share):
     assert capacity.proven_rps(1.0) / capacity.rps_at_half_breach == pytest.approx(share, abs=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["policy", "fixed"])
 def test_no_scaler_saves_replicas_by_exceeding_proven_capacity(name):
     verdict = run_backtest(policy(minReplicas=1), past(days=0.6, ran=16, peak=12.0))
@@ -122,6 +124,7 @@ def test_no_scaler_saves_replicas_by_exceeding_proven_capacity(name):
     )
 
 
+@pytest.mark.slow
 def test_the_range_is_wider_where_the_result_is_sensitive_to_the_capacity_estimate():
     near_limit, with_room = (
         build_report(run_backtest(policy(minReplicas=least), past(days=0.7))).runs["policy"].violation_minutes
@@ -316,6 +319,7 @@ def refusing(world, serves=3.5):
     return world
 
 
+@pytest.mark.slow
 def test_rejected_requests_count_as_slo_violations_and_as_load():
     verdict = run_backtest(policy(), refusing(past(days=1.0, peak=36.0)))
     assert verdict.capacity.reached

@@ -50,6 +50,7 @@ def test_a_history_without_the_gateways_metrics_gets_a_note():
     assert any("no gateway metrics" in note for note in result.notes)
 
 
+@pytest.mark.slow
 def test_a_warm_start_does_not_learn_more_than_a_full_replica_served():
     state = seed_state(admitting_policy(), admitted_past(has_gateway_metrics=True))
     assert state.capacity.ceiling < SERVES

@@ -50,6 +50,7 @@ def test_long_running_request_prevents_sleep():
     assert slept([0.0] * 60, inside=[1.0] * 60) == (0, 0, 0)
 
 
+@pytest.mark.slow
 def test_report_includes_the_savings_from_scale_to_zero():
     world = past(days=1.0)
     for minute in range(600):  # nobody asks at night

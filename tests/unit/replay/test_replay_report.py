@@ -59,6 +59,7 @@ def draw_history(draw, replicas):
     return world
 
 
+@pytest.mark.slow
 @settings(max_examples=12)
 @given(st.integers(1, 8), st.data())
 def test_identical_replicas_give_identical_results_in_every_column(count, data):
@@ -95,6 +96,7 @@ def numbers(text):
     return [float(number.replace(",", "")) for number in re.findall(r"\d+(?:,\d{3})*(?:\.\d+)?", text)]
 
 
+@pytest.mark.slow
 @settings(max_examples=12)
 @given(
     st.data(),
@@ -129,6 +131,7 @@ def assert_sentences_follow_from_tables(figures, price=None):
         assert set(numbers(rest)) <= cells, sentence
 
 
+@pytest.mark.slow
 def test_text_html_and_json_show_the_same_figures():
     figures = report(policy(maxReplicas=7), past(days=0.25, cycle_minutes=480), suggest=True, gpu_hour_price=2.5)
     page = html.unescape(re.sub(r"<[^>]+>", " ", render_service(figures)))
@@ -146,6 +149,7 @@ def test_text_html_and_json_show_the_same_figures():
     assert [run["cost"]["value"] for run in runs] == rows["cost, $"]
 
 
+@pytest.mark.slow
 @settings(max_examples=12)
 @given(
     hourly=st.one_of(st.integers(2, 9).map(lambda n: [n] * 12), st.lists(st.integers(2, 9), min_size=12, max_size=12)),
@@ -165,6 +169,7 @@ def test_a_certain_direction_is_the_true_one(hourly, peak, fewest, room, seed):
         assert figures.direction(column) in {truth, Direction.UNCERTAIN}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bounds", "direction", "words"),
     [
@@ -194,6 +199,7 @@ def test_simulated_replicas_stay_within_the_bounds_from_the_first_minute():
     assert figures.runs["policy"].most_replicas <= 5
 
 
+@pytest.mark.slow
 def test_a_replica_that_was_down_is_not_counted_as_a_gain_of_the_policy():
     world = past(days=0.75, ran=6, peak=24.0)
     for minute in range(1000, 1060):
@@ -203,6 +209,7 @@ def test_a_replica_that_was_down_is_not_counted_as_a_gain_of_the_policy():
     assert sum(run.over[1000:1060]) == pytest.approx(60, abs=1)
 
 
+@pytest.mark.slow
 def test_a_model_that_misses_the_held_out_violations_is_not_trusted():
     world = past(days=0.5, cycle_minutes=360, peak=12.0)
     world.columns[Column.TTFT][600:700] = [9.0] * 100
@@ -220,6 +227,7 @@ def test_minutes_without_data_are_excluded_from_every_column():
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("gpus", "hours", "words"),
     [
@@ -244,6 +252,7 @@ def test_the_prefix_cache_hit_rate_is_shown_only_where_it_was_measured():
     assert "prefix cache hit rate 60% of input tokens (measured)" in one_line(report(policy(), world))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("busy_minutes", [0, 1, 30])
 def test_a_mostly_idle_service_is_told_about_scale_to_zero(busy_minutes):
     world = past(days=1.0, ran=2, peak=1.0)
@@ -267,6 +276,7 @@ def test_the_derived_slo_ignores_minutes_with_a_queue():
     assert derive_latency_targets(world) == {"ttft": 0.6}
 
 
+@pytest.mark.slow
 def test_the_summary_adds_up_the_services_and_lists_those_that_failed():
     with_gpus = past(days=0.5, ran=4, peak=10.0)
     with_gpus.columns[Column.GPUS][:] = [2.0] * 720

@@ -29,6 +29,7 @@ def with_surges(is_surge, *, days, replicas=4):
     return world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scaling", "world", "field"),
     [
@@ -50,6 +51,7 @@ def test_no_suggestion_says_that_nothing_was_tried_and_why():
     assert "No change was tried: maxReplicas" in one_line(report(policy(), past(days=0.6, ran=8), suggest=True))
 
 
+@pytest.mark.slow
 def test_an_overloaded_fleet_without_scaling_is_told_how_many_replicas_it_needs():
     world = past(days=0.5, cycle_minutes=720, ran=4, peak=24.0)
     figures = report(without_scaling(), world, suggest=True)
@@ -67,6 +69,7 @@ def test_a_fleet_that_never_met_the_slo_gets_a_lower_bound():
     assert "Suggested: run at least 3 replicas" in text
 
 
+@pytest.mark.slow
 def test_violations_at_the_same_time_each_day_get_a_schedule():
     world = with_surges(lambda time: time.hour == 9, days=2.0)
     suggestion = report(policy(minReplicas=2), world, suggest=True).suggestion
@@ -76,12 +79,14 @@ def test_violations_at_the_same_time_each_day_get_a_schedule():
     assert suggestion.after.violation_minutes.value <= suggestion.before.violation_minutes.value - 6
 
 
+@pytest.mark.slow
 def test_violations_on_weekdays_only_get_a_weekday_schedule():
     world = with_surges(lambda time: time.hour == 9 and time.weekday() < 5, days=5.0)
     schedule = report(policy(minReplicas=2), world, suggest=True).suggestion.change.after
     assert schedule["days"] == ["mon", "tue", "wed", "thu", "fri"]
 
 
+@pytest.mark.slow
 def test_violations_at_different_times_get_no_schedule():
     world = with_surges(lambda time: time.hour == 3 + time.day % 2 * 6, days=2.0)
     trials = report(policy(minReplicas=2), world, suggest=True).trials

@@ -51,6 +51,7 @@ def test_simulated_replicas_share_the_real_tokens_of_each_minute(snapshots):
         assert prefill == pytest.approx(world.column(Column.PROMPT)[minute] / 4)
 
 
+@pytest.mark.slow
 def test_simulated_replicas_report_their_backlog_as_a_queue(snapshots):
     result = run_backtest(policy(), past(days=0.55))
     model = ReplicaModel(result.history, result.capacity)

@@ -24,6 +24,7 @@ def overloaded(world, tmp_path):
     return running
 
 
+@pytest.mark.slow
 def test_refused_and_late_requests_are_slo_violations_in_every_report(world, overloaded, tmp_path, capsys):
     assert overloaded.metric("trimtab_admission_violation_ratio", policy=world.chat) == pytest.approx(0.3)
     assert overloaded.metric("trimtab_admission_requests", policy=world.chat, state="waiting") == 12
@@ -44,6 +45,7 @@ def test_refused_and_late_requests_are_slo_violations_in_every_report(world, ove
     assert "SLO violations at the gateway: " in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [("HSET", "refused", "nan"), ("SET", "text")], ids=lambda command: command[0])
 def test_invalid_counters_are_reported_and_affect_nothing_else(world, command):
     world.write_chat_policy(admission={})

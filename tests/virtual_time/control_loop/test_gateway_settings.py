@@ -24,6 +24,7 @@ def test_the_index_lists_each_ranking_with_its_expiry_and_is_rebuilt_after_data_
     assert index(world) == {"chat": expiry, "plain": expiry}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [None, {"routing": None}, {"mode": "observe"}], ids=str)
 @pytest.mark.usefixtures("controller")
 def test_a_policy_that_loses_its_ranking_is_marked_as_removed_until_it_returns(world, change):
@@ -42,6 +43,7 @@ def test_a_policy_that_loses_its_ranking_is_marked_as_removed_until_it_returns(w
     assert index(world)["plain"] > world.clock.time()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["plain.yaml", "moved.yaml"])
 @pytest.mark.usefixtures("controller")
 def test_an_invalid_file_is_not_a_removal(world, file):

@@ -180,6 +180,7 @@ def ticks_finished(controller):
     return sum(controller.metric("trimtab_ticks_total", result=result) for result in ("ok", "held", "failed"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outage", OUTAGES.values(), ids=OUTAGES.keys())
 def test_outage_is_logged_once_lowers_nothing_and_ends_with_the_next_tick(world, controller, outage):
     before = published(world)
@@ -217,6 +218,7 @@ def test_outage_is_logged_once_lowers_nothing_and_ends_with_the_next_tick(world,
     assert controller.lines("tick missed", "bug") == []
 
 
+@pytest.mark.slow
 def test_hpa_write_conflict_is_a_refused_decision_and_not_an_outage(world, controller):
     before = published(world)
     controller.clear_log()

@@ -45,6 +45,7 @@ def decisions(one_plan):
     return one_plan["changes"], one_plan["holds"], one_plan["hpa"], {**one_plan["publish"], "endpoints": endpoints}
 
 
+@pytest.mark.slow
 def test_plan_prints_exactly_what_the_next_tick_does(world, controller, capsys):
     changed_fields = set()
     for tick in range(TICKS):
@@ -69,6 +70,7 @@ def predicted_state(one_plan, instance):
     return next(row["state"] for row in one_plan["publish"]["endpoints"] if row["instance"] == instance)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("controller")
 @pytest.mark.parametrize("skew_seconds", [0, -10], ids=["same clock", "clock behind the last tick"])
 def test_plan_continues_from_the_state_of_the_controller(world, capsys, skew_seconds):

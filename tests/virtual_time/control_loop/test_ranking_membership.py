@@ -49,6 +49,7 @@ def ticks(controller):
     return sum(controller.metric("trimtab_ticks_total", result=result) for result in ("ok", "held", "failed"))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_either_policy", "controller")
 def test_deleted_pods_leave_the_ranking_while_their_replacement_loads(world):
     for name in CHAT_PODS:
@@ -60,6 +61,7 @@ def test_deleted_pods_leave_the_ranking_while_their_replacement_loads(world):
     assert not world.redis.exists(f"trimtab:{{{world.chat}}}:weights")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_either_policy", "controller")
 def test_a_rollout_is_published_while_prometheus_is_down(world):
     world.to_prometheus.refuse()
@@ -71,6 +73,7 @@ def test_a_rollout_is_published_while_prometheus_is_down(world):
     assert [(row["endpoint"], row["weight"]) for row in rows] == [("http://127.0.1.9:8000", 1.0)]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_either_policy", "controller")
 def test_the_ranking_follows_the_service_to_another_deployment_while_prometheus_is_down(world):
     service = {"metadata": {"name": "chat"}, "spec": {"selector": {"app": "chat"}}}
@@ -105,6 +108,7 @@ def test_a_missing_permission_for_services_is_logged_once_and_is_no_outage(world
     assert sorted(world.weights(world.chat)) == CHAT_PODS
 
 
+@pytest.mark.slow
 def test_a_dead_server_without_a_pod_is_down_until_it_is_scraped_again(world, controller):
     world.servers["plain-1"].is_up = False
     world.run_ticks(2)
@@ -125,6 +129,7 @@ def test_a_dead_server_without_a_pod_is_down_until_it_is_scraped_again(world, co
     assert world.limit(world.plain) == 15
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_either_policy", "controller")
 def test_no_server_is_dropped_when_all_scrapes_fail(world):
     for server in world.servers.values():
@@ -135,6 +140,7 @@ def test_no_server_is_dropped_when_all_scrapes_fail(world):
         assert world.limit(policy) == 15
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_either_policy")
 def test_a_change_in_readiness_is_published_without_a_tick_or_prometheus(world, controller):
     ticks_before = ticks(controller)

@@ -10,6 +10,7 @@ from trimtab_controller.election.lease import Timing
 DEFAULT_LIMIT = 5 * REPLICAS
 
 
+@pytest.mark.slow
 def test_invalid_policy_changes_nothing_and_its_repair_applies_at_the_next_tick(world, controller):
     weights = world.weights(world.chat)
     seq = world.seq(world.chat)
@@ -30,6 +31,7 @@ def test_invalid_policy_changes_nothing_and_its_repair_applies_at_the_next_tick(
     assert controller.lines("problem", "tick missed", "bug") == []
 
 
+@pytest.mark.slow
 def test_policies_stay_in_force_when_all_their_files_vanish(world, controller):
     seq = world.seq(world.chat)
     texts = {path: path.read_text() for path in world.policies.iterdir()}
@@ -48,6 +50,7 @@ def test_policies_stay_in_force_when_all_their_files_vanish(world, controller):
     assert controller.lines("bug") == []
 
 
+@pytest.mark.slow
 def test_query_that_prometheus_rejects_is_logged_once_and_affects_no_other_policy(world, controller):
     seq = world.seq(world.chat)
     spec = world.plain_spec()
@@ -133,6 +136,7 @@ def publishes(controller):
     return controller.metric("trimtab_actions_total", actuator="publish", result="done")
 
 
+@pytest.mark.slow
 def test_only_the_leader_acts_and_the_standby_takes_over_once_the_lease_expires(world):
     election = {"leader_election": True, "lease_namespace": world.namespace}
     (world.policies / "chat.yaml").unlink()

@@ -37,6 +37,7 @@ def test_share_is_each_servers_part_of_the_request_rate(show):
     assert share == {"by_instance": {"chat-0": 0.75, "chat-1": 0.25, "chat-2": 0.0}, "not_measured": None}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [

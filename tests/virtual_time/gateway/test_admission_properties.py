@@ -22,6 +22,7 @@ def count_refusals(calls):
     return sum(call.refusal is not None for call in calls)
 
 
+@pytest.mark.slow
 @settings(max_examples=25)
 @given(
     servers=st.integers(1, 3),
@@ -53,6 +54,7 @@ def test_a_burst_that_drains_loses_no_request(has_metrics, stream):
     assert not any(call.refusal or call.is_open for call in calls)
 
 
+@pytest.mark.slow
 @EACH_SIGNAL
 def test_at_twice_the_capacity_a_third_of_the_requests_meet_the_slo(has_metrics, stream):
     fleet = Fleet(has_metrics=has_metrics, admission=replace(SLO, inter_token_seconds=None))
@@ -133,6 +135,7 @@ def recovered_estimates(incident, seed, stream):
     return read_estimates(recover(incident, seed, stream=stream))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "stream"), [(1, True), (2, False)], ids=["streamed", "whole"])
 @pytest.mark.parametrize("name", ["backlog rate", "decode speed", "best ITL", "slots", "service time", "prefill time"])
 def test_two_minutes_after_any_incident_an_estimate_is_within_a_factor_of_two(name, seed, stream):
@@ -143,6 +146,7 @@ def test_two_minutes_after_any_incident_an_estimate_is_within_a_factor_of_two(na
     assert {key: value for key, value in values.items() if not min(ordinary) / 2 < value < max(ordinary) * 2} == {}
 
 
+@pytest.mark.slow
 @EACH_SIGNAL
 @pytest.mark.parametrize("incident", ["slow prefill", "one slot", "overload"])
 def test_two_minutes_after_an_overload_a_burst_loses_no_request(incident, has_metrics, stream):
@@ -156,6 +160,7 @@ def test_two_minutes_after_an_overload_a_burst_loses_no_request(incident, has_me
 # Hang-ups
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reaction", ["nothing", "it hangs up", "another arrives", "another hangs up"])
 @settings(max_examples=15)
 @given(random=st.randoms(use_true_random=True), has_slo=st.booleans())

@@ -476,6 +476,7 @@ def test_every_request_is_decided_exactly_once_whatever_happens(steps, ranking):
     run(scenario, **ranking)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stream", [True, False], ids=["streamed", "whole"])
 def test_without_an_slo_or_metrics_no_ordinary_request_waits(stream):
     async def scenario(proxy):
@@ -486,6 +487,7 @@ def test_without_an_slo_or_metrics_no_ordinary_request_waits(stream):
     run(scenario, **LLM)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stream", [True, False], ids=["streamed", "whole"])
 def test_without_an_slo_or_metrics_only_low_priority_waits_for_a_busy_server(stream):
     async def scenario(proxy):

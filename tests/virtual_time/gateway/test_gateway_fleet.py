@@ -23,6 +23,7 @@ def pools(clock):
     return Pools(clock)
 
 
+@pytest.mark.slow
 @KINDS
 @pytest.mark.parametrize(
     ("status", "most"),
@@ -36,6 +37,7 @@ def test_a_canary_that_fails_fast_does_not_attract_the_traffic(pools, kind, stat
     assert servers.count(CANARY) <= most * 1000
 
 
+@pytest.mark.slow
 @KINDS
 @pytest.mark.parametrize("seconds", [0.01, 2.0], ids=["idle", "busy"])
 def test_a_server_gets_an_equal_share_whatever_the_size_of_its_service(pools, kind, seconds):

@@ -61,6 +61,7 @@ def test_healthy_servers_are_never_probed(run):
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [REFUSED, HANGS, UNHEALTHY], ids=["refuses", "hangs", "reports an error"])
 def test_a_dead_server_costs_one_request_and_returns_as_soon_as_it_is_up(run, fault):
     async def scenario(fleet):

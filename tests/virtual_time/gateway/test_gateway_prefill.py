@@ -104,6 +104,7 @@ class Fleet:
         queue.settle(queue.start_round(), [], self.clock.monotonic())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("admission", [SLO, None], ids=["SLO", "no admission control"])
 @pytest.mark.parametrize(("prefill_rps", "decode_rps"), [(20, 5), (5, 20)], ids=["decode is full", "prefill is full"])
 def test_the_excess_waits_in_the_gateway_and_counts_for_the_full_pool(clock, admission, prefill_rps, decode_rps):

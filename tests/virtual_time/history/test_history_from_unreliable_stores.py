@@ -138,6 +138,7 @@ def test_one_failed_call_loses_nothing(store, fetch, kind, position):
     assert len(store.calls) > position
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["429", "502 of a proxy", "connection closed", "isPartial"])
 def test_an_outage_of_50_seconds_loses_nothing_and_the_chunks_grow_back(store, fetch, clock, kind):
     store.differs = lambda call: TRANSIENT[kind](call) if len(store.calls) > 11 and clock.elapsed < 50 else None
@@ -166,6 +167,7 @@ def test_a_retry_after_of_an_hour_ends_the_reading(store, fetch, clock):
     assert (len(store.calls), clock.elapsed) == (1, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("latency_seconds", [1.1, 5, 20])
 def test_a_latency_that_does_not_depend_on_the_range_adds_no_calls(store, fetch, clock, latency_seconds):
     fetch(days=2)
@@ -188,6 +190,7 @@ TOO_LONG = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", TOO_LONG)
 def test_chunks_shrink_to_the_limit_of_the_store_and_rarely_test_it(store, fetch, kind):
     def is_refused(call):
@@ -210,6 +213,7 @@ def test_discovery_is_split_for_a_store_that_allows_32_days(store, fetch):
     assert sum(call.span + call.step for call in answered) >= 400 * DAY
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["502 of a proxy", "503 with errorType timeout", "warnings", "isPartial"])
 def test_an_unreadable_day_is_a_reported_gap_and_is_read_again(store, fetch, clock, tmp_path, kind):
     saved = tmp_path / "history"
@@ -289,6 +293,7 @@ DOWN = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", DOWN)
 @pytest.mark.parametrize("answered", [0, 30], ids=["from the start", "midway"])
 def test_a_store_that_is_down_fails_once_for_all_services(store, fetch, clock, kind, answered):
@@ -350,6 +355,7 @@ def test_a_refusal_names_the_flag_to_check(store, fetch, answer, settings, advic
     assert advice in fetch(**settings).problems[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("days", "length"), [(10, "10 days"), (1.5, "1.5 days"), (1, "1 day"), (9 / 24, "9 hours")])
 def test_progress_gives_the_true_length(store, clock, capsys, days, length):
     until = UNTIL - 20 * HOUR

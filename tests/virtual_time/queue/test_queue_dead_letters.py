@@ -52,6 +52,7 @@ def test_dead_letters_expire(make, redis, clock):
     assert redis.hlen(queue.protocol.keys.requests) == 0
 
 
+@pytest.mark.slow
 def test_many_dead_letters_are_requeued_in_bounded_batches(make, redis):
     """As after an outage. No one call may hold Redis for long, and the number is the true one."""
     count = 10_000
