@@ -23,10 +23,10 @@ SERIES = {
 """Each router's label, colour and dashes. These colours, like `INK`, can be read on white and on black."""
 INK = "#777f89"
 TITLES = {"agents": "Coding agents", "chats": "Chats", "system-prompts": "System prompts", "reasoning": "Reasoning"}
-COLUMNS = 3
-PANEL_WIDTH = 290
+COLUMNS = 2
+PANEL_WIDTH = 400
 PANEL_HEIGHT = 220
-PLOT_WIDTH = 230
+PLOT_WIDTH = 330
 PLOT_HEIGHT = 145
 LEGEND_HEIGHT = 56
 MIN_ATTAINMENT = 0.5
