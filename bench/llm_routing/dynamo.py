@@ -17,6 +17,7 @@ from typing import NamedTuple
 from unittest import mock
 
 from bench.llm_routing.fleet import Attempt
+from bench.llm_routing.routers import INSTALL_TIMEOUT_SECONDS
 from bench.llm_routing.servers import HttpServer
 from bench.real.servers import ENVIRONMENTS
 from lab.llm.prompts import BLOCK_TOKENS
@@ -25,9 +26,9 @@ from lab.sim.engine import Engine
 
 VERSION = "1.6.1"
 WHEELS = (f"ai-dynamo-runtime=={VERSION}", "pyzmq==27.3.0", "msgpack==1.2.4")
-INSTALL_TIMEOUT_SECONDS = 600.0
 TIMEOUT_SECONDS = 30.0
 SESSION_TTL_SECONDS = 3600.0
+"""Longer than any run, so that no session loses its server."""
 PAGE_TOKENS = 64
 """The block size that the router sees. It counts all costs in these."""
 IDS_PER_PAGE = 4

@@ -37,6 +37,7 @@ SMG = "smg"
 PEER_VERSIONS = {VLLM_ROUTER: "0.1.17", SMG: "1.13.0"}
 PREVIOUS_REVISION = "2843da6"
 """Release 0.4.0."""
+INSTALL_TIMEOUT_SECONDS = 600.0
 RANKING_TIMEOUT_SECONDS = 180.0
 
 
@@ -77,9 +78,10 @@ def install_peer(name: str) -> Path:
     program = folder / "bin" / name
     if not program.exists():
         print(f"installing {name} into {folder}", flush=True)
-        subprocess.run([sys.executable, "-m", "venv", folder], check=True)
+        subprocess.run([sys.executable, "-m", "venv", folder], check=True, timeout=INSTALL_TIMEOUT_SECONDS)
         pip = [folder / "bin/python", "-m", "pip", "--quiet", "--disable-pip-version-check"]
-        subprocess.run([*pip, "install", "--only-binary=:all:", f"{name}=={PEER_VERSIONS[name]}"], check=True)
+        command = [*pip, "install", "--only-binary=:all:", f"{name}=={PEER_VERSIONS[name]}"]
+        subprocess.run(command, check=True, timeout=INSTALL_TIMEOUT_SECONDS)
     return program
 
 

@@ -100,7 +100,8 @@ class Search:
 
     def tune(self, seed: int) -> Tuning:
         """Compare the settings at a load near the capacity of the best."""
-        settings = CANDIDATES.get(WORKLOADS[self.workload].generator, _FOR_LITTLE_SHARING).get(self.router)
+        settings_by_router = CANDIDATES.get(WORKLOADS[self.workload].generator, _FOR_LITTLE_SHARING)
+        settings = settings_by_router.get(self.router)
         if settings is None:
             return Tuning(Setup(self.router, self.instances, DEFAULT), ENVOY_FIRST_STEP * (self.router == ENVOY), {})
         settings = [setting for setting in settings if setting != MESH or self.instances > 1]

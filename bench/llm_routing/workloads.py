@@ -31,6 +31,7 @@ HOT_SHARE = 0.6
 DIRECT_INPUT_TOKENS = 8000
 REASONING_LONG_PROMPT_SHARE = 1 / 8
 BURST_PROMPTS = 75
+"""Together they exceed one server's cache, but fit easily when they are spread over the fleet."""
 BURST_FACTOR = 2.5
 BURST_START_SECONDS = 60.0
 BURST_SECONDS = 20.0

@@ -48,9 +48,8 @@ def chat_body(
     output_tokens: int,
     *,
     answer_block: int | None = None,
-    is_streaming: bool = True,
 ) -> bytes:
-    """Build a chat request. Its ID travels as `seed`, which routers forward and do not route by.
+    """Build a streaming chat request. Its ID travels as `seed`, which routers forward and do not route by.
 
     Args:
         answer_block: makes the first word of this block an assistant message. The turns of a session keep their common
@@ -67,7 +66,7 @@ def chat_body(
             {"role": "assistant", "content": text[start : start + WORD_BYTES]},
             {"role": "user", "content": text[start + WORD_BYTES :]},
         ]
-    options = {"max_tokens": output_tokens, "stream": is_streaming, "seed": request_id}
+    options = {"max_tokens": output_tokens, "stream": True, "seed": request_id}
     return json.dumps({"model": MODEL, "messages": messages, **options}).encode()
 
 
