@@ -17,11 +17,15 @@ def _fact(name: str) -> str:
     return f"%DYNAMIC_METADATA({FACTS}:{name})%"
 
 
-_REASON = (
-    "response.code_details in ['via_upstream', 'via_gateway'] ? null"
-    " : response.code_details == 'unkonwn_api_key' ? 'invalid_api_key'"  # Envoy's spelling
-    " : response.code_details"
-)
+def reason_expression(*, otherwise: str) -> str:
+    """Return the CEL expression for the cause of a failure. It evaluates to `otherwise` if a server has answered."""
+    return (
+        f"response.code_details in ['via_upstream', 'via_gateway'] ? {otherwise}"
+        " : response.code_details == 'unkonwn_api_key' ? 'invalid_api_key'"  # Envoy's spelling
+        " : response.code_details"
+    )
+
+
 FIELDS = {
     "time": "%START_TIME%",
     "request_id": "%REQ(x-request-id):200%",
@@ -31,7 +35,7 @@ FIELDS = {
     "method": "%REQ(:method)%",
     "path": "%PATH(NQ:PATH):400%",  # a query may hold a key or a prompt
     "status": "%RESPONSE_CODE%",
-    "reason": f"%TYPED_CEL({_REASON})%",
+    "reason": f"%TYPED_CEL({reason_expression(otherwise='null')})%",
     "server_address": "%UPSTREAM_REMOTE_ADDRESS%",
     "attempts": "%UPSTREAM_REQUEST_ATTEMPT_COUNT%",
     "wait_ms": _fact("wait_ms"),

@@ -9,7 +9,7 @@ from urllib.parse import unquote, urlsplit
 
 from trimtab_gateway.envoy_config.config import EnvoyConfig, extension, message
 from trimtab_gateway.envoy_config.feature import Feature, Output
-from trimtab_gateway.envoy_config.request_log import FIELDS
+from trimtab_gateway.envoy_config.span_text import custom_tags, early_header_mutation
 from trimtab_gateway.envoy_config.trusted_cas import read_cas
 
 CLUSTER = "otlp"
@@ -17,14 +17,6 @@ GRPC_PORT = 4317
 EXPORT_TIMEOUT = "10s"
 _TRACER = "extensions.tracers.opentelemetry"
 _HTTP_OPTIONS = "extensions.upstreams.http.v3.HttpProtocolOptions"
-_ATTRIBUTES = {
-    "http.url": "path",  # replaces Envoy's value, which has the query
-    "gen_ai.request.model": "model",
-    "gen_ai.usage.input_tokens": "input_tokens",
-    "gen_ai.usage.output_tokens": "output_tokens",
-    **{f"trimtab.{field}": field for field in ("tenant", "server", "wait_ms", "ttft_ms", "reason")},
-}
-"""The span's attributes, with their fields of the access log."""
 
 
 def is_tracing_on(environment: Mapping[str, str]) -> bool:
@@ -69,7 +61,6 @@ class Tracing(Feature):
             sampler=self._sampler,
             **self._exporter(),
         )
-        tags = [{"tag": name, "value": FIELDS[field]} for name, field in _ATTRIBUTES.items()]
         # By default, Envoy writes its sampling decision into the request id.
         request_ids = message(
             "extensions.request_id.uuid.v3.UuidRequestIdConfig",
@@ -77,7 +68,8 @@ class Tracing(Feature):
             use_request_id_for_trace_sampling=False,
         )
         for manager in config.connection_managers:
-            manager["tracing"] = {"provider": provider, "spawn_upstream_span": True, "custom_tags": tags}
+            manager["tracing"] = {"provider": provider, "spawn_upstream_span": True, "custom_tags": custom_tags()}
+            manager.setdefault("early_header_mutation_extensions", []).append(early_header_mutation())
             manager["request_id_extension"] = {"typed_config": request_ids}
         config.clusters.append(self._cluster())
 

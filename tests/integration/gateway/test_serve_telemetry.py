@@ -1,10 +1,12 @@
 """A request can be found: by its id in the access log, in its trace, and in the metrics."""
 
 import json
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 import pytest
+from google.protobuf.message import DecodeError
 from integration.gateway.model_fleet import Fleet, Handler, get, post
 from integration.gateway.test_serve import serve, serve_llms
 from opentelemetry.propagate import inject
@@ -29,9 +31,7 @@ class Scripted(Handler):
                 chunk := self.rfile.read(int(self.rfile.readline(), 16) + 2)[:-2]
             ):
                 body += chunk
-            self.server.fleet.spans += spans_of(body)
-            self.server.fleet.collector_token = self.headers["x-token"]
-            self.reply(200, {})
+            self.collect(body)
             return
         request = json.loads(body or "{}")
         self.send_response(200)
@@ -41,6 +41,17 @@ class Scripted(Handler):
         self.end_headers()
         for chunk in [*request.get("chunks", ["{}"]), ""]:
             self.chunk(chunk.encode())
+
+    def collect(self, batch):
+        fleet = self.server.fleet
+        fleet.collector_tokens.add(self.headers["x-token"])
+        try:
+            fleet.spans += spans_of(batch)
+        except DecodeError:
+            fleet.rejected_batches.append(batch)
+            self.reply(400, {})
+        else:
+            self.reply(200, {})
 
 
 def spans_of(body):
@@ -53,6 +64,8 @@ def spans_of(body):
 def fleet(tmp_path_factory):
     with Fleet(tmp_path_factory.mktemp("telemetry")) as made:
         made.spans = []
+        made.rejected_batches = []
+        made.collector_tokens = set()
         made.log = made.folder / "access.jsonl"
         made.llm = made.server("one", ["m"], Scripted)
         (made.folder / "keys").write_text("red sk-private-0123456789\nblue sk-blue-0123456789\n")
@@ -60,6 +73,7 @@ def fleet(tmp_path_factory):
             patch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", made.llm.url)
             patch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "X-Token=a%20100%25")
             made.front = serve(made, made.llm, f"--access-log={made.log}", f"--api-keys-file={made.folder}/keys")
+            made.without_keys = serve_llms(made, made.llm, count=1)
         eventually(lambda: "by prompt prefix" in made.front.output())
         yield made
 
@@ -71,6 +85,27 @@ def line_of(fleet, response):
 
     (line,) = eventually(find)
     return line
+
+
+def attributes_of(span):
+    return {each.key: each.value.string_value for each in span.attributes}
+
+
+def span_of_request(fleet, headers, path="/v1/completions"):
+    """Send a request in a trace of its own, and return its span. Further requests fill Envoy's batch."""
+    trace_id = uuid.uuid4()
+    post(fleet.without_keys, path, {**headers, "traceparent": f"00-{trace_id.hex}-{'1' * 16}-01"}, model="m")
+
+    def is_rejected():
+        return any(trace_id.bytes in batch for batch in fleet.rejected_batches)
+
+    def accepted():
+        return [span for span in fleet.spans if span.trace_id == trace_id.bytes and span.kind == span.SPAN_KIND_SERVER]
+
+    eventually(lambda: post(fleet.without_keys, model="m").ok and (accepted() or is_rejected()))
+    assert not is_rejected()
+    (span,) = accepted()
+    return span
 
 
 def sample(fleet, name, **labels):
@@ -138,10 +173,59 @@ def test_the_trace_of_an_sdk_continues_to_the_server(fleet):
     (attempt,) = eventually(lambda: [span for span in fleet.spans if span.span_id.hex() == servers_parent])
     (ingress,) = eventually(lambda: [span for span in fleet.spans if span.span_id == attempt.parent_span_id])
     assert int.from_bytes(ingress.parent_span_id) == client.context.span_id
-    assert {each.key: each.value.string_value for each in ingress.attributes}["gen_ai.usage.output_tokens"] == "345"
+    assert attributes_of(ingress)["gen_ai.usage.output_tokens"] == "345"
     assert "private" not in str(fleet.spans)
-    assert fleet.collector_token == "a 100%"
+    assert fleet.collector_tokens == {"a 100%"}
+    assert not fleet.rejected_batches
     assert "cannot export" not in fleet.front.output()
+
+
+@pytest.mark.parametrize(
+    ("header", "attribute"),
+    [
+        ("x-request-id", "guid:x-request-id"),
+        ("x-client-trace-id", "guid:x-client-trace-id"),
+        ("user-agent", "user_agent"),
+        ("x-envoy-downstream-service-cluster", "downstream_cluster"),
+        ("x-trimtab-tenant", "trimtab.tenant"),
+    ],
+)
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        pytest.param("café 🙂".encode(), "café 🙂", id="UTF-8"),
+        pytest.param("模".encode() * 80, "模" * 80, id="a character across byte 200"),
+        pytest.param("café".encode("latin-1"), "?", id="Latin-1"),
+        pytest.param(b"\xed\xa0\x80", "?", id="surrogate"),
+        pytest.param(b"\xe0\x80\x80", "?", id="overlong"),
+    ],
+)
+def test_a_header_in_any_encoding_is_valid_text_in_the_span(fleet, header, attribute, value, text):
+    assert attributes_of(span_of_request(fleet, {header: value}))[attribute] == text
+
+
+@pytest.mark.parametrize(
+    ("headers", "trace_state"),
+    [
+        pytest.param({"tracestate": "a=1,b=%2"}, "a=1,b=%2", id="valid state"),
+        pytest.param({"tracestate": b"a=\xff"}, "", id="invalid state"),
+        pytest.param({"x-envoy-decorator-operation": b"\xff"}, "", id="invalid name"),
+        pytest.param({"content-type": b"application/grpc+\xff", "grpc-timeout": b"\xff"}, "", id="invalid gRPC"),
+    ],
+)
+def test_a_span_has_a_valid_name_and_trace_state(fleet, headers, trace_state):
+    span = span_of_request(fleet, headers)
+    assert (span.name, span.trace_state) == ("ingress", trace_state)
+
+
+@pytest.mark.parametrize(("length", "text"), [(400, "/" + "a" * 399), (401, "?")], ids=["at the limit", "too long"])
+def test_the_path_in_a_span_is_bounded(fleet, length, text):
+    assert attributes_of(span_of_request(fleet, {}, "/".ljust(length, "a")))["http.url"] == text
+
+
+@pytest.mark.parametrize(("headers", "reason"), [({}, None), ({"x-trimtab-priority": "?"}, "invalid_priority")])
+def test_only_the_span_of_a_failure_has_a_reason(fleet, headers, reason):
+    assert attributes_of(span_of_request(fleet, headers)).get("trimtab.reason") == reason
 
 
 def test_a_full_disk_and_a_collector_that_is_down_cost_no_request(fleet, monkeypatch):
