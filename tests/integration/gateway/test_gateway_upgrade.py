@@ -37,7 +37,7 @@ METRICS = {
 }
 
 
-@pytest.fixture(scope="module", params=["8760708", "2843da6"])
+@pytest.fixture(scope="module", params=["8760708", "2843da6", "0ed1141a"])
 def release_folder(request):
     return stored_data.FOLDER / request.param
 

@@ -15,7 +15,10 @@ QUEUE = KEYS.queue("jobs")
 SLOT = ""
 SERVER = "http://10.0.0.1:8000"
 OLD_SCRIPT = (stored_data.FOLDER / "2843da6" / "permits.lua").read_text()
-EACH_PAIR = pytest.mark.parametrize(("first", "second"), [("a", "b"), ("old", "new"), ("new", "old")])
+PREVIOUS_SCRIPT = (stored_data.FOLDER / "0ed1141a" / "permits.lua").read_text()
+EACH_PAIR = pytest.mark.parametrize(
+    ("first", "second"), [("a", "b"), ("old", "new"), ("new", "old"), ("previous", "new"), ("new", "previous")]
+)
 
 
 @pytest.fixture
@@ -26,9 +29,12 @@ def client(virtual_redis):
 
 
 def ask(client, gateway, *waited_ms, held=0, fallback_limit=0):
-    """Run a round with one claim for each wait, and return the reply. The gateway "old" is of release 2843da6."""
+    """Run a round with one claim for each wait, and return the reply.
+
+    The gateway "old" is of release 2843da6, and "previous" of 0ed1141a.
+    """
     row = {"held": {SLOT: held}, "waiting": len(waited_ms), "in_flight": held, "counts": {}, "protects": True}
-    script = SCRIPT
+    script = PREVIOUS_SCRIPT if gateway == "previous" else SCRIPT
     row["claims"] = [(-ms, False) for ms in waited_ms]
     if gateway == "old":  # it also holds a server's whole window, and claims more of it
         script = OLD_SCRIPT
