@@ -78,7 +78,7 @@ def test_generated_policy_explains_each_choice_in_a_comment(init, tmp_path):
     assert "mode: observe " in text
     spec = text.partition("spec:\n")[2].splitlines()
     assert all("#" in line or line.endswith(":") for line in spec), text
-    assert "slo: {latency: 10s}" in text
+    assert "slo: {latency: 8s}" in text
     assert "95 % took up to 4.8 s in the last hour" in text
 
 

@@ -16,6 +16,7 @@ from trimtab_controller.commands.init.discovery import (
     find_model_servers,
     group_into_services,
 )
+from trimtab_controller.commands.init.slo import suggest_slo
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.observe.cluster_inventory import AutoscalerInfo, ClusterInventory, read_cluster
 from trimtab_controller.observe.prometheus_response import QueryResult
@@ -128,8 +129,11 @@ def test_the_window_holds_four_scrapes(every, window):
     [
         ("tgi", None, "20s"),
         ("fastapi", None, "500ms"),
-        ("vllm", 4.8, "10s"),
-        ("fastapi", 0.09, "200ms"),
+        ("vllm", 4.8, "8s"),
+        ("fastapi", 0.001, "10ms"),
+        ("fastapi", 0.09, "150ms"),
+        ("fastapi", 0.1, "150ms"),
+        ("fastapi", 1.8, "3s"),
         ("tgi", 1e4, "600s"),
     ],
 )
@@ -137,6 +141,13 @@ def test_suggested_slo_is_a_round_value_above_the_observed_latency(preset, slow,
     (target,) = pods("a", service="llm", preset=preset)
     service = DiscoveredService("models", "llm", target, 1, "pod", "http://{pod_ip}:8000", slow, None, ())
     assert yaml.safe_load(templates.render_policy(service))["spec"]["slo"] == {"latency": latency}
+
+
+def test_suggested_slo_is_between_one_and_a_half_and_two_times_any_p95():
+    (target,) = pods("a", service="api", preset="fastapi")
+    for p95_seconds in (0.01 * 1.05**step for step in range(200)):
+        service = DiscoveredService("models", "api", target, 1, "pod", "http://{pod_ip}:8000", p95_seconds, None, ())
+        assert 1.5 <= suggest_slo(service).targets[Signal.LATENCY] / p95_seconds <= 2.0
 
 
 def written_slo(preset, **latencies):
@@ -163,7 +174,7 @@ def test_an_idle_llm_gets_exactly_the_token_targets_that_its_preset_measures(pre
 @pytest.mark.parametrize(
     ("preset", "latencies", "slo"),
     [
-        pytest.param("vllm", {"tokens": {Signal.TTFT: 2.5}}, {"ttft": "5s", "itl": "100ms"}, id="only the TTFT"),
+        pytest.param("vllm", {"tokens": {Signal.TTFT: 2.5}}, {"ttft": "4s", "itl": "100ms"}, id="only the TTFT"),
         pytest.param(
             "vllm",
             {"p95_seconds": 0.1, "tokens": {Signal.TTFT: 0.01, Signal.ITL: 0.004}},
@@ -171,7 +182,7 @@ def test_an_idle_llm_gets_exactly_the_token_targets_that_its_preset_measures(pre
             id="only a warm-up request",
         ),
         pytest.param("vllm", {"mean_seconds": 3.0}, {"ttft": "2s", "itl": "100ms"}, id="an LLM's mean"),
-        pytest.param("triton", {"mean_seconds": 0.5}, {"latency": "2s"}, id="only the mean"),
+        pytest.param("triton", {"mean_seconds": 0.5}, {"latency": "1.5s"}, id="only the mean"),
         pytest.param("llama-cpp", {}, None, id="no latency at all"),
     ],
 )

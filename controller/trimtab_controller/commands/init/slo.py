@@ -10,8 +10,11 @@ from trimtab_controller.model.objective import LATENCY, SIGNALS_BY_OBJECTIVE
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.policy.roles import Role
 
-SLO_STEPS_SECONDS = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 60, 120, 300, 600)
-"""The round values from which a target is chosen."""
+SLO_STEPS_MILLISECONDS = tuple(
+    step * scale for scale in (1, 10, 100, 1000, 10_000) for step in (10, 12, 15, 20, 25, 30, 40, 50, 60, 80)
+)
+"""The round values from which a target is chosen. Rounding up to the next one adds at most a third."""
+MAX_SLO_MILLISECONDS = 600_000
 P95_HEADROOM_FACTOR = 1.5
 """How far a target is above the measured p95. With less, ordinary variation would violate it."""
 MEAN_HEADROOM_FACTOR = 3.0
@@ -83,4 +86,5 @@ def _is_measured(seconds: float | None) -> TypeGuard[float]:
 
 def _round_up(seconds: float) -> float:
     """Return the smallest round target that is at least `seconds`, up to 600 s."""
-    return next((step for step in SLO_STEPS_SECONDS if step >= seconds), SLO_STEPS_SECONDS[-1])
+    milliseconds = min(round(1000 * seconds, 6), MAX_SLO_MILLISECONDS)  # 1.5 * 0.1 is slightly above 0.15
+    return next(step for step in SLO_STEPS_MILLISECONDS if step >= milliseconds) / 1000
