@@ -1,6 +1,7 @@
 """`trimtab init` on workloads as common charts install them, with a real Prometheus and an emulated API server."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -228,6 +229,22 @@ def test_init_reports_an_operator_that_holds_the_replicas(world, found, applies)
     assert "configure ModelService ms to leave the replicas alone" in problems
     assert ("scaled-objects/llm-d.ms-decode.yaml" in written) is not applies
     assert ("scaling" in yaml.safe_load(written["llm-d.ms-decode.yaml"])["spec"]) is not applies
+
+
+def test_uncommented_scaling_section_starts_from_the_workloads_replicas(world, found, command):
+    api, path = world[1].api(), "/apis/apps/v1/namespaces/web/statefulsets"
+    body = {"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "api"}, "spec": {"replicas": 3}}
+    api.post(path, body)  # only one of its pods is scraped
+    try:
+        _, written, _ = found("web")
+    finally:
+        api.delete(f"{path}/api")
+    before, start, section = written["web.api.yaml"].partition("  # scaling:")
+    text = before + re.sub(r"(?m)^  # ", "  ", start + section)
+    Path("fleet/web.api.yaml").write_text(text)
+    assert command("validate", "fleet").returncode == 0
+    target = {"kind": "StatefulSet", "name": "api"}
+    assert yaml.safe_load(text)["spec"]["scaling"] == {"scaleTargetRef": target, "minReplicas": 3, "maxReplicas": 6}
 
 
 def test_plan_warns_about_prefill_pods_once_their_policy_is_gone(world, found, command, tmp_path):

@@ -82,6 +82,7 @@ class DiscoveredService(NamedTuple):
         role: what its pods' label says, if they only prefill or decode.
         prefill: the name of the service that prefills for it.
         has_proxy: whether requests go to another port than the one that is scraped, as with llm-d's sidecar.
+        replicas: its workload's replica count, or else the number of its scraped pods; None if it is unknown.
     """
 
     namespace: str
@@ -100,6 +101,7 @@ class DiscoveredService(NamedTuple):
     role: Role | None = None
     prefill: str | None = None
     has_proxy: bool = False
+    replicas: int | None = None
 
     @property
     def scaler(self) -> AutoscalerInfo | None:
@@ -295,6 +297,7 @@ def _build_service(
     if role is Role.PREFILL:
         del response_times[Signal.ITL]
         name = name if role in name else f"{name}-{role}"
+    places = {server.place for server in group}
     scraped_ports = {server.labels.get("instance", "").rpartition(":")[2] for server in group}
     port = endpoint.rpartition(":")[2]
     return DiscoveredService(
@@ -316,6 +319,7 @@ def _build_service(
         urls=tuple(sorted(urls)),
         role=role,
         has_proxy=port.isdecimal() and port not in scraped_ports,
+        replicas=sum(cluster.workloads.get(place) == workload for place in places) if workload else None,
     )
 
 

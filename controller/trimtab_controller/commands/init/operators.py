@@ -14,7 +14,7 @@ from trimtab_controller.scaler.api_types import Scale, parse_object
 def check_replicas(
     kube: KubeApi, service: DiscoveredService, deadline: Deadline, problems: list[str]
 ) -> DiscoveredService:
-    """Return the service with any conflict over its replicas, and add conflicts and warnings to `problems`."""
+    """Return the service with its replica count and any conflict over it; add conflicts and warnings to `problems`."""
     scaler = service.scaler
     if service.workload is None or service.workload[0] not in PLURALS or (scaler and scaler.owner):
         return service
@@ -29,4 +29,4 @@ def check_replicas(
     conflict = replica_conflict.conflict(control, hpa, replicas, f"{kind} {name}")
     if reason := conflict or replica_conflict.suspicion(control, hpa, replicas, f"{kind} {name}"):
         problems.append(f"{service.namespace}/{service.name}: {reason}")
-    return service if conflict is None else service._replace(replicas_conflict=str(conflict))
+    return service._replace(replicas=replicas, replicas_conflict="" if conflict is None else str(conflict))

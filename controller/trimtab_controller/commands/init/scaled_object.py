@@ -36,7 +36,8 @@ def render_files(fleet: Iterable[DiscoveredService], prometheus: str, problems: 
             continue
         workload = (service.workload or ("", ""))[1]
         replicas = service.instances
-        with_autoscaler = service._replace(scalers=(AutoscalerInfo(SCALED_OBJECT, workload, replicas, 2 * replicas),))
+        autoscaler = AutoscalerInfo(SCALED_OBJECT, workload, replicas, templates.MAX_REPLICAS_FACTOR * replicas)
+        with_autoscaler = service._replace(scalers=(autoscaler,))
         texts[f"{FOLDER}/{name}"] = _render_scaled_object(service, prometheus)
         texts[name] = (
             f"{templates.render_policy(with_autoscaler)}    requests: "
@@ -72,7 +73,7 @@ metadata: {{name: {templates.scalar(name)}, namespace: {templates.scalar(service
 spec:
   scaleTargetRef: {{apiVersion: {DEFAULT_API_VERSIONS[kind]}, kind: {kind}, name: {templates.scalar(name)}}}
   minReplicaCount: {service.instances}  # as many as run now; Trimtab raises it when load needs it
-  maxReplicaCount: {2 * service.instances}  # set as many as you have GPUs for
+  maxReplicaCount: {templates.MAX_REPLICAS_FACTOR * service.instances}  # set as many as you have GPUs for
   triggers:
     - type: prometheus
       metadata:

@@ -20,6 +20,8 @@ from trimtab_controller.terminal import printable
 KUSTOMIZATION = "kustomization.yaml"
 PICKER_FLAGS = ("--listen=0.0.0.0:9002", "--metrics-listen=0.0.0.0:9003", "--tls")
 """The picker's flags in the gateway component. A patch replaces the whole argument list, so it must repeat them."""
+MAX_REPLICAS_FACTOR = 2
+"""A suggested maximum is this multiple of the current replicas: room for a peak, at a bounded cost."""
 _PLAIN_SCALAR = re.compile(r"([a-z]|\.\./)[A-Za-z0-9_./-]*")
 _YAML_KEYWORDS = frozenset({"null", "true", "false", "yes", "no", "on", "off", "y", "n"})
 """Words that are not text in YAML 1.1, which kubectl and kustomize read."""
@@ -112,7 +114,7 @@ def _render_scaling(service: DiscoveredService, *, cluster_known: bool) -> str:
     if not cluster_known and autoscaler is None:
         return "  # no `scaling`: the autoscalers could not be read from Kubernetes\n"
     if autoscaler is None or service.workload is None:
-        return "  # no `scaling`: no autoscaler was found, and Trimtab would create one\n"
+        return _render_scaling_example(service)
     if autoscaler.owner:
         return f"  # no `scaling`: {autoscaler.scaler.word} {autoscaler.name} belongs to {autoscaler.owner}\n"
     kind, name = service.workload if autoscaler.scaler == HPA else (autoscaler.scaler.kind, autoscaler.name)
@@ -127,6 +129,22 @@ def _render_scaling(service: DiscoveredService, *, cluster_known: bool) -> str:
             f"up to its {autoscaler.high}\n"
         )
     return text
+
+
+def _render_scaling_example(service: DiscoveredService) -> str:
+    """Render a commented-out `scaling` section for a workload without an autoscaler, or else why it can have none."""
+    if service.workload is None:
+        return "  # no `scaling`: its instances do not belong to one workload in Kubernetes\n"
+    kind, name = service.workload
+    if kind not in DEFAULT_API_VERSIONS:
+        return f"  # no `scaling`: {printable(kind)} {scalar(name)} is not a kind of workload that is known to scale\n"
+    replicas = service.replicas or 1
+    return f"""\
+  # scaling:  # no autoscaler was found; uncomment these four lines, and Trimtab creates an HPA
+  #   scaleTargetRef: {{kind: {kind}, name: {scalar(name)}}}  # the workload that runs its pods
+  #   minReplicas: {replicas}  # as many as run now; lower it to save replicas at low load
+  #   maxReplicas: {MAX_REPLICAS_FACTOR * replicas}  # set as many as you have room for
+"""
 
 
 def manifest_advice(fleet: Sequence[DiscoveredService]) -> list[str]:
