@@ -46,7 +46,7 @@ def dashboard_figures(tick: PolicyTick) -> dict[str, float | None]:
         "admitted": admitted,
         "waiting": waiting,
         "replicas": None if scale is None else scale.status_replicas,
-        "ready_servers": _ready_servers(service),
+        "ready_servers": ready_servers(service),
         "desired_replicas": None if hpa is None else hpa.desired_replicas,
         "min_replicas": None if hpa is None else hpa.spec.min_replicas,
         "max_replicas": None if hpa is None else hpa.spec.max_replicas,
@@ -83,7 +83,7 @@ def is_in_flight_partial(service: ServiceSnapshot) -> bool:
     return any(fresh_signal_value(instance.signals, Signal.IN_FLIGHT) is None for instance in serving)
 
 
-def _ready_servers(service: ServiceSnapshot) -> int | None:
+def ready_servers(service: ServiceSnapshot) -> int | None:
     """Return how many servers take requests, or None if not all of them are known."""
     if not service.instances_complete or (service.metrics_problem is not None and service.ready_pods is None):
         return None

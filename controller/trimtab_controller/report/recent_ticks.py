@@ -32,6 +32,7 @@ from trimtab_controller.report.dashboard_data import (
     latency_objectives,
     service_status,
 )
+from trimtab_controller.report.scale_up_status import scale_up_status
 from trimtab_controller.report.traffic_share import measure_shares
 
 MAX_TICKS = 240
@@ -180,6 +181,7 @@ class PolicyHistory:
             "share_not_measured": measure_shares(tick.service).not_measured,
             "notes": dashboard_notes(tick),
             "standing": {"is": now, "since": self.standing[1], "text": text},
+            "scale_up": scale_up_status(spec, tick),
             **rules,
         }
 

@@ -255,6 +255,29 @@ def test_only_the_violated_objective_is_marked(history, url, tmp_path, place):
 
 
 @BOTH_PAGES
+def test_violation_is_shown_with_the_reason_why_no_replicas_are_added(history, url, tmp_path, place):
+    rules = policy(slo={"latency": "500ms"}, scaling={"scaleTargetRef": {"name": "web"}}, mode="enforce")
+    history.keep([rules])
+    hpa = HpaView(HpaSpec("Deployment", "web", 1, 2, ()), "web", adopted=True)
+    ticked(history, rules, seconds=(2.0, 2.1), hpa=Known(hpa), scale=Known(ScaleView(2, 2)))
+    page, said = shown(f"{url}/#/{place}", tmp_path)
+    assert said == []
+    assert re.search(r"SLO violated .* Trimtab adds no replicas: .*already at 2, the HPA's maximum\.", text_of(page))
+
+
+def test_overview_shows_starting_replicas_instead_of_saying_that_none_are_added(history, url, tmp_path):
+    scaling = {"scaleTargetRef": {"name": "web"}, "minReplicas": 2, "maxReplicas": 5}
+    rules = policy(slo={"latency": "500ms"}, scaling=scaling, mode="enforce")
+    history.keep([rules])
+    hpa = HpaView(HpaSpec("Deployment", "web", 5, 5, ()), "web", adopted=True)
+    ticked(history, rules, seconds=(2.0, 2.1), hpa=Known(hpa), scale=Known(ScaleView(5, 5)))
+    text = text_of(shown(url, tmp_path)[0])
+    assert "Waiting for replicas: 2 of 5 ready" in text
+    assert "adds no replicas" not in text
+    assert ask(f"{url}/services")["services"][0]["scale_up"]["state"] == "waiting"
+
+
+@BOTH_PAGES
 def test_objective_without_data_is_unknown_and_the_slo_is_not_called_met(history, url, tmp_path, place):
     text = text_of(llm_page(history, url, tmp_path, place, {"ttft": "2s", "itl": "50ms"}, ttft=None))
     assert "p95 TTFT unknown target 2.00 s" in text

@@ -52,7 +52,12 @@ function standing(service) {
   const since = now.is === "unset" ? "" : `since ${clock(now.since)}: `;
   return { is: STANDING[now.is][0], tone: STANDING[now.is][1], text: `${since}${now.text}.${summary}` };
 }
-// List the notes to display: the SLO status, slow instances, and the controller's notes that do not repeat the status.
+// While the SLO is violated, say that replicas are being added, or why they are not.
+const SCALE_UP = { adding: ["Adding replicas:", "soft"], waiting: ["Waiting for replicas:", "wait"], held: ["Trimtab adds no replicas:", "wait"] };
+function scaleUpNote({ scale_up: status }) {
+  return status ? { is: SCALE_UP[status.state][0], tone: SCALE_UP[status.state][1], text: `${status.reasons.join("; ")}.` } : null;
+}
+// List the notes to display: the SLO status, the scale-up status, slow instances, and the controller's notes that do not repeat the status.
 const NOTE_IMPLIED_BY_STATUS = { unknown: "no data", asleep: "held" };
 const NOTE_TITLES = { slow: "Slow server", instance: "Unhealthy server", held: "Blocked", overloaded: "Overloaded", "no data": "No data", "can wait": "Deferred" };
 function notesOf(service) {
@@ -60,7 +65,7 @@ function notesOf(service) {
   const slow = rows.filter((row) => instanceProblem(row, rows, service) === "slow")
     .map((row) => ({ is: "slow", text: `${row.instance} has a mean latency of ${seconds(row.latency)}, against ${seconds(others(row))} on the others. Its weight is ${percent(row.weight)}.` }));
   const more = [...slow, ...(service.notes || []).filter((note) => note.is !== NOTE_IMPLIED_BY_STATUS[service.standing?.is])].map((note) => ({ ...note, tone: tone(note.is), is: `${NOTE_TITLES[note.is] ?? note.is}:` }));
-  return [standing(service), ...more.sort((a, b) => (b.tone === "bad") - (a.tone === "bad"))].filter(Boolean);
+  return [standing(service), scaleUpNote(service), ...more.sort((a, b) => (b.tone === "bad") - (a.tone === "bad"))].filter(Boolean);
 }
 const tone = (word) => (["ejected", "down", "instance", "slow", "overloaded", "no data"].includes(word) ? "bad" : "wait");
 const inFlight = (service) => (known(service.in_flight) ? `${service.in_flight_is_partial ? "at least " : ""}${count(service.in_flight)}` : "unknown");
@@ -126,14 +131,14 @@ function overview(services, now) {
   const worst = (service) => -notesOf(service).reduce((sum, note) => sum + (note.tone === "bad" ? 10 : note.tone === "wait"), service.standing?.is === "over" ? 100 : 0);
   services.sort((a, b) => worst(a) - worst(b) || a.policy.localeCompare(b.policy));
   return services.map((service) => {
-    const rows = service.instances || [], note = notesOf(service)[0], move = service.move;
+    const rows = service.instances || [], notes = [notesOf(service)[0], scaleUpNote(service)].filter(Boolean), move = service.move;
     const objectives = service.slo.objectives.filter((objective) => objective.name !== "errors" || objective.violated || !objective.is_default);
     return h("a", { class: "panel service", href: `#/${service.policy}`, id: `to-${service.policy}` },
       h("span", { class: "title" }, service.policy, " ", service.mode === "observe" ? h("span", { class: "tag soft" }, "observe only") : null),
       h("span", { class: "objectives" }, latencyObjectives(service).length ? null : figure("latency target", h("span", { class: "soft" }, "not set")), objectives.map((objective) => objectiveFigure(objective, service))),
       routingFigure(rows, service),
       loadFigures(service),
-      note ? h("span", { class: `note ${note.tone}` }, h("b", {}, note.is), ` ${note.text}`)
+      notes.length ? notes.map((note) => h("span", { class: `note ${note.tone}` }, h("b", {}, note.is), ` ${note.text}`))
         : move ? h("span", { class: "note soft" }, `${ago(move.at, now)}: ${change(move)}: ${move.why}`) : null);
   });
 }
