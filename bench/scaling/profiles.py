@@ -98,6 +98,18 @@ def job_server(request_seconds: float, slo_seconds: float) -> ServerProfile:
     return replace(server, max_batch_size=1, latency_bounds=SUMMARY_BOUNDS)
 
 
+def gpu_web_server(request_seconds: float, slo_seconds: float, slots: int, cpu_when_full: float) -> ServerProfile:
+    """Return a FastAPI server whose GPU runs `slots` requests at once. Neither its GPU nor its queue has a metric."""
+    server = _server_without_tokens("fastapi", ((1, request_seconds), (2, request_seconds)), slo_seconds)
+    return replace(server, max_batch_size=slots, cpu_cores=round(slots / cpu_when_full), latency_bounds=FASTAPI_BOUNDS)
+
+
+def batching_server(request_seconds: float, slo_seconds: float, batch_size: int, batch_seconds: float) -> ServerProfile:
+    """Return a Triton server with dynamic batching, whose GPU is busy at any load."""
+    server = _server_without_tokens("triton", ((1, request_seconds), (batch_size, batch_seconds)), slo_seconds)
+    return replace(server, max_batch_size=batch_size, latency_bounds=SUMMARY_BOUNDS)
+
+
 def _server_without_tokens(preset: str, curve: tuple[tuple[int, float], ...], slo_seconds: float) -> ServerProfile:
     """Return a server from points of (batch size, seconds for a mean request)."""
     return ServerProfile(

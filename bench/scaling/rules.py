@@ -7,6 +7,7 @@ from statistics import fmean, stdev
 from unittest.mock import patch
 
 from bench.report import Report
+from bench.scaling.init_policy import TrimtabFromInit
 from bench.scaling.random_scenes import KINDS, draw_scene
 from bench.scaling.runner import make_parser, run_all
 
@@ -28,12 +29,12 @@ def _ablate(task: tuple[str, int, list[str]]) -> dict[str, dict[str, float]]:
     """Return what disabling each rule adds to one scene's figures."""
     kind, seed, rules = task
     scene = draw_scene(kind, seed)
-    complete = scene.run(scene.trimtab())
+    complete = scene.run(TrimtabFromInit(scene))
     effects = {}
     for rule in rules:
         constant, value = ABLATIONS[rule]
         with patch(f"trimtab_controller.decide.replicas.{constant}", value):
-            without = scene.run(scene.trimtab())
+            without = scene.run(TrimtabFromInit(scene))
         effects[rule] = {
             "miss_points": 100.0 * (without.miss_ratio - complete.miss_ratio),
             "hours_%": 100.0 * (without.hours / complete.hours - 1.0),

@@ -25,6 +25,7 @@ from bench.scaling.traces import Trace
 from lab.sim.profile import ServerProfile
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, PodMetric, Read, Utilization
+from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState
 from trimtab_controller.model.snapshot import (
     AdmissionCounters,
@@ -104,40 +105,23 @@ class Oracle:
         return count, count, AverageValue(1000), 1000 * count
 
 
-class Trimtab:
-    """The controller's `decide()` with a shipped policy, in which only the target's name and the bounds are changed."""
+class ControllerLoop:
+    """The controller's `decide()` with a policy, and the autoscaler whose bounds and targets it changes."""
 
     scaler = HPA
+    has_created_hpa = False
 
-    def __init__(self, profile: ServerProfile, scrape_seconds: float = 15.0, edit_spec: SpecEdit | None = None) -> None:
-        document = yaml.safe_load((POLICIES / f"{'fastapi' if profile.cpu_cores else 'vllm'}.yaml").read_text())
-        if not profile.cpu_cores and profile.ttft_slo_seconds == inf:
-            document["spec"] |= {
-                "signals": {"preset": "tgi", "window": "2m"},
-                "slo": {"latency": f"{profile.latency_slo_seconds:g}s"},
-            }
-        scaling = document["spec"]["scaling"]
-        scaling |= {"scaleTargetRef": {"name": "m"}, "minReplicas": MIN_REPLICAS, "maxReplicas": MAX_REPLICAS}
-        document["spec"]["mode"] = "enforce"
-        self._hpa = HpaSpec(
-            "Deployment", "m", MIN_REPLICAS, MAX_REPLICAS, (ResourceTarget("cpu", scaling["cpu"]["target"]),)
-        )
-        self.customize_policy(scaling)
-        if edit_spec is not None:
-            edit_spec(document["spec"])
-            self._hpa = replace(self._hpa, min_replicas=scaling["minReplicas"], max_replicas=scaling["maxReplicas"])
-        self._policy = adapt_to_scrape_interval(LoadPolicy.model_validate(document), scrape_seconds)
+    def __init__(self, profile: ServerProfile, policy: LoadPolicy, hpa: HpaSpec) -> None:
         self._profile = profile
+        self._policy = policy
+        self._hpa = hpa
         self._state = PolicyState()
         self.queue: Reading[QueueView] = NotAsked()
         self.admission: Reading[AdmissionCounters | None] = NotAsked()
         self.desired_replicas: int | None = None
+        self.plan: Plan | None = None
         self.reasons: list[str] = []
         """The reason for each change of minReplicas."""
-
-    @staticmethod
-    def customize_policy(scaling: dict[str, Any]) -> None:
-        """Edit the policy's `scaling` section in place. A hook for subclasses."""
 
     def warm_start(self, past: ReplicasState, now: float) -> None:
         """Start from a state that was learned up to `now`, which becomes time 0 of the simulation."""
@@ -164,7 +148,7 @@ class Trimtab:
             current_replicas=replicas,
             desired_replicas=replicas,
             adopted=True,
-            created=self.scaler == HPA,
+            created=self.scaler == HPA and self.has_created_hpa,
             cpu_percent=cpu_percent,
             scaler=self.scaler,
         )
@@ -182,6 +166,7 @@ class Trimtab:
             quantiles = query_fleet_quantiles(observation, self._policy.spec.signals, self._profile)
             service = replace(service, fleet_quantiles=quantiles)
         plan, self._state = decide(self._policy, service, self._state)
+        self.plan = plan
         self.desired_replicas = plan.desired_replicas
         self.reasons += [
             f"{observation.at:.0f} s: {change}" for change in plan.changes if change.field == "minReplicas"
@@ -190,6 +175,33 @@ class Trimtab:
             self._hpa = plan.hpa.after
         hpa = self._hpa
         return hpa.min_replicas, hpa.max_replicas, Utilization(hpa.targets[0].percent), cpu_metrics
+
+
+class Trimtab(ControllerLoop):
+    """The controller with a shipped policy, in which only the target's name and the bounds are changed."""
+
+    has_created_hpa = True
+
+    def __init__(self, profile: ServerProfile, scrape_seconds: float = 15.0, edit_spec: SpecEdit | None = None) -> None:
+        document = yaml.safe_load((POLICIES / f"{'fastapi' if profile.cpu_cores else 'vllm'}.yaml").read_text())
+        if not profile.cpu_cores and profile.ttft_slo_seconds == inf:
+            document["spec"] |= {
+                "signals": {"preset": "tgi", "window": "2m"},
+                "slo": {"latency": f"{profile.latency_slo_seconds:g}s"},
+            }
+        scaling = document["spec"]["scaling"]
+        scaling |= {"scaleTargetRef": {"name": "m"}, "minReplicas": MIN_REPLICAS, "maxReplicas": MAX_REPLICAS}
+        document["spec"]["mode"] = "enforce"
+        targets = (ResourceTarget("cpu", scaling["cpu"]["target"]),)
+        self.customize_policy(scaling)
+        if edit_spec is not None:
+            edit_spec(document["spec"])
+        hpa = HpaSpec("Deployment", "m", scaling["minReplicas"], scaling["maxReplicas"], targets)
+        super().__init__(profile, adapt_to_scrape_interval(LoadPolicy.model_validate(document), scrape_seconds), hpa)
+
+    @staticmethod
+    def customize_policy(scaling: dict[str, Any]) -> None:
+        """Edit the policy's `scaling` section in place. A hook for subclasses."""
 
 
 class TrimtabOverKeda(Trimtab):

@@ -170,6 +170,15 @@ class Scene:
         """Return a new controller with this scene's preset, SLO and bounds."""
         return Trimtab(self.profile, edit_spec=self._edit_spec)
 
+    def latency_targets(self) -> dict[str, str]:
+        """Return the scene's SLO as the fields of a policy."""
+        targets = {
+            "ttft": self.profile.ttft_slo_seconds,
+            "itl": self.profile.itl_slo_seconds,
+            "latency": self.profile.latency_slo_seconds,
+        }
+        return {name: f"{1000.0 * seconds:.0f}ms" for name, seconds in targets.items() if seconds < inf}
+
     def run(self, scaler: Scaler, max_violations: float = inf) -> Result:
         """Simulate the scene under a scaler, until its end or until it has more violations than given."""
         service = SceneService(self.profile, self.seed)
@@ -215,11 +224,6 @@ class Scene:
             spec["signals"] = {"preset": preset}
             spec["scaling"]["demand"] = {}
             del spec["scaling"]["steps"], spec["concurrency"]
-        targets = {
-            "ttft": profile.ttft_slo_seconds,
-            "itl": profile.itl_slo_seconds,
-            "latency": profile.latency_slo_seconds,
-        }
-        spec["slo"] |= {name: f"{1000.0 * seconds:.0f}ms" for name, seconds in targets.items() if seconds < inf}
+        spec["slo"] |= self.latency_targets()
         spec["scaling"] |= {"minReplicas": self.min_replicas, "maxReplicas": self.max_replicas}
         del spec["routing"]  # the simulated load balancer ignores weights

@@ -1,0 +1,49 @@
+"""The controller as a new user runs it: with the policy that `trimtab init` writes, beside an existing HPA."""
+
+from __future__ import annotations
+
+import yaml
+
+from bench.scaling.prometheus import preset_of
+from bench.scaling.scalers import ControllerLoop
+from bench.scaling.scene import Scene
+from bench.scaling.service import SYNC_SECONDS
+from trimtab_controller.commands.init.discovery import DiscoveredService, ModelServer
+from trimtab_controller.commands.init.templates import render_policy
+from trimtab_controller.model.snapshot import HpaSpec, ResourceTarget
+from trimtab_controller.observe.cluster_inventory import AutoscalerInfo
+from trimtab_controller.policy.presets import load_preset
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.scaler.kinds import HPA
+
+HPA_CPU_PERCENT = 70
+"""The target of the user's HPA. Only a model on the CPU ever reaches it."""
+
+
+def init_policy(scene: Scene) -> LoadPolicy:
+    """Return the policy that `init` writes for a scene's service, after the user has enforced it and set the SLO."""
+    labels = {"namespace": "models", "service": "m", "pod": "m-0"}
+    service = DiscoveredService(
+        namespace="models",
+        name="m",
+        target=ModelServer(load_preset(preset_of(scene.profile)), labels, SYNC_SECONDS),
+        instances=scene.initial_replicas,
+        key="pod",
+        endpoint="http://{pod_ip}:8000",
+        p95_seconds=None,
+        workload=("Deployment", "m"),
+        scalers=(AutoscalerInfo(HPA, "m", scene.min_replicas, scene.max_replicas),),
+    )
+    document = yaml.safe_load(render_policy(service))
+    document["spec"] |= {"mode": "enforce", "slo": scene.latency_targets()}
+    del document["spec"]["routing"]  # the simulated load balancer ignores weights
+    return LoadPolicy.model_validate(document)
+
+
+class TrimtabFromInit(ControllerLoop):
+    """The controller with `init_policy`, which adopts an HPA on CPU."""
+
+    def __init__(self, scene: Scene) -> None:
+        targets = (ResourceTarget("cpu", HPA_CPU_PERCENT),)
+        hpa = HpaSpec("Deployment", "m", scene.min_replicas, scene.max_replicas, targets)
+        super().__init__(scene.profile, init_policy(scene), hpa)
