@@ -70,6 +70,7 @@ def _decode_other_release(text: str) -> StateDocument:
     raw = from_json(text)
     with suppress(TypeError, KeyError, AttributeError, ArithmeticError):  # validation rejects what is left
         _migrate_capacity(raw["memory"]["replicas"])
+        _forget_utilisation(raw["memory"]["replicas"])
     text = json.dumps(raw)
     try:
         return _DOCUMENT.validate_json(text)
@@ -89,13 +90,24 @@ def _migrate_capacity(replicas: dict[str, Any]) -> None:
     replicas["capacity"] = {
         "at": old["at"],
         "capacity": capacity,
-        "proven": capacity,
         "sustained": capacity,
         "highest_served": capacity,
         "ceiling": capacity if is_measured else None,
         "violated_at": old["at"] if is_measured else None,
         "revision": old.get("revision"),
     }
+
+
+def _forget_utilisation(replicas: dict[str, Any]) -> None:
+    """Take back what release 0.5 concluded from CPU or GPU utilisation, and keep what replicas were seen to serve."""
+    had_utilisation = (replicas.get("load") or {}).pop("utilisation", 0.0)
+    capacity = replicas.get("capacity")
+    if capacity is None:
+        return
+    capacity.pop("proven", None)
+    if had_utilisation:
+        served = max(capacity["highest_served"], capacity["sustained"])
+        capacity |= {"capacity": served or capacity["capacity"], "highest_served": served, "ceiling": None}
 
 
 def _drop_invalid_scaling_state(text: str, error: ValidationError) -> str:

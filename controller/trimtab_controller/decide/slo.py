@@ -55,6 +55,8 @@ def measure_service_level(
         objectives = tuple(_with_fleet_quantile(objective, service) for objective in objectives)
         latencies = (o.measured * (slo.latency / o.target) for o in objectives if o.name != ERRORS and o.measured)
         latency = max(latencies, default=latency)
+    if latency is not None and not slo.tokens:
+        latency, objectives = _at_least_the_mean(latency, objectives, healthy, slo)
     slow = failing = None
     if latency is not None and latency > slo.latency:
         slow = _token_violation(spec, objectives, healthy) if slo.tokens else latency_violation(slo, latency)
@@ -67,6 +69,16 @@ def _with_fleet_quantile(objective: Objective, service: ServiceSnapshot) -> Obje
     """Return a measured objective with its value from the sum of the fleet's histograms, if there is one."""
     quantile = service.fleet_quantiles.get(SIGNALS_BY_OBJECTIVE[objective.name][0])
     return objective if quantile is None or objective.measured is None else replace(objective, measured=quantile)
+
+
+def _at_least_the_mean(
+    latency: float, objectives: tuple[Objective, ...], members: Sequence[Member], slo: Slo
+) -> tuple[float, tuple[Objective, ...]]:
+    """Replace the latency by a higher mean that violates the SLO. A quantile ends at its histogram's last bucket."""
+    mean = _rate_weighted_mean((m.facts.latency, m.facts.rate) for m in members)
+    if mean is None or mean <= max(latency, slo.latency):
+        return latency, objectives
+    return mean, tuple(replace(o, measured=mean, statistic="mean") if o.name == LATENCY else o for o in objectives)
 
 
 def latency_targets(spec: Spec) -> dict[str, float]:

@@ -29,6 +29,10 @@ class Code(Enum):
         "one replica serves {serves:.3g}/s at its target: {needed} needed"
     )
     StandingQueue = "{waiting:.0f} requests wait in {replicas} replicas, which have had a queue for {seconds:.0f} s"
+    TryingReplicas = "trying whether more replicas help, at {share:.0%} of the load per replica that missed the SLO"
+    ServersCrash = (
+        "servers crash under load, so {replicas} replicas are tried; see why: kubectl describe pod {pod} -n {namespace}"
+    )
     RecentDemand = "{replicas} were needed, or nearly, within the last {minutes:.0f} minutes"
     LowPriorityExcluded = "low-priority requests, {share:.0%} of the servers' work, are not counted"
     RollingOut = "keeping {replicas} replicas until the rollout has ended"
@@ -123,12 +127,28 @@ class Code(Enum):
     GradualScaleIn = "the cache hit rate is {hit_rate:.0%}, so replicas are removed gradually: {replicas} stay for now"
     OneSlowInstance = "more replicas will not help: only {instance} is over the SLO"
     ReplicasDoNotHelp = (
-        "more replicas do not help: the SLO is missed without a queue, at {share:.0%} of a replica's earlier capacity; "
+        "more replicas do not help: the SLO is missed without a queue, at {share:.0%} of the earlier load per replica; "
         "look for long prompts or a slow dependency, or relax the SLO"
     )
     NotBelowHalf = "not below half of {per_instance} x {ready} ready instances"
     DefaultCeiling = "the adaptive limit is at its default ceiling, {limit}; set concurrency.max to choose another"
-    SlowWhileIdle = "more replicas will not help: they are slow at utilisation {utilisation:.0%}"
+    FewInFlight = (
+        "a replica has only {in_flight:.2g} requests in flight on average, so they hardly wait for each other; "
+        "look for long requests or a slow dependency, or relax the SLO"
+    )
+    CrashesContinue = (
+        "servers still crash with {replicas} replicas, so no more are added for that; "
+        "see why: kubectl describe pod {pod} -n {namespace}"
+    )
+    ReplicasUnused = (
+        "the new replicas {pods} get no requests, so no more are added; clients probably keep their connections "
+        "to the others: send the requests through Trimtab's gateway, or make the clients reconnect"
+    )
+    TargetNotStated = (
+        "the policy states no latency target, and the default one adds replicas only while the servers look busy; "
+        "set slo.latency"
+    )
+    MinimumNotManaged = "the policy sets no scaling.minReplicas, so only the {what}'s own metrics add replicas"
 
     # Reasons why the HPA is not managed, or does not scale.
     NotKnown = "{what} is not known: {why}"
@@ -181,6 +201,7 @@ class Code(Enum):
     Bug = "a bug in Trimtab: {error}"
 
     # No longer given. Journals of earlier releases have them.
+    SlowWhileIdle = "more replicas will not help: they are slow at utilisation {utilisation:.0%}"
     ServedBesideBatch = "at most {replicas}, judging by what the replicas have served beside low-priority requests"
     HitRateFell = "the cache hit rate has fallen from {learned:.0%} to {current:.0%}, so a replica serves less"
 

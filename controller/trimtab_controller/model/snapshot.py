@@ -65,6 +65,7 @@ class Instance:
             missing sample blocks decreases.
         down: it has no pod, and its scrapes fail while those of others succeed. It is then not `ready` either.
         revision: identifies its pod's template, such as the label `pod-template-hash`; None if unknown.
+        restarts: how often the containers of its pod have restarted.
     """
 
     name: str
@@ -79,6 +80,7 @@ class Instance:
     optional_signals: Mapping[Signal, float] = field(default_factory=lambda: NO_OPTIONAL_SIGNALS)
     down: bool = False
     revision: str | None = None
+    restarts: int = 0
 
     def fresh_value(self, signal: Signal) -> float | None:
         """Return the instance's value of a required or optional signal, or None unless it is fresh."""

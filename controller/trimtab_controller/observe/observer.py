@@ -405,4 +405,5 @@ def _build_instance(
         pod=pod.name,
         optional_signals=optional,
         revision=pod.revision,
+        restarts=pod.restarts,
     )

@@ -49,6 +49,7 @@ class Pod:
     kserve: str = ""
     labels: Mapping[str, str] = field(default_factory=dict, hash=False)
     last_ready_at: float | None = None
+    restarts: int = 0
 
     @property
     def is_serving(self) -> bool:
@@ -110,7 +111,7 @@ def parse_pod(document: Mapping[str, Any]) -> Pod | None:
     ready: RawCondition | None = next((c for c in status.conditions or () if c.type == "Ready"), None)
     is_ready = ready is not None and ready.status == "True"
     # After a container restart, the Ready transition no longer measures the pod's startup time.
-    restarted = any(c.restartCount for c in (*(status.containerStatuses or ()), *(status.initContainerStatuses or ())))
+    restarts = sum(c.restartCount for c in (*(status.containerStatuses or ()), *(status.initContainerStatuses or ())))
     last_ready_at = _parse_timestamp(ready.lastTransitionTime) if ready and is_ready else None
     return Pod(
         name=metadata.name,
@@ -119,11 +120,12 @@ def parse_pod(document: Mapping[str, Any]) -> Pod | None:
         ready=is_ready,
         terminating=metadata.deletionTimestamp is not None,
         created_at=_parse_timestamp(metadata.creationTimestamp),
-        ready_at=None if restarted else last_ready_at,
+        ready_at=None if restarts else last_ready_at,
         workload=_owning_workload(raw),
         kserve=(metadata.labels or {}).get("serving.kserve.io/inferenceservice", ""),
         labels=metadata.labels or {},
         last_ready_at=last_ready_at,
+        restarts=restarts,
     )
 
 

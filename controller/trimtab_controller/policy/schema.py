@@ -9,6 +9,7 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, PrivateAttr, model_validator
 
 from trimtab.contract import MAX_ENGINES, MAX_PREFILL_MIN_BYTES
+from trimtab_controller.model.objective import LATENCY, SIGNALS_BY_OBJECTIVE
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.snapshot import ScalerKind
 from trimtab_controller.policy.assumed_slo import assume_llm_targets
@@ -280,8 +281,8 @@ class Scaling(Section):
     demand: Demand | None = Field(
         None,
         description=(
-            "`{}` makes minReplicas follow demand, which is the default with LLM presets. "
-            "Otherwise only an SLO violation or a backlog raises it."
+            "Makes minReplicas follow demand. It is the default with a latency target, and for LLM presets. "
+            "With null, only an SLO violation or a backlog raises it."
         ),
     )
 
@@ -454,8 +455,15 @@ class Spec(Section):
 
     @property
     def follows_demand(self) -> bool:
-        """Whether the policy may scale on demand, which is the default for LLMs."""
-        return self.scaling is not None and (self.scaling.demand is not None or self.spins)
+        """Whether the policy asks for demand, or has it as the default, so that the signals for it are read."""
+        return self.scaling is not None and (self.scaling.demand is not None or self.has_demand_by_default)
+
+    @property
+    def has_demand_by_default(self) -> bool:
+        """Whether demand is followed unless the policy turns it off: for a stated latency target, or an LLM."""
+        signals = self.measured_signals
+        measures_target = bool(self.slo.tokens) or not signals.isdisjoint(SIGNALS_BY_OBJECTIVE[LATENCY])
+        return self.spins or (self.slo.sets_latency_target and measures_target and Signal.RATE in signals)
 
     @property
     def sleeps(self) -> bool:

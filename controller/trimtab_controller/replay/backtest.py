@@ -182,7 +182,7 @@ def stated_scaling(policy: LoadPolicy, history: Timeline) -> Scaling:
 
 def effective_scaling(policy: LoadPolicy, history: Timeline, autoscaler: HpaView | None) -> Scaling:
     """Return the scaling rules to simulate: the stated ones, completed from the autoscaler."""
-    return resolve_scaling(stated_scaling(policy, history), autoscaler, spins=policy.spec.spins)
+    return resolve_scaling(stated_scaling(policy, history), autoscaler, policy.spec)
 
 
 def peak_replicas(history: Timeline) -> int:

@@ -103,11 +103,11 @@ def _blocking_reasons(scaling: Scaling, tick: PolicyTick) -> list[str]:
         overload = tick.plan.overload.reason
         limit = overload.more[-1] if overload.more else overload  # the pressure comes first
         reasons.setdefault(limit.code, limit)
-    adopted_limit = _describe_adopted_limit(scaling, tick)
-    if adopted_limit is not None:
-        reasons.pop(Code.AtMaxReplicas, None)  # it takes the autoscaler's own minimum for the policy's maximum
-    sentences = [str(replace(reason, more=())) for reason in reasons.values()]
-    return sentences if adopted_limit is None else [*sentences, adopted_limit]
+    sentences = {code: str(replace(reason, more=())) for code, reason in reasons.items()}
+    if at_own_maximum := _describe_adopted_maximum(scaling, tick):
+        sentences.pop(Code.MinimumNotManaged, None)
+        sentences[Code.AtMaxReplicas] = at_own_maximum
+    return list(sentences.values())
 
 
 def _blocks_scale_up(hold: Hold, tick: PolicyTick) -> bool:
@@ -122,16 +122,14 @@ def _blocks_scale_up(hold: Hold, tick: PolicyTick) -> bool:
     return hold.reason.code not in UNRELATED_TO_SCALE_UP
 
 
-def _describe_adopted_limit(scaling: Scaling, tick: PolicyTick) -> str | None:
-    """Say what limits an adopted autoscaler whose minimum the policy leaves alone; None for any other."""
+def _describe_adopted_maximum(scaling: Scaling, tick: PolicyTick) -> str | None:
+    """Say so if an adopted autoscaler has reached a maximum that is its own, and not the policy's."""
     hpa = known(tick.service.hpa)
     scale = known(tick.service.scale)
-    if hpa is None or scale is None or hpa.created or "minReplicas" in scaling.model_fields_set:
+    if hpa is None or scale is None or hpa.created or "maxReplicas" in scaling.model_fields_set:
         return None
-    word = scaling.scaler.word
-    if scale.spec_replicas >= hpa.spec.max_replicas:
-        return f"already at {hpa.spec.max_replicas}, the {word}'s maximum"
-    return f"the policy sets no scaling.minReplicas, so only the {word}'s own metrics add replicas"
+    is_reached = scale.spec_replicas >= hpa.spec.max_replicas
+    return f"already at {hpa.spec.max_replicas}, the {scaling.scaler.word}'s maximum" if is_reached else None
 
 
 def _why_none_were_proposed(tick: PolicyTick) -> str:

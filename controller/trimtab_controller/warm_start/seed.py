@@ -97,4 +97,4 @@ def _without_probe(state: CapacityState) -> CapacityState:
     if state.ceiling is None:
         return state
     capacity = min(state.capacity, max(state.ceiling, state.highest_served))
-    return replace(state, capacity=capacity, proven=capacity, violated_at=state.at)
+    return replace(state, capacity=capacity, violated_at=state.at)

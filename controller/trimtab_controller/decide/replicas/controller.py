@@ -9,6 +9,7 @@ from trimtab_controller.decide.replicas.bounds import (
     ScalingSignals,
 )
 from trimtab_controller.decide.replicas.concurrency_target import current_requests_target, propose_requests_target
+from trimtab_controller.decide.replicas.crashes import crash_floor, why_crashes_add_no_more
 from trimtab_controller.decide.replicas.demand import DemandEstimate, estimate_demand
 from trimtab_controller.decide.replicas.desired import desired_replicas, keep_during_backlog
 from trimtab_controller.decide.replicas.due_jobs import deadline_miss_reason
@@ -21,14 +22,14 @@ from trimtab_controller.decide.replicas.hpa_plan import with_hold
 from trimtab_controller.decide.replicas.learning import update_state
 from trimtab_controller.decide.replicas.saturation import (
     detect_overload,
-    is_slo_unreachable,
-    only_slow_instance,
+    is_trying_replicas,
     scale_up_pressure,
     why_replicas_did_not_help,
-    why_replicas_would_not_help,
+    why_violation_adds_no_replicas,
 )
 from trimtab_controller.decide.replicas.schedule import schedule_floor
 from trimtab_controller.decide.replicas.stabilization import STABILIZATION_SECONDS
+from trimtab_controller.decide.replicas.unused_replicas import limit_to_running, why_new_replicas_are_unused
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.reason import Code, Reason
@@ -45,7 +46,7 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     """Add the HPA's bounds and targets, the desired replicas and any overload to the plan; return it and the state."""
     view = admission_load.with_callers_latency(view.without_canaries())
     rules = effective_scaling(view)
-    pressure = scale_up_pressure(view)
+    pressure = scale_up_pressure(view, is_on_trial=is_trying_replicas(view, rules, state))
     state = update_state(view, rules, state, pressure)
     sustained_pressure = pressure if _is_sustained(view, state.pressure_since) else None
     overload = detect_overload(view, rules, sustained_pressure)
@@ -54,15 +55,31 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
         return plan, state
 
     warm_up_seconds = warmup.warm_up_seconds(rules.warmUp, state.warm_ups)
-    demand = _note_low_priority(view, estimate_demand(view, state, warm_up_seconds))
-    scale_in_floor = hit_rate.scale_in_floor(view, state.hit_rate)
+    unused = why_new_replicas_are_unused(view, state.missed_requests)
+    demand = _note_low_priority(view, estimate_demand(view, state, warm_up_seconds, unused))
     state = replace(state, recent_demand=demand.state)
     scheduled = schedule_floor(rules, view.now, view.policy.spec.interval, warm_up_seconds)
     overload_floor = admission_load.overload_floor(view)
-    required = highest_floor((scheduled, overload_floor))
-    unhelpful = why_replicas_would_not_help(view, pressure)
-    under_pressure = sustained_pressure is not None and unhelpful is None and overload_floor is None
-    desired = desired_replicas(view, rules, demand, required, scale_in_floor, under_pressure=under_pressure)
+    for_overload = highest_floor((overload_floor, crash_floor(view, state.crashes)))
+    required = highest_floor((scheduled, limit_to_running(view, for_overload, unused)))
+    # Without `demand`, the floor still follows the load for as long as more replicas are tried.
+    follows_demand = rules.demand is not None or is_trying_replicas(view, rules, state)
+    did_not_help = why_replicas_did_not_help(view, state)
+    signals = ScalingSignals(
+        pressure=None if did_not_help else sustained_pressure,
+        unhelpful=None if did_not_help else why_violation_adds_no_replicas(view, rules, state, pressure, unused),
+        pending=warmup.pending_replicas(view, warm_up_seconds, state.pods_missing_since),
+        floor=highest_floor((required, demand.floor if follows_demand else demand.due_jobs_floor)),
+        stabilized_replicas=demand.state.stabilized_replicas if follows_demand else 0,
+        floor_covers_demand=(follows_demand and demand.is_complete) or overload_floor is not None,
+        missing=demand.missing,
+        stabilization_reason=demand.stabilization_reason if follows_demand else None,
+        calm_seconds=0.0 if state.calm_since is None else view.now - state.calm_since,
+        min_replicas_for_load=None if demand.missing else demand.min_replicas_for_load + len(view.ejected),
+        scale_in_floor=hit_rate.scale_in_floor(view, state.hit_rate),
+    )
+    under_pressure = signals.pressure is not None and signals.unhelpful is None and overload_floor is None
+    desired = desired_replicas(view, rules, demand, required, signals.scale_in_floor, under_pressure=under_pressure)
     state = replace(state, desired_replicas=keep_during_backlog(view, rules, desired, state.desired_replicas))
     plan = replace(
         plan,
@@ -90,27 +107,10 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
 
     if view.has_batch_load and current_requests_target(view) is not None:
         plan = with_hold(plan, Code.ScalesOnLowPriority())
-    follows_demand = rules.demand is not None
     if follows_demand and demand.floor is None:
         plan = with_hold(plan, Code.MissingData(what=demand.missing))
-    if follows_demand and demand.is_complete:
-        did_not_help = why_replicas_did_not_help(view, state)
-        plan = with_hold(plan, did_not_help)
-        if did_not_help is None or is_slo_unreachable(view, state):  # the capacity model has the last word
-            unhelpful = unhelpful and only_slow_instance(view)
-    signals = ScalingSignals(
-        pressure=sustained_pressure,
-        unhelpful=unhelpful,
-        pending=warmup.pending_replicas(view, warm_up_seconds, state.pods_missing_since),
-        floor=highest_floor((required, demand.floor if follows_demand else demand.due_jobs_floor)),
-        stabilized_replicas=demand.state.stabilized_replicas if follows_demand else 0,
-        floor_covers_demand=(follows_demand and demand.is_complete) or overload_floor is not None,
-        missing=demand.missing,
-        stabilization_reason=demand.stabilization_reason if follows_demand else None,
-        calm_seconds=0.0 if state.calm_since is None else view.now - state.calm_since,
-        min_replicas_for_load=None if demand.missing else demand.min_replicas_for_load + len(view.ejected),
-        scale_in_floor=scale_in_floor,
-    )
+    plan = with_hold(plan, did_not_help)
+    plan = with_hold(plan, why_crashes_add_no_more(view, state.crashes, warm_up_seconds))
     context = _guard_context(view, state, rules, view.hpa, view.scale)
     if is_held_by_manager:
         return hpa_plan.raise_held_hpa(with_hold(plan, obstacle), view, view.hpa, signals, context), state

@@ -9,9 +9,10 @@ from __future__ import annotations
 from typing import Any
 
 from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.policy.scaling import UNREACHABLE_CPU_PERCENT, CpuTarget, ReplicaRange, Steps
-from trimtab_controller.policy.schema import Demand, Scaling
+from trimtab_controller.policy.schema import Demand, Scaling, Spec
 
 ADMISSION_STEPS = Steps.model_validate({"replicas": 4, "percent": 50, "every": "15s"})
 """The default with admission control. It caps the autoscaler's own metric, so the bounds must rise quickly."""
@@ -22,25 +23,23 @@ def effective_scaling(view: ServiceView) -> Scaling | None:
     spec = view.policy.spec
     if spec.scaling is None:
         return None
-    rules = resolve_scaling(spec.scaling, view.hpa, spins=spec.spins)
+    rules = resolve_scaling(spec.scaling, view.hpa, spec)
     if spec.queues_at_gateways and "steps" not in spec.scaling.model_fields_set:
         return rules.model_copy(update={"steps": ADMISSION_STEPS})
     return rules
 
 
-def resolve_scaling(rules: Scaling, hpa: HpaView | None, *, spins: bool) -> Scaling:
-    """Return the policy's scaling rules, completed with the bounds of the existing HPA and the defaults for LLM
-    servers.
+def resolve_scaling(rules: Scaling, hpa: HpaView | None, spec: Spec) -> Scaling:
+    """Return the scaling rules, completed with the bounds of the existing HPA and the defaults for these servers.
 
     Args:
         hpa: the existing HPA; None if one is to be created.
-        spins: whether the servers busy-wait, so that their CPU usage says nothing about their load.
     """
     named, created = rules.model_fields_set, hpa is None or hpa.created
     overrides: dict[str, Any] = {}
-    if spins and created:
+    if spec.spins and created:
         overrides |= {"cpu": CpuTarget(target=UNREACHABLE_CPU_PERCENT), "memory": None}
-    if spins and (created or "minReplicas" in named):
+    if spec.has_demand_by_default and (created or "minReplicas" in named):
         overrides["demand"] = Demand()
     if hpa is not None and not created:
         overrides |= {
@@ -53,6 +52,14 @@ def resolve_scaling(rules: Scaling, hpa: HpaView | None, *, spins: bool) -> Scal
         lowest = 0 if scales_to_zero else max(hpa.idle_min_replicas, rules.min.floor)
         overrides["minReplicas"] = ReplicaRange.model_construct(from_=lowest, to=max(lowest, rules.min.ceiling))
     return rules.model_copy(update=overrides)
+
+
+def why_minimum_is_not_managed(view: ServiceView) -> Reason | None:
+    """Return a reason if an adopted HPA keeps its own minReplicas, because the policy sets none."""
+    stated = view.policy.spec.scaling
+    if stated is None or view.hpa is None or view.hpa.created or "minReplicas" in stated.model_fields_set:
+        return None
+    return Code.MinimumNotManaged(what=stated.scaler.word)
 
 
 def _fixed_range(replicas: int) -> ReplicaRange:

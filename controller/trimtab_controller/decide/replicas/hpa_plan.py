@@ -14,6 +14,7 @@ from trimtab_controller.decide.replicas.bounds import (
     propose_min_replicas,
 )
 from trimtab_controller.decide.replicas.cpu_target import propose_cpu_target
+from trimtab_controller.decide.replicas.effective_spec import why_minimum_is_not_managed
 from trimtab_controller.decide.replicas.guards import (
     BOUND_GUARDS,
     MAX,
@@ -47,6 +48,8 @@ def adjust_hpa(
     capped = preconditions.why_hpa_is_capped(hpa, view.policy.metadata.namespace)
     has_user_metrics = not hpa.created or not rules.model_fields_set.isdisjoint({"cpu", "memory"})
     minimum = propose_min_replicas(rules, hpa.spec.min_replicas, signals)
+    if minimum.held is not None and minimum.held.code is Code.AtMaxReplicas:
+        minimum = replace(minimum, held=why_minimum_is_not_managed(view) or minimum.held)
     maximum = propose_max_replicas(
         rules,
         hpa.spec.max_replicas,

@@ -9,11 +9,14 @@ from trimtab_controller.decide.replicas import preconditions, protection, warmup
 from trimtab_controller.decide.replicas.arrival_rate import count_arrivals, record_work
 from trimtab_controller.decide.replicas.concurrency_target import current_requests_target
 from trimtab_controller.decide.replicas.cpu_target import record_cpu_evidence
+from trimtab_controller.decide.replicas.crashes import track_crashes
 from trimtab_controller.decide.replicas.fleet_load import measure_load, observe_fleet
 from trimtab_controller.decide.replicas.hit_rate import track_hit_rate
-from trimtab_controller.decide.replicas.replica_capacity import learn_capacity
-from trimtab_controller.decide.replicas.saturation import is_slo_unreachable
+from trimtab_controller.decide.replicas.replica_capacity import back_off, learn_capacity
+from trimtab_controller.decide.replicas.saturation import why_replicas_did_not_help
 from trimtab_controller.decide.replicas.server_queues import are_servers_full, has_backlog
+from trimtab_controller.decide.replicas.trial import MIN_LOAD_SHARE
+from trimtab_controller.decide.replicas.unused_replicas import count_missed_requests, unused_replicas
 from trimtab_controller.decide.view import GAP_INTERVALS, ServiceView
 from trimtab_controller.model.reason import Reason
 from trimtab_controller.model.replicas_state import ReplicasState
@@ -51,7 +54,7 @@ def _update_timers(view: ServiceView, state: ReplicasState, pressure: Reason | N
     data_complete_at = state.data_complete_at if level.missing else now
     # Like a skipped tick, a single tick with missing data does not end a calm period.
     has_recent_data = data_complete_at >= now - GAP_INTERVALS * view.policy.spec.interval
-    needs_replicas = (level.slow or pressure) and not is_slo_unreachable(view, state)
+    needs_replicas = (level.slow or pressure) and why_replicas_did_not_help(view, state) is None
     is_calm = has_recent_data and not (needs_replicas or is_failing or has_backlog(view))
     calm_since = state.calm_since if view.watched else None
     pods_missing_since = state.pods_missing_since
@@ -81,11 +84,14 @@ def _update_models(view: ServiceView, rules: Scaling, state: ReplicasState) -> R
     """Update the arrival rate, the pod startup times, the replica capacity and the evidence for the CPU target."""
     spec = view.policy.spec
     arrivals = count_arrivals(view, state.arrivals)
-    startups = warmup.record_pod_startups(view, state.warm_ups)
+    startups = warmup.record_pod_startups(view, state.warm_ups, state.hpa_seen_at)
     warm_up_seconds = warmup.warm_up_seconds(rules.warmUp, startups)
-    if (load := measure_load(view, state.load, arrivals)) is not None:
+    elapsed_seconds = 0.0 if state.arrivals is None else min(view.now - state.arrivals.at, spec.signals.window)
+    state = replace(state, missed_requests=count_missed_requests(view, state.missed_requests, elapsed_seconds))
+    if (load := measure_load(view, state.load, arrivals, unused_replicas(view, state.missed_requests))) is not None:
         observed = observe_fleet(view, load, state.queue_since)
         state = replace(state, load=load, capacity=learn_capacity(state.capacity, observed, warm_up_seconds))
+    state = _learn_from_crashes(view, state)
     # New replicas show in the fleet's metrics only after their warm-up, their slow start and one rate window.
     settle_seconds = 0.0 if spec.routing is None else spec.routing.slowStart
     settle_seconds += warm_up_seconds + spec.signals.window + 2.0 * spec.interval
@@ -97,6 +103,15 @@ def _update_models(view: ServiceView, rules: Scaling, state: ReplicasState) -> R
         cpu_target=cpu_target,
         hit_rate=track_hit_rate(view, state.hit_rate),
     )
+
+
+def _learn_from_crashes(view: ServiceView, state: ReplicasState) -> ReplicasState:
+    """Track the crashes, and lower the capacity so that the replicas which they add stay when they end."""
+    capacity = state.capacity
+    crashes = track_crashes(view, state.crashes, capacity)
+    if capacity is not None and crashes.episode is not None and crashes.episode.at == view.now:
+        capacity = back_off(capacity, min(capacity.capacity, MIN_LOAD_SHARE * crashes.episode.throughput), view.now)
+    return replace(state, crashes=crashes, capacity=capacity)
 
 
 def _track_hpa(view: ServiceView, state: ReplicasState) -> ReplicasState:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from math import ceil, fsum
 
 from trimtab_controller.decide.replicas.admission_load import overload_reason
-from trimtab_controller.decide.replicas.replica_capacity import MIN_CAPACITY_SHARE
+from trimtab_controller.decide.replicas.effective_spec import why_minimum_is_not_managed
 from trimtab_controller.decide.replicas.server_queues import has_backlog, waiting_in_servers
+from trimtab_controller.decide.replicas.trial import is_nearly_idle
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Overload
 from trimtab_controller.model.reason import Code, Reason
@@ -23,33 +24,46 @@ MAX_RETRY_AFTER_SECONDS = 600.0
 """The longest wait that producers are advised, since the estimate does not hold for longer."""
 
 
-def scale_up_pressure(view: ServiceView) -> Reason | None:
+def scale_up_pressure(view: ServiceView, *, is_on_trial: bool = False) -> Reason | None:
     """Return why the service needs more replicas right now, or None if it does not.
 
     A queue longer than the requests in flight is pressure, because the concurrency limit hides it from the HPA, and so
-    is an overload at the gateways. An SLO violation is pressure only while the fleet is saturated: slow and idle
-    indicates a fault. Errors alone never are.
+    is an overload at the gateways. An SLO violation is pressure while more replicas are being tried for it. Where no
+    trial bounds them, the fleet must look saturated. Errors alone never are pressure.
     """
     queue, slow = view.queue, view.level.slow
     if queue is not None and queue.depth > max(queue.in_flight, 0):
         return Code.RequestsWaiting(waiting=queue.depth, in_flight=queue.in_flight)
     if overload := overload_reason(view):
         return overload
-    busy = None if slow is None else _saturation_evidence(view)
-    return None if slow is None or busy is None else slow.and_(busy)
+    if slow is None:
+        return None
+    busy = _saturation_evidence(view)
+    return slow.and_(busy) if busy or is_on_trial else None
 
 
-def why_replicas_would_not_help(view: ServiceView, pressure: Reason | None) -> Reason | None:
-    """Return why more replicas would not fix an SLO violation: the fleet is idle, or only one instance is slow.
+def is_trying_replicas(view: ServiceView, rules: Scaling | None, state: ReplicasState) -> bool:
+    """Return whether a trial is under way and may add replicas. It needs a target that the user chose."""
+    if rules is None or state.capacity is None or why_minimum_is_not_managed(view):
+        return False
+    return state.capacity.is_on_trial and (rules.demand is not None or view.policy.spec.slo.sets_latency_target)
 
-    Returns None if they might, if there is no violation, or if data is missing.
-    """
+
+def why_violation_adds_no_replicas(
+    view: ServiceView, rules: Scaling, state: ReplicasState, pressure: Reason | None, unused: Reason | None
+) -> Reason | None:
+    """Return why an SLO violation is not answered with more replicas; None if it is, or if there is none."""
+    if unused is not None and (pressure or view.level.slow):
+        return unused
     if view.level.slow is None or view.level.missing or overload_reason(view):
         return None
-    # New pods report no CPU usage for two minutes, and are skipped.
-    loads = [load for m in view.serving if (load := m.facts.load) is not None]
-    if pressure is None and loads:
-        return Code.SlowWhileIdle(utilisation=fsum(loads) / len(loads))
+    if pressure is None and rules.demand is None:
+        if not_managed := why_minimum_is_not_managed(view):
+            return not_managed
+        if not view.policy.spec.slo.sets_latency_target:
+            return Code.TargetNotStated()
+        if state.capacity is None:
+            return Code.MissingData(what="the request rate, which shows whether more replicas help")
     return only_slow_instance(view)
 
 
@@ -61,20 +75,15 @@ def only_slow_instance(view: ServiceView) -> Reason | None:
 
 
 def why_replicas_did_not_help(view: ServiceView, state: ReplicasState) -> Reason | None:
-    """Return a reason if the SLO is missed without a queue, at a load per replica below which nothing is planned."""
-    if state.load is None or state.capacity is None or view.level.slow is None or state.load.slo_ratio <= 1.0:
+    """Return a reason if the SLO is missed without a queue, and a trial of more replicas has ended in vain."""
+    trial = None if state.capacity is None else state.capacity.trial
+    if trial is None or not trial.has_failed or state.load is None or view.level.slow is None:
         return None
-    has_queue = has_backlog(view) or overload_reason(view) or (view.queue is not None and view.queue.depth > 0)
-    share = state.load.served_rps * state.request_cost / state.capacity.proven
-    return None if has_queue or share > MIN_CAPACITY_SHARE else Code.ReplicasDoNotHelp(share=share)
-
-
-def is_slo_unreachable(view: ServiceView, state: ReplicasState) -> bool:
-    """Return whether the capacity has backed off in full, and in vain. Violations then keep no replicas from going."""
-    has_backed_off = (
-        state.capacity is not None and state.capacity.capacity <= MIN_CAPACITY_SHARE * state.capacity.proven
-    )
-    return has_backed_off and view.policy.spec.follows_demand and why_replicas_did_not_help(view, state) is not None
+    if has_backlog(view) or overload_reason(view) or (view.queue is not None and view.queue.depth > 0):
+        return None
+    if is_nearly_idle(state.load.in_flight):
+        return Code.FewInFlight(in_flight=state.load.in_flight)
+    return Code.ReplicasDoNotHelp(share=trial.target / trial.baseline)
 
 
 def detect_overload(view: ServiceView, rules: Scaling | None, sustained_pressure: Reason | None) -> Overload | None:
@@ -92,8 +101,10 @@ def detect_overload(view: ServiceView, rules: Scaling | None, sustained_pressure
         is_at_highest_minimum = min_replicas >= rules.min.ceiling and running >= max(
             min_replicas, view.hpa.desired_replicas or 0
         )
-        if running >= rules.max.ceiling or is_at_highest_minimum:
+        if running >= rules.max.ceiling:
             limit_reason = Code.AtMaxReplicas(ceiling=running)
+        elif is_at_highest_minimum:
+            limit_reason = why_minimum_is_not_managed(view) or Code.AtMaxReplicas(ceiling=running)
     return (
         None
         if sustained_pressure is None or limit_reason is None

@@ -26,6 +26,8 @@ MAX_STARTUP_SECONDS = 6 * 3600.0
 """A longer time from creation to ready is not a startup, and is ignored."""
 OUTLIER_MEDIAN_FACTOR = 3.0
 """A pod that took more than this multiple of the median was probably ready earlier, and then failed a probe."""
+MAX_NODE_WAIT_SECONDS = 1800.0
+"""A slow start that was watched counts up to this time. A longer one waited for a shortage to end, not for a node."""
 STUCK_WARM_UP_FACTOR = 2.0
 """A pod that is not ready after this many warm-up times counts as stuck, and is no longer waited for."""
 MAX_CLOCK_SKEW_SECONDS = 30.0
@@ -50,14 +52,26 @@ def warm_up_seconds(configured_seconds: float | None, pods: tuple[PodStartup, ..
     if configured_seconds is not None:
         return configured_seconds
     median_seconds = median(pod.seconds for pod in pods) if pods else 0.0
-    times = sorted(pod.seconds for pod in pods if pod.seconds <= OUTLIER_MEDIAN_FACTOR * median_seconds)
+    times = sorted(pod.seconds for pod in pods if not _is_outlier(pod, median_seconds))
     return (
         times[ceil(STARTUP_QUANTILE * len(times)) - 1] if len(times) >= MIN_STARTUP_SAMPLES else DEFAULT_WARM_UP_SECONDS
     )
 
 
-def record_pod_startups(view: ServiceView, before: tuple[PodStartup, ...]) -> tuple[PodStartup, ...]:
-    """Add newly ready pods to the startup samples, and return the newest samples, oldest first."""
+def _is_outlier(pod: PodStartup, median_seconds: float) -> bool:
+    """Return whether a pod's time says nothing about the next pod's. Waiting for a new node does."""
+    is_confirmed = pod.was_watched and pod.seconds <= MAX_NODE_WAIT_SECONDS
+    return pod.seconds > OUTLIER_MEDIAN_FACTOR * median_seconds and not is_confirmed
+
+
+def record_pod_startups(
+    view: ServiceView, before: tuple[PodStartup, ...], watched_since: float | None = None
+) -> tuple[PodStartup, ...]:
+    """Add newly ready pods to the startup samples, and return the newest samples, oldest first.
+
+    Args:
+        watched_since: when the controller first saw the workload.
+    """
     by_uid = {pod.uid: pod for pod in before}
     for member in view.serving:
         instance = member.seen
@@ -71,7 +85,8 @@ def record_pod_startups(view: ServiceView, before: tuple[PodStartup, ...]) -> tu
             continue
         seconds = instance.ready_at - instance.created_at
         if 0.0 <= seconds <= MAX_STARTUP_SECONDS:  # timestamps have whole seconds, so 0 is valid
-            by_uid[instance.uid] = PodStartup(instance.uid, instance.created_at, max(seconds, 1.0))
+            was_watched = view.watched and watched_since is not None and watched_since <= instance.created_at
+            by_uid[instance.uid] = PodStartup(instance.uid, instance.created_at, max(seconds, 1.0), was_watched)
     return tuple(sorted(by_uid.values(), key=lambda pod: (pod.created_at, pod.uid))[-MAX_STARTUP_SAMPLES:])
 
 

@@ -1,0 +1,96 @@
+"""Find out whether more replicas fix an SLO violation that no queue explains, by adding some.
+
+A server that queues without a metric for it looks like one with a slow dependency. Only the response time at a lower
+load per replica tells them apart, so a trial lowers that load by a bounded step, and then compares.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from math import sqrt
+
+from trimtab_controller.decide.replicas.observation import Observation
+from trimtab_controller.model.replicas_state import Trial, TrialPhase
+
+BACKOFF_FACTOR = 0.9
+"""The share of an overloaded replica's throughput that is planned with. Higher saves replicas, but overloads again."""
+MIN_LOAD_SHARE = 0.6
+"""One trial lowers the load per replica to this share at most. Lower spends more on a slow dependency."""
+CLEAR_CHANGE = 0.8
+"""A response time has changed once it is below this share of the earlier one, or above its inverse."""
+BACKLOG_GROWTH = 0.05
+"""A response time that grows by this many seconds per second shows that requests arrive faster than they finish."""
+SETTLE_LAGS = 2.0
+"""A changed response time is watched for this many measurement lags. Fewer add replicas while a backlog drains."""
+MIN_IN_FLIGHT = 0.5
+"""No replica is planned with fewer requests in flight, since even a server with one slot then has little queueing."""
+
+
+def start_trial(observed: Observation, peak: float, overload: float) -> Trial:
+    """Begin a trial.
+
+    Args:
+        peak: the highest throughput that the violation may still reflect.
+        overload: the throughput from which the trial's bound is measured; at least `peak`.
+    """
+    baseline = max(peak, MIN_LOAD_SHARE * overload)
+    return Trial(
+        since=observed.at,
+        violated_at=observed.at,
+        overload=overload,
+        baseline=baseline,
+        lowest_baseline=MIN_LOAD_SHARE * overload,
+        target=baseline,
+        response_seconds=observed.response_seconds,
+    )
+
+
+def continue_trial(trial: Trial, observed: Observation, peak: float) -> Trial:
+    """Return the trial after a tick that violates the SLO. A failed one resumes when the response time rises."""
+    trial = replace(trial, violated_at=observed.at, overload=max(trial.overload, observed.throughput))
+    if trial.phase is TrialPhase.FAILED:
+        if not _is_slower(trial, observed):
+            return trial
+        trial = replace(trial, phase=TrialPhase.ADDING)
+    if observed.throughput > BACKOFF_FACTOR * trial.baseline:  # no added replica has taken load yet
+        trial = _enter(TrialPhase.ADDING, replace(trial, baseline=max(trial.baseline, observed.throughput)), observed)
+    lowest = MIN_LOAD_SHARE * trial.baseline
+    severity = sqrt(max(observed.slo_ratio, 1.0))
+    trial = replace(trial, target=max(BACKOFF_FACTOR * peak / severity, lowest))
+    is_exhausted = BACKOFF_FACTOR * peak <= lowest or is_nearly_idle(observed.in_flight)
+    return _judge(trial, observed, peak) if is_exhausted else trial
+
+
+def is_nearly_idle(in_flight: float) -> bool:
+    """Return whether a replica has too few requests in flight for more replicas to be tried. 0 means unknown."""
+    return 0.0 < BACKOFF_FACTOR * in_flight <= MIN_IN_FLIGHT
+
+
+def _judge(trial: Trial, observed: Observation, peak: float) -> Trial:
+    """Take another step if the last one has helped or the replicas are still full, and otherwise give up."""
+    if observed.response_seconds < CLEAR_CHANGE * trial.response_seconds:
+        return _enter(TrialPhase.IMPROVING, trial, observed)
+    settle_seconds = SETTLE_LAGS * observed.lag_seconds
+    elapsed_seconds = observed.at - trial.since
+    if trial.phase is not TrialPhase.ADDING and elapsed_seconds < settle_seconds:
+        return trial
+    if trial.phase is TrialPhase.IMPROVING:
+        return replace(start_trial(observed, peak, peak), overload=trial.overload, has_helped=True)
+    if observed.response_seconds - trial.response_seconds > BACKLOG_GROWTH * max(elapsed_seconds, settle_seconds):
+        # A dependency that has become slower stays so, whereas a backlog keeps growing.
+        has_backlog = trial.phase is TrialPhase.GROWING
+        return start_trial(observed, peak, peak) if has_backlog else _enter(TrialPhase.GROWING, trial, observed)
+    is_inconclusive = trial.phase is TrialPhase.GROWING or _is_slower(trial, observed)
+    if is_inconclusive and trial.baseline > trial.lowest_baseline:
+        return _enter(TrialPhase.ADDING, replace(trial, baseline=trial.lowest_baseline), observed)
+    return _enter(TrialPhase.FAILED, trial, observed)
+
+
+def _is_slower(trial: Trial, observed: Observation) -> bool:
+    """Return whether the response time has clearly risen, as when requests have become more expensive."""
+    return CLEAR_CHANGE * observed.response_seconds > trial.response_seconds
+
+
+def _enter(phase: TrialPhase, trial: Trial, observed: Observation) -> Trial:
+    """Begin a phase, in which the response time is compared with the current one."""
+    return replace(trial, phase=phase, since=observed.at, response_seconds=observed.response_seconds)
