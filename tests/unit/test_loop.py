@@ -308,7 +308,7 @@ class Recalls:
         self.begun.append(policy.key)
         hour = tuple((AT - 60.0 * n, 5.0) for n in range(60, 0, -1))
         self.found = ReplicasState(
-            capacity=CapacityState(AT, capacity=7.0, proven=7.0), arrivals=ArrivalsState(AT, rate_history=hour)
+            capacity=CapacityState(AT, capacity=7.0), arrivals=ArrivalsState(AT, rate_history=hour)
         )
 
     def take(self, _policy):

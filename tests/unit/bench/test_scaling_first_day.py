@@ -46,7 +46,7 @@ def test_a_rise_beyond_the_capacity_gets_its_replicas_within_a_startup_time_and_
 @pytest.mark.slow
 def test_a_stored_capacity_that_is_far_too_low_is_corrected_within_an_hour():
     profile = PROFILES["few"]
-    capacity = CapacityState(0.0, capacity=profile.knee.rps / 6, proven=profile.knee.rps / 6)
+    capacity = CapacityState(0.0, capacity=profile.knee.rps / 6)
     scaler = Trimtab(profile)
     scaler.warm_start(ReplicasState(capacity=capacity, arrivals=ArrivalsState(0.0)), 0.0)
     outcome = simulate_scaling(flat(3.0, 60), profile, scaler, initial_replicas=17)

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from trimtab_controller.decide.view import build_view
-from trimtab_controller.model.replicas_state import ReplicasState
+from trimtab_controller.model.replicas_state import CapacityState, ReplicasState
 from trimtab_controller.model.sample import Fresh, Signal
 from trimtab_controller.model.snapshot import (
     HpaSpec,
@@ -114,6 +114,11 @@ def hold(plan, field):
 def view(instances, rules=None, at=1000.0, **fields):
     """What the controllers look at."""
     return build_view(rules or policy(), snapshot(instances, at=at, **fields), PolicyState())
+
+
+def measured_capacity(rps, at=0.0):
+    """Return the stored capacity of replicas that were once seen to saturate at this throughput."""
+    return CapacityState(at, rps, ceiling=rps, highest_served=rps)
 
 
 def remember(*, at=None, instances=None, weights=None, records=None, concurrency=None, **replicas):

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from decide_world import hpa, instance, policy, remember, scale, snapshot
+from decide_world import hpa, instance, measured_capacity, policy, remember, scale, snapshot
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.reason import Code
@@ -24,16 +24,21 @@ SLOW = {"latency": 0.9, "cpu": 0.9}
 
 
 def planned(stands, between, *, inside=10.0, rate=10.0, moved=LONG_AGO, level=None, reserve=None, demand=None, **found):
-    """Build two replicas with the given requests in flight, and by default the same rate; 25 % more is optimal."""
+    """Build two replicas that sustain 12.5 requests/s each, with the given rate and requests in flight."""
     asked = {**RULES, **({"requests": {"between": between}} if between else {})}
-    signals = {Signal.IN_FLIGHT: inside, Signal.UTILISATION: 0.56}
+    signals = {Signal.IN_FLIGHT: inside}
     targets = (ResourceTarget("requests", stands),) if stands else ()
-    memory = remember(at=AT - 15, sampled=True, requests_target=stands or None, requests_moved_at=moved)
+    memory = remember(
+        at=AT - 15,
+        sampled=True,
+        requests_target=stands or None,
+        requests_moved_at=moved,
+        capacity=measured_capacity(12.5),
+    )
     if reserve is not None:
         asked["demand"] = demand
         memory = replace(memory, replicas=replace(memory.replicas, recent_demand=RecentDemandState(reserve=reserve)))
     view = hpa(2, 8, targets=targets, **found)
-    signals[Signal.UTILISATION] *= 1.0 if rate == 10.0 else 1.9  # full: a third less would be right
     servers = [instance(name, rate=rate, extra=signals, **(level or {})) for name in "ab"]
     return decide(policy(scaling=asked), snapshot(servers, at=AT, hpa=view, scale=scale(2)), memory)
 

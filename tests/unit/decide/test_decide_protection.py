@@ -1,7 +1,7 @@
 """What the controller does when another manager has set a bound."""
 
 import pytest
-from decide_world import hpa, instance, policy, remember, scale, snapshot
+from decide_world import hpa, instance, measured_capacity, policy, remember, scale, snapshot
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.reason import Code
@@ -11,7 +11,7 @@ RULES = {"scaleTargetRef": {"name": "m"}, "minReplicas": {"from": 2, "to": 9}, "
 QUIET = [instance(name, cpu=0.1) for name in "abcdefg"]
 SLOW = [instance(name, latency=0.9, cpu=0.9) for name in "abcdefg"]
 RECENT_PEAK = {"at": 985.0, "hpa_seen_at": 0.0, "min_changed_at": 995.0, "own_min": 7, "own_max": 10}
-LONG_CALM = {**RECENT_PEAK, "calm_since": 0.0}
+LONG_CALM = {**RECENT_PEAK, "calm_since": 0.0, "capacity": measured_capacity(70.0)}
 PRESSED = {**RECENT_PEAK, "pressure_since": 900.0, "min_changed_at": 0.0}
 
 

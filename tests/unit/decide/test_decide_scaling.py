@@ -1,7 +1,20 @@
 """Decisions on the HPA: creation, adoption, moving its bounds, and when it must be left alone."""
 
 import pytest
-from decide_world import NOTHING, change, hold, hpa, instance, policy, queue, remember, scale, snapshot, whole_policy
+from decide_world import (
+    NOTHING,
+    change,
+    hold,
+    hpa,
+    instance,
+    measured_capacity,
+    policy,
+    queue,
+    remember,
+    scale,
+    snapshot,
+    whole_policy,
+)
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.reason import Code
@@ -20,9 +33,10 @@ from trimtab_controller.model.snapshot import (
 TARGETS = (ResourceTarget("cpu", 70), ResourceTarget("memory", 80))
 RULES = {"scaleTargetRef": {"name": "m"}, "minReplicas": {"from": 2, "to": 6}, "maxReplicas": {"from": 10, "to": 14}}
 FOUR = [instance(n) for n in "abcd"]
-QUIET = [instance(n, cpu=0.3) for n in "abcd"]
+QUIET = [instance(n, rate=6.0) for n in "abcd"]
 SLOW = [instance(n, latency=0.9, cpu=0.9) for n in "abcd"]
 LONG = {"at": 985.0, "calm_since": 0.0, "hpa_seen_at": 0.0}
+LONG_MEASURED = {**LONG, "capacity": measured_capacity(14.0)}
 PRESSED = {"at": 985.0, "pressure_since": 985.0, "hpa_seen_at": 0.0}
 
 
@@ -95,10 +109,10 @@ def test_an_absent_hpa_is_created_with_the_policys_numbers():
         pytest.param({"queue": queue(9, 4)}, PRESSED, (4, 10), id="backlog: min up"),
         pytest.param({"queue": queue(3, 4)}, PRESSED, None, id="few waiting"),
         pytest.param({"queue": queue(9, 4), "metrics_problem": "down"}, PRESSED, (4, 10), id="backlog without metrics"),
-        pytest.param({"hpa": hpa(5, 12)}, LONG, (3, 10), id="calm: both down"),
-        pytest.param({"instances": QUIET, "hpa": hpa(3, 10)}, LONG, (2, 10), id="calm: down to the floor"),
-        pytest.param({"hpa": hpa(3, 10)}, LONG, None, id="calm: two would be full"),
-        pytest.param({"hpa": hpa(4, 10)}, LONG, (3, 10), id="calm: no further than the rest can carry"),
+        pytest.param({"hpa": hpa(5, 12)}, LONG_MEASURED, (3, 10), id="calm: both down"),
+        pytest.param({"instances": QUIET, "hpa": hpa(3, 10)}, LONG_MEASURED, (2, 10), id="calm: down to the floor"),
+        pytest.param({"hpa": hpa(3, 10)}, LONG_MEASURED, None, id="calm: two would be full"),
+        pytest.param({"hpa": hpa(4, 10)}, LONG_MEASURED, (3, 10), id="calm: no further than the rest can carry"),
         pytest.param({"hpa": hpa(5, 12)}, {**LONG, "min_changed_at": 800.0}, (5, 10), id="calm: min moved of late"),
         pytest.param({"hpa": hpa(5, 12)}, {**LONG, "calm_since": 900.0}, None, id="low load for too short"),
         pytest.param({"hpa": hpa(2, 12), "scale": scale(12)}, LONG, None, id="calm but full"),
@@ -134,7 +148,7 @@ def test_canary_gets_traffic_but_does_not_count_as_a_replica():
 
 
 def test_fleet_that_never_met_its_slo_scales_up_until_the_load_ends():
-    """No load was seen that one of them answers within it, so it is given less than it has."""
+    """No load was seen that one of them answers within it, so a trial gives each 60 % of its load."""
     memory, arrived, found = NOTHING, 0.0, []
     spec = policy(
         signals={"preset": "vllm"}, slo={"itl": "50ms"}, scaling={"scaleTargetRef": {"name": "m"}, "minReplicas": 3}
@@ -147,7 +161,7 @@ def test_fleet_that_never_met_its_slo_scales_up_until_the_load_ends():
         seen = [instance(n, cpu=None, rate=rate, latency=50.0 * between, extra={**told, **inside}) for n in "abc"]
         plan, memory = decide(spec, snapshot(seen, 1000.0 + 15.0 * number, hpa=hpa(3, 10), scale=scale(3)), memory)
         found.append(bounds(plan))
-    assert (found[11], found[-1]) == ((4, 10), None)
+    assert (found[11], found[-1]) == ((5, 10), None)
 
 
 @pytest.mark.parametrize("in_flight", [Fresh(0.1, 1.0), Absent("no answer within 0.1 s")])
@@ -375,7 +389,7 @@ def test_cooldowns_are_timed_from_changes_seen_on_the_live_hpa():
 
 
 def test_min_replicas_is_held_when_fewer_replicas_could_not_carry_the_load():
-    plan, _ = tick(memory=remember(**LONG), hpa=hpa(3, 10))
+    plan, _ = tick(memory=remember(**LONG_MEASURED), hpa=hpa(3, 10))
     assert hold(plan, "minReplicas").reason == "the load needs 3 replicas; asked for 2; low load for 1000 s"
 
 
@@ -384,7 +398,11 @@ def test_min_replicas_is_held_when_fewer_replicas_could_not_carry_the_load():
     [
         pytest.param(FOUR, {}, (3, 10), "", id="known: as far as the rest can carry"),
         pytest.param(
-            [*QUIET[:3], instance("d", cpu=None)], {}, (2, 10), "", id="one does not tell its CPU: its rate is enough"
+            [*QUIET[:3], instance("d", rate=6.0, cpu=None)],
+            {},
+            (2, 10),
+            "",
+            id="one does not tell its CPU: its rate is enough",
         ),
         pytest.param(
             [*QUIET[:3], instance("d", rate=None)],
@@ -396,7 +414,7 @@ def test_min_replicas_is_held_when_fewer_replicas_could_not_carry_the_load():
     ],
 )
 def test_scale_down_requires_the_remaining_replicas_to_carry_the_load(instances, fields, expected, says):
-    plan, _ = tick(instances, remember(**LONG), **{"hpa": hpa(4, 12), **fields})
+    plan, _ = tick(instances, remember(**LONG_MEASURED), **{"hpa": hpa(4, 12), **fields})
     assert (bounds(plan) or expected) == expected
     held = [str(h.reason) for h in plan.holds]
     assert any(says in reason for reason in held) if says else held == []

@@ -2,7 +2,20 @@
 
 from pathlib import Path
 
-from decide_world import NOTHING, demand_policy, hpa, instance, policy, published, queue, scale, snapshot, weights
+from decide_world import (
+    NOTHING,
+    demand_policy,
+    hpa,
+    instance,
+    measured_capacity,
+    policy,
+    published,
+    queue,
+    remember,
+    scale,
+    snapshot,
+    weights,
+)
 
 from trimtab_controller.decide.decide import decide
 
@@ -15,9 +28,9 @@ def fleet(*, errors_of_c=0.0, **fields):
     return [instance(name, rate=rate, cpu=0.4, errors=errors.get(name, 0.0), **fields) for name, rate in RATES.items()]
 
 
-def ticks(rules, *given):
+def ticks(rules, *given, memory=NOTHING):
     """The plan of each tick, 15 seconds apart."""
-    plans, memory = [], NOTHING
+    plans = []
     for number, (instances, stands) in enumerate(given):
         plan, memory = decide(rules, snapshot(instances, 1000.0 + 15.0 * number, **stands), memory)
         plans.append(plan)
@@ -48,7 +61,7 @@ def test_documented_limit_changes_match_the_decision():
 
 def test_documented_replica_counts_match_the_decision():
     stands = {"queue": queue(18_000), "hpa": hpa(3, 10), "scale": scale(3)}
-    *_, plan = ticks(demand_policy(10), (fleet(), stands))
+    *_, plan = ticks(demand_policy(10), (fleet(), stands), memory=remember(capacity=measured_capacity(17.5)))
     (move,) = (c for c in plan.changes if c.field == "minReplicas")
     assert f"`{move.field} {move.before} -> {move.after}`" in PAGE
     assert "30/s arriving, 90/s with the forecast and 18000 waiting; one replica serves 17.5/s" in str(move.reason)

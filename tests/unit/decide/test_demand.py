@@ -1,20 +1,21 @@
 """The demand floor: arrival rate plus backlog, divided by the capacity of one replica."""
 
 import pytest
-from decide_world import change, hold, hpa, instance, policy, queue, scale, snapshot, view
+from decide_world import change, hold, hpa, instance, measured_capacity, policy, queue, remember, scale, snapshot, view
 from hypothesis import given
 from hypothesis import strategies as st
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.arrival_rate import count_arrivals, record_work
 from trimtab_controller.decide.replicas.demand import estimate_demand
-from trimtab_controller.model.replicas_state import CapacityState, RecentDemandState, ReplicasState
+from trimtab_controller.model.replicas_state import RecentDemandState, ReplicasState
 from trimtab_controller.model.sample import Signal, Stale
 from trimtab_controller.model.snapshot import Unknown
 from trimtab_controller.model.state import PolicyState
 
 FLEET = [instance(n, rate=10.0, cpu=0.5) for n in "abcd"]
 TICK = 15.0
+MEASURED = remember(capacity=measured_capacity(14.0))
 
 
 def fleet(rate, *, size=4, **fields):
@@ -28,7 +29,7 @@ def run(ticks, *, before=None, start=1000.0, answers=16.0):
     for number, (instances, fields) in enumerate(ticks):
         seen = view(instances, at=start + TICK * number, **fields)
         came = record_work(count_arrivals(seen, came), 1.0)
-        capacity = answers and CapacityState(seen.now, answers, answers)
+        capacity = answers and measured_capacity(answers, seen.now)
         found.append(
             estimate_demand(seen, ReplicasState(arrivals=came, recent_demand=needed, capacity=capacity), 180.0)
         )
@@ -162,14 +163,14 @@ def tick(memory, instances, at, low, **fields):
 
 
 def test_demand_raises_min_replicas_in_steps_despite_pending_pods():
-    plan, _ = tick(PolicyState(), fleet(78.0), 1000.0, 2, scale=scale(12))
+    plan, _ = tick(MEASURED, fleet(78.0), 1000.0, 2, scale=scale(12))
     assert plan.hpa.after.min_replicas == 6
     assert "arriving" in change(plan, "minReplicas").reason
     assert "needed" in change(plan, "minReplicas").reason
 
 
 def test_finished_burst_stops_raising_min_replicas():
-    memory, lows = PolicyState(), [2]
+    memory, lows = MEASURED, [2]
     for number, rate in enumerate([30.0] * 40 + [200.0] * 2 + [30.0] * 18):
         plan, memory = tick(memory, fleet(rate, size=16), 1000.0 + TICK * number, lows[-1])
         lows.append(lows[-1] if plan.hpa is None else plan.hpa.after.min_replicas)
@@ -183,7 +184,7 @@ def test_demand_above_the_policy_ceiling_is_reported_as_a_hold():
 
 
 def test_min_replicas_follows_the_floor_down_to_one_replica():
-    memory, low = PolicyState(), 8
+    memory, low = MEASURED, 8
     for number in range(300):
         plan, memory = tick(memory, fleet(34.0), 1000.0 + TICK * number, low)
         low = low if plan.hpa is None else plan.hpa.after.min_replicas

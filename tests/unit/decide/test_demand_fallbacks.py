@@ -1,7 +1,7 @@
 """Demand falls back to the signals that exist, and missing data never keeps a fleet from growing."""
 
 import pytest
-from decide_world import demand_policy, hpa, instance, policy, queue, scale, snapshot
+from decide_world import demand_policy, hpa, instance, measured_capacity, policy, queue, remember, scale, snapshot
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.reason import Code
@@ -82,7 +82,7 @@ def scaled_object_without_minimum():
 
 
 def desired_replicas(rules, instances, ticks=2, **fields):
-    memory = PolicyState()
+    memory = remember(capacity=measured_capacity(14.0))
     for tick in range(ticks):
         service = snapshot(instances, 1000.0 + tick * TICK_SECONDS, hpa=scaled_object_without_minimum(), **fields)
         plan, memory = decide(rules, service, memory)
