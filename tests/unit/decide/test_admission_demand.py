@@ -92,7 +92,7 @@ def test_the_capacity_is_not_taken_from_server_rates_that_lag_behind_a_step():
 
 @pytest.mark.parametrize(
     ("names", "least_rps", "most_rps"),
-    [("abcd", 24.0, 24.0), ("abcdefgh", 0.0, 15.0), ("ab", 0.0, 15.0)],
+    [("abcd", 36.0, 36.0), ("abcdefgh", 0.0, 15.0), ("ab", 0.0, 15.0)],
     ids=["same replicas", "replicas join", "replicas leave"],
 )
 def test_admissions_raise_the_capacity_of_an_overloaded_fleet_only_while_its_size_is_steady(names, least_rps, most_rps):
@@ -105,7 +105,7 @@ def test_admissions_raise_the_capacity_of_an_overloaded_fleet_only_while_its_siz
 
 
 def test_a_few_requests_that_wait_for_a_cold_start_add_no_replica():
-    learned_at_light_load = ReplicasState(sampled=True, capacity=CapacityState(START, capacity=0.01, proven=0.01))
+    learned_at_light_load = ReplicasState(sampled=True, capacity=CapacityState(START, capacity=0.01))
     scaling = {**SCALING, "minReplicas": 0, "idleAfter": "10m", "demand": {}}
     service = Service(policy(scaling=scaling, **GATEWAY), PolicyState(replicas=learned_at_light_load))
     one = {"hpa": hpa(1, 40), "scale": scale(1), "callers": Known(Callers(wait=True)), "admitted_rps": 0}
@@ -175,4 +175,4 @@ def test_an_overload_soon_after_a_scale_down_raises_the_capacity_to_a_share_of_t
     service.run(20, instances=[instance(name, rate=8.0, cpu=None) for name in "abcde"], scale=scale(5))
     servers = [instance(name, rate=10.0, cpu=None) for name in "abcd"]
     plan = service.run(3, admitted_rps=160, refused_rps=20, instances=servers)
-    assert plan.capacity.rps == pytest.approx(0.6 * 160 / 4)
+    assert plan.capacity.rps == pytest.approx(0.9 * 160 / 4)

@@ -75,7 +75,7 @@ class Fleet:
         return self
 
 
-def world(**fields):
+def world(*, follows_demand=False, **fields):
     rules = policy(
         slo={"latency": "600ms"},
         routing={},
@@ -84,6 +84,7 @@ def world(**fields):
             "scaleTargetRef": {"name": "m"},
             "minReplicas": {"from": 2, "to": 8},
             "maxReplicas": 10,
+            **({} if follows_demand else {"demand": None}),
         },
     )
     return Fleet(rules, **{"demand": 30.0, "speeds": dict.fromkeys("abcd", 5.0), **fields})
@@ -124,6 +125,17 @@ def test_doubled_load_lowers_the_limit_and_raises_min_replicas_reversibly():
     assert directions == sorted(directions, reverse=True), "up, then down, and no flapping"
 
 
+def test_default_demand_keeps_a_steady_fleet_and_follows_doubled_load_without_flapping():
+    fleet = world(follows_demand=True).run(40)
+    assert len(fleet.speeds) == 4
+    fleet.demand = 76.0
+    peak_replicas = fleet.run(16).spec.min_replicas
+    fleet.demand = 30.0
+    assert fleet.run(150).spec.min_replicas <= 4 < peak_replicas
+    directions = [c.after > c.before for p in fleet.plans for c in p.changes if c.field == "minReplicas"]
+    assert directions == sorted(directions, reverse=True), "up, then down, and no flapping"
+
+
 def test_an_outage_moves_nothing_and_recovers_within_two_ticks():
     fleet = world(speeds={"a": 10.0, "b": 5.0, "c": 5.0}).run(20)
     before = (fleet.shares, fleet.limit, fleet.spec)
@@ -138,7 +150,7 @@ def test_an_outage_moves_nothing_and_recovers_within_two_ticks():
 
 @pytest.mark.parametrize("at", [3, 12, 14, 18, 25])
 def test_a_restart_never_lowers_a_bound_earlier(at):
-    on, again = world().run(10), world().run(10)
+    on, again = (world(follows_demand=True).run(10) for _ in range(2))
     for fleet in (on, again):
         fleet.demand = 76.0
     for tick in range(40):

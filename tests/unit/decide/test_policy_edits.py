@@ -424,7 +424,7 @@ def test_returning_to_the_presets_query_with_its_lower_values_does_not_move_a_st
 
 
 def test_adding_demand_asks_for_no_more_replicas_than_having_it_from_the_start():
-    before = run(unmanaged("fastapi"), {"spec.scaling.demand": OMIT}, WARM_UP_SECONDS)[-1]
+    before = run(unmanaged("fastapi"), {"spec.scaling.demand": None}, WARM_UP_SECONDS)[-1]
     after = run(before, {}, 2.0 * WATCH_SECONDS)
     replicas = len(control("fastapi")[-1].pods)
     assert before.hpa.min_replicas < max(world.hpa.min_replicas for world in after) <= replicas

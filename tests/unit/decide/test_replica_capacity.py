@@ -183,9 +183,11 @@ def test_an_empty_histogram_of_a_scraped_server_is_not_missing_data(ttft, is_mis
     assert bool(controller.show(llm(ttft=ttft), 1).level.missing) == is_missing
 
 
-def test_a_web_server_is_planned_at_70_percent_of_its_cpu():
-    plan = Controller(WEB).show(web(10.0, cpu=0.4), 3)
-    assert (plan.demand.unit, plan.demand.capacity) == ("requests/s", pytest.approx(0.7 * 25.0))
+@pytest.mark.parametrize("cpu", [None, 0.1, 0.4, 1.0])
+def test_the_capacity_of_a_web_server_within_the_slo_is_a_lower_bound_at_any_cpu_usage(cpu):
+    plan = Controller(WEB).show(web(10.0, cpu=cpu), 3)
+    assert (plan.demand.unit, plan.demand.capacity) == ("requests/s", pytest.approx(15.7))
+    assert not plan.capacity.is_measured
 
 
 @pytest.mark.parametrize(
@@ -193,10 +195,9 @@ def test_a_web_server_is_planned_at_70_percent_of_its_cpu():
     [
         pytest.param(web(12.0, errors=0.3), 0.9 * 12.0, id="it serves more and refuses the rest"),
         pytest.param(web(5.0, errors=0.5), 15.7, id="it is broken"),
-        pytest.param(web(2.0, cpu=1.0, latency=9.0), 0.9 * 2.0, id="requests take far more CPU time"),
     ],
 )
-def test_a_server_without_a_queue_is_full_when_it_refuses_requests_or_has_no_cpu_left(fleet, rps):
+def test_a_server_without_a_queue_is_full_when_it_refuses_requests(fleet, rps):
     controller = Controller(WEB)
     controller.show(web(10.0), 3)
     assert controller.show(fleet).capacity.rps == pytest.approx(rps, rel=0.01)

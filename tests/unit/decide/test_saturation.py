@@ -19,8 +19,8 @@ PRESSED = remember(at=985.0, pressure_since=985.0, hpa_seen_at=0.0)
         ),
         pytest.param(
             [instance(n, latency=0.9, cpu=0.2) for n in "abcd"],
-            "they are slow at utilisation 20%",
-            id="slow and idle",
+            "the policy states no latency target",
+            id="slow and idle, by the default target",
         ),
     ],
 )

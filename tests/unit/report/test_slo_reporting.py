@@ -82,7 +82,7 @@ def test_violated_objective_is_reported_with_its_value_weighted_by_request_rate(
 
 
 def test_embedding_model_without_a_target_reports_the_one_that_it_is_judged_by(reports):
-    page = reports.tick({}, [server("a", ttft=None, itl=None, latencyQuantile=0.8)])
+    page = reports.tick({}, [server("a", ttft=None, itl=None, latencyQuantile=0.8, latency=0.5)])
     assert (page["standing"]["is"], page["slo"]["latency"], page["slo"]["ttft"]) == ("kept", 2.0, None)
     assert reports.series("trimtab_slo_target_seconds", "objective") == {"latency": 2.0}
 
