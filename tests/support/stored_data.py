@@ -5,6 +5,7 @@ from pathlib import Path
 
 from lab.ports import free_port
 from trimtab_controller.app import build
+from trimtab_controller.clients.state_codec import decode_state, encode_state
 from trimtab_controller.settings import Settings
 
 FOLDER = Path(__file__).parents[1] / "virtual_time" / "stored_data"
@@ -32,6 +33,8 @@ def restore_dump(client, text):
 
 def leaves(document, path=""):
     """Return each value of a JSON document by its path. The list of known signals is a set, so it is sorted."""
+    if isinstance(document, list) and any(isinstance(part, dict) for part in document):  # these may gain fields too
+        document = {"length": len(document), **dict(enumerate(document))}
     if not isinstance(document, dict):
         return {path: sorted(document) if path.endswith(".known") else document}
     return {found: value for name, part in document.items() for found, value in leaves(part, f"{path}.{name}").items()}
@@ -41,6 +44,15 @@ def unmigrated_leaves(state):
     """Return the values of a stored state, without the learned capacity, which is converted to another form."""
     migrated = (".memory.replicas.target", ".memory.replicas.hit_rate.learned")
     return {path: value for path, value in leaves(state).items() if not path.startswith(migrated)}
+
+
+def changed_paths(text):
+    """Return the paths of a stored state whose values are lost or changed when it is read and written back."""
+    document = json.loads(text)
+    memory = decode_state(text, document["policy"], document["memory"]["at"])
+    assert memory is not None, "the whole state was dropped"
+    rewritten = leaves(json.loads(encode_state(document["policy"], memory)))
+    return {path for path, value in leaves(document).items() if rewritten.get(path, "dropped") != value}
 
 
 def tick_without_metrics(policies, redis_url, clock):

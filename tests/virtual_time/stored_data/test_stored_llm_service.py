@@ -153,6 +153,12 @@ def match_stored_pods(pods, stored):
         pod.scrapes = deque(replace(scrape, finished=scrape.finished + earlier_requests) for scrape in pod.scrapes)
 
 
+def test_a_measured_capacity_and_every_other_field_of_the_last_releases_state_are_kept():
+    text = (stored_data.FOLDER / "0ed1141a" / "state.json").read_text()
+    removed = {".memory.replicas.capacity.proven", ".memory.replicas.load.utilisation"}
+    assert stored_data.changed_paths(text) == removed
+
+
 def test_a_steady_fleet_neither_drops_nor_spikes_in_the_ten_minutes_after_an_upgrade(release):
     controller = UpgradedController(release)
     upgraded_at = controller.stored["at"]
