@@ -1,13 +1,15 @@
-"""Judge the autoscaler in six situations that mislead a capacity estimate, each beside a fixed fleet."""
+"""Judge the autoscaler in situations that mislead a capacity estimate, each beside a fixed fleet."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
 
 from bench.report import Report
 from bench.scaling.cases import ALLOWED_VIOLATION_RATIO
 from bench.scaling.controls import run_fixed
+from bench.scaling.init_situations import INIT_SITUATIONS, Check, InitSituation
 from bench.scaling.profiles import CACHE_BOUND, WORK_UNITS, job_server
 from bench.scaling.runner import CONTROLLER_PATH, make_parser, run_all
 from bench.scaling.scene import HOUR, Load, Mix, Result, Scene, ramp, tick_times
@@ -43,6 +45,15 @@ class Situation:
     def hours_ratio(self, result: Result) -> float:
         """Return a run's replica-hours relative to the control's."""
         return fmean(result.replicas) / self.fixed_replicas
+
+    def checks(self, results: Sequence[Result]) -> list[Check]:
+        """Compare Trimtab's runs with the limits."""
+        checks = []
+        if self.max_miss_ratio is not None:
+            miss_ratio = fmean(result.miss_ratio for result in results)
+            checks.append(Check("miss_%", 100.0 * miss_ratio, 100.0 * self.max_miss_ratio))
+        hours_ratio = fmean(map(self.hours_ratio, results))
+        return [*checks, Check("hours relative to the fixed fleet", hours_ratio, self.max_hours_ratio)]
 
 
 def steady(rps: float, mix: Mix, hours: float) -> list[Load]:
@@ -97,36 +108,25 @@ SITUATIONS = {
     make.__name__.replace("_", "-"): make()
     for make in (stuck_in_overload, long_answers, prompts_grow, unreachable_slo, minute_long_jobs, hourly_job)
 }
+ALL_SITUATIONS: dict[str, Situation | InitSituation] = {**SITUATIONS, **INIT_SITUATIONS}
 
 
 def _run(task: tuple[str, int, str]) -> Result:
     name, seed, scaler = task
-    return SITUATIONS[name].run(seed, is_control=scaler == "fixed")
-
-
-def _add_checks(report: Report, name: str, results: list[Result]) -> None:
-    """Check Trimtab's runs of one situation against its limits."""
-    situation = SITUATIONS[name]
-    if situation.max_miss_ratio is not None:
-        miss_percent = 100.0 * fmean(result.miss_ratio for result in results)
-        limit = 100.0 * situation.max_miss_ratio
-        report.check(f"{name}: miss_%", miss_percent, f"<= {limit:g}", miss_percent <= limit)
-    ratio = fmean(map(situation.hours_ratio, results))
-    limit = situation.max_hours_ratio
-    report.check(f"{name}: hours relative to the fixed fleet", ratio, f"<= {limit:g}", ratio <= limit)
+    return ALL_SITUATIONS[name].run(seed, is_control=scaler == "fixed")
 
 
 def main(argv: list[str]) -> int:
     """Run the situations, and return the exit code."""
     parser = make_parser("scaling-situations", __doc__)
-    parser.add_argument("--situations", nargs="+", choices=SITUATIONS, default=list(SITUATIONS))
+    parser.add_argument("--situations", nargs="+", choices=ALL_SITUATIONS, default=list(ALL_SITUATIONS))
     parser.add_argument("--seeds", nargs="+", type=int, metavar="N", help="default: one to three for each situation")
     options = parser.parse_args(argv)
     own_results: dict[str, list[Result]] = {name: [] for name in options.situations}
     tasks = [
         (name, seed, scaler)
         for name in own_results
-        for seed in options.seeds or SITUATIONS[name].seeds
+        for seed in options.seeds or ALL_SITUATIONS[name].seeds
         for scaler in ("trimtab", "fixed")
     ]
     report = Report(f"situations, with {CONTROLLER_PATH}")
@@ -135,5 +135,6 @@ def main(argv: list[str]) -> int:
         if scaler == "trimtab":
             own_results[name].append(result)
     for name, results in own_results.items():
-        _add_checks(report, name, results)
+        for check in ALL_SITUATIONS[name].checks(results):
+            report.check(f"{name}: {check.name}", check.value, f"<= {check.limit:g}", check.value <= check.limit)
     return report.finish()

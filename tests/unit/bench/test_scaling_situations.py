@@ -1,11 +1,14 @@
-"""The situations of `python -m bench scaling-situations`, with fewer requests and less time."""
+"""The situations of `python -m bench scaling-situations`. Those with the shipped policy run with fewer requests."""
 
 from dataclasses import replace
 
 import pytest
 
-from bench.scaling.scene import HOUR, Load, Mix, Result, ramp, tick_times
-from bench.scaling.situations import SITUATIONS, steady
+from bench.scaling.controls import Schedule
+from bench.scaling.faulty_services import ClientResult, NewNodes, OutOfMemory, PinnedConnections, RandomCrashes, run_on
+from bench.scaling.init_situations import INIT_SITUATIONS, tokenless_loads
+from bench.scaling.scene import HOUR, Load, Mix, Result, Totals, ramp, tick_times
+from bench.scaling.situations import SITUATIONS, main, steady
 
 
 def run(name: str, hours: float | None = None, **changes) -> Result:
@@ -61,3 +64,61 @@ def test_replicas_are_kept_for_the_fourth_peak_of_an_hourly_job():
     result = run("hourly-job", loads=loads, profile=profile, initial_replicas=2).between(2.3 * HOUR)
     assert result.miss_ratio <= 0.05
     assert result.hours <= 8
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", INIT_SITUATIONS)
+def test_the_policy_from_init_stays_within_the_limits_of_each_situation(name):
+    situation = INIT_SITUATIONS[name]
+    checks = situation.checks([situation.run(seed) for seed in situation.seeds])
+    assert checks
+    assert [check for check in checks if check.value > check.limit] == []
+
+
+def test_every_limit_of_a_situation_can_fail():
+    situation = replace(INIT_SITUATIONS["gpu-behind-fastapi"], max_peak=7, ready_by=(30.0, 8), misses_from=15.0)
+    result = ClientResult([6, 10], [Totals(), Totals(100, 100), Totals(200, 110)], ready=[6, 6])
+    assert [(check.value, check.limit) for check in situation.checks([result])] == [
+        (10, 5),
+        (8 / 7, 1),
+        (10, 7),
+        (2, 0),
+    ]
+
+
+def test_the_command_fails_when_a_situation_exceeds_a_limit(monkeypatch, capsys):
+    situation = replace(INIT_SITUATIONS["slow-dependency"], scene=short_scene(rps=1.0, minutes=1), max_peak=1)
+    monkeypatch.setattr("bench.scaling.situations.ALL_SITUATIONS", {"short": situation})
+    assert main(["--processes", "1"]) == 1
+    assert "short: peak replicas" in capsys.readouterr().out
+
+
+def short_scene(rps, minutes=5):
+    """Return a few minutes of the servers that crash under load."""
+    return replace(INIT_SITUATIONS["crashes-under-load"].scene, loads=tokenless_loads(minutes / 60, lambda _: rps))
+
+
+@pytest.mark.parametrize(("rps", "is_lost"), [(1.0, False), (20.0, True)], ids=["light load", "overload"])
+def test_requests_that_die_with_their_server_count_as_misses(rps, is_lost):
+    result = run_on(OutOfMemory, short_scene(rps), Schedule([5]))
+    assert result.miss_ratio == pytest.approx(float(is_lost), abs=0.05)
+    assert min(result.ready) == (0 if is_lost else 5)
+
+
+def test_random_crashes_need_no_load():
+    assert min(run_on(RandomCrashes, short_scene(0.0, minutes=30), Schedule([5])).ready) < 5
+
+
+def test_a_new_pod_waits_about_ten_minutes_for_its_node():
+    ready = run_on(NewNodes, short_scene(0.0, minutes=12), Schedule([6])).ready
+    assert (ready[0], ready[4 * 9 - 1], ready[-1]) == (5, 5, 6)
+
+
+def test_pinned_clients_send_nothing_to_a_fifth_pod():
+    scene = short_scene(1.0)
+    service = PinnedConnections(scene.profile, scene.seed)
+    service.resize(5, -600.0)
+    service.update_ready(0.0)
+    for request in scene.requests():
+        service.send(request)
+    assert [pod.server.finished > 0 for pod in service.pods] == [True, True, True, True, False]
