@@ -307,6 +307,15 @@ def test_bounds_that_the_policy_does_not_name_stay_as_they_were_found():
         assert plan.hpa is None
 
 
+def test_a_minimum_that_the_policy_does_not_name_is_held_with_the_reason_to_raise_it():
+    service = snapshot(FOUR, hpa=hpa(), scale=scale(4), queue=queue(40, 12))
+    plan, _ = decide(policy(scaling={"scaleTargetRef": {"name": "m"}}), service, remember(**PRESSED))
+    assert hold(plan, "minReplicas").reason == (
+        "the policy sets no scaling.minReplicas, so only the HPA's own metrics add replicas; "
+        "40 requests wait while 12 are in flight"
+    )
+
+
 @pytest.mark.parametrize(
     ("rules", "found", "most"),
     [

@@ -48,8 +48,9 @@ def adjust_hpa(
     capped = preconditions.why_hpa_is_capped(hpa, view.policy.metadata.namespace)
     has_user_metrics = not hpa.created or not rules.model_fields_set.isdisjoint({"cpu", "memory"})
     minimum = propose_min_replicas(rules, hpa.spec.min_replicas, signals)
-    if minimum.held is not None and minimum.held.code is Code.AtMaxReplicas:
-        minimum = replace(minimum, held=why_minimum_is_not_managed(view) or minimum.held)
+    not_managed = why_minimum_is_not_managed(view)
+    if not_managed is not None and minimum.held is not None and minimum.held.code is Code.AtMaxReplicas:
+        minimum = replace(minimum, held=not_managed.and_(*minimum.held.more))
     maximum = propose_max_replicas(
         rules,
         hpa.spec.max_replicas,
