@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.journal.file import Journal
 from trimtab_controller.model.outcome import Outcome, Result
+from trimtab_controller.model.replicas_state import CapacityState, ReplicasState
 from trimtab_controller.model.sample import Absent, Fresh, Signal, Stale
 from trimtab_controller.model.snapshot import (
     HpaSpec,
@@ -35,7 +36,7 @@ spec:
   signals: {preset: fastapi}
   routing: {}
   concurrency: {}
-  scaling: {scaleTargetRef: {name: model-service}}
+  scaling: {scaleTargetRef: {name: model-service}, minReplicas: {from: 2, to: 2}}
 """
 
 
@@ -79,11 +80,12 @@ def fill(tmp_path):
                 "signals": {"preset": "fastapi"},
                 "routing": {},
                 "concurrency": {},
-                "scaling": {"scaleTargetRef": {"name": "model-service"}},
+                "scaling": {"scaleTargetRef": {"name": "model-service"}, "minReplicas": {"from": 2, "to": 2}},
             },
         }
     )
-    memory, said = PolicyState(), None
+    measured = CapacityState(BEGUN, capacity=18.0, ceiling=18.0)
+    memory, said = PolicyState(replicas=ReplicasState(capacity=measured)), None
     for tick, fleet in enumerate(LOOKS):
         spec = HpaSpec("Deployment", "model-service", 2, 10, (ResourceTarget("cpu", 70), ResourceTarget("memory", 80)))
         service = ServiceSnapshot(
