@@ -176,10 +176,13 @@ def _slo_ratios(past: MetricHistory, slo: Slo, pace: Column) -> list[float]:
     filled = [_forward_fill(list(column)) for column, _ in targets]
     inside = past.column(Column.IN_FLIGHT)
     at_gateways = overload_slo_ratios(past, slo)
+    means = past.column(Column.MEAN)
     worst_ratios = []
     for minute, rate in enumerate(past.column(Column.RATE)):
         ratios = [ratio for column, seconds in targets if not isnan(ratio := column[minute] / seconds)]
         ratios += [at_gateways[minute]] if at_gateways[minute] else []
+        if not slo.tokens and means[minute] > slo.latency:  # a quantile ends at its histogram's last bucket
+            ratios.append(means[minute] / slo.latency)
         # A zero rate with requests in flight means hung servers, not idle ones.
         idle = rate == 0.0 and not inside[minute] >= MIN_REQUESTS_FOR_EVIDENCE
         worst = max(ratios, default=0.0 if idle else nan)

@@ -10,6 +10,7 @@ from trimtab_controller.commands.replay.report_json import as_json
 from trimtab_controller.commands.replay.tables import describe_slo
 from trimtab_controller.model.metric_history import Column
 from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.replay.timeline import build_timeline
 
 
 def with_slo(slo):
@@ -26,6 +27,21 @@ def test_every_format_reports_the_replica_starts_of_each_column():
     assert starts == {"ran": 4, "policy": 0, "fixed": 0}
     assert "replica starts 4 0 0" in one_line(figures)
     assert "replica starts" in render_service(figures)
+
+
+@pytest.mark.parametrize(
+    ("slo", "mean_seconds", "slo_ratio"),
+    [
+        pytest.param({"latency": "2s"}, 6.0, 3.0, id="the mean violates the SLO"),
+        pytest.param({"latency": "2s"}, 1.5, 0.5, id="the mean is within the SLO"),
+        pytest.param({"ttft": "2s"}, 6.0, 0.5, id="only a token target"),
+    ],
+)
+def test_a_mean_latency_above_the_target_is_a_violation_although_the_histogram_ends_below(slo, mean_seconds, slo_ratio):
+    world = past(days=0.01)
+    for column, seconds in {Column.TTFT: 1.0, Column.QUANTILE: 1.0, Column.MEAN: mean_seconds}.items():
+        world.columns[column][:] = [seconds] * world.minutes
+    assert set(build_timeline(world, with_slo(slo).spec.slo).over) == {slo_ratio}
 
 
 def test_gap_in_the_history_starts_no_replicas():
