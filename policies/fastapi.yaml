@@ -23,5 +23,5 @@ spec:
     maxReplicas: {from: 10, to: 40}   # starts at 10 and may be raised to 40; a plain number is fixed
     cpu: {target: 70, between: [50, 85]}   # percent of the request; `between` lets Trimtab tune it
     memory: {target: 80}
-    demand: {}                        # scale ahead of the load: forecast arrivals divided by the capacity per replica
+    # demand: null                    # raise minReplicas only when the SLO is missed; by default, it follows the forecast load
     steps: {replicas: 4, percent: 50, every: 15s, lowerEvery: 1m}   # scale up and down as fast as an HPA
