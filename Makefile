@@ -76,7 +76,7 @@ test-realtime: test-tools cluster  ## kills, hangs, failovers, the demo and pack
 test-all:  ## all tiers, one after the other
 	@for tier in test test-slow test-integration test-cluster test-servers test-realtime; do $(MAKE) --no-print-directory $$tier || exit; done
 
-e2e: env cluster  ## the image on a real node, with the gateway beside a Service, and FastAPI under an HPA (as root; E2E_ARGS=--help)
+e2e: env cluster  ## the image on a real node, with the gateway beside a Service, and CPU- and GPU-like models under an HPA (as root; E2E_ARGS=--help)
 	@hack/e2e.sh
 	@$(BIN)/python -m lab.e2e $(E2E_ARGS)
 

@@ -1,10 +1,13 @@
-"""Applications that call the FastAPI model through the client library: a steady load, and a queue worker."""
+"""Applications that call the FastAPI models: a steady load, and a queue worker."""
 
 from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from math import inf
 from typing import Self
 
 import requests
@@ -32,13 +35,31 @@ def predict(balancer: Balancer) -> str:
     return OK
 
 
+def post(url: str) -> str:
+    """Send one request on a new connection, without retries. Return `OK`, the status code or the failure's name."""
+    try:
+        response = requests.post(url, timeout=TIMEOUT_SECONDS)
+    except requests.RequestException as error:
+        return type(error).__name__
+    return OK if response.ok else str(response.status_code)
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A request as its client saw it. `sent_at` is a time of the monotonic clock."""
+
+    sent_at: float
+    latency_seconds: float
+    outcome: str
+
+
 class PredictionLoad:
     """Evenly spaced, open-loop requests for the duration of a `with` block. `rps` may be changed at any time."""
 
-    def __init__(self, balancer: Balancer, rps: float) -> None:
+    def __init__(self, send: Callable[[], str], rps: float) -> None:
         self.rps = rps
-        self._balancer = balancer
-        self._requests: list[Future[str]] = []
+        self._send = send
+        self._requests: list[tuple[float, Future[Request]]] = []
         self._stopped = threading.Event()
         self._generator = threading.Thread(target=self._generate, daemon=True)
 
@@ -52,14 +73,32 @@ class PredictionLoad:
 
     def outcomes(self) -> list[str]:
         """Wait for the requests that have been sent so far, and return their outcomes."""
-        return [request.result() for request in self._requests.copy()]
+        return [request.result().outcome for _, request in self._requests.copy()]
+
+    def sent_between(self, start: float, end: float) -> list[Request]:
+        """Return the requests that were sent in a period, without waiting for those that still run."""
+        return [
+            request.result() if request.done() else Request(sent_at, inf, "unanswered")
+            for sent_at, request in self._requests.copy()
+            if start <= sent_at < end
+        ]
+
+    def ended_since(self, start: float) -> list[Request]:
+        """Return the requests that have been answered or have failed since a time."""
+        ended = (request.result() for _, request in self._requests.copy() if request.done())
+        return [request for request in ended if request.sent_at + request.latency_seconds >= start]
 
     def _generate(self) -> None:
         next_at = time.monotonic()
         with ThreadPoolExecutor(MAX_IN_FLIGHT) as pool:
             while not self._stopped.wait(next_at - time.monotonic()):
-                self._requests.append(pool.submit(predict, self._balancer))
+                sent_at = time.monotonic()
+                self._requests.append((sent_at, pool.submit(self._measure, sent_at)))
                 next_at += 1 / self.rps
+
+    def _measure(self, sent_at: float) -> Request:
+        outcome = self._send()
+        return Request(sent_at, time.monotonic() - sent_at, outcome)
 
 
 class Worker:

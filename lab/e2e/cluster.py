@@ -10,7 +10,7 @@ from string import Template
 
 from lab.cluster.api import ApiError
 from lab.e2e.commands import run, wait_for
-from lab.e2e.images import PYTHON_IMAGE
+from lab.e2e.images import MODEL_IMAGE, PYTHON_IMAGE
 from lab.e2e.node import connect, kill_containers, publish_service_names
 from lab.e2e.paths import CONFIG, DEPENDENCIES, LOGS, ROOT
 from lab.e2e.pods import Pod, PodWatch
@@ -65,6 +65,23 @@ class Cluster:
         self.apply("fleet.yaml", python_image=PYTHON_IMAGE, replicas=SERVERS.replicas, lab=ROOT / "lab", logs=LOGS)
         self.wait_until_ready(SERVERS)
 
+    def deploy_model(self, model: Deployment, *, max_replicas: int, stabilization_seconds: int = 300) -> None:
+        """Start the FastAPI app with a Service and an HPA, which has Kubernetes' scale-down window by default."""
+        self.apply(
+            "model.yaml",
+            model_image=MODEL_IMAGE,
+            name=model.name,
+            namespace=model.namespace,
+            replicas=model.replicas,
+            max_replicas=max_replicas,
+            stabilization_seconds=stabilization_seconds,
+        )
+        self.wait_until_ready(model)
+
+    def prometheus_url(self) -> str:
+        """Return a URL of Prometheus that works on the node and in pods."""
+        return f"http://{self.service_ip('prometheus-operated', PROMETHEUS.namespace)}:9090"
+
     def service_ip(self, service: str, namespace: str = NAMESPACE) -> str:
         """Return the ClusterIP of a Service."""
         return str(self.api.get(f"/api/v1/namespaces/{namespace}/services/{service}")["spec"]["clusterIP"])
@@ -75,6 +92,10 @@ class Cluster:
             Route.GATEWAY: f"{self.service_ip(GATEWAY.name)}:80",
             Route.SERVICE: f"{self.service_ip(SERVERS.name)}:{PORT}",
         }
+
+    def requested_replicas(self, deployment: Deployment) -> int:
+        """Return the number of replicas that a Deployment is set to."""
+        return int(self.api.get(f"{deployment.path}/scale")["spec"]["replicas"])
 
     def scale(self, deployment: Deployment, replicas: int) -> None:
         """Set the number of replicas, without waiting."""

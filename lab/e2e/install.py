@@ -95,7 +95,7 @@ def _run_commands(commands: list[str], source: Path = SOURCE) -> None:
                 continue
             if command.startswith("trimtab init"):
                 _wait_for_metrics()
-            _run_in_shell(command, source)
+            run_in_shell(command, source)
 
 
 def _lower_cpu_request(source: Path = SOURCE) -> None:
@@ -117,7 +117,7 @@ def _remove_quick_start(cluster: Cluster) -> None:
     cluster.start(REDIS, PROMETHEUS)
 
 
-def _run_in_shell(command: str, source: Path) -> None:
+def run_in_shell(command: str, source: Path = SOURCE) -> None:
     """Run a command in a shell where `trimtab` is that source tree, with default settings."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("TRIMTAB_")}
     define_trimtab = f'trimtab() {{ {shlex.quote(sys.executable)} -m controller "$@"; }}'

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from lab.e2e.paths import ROOT
 
-SUITES = ("gateway", "scaling")
-PREVIOUS_RELEASE = "2843da6"
+SUITES = ("gateway", "scaling", "demand")
+PREVIOUS_RELEASE = "0ed1141a"
 INSTALLS = ("quickstart", "helm")
 OUTAGES = ("none", "controller", "prometheus", "redis", "all")
 """Redis restarts empty, so it goes down after the outages in which its stale ranking matters."""
@@ -40,11 +40,13 @@ class Options:
     Attributes:
         scenarios: those of the gateway suite.
         scaling: whether the scaling suite runs.
+        demand: whether the demand suite runs.
         revision: takes precedence over `tree`.
     """
 
     scenarios: list[Scenario]
     scaling: bool
+    demand: bool
     tree: Path
     revision: str | None
     keep: bool
@@ -63,7 +65,7 @@ def parse_options(arguments: Sequence[str]) -> Options:
         epilog="With --down or --event, every combination of their values runs, by default on the quick start only.",
     )
     for flag, choices, description in (
-        ("--suite", SUITES, "what to test; by default both, or only the gateway with any of the next three flags"),
+        ("--suite", SUITES, "what to test; by default all, or only the gateway with any of the next three flags"),
         ("--install", INSTALLS, "how to install Trimtab"),
         ("--down", OUTAGES, "what is down during the event"),
         ("--event", EVENTS, "what happens under load"),
@@ -79,7 +81,7 @@ def parse_options(arguments: Sequence[str]) -> Options:
     if has_gateway_flags and "gateway" not in suites:
         parser.error("--install, --down and --event apply only to the gateway suite")
     scenarios = select_scenarios(flags.install, flags.down, flags.event) if "gateway" in suites else []
-    return Options(scenarios, "scaling" in suites, flags.source, flags.revision, flags.keep)
+    return Options(scenarios, "scaling" in suites, "demand" in suites, flags.source, flags.revision, flags.keep)
 
 
 def select_scenarios(installs: Sequence[str], outages: Sequence[str], events: Sequence[str]) -> list[Scenario]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+from collections.abc import Iterable
 from functools import partial
 
 import requests
@@ -15,8 +16,8 @@ CPU_QUERY = 'deriv(process_cpu_seconds_total{{pod="{pod}"}}[20s])'
 MEMORY_QUERY = 'process_resident_memory_bytes{{pod="{pod}"}}'
 
 
-def serve_resource_metrics(namespace: str, prometheus_url: str) -> None:
-    """Serve metrics.k8s.io for the pods of a namespace, until the process ends."""
+def serve_resource_metrics(namespaces: Iterable[str], prometheus_url: str) -> None:
+    """Serve metrics.k8s.io for the pods of these namespaces, until the process ends."""
 
     def query(template: str, pod: str) -> float | None:
         params = {"query": template.format(pod=pod)}
@@ -24,6 +25,7 @@ def serve_resource_metrics(namespace: str, prometheus_url: str) -> None:
         return float(series[0]["value"][1]) if series else None
 
     usage = PodUsageTable()
-    usage.set(namespace, "*", cpu_cores=partial(query, CPU_QUERY), memory_bytes=partial(query, MEMORY_QUERY))
+    for namespace in namespaces:
+        usage.set(namespace, "*", cpu_cores=partial(query, CPU_QUERY), memory_bytes=partial(query, MEMORY_QUERY))
     ca_bundle = base64.b64encode((PKI / "ca.crt").read_bytes()).decode()
     MetricsServer(PKI, usage, connect()).register(connect(), ca_bundle)

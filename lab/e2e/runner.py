@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
@@ -14,6 +14,7 @@ import requests
 
 from lab.cluster.api import ApiError
 from lab.cluster.processes import StartError
+from lab.e2e import demand, scaling
 from lab.e2e.cluster import CONTROLLER, GATEWAY, PROMETHEUS, REDIS, SERVERS, Cluster
 from lab.e2e.commands import E2eError, poll, report, run
 from lab.e2e.events import EVENTS
@@ -22,8 +23,8 @@ from lab.e2e.load import Load
 from lab.e2e.node import Node
 from lab.e2e.options import Options, Scenario, parse_options
 from lab.e2e.paths import LOGS, OUTPUT, STATE
-from lab.e2e.scaling import run_scaling_suite
-from lab.e2e.verdict import OK, Results, Route, Verdict
+from lab.e2e.resource_metrics import serve_resource_metrics
+from lab.e2e.verdict import OK, Results, Route, ScalingVerdict, Verdict
 from trimtab import TrimtabError
 
 OUTAGES = {
@@ -112,13 +113,23 @@ def run_suites(options: Options, results: Results) -> None:
     if options.scenarios:
         for result in run_gateway_suite(cluster, options.scenarios):
             results.gateway.append(result)
-    if options.scenarios and options.scaling:
-        _stop_gateway_suite(cluster)
+    if options.scaling or options.demand:
+        if options.scenarios:
+            _stop_gateway_suite(cluster)
+        serve_resource_metrics((scaling.NAMESPACE, demand.NAMESPACE), cluster.prometheus_url())
     if options.scaling:
-        for verdict in run_scaling_suite(cluster):
-            report(f"  {verdict.check}: {verdict.measured}. {verdict.failure}")
-            results.scaling.append(verdict)
+        _collect(scaling.run_scaling_suite(cluster), results.scaling)
+    if options.scaling and options.demand:
+        cluster.stop(scaling.CONTROLLER, scaling.MODEL)
+    if options.demand:
+        _collect(demand.run_demand_suite(cluster), results.demand)
     results.is_complete = True
+
+
+def _collect(verdicts: Iterable[ScalingVerdict], results: list[ScalingVerdict]) -> None:
+    for verdict in verdicts:
+        report(f"  {verdict.check}: {verdict.measured}. {verdict.failure}")
+        results.append(verdict)
 
 
 def _stop_gateway_suite(cluster: Cluster) -> None:

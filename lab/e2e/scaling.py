@@ -5,16 +5,16 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import yaml
 
-from lab.e2e.clients import PredictionLoad, Worker
-from lab.e2e.cluster import PROMETHEUS, REDIS, Cluster, Deployment
+from lab.e2e.clients import PredictionLoad, Worker, predict
+from lab.e2e.cluster import REDIS, Cluster, Deployment
 from lab.e2e.commands import E2eError, poll, report, run, wait_for
-from lab.e2e.images import MODEL_IMAGE, TRIMTAB_IMAGE
+from lab.e2e.images import TRIMTAB_IMAGE
 from lab.e2e.paths import CONFIG, LOGS, SOURCE, STATE
-from lab.e2e.resource_metrics import serve_resource_metrics
 from lab.e2e.verdict import ScalingVerdict, format_counts, judge_requests, judge_steadiness, judge_worker
 from trimtab import Balancer, RequestQueue
 
@@ -39,10 +39,7 @@ FOLLOW_TIMEOUT_SECONDS = 60.0
 def run_scaling_suite(cluster: Cluster) -> Iterator[ScalingVerdict]:
     """Deploy the model and the controller, and yield the verdict of each check."""
     report("starting the FastAPI model and the controller")
-    prometheus_ip = cluster.service_ip("prometheus-operated", PROMETHEUS.namespace)
-    serve_resource_metrics(NAMESPACE, f"http://{prometheus_ip}:9090")
-    cluster.apply("model.yaml", model_image=MODEL_IMAGE)
-    cluster.wait_until_ready(MODEL)
+    cluster.deploy_model(MODEL, max_replicas=10, stabilization_seconds=20)
     policy = yaml.safe_load((CONFIG / "model-policy.yaml").read_text())
     _apply_chart(policy)
     cluster.wait_until_ready(CONTROLLER)
@@ -68,7 +65,7 @@ class ScalingChecks:
             E2eError: the fleet or the policy did not reach the state that the next check needs.
         """
         yield self._check_ranking("ranking")
-        with PredictionLoad(self._balancer, HIGH_RPS) as load:
+        with PredictionLoad(partial(predict, self._balancer), HIGH_RPS) as load:
             yield self._await_replicas("scale-up", HIGH_REPLICAS, SETTLE_SECONDS)
             yield self._check_ranking("ranking after scale-up")
 
@@ -118,7 +115,7 @@ class ScalingChecks:
         """Yield the Deployment's requested replicas once a second."""
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
-            yield self._cluster.api.get(f"{MODEL.path}/scale")["spec"]["replicas"]
+            yield self._cluster.requested_replicas(MODEL)
             time.sleep(1)
 
     def _edit_policy(self, section: str, **fields: object) -> None:

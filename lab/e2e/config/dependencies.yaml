@@ -18,9 +18,9 @@ data:
     rule_files: [rules.yml]
     scrape_configs:
       - job_name: servers
-        kubernetes_sd_configs: [{ role: endpoints, namespaces: { names: [models, serving] } }]
+        kubernetes_sd_configs: [{ role: endpoints, namespaces: { names: [models, serving, inference] } }]
         relabel_configs:
-          - { source_labels: [__meta_kubernetes_service_name], regex: llm|model-service, action: keep }
+          - { source_labels: [__meta_kubernetes_service_name], regex: llm|model-service|gpu-model, action: keep }
           - { source_labels: [__meta_kubernetes_namespace], target_label: namespace }
           - { source_labels: [__meta_kubernetes_service_name], target_label: service }
           - { source_labels: [__meta_kubernetes_service_name], target_label: job }
@@ -32,15 +32,15 @@ data:
       - name: containers
         rules:
           - record: container_cpu_usage_seconds_total
-            expr: sum by (namespace, pod, container) (process_cpu_seconds_total{job="model-service"})
+            expr: sum by (namespace, pod, container) (process_cpu_seconds_total{job=~"model-service|gpu-model"})
           - record: container_memory_working_set_bytes
-            expr: sum by (namespace, pod, container) (process_resident_memory_bytes{job="model-service"})
+            expr: sum by (namespace, pod, container) (process_resident_memory_bytes{job=~"model-service|gpu-model"})
           - record: kube_pod_container_resource_limits
             labels: { resource: cpu }
-            expr: 0.05 * group by (namespace, pod, container) (up{job="model-service"})
+            expr: 0.05 * group by (namespace, pod, container) (up{job=~"model-service|gpu-model"})
           - record: kube_pod_container_resource_limits
             labels: { resource: memory }
-            expr: 256 * 2^20 * group by (namespace, pod, container) (up{job="model-service"})
+            expr: 256 * 2^20 * group by (namespace, pod, container) (up{job=~"model-service|gpu-model"})
 ---
 apiVersion: apps/v1
 kind: Deployment

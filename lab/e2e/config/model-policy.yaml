@@ -18,4 +18,5 @@ spec:
     maxReplicas: 10
     cpu: { target: 70 }
     memory: { target: 80 }
+    demand: null # until an edit turns it on, so that the HPA scales on CPU
     steps: { lowerEvery: 30s }

@@ -1,14 +1,14 @@
-# A CPU-bound FastAPI model under an ordinary HPA. One replica serves at most 5 requests/s.
-{ apiVersion: v1, kind: Namespace, metadata: { name: serving } }
+# The FastAPI app under an ordinary HPA. One replica serves at most 5 requests/s on /predict, or 2.5 on /predict-gpu.
+{ apiVersion: v1, kind: Namespace, metadata: { name: "$namespace" } }
 ---
 apiVersion: apps/v1
 kind: Deployment
-metadata: { name: model-service, namespace: serving }
+metadata: { name: "$name", namespace: "$namespace" }
 spec:
-  replicas: 2
-  selector: { matchLabels: { app: model-service } }
+  replicas: $replicas
+  selector: { matchLabels: { app: "$name" } }
   template:
-    metadata: { labels: { app: model-service } }
+    metadata: { labels: { app: "$name" } }
     spec:
       containers:
         - name: model
@@ -22,17 +22,17 @@ spec:
 ---
 apiVersion: v1
 kind: Service
-metadata: { name: model-service, namespace: serving }
-spec: { selector: { app: model-service }, ports: [{ name: http, port: 8000 }] }
+metadata: { name: "$name", namespace: "$namespace" }
+spec: { selector: { app: "$name" }, ports: [{ name: http, port: 8000 }] }
 ---
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
-metadata: { name: model-service, namespace: serving }
+metadata: { name: "$name", namespace: "$namespace" }
 spec:
-  scaleTargetRef: { apiVersion: apps/v1, kind: Deployment, name: model-service }
-  minReplicas: 2
-  maxReplicas: 10
+  scaleTargetRef: { apiVersion: apps/v1, kind: Deployment, name: "$name" }
+  minReplicas: $replicas
+  maxReplicas: $max_replicas
   metrics:
     - { type: Resource, resource: { name: cpu, target: { type: Utilization, averageUtilization: 70 } } }
     - { type: Resource, resource: { name: memory, target: { type: Utilization, averageUtilization: 80 } } }
-  behavior: { scaleDown: { stabilizationWindowSeconds: 20 } } # instead of five minutes
+  behavior: { scaleDown: { stabilizationWindowSeconds: $stabilization_seconds } }

@@ -1,4 +1,4 @@
-"""A CPU-bound model behind FastAPI. It throttles itself to its CPU limit, which the node cannot enforce."""
+"""Two models behind FastAPI: one that is CPU-bound, and one that only waits, as for a GPU."""
 
 import asyncio
 import hashlib
@@ -10,10 +10,13 @@ from prometheus_fastapi_instrumentator import Instrumentator
 
 CPU_SECONDS_PER_REQUEST = 0.01
 LIMIT_CORES = int(os.environ["CPU_LIMIT_MILLICORES"]) / 1000
+GPU_SLOTS = 2
+GPU_SECONDS_PER_REQUEST = 0.8
+"""With the slots, this gives `REPLICA_RPS` in demand.py."""
 
 
-class Model:
-    """Computes one prediction at a time."""
+class CpuModel:
+    """Computes one prediction at a time. It throttles itself to its CPU limit, which the node cannot enforce."""
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
@@ -32,6 +35,20 @@ class Model:
         return digest.hex()
 
 
+class GpuModel:
+    """Sleeps behind a semaphore, so that it saturates with an idle CPU, and exports no queue length."""
+
+    def __init__(self) -> None:
+        self._slots = asyncio.Semaphore(GPU_SLOTS)
+
+    async def predict(self) -> str:
+        """Wait for a slot, and hold it for as long as a request takes."""
+        async with self._slots:
+            await asyncio.sleep(GPU_SECONDS_PER_REQUEST)
+        return "done"
+
+
 app = FastAPI()
-app.add_api_route("/predict", Model().predict, methods=["POST"])
+app.add_api_route("/predict", CpuModel().predict, methods=["POST"])
+app.add_api_route("/predict-gpu", GpuModel().predict, methods=["POST"])
 Instrumentator(should_instrument_requests_inprogress=True).instrument(app).expose(app)

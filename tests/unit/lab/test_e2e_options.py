@@ -37,18 +37,19 @@ def test_flags_select_combinations_outside_the_default_run_once_and_in_a_fixed_o
 
 
 @pytest.mark.parametrize(
-    ("command_line", "has_gateway", "has_scaling"),
+    ("command_line", "has_gateway", "has_scaling", "has_demand"),
     [
-        ("", True, True),
-        ("--suite gateway", True, False),
-        ("--suite scaling", False, True),
-        ("--event rollout", True, False),
-        ("--suite gateway scaling --event rollout", True, True),
+        ("", True, True, True),
+        ("--suite gateway", True, False, False),
+        ("--suite scaling", False, True, False),
+        ("--suite demand", False, False, True),
+        ("--event rollout", True, False, False),
+        ("--suite gateway scaling --event rollout", True, True, False),
     ],
 )
-def test_both_suites_run_unless_a_flag_selects_one(command_line, has_gateway, has_scaling):
+def test_all_suites_run_unless_a_flag_selects_some(command_line, has_gateway, has_scaling, has_demand):
     selected = parse_options(command_line.split())
-    assert (bool(selected.scenarios), selected.scaling) == (has_gateway, has_scaling)
+    assert (bool(selected.scenarios), selected.scaling, selected.demand) == (has_gateway, has_scaling, has_demand)
 
 
 def test_a_gateway_flag_without_the_gateway_suite_is_rejected(capsys):

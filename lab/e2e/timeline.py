@@ -1,0 +1,87 @@
+"""Sample a model's replicas, its HPA and the controller's estimates, and log them beside what the client sees."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from math import ceil, inf
+from typing import Any
+
+import requests
+
+from lab.e2e.clients import PredictionLoad, Request
+from lab.e2e.cluster import Cluster, Deployment
+from lab.e2e.commands import format_time
+from lab.e2e.paths import LOGS
+from lab.e2e.verdict import OK
+
+SAMPLE_SECONDS = 5.0
+"""A third of the controller's interval, so that every tick is seen."""
+DASHBOARD_PORT = 8080
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """The state of a model at one moment.
+
+    Attributes:
+        cpu_percent: the CPU utilisation that the HPA sees; None while it has no metrics.
+        dashboard: the controller's latest tick, as its dashboard gets it.
+    """
+
+    replicas: int
+    cpu_percent: int | None
+    dashboard: dict[str, Any]
+
+
+class Timeline:
+    """Takes samples of a model, and appends a line for each to `timeline.txt`."""
+
+    def __init__(self, cluster: Cluster, model: Deployment, controller: Deployment) -> None:
+        self._cluster = cluster
+        self._model = model
+        self._controller = controller
+
+    def follow(self, load: PredictionLoad, seconds: float) -> Iterator[Sample]:
+        """Yield samples for this long."""
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
+            time.sleep(SAMPLE_SECONDS)
+            sample = Sample(self._cluster.requested_replicas(self._model), self._read_cpu(), self._read_dashboard())
+            self._log(sample, load)
+            yield sample
+
+    def _read_cpu(self) -> int | None:
+        hpas = f"/apis/autoscaling/v1/namespaces/{self._model.namespace}/horizontalpodautoscalers"
+        status = self._cluster.api.get(f"{hpas}/{self._model.name}")["status"]
+        percent: int | None = status.get("currentCPUUtilizationPercentage")
+        return percent
+
+    def _read_dashboard(self) -> dict[str, Any]:
+        (pod,) = self._cluster.pods.of(self._controller.name)
+        url = f"http://{pod.ip}:{DASHBOARD_PORT}/services/{self._model.namespace}/{self._model.name}"
+        response = requests.get(url, timeout=10)
+        response.raise_for_status()
+        return {name: value for name, value in response.json().items() if name != "past"}
+
+    def _log(self, sample: Sample, load: PredictionLoad) -> None:
+        ended = load.ended_since(time.monotonic() - SAMPLE_SECONDS)
+        latencies = [request.latency_seconds for request in ended if request.outcome == OK]
+        dashboard = sample.dashboard
+        cells = [
+            format_time(time.time()),
+            f"{load.rps:g} requests/s, slowest {max(latencies, default=0):.1f} s, {len(ended) - len(latencies)} failed",
+            f"{sample.replicas} replicas, CPU {sample.cpu_percent} %",
+            f"{dashboard.get('waiting') or 0} waiting, {dashboard.get('refused') or 0:.1f}/s refused",
+            *(dashboard[name]["summary"] for name in ("capacity", "demand") if dashboard.get(name)),
+            *(note["text"] for note in dashboard.get("notes", ())),
+        ]
+        with (LOGS / "timeline.txt").open("a") as log:
+            log.write(" | ".join(cells) + "\n")
+
+
+def p95_seconds(sent: Sequence[Request]) -> float:
+    """Return the 95th percentile of the latency. It is infinite for a request without an answer, or for no requests."""
+    latencies = sorted(request.latency_seconds if request.outcome == OK else inf for request in sent)
+    return latencies[ceil(0.95 * len(latencies)) - 1] if latencies else inf
