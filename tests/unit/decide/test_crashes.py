@@ -155,6 +155,20 @@ def test_crashes_lower_the_capacity_so_that_replicas_stay_afterwards():
     assert Crashing().restart([0], [1]).capacity.rps == pytest.approx(60.0, rel=0.06)
 
 
+def test_the_capacity_recovers_when_replicas_serve_more_without_crashing():
+    controller = Crashing()
+    controller.restart([0], [1])
+    assert controller.show(fleet(200.0), 4).capacity.rps > 150.0
+
+
+def test_a_crash_does_not_raise_a_capacity_that_a_queue_has_shown_to_be_lower():
+    controller = Crashing()
+    controller.restart([0], [1])
+    controller.servers = fleet(30.0, 8.0, queued=50.0)
+    controller.wait(4)
+    assert controller.restart([2]).capacity.rps == pytest.approx(27.0)
+
+
 def test_crashes_at_a_low_load_cost_a_bounded_share_of_the_capacity():
     controller = Crashing()
     controller.servers = fleet(10.0)

@@ -69,6 +69,42 @@ def test_a_violation_leaves_an_adopted_minimum_alone_and_says_why(cpu):
     assert reasons(plan).keys().isdisjoint({Code.AtMaxReplicas, Code.TryingReplicas})
 
 
+@pytest.mark.parametrize(
+    ("spec", "is_overloaded"),
+    [
+        pytest.param({"slo": TARGET, "scaling": SCALING | {"maxReplicas": 4}}, True, id="a latency target"),
+        pytest.param({"scaling": SCALING | {"maxReplicas": 4, "demand": {}}}, True, id="demand is asked for"),
+        pytest.param({"scaling": SCALING | {"maxReplicas": 4}}, False, id="neither"),
+        pytest.param({"slo": TARGET, "scaling": WITHOUT_MINIMUM}, False, id="an adopted minimum"),
+    ],
+)
+def test_slow_servers_that_look_idle_are_an_overload_where_a_trial_finds_no_room(spec, is_overloaded):
+    plan = Controller(policy(**spec)).show(fleet(100.0, 60.0, cpu=0.1), 2, hpa=hpa(4, 4))
+    assert (plan.overload is not None) == is_overloaded
+
+
+def test_a_policy_that_asks_for_demand_is_never_told_to_state_a_target():
+    controller = Controller(policy(scaling=SCALING | {"demand": {}}))
+    controller.show(fleet(100.0, 60.0, cpu=0.1), 2)
+    assert not any(Code.TargetNotStated in reasons(plan) for plan in controller.plans)
+
+
+def test_without_demand_a_violation_before_any_measured_load_says_what_is_missing():
+    plan = Controller(web_policy({"demand": None})).tick(fleet(100.0, 8.0, cpu=0.1))
+    assert "the request rate" in str(reasons(plan)[Code.MissingData])
+
+
+@pytest.mark.parametrize(
+    ("scaling", "created"),
+    [pytest.param(SCALING, False, id="adopted"), pytest.param(WITHOUT_MINIMUM, True, id="created")],
+)
+def test_a_managed_minimum_at_its_ceiling_blames_the_maximum(scaling, created):
+    rules = policy(slo=TARGET, scaling=scaling | {"maxReplicas": 4})
+    plan = Controller(rules).show(fleet(100.0, 8.0), 2, hpa=hpa(4, 4, created=created))
+    assert Code.AtMaxReplicas in reasons(plan)
+    assert Code.MinimumNotManaged not in reasons(plan)
+
+
 def test_an_overload_at_an_adopted_minimum_does_not_blame_the_maximum():
     plan = Controller(policy(slo=TARGET, scaling=WITHOUT_MINIMUM)).show(fleet(100.0, 8.0, cpu=0.95))
     assert "the policy sets no scaling.minReplicas" in str(plan.overload.reason)
@@ -88,9 +124,11 @@ def test_the_default_latency_target_starts_no_trial(scaling, cpu, is_raised):
     assert (Code.TargetNotStated in reasons(plan)) != is_raised
 
 
-@pytest.mark.parametrize("rules", [policy(scaling=SCALING), policy(scaling=WITHOUT_MINIMUM)], ids=["target", "minimum"])
+@pytest.mark.parametrize(
+    "rules", [policy(scaling=SCALING), policy(slo=TARGET, scaling=WITHOUT_MINIMUM)], ids=["target", "minimum"]
+)
 def test_a_healthy_fleet_is_not_told_what_its_policy_omits(rules):
-    plan = Controller(rules).show(fleet(100.0, 0.1, cpu=0.1))
+    plan = Controller(rules).show(fleet(100.0, 0.1, size=8, cpu=0.1), hpa=hpa(2, MAX_REPLICAS))
     assert reasons(plan).keys().isdisjoint({Code.TargetNotStated, Code.MinimumNotManaged})
 
 

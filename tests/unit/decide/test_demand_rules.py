@@ -80,6 +80,12 @@ def test_neither_the_minimum_nor_the_desired_replicas_fall_during_a_backlog(queu
     assert (change(plans[-1], "minReplicas") is not None) == may_fall
 
 
+def test_the_desired_replicas_still_rise_during_a_backlog():
+    controller = Controller()
+    controller.show(fleet(), 2)
+    assert controller.show(fleet(100.0, 8.0, queued=50.0), 1).desired_replicas > 4
+
+
 def test_the_replicas_for_the_recent_peak_are_kept_through_a_backlog():
     plan = after_the_load_has_fallen(100.0)[-1]
     assert reasons(plan)[Code.RecentDemand].values["replicas"] == 8
@@ -145,6 +151,7 @@ def test_a_mean_above_the_target_counts_where_the_quantile_is_clipped(mean, p95,
     plan = Controller().show(fleet(100.0, mean, p95=p95), 2)
     objective = next(objective for objective in plan.level.objectives if objective.name == "latency")
     assert (plan.level.latency, objective.measured, objective.statistic) == (latency, latency, statistic)
+    assert [other.measured for other in plan.level.objectives if other is not objective] == [0.0]
     assert (raised_minimum(plan) is not None) == (latency > 2.0)
 
 

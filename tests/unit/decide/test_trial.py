@@ -1,7 +1,7 @@
 """An SLO violation without a queue starts a bounded trial of more replicas.
 
 A script has steps of (requests/s per replica, response seconds, minutes), and the SLO is 2 s. The fleet has four
-replicas, and at a lower rate per replica as many as share 400 requests/s.
+replicas, and at a lower rate per replica as many as share 400 requests/s. A fourth value states another size.
 """
 
 from copy import copy
@@ -9,8 +9,8 @@ from functools import cache
 from math import sqrt
 
 import pytest
-from decide_world import queue
-from rule_world import Controller, fleet, raised_minimum, reasons, server, web_policy
+from decide_world import hpa, queue
+from rule_world import MAX_REPLICAS, Controller, fleet, raised_minimum, reasons, server, web_policy
 
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.sample import Signal
@@ -35,8 +35,9 @@ def _run_once(script, has_demand):
     if not script:
         return Controller(web_policy({} if has_demand else {"demand": None}))
     controller = run(script[:-1], has_demand=has_demand)
-    rps, seconds, minutes = script[-1]
-    controller.show(fleet(rps, seconds, size=max(round(400 / rps), 4)), minutes)
+    rps, seconds, minutes, *stated_size = script[-1]
+    size = stated_size[0] if stated_size else max(round(400 / rps), 4)
+    controller.show(fleet(rps, seconds, size=size), minutes)
     return controller
 
 
@@ -48,8 +49,8 @@ def _run_once(script, has_demand):
         pytest.param([*HEALTHY, (100, 8.0, 20)], 100 * STEP, id="no verdict while no replica has arrived"),
         pytest.param([*SLOW, (80, 8.0, 8)], 60, id="no verdict before the step is complete, and at most 40 % less"),
         pytest.param([*HEALTHY, (50, 8.0, 1)], 100 * STEP, id="a violation may reflect the load of a minute ago"),
-        pytest.param([*SLOW, (150, 8.0, 1), (120, 8.0, 3)], 90, id="the bound follows a load that rises"),
-        pytest.param([*SLOW, (95, 8.0, 1), (80, 8.0, 3)], 60, id="but not one that dips"),
+        pytest.param([*SLOW, (150, 8.0, 1, 5), (120, 8.0, 3, 6)], 90, id="the bound follows a load that rises"),
+        pytest.param([*SLOW, (95, 8.0, 1, 5), (80, 8.0, 3)], 60, id="but not one that dips"),
         pytest.param([*SLOW, (60, 5.0, 5)], 60, id="a faster response is left to settle"),
         pytest.param(HELPED, 60 * STEP, id="a step that helped is followed by another"),
         pytest.param([*HELPED, (36, 3.0, 7)], 36 * 0.9 / sqrt(1.5), id="and by a third"),
@@ -73,6 +74,7 @@ def _run_once(script, has_demand):
         pytest.param([*SLOW, (30, 1.5, 4), (30, 8.0, 1)], 40 * STEP, id="a returning violation keeps the last bound"),
         pytest.param([*SLOW, (30, 1.5, 4), (150, 8.0, 1)], 100 * STEP, id="a trial never plans above the capacity"),
         pytest.param([*FAILED, (100, 1.0, 3), (100, 8.0, 1)], 100 * STEP, id="a verdict ends with its violation"),
+        pytest.param([*SLOW, (20, 1.5, 4), (20, 8.0, 62)], 20 * STEP, id="one that then stays for an hour is new"),
         pytest.param([*SLOW, (30, 1.5, 62), (30, 8.0, 1)], 30 * STEP, id="an hour later, it gets a new one"),
     ],
 )
@@ -90,6 +92,7 @@ def test_a_trial_plans_with_less_load_per_replica(script, planned_rps):
         pytest.param([*SLOW, (60, 9.0, 3)], id="it is hardly higher"),
         pytest.param([*SLOW, (60, 12.0, 3), (36, 16.0, 2)], id="it is higher after the one extra step too"),
         pytest.param([*SLOW, (60, 30.0, 7), (36, 60.0, 7)], id="it has jumped twice, but does not keep growing"),
+        pytest.param([*FAILED, (100, 8.0, 62)], id="an hour has passed, and the evidence is the same"),
         pytest.param([*FAILED, (100, 9.0, 10)], id="the replicas have left, and the evidence is the same"),
     ],
 )
@@ -101,7 +104,6 @@ def test_a_trial_that_does_not_help_returns_its_replicas_and_says_so(script):
     assert Code.TryingReplicas not in reasons(plan)
 
 
-@pytest.mark.xfail(reason="a trial does not look at the number of replicas")
 def test_a_throughput_that_falls_by_itself_is_not_taken_for_added_replicas():
     controller = run(HEALTHY)
     for seconds in (1.2, 1.5, 1.9):  # a fixed number of clients, whose requests become more expensive
@@ -109,6 +111,22 @@ def test_a_throughput_that_falls_by_itself_is_not_taken_for_added_replicas():
     plan = controller.show(fleet(100 / 2.4, 2.4), 5)
     assert Code.ReplicasDoNotHelp not in reasons(plan)
     assert raised_minimum(plan) is not None
+
+
+def test_a_raise_after_a_failed_trial_is_not_called_a_trial():
+    plan = run([*FAILED, (100, 8.0, 1)]).tick(fleet(100, 8.0), hpa=hpa(1, MAX_REPLICAS))
+    assert Code.Demand in reasons(plan)
+    assert Code.TryingReplicas not in reasons(plan)
+
+
+def test_a_violation_that_returns_at_the_bound_of_the_last_trial_adds_no_replicas():
+    plan = run([*SLOW, (20, 1.5, 4), (20, 8.0, 5)]).plans[-1]
+    assert plan.capacity.rps == pytest.approx(100 * STEP, rel=0.02)
+    assert Code.ReplicasDoNotHelp in reasons(plan)
+
+
+def test_an_empty_queue_does_not_withdraw_the_verdict():
+    assert Code.ReplicasDoNotHelp in reasons(run(FAILED).tick(fleet(60, 8.0, size=7), queue=queue(0, 100)))
 
 
 def test_the_verdict_names_the_load_that_was_tried():
@@ -201,6 +219,10 @@ def test_a_trial_measures_the_capacity_only_if_load_caused_the_violation(script,
 )
 def test_the_capacity_after_a_trial_depends_on_whether_requests_cost_what_they_did(script, capacity_rps):
     assert run(script).plans[-1].capacity.rps == pytest.approx(capacity_rps, rel=0.02)
+
+
+def test_the_review_of_a_trial_does_not_take_back_a_higher_load_that_was_served_since():
+    assert run([*SLOW, (30, 1.0, 4), (200, 1.0, 2), (30, 1.0, 1)]).plans[-1].capacity.rps > 150
 
 
 def test_a_standing_queue_replaces_the_trial_with_a_measurement():

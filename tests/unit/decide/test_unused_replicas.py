@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from decide_world import published
+from decide_world import published, queue
 from rule_world import START, Controller, fleet, raised_minimum, reasons, server, web_policy
 
 from trimtab_controller.model.reason import Code
@@ -42,6 +42,17 @@ def unused_pods(plan):
 )
 def test_only_several_newest_replicas_without_any_request_are_unused(others, is_reported):
     assert (unused_pods(Controller().show([*SLOW, *others])) is not None) == is_reported
+
+
+@pytest.mark.parametrize(
+    ("servers", "spec", "readings"),
+    [
+        pytest.param(fleet(created_at=OLD), {}, {"queue": queue(500, 400)}, id="a long queue within the SLO"),
+        pytest.param(fleet(100.0, 60.0, cpu=0.1, created_at=OLD), {"slo": {}}, {}, id="a violation without a trial"),
+    ],
+)
+def test_unused_replicas_are_named_whenever_more_would_be_of_use(servers, spec, readings):
+    assert unused_pods(Controller(web_policy(**spec)).show([*servers, *idle()], 1, **readings)) is not None
 
 
 def test_the_reason_names_the_idle_pods_and_the_remedy():
@@ -130,7 +141,6 @@ def test_unused_replicas_do_not_dilute_the_measured_capacity():
     assert plan.capacity.rps == pytest.approx(90.0)
 
 
-@pytest.mark.xfail(reason="the verdict of the trial hides the unused replicas")
 def test_unused_replicas_are_named_although_a_trial_has_failed_meanwhile():
     controller = Controller(web_policy(slo={"latency": "120s"}))
     long_jobs = fleet(0.02, 300.0, created_at=OLD)
