@@ -7,6 +7,8 @@ from math import isnan
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.arrival_rate import HISTORY_SECONDS
+from trimtab_controller.decide.replicas.replica_capacity import back_off
+from trimtab_controller.decide.replicas.trial import BACKOFF_FACTOR, MIN_LOAD_SHARE
 from trimtab_controller.model.metric_history import GATEWAY_COLUMNS, MINUTE, Column, MetricHistory
 from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState, ReplicasState
 from trimtab_controller.model.sample import Fresh, Signal
@@ -64,6 +66,7 @@ def seed_state(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
     reads_prefill = Signal.PREFILL_TOKENS in policy.spec.measured_signals  # the unit must be that of live traffic
     memory = PolicyState()
     request_costs = {}
+    highest_served = 0.0
     for minute, ready in enumerate(history.ready):
         if not ready or not history.seen[minute]:
             continue
@@ -78,6 +81,10 @@ def seed_state(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
         instance = Instance("replica", "replica", signals, True, "replica", optional_signals=optional)
         at = float(past.begins + MINUTE * minute)
         _, memory = decide(policy, ServiceSnapshot(policy.key, at, (instance,)), memory)
+        if (capacity := memory.replicas.capacity) is not None:
+            highest_served = max(highest_served, capacity.highest_served)
+            capacity = _without_trial(capacity, highest_served)
+            memory = replace(memory, replicas=replace(memory.replicas, capacity=capacity))
         request_costs[minute] = memory.replicas.request_cost
     learned = memory.replicas
     if learned.capacity is None or memory.at is None:
@@ -90,6 +97,20 @@ def seed_state(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
     )
     arrivals = ArrivalsState(memory.at, rate_history=rate_history)
     return ReplicasState(arrivals=arrivals, load=learned.load, capacity=_without_probe(learned.capacity))
+
+
+def _without_trial(state: CapacityState, highest_served: float) -> CapacityState:
+    """Take a violation at a high load for an overload, since no replicas can be tried on a recorded fleet.
+
+    Args:
+        highest_served: the highest throughput within the SLO so far. Far below it, load is not the likely cause.
+    """
+    if state.trial is None:
+        return state
+    _, peak = state.recent[0]
+    if peak <= MIN_LOAD_SHARE * highest_served:
+        return replace(state, trial=None)
+    return back_off(state, min(state.capacity, BACKOFF_FACTOR * peak), state.at)
 
 
 def _without_probe(state: CapacityState) -> CapacityState:
