@@ -176,12 +176,13 @@ def _slo_ratios(past: MetricHistory, slo: Slo, pace: Column) -> list[float]:
     filled = [_forward_fill(list(column)) for column, _ in targets]
     inside = past.column(Column.IN_FLIGHT)
     at_gateways = overload_slo_ratios(past, slo)
+    quantiles = past.column(Column.QUANTILE)
     means = past.column(Column.MEAN)
     worst_ratios = []
     for minute, rate in enumerate(past.column(Column.RATE)):
         ratios = [ratio for column, seconds in targets if not isnan(ratio := column[minute] / seconds)]
         ratios += [at_gateways[minute]] if at_gateways[minute] else []
-        if not slo.tokens and means[minute] > slo.latency:  # a quantile ends at its histogram's last bucket
+        if not slo.tokens and means[minute] > slo.latency and _may_be_clipped(quantiles[minute]):
             ratios.append(means[minute] / slo.latency)
         # A zero rate with requests in flight means hung servers, not idle ones.
         idle = rate == 0.0 and not inside[minute] >= MIN_REQUESTS_FOR_EVIDENCE
@@ -189,6 +190,11 @@ def _slo_ratios(past: MetricHistory, slo: Slo, pace: Column) -> list[float]:
         partial = rate > 0.0 and any(isnan(column[minute]) for column in filled)
         worst_ratios.append(nan if partial and worst <= 1.0 else worst)
     return worst_ratios
+
+
+def _may_be_clipped(quantile_seconds: float) -> bool:
+    """Return whether a quantile may be its histogram's last bucket bound. The controller then goes by the mean."""
+    return round(float(quantile_seconds), 6).is_integer()
 
 
 def _arrival_rates(past: MetricHistory, failed: Sequence[float]) -> tuple[list[float], tuple[float, float]]:

@@ -30,16 +30,17 @@ def test_every_format_reports_the_replica_starts_of_each_column():
 
 
 @pytest.mark.parametrize(
-    ("slo", "mean_seconds", "slo_ratio"),
+    ("slo", "p95_seconds", "mean_seconds", "slo_ratio"),
     [
-        pytest.param({"latency": "2s"}, 6.0, 3.0, id="the mean violates the SLO"),
-        pytest.param({"latency": "2s"}, 1.5, 0.5, id="the mean is within the SLO"),
-        pytest.param({"ttft": "2s"}, 6.0, 0.5, id="only a token target"),
+        pytest.param({"latency": "2s"}, 1.0, 6.0, 3.0, id="the mean violates the SLO"),
+        pytest.param({"latency": "2s"}, 0.8, 6.0, 0.4, id="a few very long requests"),
+        pytest.param({"latency": "2s"}, 1.0, 1.5, 0.5, id="the mean is within the SLO"),
+        pytest.param({"ttft": "2s"}, 1.0, 6.0, 0.5, id="only a token target"),
     ],
 )
-def test_a_mean_latency_above_the_target_is_a_violation_although_the_histogram_ends_below(slo, mean_seconds, slo_ratio):
+def test_the_mean_latency_overrules_a_quantile_at_the_histograms_last_bucket(slo, p95_seconds, mean_seconds, slo_ratio):
     world = past(days=0.01)
-    for column, seconds in {Column.TTFT: 1.0, Column.QUANTILE: 1.0, Column.MEAN: mean_seconds}.items():
+    for column, seconds in {Column.TTFT: 1.0, Column.QUANTILE: p95_seconds, Column.MEAN: mean_seconds}.items():
         world.columns[column][:] = [seconds] * world.minutes
     assert set(build_timeline(world, with_slo(slo).spec.slo).over) == {slo_ratio}
 
