@@ -1,7 +1,7 @@
 """The scale-down window and the headroom follow from the service's own arrivals and its SLO."""
 
 import pytest
-from decide_world import hpa, instance, policy, scale, snapshot
+from decide_world import hpa, instance, measured_capacity, policy, remember, scale, snapshot
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -9,7 +9,6 @@ from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.error_budget import MAX_HEADROOM, update_reserve
 from trimtab_controller.model.replicas_state import ArrivalsState, Reserve
 from trimtab_controller.model.sample import Signal
-from trimtab_controller.model.state import PolicyState
 
 QUIET, PEAK = 10.0, 30.0
 
@@ -67,10 +66,10 @@ def plans_for(rates):
     """Run the controller once a minute on replicas that each serve 5 requests/s at their target."""
     scaling = {"scaleTargetRef": {"name": "m"}, "minReplicas": 1, "maxReplicas": 20, "demand": {}}
     rules = policy(interval="60s", scaling=scaling | {"steps": {"replicas": 20, "lowerEvery": "1m"}})
-    memory, replicas, arrived, plans = PolicyState(), 2, 0.0, []
+    memory, replicas, arrived, plans = remember(capacity=measured_capacity(5.0)), 2, 0.0, []
     for minute, rate in enumerate(rates):
         arrived += 60.0 * rate
-        signals = {Signal.ARRIVED: arrived / 10, Signal.UTILISATION: 0.7 * rate / 50, Signal.IN_FLIGHT: rate}
+        signals = {Signal.ARRIVED: arrived / 10, Signal.IN_FLIGHT: rate}
         servers = [instance(f"s{n}", rate=rate / 10, cpu=None, extra=signals) for n in range(10)]
         world = snapshot(servers, at=10_000.0 + 60.0 * minute, hpa=hpa(replicas, 20), scale=scale(replicas))
         plan, memory = decide(rules, world, memory)

@@ -95,10 +95,10 @@ def test_a_rise_that_fits_into_the_share_of_a_batch_job_adds_at_most_one_replica
 
 
 def test_losing_replicas_beside_a_batch_job_does_not_raise_the_learned_capacity():
-    service = Service(demand_policy(40, **GATEWAY), cpu=None)
-    before = service.run(30, batch_rps=120)
+    service, intact = (Service(demand_policy(40, **GATEWAY), cpu=None) for _ in range(2))
+    service.run(30, batch_rps=120)
     service.names = "ab"
-    assert service.tick(batch_rps=120).capacity == before.capacity
+    assert service.tick(batch_rps=120).capacity == intact.run(31, batch_rps=120).capacity
 
 
 def test_an_overload_requests_no_replicas_for_the_slots_that_a_batch_job_is_about_to_free():
