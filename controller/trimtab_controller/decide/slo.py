@@ -74,7 +74,13 @@ def _with_fleet_quantile(objective: Objective, service: ServiceSnapshot) -> Obje
 def _at_least_the_mean(
     latency: float, objectives: tuple[Objective, ...], members: Sequence[Member], slo: Slo
 ) -> tuple[float, tuple[Objective, ...]]:
-    """Replace the latency by a higher mean that violates the SLO. A quantile ends at its histogram's last bucket."""
+    """Replace the latency by a higher mean that violates the SLO, since a quantile ends at its histogram's last bucket.
+
+    A few very long requests also raise the mean. It therefore overrules a quantile within the SLO only if that is a
+    whole number of seconds, as a bucket's bound is and an interpolated value is not.
+    """
+    if latency <= slo.latency and not round(float(latency), 6).is_integer():
+        return latency, objectives
     mean = _rate_weighted_mean((m.facts.latency, m.facts.rate) for m in members)
     if mean is None or mean <= max(latency, slo.latency):
         return latency, objectives

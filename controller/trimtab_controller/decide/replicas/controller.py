@@ -64,7 +64,7 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     required = highest_floor((scheduled, limit_to_running(view, for_overload, unused)))
     # Without `demand`, the floor still follows the load for as long as more replicas are tried.
     follows_demand = rules.demand is not None or is_trying_replicas(view, rules, state)
-    did_not_help = why_replicas_did_not_help(view, state)
+    did_not_help = None if unused else why_replicas_did_not_help(view, state)
     signals = ScalingSignals(
         pressure=None if did_not_help else sustained_pressure,
         unhelpful=None if did_not_help else why_violation_adds_no_replicas(view, rules, state, pressure, unused),

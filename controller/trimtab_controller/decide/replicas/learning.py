@@ -88,7 +88,10 @@ def _update_models(view: ServiceView, rules: Scaling, state: ReplicasState) -> R
     warm_up_seconds = warmup.warm_up_seconds(rules.warmUp, startups)
     elapsed_seconds = 0.0 if state.arrivals is None else min(view.now - state.arrivals.at, spec.signals.window)
     state = replace(state, missed_requests=count_missed_requests(view, state.missed_requests, elapsed_seconds))
-    if (load := measure_load(view, state.load, arrivals, unused_replicas(view, state.missed_requests))) is not None:
+    unused = unused_replicas(view, state.missed_requests)
+    if len(unused) > 1 and state.capacity is not None:  # replicas that get no requests have not been tried
+        state = replace(state, capacity=replace(state.capacity, trial=None))
+    if (load := measure_load(view, state.load, arrivals, unused)) is not None:
         observed = observe_fleet(view, load, state.queue_since)
         state = replace(state, load=load, capacity=learn_capacity(state.capacity, observed, warm_up_seconds))
     state = _learn_from_crashes(view, state)

@@ -11,6 +11,7 @@ class Observation:
 
     Args:
         lag_seconds: how long a change takes to show in full in the other fields.
+        replicas: how many serve.
         throughput: the work that one replica serves.
         in_flight: the requests in one replica; 0 if that is unknown.
         response_seconds: the mean response time of a request with one unit of work.
@@ -25,6 +26,7 @@ class Observation:
 
     at: float
     lag_seconds: float
+    replicas: int
     throughput: float
     in_flight: float
     response_seconds: float

@@ -22,37 +22,46 @@ BACKLOG_GROWTH = 0.05
 """A response time that grows by this many seconds per second shows that requests arrive faster than they finish."""
 SETTLE_LAGS = 2.0
 """A changed response time is watched for this many measurement lags. Fewer add replicas while a backlog drains."""
+MEMORY_SECONDS = 3600.0
+"""How long the last overload and the usual response times count. Shorter gets used to a passing slowdown."""
 MIN_IN_FLIGHT = 0.5
 """No replica is planned with fewer requests in flight, since even a server with one slot then has little queueing."""
 
 
-def start_trial(observed: Observation, peak: float, overload: float) -> Trial:
-    """Begin a trial.
-
-    Args:
-        peak: the highest throughput that the violation may still reflect.
-        overload: the throughput from which the trial's bound is measured; at least `peak`.
-    """
-    baseline = max(peak, MIN_LOAD_SHARE * overload)
+def start_trial(observed: Observation, peak: float) -> Trial:
+    """Begin a trial from the highest throughput that the violation may still reflect."""
     return Trial(
         since=observed.at,
         violated_at=observed.at,
-        overload=overload,
-        baseline=baseline,
-        lowest_baseline=MIN_LOAD_SHARE * overload,
-        target=baseline,
+        replicas=observed.replicas,
+        overload=peak,
+        baseline=peak,
+        lowest_baseline=MIN_LOAD_SHARE * peak,
+        target=peak,
         response_seconds=observed.response_seconds,
     )
+
+
+def repeat_trial(observed: Observation, peak: float, earlier_overload: float) -> Trial:
+    """Begin a trial within the bound of an earlier one, so that a violation that comes and goes adds up no replicas."""
+    overload = max(peak, earlier_overload)
+    lowest_baseline = MIN_LOAD_SHARE * overload
+    trial = start_trial(observed, max(peak, lowest_baseline))
+    return replace(trial, replicas=0, overload=overload, lowest_baseline=lowest_baseline)
 
 
 def continue_trial(trial: Trial, observed: Observation, peak: float) -> Trial:
     """Return the trial after a tick that violates the SLO. A failed one resumes when the response time rises."""
     trial = replace(trial, violated_at=observed.at, overload=max(trial.overload, observed.throughput))
-    if trial.phase is TrialPhase.FAILED:
+    if trial.has_failed and not trial.replicas and observed.at - trial.since > MEMORY_SECONDS:
+        trial = start_trial(observed, peak)  # the violation has stayed, so it is not the one that came and went
+    if trial.has_failed:
         if not _is_slower(trial, observed):
             return trial
         trial = replace(trial, phase=TrialPhase.ADDING)
-    if observed.throughput > BACKOFF_FACTOR * trial.baseline:  # no added replica has taken load yet
+    if observed.replicas <= trial.replicas:  # the throughput also falls when clients wait for slower responses
+        trial = replace(start_trial(observed, peak), has_helped=trial.has_helped, overload=trial.overload)
+    if observed.throughput > BACKOFF_FACTOR * trial.baseline:  # the added replicas are as full as the others were
         trial = _enter(TrialPhase.ADDING, replace(trial, baseline=max(trial.baseline, observed.throughput)), observed)
     lowest = MIN_LOAD_SHARE * trial.baseline
     severity = sqrt(max(observed.slo_ratio, 1.0))
@@ -75,11 +84,11 @@ def _judge(trial: Trial, observed: Observation, peak: float) -> Trial:
     if trial.phase is not TrialPhase.ADDING and elapsed_seconds < settle_seconds:
         return trial
     if trial.phase is TrialPhase.IMPROVING:
-        return replace(start_trial(observed, peak, peak), overload=trial.overload, has_helped=True)
+        return replace(start_trial(observed, peak), overload=trial.overload, has_helped=True)
     if observed.response_seconds - trial.response_seconds > BACKLOG_GROWTH * max(elapsed_seconds, settle_seconds):
         # A dependency that has become slower stays so, whereas a backlog keeps growing.
         has_backlog = trial.phase is TrialPhase.GROWING
-        return start_trial(observed, peak, peak) if has_backlog else _enter(TrialPhase.GROWING, trial, observed)
+        return start_trial(observed, peak) if has_backlog else _enter(TrialPhase.GROWING, trial, observed)
     is_inconclusive = trial.phase is TrialPhase.GROWING or _is_slower(trial, observed)
     if is_inconclusive and trial.baseline > trial.lowest_baseline:
         return _enter(TrialPhase.ADDING, replace(trial, baseline=trial.lowest_baseline), observed)
