@@ -119,8 +119,9 @@ def test_a_raise_after_a_failed_trial_is_not_called_a_trial():
     assert Code.TryingReplicas not in reasons(plan)
 
 
-def test_a_violation_that_returns_at_the_bound_of_the_last_trial_adds_no_replicas():
-    plan = run([*SLOW, (20, 1.5, 4), (20, 8.0, 5)]).plans[-1]
+@pytest.mark.parametrize("later_seconds", [8.0, 12.0], ids=["steady", "worsening"])
+def test_a_violation_that_returns_at_the_bound_of_the_last_trial_adds_no_replicas(later_seconds):
+    plan = run([*SLOW, (20, 1.5, 4), (20, 8.0, 3), (20, later_seconds, 1)]).plans[-1]
     assert plan.capacity.rps == pytest.approx(100 * STEP, rel=0.02)
     assert Code.ReplicasDoNotHelp in reasons(plan)
 
@@ -187,7 +188,7 @@ def test_only_signs_of_a_full_fleet_start_a_trial(servers, is_tried):
     [
         pytest.param([*SLOW, (40, 1.5, 3)], True, id="the SLO is met at a lower load"),
         pytest.param([*SLOW, (40, 1.5, 1.5)], False, id="but not yet for long"),
-        pytest.param([*SLOW, (100, 8.0, 3), (40, 1.5, 1.5)], False, id="counted from the last violation"),
+        pytest.param([*SLOW, (80, 8.0, 3), (40, 1.5, 1.5)], False, id="counted from the last violation"),
         pytest.param([*SLOW, (40, 1.9, 5)], False, id="but only just"),
         pytest.param([*FAILED, (60, 1.0, 3)], False, id="the violation ends after replicas did not help"),
         pytest.param([*HELPED_THEN_FAILED, (36, 1.5, 3)], True, id="it ends after some of them helped"),
