@@ -31,8 +31,8 @@ MIN_IN_FLIGHT = 0.5
 def start_trial(observed: Observation, peak: float) -> Trial:
     """Begin a trial from the highest throughput that the violation may still reflect."""
     return Trial(
+        started_at=observed.at,
         since=observed.at,
-        violated_at=observed.at,
         replicas=observed.replicas,
         overload=peak,
         baseline=peak,
@@ -42,17 +42,15 @@ def start_trial(observed: Observation, peak: float) -> Trial:
     )
 
 
-def repeat_trial(observed: Observation, peak: float, earlier_overload: float) -> Trial:
+def repeat_trial(observed: Observation, peak: float, bound: float) -> Trial:
     """Begin a trial within the bound of an earlier one, so that a violation that comes and goes adds up no replicas."""
-    overload = max(peak, earlier_overload)
-    lowest_baseline = MIN_LOAD_SHARE * overload
-    trial = start_trial(observed, max(peak, lowest_baseline))
-    return replace(trial, replicas=0, overload=overload, lowest_baseline=lowest_baseline)
+    trial = start_trial(observed, max(peak, bound))
+    return replace(trial, replicas=0, overload=peak, lowest_baseline=max(bound, MIN_LOAD_SHARE * peak))
 
 
 def continue_trial(trial: Trial, observed: Observation, peak: float) -> Trial:
     """Return the trial after a tick that violates the SLO. A failed one resumes when the response time rises."""
-    trial = replace(trial, violated_at=observed.at, overload=max(trial.overload, observed.throughput))
+    trial = replace(trial, overload=max(trial.overload, observed.throughput))
     if trial.has_failed and not trial.replicas and observed.at - trial.since > MEMORY_SECONDS:
         trial = start_trial(observed, peak)  # the violation has stayed, so it is not the one that came and went
     if trial.has_failed:
@@ -60,14 +58,25 @@ def continue_trial(trial: Trial, observed: Observation, peak: float) -> Trial:
             return trial
         trial = replace(trial, phase=TrialPhase.ADDING)
     if observed.replicas <= trial.replicas:  # the throughput also falls when clients wait for slower responses
-        trial = replace(start_trial(observed, peak), has_helped=trial.has_helped, overload=trial.overload)
+        trial = replace(trial, replicas=observed.replicas, baseline=peak, lowest_baseline=MIN_LOAD_SHARE * peak)
+        trial = _enter(TrialPhase.ADDING, trial, observed)
     if observed.throughput > BACKOFF_FACTOR * trial.baseline:  # the added replicas are as full as the others were
         trial = _enter(TrialPhase.ADDING, replace(trial, baseline=max(trial.baseline, observed.throughput)), observed)
     lowest = MIN_LOAD_SHARE * trial.baseline
-    severity = sqrt(max(observed.slo_ratio, 1.0))
-    trial = replace(trial, target=max(BACKOFF_FACTOR * peak / severity, lowest))
+    trial = replace(trial, target=max(BACKOFF_FACTOR * peak / _severity(trial, observed), lowest))
     is_exhausted = BACKOFF_FACTOR * peak <= lowest or is_nearly_idle(observed.in_flight)
     return _judge(trial, observed, peak) if is_exhausted else trial
+
+
+def _severity(trial: Trial, observed: Observation) -> float:
+    """Return by how much more the load must fall because of a hidden backlog. A reported one is part of the demand.
+
+    It grows with the violation's size and duration, so that a short spike adds few replicas.
+    """
+    if observed.has_backlog:
+        return 1.0
+    duration_share = min((observed.at - trial.started_at) / observed.lag_seconds, 1.0)
+    return sqrt(1.0 + duration_share * max(observed.slo_ratio - 1.0, 0.0))
 
 
 def is_nearly_idle(in_flight: float) -> bool:
@@ -84,7 +93,8 @@ def _judge(trial: Trial, observed: Observation, peak: float) -> Trial:
     if trial.phase is not TrialPhase.ADDING and elapsed_seconds < settle_seconds:
         return trial
     if trial.phase is TrialPhase.IMPROVING:
-        return replace(start_trial(observed, peak), overload=trial.overload, has_helped=True)
+        next_step = start_trial(observed, max(peak, MIN_LOAD_SHARE * trial.baseline))
+        return replace(next_step, replicas=trial.replicas, overload=trial.overload, has_helped=True)
     if observed.response_seconds - trial.response_seconds > BACKLOG_GROWTH * max(elapsed_seconds, settle_seconds):
         # A dependency that has become slower stays so, whereas a backlog keeps growing.
         has_backlog = trial.phase is TrialPhase.GROWING
