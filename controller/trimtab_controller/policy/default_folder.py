@@ -12,7 +12,7 @@ from trimtab_controller.policy.files import has_policy_files, read_folder
 DEFAULT_FOLDER = "policies"
 INIT_FOLDER = "fleet"
 """The folder to which `trimtab init` writes by default."""
-EXAMPLE_FINGERPRINTS = frozenset({"2c7f5da689ea", "9dabfddb58de", "e4c713151131", "5ea4b85808b5"})
+EXAMPLE_FINGERPRINTS = frozenset({"8f6de38acaf7", "9dabfddb58de", "e4c713151131", "5ea4b85808b5"})
 """The `fingerprint` of each example in the repository's `policies/`. An edited example is the user's own policy."""
 
 
