@@ -51,7 +51,7 @@ def check_phase(history, looks):
 
 
 def test_spike_plateau_and_decay_cause_no_oscillation(world):
-    policy(world)
+    policy(world, demand=None)  # demand keeps its replicas for minutes after the spike
     world.deploy()
     with Fleet(world, default_limit=SLOTS) as fleet, world.daemon() as daemon:
         take_control(fleet, daemon)

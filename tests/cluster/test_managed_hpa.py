@@ -5,7 +5,7 @@ import json
 import time
 
 import pytest
-from acceptance_world import BUSY, done, holds, outcome_of
+from acceptance_world import BUSY, QUIET, done, holds, outcome_of
 from support.eventually import eventually
 from support.objects import hpa, managers, utilization
 
@@ -166,6 +166,7 @@ def test_paused_hpa_is_not_changed(steered, daemon, word, message, moves):
         assert message in daemon.decisions()
         assert any(reason == "TrimtabHeld" and message in note for reason, note in steered.events())
     steered.backlog(0)
+    steered.exporter.set(QUIET)
     stood = steered.bounds()
     if lowers:
         daemon.tick_until(lambda _: steered.bounds()[0] == 2)

@@ -4,7 +4,7 @@ import json
 import time
 
 import pytest
-from acceptance_world import SIGNALS, holds, outcome_of
+from acceptance_world import QUIET, SIGNALS, holds, outcome_of
 from support.daemon import trimtab
 from support.eventually import eventually
 from support.objects import hpa, managers, scaled_object
@@ -229,6 +229,7 @@ def test_scale_to_zero_is_preserved_and_load_raises_the_minimum_temporarily(stee
 
 def test_the_minimum_stays_above_the_replicas_of_an_idle_workload(steered, keda):
     keda.apply(minReplicaCount=4, maxReplicaCount=8, idleReplicaCount=1)
+    steered.exporter.set(QUIET)
     with steered.daemon() as daemon:
         ticks(daemon, keda, lambda _: keda.bounds()[0] == 2)
         for _ in range(4):
