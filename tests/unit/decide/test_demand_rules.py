@@ -116,7 +116,7 @@ def test_utilisation_changes_neither_the_capacity_nor_a_scale_up(signal, seconds
     for utilisation in (None, 0.05, 1.0):
         controller = Controller()
         controller.show(fleet(extra={signal: utilisation}), 2)
-        plan = controller.show(fleet(100.0, seconds, extra={signal: utilisation}), 1)
+        plan = controller.show(fleet(100.0, seconds, extra={signal: utilisation}), 2.25)
         outcomes.add((plan.capacity, plan.desired_replicas))
         assert raised_minimum(plan) == minimum
     assert len(outcomes) == 1

@@ -16,9 +16,11 @@ from trimtab_controller.model.reason import Code
 from trimtab_controller.model.sample import Signal
 
 HEALTHY = [(100, 1.0, 2)]
-SLOW = [*HEALTHY, (100, 8.0, 1)]
+RAMP = 2.25
+"""The minutes after which a trial has taken its full step."""
+SLOW = [*HEALTHY, (100, 8.0, RAMP)]
 FAILED = [*SLOW, (60, 8.0, 3)]
-HELPED = [*SLOW, (60, 5.0, 7)]
+HELPED = [*SLOW, (60, 5.0, 9)]
 HELPED_THEN_FAILED = [*HELPED, (36, 5.0, 3)]
 STEP = 0.9 / sqrt(2.0)
 """The share of its load that a replica is planned with at twice the SLO or more."""
@@ -44,16 +46,18 @@ def _run_once(script, has_demand):
 @pytest.mark.parametrize(
     ("script", "planned_rps"),
     [
-        pytest.param([*HEALTHY, (100, 2.42, 1)], 90 / 1.1, id="a mild violation takes a small step"),
+        pytest.param([*HEALTHY, (100, 2.42, RAMP)], 90 / 1.1, id="a mild violation takes a small step"),
         pytest.param(SLOW, 100 * STEP, id="a severe violation takes a larger step"),
+        pytest.param([*HEALTHY, (100, 8.0, 0.25)], 90, id="but not at once"),
+        pytest.param([*SLOW, (80, 1.9, 3)], 80, id="a load that only just meets the SLO is planned with"),
         pytest.param([*HEALTHY, (100, 8.0, 20)], 100 * STEP, id="no verdict while no replica has arrived"),
         pytest.param([*SLOW, (80, 8.0, 8)], 60, id="no verdict before the step is complete, and at most 40 % less"),
-        pytest.param([*HEALTHY, (50, 8.0, 1)], 100 * STEP, id="a violation may reflect the load of a minute ago"),
+        pytest.param([*HEALTHY, (50, 8.0, 0.25)], 90, id="a violation may reflect the load of a minute ago"),
         pytest.param([*SLOW, (150, 8.0, 1, 5), (120, 8.0, 3, 6)], 90, id="the bound follows a load that rises"),
         pytest.param([*SLOW, (95, 8.0, 1, 5), (80, 8.0, 3)], 60, id="but not one that dips"),
         pytest.param([*SLOW, (60, 5.0, 5)], 60, id="a faster response is left to settle"),
         pytest.param(HELPED, 60 * STEP, id="a step that helped is followed by another"),
-        pytest.param([*HELPED, (36, 3.0, 7)], 36 * 0.9 / sqrt(1.5), id="and by a third"),
+        pytest.param([*HELPED, (36, 3.0, 9)], 36 * 0.9 / sqrt(1.5), id="and by a third"),
         pytest.param(
             [*HEALTHY, (100, 3.0, 1), (100, 8.0, 1), (60, 5.0, 3)],
             60,
@@ -64,18 +68,19 @@ def _run_once(script, has_demand):
         pytest.param([*SLOW, (60, 30.0, 5)], 60, id="a much slower response is watched first"),
         pytest.param([*SLOW, (60, 30.0, 7)], 60 * STEP, id="and is inconclusive if it stays"),
         pytest.param(
-            [*SLOW, (60, 30.0, 3), (60, 60.0, 4), (36, 100.0, 3), (36, 200.0, 4)],
+            [*SLOW, (60, 30.0, 3), (60, 60.0, 4), (36, 100.0, 3), (36, 200.0, 6)],
             36 * STEP,
             id="a response time that keeps growing is a backlog, which renews the bound",
         ),
         pytest.param([*FAILED, (100, 12.0, 1)], 100 * STEP, id="a failed trial resumes when responses slow down"),
         pytest.param([*FAILED, (60, 12.0, 1)], 60 * STEP, id="also while its replicas still run"),
         pytest.param([*FAILED, (80, 12.0, 1)], 60, id="also while some of them still run"),
-        pytest.param([*SLOW, (30, 1.5, 4), (30, 8.0, 1)], 40 * STEP, id="a returning violation keeps the last bound"),
+        pytest.param([*SLOW, (50, 1.0, 4), (50, 8.0, RAMP)], 36, id="a returning violation keeps the last bound"),
+        pytest.param([*SLOW, (50, 1.5, 4), (50, 8.0, RAMP)], 50 * STEP, id="unless requests have stayed slower"),
         pytest.param([*SLOW, (30, 1.5, 4), (150, 8.0, 1)], 100 * STEP, id="a trial never plans above the capacity"),
-        pytest.param([*FAILED, (100, 1.0, 3), (100, 8.0, 1)], 100 * STEP, id="a verdict ends with its violation"),
-        pytest.param([*SLOW, (20, 1.5, 4), (20, 8.0, 62)], 20 * STEP, id="one that then stays for an hour is new"),
-        pytest.param([*SLOW, (30, 1.5, 62), (30, 8.0, 1)], 30 * STEP, id="an hour later, it gets a new one"),
+        pytest.param([*FAILED, (100, 1.0, 3), (100, 8.0, RAMP)], 100 * STEP, id="a verdict ends with its violation"),
+        pytest.param([*SLOW, (20, 1.0, 4), (20, 8.0, 66)], 20 * STEP, id="one that then stays for an hour is new"),
+        pytest.param([*SLOW, (30, 1.0, 62), (30, 8.0, RAMP)], 30 * STEP, id="an hour later, it gets a new one"),
     ],
 )
 def test_a_trial_plans_with_less_load_per_replica(script, planned_rps):
@@ -121,8 +126,8 @@ def test_a_raise_after_a_failed_trial_is_not_called_a_trial():
 
 @pytest.mark.parametrize("later_seconds", [8.0, 12.0], ids=["steady", "worsening"])
 def test_a_violation_that_returns_at_the_bound_of_the_last_trial_adds_no_replicas(later_seconds):
-    plan = run([*SLOW, (20, 1.5, 4), (20, 8.0, 3), (20, later_seconds, 1)]).plans[-1]
-    assert plan.capacity.rps == pytest.approx(100 * STEP, rel=0.02)
+    plan = run([*SLOW, (20, 1.0, 4), (20, 8.0, 3), (20, later_seconds, 1)]).plans[-1]
+    assert plan.capacity.rps == pytest.approx(90, rel=0.02)
     assert Code.ReplicasDoNotHelp in reasons(plan)
 
 
@@ -187,9 +192,8 @@ def test_only_signs_of_a_full_fleet_start_a_trial(servers, is_tried):
     ("script", "is_measured"),
     [
         pytest.param([*SLOW, (40, 1.5, 3)], True, id="the SLO is met at a lower load"),
-        pytest.param([*SLOW, (40, 1.5, 1.5)], False, id="but not yet for long"),
-        pytest.param([*SLOW, (80, 8.0, 3), (40, 1.5, 1.5)], False, id="counted from the last violation"),
         pytest.param([*SLOW, (40, 1.9, 5)], False, id="but only just"),
+        pytest.param([*SLOW, (40, 1.9, 62)], True, id="only just, but for an hour"),
         pytest.param([*FAILED, (60, 1.0, 3)], False, id="the violation ends after replicas did not help"),
         pytest.param([*HELPED_THEN_FAILED, (36, 1.5, 3)], True, id="it ends after some of them helped"),
         pytest.param(
@@ -224,6 +228,22 @@ def test_the_capacity_after_a_trial_depends_on_whether_requests_cost_what_they_d
 
 def test_the_review_of_a_trial_does_not_take_back_a_higher_load_that_was_served_since():
     assert run([*SLOW, (30, 1.0, 4), (200, 1.0, 2), (30, 1.0, 1)]).plans[-1].capacity.rps > 150
+
+
+def test_a_reported_backlog_does_not_enlarge_the_step_because_it_is_part_of_the_demand():
+    servers = [*fleet(100, 8.0, size=3), server("queueing", 100, 8.0, queued=50)]
+    assert run(HEALTHY).show(servers, RAMP).capacity.rps == pytest.approx(90)
+
+
+def test_a_violation_that_returns_at_a_lower_load_lowers_the_ceiling():
+    assert run([*SLOW, (50, 1.0, 4), (80, 8.0, RAMP), (40, 1.0, 4)]).plans[-1].capacity.rps == pytest.approx(
+        72, rel=0.02
+    )
+
+
+def test_a_trial_does_not_plan_an_earlier_peak_with_its_lower_load():
+    plan = run([*HEALTHY, (100, 1.0, 3, 12), (100, 1.0, 2), (100, 8.0, RAMP)]).plans[-1]
+    assert plan.demand.replicas == 8  # 1,200 requests/s at the capacity of 157, and not 19 at the trial's 64
 
 
 def test_a_standing_queue_replaces_the_trial_with_a_measurement():
