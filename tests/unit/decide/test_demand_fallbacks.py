@@ -55,9 +55,10 @@ def test_a_server_without_output_tokens_is_scaled_by_its_requests(signals):
 
 
 def test_gap_in_token_metrics_preserves_the_learned_capacity():
-    fleet = Fleet(4, TOKENS)
+    fleet, with_tokens = (Fleet(4, TOKENS) for _ in range(2))
     fleet.run(12.0, ticks=20)
-    learned = fleet.plans[-1].demand
+    with_tokens.run(12.0, ticks=25)
+    learned = with_tokens.plans[-1].demand
     assert learned.unit == "tokens/s"
     fleet.signals = NO_TOKEN_SERIES
     fleet.run(12.0, ticks=5)

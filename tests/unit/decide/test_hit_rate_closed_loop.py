@@ -170,7 +170,7 @@ def test_capacity_is_relearned_when_cache_aware_routing_raises_the_hit_rate(actu
         fleet.hit_rate = lambda _: 0.8
         return fleet.run(30.0, 1.5 * HOUR)[-1].replicas
 
-    assert replicas_after_the_switch(reports=True) <= 11 < replicas_after_the_switch(reports=False)
+    assert replicas_after_the_switch(reports=True) <= 9 < replicas_after_the_switch(reports=False)
 
 
 def test_plan_explains_a_gradual_scale_in():

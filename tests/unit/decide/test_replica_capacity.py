@@ -15,6 +15,8 @@ from trimtab_controller.model.state import PolicyState
 
 START, TICK = 100_000.0, 15.0
 MOST = 1000
+SETTLE_MINUTES = 30
+"""Long enough for the probe to reach its goal under a constant load."""
 SCALING = {"scaleTargetRef": {"name": "m"}, "minReplicas": 1, "maxReplicas": MOST, "demand": {}, "warmUp": "1m"}
 LLM = policy(signals={"preset": "vllm"}, slo={"ttft": "2s", "itl": "100ms"}, scaling=SCALING)
 WEB = policy(scaling=SCALING)
@@ -83,7 +85,7 @@ def test_requests_of_twice_the_work_halve_the_requests_that_a_replica_serves(sat
 @pytest.mark.parametrize("prompts", [(None, 5000.0), (5000.0, None)], ids=["appears", "disappears"])
 def test_a_token_signal_that_comes_or_goes_does_not_change_the_capacity(prompts):
     controller = Controller()
-    before, after = (controller.show(llm(prompt=prompt), 5) for prompt in prompts)
+    before, after = (controller.show(llm(prompt=prompt), SETTLE_MINUTES) for prompt in prompts)
     assert after.capacity.rps == pytest.approx(before.capacity.rps)
     assert after.desired_replicas == before.desired_replicas
 
@@ -173,7 +175,8 @@ def test_the_fleet_is_judged_by_the_sum_of_its_histograms(own, pooled, is_slow):
 def test_a_few_late_requests_do_not_lower_the_capacity_where_requests_are_rare():
     controller = Controller()
     before = controller.show(llm(0.1), 20)
-    assert controller.show(llm(0.1, ttft=30.0), 3).capacity == before.capacity
+    after = controller.show(llm(0.1, ttft=30.0), 3)
+    assert (after.capacity.rps, after.capacity.is_measured) == (pytest.approx(before.capacity.rps), False)
 
 
 @pytest.mark.parametrize(("ttft", "is_missing"), [(IDLE, False), (Absent("no series"), True)], ids=["empty", "gone"])
@@ -185,7 +188,7 @@ def test_an_empty_histogram_of_a_scraped_server_is_not_missing_data(ttft, is_mis
 
 @pytest.mark.parametrize("cpu", [None, 0.1, 0.4, 1.0])
 def test_the_capacity_of_a_web_server_within_the_slo_is_a_lower_bound_at_any_cpu_usage(cpu):
-    plan = Controller(WEB).show(web(10.0, cpu=cpu), 3)
+    plan = Controller(WEB).show(web(10.0, cpu=cpu), SETTLE_MINUTES)
     assert (plan.demand.unit, plan.demand.capacity) == ("requests/s", pytest.approx(15.7))
     assert not plan.capacity.is_measured
 
@@ -199,7 +202,7 @@ def test_the_capacity_of_a_web_server_within_the_slo_is_a_lower_bound_at_any_cpu
 )
 def test_a_server_without_a_queue_is_full_when_it_refuses_requests(fleet, rps):
     controller = Controller(WEB)
-    controller.show(web(10.0), 3)
+    controller.show(web(10.0), SETTLE_MINUTES)
     assert controller.show(fleet).capacity.rps == pytest.approx(rps, rel=0.01)
 
 
