@@ -76,7 +76,7 @@ def test_violations_at_the_same_time_each_day_get_a_schedule():
     schedule = suggestion.change.after
     assert schedule["from"] <= "09:00" < schedule["to"] <= "10:30"
     assert schedule["minReplicas"] >= 7
-    assert suggestion.after.violation_minutes.value <= suggestion.before.violation_minutes.value - 6
+    assert suggestion.after.violation_minutes.value <= 14 < suggestion.before.violation_minutes.value
 
 
 @pytest.mark.slow
