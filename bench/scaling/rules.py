@@ -20,6 +20,7 @@ ABLATIONS: dict[str, tuple[str, object]] = {
     "standing-queue": ("server_queues.STANDING_SECONDS", inf),
     "probing": ("replica_capacity.MAX_PROBE_STEP", 0.0),
     "queue-warning": ("replica_capacity.BUSY_QUEUED_SHARE", inf),
+    "caution": ("replica_capacity.QUICK_RECOVERY_SECONDS", inf),
     "ceiling": ("replica_capacity.DOUBLING_RECOVERIES", 1e-9),
 }
 """By rule, a constant of `decide/replicas/` and the value that disables the rule."""

@@ -6,10 +6,10 @@ maxReplicas between `rules.max.floor` and `rules.max.ceiling`. "The floor" alone
 Each tick runs these steps, in `controller.decide`:
 
 1. Learn (`learning`): the arrival rate (`arrival_rate`), the work of a request (`fleet_load`), the work that one
-   replica sustains within the SLO (`replica_capacity`), and how long a pod takes to start (`warmup`).
+   replica sustains within the SLO (`replica_capacity`, `trial`), and how long a pod takes to start (`warmup`).
 2. Compute a floor. `demand` divides the arriving work, with its trend (`forecast`) and reserve (`error_budget`), by
-   that capacity, and `stabilization` keeps the count from flapping. `server_queues`, `admission_load`, `schedule` and
-   `due_jobs` give floors of their own, and the highest one counts.
+   that capacity, and `stabilization` keeps the count from flapping. `server_queues`, `admission_load`, `crashes`,
+   `schedule` and `due_jobs` give floors of their own, and the highest one counts. `unused_replicas` stops the growth.
 3. Check that the HPA may be changed at all (`preconditions`).
 4. Propose bounds (`bounds`). minReplicas rises to the floor, or by one step under SLO pressure (`saturation`) when
    demand is unknown. It falls one step at a time after a calm period, and never below the recent peak demand.

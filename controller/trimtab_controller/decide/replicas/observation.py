@@ -13,6 +13,7 @@ class Observation:
         lag_seconds: how long a change takes to show in full in the other fields.
         replicas: how many serve.
         throughput: the work that one replica serves.
+        counts_tokens: whether that work follows the size of the requests.
         in_flight: the requests in one replica; 0 if that is unknown.
         response_seconds: the mean response time of a request with one unit of work.
         slo_ratio: the worst latency as a multiple of its target.
@@ -28,6 +29,7 @@ class Observation:
     lag_seconds: float
     replicas: int
     throughput: float
+    counts_tokens: bool
     in_flight: float
     response_seconds: float
     slo_ratio: float
