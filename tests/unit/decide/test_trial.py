@@ -241,6 +241,11 @@ def test_a_violation_that_returns_at_a_lower_load_lowers_the_ceiling():
     )
 
 
+def test_a_first_overload_far_above_the_lower_bound_lets_the_capacity_rise_to_just_below_it():
+    plan = run([*HEALTHY, (300, 8.0, RAMP), (100, 1.0, 4, 12), (200, 1.0, 8, 6)]).plans[-1]
+    assert plan.capacity.rps == pytest.approx(270, rel=0.02)
+
+
 def test_a_trial_does_not_plan_an_earlier_peak_with_its_lower_load():
     plan = run([*HEALTHY, (100, 1.0, 3, 12), (100, 1.0, 2), (100, 8.0, RAMP)]).plans[-1]
     assert plan.demand.replicas == 8  # 1,200 requests/s at the capacity of 157, and not 19 at the trial's 64
