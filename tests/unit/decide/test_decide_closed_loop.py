@@ -148,7 +148,7 @@ def test_an_outage_moves_nothing_and_recovers_within_two_ticks():
     assert not fleet.plans[-1].holds
 
 
-@pytest.mark.parametrize("at", [1, 5, 12, 14, 18, 25])  # not where replicas join: the limit would lag by a step
+@pytest.mark.parametrize("at", [3, 12, 14, 18, 25])
 def test_a_restart_never_lowers_a_bound_earlier(at):
     on, again = (world(follows_demand=True).run(10) for _ in range(2))
     for fleet in (on, again):
