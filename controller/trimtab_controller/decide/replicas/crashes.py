@@ -77,7 +77,8 @@ def why_crashes_add_no_more(view: ServiceView, state: CrashState, warm_up_second
     floor = crash_floor(view, state)
     if floor is None or state.episode is None or len(view.fleet) < floor.replicas:
         return None
-    added_at = max(member.seen.created_at or 0.0 if member.seen else 0.0 for member in view.fleet)
+    pods = (member.seen for member in view.fleet if member.seen)
+    added_at = max((pod.created_at or 0.0 for pod in pods), default=0.0)
     if state.episode.at <= added_at + warm_up_seconds:
         return None
     namespace = view.policy.metadata.namespace
