@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 # Demo, benches and tests start many processes: each module is compiled once, whatever the machine's settings say.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help env tools cluster demo example test-tools test test-slow test-integration test-cluster test-servers test-realtime test-all e2e check format bench clean lock
+.PHONY: help env tools cluster demo example test-tools test test-slow test-integration test-cluster test-servers test-realtime test-all mutation e2e check format bench clean lock
 .DEFAULT_GOAL := help
 
 help:  ## this list
@@ -76,6 +76,16 @@ test-realtime: test-tools cluster  ## kills, hangs, failovers, the demo and pack
 test-all:  ## all tiers, one after the other
 	@for tier in test test-slow test-integration test-cluster test-servers test-realtime; do $(MAKE) --no-print-directory $$tier || exit; done
 
+MUTATION_VENV := build/mutation-tool
+
+mutation: test-tools $(MUTATION_VENV)/.ready  ## random changes to a folder that no fast test notices: ARGS="FOLDER [flags]"
+	@$(MUTATION_VENV)/bin/python hack/mutate.py $(ARGS)
+
+$(MUTATION_VENV)/.ready: hack/constraints/mutation.txt
+	@"$(PYTHON)" -m venv --without-pip $(@D)
+	@$(BIN)/pip --python $(@D) install --quiet --disable-pip-version-check --no-compile --require-hashes --requirement $<
+	@touch $@
+
 e2e: env cluster  ## the image on a real node, with the gateway beside a Service, and CPU- and GPU-like models under an HPA (as root; E2E_ARGS=--help)
 	@hack/e2e.sh
 	@$(BIN)/python -m lab.e2e $(E2E_ARGS)
@@ -103,6 +113,7 @@ lock:  ## compile the constraints files anew (needs uv)
 	$(LOCK) pyproject.toml --extra gateway --extra demo --extra dev --output-file hack/constraints/all.txt
 	$(LOCK) pyproject.toml --extra gateway --extra serve --constraint hack/constraints/all.txt --output-file hack/constraints/image.txt
 	printf 'hatchling\npip\n' | $(LOCK) - --constraint hack/constraints/all.txt --output-file hack/constraints/build.txt
+	printf 'cosmic-ray\n' | $(LOCK) - --output-file hack/constraints/mutation.txt
 	$(LOCK) $(EXAMPLE)/requirements.in --output-file $(EXAMPLE)/requirements.txt
 	$(LOCK) lab/e2e/model/requirements.in --constraint $(EXAMPLE)/requirements.txt --output-file lab/e2e/model/requirements.txt
 
