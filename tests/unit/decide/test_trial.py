@@ -246,6 +246,27 @@ def test_a_first_overload_far_above_the_lower_bound_lets_the_capacity_rise_to_ju
     assert plan.capacity.rps == pytest.approx(270, rel=0.02)
 
 
+def test_a_response_time_that_is_still_catching_up_with_a_slow_dependency_causes_no_second_step():
+    plan = run([*HEALTHY, (100, 3.0, 0.5), (80, 8.0, 1), (60, 8.0, 3)]).plans[-1]
+    assert Code.ReplicasDoNotHelp in reasons(plan)
+
+
+@pytest.mark.parametrize(
+    ("script", "max_replicas", "gives_up"),
+    [
+        pytest.param([(60, 12.0, 3), (50, 12.0, 4)], 8, True, id="a retry ends at the maximum"),
+        pytest.param([(60, 12.0, 3), (50, 12.0, 4)], 9, False, id="but not below it"),
+        pytest.param([(80, 8.0, 8)], 5, False, id="less than one step proves nothing"),
+        pytest.param([(60, 5.0, 9), (50, 5.0, 4)], 8, False, id="replicas that have helped stay"),
+    ],
+)
+def test_a_slow_dependency_does_not_keep_a_fleet_at_its_maximum(script, max_replicas, gives_up):
+    controller = Controller(web_policy({"maxReplicas": max_replicas}))
+    for rps, seconds, minutes in [*SLOW, *script]:
+        plan = controller.show(fleet(rps, seconds, size=round(400 / rps)), minutes)
+    assert (Code.ReplicasDoNotHelp in reasons(plan)) == gives_up
+
+
 def test_a_trial_does_not_plan_an_earlier_peak_with_its_lower_load():
     plan = run([*HEALTHY, (100, 1.0, 3, 12), (100, 1.0, 2), (100, 8.0, RAMP)]).plans[-1]
     assert plan.demand.replicas == 8  # 1,200 requests/s at the capacity of 157, and not 19 at the trial's 64

@@ -92,7 +92,7 @@ def _update_models(view: ServiceView, rules: Scaling, state: ReplicasState) -> R
     if len(unused) > 1 and state.capacity is not None:  # replicas that get no requests have not been tried
         state = replace(state, capacity=replace(state.capacity, trial=None))
     if (load := measure_load(view, state.load, arrivals, unused)) is not None:
-        observed = observe_fleet(view, load, state.queue_since)
+        observed = observe_fleet(view, load, state.queue_since, rules.min.ceiling)
         state = replace(state, load=load, capacity=learn_capacity(state.capacity, observed, warm_up_seconds))
     state = _learn_from_crashes(view, state)
     # New replicas show in the fleet's metrics only after their warm-up, their slow start and one rate window.

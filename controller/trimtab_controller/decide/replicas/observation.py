@@ -12,6 +12,7 @@ class Observation:
     Args:
         lag_seconds: how long a change takes to show in full in the other fields.
         replicas: how many serve.
+        is_at_maximum: whether the policy allows no more of them.
         throughput: the work that one replica serves.
         counts_tokens: whether that work follows the size of the requests.
         in_flight: the requests in one replica; 0 if that is unknown.
@@ -28,6 +29,7 @@ class Observation:
     at: float
     lag_seconds: float
     replicas: int
+    is_at_maximum: bool
     throughput: float
     counts_tokens: bool
     in_flight: float

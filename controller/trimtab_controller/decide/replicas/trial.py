@@ -62,10 +62,19 @@ def continue_trial(trial: Trial, observed: Observation, peak: float) -> Trial:
         trial = _enter(TrialPhase.ADDING, trial, observed)
     if observed.throughput > BACKOFF_FACTOR * trial.baseline:  # the added replicas are as full as the others were
         trial = _enter(TrialPhase.ADDING, replace(trial, baseline=max(trial.baseline, observed.throughput)), observed)
+    if observed.at - trial.started_at <= observed.lag_seconds:  # the mean is still catching up with the violation
+        trial = replace(trial, response_seconds=max(trial.response_seconds, observed.response_seconds))
     lowest = MIN_LOAD_SHARE * trial.baseline
     trial = replace(trial, target=max(BACKOFF_FACTOR * peak / _severity(trial, observed), lowest))
     is_exhausted = BACKOFF_FACTOR * peak <= lowest or is_nearly_idle(observed.in_flight)
-    return _judge(trial, observed, peak) if is_exhausted else trial
+    return _judge(trial, observed, peak) if is_exhausted or _is_cut_short(trial, observed, peak) else trial
+
+
+def _is_cut_short(trial: Trial, observed: Observation, peak: float) -> bool:
+    """Return whether a retry has reached the maximum, where it would otherwise stay without a verdict."""
+    has_taken_one_step = BACKOFF_FACTOR * peak <= MIN_LOAD_SHARE * trial.overload
+    has_settled = BACKOFF_FACTOR * peak <= observed.throughput
+    return observed.is_at_maximum and has_taken_one_step and has_settled and not trial.has_helped
 
 
 def _severity(trial: Trial, observed: Observation) -> float:
