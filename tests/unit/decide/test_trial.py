@@ -285,6 +285,29 @@ def test_a_trial_raises_the_minimum_to_the_replicas_for_its_load(has_demand):
     assert reasons(plan)[Code.TryingReplicas].values["share"] == pytest.approx(STEP)
 
 
+def test_without_demand_a_trial_waits_for_the_violation_to_last():
+    assert raised_minimum(run(HEALTHY, has_demand=False).tick(fleet(100, 8.0), hpa=hpa(4, MAX_REPLICAS))) is None
+
+
+def test_without_demand_a_trial_adds_no_replicas_for_a_surge_that_the_servers_have_not_taken():
+    controller = run(HEALTHY, has_demand=False)
+    for tick in range(1, 5):  # 4,000 requests/s arrive, of which 400 are served
+        plan = controller.tick(fleet(100, 2.1, extra={Signal.ARRIVED: 15_000.0 * tick}))
+    assert raised_minimum(plan) == 5
+
+
+def test_without_demand_a_queue_is_answered_with_steps_also_during_a_trial():
+    plan = run(SLOW, has_demand=False).tick(fleet(100, 8.0), queue=queue(depth=500, in_flight=100))
+    assert raised_minimum(plan) == MAX_REPLICAS
+
+
+@pytest.mark.parametrize(("cpu", "takes_step"), [(0.1, False), (0.9, True)], ids=["not saturated", "saturated"])
+def test_without_demand_missing_data_turns_a_trial_into_steps_only_for_a_saturated_fleet(cpu, takes_step):
+    servers = [*fleet(100, 8.0, cpu=cpu), server("unreported", 100, 8.0, cpu=cpu, extra={Signal.RATE: None})]
+    plan = run(SLOW, has_demand=False).tick(servers, hpa=hpa(4, MAX_REPLICAS))
+    assert (raised_minimum(plan) == MAX_REPLICAS) == takes_step
+
+
 def test_without_demand_a_failed_trial_adds_no_more_replicas():
     controller = run(FAILED, has_demand=False)
     assert raised_minimum(controller.show(fleet(60, 8.0, size=7, cpu=0.95))) is None

@@ -24,6 +24,7 @@ from trimtab_controller.decide.replicas.saturation import (
     detect_overload,
     is_trying_replicas,
     scale_up_pressure,
+    trial_floor,
     why_replicas_did_not_help,
     why_violation_adds_no_replicas,
 )
@@ -62,16 +63,21 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     overload_floor = admission_load.overload_floor(view)
     for_overload = highest_floor((overload_floor, crash_floor(view, state.crashes)))
     required = highest_floor((scheduled, limit_to_running(view, for_overload, unused)))
-    # Without `demand`, the floor still follows the load for as long as more replicas are tried.
-    follows_demand = rules.demand is not None or is_trying_replicas(view, rules, state)
+    follows_demand = rules.demand is not None
+    for_trial = limit_to_running(view, trial_floor(view, rules, state, sustained_pressure), unused)
+    # With data missing, the trial's floor may be too low, so a fleet that also looks saturated still gets its steps.
+    looks_saturated = pressure is not None and bool(pressure.more)
+    trial_replaces_steps = for_trial is not None and (demand.is_complete or not looks_saturated)
     did_not_help = None if unused else why_replicas_did_not_help(view, state)
     signals = ScalingSignals(
         pressure=None if did_not_help else sustained_pressure,
         unhelpful=None if did_not_help else why_violation_adds_no_replicas(view, rules, state, pressure, unused),
         pending=warmup.pending_replicas(view, warm_up_seconds, state.pods_missing_since),
-        floor=highest_floor((required, demand.floor if follows_demand else demand.due_jobs_floor)),
+        floor=highest_floor((required, for_trial, demand.floor if follows_demand else demand.due_jobs_floor)),
         stabilized_replicas=demand.state.stabilized_replicas if follows_demand else 0,
-        floor_covers_demand=(follows_demand and demand.is_complete) or overload_floor is not None,
+        floor_covers_demand=(follows_demand and demand.is_complete)
+        or trial_replaces_steps
+        or overload_floor is not None,
         missing=demand.missing,
         stabilization_reason=demand.stabilization_reason if follows_demand else None,
         calm_seconds=0.0 if state.calm_since is None else view.now - state.calm_since,

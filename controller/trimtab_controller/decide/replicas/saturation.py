@@ -5,7 +5,9 @@ from __future__ import annotations
 from math import ceil, fsum
 
 from trimtab_controller.decide.replicas.admission_load import overload_reason
+from trimtab_controller.decide.replicas.arrival_rate import arrival_rps
 from trimtab_controller.decide.replicas.effective_spec import why_minimum_is_not_managed
+from trimtab_controller.decide.replicas.floor import Floor
 from trimtab_controller.decide.replicas.server_queues import has_backlog, waiting_in_servers
 from trimtab_controller.decide.replicas.trial import is_nearly_idle
 from trimtab_controller.decide.view import ServiceView
@@ -47,6 +49,23 @@ def is_trying_replicas(view: ServiceView, rules: Scaling | None, state: Replicas
     if rules is None or state.capacity is None or why_minimum_is_not_managed(view):
         return False
     return state.capacity.is_on_trial and (rules.demand is not None or view.policy.spec.slo.sets_latency_target)
+
+
+def trial_floor(view: ServiceView, rules: Scaling, state: ReplicasState, pressure: Reason | None) -> Floor | None:
+    """Return the replicas that a trial needs for the current load where demand is off, so without any forecast.
+
+    Returns None if requests wait, since a queue is answered with steps.
+    """
+    if rules.demand is not None or pressure is None or not is_trying_replicas(view, rules, state):
+        return None
+    trial = None if state.capacity is None else state.capacity.trial
+    has_queue = any(reason.code is Code.RequestsWaiting for reason in (pressure, *pressure.more))
+    if trial is None or state.load is None or state.arrivals is None or has_queue:
+        return None
+    # Each rate is too high at times: the first while replicas join, and the second while a new load sets in.
+    rps = min(len(view.serving) * state.load.served_rps, arrival_rps(state.arrivals))
+    replicas = ceil(rps * state.request_cost / trial.target)
+    return Floor(replicas, pressure.and_(Code.TryingReplicas(share=trial.target / trial.baseline)))
 
 
 def why_violation_adds_no_replicas(
