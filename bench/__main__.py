@@ -15,7 +15,6 @@ SCENARIOS = {
     "router-cpu": ("llm_routing.cpu", "CPU time per request, beside other routers and the previous release"),
     "feature-cpu": ("feature_cpu", "CPU time per request of `serve` with TLS, keys, a log and traces, and without"),
     "random-fleets": ("admission.random_fleets", "admission control beside its absence, on random fleets and traffic"),
-    "external-fleets": ("admission.external", "the same with the scenes and the engine of a script, given by its path"),
     "jobs": ("admission.jobs", "how soon a job finishes without an SLO, beside least connections"),
     "gateway-latency": ("gateway_latency", "latency of a service that is not an LLM, beside Envoy least-request"),
     "scaling": ("scaling.comparison", "SLO violations and cost beside KEDA and CPU targets, also on the first day"),
