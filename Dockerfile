@@ -9,6 +9,7 @@ RUN pip install --no-cache-dir --require-hashes --requirement hack/constraints/b
     && python -m venv --without-pip /opt/trimtab \
     && pip --python /opt/trimtab install --no-cache-dir --require-hashes --requirement hack/constraints/image.txt
 COPY pyproject.toml README.md LICENSE ./
+COPY common common
 COPY controller controller
 COPY gateway gateway
 COPY trimtab trimtab

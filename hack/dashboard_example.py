@@ -9,8 +9,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from lab.clock import VirtualClock
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Fresh, Signal
+from trimtab_controller.model.sample import Fresh
 from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,
@@ -25,7 +27,6 @@ from trimtab_controller.model.snapshot import (
 )
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import TickReport
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.recent_ticks import RecentTicks
 
 START = 1_790_000_000.0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from trimtab_controller.policy.presets import Preset, load_preset, preset_names
+from trimtab_common.policy.presets import Preset, load_preset, preset_names
 
 _HEAD = """# Presets
 
@@ -17,7 +17,7 @@ The port is the default of `instances.endpoint`. LLM presets get [cache-aware ro
 Autoscaling counts input tokens with `vllm` and `sglang`; with another LLM preset, add a `prefillTokens` query.
 For any other server, [write the queries](signals.md#writing-promql).
 """
-_FOLDER = "../controller/trimtab_controller/policy/presets"
+_FOLDER = "../common/trimtab_common/policy/presets"
 
 
 def presets_page() -> str:

@@ -29,7 +29,7 @@ def environment_for(source: Path) -> dict[str, str] | None:
     """Return the environment in which `python -m controller` runs another source tree; None for this one."""
     if source == ROOT:
         return None
-    folders = os.pathsep.join(str(source / part) for part in ("", "controller", "gateway"))
+    folders = os.pathsep.join(str(source / part) for part in ("", "common", "controller", "gateway"))
     return {**os.environ, "PYTHONPATH": folders, "PYTHONSAFEPATH": "1"}
 
 

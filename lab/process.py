@@ -24,7 +24,7 @@ from typing import IO, Self
 from urllib.parse import urlsplit
 
 from lab import guard
-from trimtab_controller.errors import TrimtabError
+from trimtab_common.errors import TrimtabError
 
 POLL_SECONDS = 0.02
 READY_WITHIN_SECONDS = 180.0

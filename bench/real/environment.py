@@ -15,7 +15,7 @@ from lab.ports import free_port
 from lab.process import Process, http_ready
 from lab.prometheus import PrometheusServer, Target
 from lab.redis import RedisServer
-from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_common.policy.schema import LoadPolicy
 
 SERVER_COUNT = 2
 START_SECONDS = 900.0

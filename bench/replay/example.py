@@ -15,12 +15,12 @@ from tempfile import TemporaryDirectory
 from bench.replay.fleet import LABELS, FixedSchedule, Recorder, daily_trace, policy_text, read_back
 from bench.scaling.profiles import PROFILES
 from bench.scaling.service import simulate_scaling
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.load import load_strict
 from trimtab_controller.commands import replay
 from trimtab_controller.commands.replay.history_file import HistoryFile
 from trimtab_controller.commands.replay.selection import EXAMPLE_HISTORY
 from trimtab_controller.model.metric_history import MINUTE
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import load_strict
 
 PROFILE_NAME = "cache"
 DAYS = 2

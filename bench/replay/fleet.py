@@ -23,12 +23,12 @@ from lab.prometheus import PrometheusServer
 from lab.sim.metrics import format_vllm_metrics
 from lab.sim.profile import ServerProfile
 from lab.sim.server import Server
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.settings import Settings, Url
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, Read
 from trimtab_controller.model.metric_history import MetricHistory
-from trimtab_controller.observe.prometheus import PrometheusServer as Client
-from trimtab_controller.observe.range_queries import build_history_queries, read_history
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.settings import Settings, Url
+from trimtab_controller.observe.history.range_queries import build_history_queries, read_history
+from trimtab_controller.observe.prometheus.client import PrometheusServer as Client
 
 LABELS = 'namespace="models",service="llm"'
 

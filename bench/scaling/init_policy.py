@@ -8,13 +8,13 @@ from bench.scaling.prometheus import preset_of
 from bench.scaling.scalers import ControllerLoop
 from bench.scaling.scene import Scene
 from bench.scaling.service import SYNC_SECONDS
+from trimtab_common.policy.presets import load_preset
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.scaler_kinds import HPA
 from trimtab_controller.commands.init.discovery import DiscoveredService, ModelServer
 from trimtab_controller.commands.init.templates import render_policy
 from trimtab_controller.model.snapshot import HpaSpec, ResourceTarget
-from trimtab_controller.observe.cluster_inventory import AutoscalerInfo
-from trimtab_controller.policy.presets import load_preset
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.scaler.kinds import HPA
+from trimtab_controller.observe.kubernetes.cluster_inventory import AutoscalerInfo
 
 HPA_CPU_PERCENT = 70
 """The target of the user's HPA. Only a model on the CPU ever reaches it."""

@@ -23,12 +23,12 @@ from bench.scaling.service import MAX_REPLICAS, SYNC_SECONDS, Observation, sync_
 from bench.scaling.split_gateway import STEP_SECONDS, Pool, SplitGateway
 from lab.sim.profile import ServerProfile
 from lab.sim.server import Request
+from trimtab_common.policy.presets import load_preset
+from trimtab_common.policy.roles import Role
+from trimtab_common.signals import Signal
 from trimtab_controller.hpa_model.behavior import History
-from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.snapshot import Instance, Known
-from trimtab_controller.observe.promql import optional_queries_for
-from trimtab_controller.policy.presets import load_preset
-from trimtab_controller.policy.roles import Role
+from trimtab_controller.observe.prometheus.promql import optional_queries_for
 
 STEP_CURVE = tuple((batch_size, 2.0 * seconds) for batch_size, seconds in LLAMA_70B)
 """Slow servers need fewer requests to fill a pool, which keeps the simulation short."""

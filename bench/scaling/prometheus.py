@@ -8,9 +8,10 @@ from math import inf
 from bench.scaling.service import BUSY_CORES, REQUESTED_CORES, Observation, Replica
 from lab.sim.metrics import ITL_BUCKETS, ServerMetrics
 from lab.sim.profile import ServerProfile
-from trimtab_controller.model.sample import Absent, Sample, Signal, classify_sample
+from trimtab_common.policy.signals import Signals
+from trimtab_common.signals import Signal
+from trimtab_controller.model.sample import Absent, Sample, classify_sample
 from trimtab_controller.model.snapshot import Instance
-from trimtab_controller.policy.signals import Signals
 
 LOOKBACK_SECONDS = 300.0
 """Prometheus' lookback delta: how long the last sample of a series remains current."""

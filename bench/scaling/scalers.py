@@ -23,6 +23,9 @@ from bench.scaling.service import (
 )
 from bench.scaling.traces import Trace
 from lab.sim.profile import ServerProfile
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.policy.scrape_defaults import adapt_to_scrape_interval
+from trimtab_common.scaler_kinds import HPA, SCALED_OBJECT
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, PodMetric, Read, Utilization
 from trimtab_controller.model.plan import Plan
@@ -41,9 +44,6 @@ from trimtab_controller.model.snapshot import (
     ServiceSnapshot,
 )
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.policy.scrape_defaults import adapt_to_scrape_interval
-from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
 from trimtab_controller.scaler.triggers import REQUESTS
 
 POLICIES = Path(__file__).parents[2] / "policies"

@@ -21,19 +21,23 @@ from structlog.typing import FilteringBoundLogger
 
 from trimtab import __version__
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import ConfigError, Fault, Suspicious
+from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.policy.load import assumed_slo_warnings
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.policy.store import PolicySet, PolicyStore
+from trimtab_common.settings import Settings
 from trimtab_controller.act.actor import Actor
 from trimtab_controller.act.bounds_watch import BoundsWatch
 from trimtab_controller.act.hpa_restore import Restorer
 from trimtab_controller.act.policy_backup import PolicyBackup
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.clients.redis import connect as connect_redis
 from trimtab_controller.decide.tick_budget import TickBudget
 from trimtab_controller.election.lease import LeaseLeader
 from trimtab_controller.election.protocol import Leader
 from trimtab_controller.election.sharding import ShardingLeader
 from trimtab_controller.election.single import SingleLeader
-from trimtab_controller.errors import ConfigError, Fault, Suspicious
 from trimtab_controller.journal.file import Journal
 from trimtab_controller.limiter.loop import LimitLoop, LimitReporter
 from trimtab_controller.limiter.ready_watch import ReadyWatch, enforces_limit
@@ -42,9 +46,6 @@ from trimtab_controller.loop import Loop
 from trimtab_controller.model.tick import TickReport
 from trimtab_controller.observe.observer import Observer
 from trimtab_controller.observe.redis import policies_with_waiting_requests
-from trimtab_controller.policy.load import assumed_slo_warnings
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.policy.store import PolicySet, PolicyStore
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.http import HttpServer
 from trimtab_controller.report.metrics import Metrics
@@ -52,7 +53,6 @@ from trimtab_controller.report.recent_ticks import RecentTicks
 from trimtab_controller.report.tick_reporter import TickReporter
 from trimtab_controller.republisher import Republisher
 from trimtab_controller.scheduler import TickScheduler
-from trimtab_controller.settings import Settings
 from trimtab_controller.warm_start.loader import WarmStartLoader
 
 POD_NAMESPACE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")

@@ -14,12 +14,12 @@ from dataclasses import fields, replace
 from pathlib import Path
 
 from trimtab import __version__
-from trimtab_controller.commands.gateway.arguments import add_gateway_arguments
+from trimtab_common.errors import ConfigError, PolicyError, TrimtabError
+from trimtab_common.settings import Settings, env_var_name, flag_name
+from trimtab_common.terminal import print_safe
 from trimtab_controller.commands.replay.arguments import add_replay_command
-from trimtab_controller.commands.serve.arguments import add_serve_arguments
-from trimtab_controller.errors import ConfigError, PolicyError, TrimtabError
-from trimtab_controller.settings import Settings, env_var_name, flag_name
-from trimtab_controller.terminal import print_safe
+from trimtab_gateway.commands.gateway.arguments import add_gateway_arguments
+from trimtab_gateway.commands.serve.arguments import add_serve_arguments
 
 EXIT_OK = 0
 EXIT_FAILED = 1
@@ -92,7 +92,7 @@ def _print_error(text: str, code: int) -> int:
 
 def _load_settings_with_policy_folder(arguments: argparse.Namespace) -> Settings:
     """Load the settings, choosing a policy folder if none is given and saying so if the choice may be unexpected."""
-    from trimtab_controller.policy.default_folder import choose_policy_folder
+    from trimtab_common.policy.default_folder import choose_policy_folder
 
     settings = Settings.load(vars(arguments))
     if arguments.policies is not None or env_var_name("policies") in os.environ:
@@ -107,8 +107,8 @@ def _run(arguments: argparse.Namespace) -> int:
     """Handle `trimtab run`: run the controller until it is stopped, or for one tick with `--once`."""
     # Before the imports, which take a second: as process 1 of a container, Python does nothing on SIGTERM by itself.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(EXIT_OK))
+    from trimtab_common.logs import configure
     from trimtab_controller.app import build
-    from trimtab_controller.report.logs import configure
 
     settings = _load_settings_with_policy_folder(arguments)
     configure(settings.log_format, settings.log_level)
@@ -136,8 +136,8 @@ def _explain(arguments: argparse.Namespace) -> int:
 
 def _init(arguments: argparse.Namespace) -> int:
     """Handle `trimtab init`: discover model servers and write a policy for each."""
+    from trimtab_common.policy.default_folder import INIT_FOLDER
     from trimtab_controller.commands.init.command import init
-    from trimtab_controller.policy.default_folder import INIT_FOLDER
 
     given = {f.name: getattr(arguments, f.name) for f in fields(Settings) if f.name != "policies"}
     return init(
@@ -176,7 +176,7 @@ def _uninstall(arguments: argparse.Namespace) -> int:
 def _gateway(arguments: argparse.Namespace) -> int:
     """Handle `trimtab gateway`: serve Envoy's endpoint picker until stopped."""
     try:
-        from trimtab_controller.commands.gateway import command
+        from trimtab_gateway.commands.gateway import command
 
         command.run(arguments)
     except ImportError as error:
@@ -188,7 +188,7 @@ def _serve(arguments: argparse.Namespace) -> int:
     """Handle `trimtab serve`: run the picker and Envoy in front of the given servers until stopped."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(EXIT_OK))  # as in `_run`
     try:
-        from trimtab_controller.commands.serve import command
+        from trimtab_gateway.commands.serve import command
     except ImportError as error:
         raise ConfigError(
             f"{error.name} is missing; install Trimtab with its extra `serve`, as in: pip install '.[serve]'"
@@ -211,7 +211,7 @@ def _schema(arguments: argparse.Namespace) -> int:
         raise ConfigError(
             "budgets are gone: bound what services share by a ResourceQuota or by each policy's maxReplicas"
         )
-    from trimtab_controller.policy.jsonschema import policy_schema_text
+    from trimtab_common.policy.jsonschema import policy_schema_text
 
     sys.stdout.write(policy_schema_text())
     return EXIT_OK

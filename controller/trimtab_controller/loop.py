@@ -8,8 +8,9 @@ from dataclasses import dataclass, field, replace
 from math import ceil
 
 from trimtab._clock import SYSTEM_CLOCK
+from trimtab_common.deadline import Deadline
+from trimtab_common.policy.schema import LoadPolicy, Mode
 from trimtab_controller.act.actor import Actor
-from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.state_codec import decode_state
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.election.protocol import Leader
@@ -20,7 +21,6 @@ from trimtab_controller.model.snapshot import Snapshot
 from trimtab_controller.model.state import PolicyState, retain_only
 from trimtab_controller.model.tick import TickReport, apply_outcomes
 from trimtab_controller.observe.observer import Observer
-from trimtab_controller.policy.schema import LoadPolicy, Mode
 from trimtab_controller.report.tick_reporter import TickReporter
 from trimtab_controller.warm_start.loader import WarmStartLoader
 

@@ -13,8 +13,9 @@ from math import inf
 from structlog.typing import FilteringBoundLogger
 
 from trimtab._clock import Clock
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi
+from trimtab_common.deadline import Deadline
+from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.decide.decide import rerank
 from trimtab_controller.loop import Loop
 from trimtab_controller.model.outcome import Result
@@ -23,8 +24,7 @@ from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import ServiceSnapshot
 from trimtab_controller.model.state import retain_only
 from trimtab_controller.model.tick import TickReport
-from trimtab_controller.observe.pod_watch import PodWatch, find_outdated
-from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.observe.kubernetes.pod_watch import PodWatch, find_outdated
 from trimtab_controller.report.problem_log import ProblemLog
 
 SUBJECT = "ranking, between ticks"

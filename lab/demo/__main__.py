@@ -4,7 +4,7 @@ import argparse
 import sys
 
 from lab.demo.command import add_arguments, run
-from trimtab_controller.errors import ConfigError, TrimtabError
+from trimtab_common.errors import ConfigError, TrimtabError
 
 
 def main() -> int:

@@ -20,7 +20,7 @@ from lab.demo.runner import ScenarioRunner
 from lab.demo.view import View
 from lab.llm.api import CHAT_PATH
 from lab.llm.prompts import MODEL
-from trimtab_controller.errors import ConfigError
+from trimtab_common.errors import ConfigError
 
 EXIT_INTERRUPTED = 130
 EXIT_TERMINATED = 143

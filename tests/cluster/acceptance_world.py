@@ -16,9 +16,9 @@ from support.objects import Paths, deployment
 
 from lab.cluster.api import ApiError
 from trimtab.contract import Keys
+from trimtab_common.settings import Settings
 from trimtab_controller.app import build
 from trimtab_controller.model.outcome import Result
-from trimtab_controller.settings import Settings
 
 ROOT = Path(__file__).parents[2]
 

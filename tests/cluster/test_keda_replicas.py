@@ -10,8 +10,8 @@ from keda_world import KEDA_HPA, REFERENCE, KedaDriver, prometheus_trigger
 from support.eventually import eventually
 from vllm_fleet import CAPACITY_RPS, POLICY_SECTIONS, VllmFleet
 
+from trimtab_common.policy.presets import load_preset
 from trimtab_controller.commands.init import scaled_object
-from trimtab_controller.policy.presets import load_preset
 
 NO_STABILIZATION = {"horizontalPodAutoscalerConfig": {"behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}}}}
 """Makes the HPA act on a low value at once, where it would otherwise wait in real time."""

@@ -9,7 +9,7 @@ from acceptance_world import BUSY, QUIET, done, holds, outcome_of
 from support.eventually import eventually
 from support.objects import hpa, managers, utilization
 
-from trimtab_controller.clients.kube import KubeApi
+from trimtab_common.kubernetes.client import KubeApi
 from trimtab_controller.model.outcome import Result
 
 POLICY, ORIGINAL, PAUSED = "trimtab/policy", "trimtab/original", "trimtab/paused"

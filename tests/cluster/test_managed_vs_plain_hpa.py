@@ -5,7 +5,7 @@ import time
 from support.eventually import PATIENCE_SECONDS
 from twin import STEERED, STEPS, Counted, compared, hpa_writes, killed, never_fewer_than_the_plain_one
 
-from trimtab_controller.clients.deadline import Deadline
+from trimtab_common.deadline import Deadline
 
 
 def test_managed_hpa_keeps_at_least_the_plain_hpas_pods_through_a_spike(twin):

@@ -10,8 +10,8 @@ from support.eventually import eventually
 from support.objects import Paths
 
 from lab.cluster.api import ApiError
-from trimtab_controller.policy.store import PolicyStore
-from trimtab_controller.settings import Settings
+from trimtab_common.policy.store import PolicyStore
+from trimtab_common.settings import Settings
 
 ELECTION = "components: [../../components/leader-election]"
 GUARDS = ("leader-election", "known-names", "network-policy", "redis-password")

@@ -8,7 +8,7 @@ from support.eventually import PATIENCE_SECONDS, eventually
 from support.objects import hpa, managers
 
 from trimtab.contract import Keys
-from trimtab_controller.clients.deadline import Deadline
+from trimtab_common.deadline import Deadline
 
 MARKS = {"trimtab/policy", "trimtab/original", "trimtab/installation"}
 

@@ -10,12 +10,12 @@ from support.objects import deployment, hpa
 from test_restored_hpa import let_go, removes, turn, turns_until
 
 from trimtab.contract import Keys, parse_ranking
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import Unreachable
+from trimtab_common.kubernetes.client import KubeApi
 from trimtab_controller.act.hpa import HpaWriter
 from trimtab_controller.act.scale_to_zero import SleepWriter
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.commands.status import status
-from trimtab_controller.errors import Unreachable
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.plan import ScaleWrite

@@ -4,11 +4,11 @@ import pytest
 from support.eventually import PATIENCE_SECONDS
 from support.objects import hpa
 
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import FieldConflict, KubeApi
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import Conflict, NotFound, Rejected
+from trimtab_common.kubernetes.client import FieldConflict, KubeApi
+from trimtab_common.settings import Settings
 from trimtab_controller.election.lease import LeaseLeader, Timing
-from trimtab_controller.errors import Conflict, NotFound, Rejected
-from trimtab_controller.settings import Settings
 
 
 def soon():

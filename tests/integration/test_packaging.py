@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from trimtab import __version__
-from trimtab_controller.policy.load import load_paths
+from trimtab_common.policy.load import load_paths
 
 ROOT = Path(__file__).parents[2]
 DATA = ("manifests/", "policies/")
@@ -160,7 +160,7 @@ def test_a_wheel_from_the_sdist_finds_all_manifests_outside_the_clone(tmp_path):
     site = tmp_path / "site"
     with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
         wheel.extractall(site)
-    code = "from trimtab_controller.manifests import manifests_folder; print(manifests_folder())"
+    code = "from trimtab_common.manifests import manifests_folder; print(manifests_folder())"
     folder = Path(run(sys.executable, "-c", code, cwd=site).stdout.strip())
     assert folder.is_relative_to(site)
     for file in run("git", "ls-files", *DATA, cwd=ROOT).stdout.split():
@@ -208,9 +208,9 @@ def test_controller_wheel_contains_the_client_library_and_all_data(image):
     assert {
         f"trimtab_controller/library/{f}" if f.startswith("trimtab/") else f.partition("/")[2] for f in data
     } <= names
-    assert {f"trimtab_controller/data/{f}" for f in files if f.startswith(DATA)} <= names
+    assert {f"trimtab_common/data/{f}" for f in files if f.startswith(DATA)} <= names
     tops = {name.split("/")[0] for name in names if ".dist-info" not in name}
-    assert tops == {"controller", "trimtab_controller", "trimtab_gateway", "trimtab_controller.pth"}
+    assert tops == {"controller", "trimtab_common", "trimtab_controller", "trimtab_gateway", "trimtab_controller.pth"}
     assert [name for name in names if name.startswith("controller/")] == ["controller/__main__.py"]
 
 

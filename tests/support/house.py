@@ -9,8 +9,8 @@ from support.virtual_controller import Controller, Log, run_commands_on
 from support.virtual_redis import VirtualRedis
 from support.virtual_scheduler import run_apscheduler_on
 
+from trimtab_common.settings import Settings, flag_name
 from trimtab_controller.cli import main
-from trimtab_controller.settings import Settings, flag_name
 
 
 class House:

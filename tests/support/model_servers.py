@@ -4,7 +4,7 @@ Each server completes four requests per second with a latency of 0.5 s, and fail
 latency histogram includes failures completes three and fails one.
 """
 
-from trimtab_controller.model.sample import Signal
+from trimtab_common.signals import Signal
 
 ANSWERS, FAILURES, SECONDS = 4.0, 1.0, 0.5
 FIRST, BETWEEN = 0.08, 0.02

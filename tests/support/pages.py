@@ -6,7 +6,7 @@ from pathlib import Path
 from lab.manual import find_commands, read_section
 
 ROOT = Path(__file__).parents[2]
-_CODE_FOLDERS = ("controller", "gateway", "trimtab", "lab", "tests", "examples")
+_CODE_FOLDERS = ("common", "controller", "gateway", "trimtab", "lab", "tests", "examples")
 _BESIDE_THE_CODE = [page for folder in _CODE_FOLDERS for page in (ROOT / folder).rglob("README.md")]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *_BESIDE_THE_CODE])
 

@@ -4,9 +4,9 @@ import json
 from pathlib import Path
 
 from lab.ports import free_port
+from trimtab_common.settings import Settings
 from trimtab_controller.app import build
 from trimtab_controller.clients.state_codec import decode_state, encode_state
-from trimtab_controller.settings import Settings
 
 FOLDER = Path(__file__).parents[1] / "virtual_time" / "stored_data"
 

@@ -9,12 +9,12 @@ from functools import partial
 import requests
 from support.eventually import PATIENCE_SECONDS
 
+from trimtab_common.logs import configure
 from trimtab_controller.app import build
 from trimtab_controller.commands.explain import explain
 from trimtab_controller.commands.plan import plan
 from trimtab_controller.commands.status import status
 from trimtab_controller.report.http import HttpServer
-from trimtab_controller.report.logs import configure
 
 STOP_SECONDS = 30
 """Virtual time that a controller gets to stop: two default intervals."""

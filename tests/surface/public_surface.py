@@ -130,7 +130,7 @@ def flags(name: str, parser: argparse.ArgumentParser) -> Entries:
 def settings() -> Entries:
     """Environment variables, with the daemon's defaults."""
     yield from literals(r"TRIMTAB_[A-Z_]+", "trimtab", "variable")
-    for field in fields(import_module("trimtab_controller.settings").Settings):
+    for field in fields(import_module("trimtab_common.settings").Settings):
         yield f"TRIMTAB_{field.name.upper()}", f"default {str(field.default)!r}"
 
 
@@ -139,7 +139,7 @@ def settings() -> Entries:
 
 def policies() -> Entries:
     """Each field with its type, range and default."""
-    schema = import_module("trimtab_controller.policy.jsonschema").policy_schema()
+    schema = import_module("trimtab_common.policy.jsonschema").policy_schema()
     yield from below("LoadPolicy", schema, schema["definitions"])
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from trimtab_common.settings import Settings, flag_name
 from trimtab_controller.cli import _build_parser
-from trimtab_controller.settings import Settings, flag_name
 
 PAGE = (Path(__file__).parents[2] / "docs" / "commands.md").read_text()
 HELP_FLAGS = {"-h", "--help"}

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import load_strict
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.load import load_strict
+from trimtab_common.settings import Settings, env_var_name, flag_name
 from trimtab_controller.report.metrics import Metrics
-from trimtab_controller.settings import Settings, env_var_name, flag_name
 
 ROOT = Path(__file__).parents[2]
 

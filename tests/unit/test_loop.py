@@ -3,8 +3,10 @@
 import pytest
 
 from lab.clock import VirtualClock
+from trimtab_common.deadline import Deadline
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
 from trimtab_controller import loop as loop_module
-from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.loop import Loop
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Outcome, Result
@@ -12,11 +14,10 @@ from trimtab_controller.model.plan import Change, Hold, Plan, Publish
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState, ReplicasState
-from trimtab_controller.model.sample import Absent, Fresh, Invalid, Signal
+from trimtab_controller.model.sample import Absent, Fresh, Invalid
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot, Snapshot
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import TickReport
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.metrics import Metrics
 from trimtab_controller.report.tick_reporter import TickReporter

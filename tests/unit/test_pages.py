@@ -11,9 +11,9 @@ import yaml
 from support.pages import NOT_RUN, PAGES, ROOT, shown
 
 from lab.manual import BLOCK
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import load_strict
-from trimtab_controller.policy.schema import Spec
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.load import load_strict
+from trimtab_common.policy.schema import Spec
 
 NOT_HERE = {"fastapi", "openai", "prometheus_fastapi_instrumentator"}
 """Packages that examples import and the tests' environment does not have."""
@@ -107,7 +107,14 @@ def test_the_readme_repeats_only_figures_of_the_results_page(readme):
 
 
 def test_every_page_that_the_programs_and_manifests_name_is_there():
-    patterns = ("controller/**/*.py", "gateway/**/*.py", "trimtab/**/*.py", "trimtab/lua/*", "manifests/**/*.yaml")
+    patterns = (
+        "common/**/*.py",
+        "controller/**/*.py",
+        "gateway/**/*.py",
+        "trimtab/**/*.py",
+        "trimtab/lua/*",
+        "manifests/**/*.yaml",
+    )
     sources = [path for pattern in (*patterns, "charts/*/*.yaml", "policies/*.*") for path in ROOT.glob(pattern)]
     links = {link for path in sources for link in re.findall(r"(docs/[\w/-]+\.md)(?:#([\w-]+))?", path.read_text())}
     assert len(links) > 20

@@ -4,8 +4,8 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from trimtab_controller.errors import ConfigError
-from trimtab_controller.settings import Settings, Url, read_secret, redact_url
+from trimtab_common.errors import ConfigError
+from trimtab_common.settings import Settings, Url, read_secret, redact_url
 
 
 def test_a_flag_wins_over_a_variable_and_a_variable_over_the_default():

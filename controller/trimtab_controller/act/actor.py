@@ -12,23 +12,23 @@ from functools import partial
 import redis as redis_py
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_common.deadline import BackgroundCall, Deadline
+from trimtab_common.kubernetes.client import SYSTEM as KUBERNETES
+from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.policy.schema import LoadPolicy, Mode
+from trimtab_common.settings import Settings
 from trimtab_controller.act.bullmq import OUTPUT, OutputWriter, output_system
 from trimtab_controller.act.kubernetes import ScalingWriter
 from trimtab_controller.act.policy_index import INDEX, PolicyIndex
 from trimtab_controller.act.publish import PIPELINE_SIZE, Publisher
 from trimtab_controller.act.write_batch import EVENT, HPA, PUBLISH, STATE, Task, WriteBatch, has_effect
-from trimtab_controller.clients.deadline import BackgroundCall, Deadline
-from trimtab_controller.clients.kube import SYSTEM as KUBERNETES
-from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.clients.redis import SYSTEM as REDIS
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.model.state import PolicyState, retain_only
-from trimtab_controller.policy.schema import LoadPolicy, Mode
 from trimtab_controller.scaler.parse import policy_of
-from trimtab_controller.settings import Settings
 
 GRACE_SECONDS = 1.0  # for the last call of a lane to be cut and its outcome to be written down
 GRACE_SHARE = 0.1  # of the time left, if that is less: a short interval has no second to spare

@@ -12,19 +12,19 @@ from typing import Any
 from structlog.typing import FilteringBoundLogger
 
 from trimtab._clock import Clock
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import DependencyError, Rejected
+from trimtab_common.kubernetes.client import SYSTEM, KubeApi
+from trimtab_common.kubernetes.collection_feed import CollectionFeed
+from trimtab_common.policy.schema import LoadPolicy, Scaling
+from trimtab_common.scaler_kinds import BOUNDS, ScalerKind
 from trimtab_controller.act.events import RESTORED, EventRecorder
 from trimtab_controller.act.hpa import HpaWriter, Written
-from trimtab_controller.clients.collection_feed import CollectionFeed
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import SYSTEM, KubeApi
-from trimtab_controller.errors import DependencyError, Rejected
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import BoundsGuard, HpaWrite
-from trimtab_controller.model.snapshot import HpaView, ScalerKind, known
+from trimtab_controller.model.snapshot import HpaView, known
 from trimtab_controller.model.tick import PolicyTick, TickReport
-from trimtab_controller.policy.schema import LoadPolicy, Scaling
-from trimtab_controller.scaler.kinds import BOUNDS
 from trimtab_controller.scaler.ownership import restricted_to
 from trimtab_controller.scaler.parse import field_values, parse_autoscaler
 from trimtab_controller.scaler.restore import restore_reason, restored_spec

@@ -14,12 +14,12 @@ from urllib.parse import urlsplit
 
 import redis as redis_py
 
+from trimtab_common.errors import ConfigError, Denied, Rejected
+from trimtab_common.policy.base import Output
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.settings import Settings
 from trimtab_controller.clients.redis import connect, redis_errors
-from trimtab_controller.errors import ConfigError, Denied, Rejected
 from trimtab_controller.model.outcome import Outcome, Result
-from trimtab_controller.policy.base import Output
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.settings import Settings
 
 OUTPUT = "output"
 SYSTEM = "BullMQ"

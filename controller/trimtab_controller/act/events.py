@@ -5,13 +5,13 @@ from __future__ import annotations
 import secrets
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import DependencyError
+from trimtab_common.kubernetes.client import SYSTEM, KubeApi, resource_path
+from trimtab_common.terminal import printable
 from trimtab_controller.act.write_batch import EVENT
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import SYSTEM, KubeApi, resource_path
-from trimtab_controller.errors import DependencyError
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.terminal import printable
 
 EVENTS_API = "events.k8s.io/v1"
 ADOPTED, RESCALED, HELD, RELEASED = "TrimtabAdopted", "TrimtabRescaled", "TrimtabHeld", "TrimtabReleased"

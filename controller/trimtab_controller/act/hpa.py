@@ -7,19 +7,19 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import Conflict, NotFound, Rejected
+from trimtab_common.kubernetes.client import FIELD_MANAGER, FieldConflict, KubeApi, resource_path
+from trimtab_common.policy.schema import Scaling
+from trimtab_common.scaler_kinds import HPA, ScalerKind
 from trimtab_controller.act.conflict_backoff import ConflictBackoff
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import FIELD_MANAGER, FieldConflict, KubeApi, resource_path
-from trimtab_controller.errors import Conflict, NotFound, Rejected
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.plan import HpaWrite
-from trimtab_controller.model.snapshot import HpaSpec, HpaView, ScalerKind
+from trimtab_controller.model.snapshot import HpaSpec, HpaView
 from trimtab_controller.model.state import retain_only
-from trimtab_controller.policy.schema import Scaling
 from trimtab_controller.scaler import give_back, patch
 from trimtab_controller.scaler.advice import annotate_command
-from trimtab_controller.scaler.kinds import HPA
 from trimtab_controller.scaler.ownership import restricted_to
 from trimtab_controller.scaler.parse import PAUSED, parse_autoscaler, policy_of, seen_by_policy, with_status
 

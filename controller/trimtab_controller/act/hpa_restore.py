@@ -13,17 +13,17 @@ from itertools import product
 from structlog.typing import FilteringBoundLogger
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import Denied, DependencyError
+from trimtab_common.kubernetes.client import KubeApi, list_or_empty, resource_path
+from trimtab_common.policy.schema import LoadPolicy, Mode
+from trimtab_common.scaler_kinds import KINDS
 from trimtab_controller.act.actor import Actor
 from trimtab_controller.act.waker import Waker, steers
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi, list_or_empty, resource_path
-from trimtab_controller.errors import Denied, DependencyError
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.policy.schema import LoadPolicy, Mode
-from trimtab_controller.scaler.kinds import KINDS
 from trimtab_controller.scaler.parse import INSTALLATION, parse_autoscaler_list, policy_of
 
 SETTLE_SECONDS = 60.0

@@ -7,18 +7,19 @@ from dataclasses import replace
 from functools import partial
 
 from trimtab._clock import Clock
+from trimtab_common.deadline import Deadline
+from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.policy.schema import LoadPolicy, Scaling
+from trimtab_common.scaler_kinds import ScalerKind
 from trimtab_controller.act.events import ADOPTED, HELD, RELEASED, RESCALED, RESTORED, EventRecorder
 from trimtab_controller.act.hpa import HpaWriter, Written
 from trimtab_controller.act.scale_to_zero import SleepWriter
 from trimtab_controller.act.write_batch import EVENT, HPA, Task, WriteBatch, has_effect, reportable_holds
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.reason import AS_WANTED, Code, Reason
-from trimtab_controller.model.snapshot import HpaSpec, HpaView, ScalerKind
+from trimtab_controller.model.snapshot import HpaSpec, HpaView
 from trimtab_controller.model.state import retain_only
-from trimtab_controller.policy.schema import LoadPolicy, Scaling
 
 PendingEvents = list[tuple[str, Written]]
 

@@ -11,10 +11,10 @@ from typing import Any
 import redis
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_common.errors import DependencyError
+from trimtab_common.policy.load import deserialize_policies, serialize_policies
+from trimtab_common.policy.store import PolicyStore
 from trimtab_controller.clients.redis import redis_errors
-from trimtab_controller.errors import DependencyError
-from trimtab_controller.policy.load import deserialize_policies, serialize_policies
-from trimtab_controller.policy.store import PolicyStore
 
 MAX_BYTES = 4 << 20
 REWRITE_SECONDS = 300.0

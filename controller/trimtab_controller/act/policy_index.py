@@ -14,9 +14,9 @@ import redis
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.contract import policy_index_key
+from trimtab_common.policy.schema import LoadPolicy, Mode
 from trimtab_controller.clients.redis import SYSTEM, redis_errors, translate_redis_error
 from trimtab_controller.model.outcome import Outcome, Result
-from trimtab_controller.policy.schema import LoadPolicy, Mode
 
 INDEX = "index"
 RETENTION_SECONDS = 86400.0

@@ -15,13 +15,13 @@ from redis.exceptions import NoScriptError
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.contract import Endpoint, InvalidDocument, Keys, parse_ranking, ranking_document
+from trimtab_common.errors import LostLease, Rejected
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.clients.redis import SYSTEM, redis_errors, translate_redis_error
 from trimtab_controller.clients.state_codec import encode_state
-from trimtab_controller.errors import LostLease, Rejected
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.plan import Publish
 from trimtab_controller.model.state import PolicyState, retain_only
-from trimtab_controller.policy.schema import LoadPolicy
 
 ATTEMPTS = 5
 PIPELINE_SIZE = 100

@@ -10,17 +10,17 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import Conflict, Denied, NotFound, Rejected
+from trimtab_common.kubernetes.api_types import ApiResources, Scale, parse_object
+from trimtab_common.kubernetes.client import FIELD_MANAGER, FieldConflict, KubeApi, resource_path
+from trimtab_common.scaler_kinds import HPA
 from trimtab_controller.act.hpa import HpaWriter, Written
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import FIELD_MANAGER, FieldConflict, KubeApi, resource_path
-from trimtab_controller.errors import Conflict, Denied, NotFound, Rejected
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.plan import ScaleWrite
 from trimtab_controller.model.replicas_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.api_types import ApiResources, Scale, parse_object
-from trimtab_controller.scaler.kinds import HPA
 from trimtab_controller.scaler.parse import ASLEEP, policy_of
 from trimtab_controller.scaler.sleep_marks import NO_MARKS, marks_for, record_of
 from trimtab_controller.scaler.write_checks import parse_pause

@@ -7,19 +7,19 @@ from collections.abc import Collection, Mapping, Sequence
 from structlog.typing import FilteringBoundLogger
 
 from trimtab._clock import Clock
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import Conflict, Denied, Rejected
+from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.policy.schema import LoadPolicy, Mode
+from trimtab_common.scaler_kinds import HPA
 from trimtab_controller.act.events import HELD, RESCALED, EventRecorder
 from trimtab_controller.act.hpa import HpaWriter
 from trimtab_controller.act.scale_to_zero import SleepWriter, is_wake_paused
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi
-from trimtab_controller.errors import Conflict, Denied, Rejected
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.replicas_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.policy.schema import LoadPolicy, Mode
 from trimtab_controller.scaler import own_metric, sleep_marks
-from trimtab_controller.scaler.kinds import HPA
 from trimtab_controller.scaler.parse import policy_of, reference_of
 
 

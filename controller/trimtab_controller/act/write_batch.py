@@ -7,14 +7,14 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import DependencyError, LostLease, Throttled, TimedOut, Unreachable
+from trimtab_common.policy.schema import LoadPolicy, Mode
 from trimtab_controller.act.bullmq import OUTPUT, output_system
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.errors import DependencyError, LostLease, Throttled, TimedOut, Unreachable
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Actuator, Hold, Plan
 from trimtab_controller.model.reason import WAITING
-from trimtab_controller.policy.schema import LoadPolicy, Mode
 
 PUBLISH, HPA, EVENT, STATE = "publish", "hpa", "event", "state"
 _DOWN = (Unreachable, TimedOut, Throttled)

@@ -1,1 +1,1 @@
-"""Clients for Kubernetes and Redis, and the shared handling of deadlines, HTTP limits and errors."""
+"""The controller's Redis client, and the encoding of the state that it stores there."""

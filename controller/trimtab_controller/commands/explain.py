@@ -10,15 +10,15 @@ from pathlib import Path
 from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK
+from trimtab_common.errors import ConfigError, TrimtabError
+from trimtab_common.policy.store import PolicyStore
+from trimtab_common.settings import Settings
+from trimtab_common.terminal import print_safe
 from trimtab_controller.commands.explain_text import Style, format_explanation
 from trimtab_controller.commands.time_args import parse_time
 from trimtab_controller.decide.replicas.guards import MAX, MIN
 from trimtab_controller.decide.replicas.scale_to_zero import REPLICAS
-from trimtab_controller.errors import ConfigError, TrimtabError
 from trimtab_controller.journal.read import Record, recorded_policies, records_after
-from trimtab_controller.policy.store import PolicyStore
-from trimtab_controller.settings import Settings
-from trimtab_controller.terminal import print_safe
 
 MAX_SCALING_CHANGES = 10
 """The number of scaling changes that are listed: enough for the steps of one scale-up, and few enough for a screen."""

@@ -6,19 +6,19 @@ import json
 import sys
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_common.deadline import Deadline
+from trimtab_common.logs import configure
+from trimtab_common.policy.schema import Mode
+from trimtab_common.settings import Settings
+from trimtab_common.terminal import print_safe
 from trimtab_controller.app import App, build
-from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.commands.slo_text import format_slo
 from trimtab_controller.commands.table import format_value, table
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.slo_status import slo_report
-from trimtab_controller.observe.kubernetes import read_pods
-from trimtab_controller.observe.role_warnings import describe_unused_prefill_pods, namespaces_with_roles
-from trimtab_controller.observe.shutdown import read_shutdown_warnings
-from trimtab_controller.policy.schema import Mode
-from trimtab_controller.report.logs import configure
-from trimtab_controller.settings import Settings
-from trimtab_controller.terminal import print_safe
+from trimtab_controller.observe.diagnosis.role_warnings import describe_unused_prefill_pods, namespaces_with_roles
+from trimtab_controller.observe.diagnosis.shutdown import read_shutdown_warnings
+from trimtab_controller.observe.kubernetes.reader import read_pods
 
 
 def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> int:

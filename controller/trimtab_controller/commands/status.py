@@ -11,8 +11,13 @@ from redis import Redis
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.contract import InvalidDocument, Keys, Ranking, parse_ranking
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import DependencyError
+from trimtab_common.logs import configure
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.settings import Settings
+from trimtab_common.terminal import print_safe
 from trimtab_controller.app import App, build
-from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.redis import redis_errors
 from trimtab_controller.clients.state_codec import decode_state
 from trimtab_controller.commands.slo_text import format_slo
@@ -20,20 +25,15 @@ from trimtab_controller.commands.table import format_number, table
 from trimtab_controller.decide.replicas.preconditions import why_replicas_are_contested
 from trimtab_controller.decide.slo import unmeasurable_objectives
 from trimtab_controller.decide.view import build_view
-from trimtab_controller.errors import DependencyError
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.slo_status import slo_report
 from trimtab_controller.model.snapshot import FieldOwner, HpaView, Known, Snapshot, known, total_in_flight
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick_record import admission_status, encode_reading
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.report.logs import configure
 from trimtab_controller.report.traffic_share import measure_shares
 from trimtab_controller.scaler.parse import ASLEEP
 from trimtab_controller.scaler.write_checks import describe_holder
-from trimtab_controller.settings import Settings
-from trimtab_controller.terminal import print_safe
 
 READ_TIMEOUT_SECONDS = 6.0
 

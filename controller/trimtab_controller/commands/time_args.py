@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from datetime import datetime, timedelta
 
-from trimtab_controller.errors import ConfigError
+from trimtab_common.errors import ConfigError
 
 _UNITS = (
     (1, ("s", "sec", "secs", "second", "seconds")),

@@ -14,26 +14,26 @@ from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.contract import InvalidDocument, Keys, parse_ranking, policy_index_key
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import ConfigError, Denied, DependencyError, NotFound
+from trimtab_common.kubernetes.client import KubeApi, list_or_empty, resource_path
+from trimtab_common.policy.load import deserialize_policies
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.scaler_kinds import HPA, KINDS, ScalerKind
+from trimtab_common.settings import Settings
+from trimtab_common.terminal import print_safe
 from trimtab_controller.act.hpa import HpaWriter
 from trimtab_controller.act.policy_backup import backup_key
 from trimtab_controller.act.scale_to_zero import SleepWriter, is_wake_paused
 from trimtab_controller.act.waker import steers
 from trimtab_controller.clients import state_codec
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi, list_or_empty, resource_path
 from trimtab_controller.clients.redis import connect, redis_errors
 from trimtab_controller.election import lease
-from trimtab_controller.errors import ConfigError, Denied, DependencyError, NotFound
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.replicas_state import SleepRecord
-from trimtab_controller.model.snapshot import HpaView, ScalerKind
-from trimtab_controller.policy.load import deserialize_policies
-from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.scaler import give_back, own_metric, sleep_marks
-from trimtab_controller.scaler.kinds import HPA, KINDS
 from trimtab_controller.scaler.parse import INSTALLATION, parse_autoscaler_list
-from trimtab_controller.settings import Settings
-from trimtab_controller.terminal import print_safe
 
 TIMEOUT_SECONDS = 120.0
 MAX_RELEASE_ATTEMPTS = 50

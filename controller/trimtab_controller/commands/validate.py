@@ -7,9 +7,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from trimtab_controller.errors import Fault
-from trimtab_controller.policy.load import assumed_slo_warnings, load_paths
-from trimtab_controller.terminal import print_safe
+from trimtab_common.errors import Fault
+from trimtab_common.policy.load import assumed_slo_warnings, load_paths
+from trimtab_common.terminal import print_safe
 
 
 def validate(paths: Sequence[Path], *, as_json: bool) -> bool:

@@ -10,20 +10,21 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from trimtab_common.policy.gateway_settings import gateway_settings
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.policy.scrape_defaults import adapt_to_scrape_interval
 from trimtab_controller.decide.concurrency import controller as concurrency
 from trimtab_controller.decide.instances import build_members
 from trimtab_controller.decide.low_priority_exclusion import without_low_priority
 from trimtab_controller.decide.replicas import scale_to_zero
 from trimtab_controller.decide.routing import controller as routing
-from trimtab_controller.decide.routing.gateway import amend_outdated_settings, gateway_settings
+from trimtab_controller.decide.routing.gateway import amend_outdated_settings
 from trimtab_controller.decide.slo import unmeasurable_objectives
 from trimtab_controller.decide.view import ServiceView, build_view
 from trimtab_controller.model.plan import Hold, Plan, Publish
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import Known, Published, ServiceSnapshot, known
 from trimtab_controller.model.state import PolicyState, read_only
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.policy.scrape_defaults import adapt_to_scrape_interval
 
 Controller = Callable[[ServiceView, Any, Plan], tuple[Plan, Any]]
 """Takes the view, its own state and the plan so far; returns the extended plan and its next state."""

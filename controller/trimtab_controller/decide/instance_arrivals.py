@@ -5,10 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from zlib import crc32
 
+from trimtab_common.policy.schema import Spec
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.instances import Member
 from trimtab_controller.model.replicas_state import ArrivalsState
-from trimtab_controller.model.sample import Signal, fresh_value
-from trimtab_controller.policy.schema import Spec
+from trimtab_controller.model.sample import fresh_value
 
 QUEUE_SMOOTHING_SECONDS = 60.0
 """The time constant of a queue's mean length: a usual rate window."""

@@ -13,10 +13,11 @@ from operator import attrgetter
 from statistics import median_high, median_low
 from typing import NamedTuple
 
-from trimtab_controller.model.sample import IDLE, Fresh, Sample, Signal, fresh_values
+from trimtab_common.policy.base import Slo
+from trimtab_common.signals import Signal
+from trimtab_controller.model.sample import IDLE, Fresh, Sample, fresh_values
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
 from trimtab_controller.model.state import InstanceState, PolicyState
-from trimtab_controller.policy.base import Slo
 
 # Enum member lookups are slow, and this code runs for up to 20,000 instances per tick.
 _RATE, _ERRORS, _IN_FLIGHT, _UTILISATION = Signal.RATE, Signal.ERRORS, Signal.IN_FLIGHT, Signal.UTILISATION

@@ -10,13 +10,13 @@ from collections.abc import Sequence
 from dataclasses import astuple, dataclass, replace
 from math import fsum, inf
 
+from trimtab_common.policy.schema import Spec
 from trimtab_controller.decide.admission import AdmissionView, counter_increases
 from trimtab_controller.decide.instance_arrivals import instance_arrivals, with_current_source
 from trimtab_controller.decide.instances import Member
 from trimtab_controller.model.replicas_state import ArrivalsState, LowPriorityState, PriorityMix
 from trimtab_controller.model.snapshot import AdmissionCounters, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.policy.schema import Spec
 
 SUBSTANTIAL_SHARE = 0.2
 """Low-priority requests get only spare capacity, so this share of the slots or of the work proves that there is some.

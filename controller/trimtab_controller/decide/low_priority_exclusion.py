@@ -10,13 +10,14 @@ from collections.abc import Mapping
 from dataclasses import replace
 from math import ceil
 
+from trimtab_common.policy.schema import Spec
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.admission import AdmissionView, AdmissionWindow, add_to_service_level
 from trimtab_controller.decide.instances import Member, instance_metrics
 from trimtab_controller.decide.low_priority import LowPriorityView
 from trimtab_controller.decide.slo import measure_service_level
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.sample import Fresh, Sample, Signal, Stale
-from trimtab_controller.policy.schema import Spec
+from trimtab_controller.model.sample import Fresh, Sample, Stale
 
 MAX_LATENCY_SLO_SHARE = 0.7
 """The highest latency of a fleet with spare capacity, as a share of the SLO. Higher probes the capacity more slowly

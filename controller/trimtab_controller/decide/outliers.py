@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from math import inf
 from statistics import median_low
 
+from trimtab_common.policy.schema import Spec
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE, InstanceMetrics, Member
-from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.state import InstanceFault
-from trimtab_controller.policy.schema import Spec
 
 MIN_FAILING_ERROR_RATIO = 0.1
 """No instance counts as failing below this error ratio, however strict the SLO is."""

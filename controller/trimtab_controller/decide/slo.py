@@ -6,23 +6,17 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from math import fsum
 
+from trimtab_common.policy.assumed_slo import narrow_assumed_targets
+from trimtab_common.policy.base import Slo
+from trimtab_common.policy.schema import LoadPolicy, Spec
+from trimtab_common.signals import ERRORS, LATENCY, SIGNALS_BY_OBJECTIVE, Signal
 from trimtab_controller.decide.instances import Member
-from trimtab_controller.model.objective import (
-    ERRORS,
-    LATENCY,
-    SIGNALS_BY_OBJECTIVE,
-    Objective,
-    measure_instance,
-    objective_label,
-)
+from trimtab_controller.model.objective import Objective, measure_instance, objective_label
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.sample import IDLE, Absent, Signal, last_value
+from trimtab_controller.model.sample import IDLE, Absent, last_value
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot, Unknown
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.policy.assumed_slo import narrow_assumed_targets
-from trimtab_controller.policy.base import Slo
-from trimtab_controller.policy.schema import LoadPolicy, Spec
 
 MAX_LISTED_INSTANCES = 3
 """A message names this many instances, and counts the rest."""

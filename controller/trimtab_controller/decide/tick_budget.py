@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from math import inf
 
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.model.tick import TickReport
-from trimtab_controller.policy.schema import LoadPolicy
 
 TARGET_TIME_SHARE = 0.8
 """The share of its time that a tick should use, leaving room for the next one to have more work."""

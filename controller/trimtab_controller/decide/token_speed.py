@@ -14,8 +14,8 @@ from dataclasses import replace
 from math import inf
 from typing import NamedTuple
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.instances import CAPACITY_SMOOTHING, MIN_REQUESTS_FOR_EVIDENCE, Member
-from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.snapshot import Instance
 
 TOLERATED_SLOWDOWN = 1.5

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.decide.admission import AdmissionView, add_to_service_level, measure_admission
 from trimtab_controller.decide.instances import Member, build_members, learn_capacities
 from trimtab_controller.decide.low_priority import LowPriorityView, measure_low_priority, track_priority_mix
@@ -15,7 +16,6 @@ from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.replicas_state import LowPriorityState
 from trimtab_controller.model.snapshot import HpaView, Published, QueueView, ScaleView, ServiceSnapshot, known
 from trimtab_controller.model.state import InstanceFault, PolicyState
-from trimtab_controller.policy.schema import LoadPolicy
 
 GAP_INTERVALS = 4.0
 """This many intervals without a tick count as a gap in observation."""

@@ -14,10 +14,10 @@ from datetime import UTC, datetime
 from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi, resource_path
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import Conflict, DependencyError, NotFound
+from trimtab_common.kubernetes.client import KubeApi, resource_path
 from trimtab_controller.election.protocol import Leader
-from trimtab_controller.errors import Conflict, DependencyError, NotFound
 from trimtab_controller.model.fence import Fence
 
 API = "coordination.k8s.io/v1"

@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any
 
-from trimtab_controller.clients.deadline import Deadline
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import Conflict, DependencyError, NotFound
 from trimtab_controller.election.lease import API, LeaseLeader, first_epoch
 from trimtab_controller.election.shard_table import ShardTable
-from trimtab_controller.errors import Conflict, DependencyError, NotFound
 from trimtab_controller.model.fence import Fence
 
 ANNOTATION = "trimtab/shares"

@@ -10,7 +10,7 @@ from datetime import UTC, date, datetime
 from pathlib import Path
 from typing import Any
 
-from trimtab_controller.errors import ConfigError
+from trimtab_common.errors import ConfigError
 
 KEEP_DAYS = 14
 PART_BYTES = 8 * 2**20

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from trimtab_controller.errors import TrimtabError
+from trimtab_common.errors import TrimtabError
 from trimtab_controller.journal.file import list_parts, read_records
 
 Record = dict[str, Any]

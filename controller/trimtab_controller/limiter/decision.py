@@ -5,17 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from trimtab.queue import Discontinuity, Inspection, Window, between
-from trimtab_controller.decide.concurrency.algorithm import (
-    LimitInputs,
-    Period,
-    base_limit,
-    next_limit,
-    rescale_for_instances,
-)
+from trimtab_common.policy.base import Slo
+from trimtab_common.policy.concurrency_limit import base_limit
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_controller.decide.concurrency.algorithm import LimitInputs, Period, next_limit, rescale_for_instances
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.state import ConcurrencyState
-from trimtab_controller.policy.base import Slo
-from trimtab_controller.policy.schema import LoadPolicy
 
 MIN_PERIOD_SECONDS = 0.9
 """Just under one run of the limiter, so that jitter does not double a period."""

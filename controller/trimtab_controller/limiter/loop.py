@@ -13,11 +13,12 @@ from dataclasses import dataclass, field
 from structlog.typing import FilteringBoundLogger
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_controller.clients.deadline import Deadline
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import LostLease
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.decide.concurrency.algorithm import LimitInputs
 from trimtab_controller.decide.concurrency.controller import limit_inputs, may_be_set_each_second
 from trimtab_controller.decide.view import build_view
-from trimtab_controller.errors import LostLease
 from trimtab_controller.limiter.decision import LimitMove, LimitState, LimitView, next_limit_move
 from trimtab_controller.limiter.ready_watch import ReadyWatch, enforces_limit
 from trimtab_controller.model.fence import Fence
@@ -25,7 +26,6 @@ from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import Known, Reading, Snapshot, Unknown
 from trimtab_controller.model.state import PolicyState, retain_only
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.metrics import Metrics
 from trimtab_controller.report.problem_log import ProblemLog
 

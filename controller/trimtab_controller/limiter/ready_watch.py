@@ -10,11 +10,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from trimtab.queue import Counters
-from trimtab_controller.clients.deadline import Deadline
+from trimtab_common.deadline import Deadline
+from trimtab_common.policy.schema import LoadPolicy, Mode
 from trimtab_controller.limiter.decision import LimitView
 from trimtab_controller.model.snapshot import Known, Reading, ServiceSnapshot, Snapshot, known
 from trimtab_controller.model.state import PolicyState, retain_only
-from trimtab_controller.policy.schema import LoadPolicy, Mode
 
 
 def enforces_limit(policy: LoadPolicy) -> bool:

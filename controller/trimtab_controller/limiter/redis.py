@@ -10,14 +10,14 @@ import redis
 
 from trimtab.contract import Keys
 from trimtab.queue import inspect_command, parse_inspection
+from trimtab_common.errors import DependencyError, LostLease
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.clients.redis import redis_errors, translate_redis_error
-from trimtab_controller.errors import DependencyError, LostLease
 from trimtab_controller.limiter.decision import LimitMove, LimitView
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.snapshot import Known, Reading, Unknown
 from trimtab_controller.observe.redis import TEXT_MAX_BYTES, parse_integer
-from trimtab_controller.policy.schema import LoadPolicy
 
 LIMIT = "limit"
 MAX_REASON_LENGTH = 200

@@ -13,6 +13,7 @@ from functools import cache
 from types import MappingProxyType, NoneType, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
+from trimtab_common.scaler_kinds import ScalerKind
 from trimtab_controller.model.sample import Fresh, Sample, Stale
 from trimtab_controller.model.snapshot import (
     HpaSpec,
@@ -22,7 +23,6 @@ from trimtab_controller.model.snapshot import (
     NotAsked,
     QueueView,
     ResourceTarget,
-    ScalerKind,
     ScaleView,
     ServiceSnapshot,
     Unknown,

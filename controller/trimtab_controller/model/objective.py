@@ -4,18 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from trimtab_controller.model.sample import Signal, fresh_signal_value
+from trimtab_common.signals import ERRORS, LATENCY, SIGNALS_BY_OBJECTIVE
+from trimtab_controller.model.sample import fresh_signal_value
 from trimtab_controller.model.snapshot import Instance
 
-LATENCY = "latency"
-ERRORS = "errors"
-SIGNALS_BY_OBJECTIVE = {
-    "ttft": (Signal.TTFT,),
-    "itl": (Signal.ITL,),
-    LATENCY: (Signal.LATENCY_QUANTILE, Signal.LATENCY),
-    ERRORS: (Signal.ERRORS,),
-}
-"""The signals that measure each objective, by its field in `spec.slo`. The first that is fresh counts."""
 _LABELS = {"ttft": "TTFT", "itl": "ITL", LATENCY: "latency", ERRORS: "error rate"}
 NO_LATENCY_TARGET = (
     "the policy has no latency target, and no query measures a latency; add signals.latency, and set slo.latency"

@@ -9,7 +9,8 @@ from enum import StrEnum
 from typing import Any, Protocol
 
 from trimtab.contract import GatewaySettings
-from trimtab_controller.model.objective import LATENCY, Objective
+from trimtab_common.signals import LATENCY
+from trimtab_controller.model.objective import Objective
 from trimtab_controller.model.reason import Code, Reason, to_json_types
 from trimtab_controller.model.replicas_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaSpec

@@ -6,74 +6,9 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from enum import StrEnum
-from operator import attrgetter
 from typing import assert_never
 
-
-class Signal(StrEnum):
-    """The metrics of one instance, in base units: seconds, requests, requests/s and ratios."""
-
-    LATENCY = "latency"
-    """Mean response time over the window, seconds."""
-    LATENCY_QUANTILE = "latencyQuantile"
-    """Response time at the SLO's quantile, seconds."""
-    TTFT = "ttft"
-    """Time to the first token at the SLO's quantile, seconds."""
-    ITL = "itl"
-    """Time between two tokens at the SLO's quantile, seconds."""
-    RATE = "rate"
-    """Requests finished per second."""
-    ERRORS = "errors"
-    """Failed share of the finished requests, 0..1."""
-    CPU = "cpu"
-    """CPU used, as a ratio of the limit (else of the request)."""
-    MEMORY = "memory"
-    """Memory used, as a ratio of the limit."""
-    UTILISATION = "utilisation"
-    """The server's own utilisation, 0 to 1: KV cache, GPU, or running requests per slot."""
-    IN_FLIGHT = "inFlight"
-    """Requests inside the server: running and waiting."""
-    QUEUE = "queue"
-    """Requests waiting inside the server."""
-    ARRIVED = "arrived"
-    """A counter of all arrivals: the finished requests plus those in flight."""
-    TOKENS = "tokens"
-    """Output tokens per second."""
-    ITL_MEAN = "itlMean"
-    """Mean time between two tokens, seconds."""
-    AWAKE = "awake"
-    """0 while the server takes no requests although its pod is ready, as a sleeping vLLM does; otherwise 1."""
-    ITL_QUARTILE = "itlQuartile"
-    """Lower quartile of the time between two tokens, seconds. Unlike the mean, prefills hardly raise it."""
-    PREFILL_TOKENS = "prefillTokens"
-    """Prompt tokens per second that were not found in the prefix cache."""
-    CACHE_TOKENS = "cacheTokens"
-    """Size of the prefix cache, tokens."""
-    CACHE_HIT_RATE = "cacheHitRate"
-    """Share of the prompt tokens that were found in the prefix cache, 0..1."""
-    CACHE_USAGE = "cacheUsage"
-    """The share of the KV cache that running requests hold."""
-    ENGINES = "engines"
-    """Data-parallel ranks that the header `X-data-parallel-rank` can select."""
-
-    value = property(attrgetter("_value_"))
-    """The usual enum value, five times faster. It is read for every signal of every instance."""
-
-
-DEMAND_SIGNALS = frozenset({Signal.ARRIVED, Signal.TOKENS, Signal.ITL_MEAN})
-"""The signals that `scaling.demand` needs. The routing of LLMs reads them too, but as optional signals."""
-OPTIONAL_SIGNALS = frozenset(
-    {
-        Signal.ITL_QUARTILE,
-        Signal.PREFILL_TOKENS,
-        Signal.CACHE_TOKENS,
-        Signal.CACHE_HIT_RATE,
-        Signal.CACHE_USAGE,
-        Signal.ENGINES,
-    }
-)
-"""The signals that only refine decisions. Their absence is never a gap in the data."""
+from trimtab_common.signals import Signal
 
 
 @dataclass(frozen=True, slots=True)

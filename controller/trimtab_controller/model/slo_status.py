@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from trimtab_controller.model.objective import ERRORS, NO_LATENCY_TARGET, Objective
+from trimtab_common.signals import ERRORS
+from trimtab_controller.model.objective import NO_LATENCY_TARGET, Objective
 from trimtab_controller.model.plan import ServiceLevel
 
 

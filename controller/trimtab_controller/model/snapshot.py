@@ -8,8 +8,10 @@ from types import MappingProxyType
 from typing import Any, Generic, TypeVar
 
 from trimtab.contract import Admission
+from trimtab_common.scaler_kinds import HPA, ScalerKind
+from trimtab_common.signals import Signal
 from trimtab_controller.model.problem import Problem
-from trimtab_controller.model.sample import Absent, Sample, Signal, fresh_signal_value
+from trimtab_controller.model.sample import Absent, Sample, fresh_signal_value
 
 T = TypeVar("T")
 
@@ -124,45 +126,6 @@ def total_in_flight(instances: Iterable[Instance]) -> float | None:
 
 
 @dataclass(frozen=True, slots=True)
-class ScalerKind:
-    """A kind of autoscaler and its field names. The defaults describe an HPA, and `scaler/kinds.py` has the others.
-
-    Args:
-        by: the project whose controller acts on it.
-        word: its name in messages. In lower case, kubectl accepts it.
-        min: its name for minReplicas; likewise `max` and `metrics`.
-        shares: whether another manager's hold on its metrics also stops Trimtab from moving the bounds.
-        default_min: its minimum when it states none; likewise `default_max`.
-        current: its name for the current replicas in its status; likewise `desired`.
-        makes: the name of its generated HPA, if its status does not give that.
-        part: the field that restricts it to a part of its workload. Such an object is left alone.
-        sleeps: whether it supports scale to zero with `idleAfter`.
-    """
-
-    by: str = "Kubernetes"
-    word: str = "HPA"
-    api: str = "autoscaling/v2"
-    kind: str = "HorizontalPodAutoscaler"
-    plural: str = "horizontalpodautoscalers"
-    min: str = "minReplicas"
-    max: str = "maxReplicas"
-    metrics: str = "metrics"
-    shares: bool = True
-    default_min: int = 1
-    default_max: int = 0  # an HPA always gives its own
-    current: str = "currentReplicas"
-    desired: str = "desiredReplicas"
-    makes: str = ""
-    part: str = ""
-    sleeps: bool = True
-
-    @property
-    def names(self) -> Mapping[str, str]:
-        """Return this kind's name for each of the HPA fields minReplicas, maxReplicas and metrics."""
-        return {"minReplicas": self.min, "maxReplicas": self.max, "metrics": self.metrics}
-
-
-@dataclass(frozen=True, slots=True)
 class ResourceTarget:
     """One metric target: percent of the request for `cpu` and `memory`, or running requests per replica for
     `requests`.
@@ -250,7 +213,7 @@ class HpaView:
     spec: HpaSpec
     name: str = ""
     namespace: str = ""
-    scaler: ScalerKind = ScalerKind()
+    scaler: ScalerKind = HPA
     metrics: tuple[Mapping[str, Any], ...] = ()
     behavior: Mapping[str, Any] | None = None
     current_replicas: int | None = None

@@ -8,8 +8,8 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import Any, TypeVar
 
+from trimtab_common.signals import Signal
 from trimtab_controller.model.replicas_state import ReplicasState
-from trimtab_controller.model.sample import Signal
 
 K = TypeVar("K")
 V = TypeVar("V")

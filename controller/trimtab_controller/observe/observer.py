@@ -10,12 +10,23 @@ from typing import TypeVar
 import redis
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_controller.clients.deadline import BackgroundCall, Deadline
-from trimtab_controller.clients.kube import KubeApi
+from trimtab_common.deadline import BackgroundCall, Deadline
+from trimtab_common.endpoints import (
+    is_endpoint_allowed,
+    render_endpoint,
+    strip_port,
+)
+from trimtab_common.errors import DependencyError, as_dependency_error
+from trimtab_common.kubernetes.api_types import SYSTEM as KUBERNETES
+from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.kubernetes.pods import Pod
+from trimtab_common.policy.instance_labels import is_keyed_by_pod
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.settings import Settings
+from trimtab_common.signals import Signal
 from trimtab_controller.clients.redis import SYSTEM as REDIS
-from trimtab_controller.errors import DependencyError, as_dependency_error
 from trimtab_controller.model.problem import Problem
-from trimtab_controller.model.sample import Sample, Signal
+from trimtab_controller.model.sample import Sample
 from trimtab_controller.model.snapshot import (
     Instance,
     Known,
@@ -27,13 +38,7 @@ from trimtab_controller.model.snapshot import (
     known,
 )
 from trimtab_controller.model.state import read_only, retain_only
-from trimtab_controller.observe.endpoints import (
-    is_endpoint_allowed,
-    render_endpoint,
-    strip_port,
-)
-from trimtab_controller.observe.fleet_quantiles import valid_fleet_quantiles
-from trimtab_controller.observe.instance_warnings import (
+from trimtab_controller.observe.diagnosis.instance_warnings import (
     describe_unread_services,
     describe_unscraped_pods,
     describe_unselected_pods,
@@ -42,7 +47,9 @@ from trimtab_controller.observe.instance_warnings import (
     warn_multiple_addresses,
     warn_unrouted_pods,
 )
-from trimtab_controller.observe.kubernetes import (
+from trimtab_controller.observe.diagnosis.role_warnings import describe_wrong_roles
+from trimtab_controller.observe.kubernetes.membership import Membership, lacks_namespace_pods
+from trimtab_controller.observe.kubernetes.reader import (
     KUBERNETES_OFF_REASON,
     KubeView,
     needs_kubernetes,
@@ -50,20 +57,21 @@ from trimtab_controller.observe.kubernetes import (
     read_pods,
     unknown_view,
 )
-from trimtab_controller.observe.membership import Membership, lacks_namespace_pods
-from trimtab_controller.observe.optional_signals import fresh_optional_signals
-from trimtab_controller.observe.pods import Pod
-from trimtab_controller.observe.prometheus import SYSTEM as PROMETHEUS
-from trimtab_controller.observe.promql import SignalQuery, is_keyed_by_pod
+from trimtab_controller.observe.kubernetes.roster import (
+    Evidence,
+    Roster,
+    collect_evidence,
+    instance_names,
+    pod_identity,
+)
+from trimtab_controller.observe.prometheus.client import SYSTEM as PROMETHEUS
+from trimtab_controller.observe.prometheus.fleet_quantiles import valid_fleet_quantiles
+from trimtab_controller.observe.prometheus.optional_signals import fresh_optional_signals
+from trimtab_controller.observe.prometheus.promql import SignalQuery
+from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics, classify_samples
+from trimtab_controller.observe.prometheus.signal_reader import MetricsReader, MetricsResult, failed_metrics
 from trimtab_controller.observe.redis import RedisView, read_redis, unknown_redis
-from trimtab_controller.observe.role_warnings import describe_wrong_roles
-from trimtab_controller.observe.roster import Evidence, Roster, collect_evidence, instance_names, pod_identity
-from trimtab_controller.observe.series_matching import PolicyMetrics, classify_samples
-from trimtab_controller.observe.signal_reader import MetricsReader, MetricsResult, failed_metrics
 from trimtab_controller.observe.unavailable import UnavailableServers
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.scaler.api_types import SYSTEM as KUBERNETES
-from trimtab_controller.settings import Settings
 
 T = TypeVar("T")
 Views = tuple[dict[str, T], list[Problem]]

@@ -15,9 +15,10 @@ from pydantic_core import from_json
 from trimtab.contract import InvalidDocument, Keys, Ranking, parse_ranking
 from trimtab.errors import QueueError
 from trimtab.queue import Counters, inspect_command, parse_inspection
+from trimtab_common.errors import DependencyError, Rejected, as_dependency_error
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.clients.redis import SYSTEM, redis_errors, translate_redis_error
 from trimtab_controller.clients.state_codec import MAX_BYTES
-from trimtab_controller.errors import DependencyError, Rejected, as_dependency_error
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.sample import MAX_SAMPLE_VALUE
 from trimtab_controller.model.snapshot import (
@@ -34,7 +35,6 @@ from trimtab_controller.model.snapshot import (
 from trimtab_controller.model.state import read_only
 from trimtab_controller.observe import admission
 from trimtab_controller.observe.client_failures import SAMPLED_CLIENTS, error_ratios
-from trimtab_controller.policy.schema import LoadPolicy
 
 RANKING_MAX_BYTES = 2 << 20
 TEXT_MAX_BYTES = 1000

@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from trimtab_controller.model.sample import Signal, any_fresh, last_value
+from trimtab_common.signals import Signal
+from trimtab_controller.model.sample import any_fresh, last_value
 from trimtab_controller.model.snapshot import Instance
 from trimtab_controller.model.state import retain_only
-from trimtab_controller.observe.series_matching import PolicyMetrics
+from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics
 
 
 class UnavailableServers:

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import ceil, isnan
 
+from trimtab_common.policy.schema import LoadPolicy, Scaling
 from trimtab_controller.decide.replicas.effective_spec import resolve_scaling
 from trimtab_controller.decide.replicas.warmup import DEFAULT_WARM_UP_SECONDS
 from trimtab_controller.model.metric_history import Column, MetricHistory
 from trimtab_controller.model.plan import DemandCalculation
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.policy.schema import LoadPolicy, Scaling
 from trimtab_controller.replay.baselines import best_fixed_target, simulate_last_week
 from trimtab_controller.replay.capacity_fit import Capacity, fit_capacity
 from trimtab_controller.replay.caveats import data_caveats, scaling_caveats

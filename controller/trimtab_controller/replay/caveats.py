@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from trimtab_common.policy.base import Slo
+from trimtab_common.policy.prefill_links import SHARED_SERIES_ADVICE
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.scaler_kinds import HPA
 from trimtab_controller.model.metric_history import Column, MetricHistory
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.policy.base import Slo
-from trimtab_controller.policy.prefill_links import SHARED_SERIES_ADVICE
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.timeline import MINUTES_PER_DAY, Timeline, slo_columns
-from trimtab_controller.scaler.kinds import HPA
 
 SHORT_HISTORY_DAYS = 1.9
 """The report warns about a history shorter than this, which may lack a full daily cycle."""

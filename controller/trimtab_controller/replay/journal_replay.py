@@ -11,13 +11,13 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any
 
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.decide.admission import NO_COUNTERS, counter_increase
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.codec import decode_snapshot
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.snapshot import Known, Published, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState, read_only
-from trimtab_controller.policy.schema import LoadPolicy
 
 Record = Mapping[str, Any]
 BOUNDS = ("minReplicas", "maxReplicas")

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from trimtab_common.policy.schema import LoadPolicy, Scaling
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.schedule import schedule_floor
 from trimtab_controller.decide.replicas.warmup import DEFAULT_WARM_UP_SECONDS
 from trimtab_controller.model.metric_history import Column, MetricHistory
 from trimtab_controller.model.plan import DemandCalculation
-from trimtab_controller.model.sample import Fresh, Sample, Signal
+from trimtab_controller.model.sample import Fresh, Sample
 from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,
@@ -20,7 +22,6 @@ from trimtab_controller.model.snapshot import (
     ServiceSnapshot,
 )
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.policy.schema import LoadPolicy, Scaling
 from trimtab_controller.replay.capacity_fit import LOAD_TOLERANCE_RATIO, ProvenLoadFloor
 from trimtab_controller.replay.hpa_scaler import SimulatedHpa
 from trimtab_controller.replay.replica_model import LoadCurve, ReplicaMetrics, ReplicaModel

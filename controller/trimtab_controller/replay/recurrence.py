@@ -7,8 +7,8 @@ from datetime import UTC, date, datetime
 from math import ceil, isnan
 from typing import Any
 
+from trimtab_common.policy.calendar import WEEKDAYS
 from trimtab_controller.model.metric_history import MINUTE
-from trimtab_controller.policy.calendar import WEEKDAYS
 from trimtab_controller.replay.capacity_fit import LATENCY_LAG_MINUTES
 from trimtab_controller.replay.simulator import VIOLATION_THRESHOLD, Run
 from trimtab_controller.replay.timeline import MINUTES_PER_DAY, Timeline

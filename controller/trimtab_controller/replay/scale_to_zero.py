@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import isnan
 
+from trimtab_common.policy.schema import Scaling
 from trimtab_controller.decide.replicas.schedule import schedule_floor
 from trimtab_controller.model.metric_history import MINUTE
-from trimtab_controller.policy.schema import Scaling
 from trimtab_controller.replay.simulator import Run
 from trimtab_controller.replay.timeline import Timeline
 

@@ -8,12 +8,12 @@ from itertools import pairwise
 from math import isnan, nan
 from statistics import median
 
+from trimtab_common.policy.assumed_slo import narrow_assumed_targets
+from trimtab_common.policy.base import Slo
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE
 from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
-from trimtab_controller.model.sample import Signal
-from trimtab_controller.policy.assumed_slo import narrow_assumed_targets
-from trimtab_controller.policy.base import Slo
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.admission import overload_slo_ratios, unseen_rps
 
 OUTPUT_TOKEN_WEIGHT = 3.3

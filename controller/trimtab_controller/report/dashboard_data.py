@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from trimtab_controller.model.objective import ERRORS, measure_instance
+from trimtab_common.signals import ERRORS, Signal
+from trimtab_controller.model.objective import measure_instance
 from trimtab_controller.model.plan import EndpointState
 from trimtab_controller.model.reason import WAITING, Code
-from trimtab_controller.model.sample import Fresh, Signal, fresh_signal_value
+from trimtab_controller.model.sample import Fresh, fresh_signal_value
 from trimtab_controller.model.slo_status import slo_status
 from trimtab_controller.model.snapshot import ServiceSnapshot, known, mean_cache_hit_rate, total_in_flight
 from trimtab_controller.model.tick import PolicyTick

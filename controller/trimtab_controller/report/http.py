@@ -9,9 +9,9 @@ from typing import Any
 
 from prometheus_client import CONTENT_TYPE_LATEST
 
-from trimtab._dashboard import CONTENT_TYPES, read_page_file
-from trimtab._dashboard.server import METHOD_NOT_ALLOWED, Limits, Request, Response, Server, encode_json
-from trimtab_controller.errors import TrimtabError
+from trimtab_common.dashboard import CONTENT_TYPES, read_page_file
+from trimtab_common.dashboard.server import METHOD_NOT_ALLOWED, Limits, Request, Response, Server, encode_json
+from trimtab_common.errors import TrimtabError
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.metrics import Metrics
 from trimtab_controller.report.recent_ticks import RecentTicks

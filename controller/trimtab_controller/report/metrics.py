@@ -17,15 +17,16 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.utils import floatToGoString
 
 from trimtab import __version__
+from trimtab_common.errors import Fault
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import ERRORS, LATENCY
 from trimtab_controller.decide.slo import latency_targets
-from trimtab_controller.errors import Fault
-from trimtab_controller.model.objective import ERRORS, LATENCY, Objective, measure_instance
+from trimtab_controller.model.objective import Objective, measure_instance
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import EndpointState
 from trimtab_controller.model.sample import count_by_freshness
 from trimtab_controller.model.snapshot import SYSTEMS, known, mean_cache_hit_rate
 from trimtab_controller.model.tick import PolicyTick
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.dashboard_data import requests_in_flight
 from trimtab_controller.report.recent_ticks import PolicyHistory, RecentTicks, change_kind
 

@@ -13,16 +13,17 @@ from math import isnan, nan
 from typing import Any, NamedTuple
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.slo import unmeasured_objectives
 from trimtab_controller.model.objective import measure_instance
 from trimtab_controller.model.plan import Change, Plan
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.sample import Signal, fresh_signal_value
+from trimtab_controller.model.sample import fresh_signal_value
 from trimtab_controller.model.slo_status import objective_as_json
 from trimtab_controller.model.snapshot import ServiceSnapshot, known
 from trimtab_controller.model.tick import PolicyTick, TickReport
 from trimtab_controller.model.tick_record import capacity_report, demand_report
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.dashboard_data import (
     current_weights,
     dashboard_figures,

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Literal, TypedDict
 
+from trimtab_common.policy.schema import Mode, Scaling, Spec
 from trimtab_controller.decide.replicas.guards import MAX, MIN
 from trimtab_controller.decide.replicas.scale_to_zero import REPLICAS
 from trimtab_controller.model.plan import Actuator, Change, Hold
 from trimtab_controller.model.reason import WAITING, Code, Reason
 from trimtab_controller.model.snapshot import known
 from trimtab_controller.model.tick import PolicyTick
-from trimtab_controller.policy.schema import Mode, Scaling, Spec
 from trimtab_controller.report.dashboard_data import ready_servers, service_status
 
 UNRELATED_TO_SCALE_UP = WAITING | {

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from trimtab_controller.model.sample import Signal
+from trimtab_common.signals import Signal
 from trimtab_controller.model.snapshot import ServiceSnapshot
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from trimtab_common.scaler_kinds import ScalerKind
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.snapshot import HpaView, ScalerKind
+from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.scaler.parse import MANAGER, USER_MANAGER
 
 CLIENT_SIDE_APPLIERS = ("kubectl-client-side-apply", "helm")

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from trimtab_common.scaler_kinds import BOUNDS, FIELDS
 from trimtab_controller.model.plan import HpaWrite
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
-from trimtab_controller.scaler.kinds import BOUNDS, FIELDS
 from trimtab_controller.scaler.own_metric import reads_trimtab
 from trimtab_controller.scaler.parse import (
     ADOPTED_BY,

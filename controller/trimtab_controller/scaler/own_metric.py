@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
+from trimtab_common.scaler_kinds import SCALED_OBJECT
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.kinds import SCALED_OBJECT
 
 _SELECTOR = re.compile(r"\btrimtab_desired_replicas\b(?:\s*\{(?P<labels>[^}]*)\})?")
 _POLICY_LABEL = re.compile(r"""\bpolicy\s*=\s*["']([^"']*)["']""")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from trimtab_common.scaler_kinds import BOUNDS, FIELDS
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.kinds import BOUNDS, FIELDS
 from trimtab_controller.scaler.parse import MANAGER, field_managers, with_moved
 
 

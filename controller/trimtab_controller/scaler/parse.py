@@ -7,18 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from trimtab_controller.errors import Rejected
-from trimtab_controller.model.snapshot import (
-    Condition,
-    FieldOwner,
-    HpaSpec,
-    HpaView,
-    ManagedFieldsEntry,
-    ResourceTarget,
-    ScalerKind,
-)
-from trimtab_controller.model.state import read_only
-from trimtab_controller.scaler.api_types import (
+from trimtab_common.errors import Rejected
+from trimtab_common.kubernetes.api_types import (
     SYSTEM,
     Metric,
     Raw,
@@ -27,7 +17,16 @@ from trimtab_controller.scaler.api_types import (
     parse_list,
     parse_object,
 )
-from trimtab_controller.scaler.kinds import BOUNDS, FIELDS, HPA, KINDS, SCALED_OBJECT
+from trimtab_common.scaler_kinds import BOUNDS, FIELDS, HPA, KINDS, SCALED_OBJECT, ScalerKind
+from trimtab_controller.model.snapshot import (
+    Condition,
+    FieldOwner,
+    HpaSpec,
+    HpaView,
+    ManagedFieldsEntry,
+    ResourceTarget,
+)
+from trimtab_controller.model.state import read_only
 from trimtab_controller.scaler.triggers import REQUESTS, RESOURCES, movable_target
 
 MANAGER = "trimtab"

@@ -6,9 +6,9 @@ import json
 from dataclasses import replace
 from typing import Any
 
+from trimtab_common.scaler_kinds import FIELDS, HPA
 from trimtab_controller.model.plan import HpaWrite
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
-from trimtab_controller.scaler.kinds import FIELDS, HPA
 from trimtab_controller.scaler.parse import (
     INSTALLATION,
     MANAGED_BY,

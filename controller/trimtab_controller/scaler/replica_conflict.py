@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from trimtab_common.kubernetes.api_types import Raw, Workload, parse_object
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaView, WorkloadControl
-from trimtab_controller.scaler.api_types import Raw, Workload, parse_object
 from trimtab_controller.scaler.parse import is_run_by_hand
 
 RESETS_TO_REPORT = 3

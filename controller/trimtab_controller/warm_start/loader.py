@@ -13,16 +13,16 @@ from contextlib import closing
 from structlog.typing import FilteringBoundLogger
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.errors import ConfigError, DependencyError, TimedOut, TrimtabError
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import ConfigError, DependencyError, TimedOut, TrimtabError
+from trimtab_common.policy.prefill_links import SHARED_SERIES_ADVICE
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.settings import Settings
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.model.replicas_state import ReplicasState
-from trimtab_controller.observe.prometheus import PrometheusServer
-from trimtab_controller.observe.range_queries import build_history_queries, read_history
-from trimtab_controller.observe.retry import Retrier
-from trimtab_controller.policy.prefill_links import SHARED_SERIES_ADVICE
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.settings import Settings
+from trimtab_controller.observe.history.range_queries import build_history_queries, read_history
+from trimtab_controller.observe.prometheus.client import PrometheusServer
+from trimtab_controller.observe.prometheus.retry import Retrier
 from trimtab_controller.warm_start.seed import SEED_COLUMNS, seed_state
 
 DAY_SECONDS = 86400

@@ -5,16 +5,17 @@ from __future__ import annotations
 from dataclasses import replace
 from math import isnan
 
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.arrival_rate import HISTORY_SECONDS
 from trimtab_controller.decide.replicas.replica_capacity import back_off
 from trimtab_controller.decide.replicas.trial import BACKOFF_FACTOR, MIN_LOAD_SHARE
 from trimtab_controller.model.metric_history import GATEWAY_COLUMNS, MINUTE, Column, MetricHistory
 from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState, ReplicasState
-from trimtab_controller.model.sample import Fresh, Signal
+from trimtab_controller.model.sample import Fresh
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.admission import overload_slo_ratios
 from trimtab_controller.replay.measurements import prefill_token_rates
 from trimtab_controller.replay.timeline import adapt_assumed_slo_to_history, build_timeline

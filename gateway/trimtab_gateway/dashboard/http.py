@@ -12,8 +12,8 @@ from urllib.parse import unquote
 
 from prometheus_client import CollectorRegistry, make_wsgi_app
 
-from trimtab._dashboard import CONTENT_TYPES, read_page_file
-from trimtab._dashboard.server import METHOD_NOT_ALLOWED, Limits, Request, Response, Server, encode_json
+from trimtab_common.dashboard import CONTENT_TYPES, read_page_file
+from trimtab_common.dashboard.server import METHOD_NOT_ALLOWED, Limits, Request, Response, Server, encode_json
 from trimtab_gateway.grpc.listener import bind_sockets
 
 PREFIX = "/trimtab/"

@@ -10,9 +10,9 @@ from support.redis_lab import oldest_redis
 from support.scripted_api import ScriptedApi, fake_client
 from support.virtual_redis import VirtualRedis
 
-from trimtab_controller.clients.kube import KubeApi
+from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.settings import Settings
 from trimtab_controller.clients.redis import connect
-from trimtab_controller.settings import Settings
 
 
 @pytest.fixture(scope="session")

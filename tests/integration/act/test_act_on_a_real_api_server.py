@@ -6,16 +6,16 @@ import pytest
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.objects import Paths, hpa, managers
 
+from trimtab_common.deadline import Deadline
+from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.settings import Settings
 from trimtab_controller.act.actor import Actor
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.clients.redis import connect
 from trimtab_controller.election.lease import LeaseLeader, Timing
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.plan import HpaWrite, Plan
 from trimtab_controller.model.snapshot import HpaSpec, ResourceTarget
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.settings import Settings
 
 TARGETS = (ResourceTarget("cpu", 70), ResourceTarget("memory", 80))
 

@@ -10,16 +10,16 @@ from support.scripted_api import Answer, field_conflict, refusal
 from support.socket_timeouts import SocketTimeouts
 
 from trimtab.contract import Keys
+from trimtab_common.deadline import Deadline
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.settings import Settings
 from trimtab_controller.act.actor import Actor
-from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.redis import connect
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.plan import Actuator, Hold, HpaWrite, Plan, Publish
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import HpaSpec, ResourceTarget
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

@@ -10,16 +10,16 @@ from support.eventually import PATIENCE_SECONDS, eventually
 from support.redis_lab import RedisServer
 
 from lab.ports import free_port
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import Denied, Unreachable
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.settings import Settings
 from trimtab_controller.act.actor import Actor
 from trimtab_controller.act.bullmq import OutputWriter
-from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.redis import connect
-from trimtab_controller.errors import Denied, Unreachable
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.plan import Plan, Publish
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

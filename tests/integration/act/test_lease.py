@@ -7,10 +7,10 @@ import pytest
 from support.eventually import PATIENCE_SECONDS
 from support.scripted_api import Answer, fake_client, refusal
 
+from trimtab_common.errors import LostLease
+from trimtab_common.kubernetes.client import KubeApi
 from trimtab_controller.act.publish import Publisher
-from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.election.lease import LeaseLeader
-from trimtab_controller.errors import LostLease
 from trimtab_controller.model.plan import Publish
 
 pytestmark = pytest.mark.integration

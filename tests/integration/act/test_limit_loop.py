@@ -10,11 +10,12 @@ from support.eventually import PATIENCE_SECONDS
 from lab.clock import VirtualClock
 from trimtab import RequestQueue
 from trimtab.contract import Keys
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import LostLease
+from trimtab_common.policy.schema import Concurrency, LoadPolicy
 from trimtab_controller.act.publish import Publisher
-from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.redis import connect
 from trimtab_controller.decide.concurrency.algorithm import LimitInputs
-from trimtab_controller.errors import LostLease
 from trimtab_controller.limiter.decision import LimitMove
 from trimtab_controller.limiter.loop import LimitLoop
 from trimtab_controller.limiter.redis import LimitWriter, read_counters
@@ -23,7 +24,6 @@ from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.plan import Publish
 from trimtab_controller.model.snapshot import Known, Unknown
 from trimtab_controller.observe.redis import read_redis
-from trimtab_controller.policy.schema import Concurrency, LoadPolicy
 
 pytestmark = pytest.mark.integration
 

@@ -12,12 +12,12 @@ from support.redis_lab import oldest_redis
 
 from lab.proxy import FaultProxy
 from trimtab.contract import Admission, GatewaySettings, Keys, parse_ranking
+from trimtab_common.errors import LostLease, Rejected, Unreachable
+from trimtab_common.settings import Settings
 from trimtab_controller.act.publish import Publisher
 from trimtab_controller.clients.redis import connect
-from trimtab_controller.errors import LostLease, Rejected, Unreachable
 from trimtab_controller.model.fence import ANY_EPOCH, Fence
 from trimtab_controller.model.plan import EndpointState, Overload, Publish, RankedEndpoint
-from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

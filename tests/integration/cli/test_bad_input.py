@@ -10,7 +10,7 @@ import pytest
 import yaml
 from support.daemon import PROGRAM, environment
 
-from trimtab_controller.policy.jsonschema import policy_schema_text
+from trimtab_common.policy.jsonschema import policy_schema_text
 
 pytestmark = pytest.mark.integration
 

@@ -13,9 +13,9 @@ from support.daemon import PROGRAM, environment
 from support.eventually import PATIENCE_SECONDS
 
 from trimtab import __version__
+from trimtab_common.policy.default_folder import EXAMPLE_FINGERPRINTS, fingerprint
+from trimtab_common.settings import Settings, flag_name
 from trimtab_controller.cli import main
-from trimtab_controller.policy.default_folder import EXAMPLE_FINGERPRINTS, fingerprint
-from trimtab_controller.settings import Settings, flag_name
 
 pytestmark = pytest.mark.integration
 

@@ -11,10 +11,10 @@ from support.virtual_controller import run_commands_on
 
 from lab.clock import VirtualClock
 from lab.prometheus import PrometheusServer
-from trimtab_controller.clients.deadline import Deadline
+from trimtab_common.deadline import Deadline
+from trimtab_common.settings import Settings
 from trimtab_controller.commands.init.discovery import find_model_servers
-from trimtab_controller.observe.prometheus import PrometheusServer as Client
-from trimtab_controller.settings import Settings
+from trimtab_controller.observe.prometheus.client import PrometheusServer as Client
 
 pytestmark = pytest.mark.integration
 NOW = 1_750_000_000.0

@@ -9,11 +9,11 @@ import pytest
 from support.eventually import PATIENCE_SECONDS
 from support.scripted_api import Answer, ScriptedApi
 
-from trimtab_controller.clients import kube_credentials
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi
-from trimtab_controller.errors import ConfigError
-from trimtab_controller.settings import Settings
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import ConfigError
+from trimtab_common.kubernetes import credentials as kube_credentials
+from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.settings import Settings
 
 pytestmark = pytest.mark.integration
 

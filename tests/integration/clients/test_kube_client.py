@@ -11,9 +11,8 @@ from kubernetes.config import incluster_config as loader
 from support.eventually import PATIENCE_SECONDS
 from support.scripted_api import Answer, field_conflict, refusal
 
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import FieldConflict, KubeApi, resource_path
-from trimtab_controller.errors import (
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import (
     ConfigError,
     Conflict,
     Denied,
@@ -23,10 +22,11 @@ from trimtab_controller.errors import (
     TimedOut,
     Unreachable,
 )
+from trimtab_common.kubernetes.client import FieldConflict, KubeApi, resource_path
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.settings import Settings
 from trimtab_controller.model.snapshot import Known
-from trimtab_controller.observe.kubernetes import read_kubernetes
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.settings import Settings
+from trimtab_controller.observe.kubernetes.reader import read_kubernetes
 
 pytestmark = pytest.mark.integration
 
@@ -197,14 +197,14 @@ def test_compressed_response_is_not_decompressed(kube, api):
 
 
 def test_a_body_over_the_limit_is_not_read_to_its_end(kube, api, monkeypatch):
-    monkeypatch.setattr("trimtab_controller.clients.kube.BODY_LIMIT_BYTES", 1 << 20)
+    monkeypatch.setattr("trimtab_common.kubernetes.client.BODY_LIMIT_BYTES", 1 << 20)
     api.script.append(Answer(200, b" " * (3 << 20)))
     with pytest.raises(Rejected, match="larger than 1 MiB"):
         kube.get(PATH, deadline=soon())
 
 
 def test_namespace_with_too_many_pods_does_not_affect_the_others(kube, api, monkeypatch):
-    monkeypatch.setattr("trimtab_controller.clients.kube.BODY_LIMIT_BYTES", 1 << 10)
+    monkeypatch.setattr("trimtab_common.kubernetes.client.BODY_LIMIT_BYTES", 1 << 10)
     api.handler = lambda request: Answer(200, {"items": [], "more": " " * (2000 if "/large/" in request.path else 1)})
     spec = {"instances": {"selector": {"app": "a"}, "endpoint": "http://{pod_ip}"}, "signals": {"preset": "fastapi"}}
     policies = [
@@ -228,7 +228,7 @@ def test_rotated_token_file_is_reread(tmp_path, monkeypatch):
     token = tmp_path / "token"
     token.write_text("first\n")
     (tmp_path / "ca.crt").write_text("x")
-    monkeypatch.setattr("trimtab_controller.clients.kube.SERVICE_ACCOUNT_TOKEN", str(token))
+    monkeypatch.setattr("trimtab_common.kubernetes.client.SERVICE_ACCOUNT_TOKEN", str(token))
     monkeypatch.setattr(loader, "SERVICE_TOKEN_FILENAME", str(token))
     monkeypatch.setattr(loader, "SERVICE_CERT_FILENAME", str(tmp_path / "ca.crt"))
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")

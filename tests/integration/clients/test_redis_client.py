@@ -17,9 +17,9 @@ from redis_server import redis_server
 from support.eventually import PATIENCE_SECONDS
 
 from lab.ports import free_port
+from trimtab_common.errors import ConfigError, Denied, Rejected, TimedOut, Unreachable
+from trimtab_common.settings import Settings
 from trimtab_controller.clients.redis import connect, redis_errors, translate_redis_error
-from trimtab_controller.errors import ConfigError, Denied, Rejected, TimedOut, Unreachable
-from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

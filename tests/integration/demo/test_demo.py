@@ -16,7 +16,7 @@ from lab.demo.environment import DemoEnvironment
 from lab.demo.fleets import TwinFleets
 from lab.demo.workload import generate_turns
 from lab.process import LabError
-from trimtab_controller.errors import ConfigError
+from trimtab_common.errors import ConfigError
 
 pytestmark = pytest.mark.realtime
 

@@ -15,9 +15,9 @@ from support.redis_topology import shard_of, three_shards
 from lab.ports import free_port
 from trimtab import Balancer, QueueUnavailable, RequestQueue
 from trimtab.contract import Keys, ranking_document
+from trimtab_common.errors import DependencyError, Unreachable
+from trimtab_common.settings import Settings
 from trimtab_controller.clients.redis import connect, redis_errors
-from trimtab_controller.errors import DependencyError, Unreachable
-from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 both_forms = pytest.mark.parametrize("form", FORMS)

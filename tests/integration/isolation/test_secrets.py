@@ -12,7 +12,7 @@ from support.redis_lab import RedisServer
 from support.refusing import refusing_socket
 from support.teams import TeamPrometheus, policy, write
 
-from trimtab_controller import settings
+from trimtab_common import settings
 from trimtab_controller.cli import main
 
 pytestmark = pytest.mark.integration

@@ -18,7 +18,7 @@ from support.eventually import PATIENCE_SECONDS
 from support.refusing import refusing_socket
 
 from lab.ports import free_port
-from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_common.policy.schema import LoadPolicy
 
 
 def make_policy(name="svc", *, selector=None, key="pod", endpoint="http://{pod}:8000", signals=None, **spec):

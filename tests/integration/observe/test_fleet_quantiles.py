@@ -11,11 +11,12 @@ from support.model_servers import counter, histogram, waiting
 from support.remote_write import sample, write
 
 from trimtab._clock import SYSTEM_CLOCK
-from trimtab_controller.clients.deadline import Deadline
+from trimtab_common.deadline import Deadline
+from trimtab_common.settings import Settings
+from trimtab_common.signals import Signal
 from trimtab_controller.model.codec import decode_snapshot, encode_snapshot
-from trimtab_controller.model.sample import Absent, Signal
+from trimtab_controller.model.sample import Absent
 from trimtab_controller.observe.observer import Observer
-from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

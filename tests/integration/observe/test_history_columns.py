@@ -6,12 +6,12 @@ from contextlib import closing
 import pytest
 from support.eventually import PATIENCE_SECONDS
 
+from trimtab_common.policy.presets import load_preset, preset_names
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.settings import Settings
 from trimtab_controller.model.metric_history import Column
-from trimtab_controller.observe.prometheus import PrometheusServer
-from trimtab_controller.observe.range_queries import build_history_queries, read_history
-from trimtab_controller.policy.presets import load_preset, preset_names
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.settings import Settings
+from trimtab_controller.observe.history.range_queries import build_history_queries, read_history
+from trimtab_controller.observe.prometheus.client import PrometheusServer
 
 pytestmark = pytest.mark.integration
 

@@ -6,9 +6,9 @@ import time
 import pytest
 from support.eventually import PATIENCE_SECONDS
 
+from trimtab_common.settings import Settings
 from trimtab_controller.commands.replay.from_prometheus import run_backtests
 from trimtab_controller.commands.replay.options import ReplayOptions
-from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

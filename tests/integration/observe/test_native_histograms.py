@@ -6,11 +6,12 @@ import pytest
 from support.eventually import PATIENCE_SECONDS
 from support.remote_write import histogram, sample, write
 
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.model.sample import Fresh, Signal
-from trimtab_controller.observe.series_matching import classify_samples
-from trimtab_controller.observe.signal_reader import MetricsReader
-from trimtab_controller.settings import Settings
+from trimtab_common.deadline import Deadline
+from trimtab_common.settings import Settings
+from trimtab_common.signals import Signal
+from trimtab_controller.model.sample import Fresh
+from trimtab_controller.observe.prometheus.series_matching import classify_samples
+from trimtab_controller.observe.prometheus.signal_reader import MetricsReader
 
 pytestmark = pytest.mark.integration
 

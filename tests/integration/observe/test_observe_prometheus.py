@@ -9,12 +9,13 @@ from support.eventually import PATIENCE_SECONDS, eventually
 from support.remote_write import sample, staleness_marker, write
 
 from lab.prometheus import PrometheusServer, Target
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.model.sample import Absent, Fresh, Invalid, Signal, Stale
-from trimtab_controller.observe.series_matching import classify_samples
-from trimtab_controller.observe.signal_reader import MetricsReader
-from trimtab_controller.policy.presets import preset_names
-from trimtab_controller.settings import Settings
+from trimtab_common.deadline import Deadline
+from trimtab_common.policy.presets import preset_names
+from trimtab_common.settings import Settings
+from trimtab_common.signals import Signal
+from trimtab_controller.model.sample import Absent, Fresh, Invalid, Stale
+from trimtab_controller.observe.prometheus.series_matching import classify_samples
+from trimtab_controller.observe.prometheus.signal_reader import MetricsReader
 
 pytestmark = pytest.mark.integration
 

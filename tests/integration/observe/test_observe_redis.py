@@ -8,7 +8,7 @@ import pytest
 import redis
 
 from trimtab.contract import Keys
-from trimtab_controller.errors import ConfigError
+from trimtab_common.errors import ConfigError
 from trimtab_controller.model.snapshot import Known, NotAsked, Published, QueueView, Unknown
 from trimtab_controller.observe.redis import read_redis
 

@@ -8,11 +8,11 @@ import pytest
 from support.batching import make_server, serve
 from support.eventually import PATIENCE_SECONDS
 
-from trimtab_controller.clients.deadline import Deadline
+from trimtab_common.deadline import Deadline
+from trimtab_common.settings import Settings
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.observe.observer import Observer
-from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

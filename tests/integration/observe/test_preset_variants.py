@@ -8,21 +8,21 @@ from support.model_servers import SERVERS
 from support.remote_write import sample, write
 
 from trimtab._clock import SYSTEM_CLOCK
-from trimtab_controller.clients.deadline import Deadline
+from trimtab_common.deadline import Deadline
+from trimtab_common.settings import Settings
+from trimtab_common.signals import Signal
 from trimtab_controller.commands.init.discovery import find_model_servers
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.metric_history import Column
-from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.snapshot import ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.observe import range_queries
-from trimtab_controller.observe.kubernetes import KubeView
+from trimtab_controller.observe.history import range_queries
+from trimtab_controller.observe.kubernetes.reader import KubeView
 from trimtab_controller.observe.observer import build_instances
-from trimtab_controller.observe.prometheus import PrometheusServer
-from trimtab_controller.observe.signal_reader import MetricsReader
-from trimtab_controller.observe.spelling import spellings_of
+from trimtab_controller.observe.prometheus.client import PrometheusServer
+from trimtab_controller.observe.prometheus.signal_reader import MetricsReader
+from trimtab_controller.observe.prometheus.spelling import spellings_of
 from trimtab_controller.observe.unavailable import UnavailableServers
-from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

@@ -9,13 +9,14 @@ from support.eventually import PATIENCE_SECONDS
 from support.model_servers import CACHE, SERVERS, TOLD
 from support.remote_write import sample, write
 
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.model.sample import OPTIONAL_SIGNALS, Absent, Fresh, Signal
-from trimtab_controller.observe.optional_signals import fresh_optional_signals
-from trimtab_controller.observe.series_matching import classify_samples
-from trimtab_controller.observe.signal_reader import MetricsReader
-from trimtab_controller.policy.presets import load_preset, preset_names
-from trimtab_controller.settings import Settings
+from trimtab_common.deadline import Deadline
+from trimtab_common.policy.presets import load_preset, preset_names
+from trimtab_common.settings import Settings
+from trimtab_common.signals import OPTIONAL_SIGNALS, Signal
+from trimtab_controller.model.sample import Absent, Fresh
+from trimtab_controller.observe.prometheus.optional_signals import fresh_optional_signals
+from trimtab_controller.observe.prometheus.series_matching import classify_samples
+from trimtab_controller.observe.prometheus.signal_reader import MetricsReader
 
 pytestmark = pytest.mark.integration
 

@@ -19,12 +19,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from support.eventually import PATIENCE_SECONDS, eventually
 
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.errors import Denied, NotFound, Rejected, Throttled, TimedOut, Unreachable
-from trimtab_controller.observe import prometheus as adapter
-from trimtab_controller.observe.prometheus import PrometheusServer
-from trimtab_controller.observe.signal_reader import MetricsReader
-from trimtab_controller.settings import Settings
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import Denied, NotFound, Rejected, Throttled, TimedOut, Unreachable
+from trimtab_common.settings import Settings
+from trimtab_controller.observe.prometheus import client as adapter
+from trimtab_controller.observe.prometheus.client import PrometheusServer
+from trimtab_controller.observe.prometheus.signal_reader import MetricsReader
 
 pytestmark = pytest.mark.integration
 

@@ -7,10 +7,10 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 from support.eventually import PATIENCE_SECONDS
 
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.model.sample import Signal
-from trimtab_controller.observe.signal_reader import MetricsReader
-from trimtab_controller.settings import Settings
+from trimtab_common.deadline import Deadline
+from trimtab_common.settings import Settings
+from trimtab_common.signals import Signal
+from trimtab_controller.observe.prometheus.signal_reader import MetricsReader
 
 pytestmark = pytest.mark.integration
 

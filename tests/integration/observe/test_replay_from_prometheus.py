@@ -14,12 +14,12 @@ from support.eventually import PATIENCE_SECONDS
 from support.pages import commands
 
 from lab.emulator.emulator import Emulator
+from trimtab_common.errors import ConfigError, Throttled
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.settings import Settings
 from trimtab_controller.commands.replay.from_prometheus import run_backtests
 from trimtab_controller.commands.replay.options import ReplayOptions
-from trimtab_controller.errors import ConfigError, Throttled
-from trimtab_controller.observe.prometheus import PrometheusServer
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.settings import Settings
+from trimtab_controller.observe.prometheus.client import PrometheusServer
 from trimtab_controller.warm_start.loader import WarmStartLoader
 
 pytestmark = pytest.mark.integration

@@ -10,9 +10,11 @@ import pytest
 from support.browser import shown, text_of
 from support.eventually import PATIENCE_SECONDS
 
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.plan import DemandCalculation, ReplicaCapacity
-from trimtab_controller.model.sample import Fresh, Signal
+from trimtab_controller.model.sample import Fresh
 from trimtab_controller.model.snapshot import (
     AdmissionCounters,
     HpaSpec,
@@ -27,7 +29,6 @@ from trimtab_controller.model.snapshot import (
 )
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import TickReport
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.http import HttpServer
 from trimtab_controller.report.metrics import Metrics

@@ -22,8 +22,8 @@ from support.virtual_controller import Log
 from trimtab import Balancer, RequestQueue
 from trimtab.balancer.base import selector_of
 from trimtab.contract import Admission, Endpoint, Keys, parse_ranking, ranking_document
+from trimtab_common.settings import Settings
 from trimtab_controller.app import build
-from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

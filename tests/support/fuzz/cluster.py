@@ -9,7 +9,7 @@ from typing import Any
 
 from support.fuzz.mutation import TEXTS, mutate
 
-from trimtab_controller.errors import NotFound, Rejected
+from trimtab_common.errors import NotFound, Rejected
 
 SHARED, HOSTILE_NAMESPACE = "models", "theirs"
 """A namespace that all teams share, and one in which a whole list response may be malformed."""

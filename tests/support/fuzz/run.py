@@ -20,9 +20,14 @@ from support.fuzz.store import FakeRedis
 
 from lab.clock import VirtualClock
 from trimtab.contract import Keys
+from trimtab_common.deadline import Deadline
+from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.logs import configure
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.load import load_files
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.settings import Settings
 from trimtab_controller.act.actor import Actor
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.election.single import SingleLeader
 from trimtab_controller.limiter.loop import LimitLoop, LimitReporter
 from trimtab_controller.limiter.redis import LimitWriter, read_counters
@@ -31,14 +36,9 @@ from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.snapshot import Snapshot, known
 from trimtab_controller.model.tick import TickReport, apply_outcomes
 from trimtab_controller.observe.observer import Observer
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import load_files
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.health import Health
-from trimtab_controller.report.logs import configure
 from trimtab_controller.report.metrics import Metrics
 from trimtab_controller.report.tick_reporter import TickReporter
-from trimtab_controller.settings import Settings
 
 START, INTERVAL_SECONDS = 1_800_000_000.0, 15.0
 HPA = "HorizontalPodAutoscaler"

@@ -23,9 +23,9 @@ from support.fuzz.prometheus import SHARED, FakePrometheus, patch_prometheus
 from support.fuzz.run import INTERVAL_SECONDS, START, InvariantError, discard_logs
 
 from trimtab.contract import Keys
+from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.settings import Settings
 from trimtab_controller.app import App, build
-from trimtab_controller.clients.kube import KubeApi
-from trimtab_controller.settings import Settings
 
 FILES = 3
 """The number of the hostile team's policy files."""

@@ -2,8 +2,8 @@
 
 import pytest
 
+from trimtab_common.policy.base import Output
 from trimtab_controller.act.bullmq import write_limit
-from trimtab_controller.policy.base import Output
 
 
 class Client(dict):

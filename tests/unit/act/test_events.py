@@ -1,8 +1,8 @@
 """Which Events reach `kubectl describe hpa`."""
 
 from lab.clock import VirtualClock
+from trimtab_common.deadline import Deadline
 from trimtab_controller.act.events import ADOPTED, BURST, HELD, EventRecorder
-from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.model.snapshot import HpaSpec, HpaView
 
 

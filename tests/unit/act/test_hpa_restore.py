@@ -4,12 +4,12 @@ import pytest
 import structlog
 
 from lab.clock import VirtualClock
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import Denied, NotFound, Unreachable
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.act.hpa_restore import Restorer
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.errors import Denied, NotFound, Unreachable
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Outcome, Result
-from trimtab_controller.policy.schema import LoadPolicy
 
 
 def policy(name="web", *, scaling=True, workload=None, kind="Deployment", mode="enforce"):

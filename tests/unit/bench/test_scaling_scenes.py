@@ -9,9 +9,10 @@ from bench.scaling.controls import Schedule, clairvoyant, measure_capacity_rps, 
 from bench.scaling.profiles import CACHE_BOUND, WORK_UNITS, cpu_server, embedding_server, job_server
 from bench.scaling.prometheus import observe_instances, preset_of, query_fleet_quantiles
 from bench.scaling.scene import Load, Mix, Result, Scene, Totals
-from trimtab_controller.model.sample import Fresh, Signal
-from trimtab_controller.policy.presets import load_preset
-from trimtab_controller.policy.signals import Signals
+from trimtab_common.policy.presets import load_preset
+from trimtab_common.policy.signals import Signals
+from trimtab_common.signals import Signal
+from trimtab_controller.model.sample import Fresh
 
 WORK = Mix(0.0, WORK_UNITS)
 JOBS = job_server(60.0, 180.0)

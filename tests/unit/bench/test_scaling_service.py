@@ -10,8 +10,9 @@ from bench.scaling.scalers import Keda, Oracle, Trimtab
 from bench.scaling.service import COLD_START_SECONDS, Observation, Outcome, Service, generate_requests, simulate_scaling
 from bench.scaling.traces import Trace
 from lab.sim.server import Request
-from trimtab_controller.model.sample import Absent, Signal, fresh_value
-from trimtab_controller.policy.signals import Signals
+from trimtab_common.policy.signals import Signals
+from trimtab_common.signals import Signal
+from trimtab_controller.model.sample import Absent, fresh_value
 
 KIND = PROFILES["slots"]
 FLAT = Trace("flat", [0.0, 600.0], [7.0, 7.0])

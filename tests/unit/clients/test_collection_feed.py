@@ -2,9 +2,9 @@
 
 import structlog
 
-from trimtab_controller.clients.collection_feed import REFUSED_RETRY_SECONDS, RETRY_SECONDS, CollectionFeed
-from trimtab_controller.clients.kube_watch import WatchEvent
-from trimtab_controller.errors import Denied
+from trimtab_common.errors import Denied
+from trimtab_common.kubernetes.collection_feed import REFUSED_RETRY_SECONDS, RETRY_SECONDS, CollectionFeed
+from trimtab_common.kubernetes.watch import WatchEvent
 
 
 class ScriptedKube:

@@ -1,6 +1,6 @@
 """Per-call timeouts derived from the tick's deadline."""
 
-from trimtab_controller.clients.deadline import MIN_TIMEOUT_SECONDS, Deadline
+from trimtab_common.deadline import MIN_TIMEOUT_SECONDS, Deadline
 
 
 def test_a_call_gets_the_smaller_of_its_own_timeout_and_what_is_left(clock):

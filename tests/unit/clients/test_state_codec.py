@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+from trimtab_common.signals import Signal
 from trimtab_controller.clients.state_codec import MAX_BYTES, decode_state, encode_state
 from trimtab_controller.model.replicas_state import ReplicasState
-from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.state import (
     InstanceFault,
     InstanceState,

@@ -2,11 +2,14 @@
 
 from datetime import UTC, datetime
 
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.settings import Settings
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.journal.file import Journal
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.replicas_state import CapacityState, ReplicasState
-from trimtab_controller.model.sample import Absent, Fresh, Signal, Stale
+from trimtab_controller.model.sample import Absent, Fresh, Stale
 from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,
@@ -21,8 +24,6 @@ from trimtab_controller.model.snapshot import (
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import PolicyTick
 from trimtab_controller.model.tick_record import decision_detail, decision_summary
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.settings import Settings
 
 KEY = "models/model-service"
 BEGUN = datetime(2026, 11, 27, 14, 0, tzinfo=UTC).timestamp()

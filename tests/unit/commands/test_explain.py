@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 from journal_world import KEY, NOW
 
+from trimtab_common.errors import ConfigError, TrimtabError
+from trimtab_common.settings import Settings
 from trimtab_controller.commands.explain import explain
 from trimtab_controller.commands.explain_text import Style, format_explanation
 from trimtab_controller.commands.time_args import format_age, parse_time
-from trimtab_controller.errors import ConfigError, TrimtabError
-from trimtab_controller.settings import Settings
 
 GOLDEN = Path(__file__).with_name("explain.txt")
 

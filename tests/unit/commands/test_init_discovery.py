@@ -7,7 +7,12 @@ import pytest
 import yaml
 
 from lab.clock import VirtualClock
-from trimtab_controller.clients.deadline import Deadline
+from trimtab_common.deadline import Deadline
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.load import load_files
+from trimtab_common.policy.presets import load_preset, preset_names
+from trimtab_common.scaler_kinds import HPA
+from trimtab_common.signals import Signal
 from trimtab_controller.commands.init import templates
 from trimtab_controller.commands.init.discovery import (
     DISTINGUISHING_METRICS,
@@ -17,13 +22,8 @@ from trimtab_controller.commands.init.discovery import (
     group_into_services,
 )
 from trimtab_controller.commands.init.slo import suggest_slo
-from trimtab_controller.model.sample import Signal
-from trimtab_controller.observe.cluster_inventory import AutoscalerInfo, ClusterInventory, read_cluster
-from trimtab_controller.observe.prometheus_response import QueryResult
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import load_files
-from trimtab_controller.policy.presets import load_preset, preset_names
-from trimtab_controller.scaler.kinds import HPA
+from trimtab_controller.observe.kubernetes.cluster_inventory import AutoscalerInfo, ClusterInventory, read_cluster
+from trimtab_controller.observe.prometheus.response import QueryResult
 
 KNOWN = [name for name in preset_names() if "kubernetes" in load_preset(name).extends and load_preset(name).port]
 

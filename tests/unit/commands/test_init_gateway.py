@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 import yaml
 
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.load import load_paths, load_strict
+from trimtab_common.policy.presets import load_preset
+from trimtab_common.settings import Settings
 from trimtab_controller.commands.init import command, templates
 from trimtab_controller.commands.init.discovery import DiscoveredService, ModelServer
-from trimtab_controller.observe.cluster_inventory import ClusterInventory, ServicePort
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import load_paths, load_strict
-from trimtab_controller.policy.presets import load_preset
-from trimtab_controller.settings import Settings
+from trimtab_controller.observe.kubernetes.cluster_inventory import ClusterInventory, ServicePort
 
 MANIFESTS = Path(__file__).parents[3] / "manifests"
 CLUSTER = ClusterInventory(ports=[ServicePort(namespace="models", service="redis", port=6379)])

@@ -5,12 +5,12 @@ from collections import Counter
 import pytest
 import yaml
 
+from trimtab_common.policy.load import load_paths
+from trimtab_common.policy.presets import load_preset
+from trimtab_common.settings import Settings
 from trimtab_controller.commands.init import command, templates
 from trimtab_controller.commands.init.discovery import DiscoveredService, ModelServer
-from trimtab_controller.observe.cluster_inventory import ClusterInventory
-from trimtab_controller.policy.load import load_paths
-from trimtab_controller.policy.presets import load_preset
-from trimtab_controller.settings import Settings
+from trimtab_controller.observe.kubernetes.cluster_inventory import ClusterInventory
 
 
 def service(namespace, name, label=None):

@@ -4,13 +4,13 @@ import re
 
 import pytest
 
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.load import load_files
+from trimtab_common.policy.presets import load_preset
 from trimtab_controller.commands.init import templates
 from trimtab_controller.commands.init.discovery import ModelServer, group_into_services
-from trimtab_controller.observe.cluster_inventory import ClusterInventory
-from trimtab_controller.observe.prometheus_response import QueryResult
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import load_files
-from trimtab_controller.policy.presets import load_preset
+from trimtab_controller.observe.kubernetes.cluster_inventory import ClusterInventory
+from trimtab_controller.observe.prometheus.response import QueryResult
 
 DEPLOYMENT = ("Deployment", "server")
 

@@ -9,8 +9,8 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trimtab_common.policy.load import load_paths
 from trimtab_controller.commands.replay.policy_edit import PolicyEditError, apply_change
-from trimtab_controller.policy.load import load_paths
 from trimtab_controller.replay.suggest import ScalingChange
 
 HEAD = """\

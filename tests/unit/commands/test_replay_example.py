@@ -5,9 +5,9 @@ import json
 import pytest
 from support.pages import ROOT
 
+from trimtab_common.policy.base import Slo
+from trimtab_common.policy.slo_option import parse_slo
 from trimtab_controller.cli import main
-from trimtab_controller.policy.base import Slo
-from trimtab_controller.policy.slo_option import parse_slo
 
 
 @pytest.fixture(autouse=True)

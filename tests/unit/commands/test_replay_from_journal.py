@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from journal_world import KEY, NOW
 
+from trimtab_common.errors import ConfigError, TrimtabError
+from trimtab_common.settings import Settings
 from trimtab_controller.commands.replay.from_journal import replay_journal
-from trimtab_controller.errors import ConfigError, TrimtabError
 from trimtab_controller.journal.read import records_after
 from trimtab_controller.replay.journal_replay import snapshot_of
-from trimtab_controller.settings import Settings
 
 
 def replayed(settings, capsys, **more):

@@ -5,12 +5,12 @@ from math import pi, sin
 
 import pytest
 
+from trimtab_common.policy.load import load_paths
 from trimtab_controller.cli import main
 from trimtab_controller.commands.replay import workers
 from trimtab_controller.commands.replay.history_file import HistoryFile
 from trimtab_controller.commands.replay.report import SloSource
 from trimtab_controller.model.metric_history import Column, MetricHistory
-from trimtab_controller.policy.load import load_paths
 
 POLICY = """\
 apiVersion: trimtab/v1

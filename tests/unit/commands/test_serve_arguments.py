@@ -9,11 +9,11 @@ import pytest
 import yaml
 
 from trimtab.contract import Admission
+from trimtab_common.manifests import manifests_folder
 from trimtab_controller.cli import main
-from trimtab_controller.commands.serve.arguments import add_serve_arguments
-from trimtab_controller.commands.serve.memory import raise_memory_limits
-from trimtab_controller.commands.serve.policy import describe_admission, service_settings
-from trimtab_controller.manifests import manifests_folder
+from trimtab_gateway.commands.serve.arguments import add_serve_arguments
+from trimtab_gateway.commands.serve.memory import raise_memory_limits
+from trimtab_gateway.commands.serve.policy import describe_admission, service_settings
 
 SERVER = "127.0.0.1:8000"
 POLICY = """\
@@ -146,7 +146,7 @@ def test_a_busy_port_gives_one_line_even_if_its_owner_would_share_it(flag):
 
 
 def test_serve_imports_neither_kubernetes_nor_the_policy_schema():
-    code = "import sys, trimtab_controller.cli, trimtab_controller.commands.serve.command; print(*sys.modules)"
+    code = "import sys, trimtab_controller.cli, trimtab_gateway.commands.serve.command; print(*sys.modules)"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=100, check=True)
     assert not {"kubernetes", "prometheus_api_client", "pydantic"} & set(result.stdout.split())
 

@@ -4,8 +4,8 @@ from datetime import datetime, timedelta, timezone
 
 import pytest
 
+from trimtab_common.errors import ConfigError
 from trimtab_controller.commands.time_args import parse_time
-from trimtab_controller.errors import ConfigError
 
 NOW = datetime(2026, 11, 27, 14, 5, tzinfo=timezone(timedelta(hours=8)))
 HOURS_AGO = {

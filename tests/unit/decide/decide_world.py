@@ -2,9 +2,11 @@
 
 from dataclasses import replace
 
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.view import build_view
 from trimtab_controller.model.replicas_state import CapacityState, ReplicasState
-from trimtab_controller.model.sample import Fresh, Signal
+from trimtab_controller.model.sample import Fresh
 from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,
@@ -17,7 +19,6 @@ from trimtab_controller.model.snapshot import (
     ServiceSnapshot,
 )
 from trimtab_controller.model.state import PolicyState, RoutingState
-from trimtab_controller.policy.schema import LoadPolicy
 
 KEY = "models/m"
 TARGETS = (ResourceTarget("cpu", 70), ResourceTarget("memory", 80))

@@ -7,8 +7,10 @@ during a fault was therefore actively held.
 from dataclasses import dataclass, field, replace
 from math import ceil
 
+from trimtab_common.policy.presets import load_preset
+from trimtab_common.signals import OPTIONAL_SIGNALS, Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import OPTIONAL_SIGNALS, Absent, Fresh, Invalid, Signal, Stale
+from trimtab_controller.model.sample import Absent, Fresh, Invalid, Stale
 from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,
@@ -23,7 +25,6 @@ from trimtab_controller.model.snapshot import (
     Unknown,
 )
 from trimtab_controller.model.state import PolicyState, read_only
-from trimtab_controller.policy.presets import load_preset
 
 INSTANCES = 4
 SLACK = 1e-6

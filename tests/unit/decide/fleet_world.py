@@ -11,11 +11,12 @@ from dataclasses import dataclass
 
 from decide_world import demand_policy, instance, snapshot
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import Pod, PodMetric, Replicas, Utilization
 from trimtab_controller.hpa_model.sync import Controller, Hpa, SyncInputs, sync
-from trimtab_controller.model.sample import Absent, Signal
+from trimtab_controller.model.sample import Absent
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, Known, ResourceTarget, ScaleView
 from trimtab_controller.model.state import PolicyState
 

@@ -2,8 +2,8 @@
 
 from decide_world import hpa, instance, policy, scale, snapshot
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.state import PolicyState
 
 START = 100_000.0

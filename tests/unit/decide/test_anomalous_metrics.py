@@ -7,8 +7,9 @@ from decide_world import policy, weights
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Signal, classify_sample
+from trimtab_controller.model.sample import classify_sample
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
 

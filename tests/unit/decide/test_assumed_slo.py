@@ -3,9 +3,12 @@
 import pytest
 
 from trimtab.contract import Admission
+from trimtab_common.policy.presets import load_preset
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.concurrency.controller import may_be_set_each_second
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Absent, Fresh, Invalid, Signal
+from trimtab_controller.model.sample import Absent, Fresh, Invalid
 from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,
@@ -17,9 +20,7 @@ from trimtab_controller.model.snapshot import (
     ServiceSnapshot,
 )
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.observe.promql import signal_queries_for
-from trimtab_controller.policy.presets import load_preset
-from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.observe.prometheus.promql import signal_queries_for
 
 CHAT_SLO = {"ttft": "2s", "itl": "100ms"}
 CHAT = {"ttft": 0.3, "itl": 0.03, "itlMean": 0.02, "tokens": 500.0, "latency": 4.0, "latencyQuantile": 8.0}

@@ -5,13 +5,13 @@ from dataclasses import replace
 import pytest
 from decide_world import hpa, instance, measured_capacity, policy, remember, scale, snapshot
 
+from trimtab_common.scaler_kinds import SCALED_OBJECT
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import RecentDemandState, Reserve
-from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.snapshot import ManagedFieldsEntry, ResourceTarget
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.scaler.kinds import SCALED_OBJECT
 
 RULES = {
     "scaleTargetRef": {"name": "m"},

@@ -7,12 +7,12 @@ from decide_world import change, hold, hpa, instance, policy, remember, scale, s
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trimtab_common.policy.scaling import CpuTarget
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.cpu_target import propose_cpu_target, record_cpu_evidence
 from trimtab_controller.model.replicas_state import CpuTargetState
 from trimtab_controller.model.sample import Stale
 from trimtab_controller.model.snapshot import ResourceTarget
-from trimtab_controller.policy.scaling import CpuTarget
 
 DAY = 86400.0
 CPU = CpuTarget(target=70, between=[50, 85])

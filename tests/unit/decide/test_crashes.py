@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 from rule_world import START, Controller, fleet, raised_minimum, reasons, server
 
+from trimtab_common.kubernetes.pods import parse_pod
+from trimtab_common.signals import Signal
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.sample import Signal
-from trimtab_controller.observe.pods import parse_pod
 
 
 class Crashing(Controller):

@@ -6,8 +6,9 @@ from math import ceil
 import pytest
 from decide_world import TARGETS, policy, published, queue, snapshot
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Absent, Fresh, Signal
+from trimtab_controller.model.sample import Absent, Fresh
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, Instance, Known, ScaleView
 from trimtab_controller.model.state import PolicyState
 

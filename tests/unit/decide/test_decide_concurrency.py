@@ -5,8 +5,9 @@ from dataclasses import replace
 import pytest
 from decide_world import NOTHING, change, hold, instance, policy, published, queue, remember, snapshot
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Absent, Signal, Stale
+from trimtab_controller.model.sample import Absent, Stale
 from trimtab_controller.model.snapshot import Known, Published, QueueView, Unknown
 from trimtab_controller.model.state import ConcurrencyState
 

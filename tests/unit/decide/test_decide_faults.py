@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from fault_snapshots import fallen, faults
 
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.policy.store import PolicyStore
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.policy.store import PolicyStore
 
 EXAMPLES = PolicyStore(Path(__file__).parents[3] / "policies").load().policies
 

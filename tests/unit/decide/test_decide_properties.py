@@ -9,9 +9,10 @@ from decide_world import hpa, instance, policy, published, remember, scale, snap
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.view import build_view
-from trimtab_controller.model.sample import MAX_SAMPLE_VALUE, Absent, Fresh, Invalid, Signal, Stale
+from trimtab_controller.model.sample import MAX_SAMPLE_VALUE, Absent, Fresh, Invalid, Stale
 from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,

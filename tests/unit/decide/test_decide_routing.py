@@ -19,10 +19,11 @@ from decide_world import (
     whole_policy,
 )
 
+from trimtab_common.signals import Signal
 from trimtab_controller.clients.state_codec import decode_state, encode_state
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.plan import EndpointState
-from trimtab_controller.model.sample import Absent, Signal, Stale
+from trimtab_controller.model.sample import Absent, Stale
 from trimtab_controller.model.state import InstanceFault, OutlierRecord
 
 ROUTED = policy(routing={})

@@ -5,11 +5,12 @@ from dataclasses import replace
 import pytest
 from decide_world import hold, hpa, instance, policy, published, queue, scale, snapshot
 
+from trimtab_common.scaler_kinds import SCALED_OBJECT
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Absent, Signal
+from trimtab_controller.model.sample import Absent
 from trimtab_controller.model.snapshot import Callers, Known, QueueView, Unknown
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.scaler.kinds import SCALED_OBJECT
 
 INTERVAL, IDLE_AFTER = 15.0, 600.0
 MARK = {"trimtab/asleep": "2026-12-23T00:10:00Z"}

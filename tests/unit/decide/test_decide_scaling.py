@@ -16,9 +16,10 @@ from decide_world import (
     whole_policy,
 )
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.sample import Absent, Fresh, Signal, Stale
+from trimtab_controller.model.sample import Absent, Fresh, Stale
 from trimtab_controller.model.snapshot import (
     HpaSpec,
     Known,

@@ -5,11 +5,12 @@ from decide_world import change, hold, hpa, instance, measured_capacity, policy,
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.arrival_rate import count_arrivals, record_work
 from trimtab_controller.decide.replicas.demand import estimate_demand
 from trimtab_controller.model.replicas_state import RecentDemandState, ReplicasState
-from trimtab_controller.model.sample import Signal, Stale
+from trimtab_controller.model.sample import Stale
 from trimtab_controller.model.snapshot import Unknown
 from trimtab_controller.model.state import PolicyState
 

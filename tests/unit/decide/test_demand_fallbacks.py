@@ -3,11 +3,12 @@
 import pytest
 from decide_world import demand_policy, hpa, instance, measured_capacity, policy, queue, remember, scale, snapshot
 
+from trimtab_common.scaler_kinds import SCALED_OBJECT
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.sample import Absent, Invalid, Signal
+from trimtab_controller.model.sample import Absent, Invalid
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.scaler.kinds import SCALED_OBJECT
 
 RULES = demand_policy(40)
 CAPACITY_RPS = 5.0

@@ -4,8 +4,8 @@ import pytest
 from decide_world import change, hpa, queue
 from rule_world import MAX_REPLICAS, Controller, fleet, raised_minimum, reasons, web_policy
 
+from trimtab_common.signals import Signal
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.snapshot import AdmissionCounters, Known
 
 LOW_MINIMUM = hpa(1, MAX_REPLICAS)

@@ -6,9 +6,9 @@ import pytest
 from decide_world import KEY, instance, policy, snapshot
 
 from trimtab.contract import MAX_ENGINES, parse_ranking
+from trimtab_common.signals import Signal
 from trimtab_controller.act.publish import _amended_json, _ranking_json
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.observe.redis import _parse_published, _sum_in_flight
 

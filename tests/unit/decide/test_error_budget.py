@@ -5,10 +5,10 @@ from decide_world import hpa, instance, measured_capacity, policy, remember, sca
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.error_budget import MAX_HEADROOM, update_reserve
 from trimtab_controller.model.replicas_state import ArrivalsState, Reserve
-from trimtab_controller.model.sample import Signal
 
 QUIET, PEAK = 10.0, 30.0
 

@@ -7,8 +7,9 @@ from decide_world import hpa, instance, policy, queue, scale, snapshot
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Signal, Stale
+from trimtab_controller.model.sample import Stale
 from trimtab_controller.model.state import PolicyState, read_only
 
 RULES = policy(

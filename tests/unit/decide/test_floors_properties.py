@@ -7,12 +7,13 @@ from decide_world import hpa, instance, policy, scale, snapshot
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.schedule import schedule_floor
 from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import Pod, PodMetric, Replicas, Utilization
 from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, sync
-from trimtab_controller.model.sample import Signal, Stale
+from trimtab_controller.model.sample import Stale
 from trimtab_controller.model.snapshot import Unknown
 from trimtab_controller.model.state import PolicyState
 

@@ -10,9 +10,9 @@ from itertools import pairwise
 import pytest
 from decide_world import hpa, instance, policy, scale, snapshot
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.state import PolicyState
 
 TICK = 15.0

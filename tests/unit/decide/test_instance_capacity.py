@@ -20,8 +20,9 @@ from decide_world import (
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Absent, Invalid, Signal, Stale
+from trimtab_controller.model.sample import Absent, Invalid, Stale
 from trimtab_controller.model.state import InstanceState
 
 ROUTED = policy(routing={"floor": "1%"})

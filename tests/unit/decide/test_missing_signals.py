@@ -20,8 +20,9 @@ from decide_world import (
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trimtab_common.signals import DEMAND_SIGNALS, OPTIONAL_SIGNALS, Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import DEMAND_SIGNALS, OPTIONAL_SIGNALS, Absent, Fresh, Invalid, Signal, Stale
+from trimtab_controller.model.sample import Absent, Fresh, Invalid, Stale
 from trimtab_controller.model.state import InstanceState
 
 ROUTED = policy(routing={})

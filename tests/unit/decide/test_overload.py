@@ -3,8 +3,9 @@
 import pytest
 from decide_world import hpa, instance, policy, published, queue, remember, scale, snapshot, whole_policy
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Absent, Signal
+from trimtab_controller.model.sample import Absent
 from trimtab_controller.model.snapshot import Known, QueueView, Unknown
 from trimtab_controller.model.state import PolicyState
 

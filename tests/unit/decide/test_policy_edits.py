@@ -10,8 +10,11 @@ from typing import Any, NamedTuple, get_args
 import pytest
 from pydantic import BaseModel
 
+from trimtab_common.policy.presets import load_preset
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Absent, Fresh, Signal
+from trimtab_controller.model.sample import Absent, Fresh
 from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,
@@ -22,9 +25,7 @@ from trimtab_controller.model.snapshot import (
     ServiceSnapshot,
 )
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.observe.promql import optional_queries_for, signal_queries_for
-from trimtab_controller.policy.presets import load_preset
-from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.observe.prometheus.promql import optional_queries_for, signal_queries_for
 
 FLEETS = ("fastapi", "vllm")
 START = datetime(2026, 1, 5, 10, tzinfo=UTC).timestamp()  # a Monday

@@ -6,10 +6,10 @@ import pytest
 from decide_world import KEY, instance, policy, row, snapshot
 
 from trimtab.contract import parse_ranking
+from trimtab_common.signals import Signal
 from trimtab_controller.act.publish import _ranking_json
 from trimtab_controller.clients.state_codec import decode_state, encode_state
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.snapshot import Unknown
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.observe.redis import _parse_published

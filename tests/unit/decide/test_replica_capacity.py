@@ -7,10 +7,11 @@ from decide_world import hpa, instance, policy, scale, snapshot
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import CapacityState, LoadState, RecentDemandState, ReplicasState
-from trimtab_controller.model.sample import IDLE, Absent, Signal
+from trimtab_controller.model.sample import IDLE, Absent
 from trimtab_controller.model.state import PolicyState
 
 START, TICK = 100_000.0, 15.0

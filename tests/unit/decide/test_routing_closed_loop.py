@@ -7,8 +7,8 @@ import pytest
 from decide_world import instance, policy, snapshot, weights
 from support.batching import make_server, serve
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.state import PolicyState
 
 WINDOW = 4

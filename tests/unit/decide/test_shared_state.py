@@ -8,7 +8,7 @@ import pytest
 from decide_world import KEY, instance, published, queue, scale, snapshot, whole_policy
 
 from lab.clock import VirtualClock
-from trimtab_controller.clients.deadline import Deadline
+from trimtab_common.deadline import Deadline
 from trimtab_controller.clients.state_codec import encode_state
 from trimtab_controller.loop import Loop
 from trimtab_controller.model.fence import Fence

@@ -2,11 +2,12 @@
 
 import pytest
 
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Absent, Invalid, Signal, classify_sample
+from trimtab_controller.model.sample import Absent, Invalid, classify_sample
 from trimtab_controller.model.snapshot import Instance, Known, Published, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.policy.schema import LoadPolicy
 
 AT, INTERVAL, DEAD_SECONDS, WINDOW_SECONDS = 1_790_000_000.0, 15, 120, 60
 POLICY = LoadPolicy.model_validate(

@@ -2,12 +2,12 @@
 
 from itertools import pairwise
 
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.decide.tick_budget import TickBudget
 from trimtab_controller.model.plan import Plan, ServiceLevel
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import Snapshot
 from trimtab_controller.model.tick import TickReport
-from trimtab_controller.policy.schema import LoadPolicy
 
 INTERVAL = 15.0
 SLOW = ServiceLevel(1.0, 0.0, Code.SloExceeded(quantile=0.95, latency=1.0, slo=0.5), None, ())

@@ -3,8 +3,9 @@
 import pytest
 from decide_world import NOTHING, hpa, instance, policy, published, queue, scale, snapshot, view, weights
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Absent, Signal, Stale
+from trimtab_controller.model.sample import Absent, Stale
 
 SCALING = {"scaleTargetRef": {"name": "m"}, "minReplicas": {"from": 2, "to": 6}, "maxReplicas": 10}
 

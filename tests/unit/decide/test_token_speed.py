@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 from decide_world import NOTHING, instance, policy, remember, row, snapshot, weights
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.state import InstanceState
 
 SLO = {"ttft": "2s", "itl": "100ms"}

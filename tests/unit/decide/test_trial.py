@@ -12,8 +12,8 @@ import pytest
 from decide_world import hpa, queue
 from rule_world import MAX_REPLICAS, Controller, fleet, raised_minimum, reasons, server, web_policy
 
+from trimtab_common.signals import Signal
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.sample import Signal
 
 HEALTHY = [(100, 1.0, 2)]
 RAMP = 2.25

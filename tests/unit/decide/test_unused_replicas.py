@@ -6,8 +6,8 @@ import pytest
 from decide_world import published, queue
 from rule_world import START, Controller, fleet, raised_minimum, reasons, server, web_policy
 
+from trimtab_common.signals import Signal
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.sample import Signal
 
 OLD, NEW = START - 7200.0, START - 600.0
 SLOW = fleet(100.0, 8.0, created_at=OLD)

@@ -10,7 +10,7 @@ from lab.demo.workload import generate_turns, repeated_share
 from lab.llm.prompts import BLOCK_WORDS
 from lab.llm.server import parse_chat_request
 from lab.load import Phase
-from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_common.policy.schema import LoadPolicy
 
 PHASES = (Phase("only", 30.0, 5.0),)
 

@@ -7,11 +7,11 @@ from contextlib import suppress
 import pytest
 
 from lab.clock import VirtualClock
+from trimtab_common.errors import Conflict, DependencyError, NotFound
 from trimtab_controller.election import sharding
 from trimtab_controller.election.lease import LeaseLeader, Timing
 from trimtab_controller.election.shard_table import ShardRow, ShardTable
 from trimtab_controller.election.sharding import ShardingLeader
-from trimtab_controller.errors import Conflict, DependencyError, NotFound
 
 MOST = 4
 POLICIES = [f"models/{name}" for name in "abcdefghijkl"]

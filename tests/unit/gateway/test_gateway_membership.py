@@ -6,7 +6,7 @@ import pytest
 from support.gateway_pools import Pools, namespace_with, number_of, pod
 
 from trimtab.contract import Admission, Endpoint, GatewaySettings, Ranking
-from trimtab_controller.commands.gateway.policies import PolicyFolder
+from trimtab_gateway.commands.gateway.policies import PolicyFolder
 from trimtab_gateway.pool.advice import OBSERVATION_LAG_SECONDS
 from trimtab_gateway.pool.cluster import LOAD_SECONDS, Namespace
 from trimtab_gateway.pool.pod_membership import VERDICT_SECONDS, PodMembership, PodRule

@@ -2,7 +2,7 @@
 
 import pytest
 
-from trimtab_controller.commands.gateway.server_credentials import ServerCas, ServerKeys, SharedKey
+from trimtab_gateway.commands.gateway.server_credentials import ServerCas, ServerKeys, SharedKey
 from trimtab_gateway.envoy.eds import _load_assignment
 from trimtab_gateway.pool.upstream import Credentials, Upstreams, parse_url
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from trimtab_controller.errors import ConfigError
+from trimtab_common.errors import ConfigError
 from trimtab_controller.journal import file as file_module
 from trimtab_controller.journal.file import KEEP_DAYS, Journal, list_parts, read_records
 

@@ -10,10 +10,12 @@ import pytest
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.codec import decode_snapshot, encode_snapshot
 from trimtab_controller.model.redaction import MAX_TOTAL_SIZE
-from trimtab_controller.model.sample import Fresh, Signal
+from trimtab_controller.model.sample import Fresh
 from trimtab_controller.model.snapshot import (
     Condition,
     HpaSpec,
@@ -29,7 +31,6 @@ from trimtab_controller.model.snapshot import (
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import PolicyTick
 from trimtab_controller.model.tick_record import decision_detail, decision_summary
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.journal_replay import has_inputs, replay, snapshot_of
 
 POLICY = LoadPolicy.model_validate(

@@ -4,13 +4,13 @@ import pytest
 from support.counted import counted
 
 from lab.clock import VirtualClock
-from trimtab_controller.clients.deadline import Deadline
+from trimtab_common.deadline import Deadline
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.limiter.decision import LimitView
 from trimtab_controller.limiter.ready_watch import ReadyWatch, enforces_limit
 from trimtab_controller.model.replicas_state import IdleState, ReplicasState
 from trimtab_controller.model.snapshot import Callers, Known, ServiceSnapshot, Snapshot, Unknown
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.policy.schema import LoadPolicy
 
 
 def make(mode="enforce", **concurrency):

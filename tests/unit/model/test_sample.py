@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trimtab_common.signals import Signal
 from trimtab_controller.model.sample import (
     Absent,
     Fresh,
     Invalid,
     Samples,
-    Signal,
     Stale,
     any_fresh,
     classify_sample,

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_common.policy.schema import LoadPolicy
 
 
 def make_policy(name="svc", *, selector=None, key="pod", endpoint="http://{pod}:8000", signals=None, **spec):

@@ -4,9 +4,9 @@ from unittest import mock
 
 import pytest
 
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.errors import Denied, TimedOut
-from trimtab_controller.observe.creation_failures import MAX_CAUSE_LENGTH, latest_cause, read_failures
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import Denied, TimedOut
+from trimtab_controller.observe.kubernetes.creation_failures import MAX_CAUSE_LENGTH, latest_cause, read_failures
 
 QUOTA = "exceeded quota: gpus, requested: pods=1, used: pods=2, limited: pods=2"
 WEBHOOK = 'admission webhook "policy.example" denied the request: unsigned image'

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from trimtab_controller.observe.diagnose import diagnose_missing_metrics
-from trimtab_controller.observe.prometheus_response import QueryResult
+from trimtab_controller.observe.diagnosis.missing_metrics import diagnose_missing_metrics
+from trimtab_controller.observe.prometheus.response import QueryResult
 
 
 @pytest.mark.parametrize(("scrapes", "said"), [(1, True), (4, False)])

@@ -4,12 +4,17 @@ from math import nan
 
 import pytest
 
-from trimtab_controller.model.sample import Fresh, Signal, Stale
+from trimtab_common.policy.presets import load_preset, preset_names
+from trimtab_common.signals import Signal
+from trimtab_controller.model.sample import Fresh, Stale
 from trimtab_controller.model.snapshot import Instance
-from trimtab_controller.observe.fleet_quantiles import fleet_queries_for, sums_histograms, valid_fleet_quantiles
-from trimtab_controller.observe.promql import signal_queries_for
-from trimtab_controller.observe.series_matching import PolicyMetrics
-from trimtab_controller.policy.presets import load_preset, preset_names
+from trimtab_controller.observe.prometheus.fleet_quantiles import (
+    fleet_queries_for,
+    sums_histograms,
+    valid_fleet_quantiles,
+)
+from trimtab_controller.observe.prometheus.promql import signal_queries_for
+from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics
 
 SCALING = {"scaling": {"scaleTargetRef": {"name": "svc"}}}
 

@@ -6,15 +6,15 @@ import pytest
 
 from lab.clock import VirtualClock
 from lab.emulator.selectors import matches_labels
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.errors import Denied, NotFound, Unreachable
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import Denied, NotFound, Unreachable
 from trimtab_controller.model.snapshot import Instance, Known, Published, Unknown
-from trimtab_controller.observe.instance_warnings import describe_unscraped_pods, describe_unselected_pods
-from trimtab_controller.observe.kubernetes import KubeView, read_pods
-from trimtab_controller.observe.membership import Membership, lacks_namespace_pods
-from trimtab_controller.observe.promql import ScrapeInfo
-from trimtab_controller.observe.roster import collect_evidence, instance_names
-from trimtab_controller.observe.series_matching import PolicyMetrics
+from trimtab_controller.observe.diagnosis.instance_warnings import describe_unscraped_pods, describe_unselected_pods
+from trimtab_controller.observe.kubernetes.membership import Membership, lacks_namespace_pods
+from trimtab_controller.observe.kubernetes.reader import KubeView, read_pods
+from trimtab_controller.observe.kubernetes.roster import collect_evidence, instance_names
+from trimtab_controller.observe.prometheus.promql import ScrapeInfo
+from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics
 
 AT = 1_798_761_600.0
 JUST_NOW = "2027-01-01T00:00:00Z"

@@ -8,11 +8,11 @@ from types import SimpleNamespace
 import pytest
 
 from lab.clock import VirtualClock
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.errors import Denied, NotFound, Unreachable
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import Denied, NotFound, Unreachable
+from trimtab_common.kubernetes.pods import PAGE_SIZE, UNFINISHED_FIELD_SELECTOR
 from trimtab_controller.model.snapshot import Known, NotAsked, ResourceTarget, ScaleView, Unknown
-from trimtab_controller.observe.kubernetes import read_kubernetes
-from trimtab_controller.observe.pods import PAGE_SIZE, UNFINISHED_FIELD_SELECTOR
+from trimtab_controller.observe.kubernetes.reader import read_kubernetes
 
 SCALING = {"scaleTargetRef": {"kind": "Deployment", "name": "svc"}}
 HPAS = "/apis/autoscaling/v2/namespaces/models/horizontalpodautoscalers"

@@ -8,8 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_controller.model.sample import DEMAND_SIGNALS, Signal
-from trimtab_controller.observe.promql import (
+from trimtab_common.policy.presets import load_preset
+from trimtab_common.signals import DEMAND_SIGNALS, Signal
+from trimtab_controller.observe.prometheus.promql import (
     MATCHERS_MAX_CHARS,
     Join,
     ScrapeInfo,
@@ -21,7 +22,6 @@ from trimtab_controller.observe.promql import (
     regex_escaped,
     signal_queries_for,
 )
-from trimtab_controller.policy.presets import load_preset
 
 VALUES = st.text(st.characters(codec="utf-8"), max_size=30)
 CPU = 'sum by ($by) (rate(container_cpu_usage_seconds_total{$pods,container!=""}[$window]))'

@@ -7,12 +7,13 @@ import threading
 import pytest
 import redis
 
-from trimtab_controller.clients.deadline import BackgroundCall, Deadline
-from trimtab_controller.errors import TimedOut, Unreachable
-from trimtab_controller.model.sample import Absent, Signal
+from trimtab_common.deadline import BackgroundCall, Deadline
+from trimtab_common.errors import TimedOut, Unreachable
+from trimtab_common.settings import Settings
+from trimtab_common.signals import Signal
+from trimtab_controller.model.sample import Absent
 from trimtab_controller.model.snapshot import Known, NotAsked, Unknown
 from trimtab_controller.observe.observer import Observer
-from trimtab_controller.settings import Settings
 
 AT = 1_790_000_000.0
 NOWHERE = Settings(prometheus_url="http://127.0.0.1:1")

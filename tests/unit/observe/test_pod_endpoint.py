@@ -2,7 +2,7 @@
 
 import pytest
 
-from trimtab_controller.observe.endpoints import render_pod_endpoint, service_name
+from trimtab_common.endpoints import render_pod_endpoint, service_name
 
 BY_IP = "http://{pod_ip}:8000"
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_controller.observe.prometheus_response import LabelCache, RawVector, decode_vector, parse_response
+from trimtab_controller.observe.prometheus.response import LabelCache, RawVector, decode_vector, parse_response
 
 TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=12) | st.sampled_from(
     ['"value":[1,"2"]', '},{"metric":{', '"}],"result":[', "\\", 'a"b']

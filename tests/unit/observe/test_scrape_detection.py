@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from trimtab_controller.observe.scrape_detection import (
+from trimtab_common.policy.scrape_defaults import adapt_to_scrape_interval
+from trimtab_controller.observe.prometheus.scrape_detection import (
     deduplicate_scrapes,
     duplicate_scrape_labels,
     use_native_histograms,
 )
-from trimtab_controller.policy.scrape_defaults import adapt_to_scrape_interval
 
 JOBS = ("job", "service")
 

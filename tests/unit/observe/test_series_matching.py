@@ -6,17 +6,24 @@ import math
 
 import pytest
 
-from trimtab_controller.model.sample import Absent, Fresh, Invalid, Signal, Stale
+from trimtab_common.endpoints import render_endpoint
+from trimtab_common.kubernetes.pods import Pod
+from trimtab_common.policy.presets import load_preset
+from trimtab_common.signals import Signal
+from trimtab_controller.model.sample import Absent, Fresh, Invalid, Stale
 from trimtab_controller.model.snapshot import Known, NotAsked, Unknown
-from trimtab_controller.observe.endpoints import render_endpoint
-from trimtab_controller.observe.instance_warnings import warn_multiple_addresses
-from trimtab_controller.observe.kubernetes import KubeView
+from trimtab_controller.observe.diagnosis.instance_warnings import warn_multiple_addresses
+from trimtab_controller.observe.kubernetes.reader import KubeView
+from trimtab_controller.observe.kubernetes.roster import Roster, collect_evidence, update_roster
 from trimtab_controller.observe.observer import build_instances, is_instance_list_complete
-from trimtab_controller.observe.pods import Pod
-from trimtab_controller.observe.prometheus_response import QueryResult, Series
-from trimtab_controller.observe.promql import ScrapeInfo, batch_queries, required_metrics_queries, signal_queries_for
-from trimtab_controller.observe.roster import Roster, collect_evidence, update_roster
-from trimtab_controller.observe.series_matching import (
+from trimtab_controller.observe.prometheus.promql import (
+    ScrapeInfo,
+    batch_queries,
+    required_metrics_queries,
+    signal_queries_for,
+)
+from trimtab_controller.observe.prometheus.response import QueryResult, Series
+from trimtab_controller.observe.prometheus.series_matching import (
     PolicyMetrics,
     classify_samples,
     distribute_series,
@@ -24,7 +31,6 @@ from trimtab_controller.observe.series_matching import (
     missing_metrics_message,
     new_label_cache,
 )
-from trimtab_controller.policy.presets import load_preset
 
 AT = 1_790_000_000.0
 RATE = {"rate": {"query": "sum by ($by) (rate(r{$selector}[$window]))"}}

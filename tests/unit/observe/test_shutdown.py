@@ -5,7 +5,7 @@ import yaml
 from support.pages import ROOT
 
 from lab.manual import BLOCK
-from trimtab_controller.observe.shutdown import describe_faults, parse_shutdown
+from trimtab_controller.observe.diagnosis.shutdown import describe_faults, parse_shutdown
 
 SLEEP = {"sleep": {"seconds": 5}}
 DRAINS = ["--shutdown-timeout=60"]

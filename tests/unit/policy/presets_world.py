@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from trimtab_controller.policy.signals import fill_placeholders
+from trimtab_common.policy.signals import fill_placeholders
 
 PROMTOOL = shutil.which("promtool")
 needs_promtool = pytest.mark.skipif(PROMTOOL is None, reason="promtool (Debian package prometheus) is not installed")

@@ -4,12 +4,12 @@ import json
 
 import pytest
 
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.load import load_files
+from trimtab_common.policy.presets import load_preset
+from trimtab_common.signals import Signal
 from trimtab_controller.cli import main
-from trimtab_controller.model.sample import Signal
-from trimtab_controller.observe.promql import optional_queries_for, signal_queries_for
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import load_files
-from trimtab_controller.policy.presets import load_preset
+from trimtab_controller.observe.prometheus.promql import optional_queries_for, signal_queries_for
 
 SCALING = "scaling: {scaleTargetRef: {name: a}, %s}"
 SCHEDULE = "schedules: [{name: night, from: '22:00', to: '06:00', timezone: UTC, minReplicas: %d}]"

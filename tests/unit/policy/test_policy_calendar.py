@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_controller.policy.calendar import WEEKDAYS, schedule_windows, validate_date, validate_timezone
+from trimtab_common.policy.calendar import WEEKDAYS, schedule_windows, validate_date, validate_timezone
 
 HOUR = 3600.0
 DAY = 24 * HOUR

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from trimtab_controller.policy.files import read_folder
-from trimtab_controller.policy.load import load_paths, load_strict
-from trimtab_controller.policy.schema import Mode
+from trimtab_common.policy.files import read_folder
+from trimtab_common.policy.load import load_paths, load_strict
+from trimtab_common.policy.schema import Mode
 
 ROOT = Path(__file__).parents[3]
 

@@ -4,9 +4,9 @@ import os
 
 import pytest
 
-from trimtab_controller.errors import PolicyError
-from trimtab_controller.policy.files import read_folder
-from trimtab_controller.policy.load import load_paths, load_strict
+from trimtab_common.errors import PolicyError
+from trimtab_common.policy.files import read_folder
+from trimtab_common.policy.load import load_paths, load_strict
 
 MINIMAL = """\
 apiVersion: trimtab/v1

@@ -3,8 +3,8 @@
 import pytest
 from pydantic import ValidationError
 
-from trimtab_controller.policy.error_messages import describe_error
-from trimtab_controller.policy.schema import Scaling
+from trimtab_common.policy.error_messages import describe_error
+from trimtab_common.policy.schema import Scaling
 
 
 def said(**schedule):

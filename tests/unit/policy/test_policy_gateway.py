@@ -3,9 +3,9 @@
 import pytest
 
 from trimtab.contract import Admission
-from trimtab_controller.decide.routing.gateway import admission_settings
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import load_files
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.gateway_settings import admission_settings
+from trimtab_common.policy.load import load_files
 
 LIMITED = ("routing: {}", "concurrency: {queue: q}")
 

@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trimtab_controller.errors import PolicyError
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import load_strict
-from trimtab_controller.policy.presets import preset_names
-from trimtab_controller.policy.schema import Concurrency, Routing, Slo
+from trimtab_common.errors import PolicyError
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.load import load_strict
+from trimtab_common.policy.presets import preset_names
+from trimtab_common.policy.schema import Concurrency, Routing, Slo
 
 ROOT = Path(__file__).parents[3]
 

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import load_files, load_paths
-from trimtab_controller.policy.schema import Bound
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.load import load_files, load_paths
+from trimtab_common.policy.schema import Bound
 
 EARLIER = Path(__file__).parent / "earlier"
 """What each release had in `policies/` and in its examples."""

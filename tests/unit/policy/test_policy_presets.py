@@ -9,9 +9,9 @@ from presets_world import filled, needs_promtool, promtool
 from prometheus_client.parser import text_string_to_metric_families
 
 from hack.presets_page import presets_page
-from trimtab_controller.model.sample import Signal
-from trimtab_controller.policy.presets import load_preset, preset_names
-from trimtab_controller.policy.signals import PLACEHOLDERS, fill_placeholders, validate_query
+from trimtab_common.policy.presets import load_preset, preset_names
+from trimtab_common.policy.signals import PLACEHOLDERS, fill_placeholders, validate_query
+from trimtab_common.signals import Signal
 
 ROOT = Path(__file__).parents[3]
 CAPTURED = Path(__file__).parent / "captured"
@@ -74,7 +74,7 @@ def test_preset_definitions_are_complete_and_consistent(name):
     assert preset.source
     assert preset.requires
     known = {"summary", "source", "requires", "notes", "age", "queries", "extends", "port", "metrics", "llm"}
-    raw = yaml.safe_load((ROOT / "controller/trimtab_controller/policy/presets" / f"{name}.yaml").read_text())
+    raw = yaml.safe_load((ROOT / "common/trimtab_common/policy/presets" / f"{name}.yaml").read_text())
     assert set(raw) <= known
     for base in preset.extends:
         left_out = {signal for signal, query in raw["queries"].items() if query is None}

@@ -10,9 +10,9 @@ import pytest
 import yaml
 from presets_world import filled, needs_promtool, promtool
 
-from trimtab_controller.model.sample import Signal
-from trimtab_controller.policy.presets import load_preset
-from trimtab_controller.policy.signals import fill_placeholders
+from trimtab_common.policy.presets import load_preset
+from trimtab_common.policy.signals import fill_placeholders
+from trimtab_common.signals import Signal
 
 STEP = 15
 UNTIL = 900

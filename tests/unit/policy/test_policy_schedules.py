@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from trimtab_controller.errors import PolicyError
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import load_strict
+from trimtab_common.errors import PolicyError
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.load import load_strict
 
 GOOD = {"name": "office", "from": "08:00", "to": "20:00", "timezone": "Europe/Berlin", "minReplicas": 4}
 

@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel, ValidationError
 
-from trimtab_controller.policy import schema
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.jsonschema import policy_schema, policy_schema_text
-from trimtab_controller.policy.load import load_strict
-from trimtab_controller.policy.quantity import duration_seconds, duration_text, ratio
+from trimtab_common.policy import schema
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.jsonschema import policy_schema, policy_schema_text
+from trimtab_common.policy.load import load_strict
+from trimtab_common.policy.quantity import duration_seconds, duration_text, ratio
 
 ROOT = Path(__file__).parents[3]
 SCHEMA = policy_schema()

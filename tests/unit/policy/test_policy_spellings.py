@@ -3,12 +3,12 @@
 import pytest
 from test_policy_schema import SCHEMA, accepts
 
-from trimtab_controller.errors import PolicyError
-from trimtab_controller.policy import skipped
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import deserialize_policies, load_files, load_paths, serialize_policies
-from trimtab_controller.policy.store import PolicyStore
-from trimtab_controller.policy.yaml import read_documents
+from trimtab_common.errors import PolicyError
+from trimtab_common.policy import skipped
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.load import deserialize_policies, load_files, load_paths, serialize_policies
+from trimtab_common.policy.store import PolicyStore
+from trimtab_common.policy.yaml import read_documents
 
 BASE = """\
 apiVersion: trimtab/v1

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_controller.policy.scaling import Steps
+from trimtab_common.policy.scaling import Steps
 
 
 @pytest.mark.parametrize(

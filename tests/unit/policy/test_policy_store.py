@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from trimtab_controller.errors import PolicyError
-from trimtab_controller.policy.load import deserialize_policies, serialize_policies
-from trimtab_controller.policy.store import PolicyStore
+from trimtab_common.errors import PolicyError
+from trimtab_common.policy.load import deserialize_policies, serialize_policies
+from trimtab_common.policy.store import PolicyStore
 
 POLICY = """\
 apiVersion: trimtab/v1

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from trimtab_controller.policy import yaml as strict
-from trimtab_controller.policy.yaml import MAX_BYTES, read_documents
+from trimtab_common.policy import yaml as strict
+from trimtab_common.policy.yaml import MAX_BYTES, read_documents
 
 
 def values(text):

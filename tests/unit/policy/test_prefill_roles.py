@@ -4,23 +4,23 @@ import json
 
 import pytest
 
+from trimtab_common.kubernetes.pods import Pod
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.load import deserialize_policies, load_files, serialize_policies
+from trimtab_common.policy.presets import load_preset
+from trimtab_common.policy.roles import ROLE_LABEL, Role
+from trimtab_common.signals import Signal
 from trimtab_controller.commands.init import gateway, templates
 from trimtab_controller.commands.init.discovery import ModelServer, group_into_services
 from trimtab_controller.commands.init.pools import link_pools
 from trimtab_controller.commands.replay.slo_option import with_objectives
-from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.snapshot import Known
-from trimtab_controller.observe.cluster_inventory import ClusterInventory
-from trimtab_controller.observe.kubernetes import KubeView
-from trimtab_controller.observe.pods import Pod
-from trimtab_controller.observe.prometheus_response import QueryResult
-from trimtab_controller.observe.promql import optional_queries_for
-from trimtab_controller.observe.role_warnings import describe_unused_prefill_pods, describe_wrong_roles
-from trimtab_controller.observe.roster import Evidence, Roster, update_roster
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import deserialize_policies, load_files, serialize_policies
-from trimtab_controller.policy.presets import load_preset
-from trimtab_controller.policy.roles import ROLE_LABEL, Role
+from trimtab_controller.observe.diagnosis.role_warnings import describe_unused_prefill_pods, describe_wrong_roles
+from trimtab_controller.observe.kubernetes.cluster_inventory import ClusterInventory
+from trimtab_controller.observe.kubernetes.reader import KubeView
+from trimtab_controller.observe.kubernetes.roster import Evidence, Roster, update_roster
+from trimtab_controller.observe.prometheus.promql import optional_queries_for
+from trimtab_controller.observe.prometheus.response import QueryResult
 
 VLLM = load_preset("vllm")
 PODS = tuple(

@@ -8,10 +8,10 @@ import yaml
 from presets_world import filled, needs_promtool, promtool
 from prometheus_client.parser import text_string_to_metric_families
 
-from trimtab_controller.commands.serve.policy import service_settings
-from trimtab_controller.errors import PolicyError
-from trimtab_controller.model.sample import Signal
-from trimtab_controller.policy.presets import load_preset
+from trimtab_common.errors import PolicyError
+from trimtab_common.policy.presets import load_preset
+from trimtab_common.signals import Signal
+from trimtab_gateway.commands.serve.policy import service_settings
 from trimtab_gateway.engines.kinds import recognise_page
 
 CAPTURED = Path(__file__).parent / "captured"

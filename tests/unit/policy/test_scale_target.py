@@ -3,7 +3,7 @@
 import pytest
 from pydantic import ValidationError
 
-from trimtab_controller.policy.scaling import ScaleTarget
+from trimtab_common.policy.scaling import ScaleTarget
 
 
 @pytest.mark.parametrize(

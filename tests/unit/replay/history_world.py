@@ -3,10 +3,10 @@
 import random
 from math import nan, pi, sin
 
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.commands.replay.report import build_report
 from trimtab_controller.commands.replay.report_text import as_text
 from trimtab_controller.model.metric_history import Column, MetricHistory
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.backtest import run_backtest
 from trimtab_controller.replay.suggest import try_changes
 

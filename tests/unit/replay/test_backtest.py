@@ -5,17 +5,17 @@ from math import isnan, nan
 import pytest
 from history_world import BEGINS, one_line, past, policy
 
+from trimtab_common.policy.base import Slo
+from trimtab_common.scaler_kinds import HPA, SCALED_OBJECT
 from trimtab_controller.commands.replay.report import Direction, build_report
 from trimtab_controller.model.metric_history import Column
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
-from trimtab_controller.policy.base import Slo
 from trimtab_controller.replay.backtest import run_backtest
 from trimtab_controller.replay.baselines import best_fixed_target, simulate_last_week
 from trimtab_controller.replay.capacity_fit import Capacity, breach_probabilities, fit_capacity
 from trimtab_controller.replay.simulator import Run
 from trimtab_controller.replay.timeline import build_timeline, warm_up_seconds
 from trimtab_controller.replay.validation import Doubt, score_on_holdout
-from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
 
 SLO = policy().spec.slo
 

@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 from history_world import one_line, past, policy
 
+from trimtab_common.policy.schema import Admission
 from trimtab_controller.commands.replay.report import build_report
 from trimtab_controller.model.metric_history import Column
-from trimtab_controller.policy.schema import Admission
 from trimtab_controller.replay.backtest import run_backtest
 from trimtab_controller.warm_start.seed import seed_state
 

@@ -5,8 +5,8 @@ from math import nan
 import pytest
 from history_world import past
 
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.model.metric_history import Column
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.backtest import run_backtest
 
 REPLICAS = 6

@@ -5,11 +5,11 @@ from math import nan
 import pytest
 from history_world import one_line, past, policy, report
 
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.commands.replay.report_html import render_service
 from trimtab_controller.commands.replay.report_json import as_json
 from trimtab_controller.commands.replay.tables import describe_slo
 from trimtab_controller.model.metric_history import Column
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.timeline import build_timeline
 
 

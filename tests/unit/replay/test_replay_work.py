@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 from history_world import BEGINS, one_line, past, policy, report
 
+from trimtab_common.signals import Signal
 from trimtab_controller.commands.replay.report_html import render_service
 from trimtab_controller.commands.replay.report_json import as_json
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.metric_history import MINUTE, Column
-from trimtab_controller.model.sample import Signal
 from trimtab_controller.replay import policy_scaler
 from trimtab_controller.replay.backtest import run_backtest
 from trimtab_controller.replay.replica_model import ReplicaModel

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.commands.explain_text import Style, format_explanation
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.plan import DemandCalculation, ReplicaCapacity
@@ -12,7 +13,6 @@ from trimtab_controller.model.snapshot import ServiceSnapshot, Snapshot
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import TickReport
 from trimtab_controller.model.tick_record import decision_detail, decision_summary
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.recent_ticks import RecentTicks
 
 SPEC = {"instances": {"selector": {"app": "llm"}}, "signals": {"preset": "vllm"}}

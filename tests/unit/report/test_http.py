@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from lab.clock import VirtualEventLoop
-from trimtab_controller.errors import TrimtabError
+from trimtab_common.errors import TrimtabError
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.http import HttpServer, _bind
 from trimtab_controller.report.metrics import Metrics

@@ -7,7 +7,7 @@ import logging
 import pytest
 import structlog
 
-from trimtab_controller.report.logs import configure
+from trimtab_common.logs import configure
 
 
 @pytest.fixture(autouse=True)

@@ -4,9 +4,11 @@ from dataclasses import replace
 
 from prometheus_client import generate_latest
 
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
 from trimtab_controller.model.plan import Change, EndpointState, Hold, Plan, Publish, RankedEndpoint
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.sample import Fresh, Signal
+from trimtab_controller.model.sample import Fresh
 from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,
@@ -18,7 +20,6 @@ from trimtab_controller.model.snapshot import (
     Snapshot,
 )
 from trimtab_controller.model.tick import TickReport
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.metrics import MAX_ENDPOINT_SERIES, Metrics
 
 ACTED = ("models/a", "models/b")

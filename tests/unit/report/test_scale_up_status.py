@@ -4,15 +4,16 @@ from dataclasses import replace
 
 import pytest
 
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Actuator, Change, DemandCalculation, Hold, Overload, Plan, ServiceLevel
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.sample import Fresh, Signal
+from trimtab_controller.model.sample import Fresh
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, Instance, Known, ScaleView, ServiceSnapshot, Unknown
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import PolicyTick, apply_outcomes
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.scale_up_status import UNRELATED_TO_SCALE_UP, scale_up_status
 
 KEY = "default/web"

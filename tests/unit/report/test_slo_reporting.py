@@ -2,12 +2,13 @@
 
 import pytest
 
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Fresh, Signal, Stale
+from trimtab_controller.model.sample import Fresh, Stale
 from trimtab_controller.model.snapshot import Instance, Known, QueueView, ServiceSnapshot, Snapshot
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import TickReport
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.metrics import Metrics
 
 KEY = "models/llm"

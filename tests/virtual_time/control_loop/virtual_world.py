@@ -17,7 +17,7 @@ from lab.emulator.faults import Faults
 from lab.emulator.server import Router, Server
 from lab.emulator.store import Store
 from lab.proxy import DropReplies, FaultProxy, Hang, Refuse
-from trimtab_controller.settings import Settings
+from trimtab_common.settings import Settings
 
 START = 1_750_000_000.0
 """In the past, because Prometheus refuses samples from the future."""

@@ -3,9 +3,9 @@ import random
 
 import pytest
 
+from trimtab_common.errors import Conflict, NotFound, TimedOut, Unreachable
 from trimtab_controller.election.lease import LeaseLeader
 from trimtab_controller.election.sharding import ShardingLeader
-from trimtab_controller.errors import Conflict, NotFound, TimedOut, Unreachable
 
 POLICIES = [f"models/{name}" for name in "abcdefghijkl"]
 

@@ -14,14 +14,14 @@ from support.socket_timeouts import SocketTimeouts
 
 from lab.clock import START
 from lab.ports import free_port
+from trimtab_common.errors import Unreachable
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.load import load_strict
+from trimtab_common.settings import Settings
 from trimtab_controller.commands.replay.history_file import HistoryFile, fetch_histories
-from trimtab_controller.errors import Unreachable
 from trimtab_controller.model.metric_history import Column
-from trimtab_controller.observe.prometheus import PrometheusServer
-from trimtab_controller.observe.range_queries import read_range
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import load_strict
-from trimtab_controller.settings import Settings
+from trimtab_controller.observe.history.range_queries import read_range
+from trimtab_controller.observe.prometheus.client import PrometheusServer
 from trimtab_controller.warm_start.loader import LOAD_TIMEOUT_SECONDS, WarmStartLoader
 
 HOUR = 3600

@@ -9,11 +9,12 @@ import json
 import pytest
 from support.stored_data import FOLDER, changed_paths
 
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
 from trimtab_controller.clients.state_codec import decode_state
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Fresh, Signal
+from trimtab_controller.model.sample import Fresh
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, Instance, Known, ScaleView, ServiceSnapshot
-from trimtab_controller.policy.schema import LoadPolicy
 
 TEXT = (FOLDER / "0ed1141a" / "state_from_utilisation.json").read_text()
 STORED_AT = json.loads(TEXT)["memory"]["at"]

@@ -6,14 +6,14 @@ from contextlib import closing
 import pytest
 from support.scripted_api import Answer, fake_client, refusal
 
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import TimedOut
+from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.act.write_batch import HPA, WriteBatch
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi
-from trimtab_controller.errors import TimedOut
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.snapshot import Known
-from trimtab_controller.observe.kubernetes import OUTAGE_FAILURES, read_kubernetes
-from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.observe.kubernetes.reader import OUTAGE_FAILURES, read_kubernetes
 
 TIMEOUT_SECONDS = 2.0
 RUNTIMES = {"resources": [{"name": "runtimes", "kind": "Runtime"}, {"name": "runtimes/scale", "kind": "Scale"}]}
@@ -51,7 +51,7 @@ def test_broken_custom_resources_do_not_hide_other_workloads(api, kube, clock, m
         return Answer(200, SCALE if request.path.endswith("/scale") else {"items": []})
 
     api.handler = respond
-    monkeypatch.setattr("trimtab_controller.observe.kubernetes.sample", lambda policies, _count: policies)
+    monkeypatch.setattr("trimtab_controller.observe.kubernetes.reader.sample", lambda policies, _count: policies)
     broken = [policy(f"broken-{n}", apiVersion="example.com/v1", kind="Runtime") for n in range(3)]
     views, _ = read_kubernetes(kube, [*broken, policy("sound")], Deadline.after(60, clock))
     assert isinstance(views["models/sound"].scale, Known)

@@ -7,10 +7,10 @@ from urllib.parse import urlsplit
 import pytest
 from support.scripted_api import STALLS, Answer
 
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi, resource_path
-from trimtab_controller.errors import TimedOut
-from trimtab_controller.settings import Settings
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import TimedOut
+from trimtab_common.kubernetes.client import KubeApi, resource_path
+from trimtab_common.settings import Settings
 
 PATH = resource_path("autoscaling/v2", "horizontalpodautoscalers", "models", "hpa")
 TIMEOUT_SECONDS = 7.0

@@ -7,10 +7,10 @@ import pytest
 from support.scripted_api import STALLS, Answer
 from urllib3 import HTTPConnectionPool
 
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.errors import Rejected, TimedOut
-from trimtab_controller.observe.prometheus import NOCACHE_RETRY_SECONDS, PrometheusServer
-from trimtab_controller.settings import Settings
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import Rejected, TimedOut
+from trimtab_common.settings import Settings
+from trimtab_controller.observe.prometheus.client import NOCACHE_RETRY_SECONDS, PrometheusServer
 
 AT = 1_790_000_000.0
 TIMEOUT_SECONDS = 7.0

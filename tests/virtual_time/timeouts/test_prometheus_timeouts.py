@@ -6,12 +6,12 @@ from urllib.parse import urlsplit
 import pytest
 from support.scripted_api import STALLS, Answer
 
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.errors import TimedOut
-from trimtab_controller.observe.prometheus import PrometheusServer
-from trimtab_controller.observe.signal_reader import MetricsReader
-from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.settings import Settings
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import TimedOut
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.settings import Settings
+from trimtab_controller.observe.prometheus.client import PrometheusServer
+from trimtab_controller.observe.prometheus.signal_reader import MetricsReader
 
 AT = 1_790_000_000.0
 TIMEOUT_SECONDS = 7.0

@@ -5,9 +5,10 @@ from contextlib import closing
 
 import pytest
 
-from trimtab_controller.clients.redis import asyncio_connector, connect, redis_errors
-from trimtab_controller.errors import TimedOut
-from trimtab_controller.settings import Settings
+from trimtab_common.errors import TimedOut
+from trimtab_common.redis_connection import asyncio_connector
+from trimtab_common.settings import Settings
+from trimtab_controller.clients.redis import connect, redis_errors
 
 TIMEOUT_SECONDS = 7.0
 

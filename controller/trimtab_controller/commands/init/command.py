@@ -15,21 +15,21 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from trimtab._clock import SYSTEM_CLOCK
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import ConfigError, DependencyError
+from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.policy.load import load_paths
+from trimtab_common.settings import Settings, Url, flag_name
+from trimtab_common.terminal import print_safe
 from trimtab_controller.commands.init import discovery, gateway, manifest_copy, operators, scaled_object, templates
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.init.naming import assign_names, file_name, has_real_namespace
 from trimtab_controller.commands.init.pools import link_pools
 from trimtab_controller.commands.table import table
-from trimtab_controller.errors import ConfigError, DependencyError
-from trimtab_controller.observe.cluster_inventory import ClusterInventory, ServicePort, read_cluster
-from trimtab_controller.observe.prometheus import PrometheusServer
-from trimtab_controller.observe.prometheus_response import Labels, QueryResult
-from trimtab_controller.observe.retry import Retrier
-from trimtab_controller.policy.load import load_paths
-from trimtab_controller.settings import Settings, Url, flag_name
-from trimtab_controller.terminal import print_safe
+from trimtab_controller.observe.kubernetes.cluster_inventory import ClusterInventory, ServicePort, read_cluster
+from trimtab_controller.observe.prometheus.client import PrometheusServer
+from trimtab_controller.observe.prometheus.response import Labels, QueryResult
+from trimtab_controller.observe.prometheus.retry import Retrier
 
 DISCOVERY_TIMEOUT_SECONDS = 60.0
 

@@ -9,16 +9,17 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from trimtab_controller.errors import Rejected
-from trimtab_controller.model.sample import Signal
-from trimtab_controller.observe.cluster_inventory import AutoscalerInfo, ClusterInventory, PodPorts, Workload
-from trimtab_controller.observe.endpoints import render_endpoint
-from trimtab_controller.observe.prometheus_response import Labels, QueryResult
-from trimtab_controller.observe.promql import INSTANCE_KEY_LABELS, MODEL_LABEL, matcher, matchers
-from trimtab_controller.observe.spelling import respelled_preset, spellings_of
-from trimtab_controller.policy.presets import Preset, load_preset, preset_names
-from trimtab_controller.policy.roles import ROLE_SERIES_LABEL, Role
-from trimtab_controller.policy.signals import fill_placeholders
+from trimtab_common.endpoints import render_endpoint
+from trimtab_common.errors import Rejected
+from trimtab_common.policy.instance_labels import INSTANCE_KEY_LABELS
+from trimtab_common.policy.presets import Preset, load_preset, preset_names
+from trimtab_common.policy.roles import ROLE_SERIES_LABEL, Role
+from trimtab_common.policy.signals import fill_placeholders
+from trimtab_common.signals import Signal
+from trimtab_controller.observe.kubernetes.cluster_inventory import AutoscalerInfo, ClusterInventory, PodPorts, Workload
+from trimtab_controller.observe.prometheus.promql import MODEL_LABEL, matcher, matchers
+from trimtab_controller.observe.prometheus.response import Labels, QueryResult
+from trimtab_controller.observe.prometheus.spelling import respelled_preset, spellings_of
 
 RunQuery = Callable[[str], QueryResult[Labels]]
 GROUPING_LABELS = ("app_kubernetes_io_instance", "app_kubernetes_io_name", "app", "container")

@@ -8,11 +8,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from trimtab_common.manifests import manifests_folder
+from trimtab_common.policy.roles import Role
+from trimtab_common.settings import flag_name
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.table import table
-from trimtab_controller.manifests import manifests_folder
-from trimtab_controller.policy.roles import Role
-from trimtab_controller.settings import flag_name
 
 LOCAL_URL = "http://localhost:10000"
 """Where Envoy listens with the shipped configuration."""

@@ -8,8 +8,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from trimtab_controller.errors import ConfigError
-from trimtab_controller.manifests import manifests_folder
+from trimtab_common.errors import ConfigError
+from trimtab_common.manifests import manifests_folder
 
 COPY_FOLDER = ".trimtab"
 """Where the copy goes in the policy folder. It is hidden, so that its example policies are not taken for the user's."""

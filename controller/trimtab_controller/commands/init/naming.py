@@ -7,9 +7,9 @@ import json
 import re
 from collections.abc import Sequence
 
+from trimtab_common.policy.base import DNS_NAME
+from trimtab_common.policy.schema import DNS_LABEL
 from trimtab_controller.commands.init.discovery import DiscoveredService
-from trimtab_controller.policy.base import DNS_NAME
-from trimtab_controller.policy.schema import DNS_LABEL
 
 MAX_NAMESPACE_LENGTH = 63
 MAX_FILE_NAME_LENGTH = 253

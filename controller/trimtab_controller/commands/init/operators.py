@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi, resource_path
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import DependencyError
+from trimtab_common.kubernetes.api_types import Scale, parse_object
+from trimtab_common.kubernetes.client import KubeApi, resource_path
 from trimtab_controller.commands.init.discovery import DiscoveredService
-from trimtab_controller.errors import DependencyError
-from trimtab_controller.observe.kubernetes import PLURALS
+from trimtab_controller.observe.kubernetes.reader import PLURALS
 from trimtab_controller.scaler import replica_conflict
-from trimtab_controller.scaler.api_types import Scale, parse_object
 
 
 def check_replicas(

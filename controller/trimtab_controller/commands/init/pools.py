@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from trimtab_common.policy.roles import Role
+from trimtab_common.signals import Signal
 from trimtab_controller.commands.init.discovery import DiscoveredService
-from trimtab_controller.model.sample import Signal
-from trimtab_controller.policy.roles import Role
 
 
 def link_pools(fleet: Sequence[DiscoveredService]) -> tuple[list[DiscoveredService], list[str]]:

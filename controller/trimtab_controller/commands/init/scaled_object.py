@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from trimtab_common.policy.scaling import DEFAULT_API_VERSIONS
+from trimtab_common.scaler_kinds import SCALED_OBJECT
 from trimtab_controller.commands.init import templates
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.init.naming import file_name
-from trimtab_controller.observe.cluster_inventory import AutoscalerInfo
-from trimtab_controller.observe.promql import matchers
-from trimtab_controller.policy.scaling import DEFAULT_API_VERSIONS
-from trimtab_controller.scaler.kinds import SCALED_OBJECT
+from trimtab_controller.observe.kubernetes.cluster_inventory import AutoscalerInfo
+from trimtab_controller.observe.prometheus.promql import matchers
 from trimtab_controller.scaler.triggers import movable_target
 
 FOLDER = "scaled-objects"

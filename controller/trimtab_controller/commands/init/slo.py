@@ -5,10 +5,9 @@ from __future__ import annotations
 import math
 from typing import NamedTuple, TypeGuard
 
+from trimtab_common.policy.roles import Role
+from trimtab_common.signals import LATENCY, SIGNALS_BY_OBJECTIVE, Signal
 from trimtab_controller.commands.init.discovery import DiscoveredService
-from trimtab_controller.model.objective import LATENCY, SIGNALS_BY_OBJECTIVE
-from trimtab_controller.model.sample import Signal
-from trimtab_controller.policy.roles import Role
 
 SLO_STEPS_MILLISECONDS = tuple(
     step * scale for scale in (1, 10, 100, 1000, 10_000) for step in (10, 12, 15, 20, 25, 30, 40, 50, 60, 80)

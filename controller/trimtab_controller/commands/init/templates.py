@@ -7,15 +7,15 @@ import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from trimtab_common.policy.quantity import duration_text
+from trimtab_common.policy.roles import Role
+from trimtab_common.policy.scaling import DEFAULT_API_VERSIONS
+from trimtab_common.scaler_kinds import HPA, SCALED_OBJECT
+from trimtab_common.terminal import printable
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.init.gateway import in_cluster_url, namespace_flags
 from trimtab_controller.commands.init.slo import suggest_slo
-from trimtab_controller.observe.scrape_detection import round_scrape_interval
-from trimtab_controller.policy.quantity import duration_text
-from trimtab_controller.policy.roles import Role
-from trimtab_controller.policy.scaling import DEFAULT_API_VERSIONS
-from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
-from trimtab_controller.terminal import printable
+from trimtab_controller.observe.prometheus.scrape_detection import round_scrape_interval
 
 KUSTOMIZATION = "kustomization.yaml"
 PICKER_FLAGS = ("--listen=0.0.0.0:9002", "--metrics-listen=0.0.0.0:9003", "--tls")

@@ -6,9 +6,9 @@ import argparse
 import os
 from dataclasses import replace
 
+from trimtab_common.errors import ConfigError
+from trimtab_common.settings import Settings, env_var_name
 from trimtab_controller.commands.replay.options import ReplayOptions
-from trimtab_controller.errors import ConfigError
-from trimtab_controller.settings import Settings, env_var_name
 
 
 def add_replay_command(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> argparse.ArgumentParser:
@@ -44,9 +44,9 @@ def add_replay_command(commands: argparse._SubParsersAction[argparse.ArgumentPar
 
 def _replay(arguments: argparse.Namespace) -> int:
     """Handle `trimtab replay`: backtest policies on Prometheus' history, or one policy on the journal."""
+    from trimtab_common.policy.default_folder import choose_policy_folder
     from trimtab_controller.commands.replay.from_journal import replay_journal
     from trimtab_controller.commands.replay.from_prometheus import run_backtests
-    from trimtab_controller.policy.default_folder import choose_policy_folder
 
     settings = Settings.load(vars(arguments))
     as_json = arguments.output == "json"

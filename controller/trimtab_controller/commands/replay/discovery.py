@@ -9,24 +9,24 @@ from dataclasses import replace
 from functools import partial
 
 from trimtab._clock import SYSTEM_CLOCK
+from trimtab_common.errors import DependencyError, TimedOut
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.load import LoadedPolicy, load_files
+from trimtab_common.policy.prefill_links import assign_roles
+from trimtab_common.policy.presets import load_preset, preset_names
+from trimtab_common.settings import Settings
+from trimtab_common.signals import Signal
+from trimtab_common.terminal import print_safe
 from trimtab_controller.commands.init import templates
 from trimtab_controller.commands.init.command import discover_fleet
 from trimtab_controller.commands.init.discovery import DISTINGUISHING_METRICS, DiscoveredService
 from trimtab_controller.commands.replay.progress import RetryNotice
 from trimtab_controller.commands.replay.slo_option import with_objectives
-from trimtab_controller.errors import DependencyError, TimedOut
 from trimtab_controller.model.metric_history import MINUTE
-from trimtab_controller.model.sample import Signal
-from trimtab_controller.observe.promql import duration
-from trimtab_controller.observe.range_queries import explain_short_history
-from trimtab_controller.observe.retry import Retrier, connect_for_history
-from trimtab_controller.observe.spelling import respelled_preset, spellings_of
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import LoadedPolicy, load_files
-from trimtab_controller.policy.prefill_links import assign_roles
-from trimtab_controller.policy.presets import load_preset, preset_names
-from trimtab_controller.settings import Settings
-from trimtab_controller.terminal import print_safe
+from trimtab_controller.observe.history.range_queries import explain_short_history
+from trimtab_controller.observe.prometheus.promql import duration
+from trimtab_controller.observe.prometheus.retry import Retrier, connect_for_history
+from trimtab_controller.observe.prometheus.spelling import respelled_preset, spellings_of
 
 GENERATED_FILE = "(generated)"
 """The file name of a generated policy. It is saved with the history, and marks an SLO that is yet to be derived."""

@@ -9,15 +9,15 @@ from pathlib import Path
 from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK
+from trimtab_common.errors import ConfigError, TrimtabError
+from trimtab_common.policy.store import PolicyStore
+from trimtab_common.settings import Settings
+from trimtab_common.terminal import print_safe
 from trimtab_controller.commands.explain import resolve_policy_key
 from trimtab_controller.commands.table import format_value, table
 from trimtab_controller.commands.time_args import parse_time
-from trimtab_controller.errors import ConfigError, TrimtabError
 from trimtab_controller.journal.read import records_after
-from trimtab_controller.policy.store import PolicyStore
 from trimtab_controller.replay.journal_replay import ReplayedDecision, admission_totals, has_inputs, replay
-from trimtab_controller.settings import Settings
-from trimtab_controller.terminal import print_safe
 
 MAX_ROWS = 40
 

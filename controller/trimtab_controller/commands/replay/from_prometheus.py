@@ -10,6 +10,9 @@ from datetime import datetime
 from pathlib import Path
 
 from trimtab._clock import SYSTEM_CLOCK
+from trimtab_common.errors import ConfigError
+from trimtab_common.settings import Settings
+from trimtab_common.terminal import print_safe
 from trimtab_controller.commands.replay.options import ReplayOptions
 from trimtab_controller.commands.replay.policy_edit import PolicyEditError, apply_change, format_setting
 from trimtab_controller.commands.replay.report_html import render_page
@@ -18,9 +21,6 @@ from trimtab_controller.commands.replay.selection import Selection, select
 from trimtab_controller.commands.replay.summary import summary_table, total_as_json
 from trimtab_controller.commands.replay.tables import Table
 from trimtab_controller.commands.replay.workers import RenderedReport, ReportOptions, backtest_all
-from trimtab_controller.errors import ConfigError
-from trimtab_controller.settings import Settings
-from trimtab_controller.terminal import print_safe
 
 NEXT_STEPS = "Next: --suggest tries policy changes on the same history, and --html FILE adds charts."
 NEXT_STEPS_AFTER_EXAMPLE = "For your own fleet: trimtab replay --prometheus-url=URL. It only reads."

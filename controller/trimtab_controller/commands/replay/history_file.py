@@ -13,25 +13,25 @@ from pathlib import Path
 from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import ConfigError, DependencyError, NotFound
+from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.policy.load import LoadedPolicy, deserialize_policies, serialize_policies
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.scaler_kinds import KINDS
+from trimtab_common.settings import Settings
+from trimtab_common.terminal import print_safe
 from trimtab_controller.commands.replay.progress import RetryNotice, show_progress
 from trimtab_controller.commands.replay.workers import BacktestInput
-from trimtab_controller.errors import ConfigError, DependencyError, NotFound
 from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget, known
-from trimtab_controller.observe.history_gaps import Gap, describe_gaps
-from trimtab_controller.observe.kubernetes import read_kubernetes
-from trimtab_controller.observe.promql import matchers
-from trimtab_controller.observe.range_queries import build_history_queries, explain_short_history, read_history
-from trimtab_controller.observe.retry import Retrier, connect_for_history
-from trimtab_controller.policy.load import LoadedPolicy, deserialize_policies, serialize_policies
-from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.observe.history.gaps import Gap, describe_gaps
+from trimtab_controller.observe.history.range_queries import build_history_queries, explain_short_history, read_history
+from trimtab_controller.observe.kubernetes.reader import read_kubernetes
+from trimtab_controller.observe.prometheus.promql import matchers
+from trimtab_controller.observe.prometheus.retry import Retrier, connect_for_history
 from trimtab_controller.replay.hpa_metrics import triggers_of
-from trimtab_controller.scaler.kinds import KINDS
 from trimtab_controller.scaler.triggers import CPU
-from trimtab_controller.settings import Settings
-from trimtab_controller.terminal import print_safe
 
 DAY_SECONDS = 86400
 TIMEOUT_SECONDS = 30.0

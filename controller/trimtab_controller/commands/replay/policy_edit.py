@@ -13,9 +13,9 @@ from tempfile import mkstemp
 
 import yaml
 
-from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import LoadedPolicy, load_files
-from trimtab_controller.policy.yaml import read_documents
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.load import LoadedPolicy, load_files
+from trimtab_common.policy.yaml import read_documents
 from trimtab_controller.replay.suggest import RANGE_ENDS, ScalingChange
 
 

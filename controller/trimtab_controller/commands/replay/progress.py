@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sys
 
-from trimtab_controller.errors import DependencyError
-from trimtab_controller.terminal import print_safe, printable
+from trimtab_common.errors import DependencyError
+from trimtab_common.terminal import print_safe, printable
 
 BAR_WIDTH = 30
 CLEAR_LINE = "\r\x1b[K"

@@ -10,7 +10,7 @@ from importlib.resources import files
 
 from tornado.template import Template
 
-from trimtab._dashboard import read_page_file
+from trimtab_common.dashboard import read_page_file
 from trimtab_controller.commands.replay.charts import build_charts, format_utc
 from trimtab_controller.commands.replay.findings import findings, notes, suggestions
 from trimtab_controller.commands.replay.report import Report

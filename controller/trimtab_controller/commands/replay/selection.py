@@ -11,6 +11,13 @@ from importlib.resources import files
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from trimtab_common.errors import ConfigError
+from trimtab_common.policy.default_folder import INIT_FOLDER
+from trimtab_common.policy.load import LoadedPolicy
+from trimtab_common.policy.slo_option import parse_slo
+from trimtab_common.policy.store import PolicyStore
+from trimtab_common.settings import Settings
+from trimtab_common.terminal import print_safe
 from trimtab_controller.commands.replay.discovery import GENERATED_FILE, discover_policies
 from trimtab_controller.commands.replay.history_file import HistoryFile, fetch_histories
 from trimtab_controller.commands.replay.options import ReplayOptions
@@ -18,14 +25,7 @@ from trimtab_controller.commands.replay.report import SloSource
 from trimtab_controller.commands.replay.slo_option import LATENCY_OBJECTIVES, with_objectives
 from trimtab_controller.commands.replay.workers import BacktestInput
 from trimtab_controller.commands.time_args import parse_time
-from trimtab_controller.errors import ConfigError
 from trimtab_controller.model.metric_history import MINUTE
-from trimtab_controller.policy.default_folder import INIT_FOLDER
-from trimtab_controller.policy.load import LoadedPolicy
-from trimtab_controller.policy.slo_option import parse_slo
-from trimtab_controller.policy.store import PolicyStore
-from trimtab_controller.settings import Settings
-from trimtab_controller.terminal import print_safe
 
 DEFAULT_SINCE = "10d"
 """The default backtest period, which matches the usual retention of Prometheus."""

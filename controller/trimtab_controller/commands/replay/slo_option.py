@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from trimtab_controller.policy.assumed_slo import assume_llm_targets
-from trimtab_controller.policy.base import Slo
-from trimtab_controller.policy.load import LoadedPolicy
-from trimtab_controller.policy.quantity import duration_text
-from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_common.policy.assumed_slo import assume_llm_targets
+from trimtab_common.policy.base import Slo
+from trimtab_common.policy.load import LoadedPolicy
+from trimtab_common.policy.quantity import duration_text
+from trimtab_common.policy.schema import LoadPolicy
 
 LATENCY_OBJECTIVES = frozenset({"latency", "ttft", "itl"})
 

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from trimtab_common.policy.base import Slo
+from trimtab_common.policy.quantity import duration_text
 from trimtab_controller.commands.replay.report import RUN_TITLES, Report, RunFigures, SloSource
 from trimtab_controller.model.metric_history import MINUTE
-from trimtab_controller.policy.base import Slo
-from trimtab_controller.policy.quantity import duration_text
 from trimtab_controller.replay.admission import admission_totals
 from trimtab_controller.replay.caveats import uses_mean_latency
 from trimtab_controller.replay.derived_slo import ALLOWED_SLOWDOWN

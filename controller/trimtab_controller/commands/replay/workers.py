@@ -11,6 +11,7 @@ from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from multiprocessing import get_context
 
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.commands.replay.report import SloSource, build_report
 from trimtab_controller.commands.replay.report_html import render_service
 from trimtab_controller.commands.replay.report_json import as_json
@@ -19,7 +20,6 @@ from trimtab_controller.commands.replay.slo_option import with_latency_targets
 from trimtab_controller.commands.replay.summary import ServiceSummary, summarize
 from trimtab_controller.model.metric_history import MetricHistory
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.backtest import InsufficientHistoryError, run_backtest
 from trimtab_controller.replay.derived_slo import derive_latency_targets
 from trimtab_controller.replay.suggest import ScalingChange, try_changes

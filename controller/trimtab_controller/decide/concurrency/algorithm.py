@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from trimtab_common.policy.base import Slo
+from trimtab_common.policy.concurrency_limit import base_limit
+from trimtab_common.policy.schema import Concurrency
 from trimtab_controller.decide.slo import latency_violation
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.state import ConcurrencyState
-from trimtab_controller.policy.base import Slo
-from trimtab_controller.policy.schema import Concurrency
 
 DECREASE_FACTOR = 0.8
 """One step down. It is also the share of the SLO that counts as headroom, and of the limit from which it binds."""
@@ -62,11 +63,6 @@ class LimitInputs:
 
     ready: int | None
     no_growth: str = ""
-
-
-def base_limit(rules: Concurrency, ready: int) -> int:
-    """Return `perInstance` times the ready instances, within the policy's range."""
-    return min(max(rules.perInstance * ready, rules.min), rules.max)
 
 
 def rescale_for_instances(rules: Concurrency, state: ConcurrencyState, limit: int, ready: int) -> int:

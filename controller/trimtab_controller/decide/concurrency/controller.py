@@ -5,10 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from math import fsum
 
+from trimtab_common.policy.assumed_slo import assume_llm_targets
+from trimtab_common.policy.concurrency_limit import base_limit
+from trimtab_common.policy.schema import Concurrency, LoadPolicy, Mode
 from trimtab_controller.decide.concurrency.algorithm import (
     LimitInputs,
     Period,
-    base_limit,
     highest_limit,
     is_binding,
     lowest_adaptive_limit,
@@ -21,8 +23,6 @@ from trimtab_controller.model.plan import Overload, Plan
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import Known, Unknown
 from trimtab_controller.model.state import ConcurrencyState
-from trimtab_controller.policy.assumed_slo import assume_llm_targets
-from trimtab_controller.policy.schema import Concurrency, LoadPolicy, Mode
 
 LIMIT = "limit"
 MEMORY_FULL = 0.9

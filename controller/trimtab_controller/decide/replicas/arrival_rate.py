@@ -9,11 +9,11 @@ from __future__ import annotations
 from dataclasses import replace
 from math import fsum
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.instance_arrivals import NO_DATA, instance_arrivals, with_current_source
 from trimtab_controller.decide.replicas.due_jobs import exclude_due_jobs
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.replicas_state import ArrivalsState
-from trimtab_controller.model.sample import Signal
 
 RATE_WINDOW_SECONDS = 60.0
 """The arrival rate is a mean over at least this time, which covers a scrape of every replica."""

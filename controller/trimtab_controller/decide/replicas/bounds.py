@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
+from trimtab_common.policy.schema import Bound, Scaling
 from trimtab_controller.decide.proposal import Move
 from trimtab_controller.decide.replicas.floor import Floor
 from trimtab_controller.decide.replicas.guards import MAX, MIN
 from trimtab_controller.decide.replicas.warmup import PendingReplicas
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.policy.schema import Bound, Scaling
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from math import ceil, fsum
 
+from trimtab_common.policy.schema import Scaling
 from trimtab_controller.decide.proposal import Move, TargetMove
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import ReplicasState
-from trimtab_controller.policy.schema import Scaling
 from trimtab_controller.scaler.parse import blocking_owner
 from trimtab_controller.scaler.triggers import REQUESTS
 from trimtab_controller.scaler.write_checks import describe_holder

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from trimtab_common.policy.schema import Scaling
 from trimtab_controller.decide.replicas import admission_load, hit_rate, hpa_plan, preconditions, warmup
 from trimtab_controller.decide.replicas.bounds import (
     ScalingSignals,
@@ -36,7 +37,6 @@ from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import RecentDemandState, ReplicasState
 from trimtab_controller.model.snapshot import HpaView, ScaleView
-from trimtab_controller.policy.schema import Scaling
 from trimtab_controller.scaler.write_checks import parse_pause
 
 SUSTAINED_INTERVAL_SHARE = 0.5

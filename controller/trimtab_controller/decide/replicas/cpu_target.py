@@ -9,12 +9,12 @@ from __future__ import annotations
 from dataclasses import replace
 from math import inf
 
+from trimtab_common.policy.scaling import CpuTarget
 from trimtab_controller.decide.proposal import TargetMove
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import CpuTargetState
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.policy.scaling import CpuTarget
 
 FIELD = "cpu target"
 DAY_SECONDS = 86400.0

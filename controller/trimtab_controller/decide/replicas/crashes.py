@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.floor import Floor
 from trimtab_controller.decide.replicas.trial import MIN_LOAD_SHARE
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import CapacityState, CrashEpisode, CrashState
-from trimtab_controller.model.sample import Signal, last_value
+from trimtab_controller.model.sample import last_value
 from trimtab_controller.model.snapshot import Instance
 
 CRASH_WINDOW_SECONDS = 900.0

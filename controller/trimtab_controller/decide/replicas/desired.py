@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from trimtab_common.policy.schema import Scaling
+from trimtab_common.scaler_kinds import HPA
 from trimtab_controller.decide.replicas.demand import DemandEstimate
 from trimtab_controller.decide.replicas.floor import Floor
 from trimtab_controller.decide.replicas.server_queues import has_backlog
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.policy.schema import Scaling
-from trimtab_controller.scaler.kinds import HPA
 
 
 def desired_replicas(

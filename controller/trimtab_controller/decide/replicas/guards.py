@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from trimtab_common.policy.schema import Bound, Scaling
 from trimtab_controller.decide.proposal import Move
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ReplicasState
-from trimtab_controller.policy.schema import Bound, Scaling
 from trimtab_controller.scaler.write_checks import NOT_PAUSED, Pause
 
 MIN = "minReplicas"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
+from trimtab_common.policy.schema import Scaling
 from trimtab_controller.decide.proposal import Move, TargetMove, with_moves
 from trimtab_controller.decide.replicas import preconditions, protection
 from trimtab_controller.decide.replicas.bounds import (
@@ -28,7 +29,6 @@ from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Actuator, Change, Hold, HpaWrite, Plan
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget, ScaleView
-from trimtab_controller.policy.schema import Scaling
 from trimtab_controller.scaler.advice import manifest_warning
 from trimtab_controller.scaler.triggers import REQUESTS
 from trimtab_controller.scaler.write_checks import parse_pause

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from trimtab_common.policy.schema import Scaling
 from trimtab_controller.decide.outliers import failing_error_ratio
 from trimtab_controller.decide.replicas import preconditions, protection, warmup
 from trimtab_controller.decide.replicas.arrival_rate import count_arrivals, record_work
@@ -21,7 +22,6 @@ from trimtab_controller.decide.view import GAP_INTERVALS, ServiceView
 from trimtab_controller.model.reason import Reason
 from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.snapshot import Known
-from trimtab_controller.policy.schema import Scaling
 
 
 def update_state(

@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
+from trimtab_common.policy.schema import Scaling
+from trimtab_common.scaler_kinds import HPA
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.sample import Absent, Signal
+from trimtab_controller.model.sample import Absent
 from trimtab_controller.model.snapshot import HpaView, Known, NotAsked, ServiceSnapshot, Unknown, known
-from trimtab_controller.policy.schema import Scaling
 from trimtab_controller.scaler import replica_conflict
 from trimtab_controller.scaler.advice import annotate_command
-from trimtab_controller.scaler.kinds import HPA
 from trimtab_controller.scaler.parse import ADOPT, MANAGER, ORIGINAL, POLICY, field_values, original_values
 from trimtab_controller.scaler.patch import describe_spec
 from trimtab_controller.scaler.replica_conflict import RESETS_TO_REPORT, Resets

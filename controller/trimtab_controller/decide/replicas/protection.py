@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from trimtab_common.policy.schema import Scaling
 from trimtab_controller.decide.proposal import Move
 from trimtab_controller.decide.replicas.bounds import ScalingSignals
 from trimtab_controller.decide.replicas.guards import MAX, MIN, GuardContext
 from trimtab_controller.model.plan import BoundsGuard
 from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.policy.schema import Scaling
 from trimtab_controller.scaler.ownership import taken_by
 from trimtab_controller.scaler.restore import restore_reason, restored_spec
 

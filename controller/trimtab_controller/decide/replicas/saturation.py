@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from math import ceil, fsum
 
+from trimtab_common.policy.schema import Scaling
 from trimtab_controller.decide.replicas.admission_load import overload_reason
 from trimtab_controller.decide.replicas.arrival_rate import arrival_rps
 from trimtab_controller.decide.replicas.effective_spec import why_minimum_is_not_managed
@@ -14,7 +15,6 @@ from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Overload
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ReplicasState
-from trimtab_controller.policy.schema import Scaling
 
 BUSY_LIMIT_SHARE = 0.8
 """A slow fleet counts as saturated once this share of its concurrency limit is in flight."""

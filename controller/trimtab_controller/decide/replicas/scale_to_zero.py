@@ -12,6 +12,8 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from math import fsum
 
+from trimtab_common.policy.schema import Mode, Scaling
+from trimtab_common.scaler_kinds import HPA
 from trimtab_controller.decide.replicas import controller, due_jobs, preconditions, schedule
 from trimtab_controller.decide.replicas.effective_spec import effective_scaling
 from trimtab_controller.decide.replicas.floor import Floor, highest_floor
@@ -23,9 +25,7 @@ from trimtab_controller.model.plan import Actuator, Change, Hold, HpaWrite, Plan
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import IdleState, ReplicasState, SleepRecord
 from trimtab_controller.model.snapshot import HpaView, Known
-from trimtab_controller.policy.schema import Mode, Scaling
 from trimtab_controller.scaler import own_metric, sleep_marks
-from trimtab_controller.scaler.kinds import HPA
 from trimtab_controller.scaler.parse import ASLEEP
 from trimtab_controller.scaler.write_checks import parse_pause
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from math import ceil
 
+from trimtab_common.policy.scaling import Steps
+from trimtab_common.policy.schema import Scaling, Schedule
 from trimtab_controller.decide.replicas.floor import Floor, highest_floor
 from trimtab_controller.model.reason import Code
-from trimtab_controller.policy.scaling import Steps
-from trimtab_controller.policy.schema import Scaling, Schedule
 
 MAX_RAMP_SECONDS = 86400.0
 """No ramp begins earlier than this before its window, however many steps it needs."""

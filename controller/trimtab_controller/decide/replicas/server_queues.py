@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from math import fsum
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.instances import Member
 from trimtab_controller.decide.replicas.floor import Floor
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.sample import Signal
 
 STANDING_SECONDS = 60.0
 """A queue is standing once it has lasted this long. Shorter adds replicas for a burst that is about to drain."""

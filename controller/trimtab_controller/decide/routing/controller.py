@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from math import fsum, inf, isclose
 
+from trimtab_common.policy.schema import Routing
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.instances import UTILISATIONS, InstanceMetrics, Member, estimate_capacities
 from trimtab_controller.decide.outliers import slow_latency_seconds
 from trimtab_controller.decide.routing.ejection import Ejections, ejections_in_force, update_ejections
@@ -14,9 +16,8 @@ from trimtab_controller.decide.routing.prefix_cache import track_prefix_caches
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Breakdown, Change, EndpointState, Hold, Plan, Publish, RankedEndpoint
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.sample import Signal, last_value
+from trimtab_controller.model.sample import last_value
 from trimtab_controller.model.state import PrefixCacheState, RoutingState
-from trimtab_controller.policy.schema import Routing
 
 MIN_REPORTED_CHANGE = 0.01
 """The smallest relative change of a weight that the plan reports."""

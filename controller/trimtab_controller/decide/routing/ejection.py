@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from math import fsum
 
 from trimtab.contract import FAILURE_REPORT_SECONDS
+from trimtab_common.policy.schema import Spec
 from trimtab_controller.decide.instances import Member
 from trimtab_controller.decide.outliers import (
     SATURATED_UTILISATION,
@@ -19,7 +20,6 @@ from trimtab_controller.decide.slo import instance_violations
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.state import InstanceFault, OutlierRecord
-from trimtab_controller.policy.schema import Spec
 
 BROKEN_ERROR_RATIO = 0.5
 """Above this error ratio, an instance is ejected even if the others are saturated. Below it, it may be refusing

@@ -6,9 +6,9 @@ A server answers 400 to a rank that it does not have, so a count is published on
 from __future__ import annotations
 
 from trimtab.contract import MAX_ENGINES
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.instances import Member
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.state import PrefixCacheState
 
 

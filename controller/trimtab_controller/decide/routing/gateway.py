@@ -1,13 +1,11 @@
-"""The policy's settings for gateways, which the ranking carries."""
+"""Keep the settings for gateways up to date in a ranking that cannot be renewed."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from trimtab.contract import Admission, GatewaySettings
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Plan
-from trimtab_controller.policy.schema import Spec
 
 AMENDED_SETTINGS = (
     "models",
@@ -34,35 +32,3 @@ def amend_outdated_settings(view: ServiceView, plan: Plan) -> Plan:
     if has_other_limit or any(getattr(published, name) != getattr(settings, name) for name in AMENDED_SETTINGS):
         return replace(plan, publish=replace(publish, amends_ranking=True))
     return plan
-
-
-def gateway_settings(spec: Spec) -> GatewaySettings:
-    """Return what the policy says about the routing and admission of its requests."""
-    names = None if spec.routing is None else spec.routing.models
-    return GatewaySettings(
-        llm=spec.is_llm,
-        prefix_aware=spec.is_prefix_aware,
-        models=None if names is None else tuple(dict.fromkeys(names)),
-        admission=admission_settings(spec),
-        data_parallel_size=None if spec.routing is None else spec.routing.dataParallelSize,
-        offloaded_cache_tokens=None if spec.routing is None else spec.routing.offloadedCacheTokens or None,
-        prefill=None if spec.routing is None else spec.routing.prefill,
-        prefill_min_bytes=None if spec.routing is None else spec.routing.prefillMinBytes,
-        prefill_sidecar=spec.routing is not None and spec.routing.prefillSidecar,
-    )
-
-
-def admission_settings(spec: Spec) -> Admission | None:
-    """Return what gateways need for the policy's admission control, or None if it has none."""
-    if spec.admission is None:
-        return None
-    # The targets that are assumed for an LLM may not suit its prompts, so they must not refuse its requests.
-    slo = spec.slo
-    has_response_slo = slo.sets("latency") if spec.is_llm else slo.latency_applies
-    return Admission(
-        first_token_seconds=slo.ttft if slo.sets("ttft") else None,
-        response_seconds=slo.latency if has_response_slo else None,
-        max_wait_seconds=spec.admission.maxWait,
-        queue=None if spec.concurrency is None else spec.concurrency.queue,
-        inter_token_seconds=slo.itl if slo.sets("itl") else None,
-    )

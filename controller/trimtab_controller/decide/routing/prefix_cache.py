@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.instances import Member
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.state import PrefixCacheState
 
 COUNTER_RESET_SHARE = 0.5

@@ -1,0 +1,1 @@
+"""The Kubernetes client: calls, watches and credentials, and models of the objects that Trimtab reads."""

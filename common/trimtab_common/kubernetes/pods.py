@@ -1,0 +1,144 @@
+"""Paginated listing of pods, reduced to the fields that the controller needs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any
+
+from trimtab_common.deadline import Deadline
+from trimtab_common.kubernetes.api_types import Pod as RawPod
+from trimtab_common.kubernetes.api_types import RawCondition, parse_list, parse_object
+from trimtab_common.kubernetes.client import KubeApi
+
+UNFINISHED_FIELD_SELECTOR = "status.phase!=Succeeded,status.phase!=Failed"
+"""By default, Kubernetes keeps the pods of up to 12,500 finished Jobs."""
+PAGE_SIZE = 500
+"""Pods per API call. Larger pages save calls, but responses have a size limit and one pod can take 30 KB."""
+REVISION_LABELS = (
+    "leaderworkerset.sigs.k8s.io/template-revision-hash",
+    "rollouts-pod-template-hash",
+    "pod-template-hash",
+    "controller-revision-hash",
+)
+"""The labels that identify a pod's template, by precedence. A LeaderWorkerSet's pods also have the last one, which
+differs between its groups and ignores the workers' template.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Pod:
+    """An unfinished pod. Times are Unix timestamps.
+
+    Args:
+        workload: the owning workload, such as `Deployment/chat`; the pod's own name if it has no owner.
+        ready_at: when it became ready after its start; None if it is not ready, or has restarted.
+        last_ready_at: when it last became ready, also after a restart.
+        kserve: the KServe InferenceService that the pod serves, if any.
+    """
+
+    name: str
+    uid: str
+    ip: str | None
+    ready: bool
+    terminating: bool
+    created_at: float | None = None
+    ready_at: float | None = None
+    workload: str = ""
+    kserve: str = ""
+    labels: Mapping[str, str] = field(default_factory=dict, hash=False)
+    last_ready_at: float | None = None
+    restarts: int = 0
+
+    @property
+    def is_serving(self) -> bool:
+        """Return whether a Service would send it requests."""
+        return self.ready and not self.terminating
+
+    @property
+    def revision(self) -> str | None:
+        """Return the hash of its template, or None if its workload does not label it with one."""
+        return next(filter(None, map(self.labels.get, REVISION_LABELS)), None)
+
+    def has_labels(self, selector: Mapping[str, str]) -> bool:
+        """Return whether it has all of these labels."""
+        return selector.items() <= self.labels.items()
+
+
+def unfinished_pods(kube: KubeApi, path: str, query: Mapping[str, str], deadline: Deadline) -> Iterator[dict[str, Any]]:
+    """Yield the raw JSON of the unfinished pods at an API path, fetching one page at a time.
+
+    Raises:
+        DependencyError: an API call failed.
+    """
+    page: dict[str, Any] = {}
+    query = {**query, "fieldSelector": UNFINISHED_FIELD_SELECTOR, "limit": str(PAGE_SIZE)}
+    while not page or query.get("continue"):
+        page = kube.get(path, query=query, deadline=deadline)
+        yield from (pod or {} for pod in parse_list(page, "Pod", dict))
+        query["continue"] = (page.get("metadata") or {}).get("continue") or ""
+
+
+def list_pods_at(
+    kube: KubeApi, path: str, query: Mapping[str, str], deadline: Deadline, *, all_teams: bool = False
+) -> tuple[Pod, ...]:
+    """List and parse the unfinished pods at an API path, sorted by name.
+
+    Args:
+        all_teams: skip pods that cannot be parsed, since they may belong to other teams.
+
+    Raises:
+        DependencyError: an API call failed, or a pod lacks a required field.
+    """
+    pods = []
+    for raw in unfinished_pods(kube, path, query, deadline):
+        try:
+            pods.append(parse_pod(raw))
+        except Exception:
+            if not all_teams:
+                raise
+    return tuple(sorted((pod for pod in pods if pod is not None), key=lambda pod: pod.name))
+
+
+def parse_pod(document: Mapping[str, Any]) -> Pod | None:
+    """Convert a pod from the API to a `Pod`; return None if it has finished. Raise `Rejected` if it is malformed."""
+    raw = parse_object(RawPod, document)
+    metadata = raw.metadata
+    status = raw.status
+    if status.phase in {"Succeeded", "Failed"}:
+        return None
+    ready: RawCondition | None = next((c for c in status.conditions or () if c.type == "Ready"), None)
+    is_ready = ready is not None and ready.status == "True"
+    # After a container restart, the Ready transition no longer measures the pod's startup time.
+    restarts = sum(c.restartCount for c in (*(status.containerStatuses or ()), *(status.initContainerStatuses or ())))
+    last_ready_at = _parse_timestamp(ready.lastTransitionTime) if ready and is_ready else None
+    return Pod(
+        name=metadata.name,
+        uid=metadata.uid,
+        ip=status.podIP or None,
+        ready=is_ready,
+        terminating=metadata.deletionTimestamp is not None,
+        created_at=_parse_timestamp(metadata.creationTimestamp),
+        ready_at=None if restarts else last_ready_at,
+        workload=_owning_workload(raw),
+        kserve=(metadata.labels or {}).get("serving.kserve.io/inferenceservice", ""),
+        labels=metadata.labels or {},
+        last_ready_at=last_ready_at,
+        restarts=restarts,
+    )
+
+
+def _owning_workload(raw: RawPod) -> str:
+    """Return the pod's controlling workload as `Kind/name`, or the pod's name if it has no owner."""
+    owner = next((o for o in raw.metadata.ownerReferences or () if o.controller), None)
+    if owner is None:
+        return raw.metadata.name
+    # Each roll-out of a Deployment has a ReplicaSet of its own.
+    revision = (raw.metadata.labels or {}).get("pod-template-hash")
+    return f"Deployment/{owner.name.removesuffix(f'-{revision}')}" if revision else f"{owner.kind}/{owner.name}"
+
+
+def _parse_timestamp(text: str | None) -> float | None:
+    """Convert an RFC 3339 timestamp to Unix time; return None if it is empty."""
+    return datetime.fromisoformat(text).timestamp() if text else None

@@ -1,0 +1,57 @@
+"""Check that the gateway can do what a valid policy asks of it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from trimtab_common.policy.schema import LoadPolicy, Spec
+from trimtab_common.policy.yaml import Path
+from trimtab_common.signals import Signal
+
+PREFILL_FIELD = ("spec", "routing", "prefill")
+_ADMISSION = ("spec", "admission")
+_ENDPOINT = ("spec", "instances", "endpoint")
+
+
+def gateway_errors(policy: LoadPolicy) -> Iterator[tuple[Path, str]]:
+    """Yield the field and message of each reason why `admission` or `routing.prefill` could not take effect."""
+    spec = policy.spec
+    if policy.prefill_key == policy.key:
+        yield PREFILL_FIELD, "names this policy itself; give the prefill servers a policy of their own, and name that"
+    if policy.prefill_key and not spec.is_llm:
+        yield PREFILL_FIELD, "only LLM servers have a prefill; use an LLM preset, or set `routing.prefixAware: true`"
+    if spec.admission is not None and spec.routing is None:
+        yield _ADMISSION, "the gateway applies admission control, and it needs a ranking: add `routing: {}`"
+    if spec.admission is not None and spec.concurrency is None and not spec.is_llm:
+        fix = "add `concurrency: {perInstance: N}`, with the requests that one server handles at once"
+        yield _ADMISSION, f"a service that is not an LLM is admitted by its concurrency limit: {fix}"
+
+
+def gateway_warnings(spec: Spec) -> Iterator[tuple[Path, str]]:
+    """Yield the field and message of each limitation that the policy would meet behind a gateway."""
+    if spec.admission is not None and spec.concurrency is None:
+        fix = "to limit those too, add `concurrency: {perInstance: N}`"
+        yield _ADMISSION, f"embeddings and the number of running non-streaming requests are not limited; {fix}"
+    if _admits_streams_by_latency(spec):
+        fix = "set a target for the first token, such as `slo: {ttft: 2s}`"
+        yield _ADMISSION, f"without slo.ttft, a stream may wait as long as slo.latency for its first token; {fix}"
+    may_overlook_options = spec.routing is not None and spec.routing.serverName is None
+    if may_overlook_options and (problem := _endpoint_problem(spec.instances.endpoint)):
+        yield _ENDPOINT, problem
+
+
+def _admits_streams_by_latency(spec: Spec) -> bool:
+    """Return whether an LLM's end-to-end target stands in for a TTFT target that the policy could have."""
+    if spec.admission is None or spec.admission.maxWait is not None or not spec.is_llm:
+        return False
+    return spec.slo.ttft is None and spec.slo.sets("latency") and Signal.TTFT in spec.measured_signals
+
+
+def _endpoint_problem(template: str) -> str:
+    """Name what the gateway needs in order to use an endpoint template; empty if it needs nothing."""
+    scheme, _, address = template.rpartition("://")
+    if scheme.lower() == "https":
+        return "the gateway needs --server-urls for https, and routing.serverName for servers given by IP address"
+    if address.partition("/")[2]:
+        return "the gateway ignores an endpoint's path unless it has --server-urls"
+    return ""

@@ -1,0 +1,93 @@
+"""Presets: the PromQL queries for common model servers, one YAML file each."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cache
+from importlib.resources import files
+from types import MappingProxyType
+from typing import Any
+
+import yaml
+
+from trimtab_common.signals import Signal
+
+
+@dataclass(frozen=True, slots=True)
+class Preset:
+    """The metrics of one kind of server.
+
+    Args:
+        queries: PromQL by signal, in base units. The placeholders are `$selector` (label matchers), `$by` (labels to
+            group by), `$window` (rate window), `$quantile` (the SLO's quantile) and `$pods` (a namespace matcher for
+            kubelet series, which are then matched to instances by pod name).
+        age: PromQL for the Unix time of the newest raw sample. Without it, a dead server would look alive for
+            Prometheus' five-minute lookback.
+        requires: metrics that must exist. Otherwise the preset is reported as a mismatch instead of reading zero.
+        port: the server's default request port, if it has one.
+        metrics: the scrape path on that port, or a port and path such as `:8002/metrics`.
+        source: where the metric names were verified.
+        notes: prerequisites of the server or the policy, one sentence each.
+        extends: presets whose queries are inherited, unless overridden or set to null here. Their `requires` and `age`
+            are not inherited.
+        spins: whether the server uses CPU regardless of load, which the preset declares by `cpu: null`.
+        llm: whether the server generates text. A proxy's preset does not know what is behind it, so it is false there.
+    """
+
+    name: str
+    summary: str
+    queries: Mapping[Signal, str]
+    age: str
+    requires: tuple[str, ...]
+    source: str
+    port: int | None = None
+    metrics: str = ""
+    notes: tuple[str, ...] = ()
+    extends: tuple[str, ...] = ()
+    spins: bool = False
+    llm: bool = False
+
+
+@cache
+def preset_names() -> tuple[str, ...]:
+    """Return the sorted names of all bundled presets."""
+    return tuple(sorted(f.name.removesuffix(".yaml") for f in files(__name__).iterdir() if f.name.endswith(".yaml")))
+
+
+@cache
+def load_preset(name: str) -> Preset:
+    """Load a preset by name, including the queries that it inherits.
+
+    Raises:
+        KeyError: there is no such preset.
+    """
+    if name not in preset_names():
+        raise KeyError(name)
+    raw = _read_preset_file(name)
+    extends = tuple(raw.get("extends", ()))
+    queries: dict[Signal, str | None] = {}
+    for base in extends:
+        queries.update(load_preset(base).queries)
+    queries.update({Signal(signal): query and query.strip() for signal, query in raw["queries"].items()})
+    return Preset(
+        name=name,
+        summary=raw["summary"],
+        queries=MappingProxyType({signal: query for signal in Signal if (query := queries.get(signal))}),
+        age=raw["age"].strip(),
+        requires=tuple(raw["requires"]),
+        source=raw["source"],
+        port=raw.get("port"),
+        metrics=raw.get("metrics", ""),
+        notes=tuple(raw.get("notes", ())),
+        extends=extends,
+        spins=queries.get(Signal.CPU, "") is None,
+        llm=raw.get("llm", False),
+    )
+
+
+def _read_preset_file(name: str) -> dict[str, Any]:
+    """Parse a bundled preset's YAML file."""
+    text = (files(__name__) / f"{name}.yaml").read_text(encoding="utf-8")
+    raw: dict[str, Any] = yaml.load(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))  # noqa: S506 - both are safe
+    return raw

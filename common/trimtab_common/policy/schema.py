@@ -1,0 +1,533 @@
+"""The policy schema. Field descriptions and class docstrings are published in the JSON Schema, for editors."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Annotated, Any, Literal
+
+from pydantic import AfterValidator, BeforeValidator, Field, PrivateAttr, model_validator
+
+from trimtab.contract import MAX_ENGINES, MAX_PREFILL_MIN_BYTES
+from trimtab_common.policy.assumed_slo import assume_llm_targets
+from trimtab_common.policy.base import DNS_NAME, QUEUE_NAME, Instances, Output, PositiveDuration, Section, Slo
+from trimtab_common.policy.calendar import (
+    CALENDAR_DATE,
+    TIME_OF_DAY,
+    WEEKDAYS,
+    Window,
+    schedule_windows,
+    validate_date,
+    validate_timezone,
+)
+from trimtab_common.policy.presets import load_preset, preset_names
+from trimtab_common.policy.quantity import Duration, Interval, Ratio, TokenCount, at_most
+from trimtab_common.policy.roles import FOREIGN_SIGNALS, Role
+from trimtab_common.policy.scaling import (
+    CpuTarget,
+    MemoryTarget,
+    NumberOrRange,
+    ReplicaRange,
+    Replicas,
+    RequestsTarget,
+    ScaleTarget,
+    Steps,
+    ZeroOrMore,
+)
+from trimtab_common.policy.signals import Signals
+from trimtab_common.scaler_kinds import HPA, KINDS, ScalerKind
+from trimtab_common.signals import LATENCY, SIGNALS_BY_OBJECTIVE, Signal
+
+DNS_LABEL = r"^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$"
+
+TimeOfDay = Annotated[str, Field(pattern=TIME_OF_DAY)]
+ModelName = Annotated[str, Field(min_length=1, max_length=256)]
+
+
+WithDefaults = BeforeValidator(lambda value: {} if value is None else value)
+"""Treats a blank section (`routing:`) as present with its defaults, like `routing: {}`."""
+
+
+class Mode(StrEnum):
+    """Whether the controller applies its decisions or only reports them."""
+
+    ENFORCE = "enforce"
+    OBSERVE = "observe"
+
+
+class Metadata(Section):
+    """Which service this policy is for. `namespace/name` names its Redis keys."""
+
+    name: Annotated[str, Field(pattern=DNS_NAME)] = Field(description="Name of the policy, unique in its namespace.")
+    namespace: Annotated[str, Field(pattern=DNS_LABEL)] = Field(
+        "default", description="Namespace of the service, its workload and its HPA."
+    )
+    labels: dict[str, str | None] | None = Field(None, description="Ignored; for tools such as Helm and kustomize.")
+    annotations: dict[str, str | None] | None = Field(None, description="Ignored, like labels.")
+
+
+VALID_FOR_SECONDS = 900.0
+"""Default TTL of the published weights and limit. It outlasts the five minutes that a pod needs to leave a lost
+node.
+"""
+
+
+class Routing(Section):
+    """Endpoint weights, published to Redis."""
+
+    slowAbove: PositiveDuration | None = Field(
+        None,
+        description="Mean latency above which an instance counts as slow. Default: slo.latency; "
+        "LLM servers are compared by their inter-token latency instead.",
+    )
+    ejectAfter: Duration = Field(
+        30.0, description="How long an instance must be slow before it is ejected.", validate_default=False
+    )
+    floor: Ratio = Field(
+        0.1,
+        description="Minimum weight as a fraction of an equal share, so that every instance keeps being measured.",
+        validate_default=False,
+    )
+    maxShare: Ratio | None = Field(
+        None,
+        description="Maximum weight of one instance. Default: 3 / (instances + 2), three times any other's. "
+        "Cache-aware routing ignores it.",
+    )
+    slowStart: Duration = Field(
+        30.0, description="Time over which a new instance's weight ramps up from 10%.", validate_default=False
+    )
+    validFor: Interval = Field(
+        VALID_FOR_SECONDS,
+        description="How long the weights and limit stay valid if the controller stops; at least two intervals.",
+        validate_default=False,
+    )
+    prefixAware: bool | None = Field(
+        None,
+        description="Route each request to a server that has its prompt's prefix cached. Default: on with LLM presets. "
+        "`true` also marks any other server as an LLM.",
+    )
+    models: Annotated[list[ModelName], Field(min_length=1, max_length=1000)] | None = Field(
+        None, description="Model names that the gateway routes to this service. Default: those that its servers list."
+    )
+    dataParallelSize: Annotated[int, Field(ge=1, le=MAX_ENGINES)] | None = Field(
+        None,
+        description="Data-parallel ranks behind each server's address, which the gateway routes to separately. "
+        "Default: read from the metrics of vLLM and SGLang. 1 turns routing by rank off.",
+    )
+    offloadedCacheTokens: TokenCount | None = Field(
+        None,
+        description="Size of each server's prefix cache in CPU memory or on disk, in tokens, for all its ranks "
+        "together. At most 1000M.",
+    )
+    serverName: Annotated[str, Field(pattern=DNS_NAME)] | None = Field(
+        None, description="DNS name that the gateway expects in the certificates of HTTPS servers given by IP address."
+    )
+    prefill: Annotated[str, Field(pattern=DNS_NAME)] | None = Field(
+        None, description="Name of the policy, in this namespace, whose servers prefill for these decode servers."
+    )
+    prefillMinBytes: Annotated[int, Field(ge=0, le=MAX_PREFILL_MIN_BYTES)] | None = Field(
+        None, description="Uncached prompt size from which a request goes to a prefill server. Default: 2048."
+    )
+    prefillSidecar: bool = Field(
+        False, description="Name the prefill server in a header for llm-d's sidecar, instead of calling it."
+    )
+
+
+MAX_WAIT_SECONDS = 3500.0
+"""The longest wait at the gateway, which must answer before Envoy's timeout of an hour."""
+
+
+class Admission(Section):
+    """Admission control: while the fleet is full, the gateway holds requests, and refuses those that wait too long."""
+
+    maxWait: Annotated[PositiveDuration, AfterValidator(at_most(MAX_WAIT_SECONDS))] | None = Field(
+        None, description="How long a request may wait for admission. Default: as long as it can still meet the SLO."
+    )
+
+
+MAX_LIMIT = 10_000_000
+"""The highest concurrency limit. As the default of `concurrency.max`, it binds no real fleet."""
+
+
+class Concurrency(Section):
+    """The fleet-wide concurrency limit of the request queue and of admission control."""
+
+    queue: Annotated[str, Field(min_length=1, max_length=200, pattern=QUEUE_NAME)] = Field(
+        "model_requests", description="Name of the request queue in Redis."
+    )
+    perInstance: Annotated[int, Field(ge=1, le=10_000)] = Field(5, description="Requests in flight per ready instance.")
+    min: Annotated[int, Field(ge=1, le=MAX_LIMIT)] = Field(1, description="Lower bound of the limit.")
+    max: Annotated[int, Field(ge=1, le=MAX_LIMIT)] = Field(
+        MAX_LIMIT,
+        description="Upper bound of the limit. If omitted, the limit follows the ready instances, and `adaptive` "
+        "raises it to at most 4 x perInstance x ready instances, or 200 if that is more.",
+    )
+    adaptive: bool = Field(
+        False,
+        description=(
+            "Adapt the limit between min and max to the measured latency. "
+            "Otherwise it is at most perInstance x ready instances."
+        ),
+    )
+    output: Output | None = Field(None, description="Also apply the limit to an existing BullMQ queue.")
+
+    @model_validator(mode="after")
+    def _ordered(self) -> Concurrency:
+        """Reject a `min` above `max`."""
+        if self.min > self.max:
+            raise ValueError(f"min {self.min} is above max {self.max}")
+        return self
+
+
+@dataclass(frozen=True, slots=True)
+class Bound:
+    """The range, in replicas, within which an HPA's minReplicas or maxReplicas may be adjusted."""
+
+    floor: int
+    ceiling: int
+
+
+class Schedule(Section):
+    """A recurring or dated time window with a higher minReplicas."""
+
+    name: Annotated[str, Field(pattern=DNS_NAME)] = Field(
+        description="Name shown in decision reasons; unique within the policy."
+    )
+    days: Annotated[list[Literal["mon", "tue", "wed", "thu", "fri", "sat", "sun"]], Field(min_length=1)] | None = Field(
+        None, description="Weekdays on which the window opens. Default: all, or none if `dates` is set."
+    )
+    dates: Annotated[
+        list[Annotated[str, Field(pattern=CALENDAR_DATE), AfterValidator(validate_date)]], Field(min_length=1)
+    ] = Field(default_factory=list, description="Dates on which the window opens, such as 2026-12-24.")
+    from_: TimeOfDay = Field(alias="from", description="Local start time, such as 08:00.")
+    to: TimeOfDay = Field(description="Local end time. If it is before `from`, the window ends on the next day.")
+    timezone: Annotated[str, AfterValidator(validate_timezone)] = Field(description="IANA name, such as Europe/Berlin.")
+    minReplicas: Replicas = Field(description="Lower bound on minReplicas during the window.")
+
+    @property
+    def weekdays(self) -> tuple[str, ...]:
+        """The weekdays on which the window opens: `days`, else none if `dates` are set, else all."""
+        if self.days is not None:
+            return tuple(self.days)
+        return () if self.dates else WEEKDAYS
+
+    def windows(self, since: float, until: float) -> tuple[Window, ...]:
+        """Return this schedule's occurrences that overlap `since`..`until`, in Unix time."""
+        return schedule_windows(
+            days=self.weekdays,
+            dates=self.dates,
+            start=self.from_,
+            end=self.to,
+            timezone=self.timezone,
+            since=since,
+            until=until,
+        )
+
+    @model_validator(mode="after")
+    def _check_not_empty(self) -> Schedule:
+        """Reject a window whose `from` equals its `to`."""
+        if self.from_ == self.to:
+            raise ValueError(f"from and to are both {self.to}; a whole day is from 00:00 to 24:00")
+        return self
+
+
+class Demand(Section):
+    """Demand-based scaling of minReplicas. It has no options."""
+
+
+class Scaling(Section):
+    """A workload's autoscaler, and the limits within which Trimtab may adjust it."""
+
+    scaleTargetRef: ScaleTarget = Field(
+        description="The workload to scale. Trimtab manages its HPA, or creates one named after the workload."
+    )
+    minReplicas: ZeroOrMore = Field(
+        2,
+        description="Baseline minReplicas. Schedules, demand and overload raise it, "
+        "up to maxReplicas or the range's `to`. "
+        "0 needs idleAfter, and means 1 while the service is in use. If omitted, an existing HPA keeps its own.",
+    )
+    maxReplicas: NumberOrRange = Field(
+        10,
+        description="Maximum replicas. With a range, maxReplicas is raised within it as the load requires. "
+        "If omitted, an existing HPA keeps its own.",
+    )
+    cpu: CpuTarget | None = Field(
+        default_factory=CpuTarget,
+        description="CPU target. Applied to an existing HPA only if it has a CPU metric; null omits the metric.",
+    )
+    memory: MemoryTarget | None = Field(
+        default_factory=MemoryTarget,
+        description="Memory target. Applied to an existing HPA only if it has a memory metric; null omits the metric.",
+    )
+    requests: RequestsTarget | None = Field(
+        None,
+        description="Lets Trimtab tune the target of an HPA metric or KEDA trigger that sums running requests.",
+    )
+    steps: Annotated[Steps, WithDefaults] = Field(
+        default_factory=Steps, description="Rate limits for changes to the bounds."
+    )
+    schedules: list[Schedule] = Field(default_factory=list, description="Time windows with a higher minReplicas.")
+    warmUp: Annotated[Duration, AfterValidator(at_most(6 * 3600.0))] | None = Field(
+        None,
+        description="Startup time of a replica; minReplicas is raised this far ahead. Default: learned from the pods.",
+    )
+    idleAfter: Annotated[Interval, AfterValidator(at_most(30 * 86400.0))] | None = Field(
+        None,
+        description="Scale to zero after this long without requests, and up again on the next one. Default: never.",
+    )
+    demand: Demand | None = Field(
+        None,
+        description=(
+            "Makes minReplicas follow demand. It is the default with a latency target, and for LLM presets. "
+            "With null, only an SLO violation or a backlog raises it."
+        ),
+    )
+
+    @property
+    def scaler(self) -> ScalerKind:
+        """The kind of autoscaler whose bounds are adjusted, such as an HPA or a ScaledObject."""
+        return KINDS.get(self.scaleTargetRef.kind, HPA)
+
+    @property
+    def named_fields(self) -> frozenset[str]:
+        """Return the fields that the policy sets explicitly, other than to null."""
+        return frozenset(name for name in self.model_fields_set if getattr(self, name) is not None)
+
+    @property
+    def min(self) -> Bound:
+        """The range in which minReplicas may be adjusted. A plain number may be raised up to maxReplicas."""
+        if isinstance(self.minReplicas, ReplicaRange):
+            return Bound(self.minReplicas.from_, self.minReplicas.to)
+        least = max(self.minReplicas, 1)  # scale to zero bypasses the HPA, whose minimum is 1
+        return Bound(least, max(least, self.max.ceiling))
+
+    @property
+    def max(self) -> Bound:
+        """The range in which maxReplicas may be adjusted. A plain number is fixed; the default covers every minimum."""
+        if isinstance(self.maxReplicas, ReplicaRange):
+            return Bound(self.maxReplicas.from_, self.maxReplicas.to)
+        most = self.maxReplicas
+        if "maxReplicas" not in self.model_fields_set:
+            least = self.minReplicas.to if isinstance(self.minReplicas, ReplicaRange) else self.minReplicas
+            most = max(most, least, *(schedule.minReplicas for schedule in self.schedules))
+        return Bound(most, most)
+
+    @model_validator(mode="after")
+    def _ordered(self) -> Scaling:
+        """Reject minimums above maxReplicas, schedules above the minReplicas range, and duplicate schedule names."""
+        min_range = self.min
+        max_range = self.max
+        if min_range.floor > max_range.floor:
+            raise ValueError(f"minReplicas {min_range.floor} is above maxReplicas {max_range.floor}")
+        if min_range.ceiling > max_range.ceiling:
+            raise ValueError(f"minReplicas may go to {min_range.ceiling}, above maxReplicas {max_range.ceiling}")
+        for index, schedule in enumerate(self.schedules):
+            if schedule.minReplicas > min_range.ceiling:
+                raise ValueError(
+                    f"schedule {schedule.name} asks for minReplicas {schedule.minReplicas}, "
+                    f"but it may only be raised to {min_range.ceiling}"
+                )
+            if schedule.name in {other.name for other in self.schedules[:index]}:
+                raise ValueError(f"two schedules are named {schedule.name}")
+        return self
+
+    @model_validator(mode="after")
+    def _check_scale_to_zero(self) -> Scaling:
+        """Require `minReplicas: 0` and `idleAfter` to be consistent, and an autoscaler that supports scale to zero."""
+        if self.minReplicas == 0 and self.idleAfter is None:
+            raise ValueError("minReplicas 0 needs idleAfter, the time without requests, such as `idleAfter: 30m`")
+        if self.idleAfter is not None and not self.scaler.sleeps:
+            raise ValueError(f"idleAfter needs an HPA or KEDA's ScaledObject: a {self.scaler.word} wakes nothing")
+        if self.minReplicas != 0 and "minReplicas" in self.model_fields_set and self.idleAfter is not None:
+            raise ValueError(
+                f"idleAfter scales to 0, and minReplicas forbids less than {self.min.floor}: write `minReplicas: 0`, "
+                "or leave out one"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _check_resource_targets(self) -> Scaling:
+        """Reject `cpu` and `memory` targets for any autoscaler other than a plain HPA."""
+        if self.scaler != HPA and any(getattr(self, name) for name in {"cpu", "memory"} & self.model_fields_set):
+            raise ValueError(
+                f"a {self.scaler.word} has its targets in its {self.scaler.metrics}, which Trimtab does not manage: "
+                "leave out cpu and memory"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _check_min_is_managed(self) -> Scaling:
+        """Require an explicit minReplicas with `schedules` or `demand`; otherwise the HPA keeps its own."""
+        raises = "schedules" if self.schedules else "demand" if self.demand is not None else None
+        if raises is not None and "minReplicas" not in self.model_fields_set:
+            raise ValueError(f"{raises} can only raise a minReplicas that is given: add it, such as `minReplicas: 2`")
+        return self
+
+
+class Spec(Section):
+    """What to observe and what to control. An omitted section is disabled."""
+
+    interval: Interval = Field(15.0, description="Time between two evaluations of the policy.", validate_default=False)
+    mode: Mode = Field(Mode.ENFORCE, description="`observe` decides and reports, and writes nothing.", strict=False)
+    instances: Instances = Field(description="The service's instances, and how clients reach them.")
+    signals: Signals = Field(description="The source of the metrics.")
+    slo: Annotated[Slo, WithDefaults] = Field(
+        default_factory=Slo,
+        description="The service level objective (SLO). For an LLM without a latency target, ttft 2s and itl 100ms "
+        "are assumed, or latency 20s if neither is measured.",
+    )
+    routing: Annotated[Routing | None, WithDefaults] = Field(
+        None, description="Publish endpoint weights for load balancing. Disabled if omitted."
+    )
+    concurrency: Annotated[Concurrency | None, WithDefaults] = Field(
+        None, description="Manage the request queue's concurrency limit. Disabled if omitted."
+    )
+    admission: Annotated[Admission | None, WithDefaults] = Field(
+        None, description="Hold or refuse requests at the gateway while the fleet is full. Disabled if omitted."
+    )
+    scaling: Annotated[Scaling | None, WithDefaults] = Field(
+        None, description="Manage the workload's autoscaler. Disabled if omitted."
+    )
+    _role: Role | None = PrivateAttr(None)
+    _shares_series: bool = PrivateAttr(False)
+
+    @property
+    def role(self) -> Role | None:
+        """The servers' role, which the loader derives from `routing.prefill`; None if they serve whole requests."""
+        return self._role
+
+    @property
+    def shares_series(self) -> bool:
+        """Whether the selector also matches the other role's series, so that only the pods tell the pools apart."""
+        return self._shares_series
+
+    @property
+    def queues_at_gateways(self) -> bool:
+        """Whether gateways hold requests while these servers are full."""
+        return self.admission is not None or self._role is not None
+
+    def with_role(self, role: Role, *, shares_series: bool) -> Spec:
+        """Return the spec without the preset's signals and the targets that concern only the other role."""
+        disabled = {str(signal): None for signal in FOREIGN_SIGNALS[role] if signal not in self.signals.custom()}
+        spec = self.model_copy(update={"signals": self.signals.model_copy(update=disabled)})
+        spec._role = role  # noqa: SLF001 - its own copy
+        spec._shares_series = shares_series  # noqa: SLF001 - its own copy
+        return spec.with_slo(self.slo)
+
+    def with_slo(self, slo: Slo) -> Spec:
+        """Return the spec with this SLO. A prefill server has no ITL, and an unmeasured target would block scale-in."""
+        if self._role is Role.PREFILL and slo.itl is not None:
+            stated = {name: getattr(slo, name) for name in slo.model_fields_set - {"itl"}}
+            slo = assume_llm_targets(Slo.model_construct(**stated), self.measured_signals - {Signal.ITL})
+        return self.model_copy(update={"slo": slo})
+
+    @property
+    def spins(self) -> bool:
+        """Whether the preset's servers use CPU regardless of load, which makes CPU useless for scaling."""
+        return self.signals.preset in preset_names() and load_preset(self.signals.preset).spins
+
+    @property
+    def is_llm(self) -> bool:
+        """Whether the servers generate text, according to the preset, the token signals, the SLO or `prefixAware`."""
+        return self._has_llm_preset or self.is_prefix_aware or bool(self.slo.tokens) or self.signals.measures_tokens
+
+    @property
+    def is_prefix_aware(self) -> bool:
+        """Whether clients should route each request by its prompt."""
+        if self.routing is None:
+            return False
+        return self._has_llm_preset if self.routing.prefixAware is None else self.routing.prefixAware
+
+    @property
+    def _has_llm_preset(self) -> bool:
+        """Whether the preset is that of a text-generating server."""
+        return self.signals.preset in preset_names() and load_preset(self.signals.preset).llm
+
+    @property
+    def measured_signals(self) -> frozenset[Signal]:
+        """The signals that have a query, from the preset or the policy, and are not disabled."""
+        name = self.signals.preset
+        from_preset = load_preset(name).queries if name in preset_names() else ()
+        return frozenset({*from_preset, *self.signals.custom()}) - self.signals.disabled()
+
+    @property
+    def follows_demand(self) -> bool:
+        """Whether the policy asks for demand, or has it as the default, so that the signals for it are read."""
+        return self.scaling is not None and (self.scaling.demand is not None or self.has_demand_by_default)
+
+    @property
+    def has_demand_by_default(self) -> bool:
+        """Whether demand is followed unless the policy turns it off: for a stated latency target, or an LLM."""
+        signals = self.measured_signals
+        measures_target = bool(self.slo.tokens) or not signals.isdisjoint(SIGNALS_BY_OBJECTIVE[LATENCY])
+        return self.spins or (self.slo.sets_latency_target and measures_target and Signal.RATE in signals)
+
+    @property
+    def sleeps(self) -> bool:
+        """Whether the service may scale to zero when idle."""
+        return self.scaling is not None and self.scaling.idleAfter is not None
+
+    @property
+    def valid_for(self) -> float:
+        """The TTL of the published weights and limit in Redis, in seconds; at least two intervals."""
+        seconds = VALID_FOR_SECONDS if self.routing is None else self.routing.validFor
+        return max(seconds, 2.0 * self.interval)  # or it would expire between two publishes
+
+    @model_validator(mode="before")
+    @classmethod
+    def _default_endpoint_from_preset(cls, given: Any) -> Any:
+        """Default `instances.endpoint` to the pod's IP address and the preset's port."""
+        match given:
+            case {"instances": dict() as instances, "signals": {"preset": str() as name}} if name in preset_names():
+                if port := load_preset(name).port:
+                    return {**given, "instances": {"endpoint": f"http://{{pod_ip}}:{port}", **instances}}
+        return given
+
+    @model_validator(mode="after")
+    def _check_token_slos_have_queries(self) -> Spec:
+        """Reject a TTFT or ITL target for which neither the preset nor the policy has a query."""
+        name = self.signals.preset
+        if name is not None and name not in preset_names():  # reported by another check
+            return self
+        for signal in self.slo.tokens.keys() - self.measured_signals:
+            raise ValueError(
+                f"slo.{signal} is given, but {f'the preset {name}' if name else 'the policy'} has no query for it: "
+                f"add signals.{signal}: {{query: PromQL}}, or leave it out"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _assume_llm_targets(self) -> Spec:
+        """Give an LLM without a latency target the assumed ones, so that every reader of `slo` uses them."""
+        if self.is_llm:
+            object.__setattr__(self, "slo", assume_llm_targets(self.slo, self.measured_signals))  # the model is frozen
+        return self
+
+
+class LoadPolicy(Section):
+    """One service's load policy."""
+
+    apiVersion: Literal["trimtab/v1"] = Field(description="Version of this schema.")
+    kind: Literal["LoadPolicy"] = Field(description="Always LoadPolicy.")
+    metadata: Metadata = Field(description="Which service this policy is for.")
+    spec: Spec = Field(description="What to observe and what to control.")
+
+    @property
+    def key(self) -> str:
+        """The `namespace/name` that identifies this policy in logs, metrics and Redis keys."""
+        return f"{self.metadata.namespace}/{self.metadata.name}"
+
+    @property
+    def prefill_key(self) -> str | None:
+        """The key of the policy that `routing.prefill` names, if any."""
+        routing = self.spec.routing
+        return f"{self.metadata.namespace}/{routing.prefill}" if routing and routing.prefill else None
+
+    def with_role(self, role: Role, *, shares_series: bool = False) -> LoadPolicy:
+        """Return the policy as it applies to servers of this role."""
+        return self.model_copy(update={"spec": self.spec.with_role(role, shares_series=shares_series)})
+
+    def with_slo(self, slo: Slo) -> LoadPolicy:
+        """Return the policy with this SLO."""
+        return self.model_copy(update={"spec": self.spec.with_slo(slo)})

@@ -1,0 +1,144 @@
+"""Read how the pods of LLM servers shut down, and describe the settings that will cut streams."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import DependencyError
+from trimtab_common.kubernetes.client import KubeApi, resource_path
+from trimtab_common.kubernetes.pods import unfinished_pods
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_controller.observe.kubernetes.roster import Roster
+
+MANUAL = "docs/operate.md#graceful-shutdown-of-model-servers"
+MIN_PRE_STOP_SECONDS = 5
+"""Load balancers drop a terminating pod within about 2 s. The rest is a margin for a busy control plane."""
+LONG_STREAM_SECONDS = 60
+"""The assumed length of a long response, unless the policy sets `slo.latency`."""
+DEFAULT_GRACE_SECONDS = 30
+"""Kubernetes' default for terminationGracePeriodSeconds."""
+_SLEEP = re.compile(r"(?:\S*sh -c )?(?:\S*/)?sleep (\d+)s?")
+_SHUTDOWN_TIMEOUT = re.compile(r"--shutdown[-_]timeout[= ]\s*[\"']?([^\s\"']+)")
+
+Raw = Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Shutdown:
+    """A pod's shutdown settings in seconds. None stands for one that is set in a way that cannot be read.
+
+    Args:
+        pre_stop: how long its preStop hook delays SIGTERM; 0 without a hook.
+        timeout: vLLM's `--shutdown-timeout`; 0 without that flag.
+    """
+
+    pre_stop: int | None
+    timeout: int | None
+    grace: int
+
+
+def read_shutdown_warnings(
+    kube: KubeApi, policies: Sequence[LoadPolicy], rosters: Mapping[str, Roster], deadline: Deadline
+) -> list[str]:
+    """Return a warning for each fault in how an LLM policy's workloads shut down, judged by their newest pods."""
+    warnings: list[str] = []
+    specs: dict[str, Mapping[str, Raw]] = {}
+    for policy in policies:
+        roster = rosters.get(policy.key)
+        if not policy.spec.is_llm or roster is None or not roster.pods:
+            continue
+        namespace = policy.metadata.namespace
+        if namespace not in specs:
+            try:
+                specs[namespace] = _read_pod_specs(kube, namespace, deadline)
+            except DependencyError as error:
+                specs[namespace] = {}
+                warnings.append(f"the shutdown settings of the pods in {namespace} were not checked: {error}")
+        newest = {pod.workload: pod.name for pod in sorted(roster.pods, key=lambda pod: pod.created_at or 0.0)}
+        for workload, name in sorted(newest.items()):
+            if spec := specs[namespace].get(name):
+                faults = describe_faults(policy, parse_shutdown(spec, policy))
+                warnings += [f"{policy.key}: warning: {workload} {fault} ({MANUAL})" for fault in faults]
+    return warnings
+
+
+def parse_shutdown(pod_spec: Raw, policy: LoadPolicy) -> Shutdown:
+    """Extract the shutdown settings of the container that serves the policy's requests."""
+    container = _serving_container(pod_spec.get("containers") or [{}], policy)
+    return Shutdown(
+        pre_stop=_pre_stop_seconds((container.get("lifecycle") or {}).get("preStop")),
+        timeout=_shutdown_timeout_seconds(_command_line(container)),
+        grace=pod_spec.get("terminationGracePeriodSeconds", DEFAULT_GRACE_SECONDS),
+    )
+
+
+def describe_faults(policy: LoadPolicy, shutdown: Shutdown) -> Iterator[str]:
+    """Yield what will fail when such a pod stops, each with its remedy."""
+    slo = policy.spec.slo
+    stream_seconds = round(slo.latency) if slo.sets("latency") else LONG_STREAM_SECONDS
+    pre_stop = shutdown.pre_stop
+    timeout = shutdown.timeout or 0
+    if pre_stop is not None and pre_stop < MIN_PRE_STOP_SECONDS:
+        hook = f"a preStop sleep of only {pre_stop} s" if pre_stop else "no preStop hook"
+        yield (
+            f"has {hook}, so requests still arrive after the server begins to stop; "
+            f"set lifecycle.preStop.sleep.seconds to at least {MIN_PRE_STOP_SECONDS}"
+        )
+        pre_stop = MIN_PRE_STOP_SECONDS
+    may_drain_in_hook = pre_stop is None or pre_stop >= stream_seconds
+    if policy.spec.signals.preset == "vllm" and shutdown.timeout == 0 and not may_drain_in_hook:
+        yield f"runs vLLM with no shutdown timeout, so SIGTERM cuts streams; add --shutdown-timeout={stream_seconds}"
+        timeout = stream_seconds
+    needed = (pre_stop or 0) + timeout
+    if shutdown.grace < needed:
+        yield (
+            f"is killed after {shutdown.grace} s, but preStop and the open streams need up to {needed} s; "
+            f"set terminationGracePeriodSeconds to at least {needed}"
+        )
+
+
+def _read_pod_specs(kube: KubeApi, namespace: str, deadline: Deadline) -> dict[str, Raw]:
+    """List the specs of a namespace's pods by name."""
+    pods = unfinished_pods(kube, resource_path("v1", "pods", namespace), {}, deadline)
+    return {(pod.get("metadata") or {}).get("name", ""): pod.get("spec") or {} for pod in pods}
+
+
+def _serving_container(containers: Sequence[Raw], policy: LoadPolicy) -> Raw:
+    """Return the container that mentions the server's name, else the one with the endpoint's port, else the first."""
+    server = policy.spec.signals.preset or ""
+    endpoint = policy.spec.instances.endpoint
+
+    def likelihood(container: Raw) -> tuple[bool, bool]:
+        text = f"{container.get('name')} {container.get('image')} {_command_line(container)}"
+        ports = (port.get("containerPort") for port in container.get("ports") or ())
+        return server in text, any(re.search(rf":{port}\b", endpoint) for port in ports)
+
+    return max(containers, key=likelihood)
+
+
+def _command_line(container: Raw) -> str:
+    """Join a container's command, its arguments, and the variables from which a script may take more of them."""
+    values = (str(variable.get("value", "")) for variable in container.get("env") or ())
+    return " ".join([*(container.get("command") or ()), *(container.get("args") or ()), *values])
+
+
+def _pre_stop_seconds(hook: Raw | None) -> int | None:
+    """Return how long a preStop hook sleeps; None if it does something else, such as draining the server."""
+    if not hook:
+        return 0
+    if "sleep" in hook:
+        return int(hook["sleep"].get("seconds", 0))
+    sleep = _SLEEP.fullmatch(" ".join((hook.get("exec") or {}).get("command") or ()).strip())
+    return int(sleep[1]) if sleep else None
+
+
+def _shutdown_timeout_seconds(command_line: str) -> int | None:
+    """Return vLLM's shutdown timeout; None if a variable or a configuration file may set it."""
+    values = _SHUTDOWN_TIMEOUT.findall(command_line)
+    if values:
+        return int(values[-1]) if values[-1].isdecimal() else None
+    return None if re.search(r"--config[= ]", command_line) else 0

@@ -1,0 +1,111 @@
+"""Each policy's roster from one tick to the next, and its servers between ticks."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+from trimtab_common.deadline import Deadline
+from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_controller.model.problem import Problem
+from trimtab_controller.model.snapshot import Instance, Known, NotAsked, known
+from trimtab_controller.model.state import retain_only
+from trimtab_controller.observe.kubernetes.reader import KubeView, read_kubernetes
+from trimtab_controller.observe.kubernetes.roster import (
+    Evidence,
+    Roster,
+    may_span_workloads,
+    pod_identity,
+    update_roster,
+)
+
+_NOTHING_LEARNED = Roster()
+
+
+class Membership:
+    """The rosters of all policies. Only the tick's thread changes them, and any thread may read."""
+
+    def __init__(self) -> None:
+        self.rosters: dict[str, Roster] = {}
+        self._scaled: dict[str, frozenset[str]] = {}
+        """The workloads that each policy scales, kept because a tick may cover only some policies."""
+        self._claimed: Mapping[str, Collection[str]] = {}
+        """The same by namespace."""
+        self._asleep: dict[str, frozenset[str]] = {}
+        """By policy, the UIDs of the pods that Kubernetes reports as ready although all their servers are asleep."""
+
+    def learn_scale_targets(self, policies: Iterable[LoadPolicy], views: Mapping[str, KubeView]) -> None:
+        """Record which workloads the policies scale: their scale targets, and the owners of the targets' pods."""
+        for policy in policies:
+            scaling = policy.spec.scaling
+            if scaling is None:
+                self._scaled.pop(policy.key, None)
+                continue
+            view = views[policy.key]
+            owners = self._scaled.get(policy.key, frozenset())
+            if view.selected and isinstance(view.pods, Known):
+                owners = frozenset(pod.workload for pod in view.pods.value)
+            self._scaled[policy.key] = owners | {f"{scaling.scaleTargetRef.kind}/{scaling.scaleTargetRef.name}"}
+        claimed: dict[str, set[str]] = {}
+        for key, workloads in self._scaled.items():
+            claimed.setdefault(key.partition("/")[0], set()).update(workloads)
+        self._claimed = claimed
+
+    def spanning(self, policies: Iterable[LoadPolicy]) -> set[str]:
+        """Return the keys of the policies that have had servers beside their scaled workload."""
+        return {
+            policy.key
+            for policy in policies
+            if not self.rosters.get(policy.key, _NOTHING_LEARNED).workloads <= self._scaled.get(policy.key, set())
+        }
+
+    def select(self, policy: LoadPolicy, view: KubeView, evidence: Evidence | None = None) -> Roster | None:
+        """Return a policy's servers among the view's pods, by default with the last tick's evidence."""
+        previous = self.rosters.get(policy.key, _NOTHING_LEARNED)
+        claimed = self._claimed.get(policy.metadata.namespace, ())
+        if not view.selected or not isinstance(view.namespace_pods, NotAsked):  # it also has others' pods
+            claimed = set(claimed) - self._scaled.get(policy.key, set())
+        return update_roster(policy, view, evidence or previous.evidence, previous, claimed)
+
+    def remember(self, policy: str, roster: Roster, instances: Collection[Instance]) -> None:
+        """Store a policy's roster, and which of its ready pods have only instances that take no requests."""
+        self.rosters[policy] = roster
+        awake = {instance.uid for instance in instances if instance.ready is not False}
+        not_serving = {instance.uid for instance in instances} - awake
+        self._asleep[policy] = frozenset(pod.uid for pod in roster.pods if pod.ready and pod.uid in not_serving)
+
+    def asleep(self, policy: str) -> frozenset[str]:
+        """Return the UIDs of a policy's pods that are ready, but asleep."""
+        return self._asleep.get(policy, frozenset())
+
+    def count_ready(self, policy: LoadPolicy, view: KubeView, roster: Roster | None) -> int | None:
+        """Count the pods that can serve requests; return None if it is unknown which are the policy's."""
+        if roster is None or not (view.selected or roster.follows_service or roster.workloads):
+            return None
+        asleep = self.asleep(policy.key)
+        return sum(pod.is_serving and pod.uid not in asleep for pod in roster.pods)
+
+    def read_views(
+        self, kube: KubeApi, policies: Sequence[LoadPolicy], deadline: Deadline
+    ) -> tuple[dict[str, KubeView], list[Problem]]:
+        """Query Kubernetes for no more than it takes to select the policies' servers."""
+        return read_kubernetes(kube, policies, deadline, hpas=False, spanning=self.spanning(policies))
+
+    def read_ready(self, kube: KubeApi, policies: Sequence[LoadPolicy], deadline: Deadline) -> dict[str, int | None]:
+        """Query Kubernetes for the current number of ready pods, by policy key."""
+        views, _ = self.read_views(kube, policies, deadline)
+        return {p.key: self.count_ready(p, views[p.key], self.select(p, views[p.key])) for p in policies}
+
+    def retain_only(self, kept: Collection[str]) -> None:
+        """Drop the cached state of every policy whose key is not in `kept`."""
+        retain_only(kept, self.rosters, self._scaled, self._asleep)
+
+
+def lacks_namespace_pods(policy: LoadPolicy, view: KubeView, evidence: Evidence) -> bool:
+    """Return whether series point to pods beside the scaled workload, and no Service says whether they belong."""
+    if not view.selected or not isinstance(view.pods, Known) or not isinstance(view.namespace_pods, NotAsked):
+        return False
+    if known(view.service_selector) or not may_span_workloads(policy):
+        return False
+    own = {pod_identity(policy, pod) for pod in view.pods.value}
+    return not (evidence.targets if evidence.has_answered else evidence.ranked) <= own

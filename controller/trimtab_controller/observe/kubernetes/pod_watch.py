@@ -1,0 +1,89 @@
+"""Notice between ticks when a policy's servers change, by watching the pods of its namespace."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from typing import Any
+
+from structlog.typing import FilteringBoundLogger
+
+from trimtab._clock import Clock
+from trimtab_common.errors import Rejected
+from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.kubernetes.collection_feed import CollectionFeed
+from trimtab_common.kubernetes.pods import Pod, parse_pod
+from trimtab_controller.observe.kubernetes.roster import Roster
+
+ChangedPods = Mapping[str, Pod | None]
+"""The latest state of pods by UID; None for one that has finished or was deleted."""
+
+
+class PodWatch:
+    """Collects the pods that change in some namespaces.
+
+    Args:
+        on_change: called from a watch's thread whenever there is something to `take`.
+    """
+
+    def __init__(self, kube: KubeApi, on_change: Callable[[], None], log: FilteringBoundLogger, clock: Clock) -> None:
+        self._kube = kube
+        self._on_change = on_change
+        self._log = log
+        self._clock = clock
+        self._feeds: dict[str, CollectionFeed] = {}
+        self._changed: dict[str, dict[str, Pod | None]] = {}
+        self._lock = threading.Lock()
+
+    def follow(self, namespaces: Collection[str]) -> None:
+        """Watch exactly these namespaces from now on."""
+        for namespace in self._feeds.keys() - set(namespaces):
+            self._feeds.pop(namespace).stop()
+        for namespace in set(namespaces) - self._feeds.keys():
+            self._feeds[namespace] = CollectionFeed(
+                self._kube,
+                "v1",
+                "pods",
+                namespace,
+                on_object=partial(self.record, namespace),
+                on_deleted=partial(self.record, namespace, is_deleted=True),
+                consequence="a change in readiness reaches the ranking only with the next tick",
+                log=self._log,
+                clock=self._clock,
+            )
+
+    def record(self, namespace: str, raw: Mapping[str, Any], *, is_deleted: bool = False) -> None:
+        """Note a pod's new state."""
+        try:
+            pod = parse_pod(raw)
+        except (Rejected, ValueError):
+            return  # if it is a policy's, the tick reports that it cannot be read
+        with self._lock:
+            self._changed.setdefault(namespace, {})[raw["metadata"].get("uid", "")] = None if is_deleted else pod
+        self._on_change()
+
+    def take(self) -> Mapping[str, ChangedPods]:
+        """Return the pods that have changed since the last call, by namespace."""
+        with self._lock:
+            changed, self._changed = self._changed, {}
+        return changed
+
+
+def find_outdated(rosters: Mapping[str, Roster], changed: ChangedPods) -> set[str]:
+    """Return the keys of the rosters, all of one namespace, whose serving pods are no longer the same."""
+    listed = {pod.uid for roster in rosters.values() for pod in roster.pods}
+    newcomers = [pod for uid, pod in changed.items() if pod is not None and pod.is_serving and uid not in listed]
+    return {
+        key
+        for key, roster in rosters.items()
+        if any(map(roster.may_include, newcomers))
+        or any(_differs(roster, pod, changed[pod.uid]) for pod in roster.pods if pod.uid in changed)
+    }
+
+
+def _differs(roster: Roster, before: Pod, now: Pod | None) -> bool:
+    """Return whether one of a roster's pods has begun or ceased to serve."""
+    if now is None or not now.is_serving or not roster.may_include(now):
+        return before.is_serving
+    return not before.is_serving

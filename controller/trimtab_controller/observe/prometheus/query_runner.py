@@ -1,0 +1,214 @@
+"""Execution of one tick's queries against one Prometheus server, isolating failures to the affected policies."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import Denied, DependencyError, Rejected, Throttled, TimedOut, Unreachable
+from trimtab_common.signals import Signal
+from trimtab_controller.model.problem import Problem
+from trimtab_controller.observe.prometheus.client import SYSTEM, PrometheusServer
+from trimtab_controller.observe.prometheus.promql import BatchedQuery, SignalQuery, batch_queries
+from trimtab_controller.observe.prometheus.response import LabelCache, Labels, QueryResult
+from trimtab_controller.observe.prometheus.series_matching import (
+    PolicyMetrics,
+    SeriesLabels,
+    distribute_series,
+    label_cache_key,
+    new_label_cache,
+)
+
+A = TypeVar("A")
+MAX_CONSECUTIVE_FAILURES = 2
+"""Failures in a row after which the server counts as down for the tick. With 1, one slow query would block all."""
+
+CACHE_TTL_SECONDS = 3600.0
+"""How long failed queries and parsed label sets are remembered. Longer saves parsing but holds more memory."""
+
+
+@dataclass(slots=True)
+class ServerState:
+    """The state kept for one Prometheus server between ticks.
+
+    Args:
+        failed: when each query last failed. These run last, so that they cannot starve the others.
+        unresponsive: whether no query succeeded in the last tick. If so, one failure marks the server as down.
+        rows: caches of parsed label sets, cleared hourly because pods come and go.
+        cleared_at: when the caches were last cleared.
+        peak_series: the largest number of series in one tick since then.
+    """
+
+    failed: dict[str, float] = field(default_factory=dict)
+    unresponsive: bool = False
+    rows: dict[object, LabelCache[SeriesLabels]] = field(default_factory=dict)
+    cleared_at: float = 0.0
+    peak_series: int = 0
+
+
+@dataclass(slots=True)
+class QueryRunner:
+    """The runner of one tick's queries against one Prometheus server.
+
+    Args:
+        down: the error that stopped all further queries in this tick, if any.
+        answered: whether any query has succeeded.
+    """
+
+    server: PrometheusServer
+    at: float
+    deadline: Deadline
+    metrics: dict[str, PolicyMetrics]
+    state: ServerState
+    problems: list[Problem] = field(default_factory=list)
+    down: DependencyError | None = None
+    answered: bool = False
+    _consecutive_errors: list[DependencyError] = field(default_factory=list)
+    _series: int = 0
+    _failures: list[tuple[BatchedQuery, DependencyError]] = field(default_factory=list)
+
+    def run_all(self, batches: Iterable[BatchedQuery]) -> None:
+        """Run batched queries and store the results in each policy's metrics. Recently failed queries run last."""
+        pending = sorted(batches, key=lambda batch: self.state.failed.get(batch.query, 0.0))
+        while pending:
+            batch = pending.pop(0)
+            if not self._run_and_distribute(batch):
+                affected_policies = {signal_query.policy.key for signal_query in batch.signal_queries}
+                pending.sort(
+                    key=lambda other: affected_policies.issuperset(
+                        signal_query.policy.key for signal_query in other.signal_queries
+                    )
+                )
+        self.report_failures()
+
+    def run_diagnostic(self, query: str) -> QueryResult[Labels]:
+        """Run a diagnostic instant query, whose failure is raised but not recorded against any policy."""
+        return self._guarded_call(lambda: self.server.instant_query(query, self.at, self.deadline))
+
+    def labels(self, series: str) -> tuple[str, ...]:
+        """Return the label names of the recent series that match a selector."""
+        return self._guarded_call(lambda: self.server.labels(series, self.at, self.deadline))
+
+    def rows(self, batch: BatchedQuery) -> QueryResult[SeriesLabels]:
+        """Run a batched query and return its series with parsed labels; raise `DependencyError` on failure."""
+        label_sets = self.state.rows.setdefault(label_cache_key(batch), new_label_cache(batch))
+        result = self._guarded_call(lambda: self.server.read(batch.query, self.at, self.deadline, label_sets))
+        self._series += len(result.numbers)
+        return result
+
+    def try_run(self, batch: BatchedQuery) -> QueryResult[SeriesLabels] | None:
+        """Run a batched query; on failure, queue the error for `report_failures` and return None."""
+        try:
+            return self._run_tracking_failures(batch)
+        except DependencyError as error:
+            self._failures.append((batch, error))
+            return None
+
+    def report_failures(self) -> None:
+        """Record each queued query failure against the policies that needed the result."""
+        for batch, error in self._failures:
+            for signal_query in batch.signal_queries:
+                self._record_failure(signal_query, error)
+        self._failures.clear()
+
+    def finish(self) -> list[Problem]:
+        """End the tick: report pending failures, expire the caches, and return the distinct problems."""
+        self.report_failures()
+        self.state.unresponsive = not self.answered
+        self.state.failed = {query: at for query, at in self.state.failed.items() if self.at - at < CACHE_TTL_SECONDS}
+        self._expire_label_caches()
+        if self.down is not None and not self.answered:
+            self.problems.insert(0, Problem(self.down.system, self.down.message))
+        return list(dict.fromkeys(self.problems))
+
+    def _expire_label_caches(self) -> None:
+        """Clear the label caches hourly, or when label churn has made them much larger than one tick needs."""
+        state = self.state
+        state.peak_series = max(state.peak_series, self._series)
+        if (
+            self.at - state.cleared_at >= CACHE_TTL_SECONDS
+            or sum(map(len, state.rows.values())) > 2 * state.peak_series
+        ):
+            state.rows = {}
+            state.cleared_at = self.at
+            state.peak_series = 0
+
+    def _run_and_distribute(self, batch: BatchedQuery) -> bool:
+        """Run a batched query and distribute its series to the policies, bisecting the batch if it is rejected.
+
+        Return False if it failed in a way, such as a timeout, that the same policies' other queries may share.
+        """
+        try:
+            result = self._run_tracking_failures(batch)
+        except DependencyError as error:
+            if isinstance(error, Rejected) and len(batch.signal_queries) > 1 and "HTTP 400" not in error.message:
+                # One policy's series may be the cause, or the response may be too large.
+                middle = len(batch.signal_queries) // 2
+                for part in (
+                    *batch_queries(batch.signal_queries[:middle]),
+                    *batch_queries(batch.signal_queries[middle:]),
+                ):
+                    self._run_and_distribute(part)
+                return True
+            self._failures.append((batch, error))
+            return isinstance(error, Rejected)
+        distribute_series(batch, result, self.metrics)
+        if result.warnings:
+            warning = f"{self.server.url}: partial answer: {'; '.join(result.warnings)}"
+            self.problems.append(Problem(SYSTEM, warning, partial=True))
+        return True
+
+    def _run_tracking_failures(self, batch: BatchedQuery) -> QueryResult[SeriesLabels]:
+        """Run a batched query, and remember a timeout or connection failure so that it runs last in later ticks."""
+        attempted = self.down is None
+        try:
+            result = self.rows(batch)
+        except (Unreachable, TimedOut):
+            if attempted:
+                self.state.failed[batch.query] = self.at
+            raise
+        self.state.failed.pop(batch.query, None)
+        return result
+
+    def _guarded_call(self, call: Callable[[], A]) -> A:
+        """Call the server unless it is marked down or the deadline has passed, and mark it down on repeated
+        failures.
+        """
+        if self.down is not None:
+            raise self.down
+        if self.deadline.expired():
+            late = TimedOut(SYSTEM, f"{self.server.url}: no time left in the tick")
+            self.down = (
+                self._consecutive_errors[-1] if self._consecutive_errors and not self.answered else late
+            )  # the real cause
+            raise self.down
+        try:
+            result = call()
+        except (Denied, Throttled) as error:
+            self.down = error
+            raise
+        except (Unreachable, TimedOut) as error:
+            self._consecutive_errors.append(error)
+            if len(self._consecutive_errors) >= (
+                1 if self.state.unresponsive and not self.answered else MAX_CONSECUTIVE_FAILURES
+            ):
+                self.down = error
+            raise
+        self.answered = True
+        self._consecutive_errors = []
+        return result
+
+    def _record_failure(self, signal_query: SignalQuery, error: DependencyError) -> None:
+        """Record a failed query in its policy's metrics, and as a problem unless the whole server is down."""
+        reason = error.message
+        if self.answered or self.down is None:
+            origin = f" of preset {signal_query.preset}" if signal_query.preset else ""
+            kind = "fleet-wide signal" if signal_query.is_fleet_wide else "signal"
+            reason = f"{kind} {signal_query.measurement.value}{origin}: {error.message}"
+            self.problems.append(Problem(SYSTEM, reason, policy=signal_query.policy.key))
+            if isinstance(signal_query.measurement, Signal):  # the policy's other signals are still usable
+                self.metrics[signal_query.policy.key].failed[signal_query.measurement] = reason
+                return
+        self.metrics[signal_query.policy.key].fail(signal_query.measurement, reason)

@@ -1,0 +1,138 @@
+"""Feeds the gateway's copy of a namespace from the Kubernetes API."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+from trimtab_common.kubernetes.client import SERVICE_ACCOUNT_TOKEN, KubeApi, resource_path
+from trimtab_common.kubernetes.pods import parse_pod
+from trimtab_common.kubernetes.reflector import Reflector
+from trimtab_common.settings import Settings
+from trimtab_gateway.pool.cluster import Labels, Mirror, Namespace, Pod
+
+RBAC_FILE = "manifests/components/gateway/rbac.yaml"
+INFERENCE_API = "inference.networking.k8s.io/v1"
+PICKER_SERVICE = "trimtab-gateway"
+"""The Service by which an InferencePool names this picker. An overlay may add a prefix or suffix."""
+
+T = TypeVar("T")
+
+log = logging.getLogger("gateway")
+
+
+class Cluster:
+    """A connection to Kubernetes that is made on first use, because a credential plugin may take long."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._lock = threading.Lock()
+        self._kube: KubeApi | None = None
+
+    def connect(self) -> KubeApi:
+        """Return the client. Raise `ConfigError` if there are no credentials."""
+        with self._lock:
+            self._kube = self._kube or KubeApi.connect(self._settings)
+            assert self._kube is not None  # noqa: S101 - `find_cluster` has ruled out `off`
+            return self._kube
+
+    @contextmanager
+    def watch(self, namespace: Namespace) -> Iterator[None]:
+        """Keep a namespace's objects current from background threads, for the running event loop."""
+        name = namespace.name
+        with ExitStack() as stack:
+            stack.callback(self._reflect("pods", name, _parse_ready_pod, namespace.pods).stop)
+            stack.callback(self._reflect("services", name, _parse_selector, namespace.services).stop)
+            if os.environ.get("POD_NAMESPACE", name) == name:  # a pool can name only a picker of its own namespace
+                pools = namespace.inference_pools
+                pools.items = None
+                stack.callback(self._reflect("inferencepools", name, _parse_own_pool, pools, INFERENCE_API).stop)
+            yield
+
+    def _reflect(
+        self,
+        plural: str,
+        namespace: str,
+        parse: Callable[[Mapping[str, Any]], T | None],
+        mirror: Mirror[T],
+        api: str = "v1",
+    ) -> Reflector[T]:
+        """Start filling a mirror with one collection."""
+        remedy = f"let the gateway list and watch {plural} in that namespace, as {RBAC_FILE} does"
+        path = resource_path(api, plural, namespace)
+        return Reflector(self.connect, path, parse, _InLoop(mirror), if_denied=remedy, is_optional=api != "v1")
+
+
+def find_cluster(settings: Settings) -> Cluster | None:
+    """Return the cluster to watch, if any. Unlike other commands, `auto` does not fall back to ~/.kube/config.
+
+    Raises:
+        ConfigError: a flag asks for Kubernetes, but its credentials cannot be loaded.
+    """
+    if settings.kubernetes == "off":
+        return None
+    cluster = Cluster(settings)
+    if settings.kubernetes != "auto" or settings.kubeconfig:
+        cluster.connect()
+        return cluster
+    is_in_pod = bool(os.environ.get("KUBERNETES_SERVICE_HOST"))
+    if os.environ.get("KUBECONFIG") or (is_in_pod and Path(SERVICE_ACCOUNT_TOKEN).exists()):
+        return cluster
+    if is_in_pod:
+        log.warning(
+            "this pod has no service account token, so the servers come from the ranking, which needs the controller "
+            "and Redis; to watch the pods instead, apply the current manifests/components/gateway"
+        )
+    return None
+
+
+class _InLoop(Generic[T]):
+    """Passes a reflector's calls from its thread to a mirror in the event loop."""
+
+    def __init__(self, mirror: Mirror[T]) -> None:
+        self._mirror = mirror
+        self._loop = asyncio.get_running_loop()
+
+    def replace(self, items: dict[str, T]) -> None:
+        """Pass on a complete list."""
+        self._call(self._mirror.replace, items)
+
+    def update(self, name: str, item: T | None) -> None:
+        """Pass on a change."""
+        self._call(self._mirror.update, name, item)
+
+    def fail(self, error: str) -> None:
+        """Pass on a failure."""
+        self._call(self._mirror.fail, error)
+
+    def _call(self, method: Callable[..., None], *arguments: object) -> None:
+        """Have the event loop call a method."""
+        with suppress(RuntimeError):  # the gateway has stopped
+            self._loop.call_soon_threadsafe(method, *arguments)
+
+
+def _parse_ready_pod(raw: Mapping[str, Any]) -> Pod | None:
+    """Convert a pod from the API, or return None if it cannot take requests."""
+    pod = parse_pod(raw)
+    if pod is None or not pod.ready or pod.ip is None:
+        return None
+    return Pod(pod.name, pod.ip, pod.last_ready_at or 0.0, pod.terminating, pod.workload, pod.labels)
+
+
+def _parse_selector(raw: Mapping[str, Any]) -> Labels | None:
+    """Return a Service's pod selector, or None if it has none."""
+    selector: Labels | None = (raw.get("spec") or {}).get("selector")
+    return selector or None
+
+
+def _parse_own_pool(raw: Mapping[str, Any]) -> Labels | None:
+    """Return an InferencePool's pod selector, or None if it names another picker."""
+    spec = raw.get("spec") or {}
+    selector: Labels | None = (spec.get("selector") or {}).get("matchLabels")
+    return selector if PICKER_SERVICE in (spec.get("endpointPickerRef") or {}).get("name", "") else None

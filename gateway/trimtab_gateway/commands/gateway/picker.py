@@ -1,0 +1,88 @@
+"""Builds what `trimtab gateway` and `trimtab serve` share from the options of `add_picker_arguments`.
+
+`serve` imports this module, so it must not import the Kubernetes client.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from trimtab_common.errors import ConfigError
+from trimtab_common.manifests import manifests_folder
+from trimtab_common.settings import Settings, read_secret
+from trimtab_gateway.admission.hold_queue import WAIT_SECONDS
+from trimtab_gateway.commands.gateway.arguments import FEATURE_OPTIONS
+from trimtab_gateway.envoy_config.feature import Features
+from trimtab_gateway.services.service import Shared
+
+_SWITCH_VALUES = {"true": True, "1": True, "false": False, "0": False, "": False}
+
+
+def load_settings(arguments: argparse.Namespace) -> Settings:
+    """Fill the options that have their defaults from the environment, and return the settings.
+
+    Raises:
+        ConfigError: a variable is unknown, or has an invalid value.
+    """
+    environ = dict(os.environ)
+    for name, action in arguments.variables.items():
+        text = environ.pop(name, None)
+        if text is None or getattr(arguments, action.dest) != action.default:
+            continue
+        is_switch = action.nargs == 0
+        text = text.lower() if is_switch else text
+        choices = _SWITCH_VALUES if is_switch else action.choices
+        if choices and text not in choices:
+            raise ConfigError(f"{name} is {text!r}; expected one of {', '.join(filter(None, choices))}")
+        setattr(arguments, action.dest, _SWITCH_VALUES[text] if is_switch else text)
+    return Settings.load(vars(arguments), environ)
+
+
+def build_shared(
+    arguments: argparse.Namespace,
+    settings: Settings,
+    *,
+    routes_by_model: bool,
+    has_public_model_list: bool = False,
+    wait_seconds: float = WAIT_SECONDS,
+    fallback: Sequence[str] = (),
+) -> Shared:
+    """Return what all services of the picker have in common."""
+    return Shared(
+        routes_by_model=routes_by_model,
+        has_public_model_list=has_public_model_list,
+        wait_seconds=wait_seconds,
+        wait_requests=arguments.wait_requests,
+        redis_timeout_seconds=settings.redis_timeout_seconds,
+        fallback=fallback,
+    )
+
+
+def build_features(arguments: argparse.Namespace, shared: Shared) -> Features:
+    """Return the features that are turned on, and set their fields of `shared`. May raise `ConfigError`."""
+    return Features([feature for options in FEATURE_OPTIONS for feature in options.configure(arguments, shared)])
+
+
+def read_envoy_config(path: str | None = None) -> Any:
+    """Parse an `envoy.yaml`, by default the shipped one. Raise `ConfigError` if that fails."""
+    file = Path(path) if path else manifests_folder() / "components" / "gateway" / "envoy.yaml"
+    try:
+        return yaml.load(file.read_bytes(), getattr(yaml, "CSafeLoader", yaml.SafeLoader))  # noqa: S506 - both are safe
+    except (OSError, yaml.YAMLError) as error:
+        reason = getattr(error, "strerror", None) or " ".join(str(error).split())
+        raise ConfigError(f"cannot read {file}: {reason}") from error
+
+
+def read_prefix_key(arguments: argparse.Namespace) -> str:
+    """Return the secret for hashing prompts, or "" if there is none. Raise `ConfigError` if its file is invalid."""
+    path = arguments.prefix_key_file
+    key = read_secret(path, "prefix_key_file") if path else ""
+    if path and not key:
+        raise ConfigError(f"--prefix-key-file {path}: it is empty")
+    return key
