@@ -5,7 +5,8 @@ It runs as a separate process and imports nothing from the controller.
     server      serves all gRPC services on one port
     shutdown    drains connections on SIGTERM
     standalone/ `trimtab serve`: listed servers in place of policies, and an Envoy of its own
-    request/    parses a request's headers and collects its prompt
+    promise     a result for which a request's handler waits
+    request/    parses a request's headers and body, and makes the gateway's own answers
     services/   starts a service for each policy, and finds the one for a request
     pool/       the servers of a service: membership, the ranking's advice, health and models
     admission/  holds requests during a cold start and while the servers are full

@@ -13,6 +13,7 @@ from typing import Self
 from trimtab_gateway.envoy import access_log, eds, ext_proc, first_token, health, prefill, upload_size
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy_config.feature import Features
+from trimtab_gateway.grpc.call import Call
 from trimtab_gateway.grpc.connection import GrpcServer
 from trimtab_gateway.grpc.listener import Listener
 from trimtab_gateway.grpc.stream import GrpcStream
@@ -44,7 +45,7 @@ def grpc_methods(picker: Picker) -> dict[bytes, Callable[[], GrpcStream]]:
     """Map each gRPC method path that the gateway serves to a factory for its stream handler."""
     directory = picker.directory
     return {
-        ext_proc.PATH: partial(ext_proc.ExtProcStream, picker),
+        ext_proc.PATH: partial(Call, partial(ext_proc.handle, picker)),
         first_token.PATH: partial(first_token.FirstTokenStream, picker),
         upload_size.PATH: partial(upload_size.UploadSizeStream, picker),
         prefill.PATH: partial(prefill.PrefilledStream, picker),

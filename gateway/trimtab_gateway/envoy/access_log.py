@@ -7,7 +7,6 @@ reports the tokens of all LLM responses, in batches.
 
 from __future__ import annotations
 
-from trimtab_gateway.envoy.ext_proc import SERVED
 from trimtab_gateway.envoy.protos import (
     HttpAccessLogEntry,
     StreamAccessLogsMessage,
@@ -15,6 +14,7 @@ from trimtab_gateway.envoy.protos import (
     namespace_of,
     parse_message,
 )
+from trimtab_gateway.envoy.proxy import SERVED
 from trimtab_gateway.envoy.replies import FACTS, REQUEST_ID
 from trimtab_gateway.grpc.stream import WatchStream
 from trimtab_gateway.scheduling.metrics import Failure

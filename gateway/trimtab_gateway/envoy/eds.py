@@ -16,9 +16,9 @@ from trimtab_gateway.envoy.protos import (
     parse_message,
 )
 from trimtab_gateway.envoy.replies import POOL
-from trimtab_gateway.envoy.response import as_integer
 from trimtab_gateway.grpc.stream import WatchStream
 from trimtab_gateway.pool.upstream import Upstream, Upstreams
+from trimtab_gateway.request.headers import as_integer
 from trimtab_gateway.services.directory import ANY_POOL, PREFILL_POOL, Directory
 
 PATH = b"/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints"

@@ -11,14 +11,13 @@ from trimtab_gateway.admission.waiter import Waiter
 from trimtab_gateway.envoy import replies
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.protos import ProcessingResponse
-from trimtab_gateway.envoy.response import as_integer
 from trimtab_gateway.grpc.stream import GrpcStream
 from trimtab_gateway.prefill.eligibility import TRANSFER_FIELD, can_split, hides_transfer
 from trimtab_gateway.prefill.link import Outcome, PrefillLink
 from trimtab_gateway.prefill.split import Split
-from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.answer import Answer, error
+from trimtab_gateway.request.headers import Request, as_integer
 from trimtab_gateway.scheduling.assignment import Assignment
-from trimtab_gateway.services import lookup
 from trimtab_gateway.services.service import Service
 
 PATH = b"/trimtab.gateway.Requests/Prefilled"
@@ -57,13 +56,13 @@ class PrefillPlan:
         has_script = picker.has_prefill_script and not is_foreign_proxy
         self._uses_sidecar = settings.prefill_sidecar or is_foreign_proxy
         self.split: Split | None = None
-        self.refusal: lookup.Answer | None = None
+        self.refusal: Answer | None = None
         if document is None:
             return
         splits_all = self._uses_sidecar and settings.prefill_min_bytes == 0  # SGLang's decode servers cannot prefill
         if hides_transfer(document) or (document.get(TRANSFER_FIELD) is not None and not has_script):
             message = f"{TRANSFER_FIELD} is set by the gateway; leave it out."
-            self.refusal = lookup.error(HTTPStatus.BAD_REQUEST, message, "reserved_parameter", TRANSFER_FIELD)
+            self.refusal = error(HTTPStatus.BAD_REQUEST, message, "reserved_parameter", TRANSFER_FIELD)
         elif not (has_script or self._uses_sidecar):
             picker.warn_about_proxy("Envoy does not read --envoy-dir, so it cannot call the prefill servers")
         elif request.calls_generation_api and (splits_all or can_split(request, document)):

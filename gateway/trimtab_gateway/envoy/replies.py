@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from trimtab_gateway.envoy.protos import HeadersResponse, HttpStatus, ImmediateResponse, ProcessingResponse
 from trimtab_gateway.http_status import BAD_REQUEST
+from trimtab_gateway.request.answer import Answer
 
 DESTINATION = "x-gateway-destination-endpoint"
 SERVER_HEADER = "x-trimtab-server"
@@ -59,37 +60,16 @@ class Route(NamedTuple):
     rank: int | None = None
 
 
-def no_server(*, are_asleep: bool) -> bytes:
-    """Reject the request with 503, because no server can take it."""
-    if are_asleep:
-        return _unavailable("all model servers are asleep; send /wake_up to each of them", "no_server", 1)
-    return _unavailable("no model server is ready; the gateway's log says why", "no_server")
-
-
-def retry_later(seconds: int) -> bytes:
-    """Reject the request with 503 and a Retry-After of `seconds`."""
-    return _unavailable(f"the model is starting; try again in {seconds} s", "cold_start", seconds)
-
-
-def no_room_for_body() -> bytes:
-    """Reject the request with 503, because the proxy's memory for its service's bodies is used up."""
-    return _unavailable("The gateway has no memory left for this request's body. Try again in 1 s.", "buffer_full", 1)
-
-
-def _unavailable(message: str, code: str, retry_after_seconds: int | None = None) -> bytes:
-    """Reject the request with 503."""
-    error = {"message": message, "type": "server_error", "param": None, "code": code}
-    return json_response(503, {"error": error}, retry_after_seconds)
-
-
-def json_response(status: int, document: Any, retry_after_seconds: int | None = None) -> bytes:
+def json_response(answer: Answer) -> bytes:
     """Answer the request with a JSON document. An error's code becomes the reason in the proxy's access log."""
+    status = answer.status
+    document = answer.document
     headers = {"content-type": "application/json"}
-    if retry_after_seconds is not None:
-        headers["retry-after"] = str(retry_after_seconds)
+    if answer.retry_after_seconds is not None:
+        headers["retry-after"] = str(answer.retry_after_seconds)
     reason = document["error"]["code"] if status >= BAD_REQUEST else "via_gateway"
-    answer = ImmediateResponse(status=HttpStatus(code=status), body=json.dumps(document).encode(), details=reason)
-    return with_headers(ProcessingResponse(immediate_response=answer).SerializeToString(), headers)
+    response = ImmediateResponse(status=HttpStatus(code=status), body=json.dumps(document).encode(), details=reason)
+    return with_headers(ProcessingResponse(immediate_response=response).SerializeToString(), headers)
 
 
 def describe(facts: Mapping[str, str | int]) -> bytes:

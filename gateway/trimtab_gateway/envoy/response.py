@@ -11,6 +11,7 @@ from trimtab_gateway import http_status
 from trimtab_gateway.envoy.body_modes import BodyModes
 from trimtab_gateway.envoy.protos import ProcessingRequest, header_map
 from trimtab_gateway.envoy.token_events import FirstTokenScanner
+from trimtab_gateway.request.headers import as_integer
 from trimtab_gateway.scheduling.assignment import Assignment, failure_of
 from trimtab_gateway.scheduling.metrics import Failure
 
@@ -97,8 +98,3 @@ class ResponseTracker:
         status = _HTTP_STATUS_BY_GRPC_STATUS.get(fields.get("grpc-status", "0"), http_status.BAD_REQUEST)
         if status != http_status.OK:
             self.assignment.on_stream_failure(status, failure_of(status))
-
-
-def as_integer(text: str) -> int:
-    """Return a header's value as an integer, or 0 if it is not a number."""
-    return int(text) if text.isdecimal() and len(text) < 10 else 0

@@ -46,6 +46,7 @@ class Request:
         max_output_tokens: the limit that the body sets for the response; 0 if it sets none.
         body_bytes: the body's size, once it has been read.
         has_several_services: whether it is routed by its model, and more than one service has that.
+        has_unlisted_model: whether no server has listed its model, even after a search.
         pool_ips: the pods of the InferencePool through which it came, if any.
         prompt_api: the servers' own inference API that it calls, if any.
         content_length: the announced size of the body; 0 if there is none.
@@ -63,6 +64,7 @@ class Request:
     max_output_tokens: int = 0
     body_bytes: int = 0
     has_several_services: bool = False
+    has_unlisted_model: bool = False
     pool_ips: Container[str] | None = None
     prompt_api: PromptApi | None = None
     content_length: int = field(init=False)
@@ -163,3 +165,8 @@ class Request:
     def response_id(self) -> str | None:
         """The id of the stored response that the path names, as in `GET /v1/responses/ID`."""
         return response_id_in_path(self.target)
+
+
+def as_integer(text: str) -> int:
+    """Return a header's value as an integer, or 0 if it is not a number."""
+    return int(text) if text.isdecimal() and len(text) < 10 else 0

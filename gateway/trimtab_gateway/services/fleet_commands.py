@@ -16,8 +16,10 @@ from urllib.parse import unquote
 from trimtab_gateway.pool import client
 from trimtab_gateway.pool.model_client import KEY_REFUSALS, ModelClient
 from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.request.answer import Answer, Answered, error
 from trimtab_gateway.request.headers import Request
-from trimtab_gateway.services.lookup import Answer, error
+from trimtab_gateway.services.directory import Directory
+from trimtab_gateway.services.lookup import Destination
 from trimtab_gateway.services.service import Service
 
 RESET_SECONDS = 30.0
@@ -40,6 +42,25 @@ _OTHER_COMMANDS = re.compile(
 """Routes of vLLM, SGLang and Ollama. They apply to any LLM server, because its kind may not be recognized."""
 _REPORTED_FAILURE = re.compile(rb'"success"\s*:\s*false')
 """vLLM answers this with status 200 while requests still hold blocks."""
+
+
+def check_command(directory: Directory, destination: Destination, request: Request) -> FleetCommand | None:
+    """Return a cache reset, which the caller must complete. Raise `Answered` for a command that cannot be forwarded.
+
+    A command that names neither a service nor a model is meant for all LLM services.
+    """
+    if not (destination.service.pool.settings.llm and is_command(request)):
+        return None
+    if destination.target or request.service_name or request.model:
+        services = directory.by_model(request.model) or [destination.service]
+    else:
+        services = [each for each in directory if each.pool.settings.llm]
+    prefill_policies = {each.prefill_policy for each in services}
+    services = [*services, *(each for each in directory.all_services if each.policy in prefill_policies)]
+    command = FleetCommand(request, services, directory.shared.model_client)
+    if not directory.shared.forwards_fleet_commands and (refusal := command.refusal()):
+        raise Answered(refusal)
+    return command if command.is_reset else None
 
 
 def is_command(request: Request) -> bool:

@@ -6,13 +6,13 @@ from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
 from operator import attrgetter
-from typing import Any
 from urllib.parse import unquote
 
 from trimtab_gateway.engines.kinds import NATIVE_PATHS
 from trimtab_gateway.engines.kinds.kind import ModelCard, PromptApi
 from trimtab_gateway.engines.kinds.sglang import SGLANG
 from trimtab_gateway.pool.model_client import KEY_REFUSALS
+from trimtab_gateway.request.answer import Answer, error
 from trimtab_gateway.request.headers import SERVICE_HEADER, Request
 from trimtab_gateway.request.routes import is_inference
 from trimtab_gateway.services.directory import PATH_PREFIX, Directory, Unrouted
@@ -24,14 +24,6 @@ MAX_QUOTED_CHARACTERS = 200
 """Bounds how much of a client's text an error message repeats."""
 _ANY_STATUS = range(1000)
 _ANY_STATUS_BUT_KEY_REFUSALS = frozenset(_ANY_STATUS).difference(KEY_REFUSALS)
-
-
-@dataclass(frozen=True, slots=True)
-class Answer:
-    """A JSON response that the gateway makes itself."""
-
-    status: int
-    document: dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,14 +230,6 @@ def _has_unreadable_models(service: Service) -> bool:
 def _may_have_more_models(service: Service) -> bool:
     """Return whether a service's policy leaves its model names to the servers."""
     return service.pool.settings.models is None
-
-
-def error(status: int, message: str, code: str, param: str | None = None) -> Answer:
-    """Build an error in the format of OpenAI's API."""
-    kind = "rate_limit_error" if status == HTTPStatus.TOO_MANY_REQUESTS else "invalid_request_error"
-    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-        kind = "server_error"
-    return Answer(status, {"error": {"message": message, "type": kind, "param": param, "code": code}})
 
 
 def unknown_model(directory: Directory, model: str) -> Answer:

@@ -4,25 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol
 
 from trimtab_gateway.pool.discovery import MIN_REFRESH_SECONDS
 from trimtab_gateway.pool.model_client import LOAD_SECONDS, TIMEOUT_SECONDS
+from trimtab_gateway.promise import Promise
+from trimtab_gateway.request.answer import Answered, still_starting
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service
 
 SEARCH_SECONDS = MIN_REFRESH_SECONDS + TIMEOUT_SECONDS
 """How long a request waits for running servers to list their models."""
-
-
-class Searcher(Protocol):
-    """A request whose model is being searched for."""
-
-    def on_search_done(self, services: Sequence[Service]) -> None:
-        """Continue with the services that have the model, or answer that there are none."""
-
-    def on_search_aborted(self) -> None:
-        """Tell the client to try again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,32 +30,41 @@ class ModelSearch:
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
         self._shared = directory.shared
-        self._searches: dict[Searcher, _Search] = {}
+        self._searches: dict[Promise[Sequence[Service] | None], _Search] = {}
 
     def __len__(self) -> int:
         return len(self._searches)
 
-    def start(self, searcher: Searcher, model: str) -> bool:
-        """Ask all servers for their models again. Return False if too many requests are waiting for that."""
-        if len(self._searches) >= self._shared.wait_requests:
-            return False
-        self._searches[searcher] = _Search(model, self._shared.clock.monotonic())
-        for service in self._directory:
-            service.discovery.refresh()
-            if service.pool.settings.llm and service.pool.settings.models is None:
-                service.adapters.offer(model)
-        self._directory.on_change()
-        return True
+    @property
+    def is_full(self) -> bool:
+        """Whether too many requests are waiting for a search."""
+        return len(self._searches) >= self._shared.wait_requests
 
-    def cancel(self, searcher: Searcher) -> None:
-        """Forget a request whose client has hung up."""
-        self._searches.pop(searcher, None)
+    async def find(self, model: str) -> Sequence[Service]:
+        """Ask all servers for their models again, and return the services that have this one.
+
+        Raises:
+            Answered: the picker is shutting down, so the client should ask another gateway.
+        """
+        outcome: Promise[Sequence[Service] | None] = Promise()
+        self._searches[outcome] = _Search(model, self._shared.clock.monotonic())
+        try:
+            for service in self._directory:
+                service.discovery.refresh()
+                if service.pool.settings.llm and service.pool.settings.models is None:
+                    service.adapters.offer(model)
+            self._directory.on_change()
+            services = await outcome
+        finally:
+            del self._searches[outcome]
+        if services is None:
+            raise Answered(still_starting(1))
+        return services
 
     def refuse_all(self) -> None:
         """End all searches without a result."""
-        for searcher in list(self._searches):
-            self._searches.pop(searcher, None)
-            searcher.on_search_aborted()
+        for outcome in list(self._searches):
+            outcome.set_result(None)
 
     def poll(self) -> None:
         """End the searches that have found their model, or have nowhere left to look."""
@@ -77,7 +77,7 @@ class ModelSearch:
             if service.pool.is_asleep:
                 service.pool.state.ask_for_servers()
         refreshed_at = min((service.discovery.refreshed_at for service in services), default=now)
-        for searcher, search in list(self._searches.items()):
+        for outcome, search in list(self._searches.items()):
             found = self._directory.by_model(search.model)
             elapsed_seconds = now - search.started_at
             is_refreshing = refreshed_at < search.started_at and elapsed_seconds < SEARCH_SECONDS
@@ -87,8 +87,7 @@ class ModelSearch:
             if elapsed_seconds < load_seconds and any(s.adapters.is_loading(search.model) for s in found or services):
                 continue
             if found or not (is_refreshing or is_starting):
-                self._searches.pop(searcher, None)
-                searcher.on_search_done(found)
+                outcome.set_result(found)
 
 
 def _must_be_started(service: Service) -> bool:

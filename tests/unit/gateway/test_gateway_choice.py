@@ -12,8 +12,9 @@ from lab.clock import VirtualClock
 from lab.http2 import Peer, grpc_message
 from trimtab_gateway.envoy import messages_pb2
 from trimtab_gateway.envoy.body_modes import FULL_DUPLEX_STREAMED
-from trimtab_gateway.envoy.ext_proc import PATH, SERVED
+from trimtab_gateway.envoy.ext_proc import PATH
 from trimtab_gateway.envoy.protos import ProcessingRequest
+from trimtab_gateway.envoy.proxy import SERVED
 from trimtab_gateway.envoy.replies import DESTINATION
 from trimtab_gateway.grpc.frames import Flag, FrameKind, frame
 

@@ -18,7 +18,7 @@ from trimtab_gateway.admission.refusal import PATIENT_WAIT_SECONDS
 from trimtab_gateway.engines.reading import EngineReading, Reading
 from trimtab_gateway.envoy import ext_proc
 from trimtab_gateway.envoy.body_modes import FULL_DUPLEX_STREAMED
-from trimtab_gateway.envoy.body_reader import UPLOAD_SECONDS
+from trimtab_gateway.envoy.body_transfer import UPLOAD_SECONDS
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.envoy.replies import DESTINATION
 from trimtab_gateway.grpc import writer

@@ -12,7 +12,7 @@ from lab.clock import VirtualClock, VirtualEventLoop
 from lab.http2 import Peer, grpc_message
 from trimtab.balancer.base import RESPONSE_RECORD_WAIT_SECONDS, selector_of
 from trimtab.contract import Endpoint, ranking_document
-from trimtab_gateway.envoy import body_modes, body_reader, ext_proc
+from trimtab_gateway.envoy import body_modes, body_transfer, ext_proc
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.envoy.replies import DESTINATION
 from trimtab_gateway.grpc import budget, writer
@@ -113,8 +113,8 @@ def test_the_picker_asks_only_for_prompts(flags, path, asks):
 @pytest.mark.parametrize(
     ("modes", "seconds"),
     [
-        pytest.param(STREAMING, body_reader.UPLOAD_SECONDS, id="a slow upload"),
-        pytest.param(None, body_reader.UNANNOUNCED_BODY_SECONDS, id="a proxy that states no mode"),
+        pytest.param(STREAMING, body_transfer.UPLOAD_SECONDS, id="a slow upload"),
+        pytest.param(None, body_transfer.UNANNOUNCED_BODY_SECONDS, id="a proxy that states no mode"),
     ],
 )
 def test_a_body_that_does_not_arrive_in_time_is_routed_by_load_and_stays_intact(modes, seconds):

@@ -1,0 +1,138 @@
+"""The stages of admission, as a request's handler sees them: the wait for a cold start, and the wait for a permit."""
+
+from __future__ import annotations
+
+from typing import NoReturn, Protocol, Self
+
+from trimtab.balancer.prompt import Prompt
+from trimtab_gateway import http_status
+from trimtab_gateway.admission.counters import Refusal
+from trimtab_gateway.admission.hold_queue import HoldQueue
+from trimtab_gateway.admission.messages import describe_refusal
+from trimtab_gateway.admission.waiter import Need, Waiter
+from trimtab_gateway.grpc.call import OutOfMemory
+from trimtab_gateway.promise import Promise
+from trimtab_gateway.request.answer import NO_ROOM_FOR_BODY, Answer, Answered, WaitExpired, error, still_starting
+from trimtab_gateway.request.headers import PRIORITY_HEADER, Request
+
+
+class HeldBody(Protocol):
+    """The body of a request that may have to wait."""
+
+    @property
+    def is_arriving(self) -> bool:
+        """Whether the proxy may still stream chunks here of which it keeps no copy."""
+
+    @property
+    def takes_scarce_memory(self) -> bool:
+        """Whether the body, if it waited, would take memory that other requests need."""
+
+
+def check_priority(queue: HoldQueue, request: Request) -> None:
+    """Raise `Answered` if admission control would need a priority that it cannot read."""
+    if queue.rules is not None and request.priority is None:
+        message = f"Invalid {PRIORITY_HEADER}; expected high, normal, low or an integer."
+        raise Answered(error(http_status.BAD_REQUEST, message, "invalid_priority"))
+
+
+class Passage:
+    """A context manager for one request's place in a hold queue, and later for its permit.
+
+    Attributes:
+        has_succeeded: whether the server has answered with a 2xx status.
+    """
+
+    waiter: Waiter
+
+    def __init__(self, queue: HoldQueue, request: Request, body: HeldBody) -> None:
+        self._queue = queue
+        self._request = request
+        self._body = body
+        self._decision: Promise[str | Answer] = Promise()  # ends the current wait
+        self.has_succeeded = False
+
+    def __enter__(self) -> Self:
+        self.waiter = self._queue.arrive(self, self._request)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._queue.leave(self.waiter, succeeded=self.has_succeeded)
+        del self.waiter  # it refers back to this object, which would otherwise wait for the garbage collector
+
+    @property
+    def is_exempt(self) -> bool:
+        """Whether the request may not be refused for load."""
+        return self._queue.is_exempt(self.waiter)
+
+    async def wait_for_cold_start(self) -> None:
+        """Return once the service has a server. Raise `Answered` if the request cannot wait that long."""
+        queue = self._queue
+        if not queue.cold_start.is_active:
+            return
+        if self._body.takes_scarce_memory:
+            queue.refuse(self.waiter, Refusal.COLD_START)
+        else:
+            queue.await_cold_start(self.waiter)
+        try:
+            await self._decision
+        except (OutOfMemory, WaitExpired):
+            queue.refuse(self.waiter, Refusal.COLD_START)
+        await self._take_decision()
+        self._decision = Promise()
+
+    async def admit(self, prompt: Prompt | None, *, sees_first_token: bool) -> str:
+        """Return the name of the request's engine once it may go, or "" if any will do. Raise `Answered` if refused."""
+        queue = self._queue
+        need = queue.need_of(self.waiter, sees_first_token=sees_first_token)
+        if need is Need.NOTHING or self._can_hold_body():
+            queue.admit(self.waiter, need, prompt)
+        else:
+            queue.refuse(self.waiter, Refusal.QUEUE_FULL)
+        try:
+            await self._decision
+        except WaitExpired:
+            queue.refuse(self.waiter, Refusal.COLD_START if queue.cold_start.is_active else Refusal.TIMEOUT)
+        except OutOfMemory:  # a failed call would become a 500, or bypass admission
+            if self.is_exempt and self._body.is_arriving and not queue.cold_start.is_active:
+                raise Answered(NO_ROOM_FOR_BODY) from None  # chunks have been dropped, so forwarding would truncate it
+            queue.refuse(self.waiter, Refusal.COLD_START if queue.cold_start.is_active else Refusal.QUEUE_FULL)
+        return await self._take_decision()
+
+    def reject(self, answer: Answer) -> NoReturn:
+        """End an invalid request, without counting it as refused or abandoned."""
+        self.waiter.is_decided = True
+        raise Answered(answer)
+
+    def _can_hold_body(self) -> bool:
+        """Return whether the request's body can stay in memory while it waits for admission."""
+        if self.is_exempt and self._body.is_arriving:
+            return False  # a memory shortage would drop its further chunks, and it could no longer be forwarded
+        is_likely_to_wait = self._queue.is_backed_up or self.waiter.is_low_priority
+        return not (is_likely_to_wait and self._body.takes_scarce_memory)
+
+    async def _take_decision(self) -> str:
+        """Return the engine's name, or raise the refusal."""
+        decision = await self._decision
+        if isinstance(decision, Answer):
+            raise Answered(decision)
+        return decision
+
+    # The hold queue's decisions
+
+    def on_cold_start_over(self) -> None:
+        """Continue, now that the service has a server."""
+        self._decision.set_result("")
+
+    def on_admitted(self, endpoint: str) -> None:
+        """Continue, to this engine or to any."""
+        self._decision.set_result(endpoint)
+
+    def on_refused(self, reason: Refusal, retry_after_seconds: int) -> None:
+        """End the request with 503 during a cold start, and with 429 under overload."""
+        if reason is Refusal.COLD_START:
+            answer = still_starting(retry_after_seconds)
+        else:
+            tenant = None if self.waiter.is_low_priority else self.waiter.tenant.name
+            message = describe_refusal(reason, self._queue.stated_rules, tenant, retry_after_seconds)
+            answer = error(http_status.TOO_MANY_REQUESTS, message, str(reason), retry_after_seconds=retry_after_seconds)
+        self._decision.set_result(answer)

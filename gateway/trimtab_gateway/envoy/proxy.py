@@ -1,0 +1,225 @@
+"""The proxy, as one request's handler sees it: the ext_proc messages that it sends, and the replies that it gets."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final, NamedTuple, NoReturn, Self
+
+from trimtab_gateway import http_status
+from trimtab_gateway.envoy import replies
+from trimtab_gateway.envoy.body_modes import BodyModes
+from trimtab_gateway.envoy.picker import Picker
+from trimtab_gateway.envoy.protos import (
+    ProcessingRequest,
+    ProcessingResponse,
+    header_map,
+    metadata_string,
+    namespace_of,
+    parse_message,
+)
+from trimtab_gateway.grpc.call import Call, Fragment
+from trimtab_gateway.grpc.stream import INTERNAL, GrpcError
+from trimtab_gateway.request.answer import NO_ROOM_FOR_BODY, Answer, WaitExpired
+from trimtab_gateway.request.headers import TENANT_HEADER, Request, as_integer
+from trimtab_gateway.request.proxy_buffers import UNKNOWN_SERVICE
+from trimtab_gateway.scheduling.assignment import Assignment
+from trimtab_gateway.services.lookup import Destination
+
+PROXY_TIMEOUT_SECONDS = 3600
+"""How long the proxy is asked to wait for a held request. Envoy ignores more than its `max_message_timeout`."""
+MAX_TOTAL_WAIT_SECONDS = PROXY_TIMEOUT_SECONDS - 30
+"""Limit on all waits of a request together. The margin lets even a busy picker refuse it before the proxy sends it."""
+SERVED = "x-gateway-destination-endpoint-served"
+SUBSET = "x-gateway-destination-endpoint-subset"
+UPLOAD_NAMESPACE = "trimtab.upload"
+"""Metadata in which the bundled Envoy names a body that has no length, for its reports of the size."""
+_BODIES: Final = ("request_body", "response_body")
+_LATER_PARTS: Final = ("request_body", "response_body", "request_trailers", "response_trailers", "response_headers")
+_ASSUMED_MODES = BodyModes()
+
+
+@dataclass(slots=True)
+class Facts:
+    """What the stages have found out about a request, for the proxy's access log and spans.
+
+    Attributes:
+        arrived_at: the monotonic time at which it reached its service.
+        prefill_server: None unless its service has the decode role.
+    """
+
+    policy: str = UNKNOWN_SERVICE
+    arrived_at: float | None = None
+    assignment: Assignment | None = None
+    prefill_server: str | None = None
+
+
+class ResponseHeaders(NamedTuple):
+    """The beginning of a response.
+
+    Attributes:
+        served_by: the server's IP:PORT; empty if the proxy does not say.
+        is_from_server: False for an error that the proxy has made itself.
+    """
+
+    headers: Mapping[str, str]
+    status: int
+    served_by: str
+    is_from_server: bool
+    has_body: bool
+
+
+class Proxy:
+    """One ext_proc call. Within this context manager, the proxy is asked for more time whenever the handler waits.
+
+    Attributes:
+        request: available after `receive_request`.
+        phase: the message whose answer routes the request.
+        upload_id: the name under which the proxy reports the size of a body that has no length; empty if it does not.
+    """
+
+    request: Request
+
+    def __init__(self, picker: Picker, call: Call) -> None:
+        self.picker = picker
+        self.call = call
+        self.modes = _ASSUMED_MODES
+        self.phase: replies.Phase = "request_headers"
+        self.upload_id = ""
+        self.facts = Facts()
+        self._extended_phase: replies.Phase | None = None
+
+    def __enter__(self) -> Self:
+        self.call.on_pause = self.extend_timeout
+        self.call.must_drain = True
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.picker.wait_deadlines.pop(self._expire_wait, None)
+
+    @property
+    def sees_first_token(self) -> bool:
+        """Whether the picker will learn when a stream's first token passes."""
+        return not self.picker.has_outdated_envoy or self.modes.must_echo("response_body")
+
+    # Receiving
+
+    async def receive_request(self) -> Request:
+        """Wait for the request's headers, and parse them."""
+        while not (message := self.parse(await self.call.receive())).HasField("request_headers"):
+            self.pass_on(message)
+        if message.HasField("protocol_config"):
+            config = message.protocol_config
+            self.modes = BodyModes(config.request_body_mode, config.response_body_mode, are_announced=True)
+            self.call.must_drain = bool(self.modes.request or self.modes.response)  # bodies pass through this call
+        headers = header_map(message.request_headers.headers)
+        self.request = request = Request(headers, not message.request_headers.end_of_stream, _subset_hint(message))
+        request.pool_ips = self.picker.directory.inference_pools.ips_for(self.call.authority)
+        if not request.content_length:
+            self.upload_id = metadata_string(message.metadata_context, UPLOAD_NAMESPACE, "id")
+        return request
+
+    @staticmethod
+    def parse(data: bytes | Fragment) -> ProcessingRequest:
+        """Decode a message. Fragments arrive only while `BodyTransfer` waits for a body, which handles them."""
+        if isinstance(data, Fragment):
+            raise GrpcError(INTERNAL, "an unexpected part of a message")
+        return parse_message(ProcessingRequest, data)
+
+    def read_response_headers(self, message: ProcessingRequest) -> ResponseHeaders:
+        """Parse the response's headers, and note whether this proxy reports the server."""
+        headers = header_map(message.response_headers.headers)
+        status = as_integer(headers.get(":status", ""))
+        served_by = metadata_string(message.metadata_context, "envoy.lb", SERVED)
+        if served_by:
+            self.picker.reporting_servers.add(self.call.connection)
+        # If a gateway normally reports the server but does not here, it generated the error itself.
+        is_own_error = (
+            status >= http_status.BAD_REQUEST
+            and not served_by
+            and self.call.connection in self.picker.reporting_servers
+        )
+        return ResponseHeaders(headers, status, served_by, not is_own_error, not message.response_headers.end_of_stream)
+
+    # Replying
+
+    def pass_on(self, message: ProcessingRequest) -> None:
+        """Let a part of the request or the response continue unchanged."""
+        if message.HasField("request_headers"):
+            raise GrpcError(INTERNAL, "a second request on one call")
+        part = next((name for name in _LATER_PARTS if message.HasField(name)), "")
+        response = ProcessingResponse()
+        if part in _BODIES and self.modes.must_echo(part):
+            getattr(response, part).response.body_mutation.streamed_response.CopyFrom(getattr(message, part))
+        elif part:
+            getattr(response, part).SetInParent()
+        self.call.send(response.SerializeToString())
+
+    async def pass_on_all(self) -> NoReturn:
+        """Let everything else continue, until the proxy ends the call."""
+        while True:
+            self.pass_on(self.parse(await self.call.receive()))
+
+    def route_to(self, destination: Destination, address: str, rank: int | None = None) -> replies.Route:
+        """Describe the route to a server. The path is changed in the answer to the headers."""
+        pool = self.picker.directory.pool_for(destination.service, self.request)
+        target = destination.target if self.phase == "request_headers" else ""
+        return replies.Route(address, pool, target, rank)
+
+    def answer(self, answer: Answer) -> None:
+        """Send one of the gateway's own responses, with the CORS headers that the servers give to its origin."""
+        reply = replies.json_response(answer)
+        if origin := self.request.origin:
+            reply = replies.with_headers(reply, self.picker.allowed_origins.headers_for(origin))
+        self.call.send(reply + self.describe())
+        if answer is NO_ROOM_FOR_BODY:
+            self.call.finish()  # stops the rest of the body
+
+    def describe(self, *, is_metered: bool = False) -> bytes:
+        """Serialize what the proxy needs to log the request, and to time and count its tokens if it is metered."""
+        shared = self.picker.directory.shared
+        if not shared.describes_requests:
+            return b""
+        facts = self.facts
+        fields: dict[str, str | int] = {"policy": facts.policy, "model": self.request.model}
+        if facts.assignment is not None:
+            fields["server"] = facts.assignment.engine.name
+        if facts.prefill_server is not None:
+            fields["prefill_server"] = facts.prefill_server
+        if facts.arrived_at is not None and not (facts.assignment and facts.assignment.status):
+            fields["wait_ms"] = wait_ms = round(1000 * (shared.clock.monotonic() - facts.arrived_at))
+            if is_metered:
+                fields["arrived_ms"] = int(1000 * shared.clock.time()) - wait_ms
+        if shared.has_authenticated_tenants:
+            fields["tenant"] = self.request.headers.get(TENANT_HEADER, "").encode("latin-1").decode(errors="replace")
+        return replies.describe(fields)
+
+    # The proxy's timeout
+
+    def extend_timeout(self) -> None:
+        """Ask the proxy for the longest wait, because Envoy accepts only one extension for each message."""
+        if self._extended_phase != self.phase:
+            self._extended_phase = self.phase
+            deadline = self.picker.directory.shared.clock.monotonic() + MAX_TOTAL_WAIT_SECONDS
+            self.picker.wait_deadlines.setdefault(self._expire_wait, deadline)
+            self.call.send(replies.extend_timeout(PROXY_TIMEOUT_SECONDS))
+
+    def restart_timeout(self) -> None:
+        """Forget the request's waits, now that it is routed. The response's headers have a timeout of their own."""
+        if self._extended_phase is not None:
+            self._extended_phase = None
+            self.picker.wait_deadlines.pop(self._expire_wait, None)
+
+    def _expire_wait(self) -> None:
+        """Interrupt the request if it still waits. Each stage has a shorter limit, but their sum may be longer."""
+        if self.call.paused:
+            self.call.interrupt(WaitExpired())
+
+
+def _subset_hint(message: ProcessingRequest) -> frozenset[str] | None:
+    """Return the addresses to which the proxy restricts a request, given as a list or separated by commas."""
+    hint = namespace_of(message.metadata_context, "envoy.lb.subset_hint").get(SUBSET)
+    if hint is None:
+        return None
+    texts = [hint.string_value, *(value.string_value for value in hint.list_value.values)]
+    return frozenset(address.strip() for text in texts for address in text.split(","))

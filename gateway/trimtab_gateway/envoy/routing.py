@@ -1,0 +1,206 @@
+"""The last stages of a request: tell the proxy its server, and follow the response until the call ends."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import NoReturn
+
+from trimtab_gateway import http_status
+from trimtab_gateway.admission.passage import Passage
+from trimtab_gateway.envoy import replies
+from trimtab_gateway.envoy.body import Body
+from trimtab_gateway.envoy.prefill import PrefillPlan
+from trimtab_gateway.envoy.proxy import Proxy, ResponseHeaders
+from trimtab_gateway.envoy.response import ResponseTracker
+from trimtab_gateway.envoy.token_events import marker_for
+from trimtab_gateway.grpc.stream import UNAVAILABLE, GrpcError
+from trimtab_gateway.request.answer import ALL_SERVERS_ASLEEP, NO_SERVER, Answered, still_starting
+from trimtab_gateway.request.cors import ALLOW_ORIGIN
+from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.routes import is_inference
+from trimtab_gateway.scheduling.assignment import Assignment
+from trimtab_gateway.scheduling.context import Prompts
+from trimtab_gateway.scheduling.filters.context_length import estimate_tokens
+from trimtab_gateway.scheduling.scheduler import UnknownServers
+from trimtab_gateway.services import lookup
+from trimtab_gateway.services.fleet_commands import FleetCommand
+from trimtab_gateway.services.lookup import Destination
+from trimtab_gateway.services.service import Service, Shared
+
+
+@contextmanager
+def route(  # noqa: PLR0917 - the results of the earlier stages
+    proxy: Proxy, destination: Destination, body: Body, passage: Passage, engine: str, prefill: PrefillPlan | None
+) -> Iterator[RoutedRequest]:
+    """Send the proxy a server for the request, on which it counts as in flight during the block.
+
+    Args:
+        engine: the name of the engine that admission has chosen; empty if any will do.
+    """
+    assignment = _assign(destination.service, proxy.request, body, engine, proxy.picker.directory.shared)
+    routed = RoutedRequest(proxy, destination, passage, assignment, prefill)
+    try:
+        routed.start(body.prompts)
+        yield routed
+    finally:
+        routed.close()
+
+
+def _assign(service: Service, request: Request, body: Body, engine: str, shared: Shared) -> Assignment:
+    """Count the request as in flight on a server.
+
+    Raises:
+        Answered: no server can take it.
+        GrpcError: the servers are not known yet. The proxy then picks a server itself, or holds the request.
+    """
+    try:
+        if assignment := service.scheduler.assign(request, body.prompts, body.parse_seconds, engine):
+            return assignment
+    except UnknownServers as error:
+        if not shared.routes_by_model:
+            raise GrpcError(UNAVAILABLE, str(error)) from error
+    if service.pool.is_asleep:  # since the request arrived
+        raise Answered(still_starting(service.hold_queue.cold_start.retry_after(shared.clock.monotonic())))
+    raise Answered(ALL_SERVERS_ASLEEP if service.pool.are_all_servers_asleep else NO_SERVER)
+
+
+class RoutedRequest:
+    """A request that has a server."""
+
+    def __init__(
+        self,
+        proxy: Proxy,
+        destination: Destination,
+        passage: Passage,
+        assignment: Assignment,
+        prefill: PrefillPlan | None,
+    ) -> None:
+        self._proxy = proxy
+        self._picker = proxy.picker
+        self._request = request = proxy.request
+        self._destination = destination
+        self._service = destination.service
+        self._passage = passage
+        self._assignment = proxy.facts.assignment = assignment
+        self._prefill = prefill
+        settings = self._service.pool.settings
+        self._tracks_id = settings.prefix_aware and request.creates_response
+        self._response = ResponseTracker(
+            assignment, proxy.modes, is_llm=settings.llm, tracks_id=self._tracks_id, awaits_token=request.is_streaming
+        )
+
+    def start(self, prompts: Prompts) -> None:
+        """Send the route, with what the proxy should report about the response."""
+        proxy = self._proxy
+        request = self._request
+        service = self._service
+        assignment = self._assignment
+        is_llm = service.pool.settings.llm
+        runs_llm = is_llm and is_inference(request, is_llm=True)
+        if runs_llm:
+            service.poller.on_request()
+        marker = ""
+        if request.is_streaming:
+            marker = marker_for(request.path)
+            self._picker.awaiting_first_token[assignment.id] = self._on_first_token
+        plan = b""
+        if self._prefill is not None:
+            plan = self._prefill.start(assignment, self._passage.waiter, proxy.phase)
+            proxy.facts.prefill_server = self._prefill.server_name
+        report: replies.Report = "response-id" if self._tracks_id else "hang-up" if is_llm else ""
+        to = proxy.route_to(self._destination, assignment.address, assignment.rank)
+        may_retry = assignment.may_retry and self._fits_other_servers(prompts)
+        reply = replies.route(proxy.phase, to, assignment.id, may_retry=may_retry, report=report, marker=marker)
+        proxy.call.send(reply + plan + proxy.describe(is_metered=runs_llm))
+        proxy.restart_timeout()
+        if service.pool.models.servers_differ:
+            service.spread_adapter(request.model)
+
+    def _fits_other_servers(self, prompts: Prompts) -> bool:
+        """Return whether a retry is safe from a shorter context, which would turn a 429 or 503 into a final 400."""
+        pool = self._service.pool
+        if not (pool.models.servers_differ or self._request.has_several_services):
+            return True
+        shortest = min(each.models.shortest_context_tokens for each in (pool, *pool.neighbours))
+        server = pool.server_at(self._assignment.address)
+        is_shortest = server is None or pool.models.context_tokens(server.endpoint, self._request.model) <= shortest
+        return is_shortest or estimate_tokens(self._request, prompts) <= shortest
+
+    async def track(self, reset: FleetCommand | None) -> NoReturn:
+        """Follow the response until the proxy ends the call. A cache reset is repeated on the other servers first."""
+        proxy = self._proxy
+        while True:
+            message = proxy.parse(await proxy.call.receive())
+            if message.HasField("response_headers"):
+                await self._on_headers(proxy.read_response_headers(message), reset)
+                continue
+            is_response = message.HasField("response_body") or message.HasField("response_trailers")
+            if is_response and self._response.on_body_or_trailers(message):
+                self._on_first_token()
+            proxy.pass_on(message)
+            del message  # a large chunk must not stay in memory until the next one
+
+    async def _on_headers(self, head: ResponseHeaders, reset: FleetCommand | None) -> None:
+        """Report the response's status and server, and let the response continue or replace it."""
+        proxy = self._proxy
+        assignment = self._assignment
+        response = self._response
+        has_moved = head.served_by not in ("", assignment.address)
+        server_status = head.status if head.is_from_server else 0
+        response.on_headers(head.headers, server_status, head.served_by, has_body=head.has_body)
+        self._passage.has_succeeded = response.is_success
+        if response.awaits_id_report:
+            self._picker.awaiting_response_id.add(assignment.id)
+        self._learn_models(head.status)
+        if head.is_from_server and self._request.origin:
+            self._learn_cors(head.headers)
+
+        replacement = self._destination.answer if head.status in self._destination.replaced_statuses else None
+        if reset is not None and response.is_success and replacement is None:
+            replacement = await asyncio.create_task(reset.complete_reset(assignment.address))
+        if replacement is not None:
+            proxy.answer(replacement)
+            return
+        reply = replies.CONTINUE_RESPONSE_HEADERS
+        if self._picker.names_server and head.is_from_server:
+            reply = replies.name_server(self._picker.directory.shared.upstreams.name_of(assignment.address))
+        proxy.call.send(reply + proxy.describe() if has_moved else reply)
+
+    def _on_first_token(self) -> None:
+        """Measure the server's TTFT, and tell admission control."""
+        waiter = self._passage.waiter
+        self._assignment.on_first_token(may_be_withheld=self._request.may_withhold_output)
+        elapsed_seconds = self._picker.directory.shared.clock.monotonic() - waiter.arrived_at
+        self._service.scheduler.metrics.ttft_seconds.observe(elapsed_seconds)
+        if self._prefill is not None:
+            self._prefill.on_first_token()
+        self._service.hold_queue.on_first_token(waiter)
+
+    def _learn_models(self, status: int) -> None:
+        """Note what a response's status says about the server's models."""
+        request = self._request
+        service = self._service
+        may_be_unloaded = status == http_status.NOT_FOUND and request.model
+        if may_be_unloaded or request.target.endswith("load_lora_adapter"):
+            service.discovery.refresh()
+        elif status == http_status.OK and request.has_unlisted_model:
+            service.pool.models.record_accepted(request.model)
+            service.on_change()
+
+    def _learn_cors(self, headers: Mapping[str, str]) -> None:
+        """Note whether the server allows the request's origin. Any other response may just lack the headers."""
+        request = self._request
+        if ALLOW_ORIGIN in headers:
+            self._picker.allowed_origins.record(request.origin, headers)
+        elif request.method == "OPTIONS" or lookup.asks_for_models(request):
+            self._picker.allowed_origins.forget(request.origin)
+
+    def close(self) -> None:
+        """Stop counting the request on its servers, and expect no more reports about it."""
+        self._picker.awaiting_first_token.pop(self._assignment.id, None)
+        self._picker.awaiting_response_id.discard(self._assignment.id)
+        if self._prefill is not None:
+            self._prefill.close(self._assignment)
+        self._response.on_closed()
