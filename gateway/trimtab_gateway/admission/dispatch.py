@@ -7,11 +7,11 @@ from collections.abc import Collection, Iterator, Sequence
 
 from trimtab.balancer.prompt import BLOCK_ENDS
 from trimtab.contract import Admission
-from trimtab_gateway.admission import room
 from trimtab_gateway.admission.order import in_fair_order
 from trimtab_gateway.admission.refusal import StandingQueue, first_token_slo_seconds
-from trimtab_gateway.admission.tenants import Tenant, Tenants
-from trimtab_gateway.admission.waiter import Gate, Limits, Need, Waiter, YieldReason
+from trimtab_gateway.admission.room_finder import RoomFinder
+from trimtab_gateway.admission.tenants import Tenants
+from trimtab_gateway.admission.waiter import Gate, Need, Waiter
 from trimtab_gateway.admission.working_set import WorkingSet
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import NEGLIGIBLE_BYTES, detour_limit
@@ -24,18 +24,14 @@ SEARCH_SECONDS = 0.04
 """How long such a request then leaves the search to the others, for each round's worth of its tenant's requests."""
 SESSION_SEARCH_SECONDS = 0.25
 """The further pause of a session that fits into no cache, because working sets change slowly."""
-LONG_PREFILL_SHARE = 0.7
-"""A prefill cannot be interrupted. One engine gets no background prompt that takes this part of the TTFT target."""
 SPARE_LOAD = 0.5
 """A cache of unknown usage has room for a copy of a prefix if its engine has this part of the other's requests."""
 DETOUR_WEIGHT = 4.0
 """How many times its extra prefill a request waits before it leaves its prefix for an equally busy engine."""
-LIGHT_TENANT_FACTOR = 0.5
-"""A tenant with less than this part of an even share of the demand has not caused an overload."""
 
 
 class Dispatcher:
-    """Applies `order` and `room` to one service's waiting requests. Times are monotonic.
+    """Applies `order` and `room_finder` to one service's requests, and records the answers. Times are monotonic.
 
     Attributes:
         has_foreground: whether any gateway has recently had a request that is not of low priority.
@@ -47,29 +43,33 @@ class Dispatcher:
         self._tenants = tenants
         self._standing_queue = standing_queue
         self.working_set = WorkingSet(self._pool)
-        self._limits_by_tenant: dict[Tenant, Limits] = {}  # valid until the next arrival, admission or round
         self.has_foreground = False
 
-    def choose_home(self, waiter: Waiter, rules: Admission, now: float) -> Engine | None:
-        """Return the engine that routing prefers for a request, if any can answer, and estimate its work there."""
-        home = self._scheduler.choose(waiter.request, waiter.prompt)
-        if home is not None:
-            waiter.uncached_bytes = waiter.uncached_bytes_on(home)
-            if waiter.has_slo or waiter.is_low_priority:
-                self.working_set.classify(waiter, home, first_token_slo_seconds(rules), now)
-        return home
+    def room_finder(self, rules: Admission, now: float) -> RoomFinder:
+        """Return a view of the room that the engines have now."""
+        return RoomFinder(
+            self._pool,
+            self._tenants,
+            self.working_set,
+            rules,
+            now,
+            is_overloaded=self._standing_queue.is_overloaded,
+            has_foreground=self.has_foreground,
+        )
 
-    def fits(self, waiter: Waiter, engine: Engine, rules: Admission, now: float) -> bool:
-        """Return whether a request may go to an engine now."""
-        self._limits_by_tenant.clear()
-        waiter.gate = room.find_shortage(engine.state, self._limits_for(waiter, now), rules, now)
-        return bool(self._guard(waiter, [engine], rules, now)) and waiter.gate is None
+    def update_work(self, waiter: Waiter, home: Engine, rules: Admission, now: float) -> None:
+        """Record what a request would cost on the engine that routing prefers for it."""
+        waiter.uncached_bytes = waiter.uncached_bytes_on(home)
+        if waiter.has_slo or waiter.is_low_priority:
+            waiter.session = self.working_set.classify(waiter, home, first_token_slo_seconds(rules), now)
 
-    def may_fit(self, waiters: Collection[Waiter], rules: Admission, now: float) -> list[Waiter]:
-        """Return the requests for whose class some engine has room. This is cheap, because it routes none of them."""
-        vacancies = room.Vacancies(self._pool.serving_engines(), rules, now)
-        self._limits_by_tenant.clear()
-        return [each for each in waiters if now >= each.searches_at and self._free_engines(each, vacancies, now)]
+    def update_room(self, waiters: Collection[Waiter], rules: Admission, now: float) -> list[Waiter]:
+        """Record the room for each request whose search is due, and return those for whose class there is some."""
+        finder = self.room_finder(rules, now)
+        searching = [waiter for waiter in waiters if now >= waiter.searches_at]
+        for waiter in searching:
+            waiter.room = finder.for_class(waiter)
+        return [waiter for waiter in searching if waiter.room.engines]
 
     def match(
         self, waiters: Collection[Waiter], rules: Admission, now: float
@@ -78,21 +78,24 @@ class Dispatcher:
 
         The caller sends a request before it asks for the next one.
         """
-        vacancies = room.Vacancies(self._pool.serving_engines(), rules, now)
+        finder = self.room_finder(rules, now)
         is_shedding = self._standing_queue.is_overloaded and rules.max_wait_seconds is None
         searches = 0
         detours = []
-        for waiter in in_fair_order(self.may_fit(waiters, rules, now), now, is_shedding=is_shedding):
+        for waiter in in_fair_order(self.update_room(waiters, rules, now), now, is_shedding=is_shedding):
             if searches >= SEARCHES_PER_ROUND:
                 break
-            if not (free := self._free_engines(waiter, vacancies, now)):
+            waiter.room = finder.for_class(waiter)
+            if not waiter.room.engines:
                 continue
-            home = self.choose_home(waiter, rules, now)
-            free = self._guard(waiter, free, rules, now)
-            engine = home if home in free else self._choose_among(waiter, free)
+            home = self._scheduler.choose(waiter.request, waiter.prompt)
+            if home is not None:
+                self.update_work(waiter, home, rules, now)
+            waiter.room = finder.guarded(waiter, waiter.room)
+            engine = home if home in waiter.room.engines else self._choose_among(waiter, waiter.room.engines)
             if home is None or (engine and waiter.uncached_bytes_on(engine) <= detour_limit(waiter.uncached_bytes)):
                 yield waiter, engine
-                vacancies.update(engine)
+                finder.record_admission(engine)
                 continue
             searches += 1
             waiter.searches_at = now + _pause_seconds(waiter, len(waiters))
@@ -100,12 +103,13 @@ class Dispatcher:
                 detours.append((waiter, engine))
         # A prefix is computed again only on an engine that no other request can use.
         for waiter, engine in detours:
-            if self.fits(waiter, engine, rules, now):
+            waiter.room = finder.on_engine(waiter, engine)
+            if waiter.room.engines:
                 yield waiter, engine
+                finder.record_admission(engine)
 
     def record_admission(self, waiter: Waiter, engine: Engine, now: float) -> None:
         """Note a request that is about to be sent."""
-        self._limits_by_tenant.clear()
         waiter.uncached_bytes = waiter.uncached_bytes_on(engine)
         if waiter.prompt is not None and not waiter.is_low_priority:
             self.working_set.record(engine, waiter.prompt, now, is_later_turn=waiter.request.is_later_turn)
@@ -119,51 +123,6 @@ class Dispatcher:
         for waiter in waiters:
             if waiter.prompt is not None and waiter.prompt.hashes[start : start + 1] == new_block:
                 waiter.uncached_bytes = min(waiter.uncached_bytes, waiter.uncached_bytes_on(engine))
-
-    def _free_engines(self, waiter: Waiter, vacancies: room.Vacancies, now: float) -> Sequence[Engine]:
-        """Return the engines that have room for a request's class, and note what the others lack."""
-        limits = self._limits_for(waiter, now)
-        engines, waiter.gate = vacancies.under(limits)
-        if waiter.remote_prefill is not None:
-            return waiter.remote_prefill.keep(engines, waiter, limits, vacancies.rules, now)
-        return engines
-
-    def _limits_for(self, waiter: Waiter, now: float) -> Limits:
-        """Return how far a request may fill an engine, and note whether its tenant yields."""
-        if not waiter.has_slo:
-            return room.BACKGROUND if waiter.is_low_priority and self.has_foreground else room.THROUGHPUT
-        limits = room.NORMAL
-        if self._standing_queue.is_overloaded and not waiter.is_running_session:
-            limits = self._limits_by_tenant.get(waiter.tenant) or self._limits_in_overload(waiter.tenant, now)
-            self._limits_by_tenant[waiter.tenant] = limits
-        waiter.yield_reason = YieldReason.FLOOD if limits is room.FLOOD else None
-        return limits
-
-    def _limits_in_overload(self, tenant: Tenant, now: float) -> Limits:
-        """Return a tenant's limits, which are stricter the more it contributes to the overload."""
-        if self._tenants.is_flooding(tenant, now):
-            return room.FLOOD
-        return room.NORMAL if self._tenants.demand_factor(tenant, now) < LIGHT_TENANT_FACTOR else room.OVERLOAD
-
-    def _guard(self, waiter: Waiter, engines: Sequence[Engine], rules: Admission, now: float) -> Sequence[Engine]:
-        """Drop the engines where a prompt would evict sessions, block the last free prefill, or lack a remote one."""
-        is_background = waiter.yield_reason is not None and self.has_foreground
-        if is_background and waiter.remote_prefill is None and len(self._pool.serving_engines()) > 1:
-            reserve = max(self._pool.serving_engines(), key=lambda each: each.name)  # the same at all gateways
-            seconds = reserve.prefill_seconds(waiter.uncached_bytes_on(reserve), now)
-            if seconds > LONG_PREFILL_SHARE * first_token_slo_seconds(rules):
-                engines = [engine for engine in engines if engine is not reserve]
-                waiter.gate = waiter.gate if engines else Gate.PREFILL_TIME
-        with_room = self.working_set.keep(engines, waiter, now)
-        if engines and not with_room:
-            waiter.gate = Gate.WORKING_SET
-        if with_room and (remote := waiter.remote_prefill) is not None:
-            limits = self._limits_for(waiter, now)
-            with_room = remote.keep(with_room, waiter, limits, rules, now)
-            if not (with_room and remote.choose_source(waiter, limits, rules, now)):
-                waiter.gate = Gate.PREFILL_TIME
-                return ()
-        return with_room
 
     def _choose_among(self, waiter: Waiter, free: Sequence[Engine]) -> Engine | None:
         """Return the best of the free engines that can answer a request, if there is one."""

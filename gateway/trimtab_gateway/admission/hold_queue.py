@@ -25,7 +25,7 @@ from trimtab_gateway.admission.refusal import (
     slo_of,
 )
 from trimtab_gateway.admission.tenants import FLOOD_FACTOR, Tenant, Tenants
-from trimtab_gateway.admission.waiter import HeldRequest, Need, Permit, Waiter, YieldReason
+from trimtab_gateway.admission.waiter import HeldRequest, Need, Permit, Waiter
 from trimtab_gateway.averages import DecayingRatio
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.request.headers import Request
@@ -67,6 +67,7 @@ class HoldQueue:
         *,
         clock: Clock = SYSTEM_CLOCK,
     ) -> None:
+        self._scheduler = scheduler
         self._pool = scheduler.pool
         self._clock = clock
         self._max_requests = requests
@@ -147,9 +148,7 @@ class HoldQueue:
         tenant.open_requests += 1
         has_slo = self._has_stated_slo and not is_low_priority
         waiter = Waiter(held, request, now, tenant, priority, is_counted, is_low_priority, has_slo)
-        if is_low_priority:
-            waiter.yield_reason = YieldReason.LOW_PRIORITY
-        elif is_counted:
+        if is_counted and not is_low_priority:
             self._protected_at = now
             self.counters.arrived += not request.is_retry
         return waiter
@@ -200,15 +199,18 @@ class HoldQueue:
         waiter.prompt = prompt
         now = self._clock.monotonic()
         self._observe(now)
-        home = None if need is Need.SLOT else self._dispatcher.choose_home(waiter, rules, now)
-        if home is None and need is not Need.SLOT:
+        home = None if need is Need.SLOT else self._scheduler.choose(waiter.request, prompt)
+        if home is not None:
+            self._dispatcher.update_work(waiter, home, rules, now)
+        elif need is not Need.SLOT:
             self._release(waiter)  # to be answered like any request that has no server
             return
         self._tenants_of(waiter).record_demand(waiter.tenant, waiter.work, now)
-        has_room = home is not None and self._dispatcher.fits(waiter, home, rules, now)
+        if home is not None:
+            waiter.room = self._dispatcher.room_finder(rules, now).on_engine(waiter, home)
         if waiter.yield_reason is not None:
             self.counters.yielded[waiter.yield_reason] += 1
-        if has_room and need is Need.ROOM and all(each.priority < waiter.priority for each in self.waiters):
+        if waiter.room.engines and need is Need.ROOM and all(each.priority < waiter.priority for each in self.waiters):
             self._release(waiter, home)
             return
         self._plan_wait(waiter, home, rules, now)
@@ -283,9 +285,9 @@ class HoldQueue:
         self._observe(now)
         for waiter, engine in self._dispatcher.match([w for w in self.waiters if w.need is Need.ROOM], rules, now):
             self._release(waiter, engine)
-        with_room = self._dispatcher.may_fit([w for w in self.waiters if w.need is Need.ROOM_AND_SLOT], rules, now)
+        with_room = self._dispatcher.update_room([w for w in self.waiters if w.need is Need.ROOM_AND_SLOT], rules, now)
         for waiter in with_room:
-            waiter.gate = None
+            waiter.room = waiter.room._replace(gate=None)
         claims = with_room + [waiter for waiter in self.waiters if waiter.need is Need.SLOT]
         return sorted(claims, key=_BY_SLOT_RANK)[:CLAIMS_PER_ROUND]
 
@@ -416,7 +418,9 @@ class HoldQueue:
 
     def _counters_for_wait(self, waiter: Waiter) -> AdmissionCounters:
         """Return the counters of the service whose servers a request has waited for, so that only that one grows."""
-        return waiter.remote_prefill.counters if waiter.remote_prefill and waiter.waits_for_prefill else self.counters
+        return (
+            waiter.remote_prefill.counters if waiter.remote_prefill and waiter.room.waits_for_prefill else self.counters
+        )
 
     def _count_if_late(self, waiter: Waiter) -> None:
         """Count a request that has missed the SLO only by its wait, which the server's own metrics do not show."""
@@ -438,4 +442,4 @@ class HoldQueue:
 
 def _count_waiting_for_prefill(waiters: Collection[Waiter]) -> int:
     """Count the requests above low priority that only their prefill servers hold back."""
-    return sum(each.waits_for_prefill and not each.is_low_priority for each in waiters)
+    return sum(each.room.waits_for_prefill and not each.is_low_priority for each in waiters)

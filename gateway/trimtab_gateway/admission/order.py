@@ -39,4 +39,4 @@ def _rank(waiter: Waiter, now: float, *, is_shedding: bool) -> tuple[bool, bool,
         return True, True, waiter.arrived_at + OVERTAKING_SECONDS * waiter.uncached_share
     is_late = now >= waiter.deadline or waiter.request.is_retry
     # When some requests must be refused, the short ones serve the most clients.
-    return not waiter.is_running_session, is_late, waiter.uncached_bytes if is_shedding else waiter.arrived_at
+    return not waiter.session.is_running, is_late, waiter.uncached_bytes if is_shedding else waiter.arrived_at

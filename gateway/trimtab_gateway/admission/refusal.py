@@ -78,7 +78,7 @@ def allowed_wait_seconds(waiter: Waiter, rules: Admission) -> float:
         return rules.max_wait_seconds
     if not waiter.has_slo:
         return PATIENT_WAIT_SECONDS
-    is_evicted = waiter.is_running_session and waiter.gate is Gate.WORKING_SET
+    is_evicted = waiter.session.is_running and waiter.gate is Gate.WORKING_SET
     return max(waiter.slack_seconds, EVICTED_WAIT_SECONDS) if is_evicted else waiter.slack_seconds
 
 

@@ -66,14 +66,14 @@ class Vacancies:
 
     def __init__(self, engines: Sequence[Engine], rules: Admission, now: float) -> None:
         self._engines = engines
-        self.rules = rules
+        self._rules = rules
         self._now = now
         self._known: dict[Limits, tuple[list[Engine], Gate]] = {}
 
     def under(self, limits: Limits) -> tuple[Sequence[Engine], Gate]:
         """Return the engines with room, and what the first of the others lacks."""
         if limits not in self._known:
-            gates = {engine: find_shortage(engine.state, limits, self.rules, self._now) for engine in self._engines}
+            gates = {engine: find_shortage(engine.state, limits, self._rules, self._now) for engine in self._engines}
             free = [engine for engine, gate in gates.items() if gate is None]
             self._known[limits] = free, next(filter(None, gates.values()), Gate.PREFILL_TIME)
         return self._known[limits]
@@ -81,5 +81,5 @@ class Vacancies:
     def update(self, engine: Engine | None) -> None:
         """Check an engine again, because it has got a request."""
         for limits, (free, _) in self._known.items():
-            if engine and engine in free and (gate := find_shortage(engine.state, limits, self.rules, self._now)):
+            if engine and engine in free and (gate := find_shortage(engine.state, limits, self._rules, self._now)):
                 self._known[limits] = [each for each in free if each is not engine], gate

@@ -79,6 +79,35 @@ class Limits(NamedTuple):
     min_batch: int = SMALL_BATCH
 
 
+class Room(NamedTuple):
+    """The engines that can take a request, and the reason why the others cannot.
+
+    Attributes:
+        gate: what those lack; None if the request waits for nothing but a slot.
+        is_flooding: whether the stricter limits of a flooding tenant apply.
+        waits_for_prefill: whether it was last held back by the pool of its `remote_prefill` alone.
+        prefill_engine: the engine in that pool, if one has been chosen.
+    """
+
+    engines: Sequence[Engine] = ()
+    gate: Gate | None = None
+    is_flooding: bool = False
+    waits_for_prefill: bool = False
+    prefill_engine: Engine | None = None
+
+
+class Session(NamedTuple):
+    """How a request relates to the sessions in the caches.
+
+    Attributes:
+        is_running: whether it continues one of them.
+        cache_share: the share of a cache into which its prompt and the working set must fit; None if any will do.
+    """
+
+    is_running: bool = False
+    cache_share: float | None = None
+
+
 class RemotePrefill(Protocol):
     """A second pool in which a request may need room.
 
@@ -88,13 +117,11 @@ class RemotePrefill(Protocol):
 
     counters: AdmissionCounters
 
-    def keep(
-        self, engines: Sequence[Engine], waiter: Waiter, limits: Limits, rules: Admission, now: float
-    ) -> Sequence[Engine]:
-        """Return those of the engines to which the request may go. This must be cheap."""
+    def narrow(self, room: Room, waiter: Waiter, limits: Limits, rules: Admission, now: float) -> Room:
+        """Return the part of the room that the request may use. This must be cheap."""
 
-    def choose_source(self, waiter: Waiter, limits: Limits, rules: Admission, now: float) -> bool:
-        """Route the request in that pool, and return whether it can go now."""
+    def with_source(self, room: Room, waiter: Waiter, limits: Limits, rules: Admission, now: float) -> Room:
+        """Return that part, with the request's engine in that pool. It is empty if the request must wait."""
 
 
 class Permit(NamedTuple):
@@ -117,10 +144,8 @@ class Waiter:
         slack_seconds: how long it can wait and still meet the SLO.
         slot_rank: a time that orders the claims for slots at all gateways.
         uncached_bytes: the part of its prompt that its best engine has to process.
-        cache_share: the share of a cache into which its prompt and the working set must fit; None if any will do.
-        gate: what it last lacked; None if it waits only for a slot.
-        searches_at: when it may look for an engine again.
-        waits_for_prefill: whether it was last held back by the pool of its `remote_prefill` alone.
+        room: the result of its last search for an engine.
+        searches_at: when it may search again.
     """
 
     held: HeldRequest
@@ -140,14 +165,23 @@ class Waiter:
     slot_rank: float = 0.0
     has_slot: bool = False
     uncached_bytes: int = 0
-    yield_reason: YieldReason | None = None
-    cache_share: float | None = None
-    is_running_session: bool = False
-    gate: Gate | None = None
+    session: Session = Session()  # noqa: RUF009 - immutable
+    room: Room = Room()  # noqa: RUF009 - immutable
     searches_at: float = -inf
     permit: Permit | None = None
     remote_prefill: RemotePrefill | None = None
-    waits_for_prefill: bool = False
+
+    @property
+    def gate(self) -> Gate | None:
+        """What it last lacked; None if it waits only for a slot."""
+        return self.room.gate
+
+    @property
+    def yield_reason(self) -> YieldReason | None:
+        """Why it may use only spare capacity; None if it may use all."""
+        if self.is_low_priority:
+            return YieldReason.LOW_PRIORITY
+        return YieldReason.FLOOD if self.room.is_flooding else None
 
     @property
     def prompt_bytes(self) -> int:

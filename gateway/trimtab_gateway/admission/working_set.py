@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Sequence
 
 from trimtab.balancer.prompt import Prompt
-from trimtab_gateway.admission.waiter import Waiter
+from trimtab_gateway.admission.waiter import Session, Waiter
 from trimtab_gateway.averages import DecayingRatio
 from trimtab_gateway.pool.pool import Engine, Pool
 
@@ -63,22 +63,23 @@ class WorkingSet:
             self._gaps.append(now - used_at)
             self._recent_seconds = None
 
-    def classify(self, waiter: Waiter, engine: Engine, slo_seconds: float, now: float) -> None:
-        """Note whether a request begins or continues a session, while sessions are long and a miss is expensive."""
+    def classify(self, waiter: Waiter, engine: Engine, slo_seconds: float, now: float) -> Session:
+        """Return whether a request begins or continues a session, while sessions are long and a miss is expensive."""
         cheap_seconds = EXPENSIVE_MISS_SHARE * slo_seconds
-        is_guarded = engine.prefill_seconds(self.session_bytes, now) > cheap_seconds
-        waiter.is_running_session = is_guarded and waiter.request.is_later_turn
-        waiter.cache_share = NEW_SESSION_SHARE if is_guarded else None
-        if waiter.is_running_session:
-            is_expensive = engine.prefill_seconds(waiter.uncached_bytes, now) > cheap_seconds
-            is_evicted = is_expensive and 1.0 - waiter.uncached_share < MIN_HIT_SHARE
-            waiter.cache_share = EVICTED_SESSION_SHARE if is_evicted else None
+        if engine.prefill_seconds(self.session_bytes, now) <= cheap_seconds:
+            return Session()
+        if not waiter.request.is_later_turn:
+            return Session(cache_share=NEW_SESSION_SHARE)
+        is_expensive = engine.prefill_seconds(waiter.uncached_bytes, now) > cheap_seconds
+        is_evicted = is_expensive and 1.0 - waiter.uncached_share < MIN_HIT_SHARE
+        return Session(is_running=True, cache_share=EVICTED_SESSION_SHARE if is_evicted else None)
 
     def keep(self, engines: Sequence[Engine], waiter: Waiter, now: float) -> Sequence[Engine]:
         """Drop the engines on which a new or evicted session would evict running ones."""
-        if waiter.prompt is None or waiter.cache_share is None:
+        share = waiter.session.cache_share
+        if waiter.prompt is None or share is None:
             return engines
-        return [e for e in engines if self._has_room(e, waiter.uncached_bytes_on(e), waiter.cache_share, now)]
+        return [e for e in engines if self._has_room(e, waiter.uncached_bytes_on(e), share, now)]
 
     def _has_room(self, engine: Engine, added_bytes: int, share: float, now: float) -> bool:
         """Return whether a prompt fits. A nearly empty cache takes any prompt, as does one of unknown size."""

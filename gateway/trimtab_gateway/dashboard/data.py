@@ -143,8 +143,8 @@ def _diagnose(service: Service, counted: Sample, seconds: float) -> Diagnosis:
     queue = service.hold_queue
     # The others have room, and go in the next round.
     waiters = [waiter for waiter in queue.waiters if waiter.gate or waiter.need is not Need.ROOM]
-    held = Counter(_find_gate(waiter) for waiter in waiters if not waiter.waits_for_prefill)
-    held.update(Gate.PREFILL_TIME for each in queue.decode_queues for w in each.waiters if w.waits_for_prefill)
+    held = Counter(_find_gate(waiter) for waiter in waiters if not waiter.room.waits_for_prefill)
+    held.update(Gate.PREFILL_TIME for each in queue.decode_queues for w in each.waiters if w.room.waits_for_prefill)
     engines = [engine for engine in service.pool.serving_engines() if engine.tier < Tier.DOWN]
     loads = [_measure_load(engine, counted.engines.get(engine, EngineWork()), seconds) for engine in engines]
     if queue.decode_queues:
@@ -205,8 +205,8 @@ def _describe_yielding(queue: HoldQueue) -> list[dict[str, Any]]:
     for waiter in queue.waiters:
         if waiter.yield_reason is YieldReason.FLOOD:
             gates[YieldReason.FLOOD, waiter.tenant.name][waiter.gate] += 1
-        elif waiter.is_low_priority or waiter.cache_share is not None:
-            session = "evicted_session" if waiter.is_running_session else "new_session"
+        elif waiter.is_low_priority or waiter.session.cache_share is not None:
+            session = "evicted_session" if waiter.session.is_running else "new_session"
             gates[waiter.yield_reason or session, None][waiter.gate] += 1
     rows = [
         {

@@ -57,7 +57,7 @@ class Transfer:
     prefilled_at: float = inf
 
 
-class Room(NamedTuple):
+class PrefillRoom(NamedTuple):
     """The prefill engines that are up, those of them with room, and the decode engines without."""
 
     sources: Sequence[Engine]
@@ -77,7 +77,7 @@ class PrefillLink:
         self.timed_out: WeakSet[Engine] = WeakSet()  # the prefill engines whose last prefill has timed out
         self._transfers: set[Transfer] = set()
         self._windows: WeakKeyDictionary[Engine, float] = WeakKeyDictionary()
-        self._room: dict[Limits, Room] = {}  # computed once for a round, or until the transfers change
+        self._room: dict[Limits, PrefillRoom] = {}  # computed once for a round, or until the transfers change
         self._room_at = self._warned_at = -inf
 
     def add(self, transfer: Transfer) -> None:
@@ -101,7 +101,7 @@ class PrefillLink:
         up = (engine for engine in self.pool.engines if engine.tier <= Tier.STALLED)
         return [engine for engine in up if not (engine in self.timed_out and engine.stats.in_flight)]
 
-    def room_under(self, limits: Limits, rules: Admission, now: float) -> Room:
+    def room_under(self, limits: Limits, rules: Admission, now: float) -> PrefillRoom:
         """Return the room for a class of requests."""
         if now != self._room_at:
             self._room_at = now
@@ -110,7 +110,7 @@ class PrefillLink:
             sources = self.sources(now)
             full = self._full_sources()
             free = {e for e in sources if e not in full and room.find_shortage(e.state, limits, rules, now) is None}
-            self._room[limits] = Room(sources, free, self._full_targets(now))
+            self._room[limits] = PrefillRoom(sources, free, self._full_targets(now))
         return self._room[limits]
 
     def _full_sources(self) -> set[Engine]:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 from http import HTTPStatus
 from math import inf
 
 from trimtab.balancer.prompt import BLOCK_GROWTH_DIVISOR, Prompt
 from trimtab.contract import Admission
-from trimtab_gateway.admission.waiter import Limits, Waiter
+from trimtab_gateway.admission.waiter import Limits, Room, Waiter
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.prefill.link import Outcome, PrefillLink, Transfer
 from trimtab_gateway.request.headers import Request
@@ -43,42 +42,37 @@ class Split:
         self._shows_start = request.is_streaming and not request.may_withhold_output
         # The proxy's subset concerns only the decode server, and the end of a prefill is always seen.
         self._request = replace(request, subset=None, pool_ips=None, awaits_first_token=True, may_withhold_output=False)
-        self._source: Engine | None = None
         self._transfer: Transfer | None = None
         self.assignment: Assignment | None = None
         self.counters = link.hold_queue.counters
 
     # Admission
 
-    def keep(
-        self, engines: Sequence[Engine], waiter: Waiter, limits: Limits, rules: Admission, now: float
-    ) -> Sequence[Engine]:
+    def narrow(self, room: Room, waiter: Waiter, limits: Limits, rules: Admission, now: float) -> Room:
         """Return the decode engines that can take the request, or none if the prefill engines are full."""
-        room = self._link.room_under(limits, rules, now)
-        if not (room.sources and self._pays(waiter.prompt_bytes, waiter.uncached_bytes)):
-            waiter.waits_for_prefill = False
-            return engines
-        if room.full_targets:
-            engines = [engine for engine in engines if engine not in room.full_targets]
-        if engines and room.free_sources:
-            return engines
-        waiter.waits_for_prefill = bool(engines)
-        return ()
+        remote = self._link.room_under(limits, rules, now)
+        if not (remote.sources and self._pays(waiter.prompt_bytes, waiter.uncached_bytes)):
+            return room._replace(waits_for_prefill=False)
+        if remote.full_targets:
+            room = room._replace(engines=[engine for engine in room.engines if engine not in remote.full_targets])
+        if room.engines and remote.free_sources:
+            return room
+        return room._replace(engines=(), waits_for_prefill=bool(room.engines))
 
-    def choose_source(self, waiter: Waiter, limits: Limits, rules: Admission, now: float) -> bool:
-        """Choose a prefill engine with room. Return False if the request should wait for the one with its prefix."""
+    def with_source(self, room: Room, waiter: Waiter, limits: Limits, rules: Admission, now: float) -> Room:
+        """Add a prefill engine with room. Return no room if the request should wait for the one with its prefix."""
+        room = self.narrow(room, waiter, limits, rules, now)
+        remote = self._link.room_under(limits, rules, now)
+        if not (room.engines and remote.free_sources and self._pays(waiter.prompt_bytes, waiter.uncached_bytes)):
+            return room
         scheduler = self._link.scheduler
-        room = self._link.room_under(limits, rules, now)
-        is_needed = room.free_sources and self._pays(waiter.prompt_bytes, waiter.uncached_bytes)
-        self._source = home = scheduler.choose(self._request, self._prompt, room.sources) if is_needed else None
-        if home is None or home in room.free_sources:
-            return True
-        other = scheduler.choose(self._request, self._prompt, [e for e in room.sources if e in room.free_sources])
+        home = scheduler.choose(self._request, self._prompt, remote.sources)
+        if home is None or home in remote.free_sources:
+            return room._replace(prefill_engine=home)
+        other = scheduler.choose(self._request, self._prompt, [e for e in remote.sources if e in remote.free_sources])
         if other is not None and self._is_worth_detour(other, home, now - waiter.arrived_at, now):
-            self._source = other
-            return True
-        waiter.waits_for_prefill = True
-        return False
+            return room._replace(prefill_engine=other)
+        return room._replace(engines=(), waits_for_prefill=True)
 
     def _is_worth_detour(self, other: Engine, home: Engine, waited_seconds: float, now: float) -> bool:
         """Return whether the wait for a prefix has cost more than computing it on another prefill engine."""
@@ -104,9 +98,9 @@ class Split:
             link.outcomes[Outcome.NOT_NEEDED] += 1
             return None
         sources = link.sources(now)
-        source = (
-            self._source if self._source in sources else link.scheduler.choose(self._request, self._prompt, sources)
-        )
+        source = waiter.room.prefill_engine
+        if source not in sources:
+            source = link.scheduler.choose(self._request, self._prompt, sources)
         prompts = {} if self._prompt is None else {link.pool: self._prompt}
         self.assignment = link.scheduler.assign(self._request, prompts, endpoint=source.name) if source else None
         if self.assignment is None:

@@ -12,7 +12,7 @@ from trimtab_gateway.admission.dispatch import Dispatcher
 from trimtab_gateway.admission.order import in_fair_order
 from trimtab_gateway.admission.refusal import StandingQueue
 from trimtab_gateway.admission.tenants import Tenant, Tenants
-from trimtab_gateway.admission.waiter import Gate, Need, Waiter, YieldReason
+from trimtab_gateway.admission.waiter import Gate, Need, Session, Waiter
 from trimtab_gateway.engines.reading import EngineReading, Reading
 from trimtab_gateway.request.headers import Request
 
@@ -39,7 +39,6 @@ def waiter(tenant=None, *, arrived_at=0.0, body_bytes=0, is_retry=False, is_low_
         has_slo=not is_low_priority,
         need=Need.ROOM,
         uncached_bytes=body_bytes,
-        yield_reason=YieldReason.LOW_PRIORITY if is_low_priority else None,
         **fields,
     )
 
@@ -105,7 +104,9 @@ def test_within_a_round_each_request_that_is_sent_counts_against_its_tenant(work
         pytest.param({"deadline": NOW + 0.1}, {}, False, "older", id="it is not late yet"),
         pytest.param({"deadline": NOW}, {"deadline": NOW}, False, "older", id="both are late"),
         pytest.param({"is_retry": True}, {}, False, "newer", id="a retry is late already"),
-        pytest.param({"deadline": NOW, "is_running_session": True}, {}, False, "older", id="a session still leads"),
+        pytest.param(
+            {"deadline": NOW, "session": Session(is_running=True)}, {}, False, "older", id="a session still leads"
+        ),
         pytest.param({"body_bytes": 9000}, {}, True, "newer", id="under overload, the shorter one"),
         pytest.param({"body_bytes": 9000}, {"deadline": NOW}, True, "older", id="unless that is late"),
     ],
@@ -140,4 +141,5 @@ def test_one_engine_is_kept_free_of_long_background_prefills(
     dispatcher.has_foreground = has_foreground
     body_bytes = round(prefill_seconds / engines[0].prefill_seconds(1, now))
     request = waiter(body_bytes=body_bytes, is_low_priority=is_low_priority)
-    assert sum(dispatcher.fits(request, engine, SLO, now) for engine in engines) == usable
+    finder = dispatcher.room_finder(SLO, now)
+    assert sum(len(finder.on_engine(request, engine).engines) for engine in engines) == usable

@@ -1,0 +1,105 @@
+"""Where a waiting request has room, or why it has none. This module changes no request, and does no I/O."""
+
+from __future__ import annotations
+
+from trimtab.contract import Admission
+from trimtab_gateway.admission.refusal import first_token_slo_seconds
+from trimtab_gateway.admission.room import BACKGROUND, FLOOD, NORMAL, OVERLOAD, THROUGHPUT, Vacancies, find_shortage
+from trimtab_gateway.admission.tenants import Tenant, Tenants
+from trimtab_gateway.admission.waiter import Gate, Limits, Room, Waiter
+from trimtab_gateway.admission.working_set import WorkingSet
+from trimtab_gateway.pool.pool import Engine, Pool
+
+LONG_PREFILL_SHARE = 0.7
+"""A prefill cannot be interrupted. One engine gets no background prompt that takes this part of the TTFT target."""
+LIGHT_TENANT_FACTOR = 0.5
+"""A tenant with less than this part of an even share of the demand has not caused an overload."""
+
+
+class RoomFinder:
+    """Applies `room` to one service's requests at one monotonic time.
+
+    Args:
+        has_foreground: whether any gateway has recently had a request that is not of low priority.
+    """
+
+    def __init__(
+        self,
+        pool: Pool,
+        tenants: Tenants,
+        working_set: WorkingSet,
+        rules: Admission,
+        now: float,
+        *,
+        is_overloaded: bool,
+        has_foreground: bool,
+    ) -> None:
+        self._engines = pool.serving_engines()
+        self._tenants = tenants
+        self._working_set = working_set
+        self._rules = rules
+        self._now = now
+        self._is_overloaded = is_overloaded
+        self._has_foreground = has_foreground
+        self._vacancies = Vacancies(self._engines, rules, now)
+        self._limits_by_tenant: dict[Tenant, Limits] = {}
+
+    def for_class(self, waiter: Waiter) -> Room:
+        """Return the engines with room for a request's class. This is cheap, because it does not route the request."""
+        limits = self._limits_for(waiter)
+        engines, gate = self._vacancies.under(limits)
+        room = Room(engines, gate, limits is FLOOD, waiter.room.waits_for_prefill)
+        if waiter.remote_prefill is None:
+            return room
+        return waiter.remote_prefill.narrow(room, waiter, limits, self._rules, self._now)
+
+    def on_engine(self, waiter: Waiter, engine: Engine) -> Room:
+        """Return this engine if a request may go there now, or else the reason why not."""
+        limits = self._limits_for(waiter)
+        gate = find_shortage(engine.state, limits, self._rules, self._now)
+        room = self.guarded(waiter, Room([engine], gate, limits is FLOOD, waiter.room.waits_for_prefill))
+        return room if room.gate is None else room._replace(engines=())
+
+    def guarded(self, waiter: Waiter, room: Room) -> Room:
+        """Drop the engines where a prompt would block the last free prefill, evict sessions, or lack a remote one."""
+        if reserve := self._reserved_engine(waiter, room):
+            others = [engine for engine in room.engines if engine is not reserve]
+            room = room._replace(engines=others, gate=room.gate if others else Gate.PREFILL_TIME)
+        with_cache = self._working_set.keep(room.engines, waiter, self._now)
+        if with_cache is not room.engines and room.engines:
+            room = room._replace(engines=with_cache, gate=room.gate if with_cache else Gate.WORKING_SET)
+        if not room.engines or waiter.remote_prefill is None:
+            return room
+        room = waiter.remote_prefill.with_source(room, waiter, self._limits_for(waiter), self._rules, self._now)
+        return room if room.engines else room._replace(gate=Gate.PREFILL_TIME)
+
+    def record_admission(self, engine: Engine | None) -> None:
+        """Take into account that a request has just been sent to this engine."""
+        self._limits_by_tenant.clear()
+        self._vacancies.update(engine)
+
+    def _reserved_engine(self, waiter: Waiter, room: Room) -> Engine | None:
+        """Return the engine that must stay free of this request's prefill, if there is one."""
+        is_background = (waiter.is_low_priority or room.is_flooding) and self._has_foreground
+        if not is_background or waiter.remote_prefill is not None or len(self._engines) <= 1:
+            return None
+        reserve = max(self._engines, key=lambda each: each.name)  # the same at all gateways
+        seconds = reserve.prefill_seconds(waiter.uncached_bytes_on(reserve), self._now)
+        return reserve if seconds > LONG_PREFILL_SHARE * first_token_slo_seconds(self._rules) else None
+
+    def _limits_for(self, waiter: Waiter) -> Limits:
+        """Return how far a request may fill an engine."""
+        if not waiter.has_slo:
+            return BACKGROUND if waiter.is_low_priority and self._has_foreground else THROUGHPUT
+        if not self._is_overloaded or waiter.session.is_running:
+            return NORMAL
+        if waiter.tenant not in self._limits_by_tenant:
+            self._limits_by_tenant[waiter.tenant] = self._limits_in_overload(waiter.tenant)
+        return self._limits_by_tenant[waiter.tenant]
+
+    def _limits_in_overload(self, tenant: Tenant) -> Limits:
+        """Return a tenant's limits, which are stricter the more it contributes to the overload."""
+        if self._tenants.is_flooding(tenant, self._now):
+            return FLOOD
+        is_light = self._tenants.demand_factor(tenant, self._now) < LIGHT_TENANT_FACTOR
+        return NORMAL if is_light else OVERLOAD
