@@ -132,6 +132,8 @@ class Peer:
 
     def leaked_resources(self) -> dict[str, Any]:
         """Return the resources that the server still holds, by name; empty if none leaked."""
+        services = self.directory.all_services
+        engines = [engine for service in services for engine in service.pool.engines]
         resources = {
             "collected bytes": self.picker.body_budget.used_bytes,
             "in flight": self.balancer.status().in_flight,
@@ -140,6 +142,12 @@ class Peer:
             "waiting": sum(len(service.hold_queue) for service in self.directory) + len(self.picker.model_search),
             "permits": sum(service.hold_queue.ledger.held for service in self.directory),
             "work": sum(server.stats.work for service in self.directory for server in service.pool.servers),
+            "assignments": self.directory.shared.assignments,
+            "on engines": sum(engine.stats.in_flight + engine.state.models_in_flight.total() for engine in engines),
+            "low priority": sum(sum(service.hold_queue.low_priority_requests) for service in services),
+            "reserved bytes": self.peers.budget.reserved_bytes,
+            "response ids": self.picker.awaiting_response_id,
+            "prefills": self.picker.awaiting_prefill,
             "first tokens": self.picker.awaiting_first_token,
             "proxy bytes": self.directory.proxy_buffers.used_bytes,
             "uploads": self.picker.uploads,
