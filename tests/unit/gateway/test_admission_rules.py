@@ -1,9 +1,11 @@
 """The rules of admission control, one table each: which engine has room, and which request is next."""
 
 from math import inf
+from types import SimpleNamespace
 
 import pytest
-from support.gateway_pools import MODEL, Pools, endpoint
+from support.admission_desk import SLO, waiter
+from support.gateway_pools import Pools, endpoint
 
 from lab.clock import VirtualClock
 from trimtab.contract import Admission
@@ -12,35 +14,14 @@ from trimtab_gateway.admission.dispatch import Dispatcher
 from trimtab_gateway.admission.order import in_fair_order
 from trimtab_gateway.admission.refusal import StandingQueue
 from trimtab_gateway.admission.tenants import Tenant, Tenants
-from trimtab_gateway.admission.waiter import Gate, Need, Session, Waiter
+from trimtab_gateway.admission.waiter import Gate, Session
 from trimtab_gateway.engines.reading import EngineReading, Reading
-from trimtab_gateway.request.headers import Request
 
-SLO = Admission(first_token_seconds=2.0, inter_token_seconds=0.1)
 NOW = 100.0
 
 
 def llm_service(clock, servers=1):
     return Pools(clock).add("llm", range(1, servers + 1), llm=True, admission=SLO)
-
-
-def waiter(tenant=None, *, arrived_at=0.0, body_bytes=0, is_retry=False, is_low_priority=False, **fields):
-    headers = {":method": "POST", ":path": "/v1/completions", "x-stainless-retry-count": str(int(is_retry))}
-    request = Request(headers, has_body=True, model=MODEL)
-    request.body_bytes = body_bytes
-    return Waiter(
-        held=None,
-        request=request,
-        arrived_at=arrived_at,
-        tenant=tenant or Tenant(""),
-        priority=-1 if is_low_priority else 0,
-        is_counted=True,
-        is_low_priority=is_low_priority,
-        has_slo=not is_low_priority,
-        need=Need.ROOM,
-        uncached_bytes=body_bytes,
-        **fields,
-    )
 
 
 def decoding_engine(clock, batch_size, itl_seconds):
@@ -143,3 +124,32 @@ def test_one_engine_is_kept_free_of_long_background_prefills(
     request = waiter(body_bytes=body_bytes, is_low_priority=is_low_priority)
     finder = dispatcher.room_finder(SLO, now)
     assert sum(len(finder.on_engine(request, engine).engines) for engine in engines) == usable
+
+
+@pytest.mark.parametrize(
+    ("gap_seconds", "uncached_share", "first"),
+    [
+        pytest.param(29.0, 0.0, "newer", id="a cached prompt overtakes"),
+        pytest.param(31.0, 0.0, "older", id="by 30 s at most"),
+        pytest.param(14.0, 0.5, "newer", id="half of a prompt"),
+        pytest.param(16.0, 0.5, "older", id="by half as much"),
+    ],
+)
+def test_without_an_slo_a_cached_prompt_overtakes_by_a_bounded_time(gap_seconds, uncached_share, first):
+    tenant = Tenant("")
+    prompt = SimpleNamespace(size_bytes=1000)
+    waiters = {
+        "newer": waiter(tenant, arrived_at=NOW, has_slo=False, prompt=prompt, uncached_bytes=1000 * uncached_share),
+        "older": waiter(tenant, arrived_at=NOW - gap_seconds, has_slo=False),
+    }
+    assert next(in_fair_order(waiters.values(), NOW, is_shedding=False)) is waiters[first]
+
+
+def test_a_request_without_an_slo_ranks_with_the_late_ones():
+    tenant = Tenant("")
+    late = waiter(tenant, arrived_at=NOW - 1.0, deadline=NOW - 0.5)
+    patient = waiter(tenant, arrived_at=NOW - 40.0, has_slo=False)
+    fresh = waiter(tenant, arrived_at=NOW)
+    session = waiter(tenant, arrived_at=NOW, deadline=NOW - 0.5, session=Session(is_running=True))
+    order = list(in_fair_order([patient, late, fresh, session], NOW, is_shedding=False))
+    assert order == [session, fresh, patient, late]

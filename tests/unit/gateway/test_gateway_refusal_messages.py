@@ -37,3 +37,23 @@ def test_the_log_counts_each_refusal_once_at_intervals_and_gives_the_remedy():
         lines.append(summary.take(refused, RULES, second))
     assert [line.split()[1] for line in lines if line] == ["1", "10", "4"]
     assert "--slo" in lines[0]
+
+
+@pytest.mark.parametrize(
+    ("refused", "rules", "present", "absent"),
+    [
+        ({Refusal.TIMEOUT: 1}, RULES, "refused 1 request with", "--wait-requests"),
+        ({Refusal.QUEUE_FULL: 2}, RULES, "2 found the queue full; add servers, or raise --wait-requests", "1 request"),
+        ({Refusal.YIELDED: 3}, None, "send fewer requests of low priority", "relax the SLO"),
+    ],
+    ids=["one timeout", "a full queue", "no SLO"],
+)
+def test_the_log_gives_only_the_remedies_that_apply(refused, rules, present, absent):
+    line = RefusalSummary().take(Counter(refused), rules, 100.0)
+    assert present in line
+    assert absent not in line
+
+
+@pytest.mark.parametrize("reason", [Refusal.TIMEOUT, Refusal.QUEUE_FULL, Refusal.CACHE_FULL])
+def test_a_tenant_is_blamed_only_when_it_has_yielded(reason):
+    assert "tenant" not in describe_refusal(reason, RULES, "team", 3)
