@@ -64,12 +64,12 @@ from trimtab_controller.observe.kubernetes.roster import (
     instance_names,
     pod_identity,
 )
+from trimtab_controller.observe.metrics_reader import MetricsReader, MetricsResult, failed_metrics
 from trimtab_controller.observe.prometheus.client import SYSTEM as PROMETHEUS
 from trimtab_controller.observe.prometheus.fleet_quantiles import valid_fleet_quantiles
 from trimtab_controller.observe.prometheus.optional_signals import fresh_optional_signals
 from trimtab_controller.observe.prometheus.promql import SignalQuery
 from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics, classify_samples
-from trimtab_controller.observe.prometheus.signal_reader import MetricsReader, MetricsResult, failed_metrics
 from trimtab_controller.observe.redis import RedisView, read_redis, unknown_redis
 from trimtab_controller.observe.unavailable import UnavailableServers
 

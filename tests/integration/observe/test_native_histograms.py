@@ -10,8 +10,8 @@ from trimtab_common.deadline import Deadline
 from trimtab_common.settings import Settings
 from trimtab_common.signals import Signal
 from trimtab_controller.model.sample import Fresh
+from trimtab_controller.observe.metrics_reader import MetricsReader
 from trimtab_controller.observe.prometheus.series_matching import classify_samples
-from trimtab_controller.observe.prometheus.signal_reader import MetricsReader
 
 pytestmark = pytest.mark.integration
 

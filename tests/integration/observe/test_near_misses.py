@@ -7,7 +7,7 @@ from support.eventually import PATIENCE_SECONDS
 
 from trimtab_common.deadline import Deadline
 from trimtab_common.settings import Settings
-from trimtab_controller.observe.prometheus.signal_reader import MetricsReader
+from trimtab_controller.observe.metrics_reader import MetricsReader
 
 pytestmark = pytest.mark.integration
 

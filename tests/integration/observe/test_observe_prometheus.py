@@ -14,8 +14,8 @@ from trimtab_common.policy.presets import preset_names
 from trimtab_common.settings import Settings
 from trimtab_common.signals import Signal
 from trimtab_controller.model.sample import Absent, Fresh, Invalid, Stale
+from trimtab_controller.observe.metrics_reader import MetricsReader
 from trimtab_controller.observe.prometheus.series_matching import classify_samples
-from trimtab_controller.observe.prometheus.signal_reader import MetricsReader
 
 pytestmark = pytest.mark.integration
 

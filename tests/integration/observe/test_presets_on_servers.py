@@ -14,9 +14,9 @@ from trimtab_common.policy.presets import load_preset, preset_names
 from trimtab_common.settings import Settings
 from trimtab_common.signals import OPTIONAL_SIGNALS, Signal
 from trimtab_controller.model.sample import Absent, Fresh
+from trimtab_controller.observe.metrics_reader import MetricsReader
 from trimtab_controller.observe.prometheus.optional_signals import fresh_optional_signals
 from trimtab_controller.observe.prometheus.series_matching import classify_samples
-from trimtab_controller.observe.prometheus.signal_reader import MetricsReader
 
 pytestmark = pytest.mark.integration
 

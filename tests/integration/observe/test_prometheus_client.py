@@ -22,9 +22,9 @@ from support.eventually import PATIENCE_SECONDS, eventually
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import Denied, NotFound, Rejected, Throttled, TimedOut, Unreachable
 from trimtab_common.settings import Settings
+from trimtab_controller.observe.metrics_reader import MetricsReader
 from trimtab_controller.observe.prometheus import client as adapter
 from trimtab_controller.observe.prometheus.client import PrometheusServer
-from trimtab_controller.observe.prometheus.signal_reader import MetricsReader
 
 pytestmark = pytest.mark.integration
 

@@ -16,7 +16,7 @@ from support.remote_write import sample, write
 from trimtab_common.deadline import Deadline
 from trimtab_common.settings import Settings
 from trimtab_common.signals import Signal
-from trimtab_controller.observe.prometheus.signal_reader import MetricsReader
+from trimtab_controller.observe.metrics_reader import MetricsReader
 
 pytestmark = pytest.mark.integration
 

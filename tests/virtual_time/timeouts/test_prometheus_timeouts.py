@@ -10,8 +10,8 @@ from trimtab_common.deadline import Deadline
 from trimtab_common.errors import TimedOut
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.settings import Settings
+from trimtab_controller.observe.metrics_reader import MetricsReader
 from trimtab_controller.observe.prometheus.client import PrometheusServer
-from trimtab_controller.observe.prometheus.signal_reader import MetricsReader
 
 AT = 1_790_000_000.0
 TIMEOUT_SECONDS = 7.0

@@ -1,6 +1,6 @@
 """Reading of the signals that a server may lack, such as its prefix cache's hit rate, and of the fleet's quantiles.
 
-They are queried last and stored apart, so that neither their absence nor a failed query affects the other signals.
+They are queried after the other signals and stored apart, so that neither their absence nor a failure affects those.
 """
 
 from __future__ import annotations

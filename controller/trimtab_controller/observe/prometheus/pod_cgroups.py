@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 from trimtab_common.errors import DependencyError
 from trimtab_common.policy.schema import LoadPolicy
@@ -85,26 +85,6 @@ def find_unlabelled(runner: QueryRunner, policies: Iterable[LoadPolicy]) -> dict
     probes = [SignalQuery(policy, Signal.MEMORY, _PROBE) for policy in policies]
     results = {probe.policy.key: PolicyMetrics() for probe in probes}
     for batch in batch_queries(probes):
-        with contextlib.suppress(DependencyError):  # a diagnosis that fails costs no policy its signals
+        with contextlib.suppress(DependencyError):  # a probe that fails costs no policy its signals
             distribute_series(batch, runner.rows(batch), results)
     return {key: frozenset(metrics.values.get(Signal.MEMORY, ())) for key, metrics in results.items()}
-
-
-def explain_missing(signal_queries: Sequence[SignalQuery], metrics: PolicyMetrics, unlabelled: frozenset[str]) -> str:
-    """Say which signals are missing for lack of a `container` label; return an empty string if none is."""
-    instances = unlabelled & metrics.names()
-    missing = [
-        signal_query.measurement.value
-        for signal_query in signal_queries
-        if reads_kubelet(signal_query)
-        and signal_query.measurement not in metrics.failed
-        and instances.isdisjoint(metrics.values.get(signal_query.measurement, ()))
-    ]
-    if not instances or not missing:
-        return ""
-    return (
-        f"{' and '.join(missing)} missing for {len(instances)} instances, such as {min(instances)}: the kubelet's "
-        "series have no `container` label. Reading whole pods instead needs the pod's cgroup series (for CPU, two "
-        "minutes of it), kube_pod_container_info from kube-state-metrics, and a limit or request on every container. "
-        "To do without a signal, set it to null in spec.signals"
-    )

@@ -66,6 +66,7 @@ class PolicyMetrics:
         cause: a diagnosis of the scrape targets or the rate window, if they are at fault.
         selector_hint: a description of series that almost match the selector, if any.
         age_unknown: whether there is no `up` series from which to tell the samples' age.
+        unlabelled: the instances whose kubelet exports no `container` label.
         addresses: the addresses of each instance that is scraped at more than one.
         scrape_seconds: the measured scrape interval in seconds, if known.
         problem: why the results are missing or partial; None if they are complete.
@@ -82,6 +83,7 @@ class PolicyMetrics:
     cause: str = ""
     selector_hint: str = ""
     age_unknown: bool = False
+    unlabelled: frozenset[str] = frozenset()
     addresses: dict[str, tuple[str, ...]] = field(default_factory=dict)
     scrape_seconds: float | None = None
     problem: str | None = None

@@ -1,30 +1,20 @@
-"""Reading of all policies' signals from Prometheus at one instant, with batched queries and servers in parallel."""
+"""Reading of signals from one Prometheus server, with batched queries that suit how each service is scraped."""
 
 from __future__ import annotations
 
-import contextlib
 import math
-from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
-from typing import NamedTuple
+from itertools import chain
 
-from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_common.deadline import BackgroundCall, Deadline
-from trimtab_common.errors import DependencyError, as_dependency_error
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.policy.scrape_defaults import adapt_to_scrape_interval
-from trimtab_common.settings import Settings
 from trimtab_common.signals import Signal
-from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.state import retain_only
-from trimtab_controller.observe.diagnosis.missing_metrics import diagnose_missing_metrics, suggest_selector_fix
-from trimtab_controller.observe.prometheus.client import SYSTEM, PrometheusServer
 from trimtab_controller.observe.prometheus.fleet_quantiles import fleet_queries_for
 from trimtab_controller.observe.prometheus.optional_signals import read_optional_signals
-from trimtab_controller.observe.prometheus.pod_cgroups import explain_missing, find_unlabelled, reads_kubelet
+from trimtab_controller.observe.prometheus.pod_cgroups import find_unlabelled, reads_kubelet
 from trimtab_controller.observe.prometheus.promql import (
     BatchedQuery,
     ScrapeInfo,
@@ -35,7 +25,7 @@ from trimtab_controller.observe.prometheus.promql import (
     required_metrics_queries,
     signal_queries_for,
 )
-from trimtab_controller.observe.prometheus.query_runner import QueryRunner, ServerState
+from trimtab_controller.observe.prometheus.query_runner import QueryRunner
 from trimtab_controller.observe.prometheus.scrape_detection import (
     DETECTION_RETRY_SECONDS,
     DETECTION_TTL_SECONDS,
@@ -48,345 +38,177 @@ from trimtab_controller.observe.prometheus.series_matching import (
     PolicyMetrics,
     found_metrics,
     has_no_up,
-    has_requests,
     lacks_age,
-    missing_metrics_message,
-    selector_text,
 )
 from trimtab_controller.observe.prometheus.spelling import ORIGINAL_ONLY, respell, spellings_of
 
-SELECTOR_HINT_TTL_SECONDS = 300.0
-"""How long a selector hint is reused, and the cap on the backoff between diagnoses that find nothing."""
-DIAGNOSIS_TTL_SECONDS = 60.0
-"""How long a diagnosis of targets or window is reused. Shorter notices a fix sooner but costs more queries."""
-_UNKNOWN = (-math.inf, ScrapeProfile())
-
-
-class _Diagnosis(NamedTuple):
-    """A cached diagnosis of missing request metrics: when they went missing, the expiry, cause and selector hint."""
-
-    since: float
-    until: float = -math.inf
-    cause: str = ""
-    selector_hint: str = ""
+QueriesByPolicy = dict[str, tuple[SignalQuery, ...]]
 
 
 @dataclass(slots=True)
-class MetricsResult:
-    """Each policy's raw metrics and the queries that produced them, by policy key, and the problems encountered."""
-
-    policies: dict[str, PolicyMetrics] = field(default_factory=dict)
-    signal_queries: dict[str, tuple[SignalQuery, ...]] = field(default_factory=dict)
-    problems: list[Problem] = field(default_factory=list)
-
-
-class MetricsReader:
-    """The reader of all policies' signals, which runs each distinct query once per server and tick.
-
-    Servers are queried in parallel and each server's queries in sequence, so a hung server costs one timeout per tick.
-    """
-
-    def __init__(self, settings: Settings, clock: Clock = SYSTEM_CLOCK) -> None:
-        self._clock = clock
-        self._settings = settings
-        self._servers: dict[str, _ServerReader] = {}
-
-    def read(self, policies: Sequence[LoadPolicy], at: float, deadline: Deadline) -> MetricsResult:
-        """Query all policies' metrics at Unix time `at`. Server failures are returned as problems, not raised."""
-        answer = MetricsResult()
-        by_url = defaultdict[str, list[LoadPolicy]](list)
-        for policy in policies:
-            by_url[(policy.spec.signals.prometheus or self._settings.prometheus_url).rstrip("/")].append(policy)
-        self._drop_idle(by_url)
-        for url, server_policies in by_url.items():
-            if url not in self._servers:
-                client = PrometheusServer(url, self._settings, self._clock)
-                self._servers[url] = _ServerReader(client, BackgroundCall(SYSTEM, self._clock))
-            server = self._servers[url]
-            server.call.start(partial(server.read, server_policies, at, deadline))
-        for url, server_policies in by_url.items():
-            server = self._servers[url]
-            try:
-                part = server.call.result(deadline)
-            except Exception as error:  # noqa: BLE001 - one server's failure must not affect the others
-                failed = as_dependency_error(SYSTEM, error)
-                part = failed_metrics(server_policies, type(failed)(SYSTEM, f"{url}: {failed.message}"))
-                for key, metrics in part.policies.items():
-                    metrics.scrape_seconds = server.scraping.get(key, _UNKNOWN)[1].scrape_seconds
-            answer.policies |= part.policies
-            answer.signal_queries |= part.signal_queries
-            answer.problems += part.problems
-        return answer
-
-    def retain_only(self, kept: Collection[str]) -> None:
-        """Drop the cached state of every policy whose key is not in `kept`."""
-        for server in self._servers.values():
-            retain_only(
-                kept, server.signal_queries, server.verified_gaps, server.diagnoses, server.scraping, server.unlabelled
-            )
-            server.warned_ageless.intersection_update(kept)
-
-    def close(self) -> None:
-        """Close the connections that are not in use."""
-        self._drop_idle({}, max_spare=0)
-
-    def _drop_idle(self, by_url: Mapping[str, object], max_spare: int = 8) -> None:
-        """Close clients of servers that are not in `by_url`, once there are too many.
-
-        Some spares are kept, because a tick may cover only some of the policies.
-        """
-        for url in [url for url in self._servers if url not in by_url]:
-            if len(self._servers) > 2 * len(by_url) + max_spare and not self._servers[url].call.busy():
-                self._servers.pop(url).client.close()
-
-
-@dataclass(slots=True)
-class _ServerReader:
-    """The client of one Prometheus server, with caches by policy key.
+class _PolicyCache:
+    """What has been detected about how one policy's metrics are stored, and the queries that follow from it.
 
     Args:
-        signal_queries: each policy's queries, valid while the policy and its scrape profile are unchanged.
-        last_batches: the last tick's signal queries and their batched form.
-        optional_batches: the last tick's policies with their scrape profiles, and their batched optional queries.
-        scraping: the expiry time and the scrape profile.
-        verified_gaps: by policy and preset, the signals that were absent when the preset was last verified.
-        diagnoses: the diagnosis of each policy that has no request metrics.
-        warned_ageless: the policies already warned that their samples' age is unknown.
-        unlabelled: the expiry time and the instances whose kubelet exports no `container` label.
+        queries_built_for: the policy and scrape profile for which `queries` are valid.
+        verified_gap: the preset, and its signals that were absent although it had all its required metrics.
+        unlabelled: the instances whose kubelet exports no `container` label.
     """
 
-    client: PrometheusServer
-    call: BackgroundCall[MetricsResult]
-    state: ServerState = field(default_factory=ServerState)
-    signal_queries: dict[str, tuple[LoadPolicy, ScrapeProfile, tuple[SignalQuery, ...]]] = field(default_factory=dict)
-    last_batches: tuple[dict[str, tuple[SignalQuery, ...]], tuple[BatchedQuery, ...]] = ({}, ())
-    optional_batches: tuple[tuple[tuple[LoadPolicy, ScrapeProfile], ...], tuple[BatchedQuery, ...]] = ((), ())
-    scraping: dict[str, tuple[float, ScrapeProfile]] = field(default_factory=dict)
-    verified_gaps: dict[tuple[str, str | None], frozenset[Signal]] = field(default_factory=dict)
-    diagnoses: dict[str, _Diagnosis] = field(default_factory=dict)
-    warned_ageless: set[str] = field(default_factory=set)
-    unlabelled: dict[str, tuple[float, frozenset[str]]] = field(default_factory=dict)
+    scraping: ScrapeProfile = field(default_factory=ScrapeProfile)
+    scraping_expires_at: float = -math.inf
+    queries: tuple[SignalQuery, ...] = ()
+    queries_built_for: tuple[LoadPolicy, ScrapeProfile] | None = None
+    verified_gap: tuple[str, frozenset[Signal]] | None = None
+    unlabelled: frozenset[str] = frozenset()
+    unlabelled_expires_at: float = -math.inf
 
-    def read(self, policies: Sequence[LoadPolicy], at: float, deadline: Deadline) -> MetricsResult:
-        """Query this server for the policies' signals at Unix time `at`, and diagnose any missing data."""
-        runner = QueryRunner(
-            self.client, at, deadline, {policy.key: PolicyMetrics() for policy in policies}, self.state
-        )
-        try:
-            self.client.reload_credentials()
-        except DependencyError as error:
-            runner.down = error
+    def refresh_queries(self, policy: LoadPolicy) -> tuple[SignalQuery, ...]:
+        """Return the policy's queries adapted to the scrape profile, rebuilding them if either has changed."""
+        if self.queries_built_for != (policy, self.scraping):
+            adapted = adapt_to_scrape_interval(policy, self.scraping.scrape_seconds)
+            self.queries = adapt_to_scraping(default_queries(adapted), self.scraping)
+            self.queries_built_for = policy, self.scraping
+        return self.queries
+
+
+class SignalReader:
+    """The reader of one server's signals. It stores them in the runner's metrics, and records gaps without a cause."""
+
+    def __init__(self) -> None:
+        self._policies: dict[str, _PolicyCache] = {}
+        # Batching is costly and the queries rarely change, so the last batches are kept with what they were built for.
+        self._batches: tuple[QueriesByPolicy, tuple[BatchedQuery, ...]] = ({}, ())
+        self._optional_batches: tuple[list[tuple[LoadPolicy, ScrapeProfile]], tuple[BatchedQuery, ...]] = ([], ())
+
+    def read(self, runner: QueryRunner, policies: Sequence[LoadPolicy]) -> QueriesByPolicy:
+        """Run the policies' queries, and return them."""
         self._refresh_scrape_profiles(runner, policies)
-        signal_queries = {policy.key: self._cached_queries(policy) for policy in policies}
-        if signal_queries != self.last_batches[0]:  # batching is costly, and the queries rarely change
-            self.last_batches = (
-                dict(signal_queries),
-                batch_queries(
-                    signal_query for policy_queries in signal_queries.values() for signal_query in policy_queries
-                ),
-            )
+        queries = {policy.key: self._policies[policy.key].refresh_queries(policy) for policy in policies}
+        if queries != self._batches[0]:
+            self._batches = dict(queries), batch_queries(chain.from_iterable(queries.values()))
         for key, metrics in runner.metrics.items():
-            metrics.scrape_seconds = self.scraping[key][1].scrape_seconds
-        runner.run_all(self.last_batches[1])
-        if runner.down is None:
-            self._run_follow_up_queries(runner, signal_queries)
-            self._check_kubelets(runner, signal_queries)
-        if runner.down is None and runner.answered:
-            read_optional_signals(runner, self._cached_optional_batches(policies))
-        return MetricsResult(runner.metrics, signal_queries, runner.finish())
+            metrics.scrape_seconds = self.scrape_seconds(key)
+        runner.run_all(self._batches[1])
+        return queries
 
-    def _cached_optional_batches(self, policies: Sequence[LoadPolicy]) -> tuple[BatchedQuery, ...]:
-        """Return the policies' batched optional queries, rebuilding them if a policy or scrape profile has changed."""
-        profiles = tuple((policy, self.scraping[policy.key][1]) for policy in policies)
-        if profiles != self.optional_batches[0]:
+    def fill_gaps(self, runner: QueryRunner, queries: QueriesByPolicy) -> None:
+        """Read what the first results lack, and update `queries` where metrics turn out to be stored differently."""
+        _date_stale_samples(runner, queries)
+        self._verify_presets(runner, queries)
+        self._read_whole_pods(runner, queries)
+
+    def read_optional(self, runner: QueryRunner, policies: Sequence[LoadPolicy]) -> None:
+        """Read the optional signals and the fleets' quantiles, if the server is responding."""
+        if runner.down is not None or not runner.answered:
+            return
+        profiles = [(policy, self._policies[policy.key].scraping) for policy in policies]
+        if profiles != self._optional_batches[0]:
             queries = (query for policy, scraping in profiles for query in _optional_queries(policy, scraping))
-            self.optional_batches = profiles, batch_queries(queries)
-        return self.optional_batches[1]
+            self._optional_batches = profiles, batch_queries(queries)
+        read_optional_signals(runner, self._optional_batches[1])
+
+    def scrape_seconds(self, key: str) -> float | None:
+        """Return a policy's scrape interval, or None if it has not been measured."""
+        cache = self._policies.get(key)
+        return None if cache is None else cache.scraping.scrape_seconds
+
+    def retain_only(self, kept: Collection[str]) -> None:
+        """Forget every policy whose key is not in `kept`."""
+        retain_only(kept, self._policies)
 
     def _refresh_scrape_profiles(self, runner: QueryRunner, policies: Sequence[LoadPolicy]) -> None:
         """Detect the scrape profile of each policy whose cached one is missing or expired."""
-        new = [policy for policy in policies if runner.at >= self.scraping.get(policy.key, _UNKNOWN)[0]]
-        for key, scraping in (detect_scraping(runner, new) if new else {}).items():
-            before = self.scraping.get(key, _UNKNOWN)[1]
-            until = runner.at + (
-                DETECTION_RETRY_SECONDS if scraping.scrape_seconds is None else DETECTION_TTL_SECONDS
-            ) * (runner.down is None)
-            self.scraping[key] = (
-                until,
-                before._replace(
-                    scrape_seconds=scraping.scrape_seconds or before.scrape_seconds,
-                    labels=scraping.labels,
-                    spellings=scraping.spellings or before.spellings,
-                ),
+        self._policies |= {policy.key: _PolicyCache() for policy in policies if policy.key not in self._policies}
+        due = [policy for policy in policies if runner.at >= self._policies[policy.key].scraping_expires_at]
+        for key, detected in detect_scraping(runner, due).items():
+            cache = self._policies[key]
+            cache.scraping = cache.scraping._replace(
+                scrape_seconds=detected.scrape_seconds or cache.scraping.scrape_seconds,
+                labels=detected.labels,
+                spellings=detected.spellings or cache.scraping.spellings,
             )
+            ttl_seconds = DETECTION_RETRY_SECONDS if detected.scrape_seconds is None else DETECTION_TTL_SECONDS
+            cache.scraping_expires_at = runner.at + ttl_seconds if runner.down is None else runner.at
 
-    def _cached_queries(self, policy: LoadPolicy) -> tuple[SignalQuery, ...]:
-        """Return the policy's signal queries adapted to its scrape profile, rebuilding them if either has changed."""
-        key = policy.key
-        scraping = self.scraping[policy.key][1]
-        if self.signal_queries.get(key, ())[:2] != (policy, scraping):
-            self.signal_queries[key] = (
-                policy,
-                scraping,
-                adapt_to_scraping(
-                    _default_queries(adapt_to_scrape_interval(policy, scraping.scrape_seconds)), scraping
-                ),
-            )
-        return self.signal_queries[key][2]
-
-    def _run_follow_up_queries(self, runner: QueryRunner, signal_queries: dict[str, tuple[SignalQuery, ...]]) -> None:
-        """Investigate gaps in the first results: diagnose missing metrics, date stale samples and verify presets."""
-        for policy_queries in signal_queries.values():
-            self._diagnose(runner, policy_queries)
-        undated = [
-            key
-            for key in signal_queries
-            if lacks_age(runner.metrics[key]) and ScrapeInfo.NEWEST not in runner.metrics[key].failed
-        ]
-        runner.run_all(
-            batch_queries(
-                last_seen_query(w) for key in undated for w in signal_queries[key] if w.measurement is ScrapeInfo.NEWEST
-            )
-        )
-        for key in undated if runner.down is None else ():
-            self._note_unknown_age(runner, signal_queries[key])
-        # A partial result does not prove that a metric is missing.
-        answered = [key for key in signal_queries if runner.metrics[key].problem is None]
-        gaps = {key: _absent_of_preset(signal_queries[key], runner.metrics[key]) for key in answered}
-        unverified = [
-            key
-            for key, gap in gaps.items()
-            if gap and self.verified_gaps.get(_preset_key(signal_queries[key][0].policy)) != gap
-        ]
-        ages = [
-            signal_query
-            for key in unverified
-            for signal_query in signal_queries[key]
-            if signal_query.measurement is ScrapeInfo.NEWEST and signal_query.preset is not None
-        ]
-        required_names = {
-            signal_query.preset: _required_names(signal_query.preset)
-            for signal_query in ages
-            if signal_query.preset is not None
-        }
-        for batch in required_metrics_queries(ages, required_names):
+    def _verify_presets(self, runner: QueryRunner, queries: QueriesByPolicy) -> None:
+        """Where a preset's signals are absent, look for its required metrics in every form, and record the missing."""
+        gaps = {}
+        for key, policy_queries in queries.items():
+            metrics = runner.metrics[key]
+            preset = policy_queries[0].policy.spec.signals.preset
+            if preset is None or metrics.problem is not None:  # a partial result does not prove a metric missing
+                continue
+            absent = _absent_of_preset(policy_queries, metrics)
+            if absent and self._policies[key].verified_gap != (preset, absent):
+                gaps[key] = preset, absent
+        required_names = {preset: _required_names(preset) for preset, _ in gaps.values()}
+        for batch in required_metrics_queries(_age_queries(queries, gaps), required_names):
             answer = runner.try_run(batch)
-            for key, found in (found_metrics(batch, answer) if answer is not None else {}).items():
-                preset = (
-                    next(signal_query.preset for signal_query in batch.signal_queries if signal_query.policy.key == key)
-                    or ""
-                )
-                scraping, missing = _match_storage(preset, found, self.scraping[key][1])
-                if scraping != self.scraping[key][1]:
-                    runner.run_all(batch_queries(self._switch(runner, signal_queries, key, scraping)))
-                self._record_preset_check(runner, signal_queries[key][0].policy, missing, gaps[key])
+            if answer is None:
+                continue
+            for key, found in found_metrics(batch, answer).items():
+                cache = self._policies[key]
+                preset, _ = gaps[key]
+                scraping, missing = _match_storage(preset, found, cache.scraping)
+                if scraping != cache.scraping:
+                    runner.run_all(batch_queries(self._switch(runner, queries, key, scraping)))
+                runner.metrics[key].missing = missing
+                if not missing:
+                    cache.verified_gap = gaps[key]
         runner.report_failures()
 
-    def _check_kubelets(self, runner: QueryRunner, signal_queries: dict[str, tuple[SignalQuery, ...]]) -> None:
-        """Read whole pods where the kubelet exports no `container` label, and report what is still missing."""
+    def _read_whole_pods(self, runner: QueryRunner, queries: QueriesByPolicy) -> None:
+        """Read the CPU and memory of whole pods where the kubelet exports no `container` label."""
         due = [
             policy_queries[0].policy
-            for key, policy_queries in signal_queries.items()
-            if runner.at >= self.unlabelled.get(key, (-math.inf,))[0]
+            for key, policy_queries in queries.items()
+            if runner.at >= self._policies[key].unlabelled_expires_at
             and _lacks_kubelet_data(policy_queries, runner.metrics[key])
         ]
         changed: list[SignalQuery] = []
         for key, instances in find_unlabelled(runner, due).items():
-            own = instances & runner.metrics[key].names()
-            self.unlabelled[key] = runner.at + DETECTION_TTL_SECONDS, own
-            if own:
-                changed += self._switch(runner, signal_queries, key, self.scraping[key][1]._replace(pod_cgroups=True))
+            cache = self._policies[key]
+            cache.unlabelled = instances & runner.metrics[key].names()
+            cache.unlabelled_expires_at = runner.at + DETECTION_TTL_SECONDS
+            if cache.unlabelled:
+                changed += self._switch(runner, queries, key, cache.scraping._replace(pod_cgroups=True))
         runner.run_all(batch_queries(changed))
-        for key, (_, instances) in self.unlabelled.items():
-            if (
-                instances
-                and key in signal_queries
-                and (reason := explain_missing(signal_queries[key], runner.metrics[key], instances))
-            ):
-                runner.problems.append(Problem(SYSTEM, reason, policy=key))
-
-    def _diagnose(self, runner: QueryRunner, signal_queries: tuple[SignalQuery, ...]) -> None:
-        """Diagnose why a policy has no request metrics, caching the result because it costs unbatched queries."""
-        policy = signal_queries[0].policy
-        metrics = runner.metrics[policy.key]
-        if metrics.problem is not None or metrics.failed or has_requests(signal_queries, metrics):
-            self.diagnoses.pop(policy.key, None)
-            return
-        since, until, reason, selector_hint = self.diagnoses.get(policy.key, _Diagnosis(runner.at))
-        if runner.at >= until:
-            with contextlib.suppress(DependencyError):
-                reason = diagnose_missing_metrics(
-                    policy, runner.run_diagnostic, lambda: self.client.targets(runner.deadline)
-                )
-                selector_hint = (
-                    suggest_selector_fix(policy, runner.run_diagnostic) if not reason and not metrics.names() else ""
-                )
-            # An inconclusive diagnosis may be due to a failed scrape or query, so retry it with backoff.
-            pause = (
-                DIAGNOSIS_TTL_SECONDS
-                if reason
-                else SELECTOR_HINT_TTL_SECONDS
-                if selector_hint
-                else min(runner.at - since, SELECTOR_HINT_TTL_SECONDS)
-            )
-            self.diagnoses[policy.key] = _Diagnosis(since, runner.at + pause, reason, selector_hint)
-        metrics.cause = reason
-        metrics.selector_hint = selector_hint
-        if reason:
-            runner.problems.append(
-                Problem(SYSTEM, f"no request metrics for {selector_text(policy)}: {reason}", policy=policy.key)
-            )
+        for key, metrics in runner.metrics.items():
+            metrics.unlabelled = self._policies[key].unlabelled
 
     def _switch(
-        self, runner: QueryRunner, signal_queries: dict[str, tuple[SignalQuery, ...]], key: str, scraping: ScrapeProfile
+        self, runner: QueryRunner, queries: QueriesByPolicy, key: str, scraping: ScrapeProfile
     ) -> list[SignalQuery]:
         """Adopt a newly detected form of storage, and return the queries that must be repeated in this tick."""
-        previous = signal_queries[key]
-        self.scraping[key] = self.scraping[key][0], scraping
-        signal_queries[key] = self._cached_queries(previous[0].policy)
-        changed = [
-            signal_query
-            for signal_query, before in zip(signal_queries[key], previous, strict=True)
-            if signal_query.template != before.template
-        ]
-        for signal_query in changed:
-            runner.metrics[key].values.pop(signal_query.measurement, None)
+        previous = queries[key]
+        cache = self._policies[key]
+        cache.scraping = scraping
+        queries[key] = cache.refresh_queries(previous[0].policy)
+        pairs = zip(queries[key], previous, strict=True)
+        changed = [query for query, before in pairs if query.template != before.template]
+        for query in changed:
+            runner.metrics[key].values.pop(query.measurement, None)
         return changed
 
-    def _record_preset_check(
-        self, runner: QueryRunner, policy: LoadPolicy, missing: tuple[str, ...], gap: frozenset[Signal]
-    ) -> None:
-        """Record which of the preset's required metrics are missing, and report them as a problem if any are."""
-        metrics = runner.metrics[policy.key]
-        metrics.missing = missing
-        if not missing:
-            self.verified_gaps[_preset_key(policy)] = gap
-        elif not metrics.cause:
-            runner.problems.append(Problem(SYSTEM, missing_metrics_message(policy, metrics), policy=policy.key))
 
-    def _note_unknown_age(self, runner: QueryRunner, signal_queries: tuple[SignalQuery, ...]) -> None:
-        """Flag a policy whose samples cannot be dated for lack of an `up` series, and warn about it once."""
-        policy = signal_queries[0].policy
-        metrics = runner.metrics[policy.key]
-        metrics.age_unknown = has_no_up(signal_queries, metrics)
-        if metrics.age_unknown and policy.key not in self.warned_ageless:
-            self.warned_ageless.add(policy.key)
-            reason = f"age unknown: no `up` series for {selector_text(policy)}, so its samples are treated as fresh"
-            runner.problems.append(Problem(SYSTEM, reason, policy=policy.key))
+def _date_stale_samples(runner: QueryRunner, queries: QueriesByPolicy) -> None:
+    """Look back for the last scrape of instances without a timestamp, and flag policies that have no `up` series."""
+    undated = [
+        key for key in queries if lacks_age(runner.metrics[key]) and ScrapeInfo.NEWEST not in runner.metrics[key].failed
+    ]
+    runner.run_all(batch_queries(map(last_seen_query, _age_queries(queries, undated))))
+    if runner.down is None:
+        for key in undated:
+            runner.metrics[key].age_unknown = has_no_up(queries[key], runner.metrics[key])
 
 
-def failed_metrics(policies: Sequence[LoadPolicy], error: DependencyError) -> MetricsResult:
-    """Build a result in which every query of every policy has failed with the given error."""
-    answer = MetricsResult(problems=[Problem(error.system, error.message)])
-    for policy in policies:
-        answer.signal_queries[policy.key] = _default_queries(policy)
-        answer.policies[policy.key] = PolicyMetrics()
-        for signal_query in answer.signal_queries[policy.key]:
-            answer.policies[policy.key].fail(signal_query.measurement, error.message)
-    return answer
+def _age_queries(queries: QueriesByPolicy, keys: Iterable[str]) -> list[SignalQuery]:
+    """Return these policies' queries for the time of each instance's newest sample."""
+    return [query for key in keys for query in queries[key] if query.measurement is ScrapeInfo.NEWEST]
 
 
-def _default_queries(policy: LoadPolicy) -> tuple[SignalQuery, ...]:
+def default_queries(policy: LoadPolicy) -> tuple[SignalQuery, ...]:
     """Return a policy's signal queries with its preset loaded, not adapted to any scrape profile."""
     name = policy.spec.signals.preset
     return signal_queries_for(policy, load_preset(name) if name is not None else None)
@@ -435,11 +257,6 @@ def _lacks_kubelet_data(signal_queries: Sequence[SignalQuery], metrics: PolicyMe
     ]
     names = metrics.names() if signals else set()
     return any(not names <= metrics.values.get(signal, {}).keys() for signal in signals)
-
-
-def _preset_key(policy: LoadPolicy) -> tuple[str, str | None]:
-    """Return the cache key for preset verification: the policy key and the preset name."""
-    return policy.key, policy.spec.signals.preset
 
 
 def _absent_of_preset(signal_queries: tuple[SignalQuery, ...], metrics: PolicyMetrics) -> frozenset[Signal]:
