@@ -423,9 +423,9 @@ class Spec(Section):
         return self.model_copy(update={"slo": slo})
 
     @property
-    def spins(self) -> bool:
+    def cpu_ignores_load(self) -> bool:
         """Whether the preset's servers use CPU regardless of load, which makes CPU useless for scaling."""
-        return self.signals.preset in preset_names() and load_preset(self.signals.preset).spins
+        return self.signals.preset in preset_names() and load_preset(self.signals.preset).cpu_ignores_load
 
     @property
     def is_llm(self) -> bool:
@@ -461,7 +461,7 @@ class Spec(Section):
         """Whether demand is followed unless the policy turns it off: for a stated latency target, or an LLM."""
         signals = self.measured_signals
         measures_target = bool(self.slo.tokens) or not signals.isdisjoint(SIGNALS_BY_OBJECTIVE[LATENCY])
-        return self.spins or (self.slo.sets_latency_target and measures_target and Signal.RATE in signals)
+        return self.cpu_ignores_load or (self.slo.sets_latency_target and measures_target and Signal.RATE in signals)
 
     @property
     def sleeps(self) -> bool:

@@ -16,7 +16,7 @@ from trimtab_common.policy.scrape_defaults import adapt_to_scrape_interval
 from trimtab_controller.decide.concurrency import controller as concurrency
 from trimtab_controller.decide.instances import build_members
 from trimtab_controller.decide.low_priority_exclusion import without_low_priority
-from trimtab_controller.decide.replicas import scale_to_zero
+from trimtab_controller.decide.replicas.controller import decide_scaling
 from trimtab_controller.decide.routing import controller as routing
 from trimtab_controller.decide.routing.gateway import amend_outdated_settings
 from trimtab_controller.decide.slo import unmeasurable_objectives
@@ -31,7 +31,7 @@ Controller = Callable[[ServiceView, Any, Plan], tuple[Plan, Any]]
 CONTROLLERS: Mapping[str, Controller] = {
     "concurrency": concurrency.decide,
     "routing": routing.decide,
-    "replicas": scale_to_zero.decide,
+    "replicas": decide_scaling,
 }
 """Keyed by the name of the controller's field in `PolicyState`."""
 

@@ -127,7 +127,7 @@ def _add_simulations(result: BacktestResult, capacity: Capacity) -> BacktestResu
     """Add the simulated runs of the policy, the current autoscaler and the baselines to a result."""
     history = result.history
     notes = list(result.notes)
-    if not result.past.known(Column.CPU) and not result.policy.spec.spins:  # LLM servers never scale on CPU
+    if not result.past.known(Column.CPU) and not result.policy.spec.cpu_ignores_load:  # LLM servers never scale on CPU
         history = _with_assumed_cpu(history, result.past, capacity)
         notes.append("the history has no CPU metrics, so a replica at its capacity is assumed to use all of its CPU")
     replica_model = ReplicaModel(history, capacity)

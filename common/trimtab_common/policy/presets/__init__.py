@@ -31,7 +31,7 @@ class Preset:
         notes: prerequisites of the server or the policy, one sentence each.
         extends: presets whose queries are inherited, unless overridden or set to null here. Their `requires` and `age`
             are not inherited.
-        spins: whether the server uses CPU regardless of load, which the preset declares by `cpu: null`.
+        cpu_ignores_load: whether the server uses CPU regardless of load, which the preset declares by `cpu: null`.
         llm: whether the server generates text. A proxy's preset does not know what is behind it, so it is false there.
     """
 
@@ -45,7 +45,7 @@ class Preset:
     metrics: str = ""
     notes: tuple[str, ...] = ()
     extends: tuple[str, ...] = ()
-    spins: bool = False
+    cpu_ignores_load: bool = False
     llm: bool = False
 
 
@@ -81,7 +81,7 @@ def load_preset(name: str) -> Preset:
         metrics=raw.get("metrics", ""),
         notes=tuple(raw.get("notes", ())),
         extends=extends,
-        spins=queries.get(Signal.CPU, "") is None,
+        cpu_ignores_load=queries.get(Signal.CPU, "") is None,
         llm=raw.get("llm", False),
     )
 

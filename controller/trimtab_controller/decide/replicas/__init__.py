@@ -3,7 +3,7 @@
 Each bound has its own range in the policy: minReplicas moves between `rules.min.floor` and `rules.min.ceiling`, and
 maxReplicas between `rules.max.floor` and `rules.max.ceiling`. "The floor" alone means the replicas that are needed now.
 
-Each tick runs these steps, in `controller.decide`:
+Each tick runs these steps, in `controller.decide_scaling`:
 
 1. Learn (`learning`): the arrival rate (`arrival_rate`), the work of a request (`fleet_load`), the work that one
    replica sustains within the SLO (`replica_capacity`, `trial`), and how long a pod takes to start (`warmup`).
@@ -15,8 +15,8 @@ Each tick runs these steps, in `controller.decide`:
    demand is unknown. It falls one step at a time after a calm period, and never below the recent peak demand.
 5. Limit the proposals (`guards`): cooldowns, step sizes, pauses, and no lowering while data is missing.
    A bound that another tool has lowered is restored without these limits (`protection`).
+6. Override that plan to stop an idle service, or to wake it (`scale_to_zero`).
 
 For LLM servers, `hit_rate` makes scale-in gradual while their prefix caches are in use.
-`scale_to_zero.decide` is the entry point. It wraps all of this, and overrides the plan for an idle service.
 `desired` computes the same floor as a metric for KEDA.
 """

@@ -29,6 +29,7 @@ from trimtab_controller.decide.replicas.saturation import (
     why_replicas_did_not_help,
     why_violation_adds_no_replicas,
 )
+from trimtab_controller.decide.replicas.scale_to_zero import plan_sleep_and_wake
 from trimtab_controller.decide.replicas.schedule import schedule_floor
 from trimtab_controller.decide.replicas.stabilization import STABILIZATION_SECONDS
 from trimtab_controller.decide.replicas.unused_replicas import limit_to_running, why_new_replicas_are_unused
@@ -43,7 +44,13 @@ SUSTAINED_INTERVAL_SHARE = 0.5
 """Pressure counts once it has lasted this share of an interval, so from its second tick on, even if ticks jitter."""
 
 
-def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, ReplicasState]:
+def decide_scaling(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, ReplicasState]:
+    """Add the scaling decision to the plan; return it and the next state."""
+    plan, state = _plan_autoscaler(view, state, plan)
+    return plan_sleep_and_wake(view, state, plan)
+
+
+def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, ReplicasState]:
     """Add the HPA's bounds and targets, the desired replicas and any overload to the plan; return it and the state."""
     view = admission_load.with_callers_latency(view.without_canaries())
     rules = effective_scaling(view)

@@ -37,7 +37,7 @@ def resolve_scaling(rules: Scaling, hpa: HpaView | None, spec: Spec) -> Scaling:
     """
     named, created = rules.model_fields_set, hpa is None or hpa.created
     overrides: dict[str, Any] = {}
-    if spec.spins and created:
+    if spec.cpu_ignores_load and created:
         overrides |= {"cpu": CpuTarget(target=UNREACHABLE_CPU_PERCENT), "memory": None}
     if spec.has_demand_by_default and (created or "minReplicas" in named):
         overrides["demand"] = Demand()

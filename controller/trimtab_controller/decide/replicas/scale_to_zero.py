@@ -14,7 +14,7 @@ from math import fsum
 
 from trimtab_common.policy.schema import Mode, Scaling
 from trimtab_common.scaler_kinds import HPA
-from trimtab_controller.decide.replicas import controller, due_jobs, preconditions, schedule
+from trimtab_controller.decide.replicas import due_jobs, preconditions, schedule
 from trimtab_controller.decide.replicas.effective_spec import effective_scaling
 from trimtab_controller.decide.replicas.floor import Floor, highest_floor
 from trimtab_controller.decide.replicas.guards import MIN
@@ -40,9 +40,8 @@ UNDONE_SECONDS = 60.0
 A longer time would also warn about deliberate starts."""
 
 
-def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, ReplicasState]:
-    """Add the HPA's part to the plan, and scale to zero and back where the policy has `idleAfter`."""
-    plan, state = controller.decide(view, state, plan)
+def plan_sleep_and_wake(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, ReplicasState]:
+    """Override the autoscaler's plan to scale to zero and back, where the policy has `idleAfter`."""
     scale, hpa = view.scale, view.hpa
     is_marked = hpa is not None and ASLEEP in hpa.annotations
     if not (view.policy.spec.sleeps or is_marked or state.asleep):
