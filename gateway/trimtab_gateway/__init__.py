@@ -2,17 +2,21 @@
 
 It runs as a separate process and imports nothing from the controller.
 
-    server      serves all gRPC services on one port
-    shutdown    drains connections on SIGTERM
-    standalone/ `trimtab serve`: listed servers in place of policies, and an Envoy of its own
-    promise     a result for which a request's handler waits
-    request/    parses a request's headers and body, and makes the gateway's own answers
-    services/   starts a service for each policy, and finds the one for a request
-    pool/       the servers of a service: membership, the ranking's advice, health and models
-    admission/  holds requests during a cold start and while the servers are full
-    scheduling/ filters and scores the servers, picks one, and tracks the outcome
-    envoy/      the gRPC services: external processing, endpoint discovery, access log and health
-    dashboard/  the live page, and its figures
-    metrics     the Prometheus metrics
-    grpc/       a small gRPC server over HTTP/2
+    commands/     `trimtab gateway` and `trimtab serve`: from flags and policy files to a running gateway
+    server        serves all gRPC services on one port
+    shutdown      drains connections on SIGTERM
+    standalone/   `trimtab serve`: listed servers in place of policies, and an Envoy of its own
+    promise       a result for which a request's handler waits
+    request/      parses a request's headers and body, and makes the gateway's own answers
+    services/     starts a service for each policy, and finds the one for a request
+    pool/         the servers of a service: membership, the ranking's advice, health and models
+    engines/      the kinds of server, and the state of each engine
+    admission/    holds requests during a cold start and while the servers are full
+    scheduling/   filters and scores the servers, picks one, and tracks the outcome
+    prefill/      splits requests between prefill and decode servers
+    envoy/        the gRPC services: external processing, endpoint discovery, access log and health
+    envoy_config/ optional features, each of which edits Envoy's configuration
+    dashboard/    the live page, and its figures
+    metrics       the Prometheus metrics
+    grpc/         a small gRPC server over HTTP/2
 """

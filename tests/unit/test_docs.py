@@ -106,7 +106,7 @@ def test_every_link_between_pages_resolves(page):
 
 def test_files_referenced_by_the_developer_docs_exist():
     named = re.findall(
-        r"`((?:controller|gateway|tests|manifests|policies|trimtab|lab)/[\w./-]+)`",
+        r"`((?:common|controller|gateway|tests|manifests|policies|trimtab|lab)/[\w./-]+)`",
         (ROOT / "CONTRIBUTING.md").read_text(),
     )
     assert len(named) > 20

@@ -2,7 +2,9 @@
 
 To store the states that another release has learned by `UPGRADE_AT`:
 
-    PYTHONPATH=../release/controller python tests/unit/bench/upgrade_scenes.py DIRECTORY
+    PYTHONPATH=../release/common:../release/controller python tests/unit/bench/upgrade_scenes.py DIRECTORY
+
+For a release without `common/`, use this file and `bench/` from a commit that does not have it either.
 """
 
 import sys
