@@ -6,18 +6,17 @@ from collections import Counter
 from unittest.mock import patch
 
 import pytest
-from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingResponse
 from hypothesis import given
 from hypothesis import strategies as st
+from support.ext_proc import STREAMING, ProxyPeer, header_list
 
 from lab.clock import VirtualClock, VirtualEventLoop
-from lab.http2 import Peer, grpc_message
+from lab.http2 import grpc_message
 from trimtab.contract import Admission, Endpoint, ranking_document
 from trimtab_gateway.admission.order import OVERTAKING_SECONDS
 from trimtab_gateway.admission.refusal import PATIENT_WAIT_SECONDS
 from trimtab_gateway.engines.reading import EngineReading, Reading
 from trimtab_gateway.envoy import ext_proc
-from trimtab_gateway.envoy.body_modes import FULL_DUPLEX_STREAMED
 from trimtab_gateway.envoy.body_transfer import UPLOAD_SECONDS
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.envoy.replies import DESTINATION
@@ -27,16 +26,11 @@ from trimtab_gateway.pool.pool import MAX_STALL_SECONDS
 from trimtab_gateway.request import body as request_body
 
 INSTANT = 2**-10
-STREAMING = {"request_body_mode": FULL_DUPLEX_STREAMED, "response_body_mode": FULL_DUPLEX_STREAMED}
 WEB = {"limit": 1, "admission": Admission(response_seconds=4.0, queue="jobs")}
 LLM = {"llm": True, "prefix_aware": True, "admission": Admission(first_token_seconds=4.0)}
 
 
-def header_list(pairs):
-    return {"headers": {"headers": [{"key": key, "raw_value": value.encode()} for key, value in pairs.items()]}}
-
-
-class Proxy(Peer):
+class Proxy(ProxyPeer):
     """A proxy that streams bodies through the picker. Requests are named by their stream ids."""
 
     def __init__(self, clock):
@@ -120,15 +114,8 @@ class Proxy(Peer):
         return order
 
     async def close_stream(self, number):
-        self.send_bytes(frame(FrameKind.RST_STREAM, 0, number, bytes(4)))
+        self.reset(number)
         await self.advance()
-
-    def replies(self, number):
-        data = self.answers[number].body if number in self.answers else b""
-        while data:
-            end = 5 + int.from_bytes(data[1:5], "big")
-            yield ProcessingResponse.FromString(data[5:end])
-            data = data[end:]
 
     def is_forwarded_whole(self, number):
         chunks = [reply.request_body.response.body_mutation.streamed_response for reply in self.replies(number)]

@@ -7,30 +7,24 @@ import json
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.ext_proc import STREAMING, ProxyPeer, header_list
 from support.gateway_pools import Pools
 
 from lab.clock import VirtualClock, VirtualEventLoop
-from lab.http2 import Peer, grpc_message
 from trimtab.balancer.prompt import MAX_BODY_BYTES
 from trimtab.contract import Admission
 from trimtab_gateway.engines.reading import EngineReading, Reading
 from trimtab_gateway.envoy import ext_proc, upload_size
-from trimtab_gateway.envoy.body_modes import FULL_DUPLEX_STREAMED
 from trimtab_gateway.envoy.protos import ProcessingRequest, UploadSize
 from trimtab_gateway.envoy.proxy import MAX_TOTAL_WAIT_SECONDS, UPLOAD_NAMESPACE
 from trimtab_gateway.grpc.call import Call
-from trimtab_gateway.grpc.frames import MAX_FRAME_BYTES, Flag, FrameKind, frame
+from trimtab_gateway.grpc.frames import Flag, FrameKind, frame
 
-STREAMING = {"request_body_mode": FULL_DUPLEX_STREAMED, "response_body_mode": FULL_DUPLEX_STREAMED}
 INSTANT = 2**-10
 PROXY_MEMORY_BYTES = 32 << 20
 
 
-def header_list(pairs):
-    return {"headers": {"headers": [{"key": key, "raw_value": value.encode()} for key, value in pairs.items()]}}
-
-
-class Gateway(Peer):
+class Gateway(ProxyPeer):
     """A picker with four services. `full` and `limited` have no room, because one request occupies each."""
 
     def __init__(self, clock):
@@ -56,12 +50,6 @@ class Gateway(Peer):
         self.start_call(self._last_stream, path, ends=False)
         return self._last_stream
 
-    def send(self, stream, message, *, missing_bytes=0):
-        data = grpc_message(message.SerializeToString())
-        data = data[: len(data) - missing_bytes]
-        for start in range(0, len(data), MAX_FRAME_BYTES):
-            self.send_bytes(frame(FrameKind.DATA, 0, stream, data[start : start + MAX_FRAME_BYTES]))
-
     def start(self, service, is_streamed, *, method="POST", path="/v1/responses", priority=""):
         """Send the headers of a request whose body has no length, and a report of that body's size."""
         stream = self.open()
@@ -71,33 +59,30 @@ class Gateway(Peer):
         )
         upload = message.metadata_context.filter_metadata.add(key=UPLOAD_NAMESPACE)
         upload.value.fields.add(key="id").value.string_value = str(stream)
-        self.send(stream, message)
+        self.send(message, stream)
         self.report_upload(stream, 64)
         return stream
 
     def report_upload(self, stream, kibibytes):
         report = self.open(upload_size.PATH)
-        self.send(report, UploadSize(upload_id=str(stream), kibibytes=kibibytes))
+        self.send(UploadSize(upload_id=str(stream), kibibytes=kibibytes), report)
         self.send_bytes(frame(FrameKind.DATA, Flag.END_STREAM, report))
 
     def submit(self, service, is_streamed, *, priority="", **fields):
         """Send a whole request."""
         stream = self.start(service, is_streamed, priority=priority)
         body = json.dumps({"input": f"{stream} ".ljust(5000, "x"), "stream": True, **fields}).encode()
-        self.send(stream, ProcessingRequest(request_body={"body": body, "end_of_stream": True}))
+        self.send(ProcessingRequest(request_body={"body": body, "end_of_stream": True}), stream)
         return stream
 
     def respond(self, stream):
         headers = header_list({":status": "200", "content-type": "text/event-stream"})
-        self.send(stream, ProcessingRequest(response_headers=headers))
+        self.send(ProcessingRequest(response_headers=headers), stream)
         return stream
 
     def send_part_of_body(self, stream, size_bytes, *, missing_bytes=0):
-        self.send(stream, ProcessingRequest(request_body={"body": bytes(size_bytes)}), missing_bytes=missing_bytes)
+        self.send(ProcessingRequest(request_body={"body": bytes(size_bytes)}), stream, missing_bytes=missing_bytes)
         return stream
-
-    def reset(self, stream):
-        self.send_bytes(frame(FrameKind.RST_STREAM, 0, stream, bytes(4)))
 
     def note_tenants(self):
         for service in self.services.values():
@@ -116,17 +101,20 @@ def wait_for_previous_response(gateway, is_streamed):
     return stream
 
 
+def send_half_of_headers(gateway, _):
+    stream = gateway.open()
+    gateway.send(ProcessingRequest(request_headers=header_list({})), stream, missing_bytes=1)
+    return stream
+
+
 def send_first_token(gateway, is_streamed):
     stream = gateway.respond(gateway.submit("free", is_streamed))
-    gateway.send(stream, ProcessingRequest(response_body={"body": b"data: {}\n\n"}))
+    gateway.send(ProcessingRequest(response_body={"body": b"data: {}\n\n"}), stream)
     return stream
 
 
 STAGES = {
-    "half of the headers": (
-        lambda g, _: g.send(s := g.open(), ProcessingRequest(request_headers=header_list({})), missing_bytes=1) or s,
-        "bytes",
-    ),
+    "half of the headers": (send_half_of_headers, "bytes"),
     "the body for its model": (lambda g, streamed: g.start("", streamed), "uploads"),
     "a search for its model": (lambda g, streamed: g.submit("", streamed, model="new"), "waiting"),
     "the list of models": (lambda g, streamed: g.start("", streamed, method="GET", path="/v1/models"), "deadlines"),

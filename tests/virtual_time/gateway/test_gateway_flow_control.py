@@ -3,11 +3,12 @@
 from collections import defaultdict
 
 import pytest
+from support.ext_proc import ProxyPeer
 
-from lab.http2 import Peer, encode_request_headers, grpc_message
+from lab.http2 import encode_request_headers, grpc_message
 from trimtab.contract import Endpoint, ranking_document
 from trimtab_gateway.envoy.ext_proc import PATH
-from trimtab_gateway.envoy.protos import ProcessingRequest, ProcessingResponse
+from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.grpc import budget, writer
 from trimtab_gateway.grpc.frames import MAX_FRAME_BYTES, Flag, FrameKind, frame
 
@@ -15,7 +16,7 @@ HEADERS = ProcessingRequest(request_headers={}).SerializeToString()
 SERVER = "http://10.0.0.1:8000"
 
 
-class Proxy(Peer):
+class Proxy(ProxyPeer):
     """Interleaves the frames of all its requests, as far as the picker's windows allow."""
 
     def __init__(self, clock):
@@ -57,13 +58,6 @@ class Proxy(Peer):
                 self.credit[number] -= len(data)
                 self.send_bytes(frame(FrameKind.DATA, 0, number, data))
                 self.peak_bytes = max(self.peak_bytes, self.peers.buffered_bytes)
-
-    def replies(self, number):
-        data = self.answers[number].body
-        while data:
-            end = 5 + int.from_bytes(data[1:5], "big")
-            yield ProcessingResponse.FromString(data[5:end])
-            data = data[end:]
 
     def echoed(self, number):
         return b"".join(
@@ -114,7 +108,7 @@ def test_waiting_requests_beyond_the_memory_limit_get_503_with_retry_after(proxy
     for number in range(1, 140, 2):
         proxy.start(number, [b"x" * 20_000])
     proxy.upload()
-    refusal = list(proxy.replies(139))[-1].immediate_response
+    refusal = proxy.replies(139)[-1].immediate_response
     assert refusal.status.code == 503
     assert [each.header.key for each in refusal.headers.set_headers] == ["content-type", "retry-after"]
     assert proxy.answers[139].headers["grpc-status"] == "0"

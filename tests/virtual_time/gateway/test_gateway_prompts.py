@@ -4,15 +4,14 @@ import asyncio
 import json
 
 import pytest
-from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingResponse
 from hypothesis import given
 from hypothesis import strategies as st
+from support.ext_proc import STREAMING, ProxyPeer
 
 from lab.clock import VirtualClock, VirtualEventLoop
-from lab.http2 import Peer, grpc_message
 from trimtab.balancer.base import RESPONSE_RECORD_WAIT_SECONDS, selector_of
 from trimtab.contract import Endpoint, ranking_document
-from trimtab_gateway.envoy import body_modes, body_transfer, ext_proc
+from trimtab_gateway.envoy import body_transfer, ext_proc
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.envoy.replies import DESTINATION
 from trimtab_gateway.grpc import budget, writer
@@ -21,10 +20,6 @@ from trimtab_gateway.request import body as request_body
 
 SERVERS = ("http://10.0.0.1:8000", "http://10.0.0.2:8000")
 BUNDLED = {}
-STREAMING = {
-    "request_body_mode": body_modes.FULL_DUPLEX_STREAMED,
-    "response_body_mode": body_modes.FULL_DUPLEX_STREAMED,
-}
 BODY = json.dumps({"prompt": "x" * 2000}).encode()
 MARGIN_SECONDS = 0.02
 
@@ -38,7 +33,7 @@ def chunk(data, last=False):
     return ProcessingRequest(request_body={"body": data, "end_of_stream": last})
 
 
-class Proxy(Peer):
+class Proxy(ProxyPeer):
     """A proxy's connection to a picker for two LLM servers."""
 
     def __init__(self, clock, **flags):
@@ -51,19 +46,6 @@ class Proxy(Peer):
 
     def open(self, message, stream=1):
         self.start_call(stream, ext_proc.PATH, message.SerializeToString(), ends=False)
-
-    def send(self, message, stream=1):
-        data = grpc_message(message.SerializeToString())
-        for start in range(0, len(data), MAX_FRAME_BYTES):
-            self.send_bytes(frame(FrameKind.DATA, 0, stream, data[start : start + MAX_FRAME_BYTES]))
-
-    def replies(self, stream=1):
-        data, replies = self.answers[stream].body if stream in self.answers else b"", []
-        while data:
-            end = 5 + int.from_bytes(data[1:5], "big")
-            replies.append(ProcessingResponse.FromString(data[5:end]))
-            data = data[end:]
-        return replies
 
     def kinds(self, stream=1):
         return [reply.WhichOneof("response") or "timeout" for reply in self.replies(stream)]

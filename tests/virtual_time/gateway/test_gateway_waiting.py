@@ -4,10 +4,10 @@ from base64 import b64encode
 
 import pytest
 from envoy.service.discovery.v3 import discovery_pb2
-from envoy.service.ext_proc.v3 import external_processor_pb2
 from google.protobuf.json_format import MessageToDict
+from support.ext_proc import ProxyPeer
 
-from lab.http2 import Peer, grpc_message
+from lab.http2 import grpc_message
 from trimtab.contract import Endpoint, ranking_document
 from trimtab_gateway.admission.hold_queue import MAX_WAIT_SECONDS
 from trimtab_gateway.envoy.ext_proc import PATH
@@ -22,7 +22,7 @@ INSTANT = 2**-10
 """A step that is exact in floating point, and shorter than anything that the gateway measures."""
 
 
-class Service(Peer):
+class Service(ProxyPeer):
     """A gateway's connection to a picker, and the ranking that this reads."""
 
     def __init__(self, clock, requests=1000, **settings):
@@ -55,13 +55,7 @@ class Service(Peer):
 
     def said(self, number):
         """Each answer to one request, by its kind."""
-        body, found = self.answers[number].body, []
-        while body:
-            end = 5 + int.from_bytes(body[1:5], "big")
-            answer = external_processor_pb2.ProcessingResponse.FromString(body[5:end])
-            found.append(MessageToDict(answer, preserving_proto_field_name=True))
-            body = body[end:]
-        return found
+        return [MessageToDict(each, preserving_proto_field_name=True) for each in self.replies(number)]
 
 
 def test_requests_wait_for_the_first_server_in_their_order(clock):
