@@ -50,7 +50,7 @@ class Emulator(ControlPlane):
         http = Server(Router(self.store), self.faults)
         self._closing.append(http.stop)
         self.server = http.url
-        self.kubeconfig = self._kubeconfig(folder / "emulator.kubeconfig")
+        self.kubeconfig = write_kubeconfig(folder / "emulator.kubeconfig", self.server)
         self._closing.append(self.kubeconfig.unlink)
         self.kubelet = Kubelet(KubeApi(self.server), hooks)
         self._closing.append(self.kubelet.stop)
@@ -95,15 +95,17 @@ class Emulator(ControlPlane):
             except ApiError:
                 return
 
-    def _kubeconfig(self, path: Path) -> Path:
-        context = {"cluster": "emulator", "user": "anyone", "namespace": "default"}
-        document = {
-            "apiVersion": "v1",
-            "kind": "Config",
-            "current-context": "emulator",
-            "clusters": [{"name": "emulator", "cluster": {"server": self.server}}],
-            "users": [{"name": "anyone", "user": {}}],
-            "contexts": [{"name": "emulator", "context": context}],
-        }
-        path.write_text(json.dumps(document))  # JSON is YAML
-        return path
+
+def write_kubeconfig(path: Path, server: str) -> Path:
+    """Write a kubeconfig for an API server without authentication, and return its path."""
+    context = {"cluster": "emulator", "user": "anyone", "namespace": "default"}
+    document = {
+        "apiVersion": "v1",
+        "kind": "Config",
+        "current-context": "emulator",
+        "clusters": [{"name": "emulator", "cluster": {"server": server}}],
+        "users": [{"name": "anyone", "user": {}}],
+        "contexts": [{"name": "emulator", "context": context}],
+    }
+    path.write_text(json.dumps(document))  # JSON is YAML
+    return path

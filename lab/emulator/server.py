@@ -15,7 +15,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from lab.cluster.api import APPLY, ApiError
 from lab.emulator.faults import Faults
 from lab.emulator.kinds import SCALABLE, SERVED, Kind, validate_new_event
-from lab.emulator.selectors import format_selector, matches_fields, matches_labels
+from lab.emulator.selectors import format_selector, matches_fields
 from lab.emulator.store import Object, Store
 
 _PATH = re.compile(
@@ -131,11 +131,11 @@ class Router:
             raise ApiError(405, "MethodNotAllowed", "the emulator has no watch; list instead")
         labels, fields = params.get("labelSelector", ""), params.get("fieldSelector", "")
         with self.store.lock:
-            version, things = self.store.version, self.store.list(kind.resource, namespace)
+            version, things = self.store.version, self.store.list(kind.resource, namespace, labels)
         items = [
             {key: value for key, value in obj.items() if key not in ("apiVersion", "kind")}  # as a real list's items
             for obj in things
-            if matches_labels(labels, obj["metadata"].get("labels", {})) and matches_fields(fields, obj)
+            if matches_fields(fields, obj)
         ]
         start, limit = int(params.get("continue") or 0), int(params.get("limit") or 0)
         end = start + limit if limit else len(items)

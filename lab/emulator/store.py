@@ -25,6 +25,7 @@ from lab.emulator.ownership import (
     record_update,
     write,
 )
+from lab.emulator.selectors import matches_labels
 
 Object = dict[str, Any]
 Key = tuple[str, str, str]  # resource, namespace, name
@@ -55,11 +56,15 @@ class Store:
             raise ApiError(404, "NotFound", f'{KINDS[resource].qualified} "{name}" not found')
         return obj
 
-    def list(self, resource: str, namespace: str = "") -> list[Object]:
-        """Return a resource's objects in one namespace, or in all if it is empty, sorted by namespace and name."""
+    def list(self, resource: str, namespace: str = "", labels: str = "") -> list[Object]:
+        """Return a resource's objects in one namespace, or in all if it is empty, sorted by namespace and name.
+
+        `labels` is a label selector that they must match.
+        """
         with self.lock:
             keys = sorted(key for key in self._objects if key[0] == resource and namespace in ("", key[1]))
-            return [copy.deepcopy(self._objects[key]) for key in keys]
+            objects = (self._objects[key] for key in keys)
+            return [copy.deepcopy(obj) for obj in objects if matches_labels(labels, obj["metadata"].get("labels", {}))]
 
     def create(self, resource: str, namespace: str, body: Object, manager: str, *, dry_run: bool = False) -> Object:
         """Create an object. Raise ApiError 409 if it exists, or 422 if it is invalid."""

@@ -1,0 +1,1 @@
+"""The controller's CPU time and memory for each tick."""
