@@ -25,12 +25,13 @@ from trimtab_controller.commands.table import format_number, table
 from trimtab_controller.decide.replicas.preconditions import why_replicas_are_contested
 from trimtab_controller.decide.slo import unmeasurable_objectives
 from trimtab_controller.decide.view import build_view
+from trimtab_controller.model.codec import encode_reading
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.slo_status import slo_report
 from trimtab_controller.model.snapshot import FieldOwner, HpaView, Known, Snapshot, known, total_in_flight
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.model.tick_record import admission_status, encode_reading
+from trimtab_controller.model.tick_record import admission_status
 from trimtab_controller.report.traffic_share import measure_shares
 from trimtab_controller.scaler.parse import ASLEEP
 from trimtab_controller.scaler.write_checks import describe_holder

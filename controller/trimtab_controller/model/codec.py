@@ -1,34 +1,39 @@
 """Convert a `ServiceSnapshot` to and from the `inputs` of a journal record.
 
-Both directions are derived from the dataclasses' type hints, so a new field is recorded without a change here. It needs
-a default, which older records then get. The tables below only pin the parts of the format that are published.
+pydantic converts the dataclasses, so a new field is recorded without a change here. It needs a default, which older
+records then get. This module only pins the parts of the published layout that differ from the dataclasses.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
-from enum import Enum
-from functools import cache
-from types import MappingProxyType, NoneType, UnionType
-from typing import Any, Union, get_args, get_origin, get_type_hints
+from dataclasses import asdict, fields, replace
+from functools import cache, partial
+from typing import Any, TypeVar, get_args
+
+from pydantic import TypeAdapter
 
 from trimtab_common.scaler_kinds import ScalerKind
+from trimtab_common.signals import Signal
 from trimtab_controller.model.sample import Fresh, Sample, Stale
 from trimtab_controller.model.snapshot import (
+    AdmissionCounters,
+    Callers,
     HpaSpec,
     HpaView,
     Instance,
     Known,
     NotAsked,
+    Published,
     QueueView,
-    ResourceTarget,
+    Reading,
     ScaleView,
     ServiceSnapshot,
     Unknown,
 )
 
 Json = dict[str, Any]
+T = TypeVar("T")
 
 _JSON_NAMES: Mapping[type, Mapping[str, str]] = {
     Fresh: {"age_seconds": "age"},
@@ -51,201 +56,143 @@ ALWAYS_WRITTEN: Mapping[type, tuple[str, ...]] = {
     QueueView: ("has_counters",),
 }
 """JSON fields that readers rely on. Any other field is omitted at its default, to keep records small."""
-_DUE_WORK = ("due", "due_starts", "takes")
-"""The fields of a queue that are written together whenever it has deferred work."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Codec:
-    """Both directions of the conversion of one type."""
-
-    encode: Callable[[Any], Any]
-    decode: Callable[[Any], Any]
+_DUE_WORK: Json = {"due": [], "due_starts": 0, "takes": 0.0}
+"""The fields of a queue that are written together whenever it has deferred work, with their defaults."""
+_SAMPLE_TYPES = {kind.__name__.lower(): kind for kind in get_args(Sample)}
+"""By the tag in a sample's JSON field `is`."""
+_SIGNAL_NAMES = frozenset(Signal)
 
 
 def encode_snapshot(snapshot: ServiceSnapshot) -> Json:
     """Convert a snapshot to plain JSON types."""
-    encoded: Json = _codec(ServiceSnapshot).encode(snapshot)
-    return encoded
-
-
-def decode_snapshot(encoded: Mapping[str, Any]) -> ServiceSnapshot:
-    """Rebuild a snapshot. Missing fields get their defaults, and unknown fields and signals are ignored."""
-    snapshot: ServiceSnapshot = _codec(ServiceSnapshot).decode(encoded)
-    return snapshot
-
-
-@cache
-def _codec(hint: Any) -> _Codec:
-    """Derive the codec of a type.
-
-    Raises:
-        TypeError: the type has no JSON form.
-    """
-    base = _derive(hint)
-    adapter = _ADAPTERS.get(hint)
-    if adapter is None:
-        return base
-    return _Codec(lambda value: adapter.encode(base.encode(value)), lambda data: base.decode(adapter.decode(data)))
-
-
-def _derive(hint: Any) -> _Codec:
-    """Build the JSON codec for a type hint by its kind, or raise `TypeError` if it has no JSON form."""
-    origin = get_origin(hint)
-    arguments = get_args(hint)
-    if hint in (str, int, float, bool, Any):
-        return _Codec(_identity, _identity)
-    if origin in (Union, UnionType):
-        return _union_codec(arguments)
-    if origin is frozenset or (origin is tuple and arguments[1:] == (...,)):
-        return _collection_codec(origin, _codec(arguments[0]))
-    if origin is Mapping:
-        return _mapping_codec(arguments[0], _codec(arguments[1]))
-    if isinstance(hint, type) and issubclass(hint, Enum):
-        return _Codec(lambda member: member.value, hint)
-    if isinstance(hint, type) and is_dataclass(hint):
-        return _dataclass_codec(hint)
-    raise TypeError(f"the journal has no encoding for {hint}")
-
-
-def _identity(value: Any) -> Any:
-    """Return the value unchanged."""
-    return value
-
-
-def _collection_codec(container: Any, item: _Codec) -> _Codec:
-    """Build a codec between a tuple or frozenset and a JSON list. A set is written in sorted order."""
-    order = sorted if container is frozenset else list
-    return _Codec(lambda items: order(map(item.encode, items)), lambda data: container(map(item.decode, data)))
-
-
-def _mapping_codec(key_type: Any, item: _Codec) -> _Codec:
-    """Build a codec between a mapping with text or enum keys and a JSON object. Unknown enum keys are skipped."""
-    if key_type is not str and not (issubclass(key_type, Enum) and issubclass(key_type, str)):
-        raise TypeError(f"JSON keys must be text, not {key_type}")
-    key = _codec(key_type)
-    valid_keys = None if key_type is str else {member.value for member in key_type}
-
-    def decode(data: Json) -> Mapping[Any, Any]:
-        names = (name for name in data if valid_keys is None or name in valid_keys)
-        return MappingProxyType({key.decode(name): item.decode(data[name]) for name in names})
-
-    return _Codec(lambda mapping: {key.encode(name): item.encode(value) for name, value in mapping.items()}, decode)
-
-
-def _dataclass_codec(kind: Any) -> _Codec:
-    """Build a codec between a dataclass and a JSON object, omitting most fields that are at their default."""
-    hints = get_type_hints(kind)
-    columns = []
-    for field in fields(kind):
-        key = _JSON_NAMES.get(kind, {}).get(field.name, field.name)
-        omitted_at = MISSING if key in ALWAYS_WRITTEN.get(kind, ()) else _default(field)
-        columns.append((field.name, key, _codec(hints[field.name]), omitted_at))
-
-    def encode(instance: Any) -> Json:
-        return {
-            key: codec.encode(value)
-            for name, key, codec, omitted_at in columns
-            for value in [getattr(instance, name)]
-            if omitted_at is MISSING or value != omitted_at
-        }
-
-    def decode(data: Json) -> Any:
-        return kind(**{name: codec.decode(data[key]) for name, key, codec, _ in columns if key in data})
-
-    return _Codec(encode, decode)
-
-
-def _default(field: Field[Any]) -> Any:
-    """Return a dataclass field's default value, or `MISSING` if it has none."""
-    return field.default if field.default_factory is MISSING else field.default_factory()
-
-
-def _union_codec(members: tuple[Any, ...]) -> _Codec:
-    """Build the codec for a union type: a reading, a sample, or an optional value."""
-    if NotAsked in members:
-        (known,) = (member for member in members if get_origin(member) is Known)
-        return _reading_codec(_codec(get_args(known)[0]))
-    if set(members) == set(get_args(Sample)):
-        return _tagged_codec(members)
-    present = tuple(member for member in members if member is not NoneType)
-    if present == members:
-        raise TypeError(f"the journal has no encoding for a union of {members}")
-    inner = _codec(present[0]) if len(present) == 1 else _union_codec(present)
-    return _Codec(
-        lambda value: None if value is None else inner.encode(value),
-        lambda data: None if data is None else inner.decode(data),
+    return _encode(
+        snapshot,
+        instances=dict(map(_encode_instance, snapshot.instances)),
+        hpa=encode_reading(snapshot.hpa, _encode_hpa),
+        scale=encode_reading(snapshot.scale, _encode),
+        published=encode_reading(snapshot.published, _encode),
+        queue=encode_reading(snapshot.queue, _encode_queue),
+        callers=encode_reading(snapshot.callers, _encode),
+        admission=encode_reading(snapshot.admission, _encode),
     )
 
 
-def _tagged_codec(members: tuple[Any, ...]) -> _Codec:
-    """Build a codec for a union of dataclasses, which names the member in the JSON field `is`."""
-    tags = {member: member.__name__.lower() for member in members}
-    codecs = {tag: _codec(member) for member, tag in tags.items()}
-
-    def encode(value: Any) -> Json:
-        tag = tags[type(value)]
-        return {"is": tag, **codecs[tag].encode(value)}
-
-    return _Codec(encode, lambda data: codecs[data["is"]].decode(data))
-
-
-def _reading_codec(answer: _Codec) -> _Codec:
-    """Build a codec for a reading: its value, `absent`, `unknown` with a reason, or null if it was not requested."""
-
-    def encode(reading: Any) -> Any:
-        if isinstance(reading, Known):
-            return {"absent": True} if reading.value is None else answer.encode(reading.value)
-        return {"unknown": reading.reason} if isinstance(reading, Unknown) else None
-
-    def decode(data: Any) -> Any:
-        match data:
-            case None:
-                return NotAsked()
-            case {"unknown": str(reason)}:
-                return Unknown(reason)
-            case {"absent": True}:
-                return Known(None)
-            case _:
-                return Known(answer.decode(data))
-
-    return _Codec(encode, decode)
+def decode_snapshot(data: Mapping[str, Any]) -> ServiceSnapshot:
+    """Rebuild a snapshot. Missing fields get their defaults, and unknown fields and signals are ignored."""
+    snapshot = _decode(
+        ServiceSnapshot,
+        {name: value for name, value in data.items() if name not in _READING_DECODERS},
+        instances=[_decode_instance(name, row) for name, row in data["instances"].items()],
+        fleet_quantiles=_known_signals(data.get("fleet_quantiles", {})),
+    )
+    readings = {name: _decode_reading(data.get(name), decode) for name, decode in _READING_DECODERS.items()}
+    return replace(snapshot, **readings)
 
 
-def _flatten_hpa(data: Json) -> Json:
-    """Convert an encoded HPA to the journal's layout, with its spec at the top level and `target` as `Kind/name`."""
-    spec = data.pop("spec")
-    return {"target": f"{spec.pop('target_kind')}/{spec.pop('target_name')}", **spec, **data}
+def encode_reading(reading: Reading[Any], encode: Callable[[Any], Json] = asdict) -> Json | None:
+    """Convert a reading to JSON: its value, `absent`, or `unknown` with the reason; None if it was not requested."""
+    match reading:
+        case Known(value=value):
+            return {"absent": True} if value is None else encode(value)
+        case Unknown(reason=reason):
+            return {"unknown": reason}
+        case _:
+            return None
 
 
-def _nest_hpa(data: Json) -> Json:
-    """Convert an HPA from the journal's flat layout back to the one with a nested `spec`."""
-    kind, _, name = data["target"].partition("/")
-    return {**data, "spec": {**data, "target_kind": kind, "target_name": name}}
+def _decode_reading(data: Any, decode: Callable[[Json], Any]) -> Any:
+    """Invert `encode_reading`."""
+    match data:
+        case None:
+            return NotAsked()
+        case {"unknown": str(reason)}:
+            return Unknown(reason)
+        case {"absent": True}:
+            return Known(None)
+        case _:
+            return Known(decode(data))
 
 
-def _complete_due_work(data: Json) -> Json:
-    """Add the defaults of the other deferred-work fields to an encoded queue that has one of them."""
-    if not data.keys() & set(_DUE_WORK):
-        return data
-    return {
-        **data,
-        "due": data.get("due", []),
-        "due_starts": data.get("due_starts", 0),
-        "takes": data.get("takes", 0.0),
+def _encode_instance(instance: Instance) -> tuple[str, Json]:
+    """Return an instance's name, and the rest as JSON."""
+    signals = {
+        signal.value: {"is": type(sample).__name__.lower(), **_encode(sample)}
+        for signal, sample in instance.signals.items()
     }
+    row = _encode(instance, signals=signals)
+    return row.pop("name"), row
 
 
-_ADAPTERS: Mapping[Any, _Codec] = {
-    HpaView: _Codec(_flatten_hpa, _nest_hpa),
-    QueueView: _Codec(_complete_due_work, _identity),
-    tuple[Instance, ...]: _Codec(
-        lambda rows: {row.pop("name"): row for row in rows},
-        lambda by_name: [{**row, "name": name} for name, row in by_name.items()],
-    ),
-    tuple[ResourceTarget, ...]: _Codec(
-        lambda rows: {row["name"]: row["percent"] for row in rows},
-        lambda by_name: [{"name": name, "percent": percent} for name, percent in by_name.items()],
-    ),
+def _decode_instance(name: str, row: Json) -> Instance:
+    """Invert `_encode_instance`."""
+    samples = _known_signals(row["signals"])
+    signals = {signal: _decode(_SAMPLE_TYPES[sample["is"]], sample) for signal, sample in samples.items()}
+    optional_signals = _known_signals(row.get("optional_signals", {}))
+    return _decode(Instance, row, name=name, signals=signals, optional_signals=optional_signals)
+
+
+def _known_signals(by_name: Json) -> Json:
+    """Leave out the signals that a later release has added."""
+    return {name: value for name, value in by_name.items() if name in _SIGNAL_NAMES}
+
+
+def _encode_hpa(hpa: HpaView) -> Json:
+    """Convert an HPA to JSON, with its spec at the top level and `target` as `Kind/name`."""
+    spec = _encode(hpa.spec, targets={target.name: target.percent for target in hpa.spec.targets})
+    target = f"{spec.pop('target_kind')}/{spec.pop('target_name')}"
+    managed_fields = [_encode(entry) for entry in hpa.managed_fields]
+    rest = _encode(hpa, spec=None, scaler=_encode(hpa.scaler) or None, managed_fields=managed_fields or None)
+    return {"target": target, **spec, **rest}
+
+
+def _decode_hpa(data: Json) -> HpaView:
+    """Invert `_encode_hpa`."""
+    kind, _, name = data["target"].partition("/")
+    targets = [{"name": resource, "percent": percent} for resource, percent in data["targets"].items()]
+    spec = _decode(HpaSpec, data, target_kind=kind, target_name=name, targets=targets)
+    return _decode(HpaView, data, spec=spec, scaler=_decode(ScalerKind, data.get("scaler", {})))
+
+
+def _encode_queue(queue: QueueView) -> Json:
+    """Convert a queue to JSON, with either all or none of the fields on deferred work."""
+    data = _encode(queue)
+    if data.keys().isdisjoint(_DUE_WORK):
+        return data
+    return data | {name: data.get(name, default) for name, default in _DUE_WORK.items()}
+
+
+def _encode(value: Any, **converted: Any) -> Json:
+    """Convert a dataclass to JSON. `converted` has the fields with a layout of their own; None omits one."""
+    kind: type = type(value)
+    dumped = _adapter(kind).dump_python(
+        value, mode="json", exclude=set(converted), exclude_defaults=True, fallback=dict, warnings=False
+    )
+    dumped |= {name: data for name, data in converted.items() if data is not None}
+    encoded = {}
+    for field in fields(value):
+        key = _JSON_NAMES.get(kind, {}).get(field.name, field.name)
+        own = getattr(value, field.name)
+        if field.name in dumped:
+            encoded[key] = sorted(own) if isinstance(own, frozenset) else dumped[field.name]
+        elif key in ALWAYS_WRITTEN.get(kind, ()):
+            encoded[key] = converted.get(field.name, own)
+    return encoded
+
+
+def _decode(kind: type[T], data: Mapping[str, Any], **converted: Any) -> T:
+    """Build a dataclass from JSON. `converted` has the fields with a layout of their own."""
+    renamed = {name: data[key] for name, key in _JSON_NAMES.get(kind, {}).items() if key in data}
+    decoded: T = _adapter(kind).validate_python({**data, **renamed, **converted})
+    return decoded
+
+
+_adapter: Callable[[Any], TypeAdapter[Any]] = cache(TypeAdapter)
+
+_READING_DECODERS: Mapping[str, Callable[[Json], Any]] = {
+    "hpa": _decode_hpa,
+    "scale": partial(_decode, ScaleView),
+    "published": partial(_decode, Published),
+    "queue": partial(_decode, QueueView),
+    "callers": partial(_decode, Callers),
+    "admission": partial(_decode, AdmissionCounters),
 }
-"""Reshape the derived JSON of a type into its published layout, and back."""

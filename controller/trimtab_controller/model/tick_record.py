@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -11,7 +10,7 @@ from trimtab_controller.model.plan import DemandCalculation, EndpointState, Plan
 from trimtab_controller.model.reason import AS_WANTED, Code, to_json_types
 from trimtab_controller.model.redaction import SizeLimiter, redact
 from trimtab_controller.model.slo_status import slo_report
-from trimtab_controller.model.snapshot import Known, Reading, ServiceSnapshot, Unknown, known
+from trimtab_controller.model.snapshot import Known, ServiceSnapshot, known
 from trimtab_controller.model.tick import PolicyTick
 
 MAX_RECORDED_INSTANCES = 100
@@ -134,14 +133,3 @@ def _proposal_rows(plan: Plan, service: ServiceSnapshot) -> list[dict[str, Any]]
         why, held = (str(entry.reason) if entry is not None else "" for entry in (change, hold))
         proposals.append({"field": name, "before": before, "asked": asked, "after": after, "reason": why, "held": held})
     return proposals
-
-
-def encode_reading(reading: Reading[Any], encode: Callable[[Any], dict[str, Any]] = asdict) -> dict[str, Any] | None:
-    """Convert a reading to JSON: its value, `absent`, or `unknown` with the reason; None if it was not requested."""
-    match reading:
-        case Known(value=value):
-            return {"absent": True} if value is None else encode(value)
-        case Unknown(reason=reason):
-            return {"unknown": reason}
-        case _:
-            return None
