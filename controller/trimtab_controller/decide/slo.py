@@ -70,15 +70,20 @@ def _at_least_the_mean(
 ) -> tuple[float, tuple[Objective, ...]]:
     """Replace the latency by a higher mean that violates the SLO, since a quantile ends at its histogram's last bucket.
 
-    A few very long requests also raise the mean. It therefore overrules a quantile within the SLO only if that is a
-    whole number of seconds, as a bucket's bound is and an interpolated value is not.
+    A few very long requests also raise the mean. It therefore overrules a quantile within the SLO only if that may
+    be clipped.
     """
-    if latency <= slo.latency and not round(float(latency), 6).is_integer():
+    if latency <= slo.latency and not may_be_clipped(latency):
         return latency, objectives
     mean = _rate_weighted_mean((m.facts.latency, m.facts.rate) for m in members)
     if mean is None or mean <= max(latency, slo.latency):
         return latency, objectives
     return mean, tuple(replace(o, measured=mean, statistic="mean") if o.name == LATENCY else o for o in objectives)
+
+
+def may_be_clipped(quantile_seconds: float) -> bool:
+    """Return whether a quantile is a whole number of seconds, as a bucket's bound is and an interpolation is not."""
+    return round(float(quantile_seconds), 6).is_integer()
 
 
 def latency_targets(spec: Spec) -> dict[str, float]:

@@ -13,6 +13,7 @@ from trimtab_common.policy.base import Slo
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE
+from trimtab_controller.decide.slo import may_be_clipped
 from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 from trimtab_controller.replay.admission import overload_slo_ratios, unseen_rps
 
@@ -182,7 +183,7 @@ def _slo_ratios(past: MetricHistory, slo: Slo, pace: Column) -> list[float]:
     for minute, rate in enumerate(past.column(Column.RATE)):
         ratios = [ratio for column, seconds in targets if not isnan(ratio := column[minute] / seconds)]
         ratios += [at_gateways[minute]] if at_gateways[minute] else []
-        if not slo.tokens and means[minute] > slo.latency and _may_be_clipped(quantiles[minute]):
+        if not slo.tokens and means[minute] > slo.latency and may_be_clipped(quantiles[minute]):
             ratios.append(means[minute] / slo.latency)
         # A zero rate with requests in flight means hung servers, not idle ones.
         idle = rate == 0.0 and not inside[minute] >= MIN_REQUESTS_FOR_EVIDENCE
@@ -190,11 +191,6 @@ def _slo_ratios(past: MetricHistory, slo: Slo, pace: Column) -> list[float]:
         partial = rate > 0.0 and any(isnan(column[minute]) for column in filled)
         worst_ratios.append(nan if partial and worst <= 1.0 else worst)
     return worst_ratios
-
-
-def _may_be_clipped(quantile_seconds: float) -> bool:
-    """Return whether a quantile may be its histogram's last bucket bound. The controller then goes by the mean."""
-    return round(float(quantile_seconds), 6).is_integer()
 
 
 def _arrival_rates(past: MetricHistory, failed: Sequence[float]) -> tuple[list[float], tuple[float, float]]:
