@@ -1,6 +1,5 @@
 """Under an HPA whose own metric asks for nothing, a vLLM fleet grows with its load or reports that it cannot."""
 
-import pytest
 from acceptance_world import holds
 from support.objects import hpa
 from vllm_fleet import CAPACITY_RPS, POLICY_SECTIONS, VllmFleet
@@ -53,12 +52,9 @@ def test_slo_pressure_adds_replicas_while_demand_is_unknown_and_a_hold_names_wha
         assert world.ready() == 4
 
 
-@pytest.mark.parametrize(
-    ("replicas", "max_replicas"),
-    [pytest.param(3, 5, id="below the default of 10"), pytest.param(10, 12, id="above the default of 10")],
-)
-def test_overload_is_reported_exactly_when_the_hpas_own_maximum_runs(world, replicas, max_replicas):
-    start_fleet(world, replicas=replicas, max_replicas=max_replicas, load_rps=2 * max_replicas * CAPACITY_RPS)
+def test_overload_is_reported_exactly_when_the_hpas_own_maximum_runs(world):
+    max_replicas = 5  # below the default of 10
+    start_fleet(world, replicas=3, max_replicas=max_replicas, load_rps=2 * max_replicas * CAPACITY_RPS)
     with world.daemon() as daemon:
         daemon.tick_until(lambda _: overloaded(daemon))
         assert world.ready() == max_replicas

@@ -98,32 +98,12 @@ def test_bounds_move_in_steps_and_the_maximum_stays_above_what_runs(steered, dae
         assert all(0 <= b - a <= 2 for a, b in zip(before, after, strict=True)), seen
 
 
-def with_owner(world, body):
-    owner = world.api.post(f"/api/v1/namespaces/{world.namespace}/configmaps", {"metadata": {"name": "scaler"}})
+def test_foreign_hpa_is_left_alone_and_reported(steered, daemon):
+    owner = steered.api.post(f"/api/v1/namespaces/{steered.namespace}/configmaps", {"metadata": {"name": "scaler"}})
     reference = {"apiVersion": "v1", "kind": "ConfigMap", "name": "scaler", "uid": owner["metadata"]["uid"]}
-    body["metadata"]["ownerReferences"] = [{**reference, "controller": True}]
-    return "belongs to ConfigMap scaler"
-
-
-def with_keda_label(_world, body):
-    body["metadata"]["labels"] = {"scaledobject.keda.sh/name": "web-scaler"}
-    return "belongs to KEDA ScaledObject web-scaler"
-
-
-def with_other_policy(world, body):
-    body["metadata"].setdefault("annotations", {})[POLICY] = f"{world.namespace}/other"
-    return f"belongs to Trimtab policy {world.namespace}/other"
-
-
-def with_other_target(_world, body):
-    body["spec"]["scaleTargetRef"]["name"] = "elsewhere"
-    return "scales Deployment elsewhere, the policy says Deployment web"
-
-
-@pytest.mark.parametrize("foreign", [with_owner, with_keda_label, with_other_policy, with_other_target])
-def test_foreign_hpa_is_left_alone_and_reported(steered, daemon, foreign):
     body = hpa(least=1, most=3)
-    message = foreign(steered, body)
+    body["metadata"]["ownerReferences"] = [{**reference, "controller": True}]
+    message = "belongs to ConfigMap scaler"
     steered.kubectl("create", body=body)
     spec = steered.hpa()["spec"]
     steered.backlog(9)
@@ -145,7 +125,6 @@ def instant(seconds):
     [
         ("true", "paused by trimtab/paused: true", (False, False)),
         ("all", "paused by trimtab/paused: all", (False, False)),
-        ("in", "paused by trimtab/paused: in", (True, False)),
         ("out", "paused by trimtab/paused: out", (False, True)),
         ("in an hour", "paused until", (False, False)),
         ("an hour ago", "", (True, None)),

@@ -118,13 +118,3 @@ def test_hpa_owned_by_another_tool_is_untouched_until_handed_over(steered, daemo
     steered.cluster.kubectl(*arguments)
     daemon.tick_until(lambda _: steered.bounds()[0] >= 4)
     assert steered.hpa()["metadata"]["annotations"]["trimtab/policy"] == steered.key()
-
-
-def test_read_only_commands_write_nothing(steered, tmp_path):
-    journal = tmp_path / "journal"
-    settings = {"journal": str(journal)}
-    assert steered.key() in steered.output_of(plan, settings)
-    assert steered.key() in steered.output_of(status, settings, watch_seconds=None)
-    assert not journal.exists()
-    assert steered.hpa() is None
-    assert not steered.redis.keys(f"trimtab:{{{steered.key()}}}:*")

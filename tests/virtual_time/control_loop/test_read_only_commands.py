@@ -71,3 +71,11 @@ def test_status_as_json_has_the_limit_ranking_and_hpa_of_each_policy(world, caps
     assert state[world.chat]["hpa"]["min_replicas"] == 3
     assert len(state[world.plain]["ranking"]["endpoints"]) == 3
     assert state[world.plain]["hpa"] is None
+
+
+def test_plan_and_status_create_no_journal(world, tmp_path):
+    journal = tmp_path / "unused-journal"
+    settings = world.settings(journal=str(journal))
+    assert plan(settings, as_json=False, clock=world.clock) == 0
+    assert status(settings, as_json=False, watch_seconds=None, clock=world.clock) == 0
+    assert not journal.exists()
