@@ -5,6 +5,7 @@ import re
 
 import pytest
 import yaml
+from support.fake_kube import StubKube
 
 from lab.clock import VirtualClock
 from trimtab_common.deadline import Deadline
@@ -270,23 +271,19 @@ def pod(name="llm-0", owner=("StatefulSet", "llm"), ports=(), sidecar=(), **labe
     }
 
 
-class Kube:
+def stub_kube(one, service=(), target=()):
     """An API server with one pod, one Service and one HPA."""
-
-    def __init__(self, one, service=(), target=()):
-        ports = [{"port": 80, "targetPort": port} for port in service]
-        spec = {"selector": {"app": "llm"}, "ports": ports}
-        scaled = {"scaleTargetRef": {"kind": target[0], "name": target[1]}, "maxReplicas": 4} if target else None
-        self.answers = {
-            "/api/v1/services": [{"metadata": {"namespace": "models", "name": "llm"}, "spec": spec}],
-            "/api/v1/namespaces/models/pods": [one],
-            "/apis/autoscaling/v2/namespaces/models/horizontalpodautoscalers": [
-                {"metadata": {"name": "llm", "resourceVersion": "1"}, "spec": scaled}
-            ][: bool(target)],
+    ports = [{"port": 80, "targetPort": port} for port in service]
+    spec = {"selector": {"app": "llm"}, "ports": ports}
+    scaled = {"scaleTargetRef": {"kind": target[0], "name": target[1]}, "maxReplicas": 4} if target else None
+    hpas = [{"metadata": {"name": "llm", "resourceVersion": "1"}, "spec": scaled}] if target else []
+    return StubKube(
+        {
+            "/api/v1/services": {"items": [{"metadata": {"namespace": "models", "name": "llm"}, "spec": spec}]},
+            "/api/v1/namespaces/models/pods": {"items": [one]},
+            "/apis/autoscaling/v2/namespaces/models/horizontalpodautoscalers": {"items": hpas},
         }
-
-    def get(self, path, *, query=None, deadline):  # noqa: ARG002 - the client's
-        return {"items": self.answers.get(path, [])}
+    )
 
 
 @pytest.mark.parametrize(
@@ -310,7 +307,7 @@ class Kube:
 )
 def test_endpoint_uses_the_serving_port_not_the_metrics_port(server, has, service, port):
     preset, scraped_port = server
-    cluster = read_cluster(Kube(pod(**has), service), ["models"], Deadline.after(5, VirtualClock()))
+    cluster = read_cluster(stub_kube(pod(**has), service), ["models"], Deadline.after(5, VirtualClock()))
     targets = pods("llm-0", preset=preset, service="llm", instance=f"10.0.0.1:{scraped_port}")
     ((service,), _) = group_into_services(targets, cluster, nothing)
     assert service.endpoint == f"http://{{pod_ip}}:{port}"
@@ -338,7 +335,7 @@ def test_each_rank_of_a_pod_is_an_instance():
     ids=lambda value: value[0] if isinstance(value, tuple) else "",
 )
 def test_autoscaler_is_found_for_any_workload_kind(one, target):
-    cluster = read_cluster(Kube(one, target=target), ["models"], Deadline.after(5, VirtualClock()))
+    cluster = read_cluster(stub_kube(one, target=target), ["models"], Deadline.after(5, VirtualClock()))
     ((service,), _) = group_into_services(pods("llm-0", service="llm"), cluster, nothing)
     assert service.scaler.name == "llm"
     assert f"scaleTargetRef: {{kind: {target[0]}, name: llm}}" in templates.render_policy(service)
@@ -347,8 +344,8 @@ def test_autoscaler_is_found_for_any_workload_kind(one, target):
 
 
 def test_an_hpa_that_another_controller_owns_is_left_to_it():
-    kube = Kube(pod(), target=("StatefulSet", "llm"))
-    (hpa,) = kube.answers["/apis/autoscaling/v2/namespaces/models/horizontalpodautoscalers"]
+    kube = stub_kube(pod(), target=("StatefulSet", "llm"))
+    (hpa,) = kube.answers["/apis/autoscaling/v2/namespaces/models/horizontalpodautoscalers"]["items"]
     hpa["metadata"]["ownerReferences"] = [{"kind": "InferenceService", "name": "iris", "controller": True}]
     ((service,), _) = group_into_services(
         pods("llm-0", service="llm"), read_cluster(kube, ["models"], Deadline.after(5, VirtualClock())), nothing

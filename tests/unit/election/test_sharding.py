@@ -1,13 +1,13 @@
 """Policy sharding while replicas join, leave, hang and race, including beside a leader that does not shard."""
 
-import copy
 import random
 from contextlib import suppress
 
 import pytest
+from support.fake_kube import LeaseStore
 
 from lab.clock import VirtualClock
-from trimtab_common.errors import Conflict, DependencyError, NotFound
+from trimtab_common.errors import DependencyError
 from trimtab_controller.election import sharding
 from trimtab_controller.election.lease import LeaseLeader, Timing
 from trimtab_controller.election.shard_table import ShardRow, ShardTable
@@ -17,39 +17,11 @@ MOST = 4
 POLICIES = [f"models/{name}" for name in "abcdefghijkl"]
 
 
-class Api:
-    """A Lease, with the API server's optimistic concurrency. `meanwhile` happens before the next write."""
-
-    def __init__(self):
-        self.lease, self.version, self.meanwhile = None, 0, None
-
-    def get(self, _path, **_):
-        if self.lease is None:
-            raise NotFound("Kubernetes", "no Lease")
-        return copy.deepcopy(self.lease)
-
-    def create(self, _path, body, **_):
-        self._write(body, "")
-
-    def replace(self, _path, body, **_):
-        self._write(body, body["metadata"]["resourceVersion"])
-
-    def _write(self, body, version):
-        meanwhile, self.meanwhile = self.meanwhile, None
-        if meanwhile:
-            meanwhile()
-        if version != (self.lease["metadata"]["resourceVersion"] if self.lease else ""):
-            raise Conflict("Kubernetes", "the object has been modified")
-        self.version += 1
-        self.lease = copy.deepcopy(body)
-        self.lease["metadata"]["resourceVersion"] = str(self.version)
-
-
 class Fleet:
     """Replicas that are turned by hand."""
 
     def __init__(self):
-        self.api, self.replicas, self.fences, self.made = Api(), {}, [], 0
+        self.api, self.replicas, self.fences, self.made = LeaseStore(), {}, [], 0
         self.clock = VirtualClock()
 
     def add(self, kind=ShardingLeader):

@@ -6,6 +6,7 @@ from itertools import count
 from types import SimpleNamespace
 
 import pytest
+from support.fake_kube import StubKube
 
 from lab.clock import VirtualClock
 from trimtab_common.deadline import Deadline
@@ -22,20 +23,11 @@ PODS = "/api/v1/namespaces/models/pods"
 PAGES = {"fieldSelector": UNFINISHED_FIELD_SELECTOR, "limit": str(PAGE_SIZE)}
 
 
-class RecordedKube:
-    """A fake API that responds by path, raising any exception given as a response. Other kinds have no objects."""
-
-    def __init__(self, **answers):
-        self.answers = {HPAS: {"items": []}, SCALE: scale(), PODS: {"items": []}} | answers.pop("answers", {})
-        self.asked = []
-
-    def get(self, path, *, query=None, deadline):  # noqa: ARG002 - the protocol's
-        self.asked.append((path, dict(query or {})))
-        missing = NotFound("Kubernetes", "the server could not find the requested resource")
-        answer = self.answers.get(path, missing if "/namespaces/" in path else {})
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+def stub_kube(answers=()):
+    """An API that serves every kind, but has no objects of those that `answers` leaves out."""
+    missing = NotFound("Kubernetes", "the server could not find the requested resource")
+    answers = {HPAS: {"items": []}, SCALE: scale(), PODS: {"items": []}, **dict(answers)}
+    return StubKube(answers, lambda path: missing if "/namespaces/" in path else {})
 
 
 def scale(replicas=3):
@@ -67,7 +59,7 @@ def hpa(name="svc-hpa", target="svc", metadata=None, spec=None, status=None):
 
 
 def read(*policies, **answers):
-    kube = RecordedKube(answers=answers.get("answers", {}))
+    kube = stub_kube(answers.get("answers", {}))
     views, problems = read_kubernetes(kube, policies, Deadline.after(5, VirtualClock()))
     return kube, views, problems
 
@@ -307,9 +299,8 @@ def test_policy_that_needs_no_kubernetes_makes_no_calls(policy):
 
 
 def test_pods_are_listed_with_pagination(policy):
-    class Paged(RecordedKube):
-        def get(self, path, *, query=None, deadline):
-            super().get(path, query=query, deadline=deadline)
+    class Paged:
+        def get(self, _path, *, query, **_):
             first = int(query.get("continue") or 0)
             items = [{"metadata": {"name": f"pod-{first + i}"}, "spec": {"containers": []}} for i in range(PAGE_SIZE)]
             return {"items": items, "metadata": {"continue": str(first + PAGE_SIZE)} if first < 2 * PAGE_SIZE else {}}
@@ -358,7 +349,7 @@ def test_every_policy_is_eventually_read_under_a_short_deadline(policy):
     read_once = set()
     for _ in range(100):
         clock = SimpleNamespace(monotonic=count().__next__)  # a second passes at each look at the time
-        views, (problem,) = read_kubernetes(RecordedKube(answers=answers), policies, Deadline(4, clock))
+        views, (problem,) = read_kubernetes(stub_kube(answers), policies, Deadline(4, clock))
         read_once |= {key for key, view in views.items() if view.scale == Known(ScaleView(3, 3))}
         assert problem.partial
     assert len(read_once) == 4

@@ -1,9 +1,9 @@
-import copy
 import random
 
 import pytest
+from support.fake_kube import LeaseStore
 
-from trimtab_common.errors import Conflict, NotFound, TimedOut, Unreachable
+from trimtab_common.errors import TimedOut, Unreachable
 from trimtab_controller.election.lease import LeaseLeader
 from trimtab_controller.election.sharding import ShardingLeader
 
@@ -11,7 +11,7 @@ POLICIES = [f"models/{name}" for name in "abcdefghijkl"]
 
 
 class LeaseApi:
-    """One replica's connection to an in-memory Lease with optimistic concurrency.
+    """One replica's connection to the Lease.
 
     Attributes:
         fault: None; `refuse`; `hang`, until the call's deadline; `freeze`, past any deadline, like a paused process;
@@ -27,18 +27,13 @@ class LeaseApi:
         self.latency_seconds = 0
         self.write_times = []
 
-    def get(self, _path, *, deadline):
+    def get(self, path, *, deadline):
         self._send(deadline)
-        if self._election.lease is None:
-            raise NotFound("Kubernetes", "no such Lease")
-        return copy.deepcopy(self._election.lease)
+        return self._election.get(path)
 
-    def create(self, _path, body, *, deadline):
+    def create(self, path, body, *, deadline):
         self._send(deadline)
-        stored = self._election.lease or {"metadata": {}}
-        if body["metadata"].get("resourceVersion") != stored["metadata"].get("resourceVersion"):
-            raise Conflict("Kubernetes", "the object has been modified")
-        self._election.store(body)
+        self._election.create(path, body)
         self.write_times.append(self._clock.elapsed)
         if self.fault == "lose_reply":
             self._time_out(deadline)
@@ -82,20 +77,14 @@ class Replica:
         return {policy for policy in POLICIES if fence and fence.valid() and fence.covers(policy)}
 
 
-class Election:
+class Election(LeaseStore):
     """A Lease and the replicas that compete for it."""
 
     def __init__(self, clock):
+        super().__init__()
         self._clock = clock
-        self._version = 0
-        self.lease = None
         self.replicas = []
         self.all_policies = set(POLICIES)
-
-    def store(self, lease):
-        self._version += 1
-        self.lease = copy.deepcopy(lease)
-        self.lease["metadata"]["resourceVersion"] = str(self._version)
 
     def start(self, kind, name, *, fault=None, latency_seconds=0):
         replica = Replica(kind, name, LeaseApi(self, self._clock), self._clock)
