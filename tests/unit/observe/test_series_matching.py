@@ -28,8 +28,8 @@ from trimtab_controller.observe.prometheus.series_matching import (
     classify_samples,
     distribute_series,
     found_metrics,
+    label_reader,
     missing_metrics_message,
-    new_label_cache,
 )
 
 AT = 1_790_000_000.0
@@ -51,8 +51,8 @@ def metrics_of(values, age=1.0):
 
 def said(question, *series, warnings=()):
     """The answer with these series."""
-    read = new_label_cache(question)
-    return QueryResult([read.of(one.labels) for one in series], [one.value for one in series], warnings)
+    read = label_reader(question)
+    return QueryResult([read(one.labels) for one in series], [one.value for one in series], warnings)
 
 
 def hear(question, into, *series, warnings=()):

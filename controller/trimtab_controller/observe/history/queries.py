@@ -29,7 +29,7 @@ from trimtab_controller.observe.prometheus.scrape_detection import (
     duplicate_scrape_labels,
     preset_histograms,
 )
-from trimtab_controller.observe.prometheus.series_matching import SeriesLabels, new_label_cache
+from trimtab_controller.observe.prometheus.series_matching import SeriesLabels, label_reader
 from trimtab_controller.observe.prometheus.spelling import ORIGINAL_ONLY, Spelling, in_spellings, respell, spellings_of
 
 HOUR = 60 * MINUTE
@@ -151,7 +151,7 @@ class _RetryingRunner(QueryRunner):
 
     def rows(self, batch: BatchedQuery) -> QueryResult[SeriesLabels]:
         """Run a batched query and return its series with parsed labels."""
-        labels = new_label_cache(batch)
+        labels = label_reader(batch)
         try:
             return self._retrier.call(
                 lambda limit: require_complete(self.server.read(batch.query, self.at, limit, labels))

@@ -10,14 +10,14 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
-from functools import cached_property, lru_cache
+from functools import cached_property
 from io import BytesIO
 from traceback import clear_frames
 from typing import Any, TypeVar
-from urllib.parse import quote_plus
 
 import requests
 from prometheus_api_client import PrometheusConnect
+from pydantic_core import from_json
 from requests.adapters import HTTPAdapter
 from requests.auth import HTTPBasicAuth
 
@@ -42,13 +42,7 @@ from trimtab_common.http_limits import (
 )
 from trimtab_common.settings import Settings, Url, read_secret, redact_url
 from trimtab_common.terminal import printable
-from trimtab_controller.observe.prometheus.response import (
-    LabelCache,
-    Labels,
-    QueryResult,
-    decode_vector,
-    parse_response,
-)
+from trimtab_controller.observe.prometheus.response import Labels, QueryResult, decode_vector
 
 SYSTEM = "Prometheus"
 BODY_MAX_BYTES = 4 << 20
@@ -83,12 +77,12 @@ class _BadRequest(Rejected):
 
 
 class _Response(requests.Response):
-    """A response whose JSON is parsed once, by the fast parser, for both prometheus-api-client and this module."""
+    """A response whose JSON is parsed once for both prometheus-api-client and this module."""
 
     @cached_property
     def _document(self) -> Any:
         """The parsed JSON body."""
-        return parse_response(self.content)
+        return from_json(self.content)
 
     def json(self, **_options: Any) -> Any:
         """Return the cached JSON body."""
@@ -130,17 +124,6 @@ class _Session(requests.Session):
 
     last_response: requests.Response | None = None
 
-    def prepare_request(self, request: requests.Request) -> requests.PreparedRequest:
-        """Prepare a request, encoding its query string through a cache because PromQL queries are long and repeat."""
-        params = request.params
-        request.params = {}
-        prepared = super().prepare_request(request)
-        if params:
-            prepared.url = (
-                f"{prepared.url}?{'&'.join(f'{name}={_quoted(str(value))}' for name, value in params.items())}"
-            )
-        return prepared
-
     def request(self, *args: Any, **options: Any) -> requests.Response:
         """Send a request without following redirects, and keep the response. The parse lock is released meanwhile."""
         self.last_response = None
@@ -148,9 +131,6 @@ class _Session(requests.Session):
             # Following a redirect could leak credentials, and usually leads to a login page.
             self.last_response = super().request(*args, **options | {"allow_redirects": False})
         return self.last_response
-
-
-_quoted = lru_cache(maxsize=1024)(quote_plus)
 
 
 @contextmanager
@@ -223,17 +203,17 @@ class PrometheusServer:
 
     def instant_query(self, query: str, at: float, deadline: Deadline) -> QueryResult[Labels]:
         """Run an instant query at Unix time `at`. A scalar result is returned as one series without labels."""
-        return self.read(query, at, deadline, LabelCache(lambda labels: labels))
+        return self.read(query, at, deadline, lambda labels: labels)
 
-    def read(self, query: str, at: float, deadline: Deadline, labels: LabelCache[R]) -> QueryResult[R]:
-        """Run an instant query at Unix time `at`, converting each series' labels through the `labels` cache."""
+    def read(self, query: str, at: float, deadline: Deadline, convert: Callable[[Labels], R]) -> QueryResult[R]:
+        """Run an instant query at Unix time `at`, converting each series' labels with `convert`."""
         seconds = deadline.cap(self._settings.prometheus_timeout_seconds)
 
         def query_once(options: Mapping[str, str], timeout: float) -> QueryResult[R]:
             """Send the instant query once, with the given extra parameters and timeout."""
             params = {"time": f"{at:.3f}", **options}
             return self._parse_instant_result(
-                labels, self._client.custom_query(query, params, timeout), self._document()
+                convert, self._client.custom_query(query, params, timeout), self._document()
             )
 
         return self._evaluate(query_once, seconds)
@@ -314,16 +294,17 @@ class PrometheusServer:
             finally:
                 self._session.last_response = None
 
-    def _parse_instant_result(self, labels: LabelCache[R], result: Any, document: Mapping[str, Any]) -> QueryResult[R]:
+    def _parse_instant_result(
+        self, convert: Callable[[Labels], R], result: Any, document: Mapping[str, Any]
+    ) -> QueryResult[R]:
         """Convert a scalar or vector result, with the server's partial-data warnings, into a query result."""
         kind = document["data"]["resultType"]
         warnings = _partial_data_warnings(document)
         if kind == "scalar":
-            return QueryResult((labels.of({}),), (float(result[1]),), warnings)
+            return QueryResult((convert({}),), (float(result[1]),), warnings)
         if kind != "vector":
             raise Rejected(SYSTEM, f"the query returns a {kind}; it must return an instant vector")
-        assert self._session.last_response is not None  # noqa: S101  the result was in it
-        return QueryResult(*decode_vector(result, self._session.last_response.content, labels), warnings)
+        return QueryResult(*decode_vector(result, convert), warnings)
 
     def _document(self) -> dict[str, Any]:
         """Return the JSON body of the last response, or an empty dict if it is not a JSON object."""

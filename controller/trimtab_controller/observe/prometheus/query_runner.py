@@ -12,21 +12,20 @@ from trimtab_common.signals import Signal
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.observe.prometheus.client import SYSTEM, PrometheusServer
 from trimtab_controller.observe.prometheus.promql import BatchedQuery, SignalQuery, batch_queries
-from trimtab_controller.observe.prometheus.response import LabelCache, Labels, QueryResult
+from trimtab_controller.observe.prometheus.response import Labels, QueryResult
 from trimtab_controller.observe.prometheus.series_matching import (
     PolicyMetrics,
     SeriesLabels,
     distribute_series,
-    label_cache_key,
-    new_label_cache,
+    label_reader,
 )
 
 A = TypeVar("A")
 MAX_CONSECUTIVE_FAILURES = 2
 """Failures in a row after which the server counts as down for the tick. With 1, one slow query would block all."""
 
-CACHE_TTL_SECONDS = 3600.0
-"""How long failed queries and parsed label sets are remembered. Longer saves parsing but holds more memory."""
+FAILURE_MEMORY_SECONDS = 3600.0
+"""How long a query that has failed still runs last."""
 
 
 @dataclass(slots=True)
@@ -36,16 +35,10 @@ class ServerState:
     Args:
         failed: when each query last failed. These run last, so that they cannot starve the others.
         unresponsive: whether no query succeeded in the last tick. If so, one failure marks the server as down.
-        rows: caches of parsed label sets, cleared hourly because pods come and go.
-        cleared_at: when the caches were last cleared.
-        peak_series: the largest number of series in one tick since then.
     """
 
     failed: dict[str, float] = field(default_factory=dict)
     unresponsive: bool = False
-    rows: dict[object, LabelCache[SeriesLabels]] = field(default_factory=dict)
-    cleared_at: float = 0.0
-    peak_series: int = 0
 
 
 @dataclass(slots=True)
@@ -66,7 +59,6 @@ class QueryRunner:
     down: DependencyError | None = None
     answered: bool = False
     _consecutive_errors: list[DependencyError] = field(default_factory=list)
-    _series: int = 0
     _failures: list[tuple[BatchedQuery, DependencyError]] = field(default_factory=list)
 
     def run_all(self, batches: Iterable[BatchedQuery]) -> None:
@@ -93,10 +85,7 @@ class QueryRunner:
 
     def rows(self, batch: BatchedQuery) -> QueryResult[SeriesLabels]:
         """Run a batched query and return its series with parsed labels; raise `DependencyError` on failure."""
-        label_sets = self.state.rows.setdefault(label_cache_key(batch), new_label_cache(batch))
-        result = self._guarded_call(lambda: self.server.read(batch.query, self.at, self.deadline, label_sets))
-        self._series += len(result.numbers)
-        return result
+        return self._guarded_call(lambda: self.server.read(batch.query, self.at, self.deadline, label_reader(batch)))
 
     def try_run(self, batch: BatchedQuery) -> QueryResult[SeriesLabels] | None:
         """Run a batched query; on failure, queue the error for `report_failures` and return None."""
@@ -117,23 +106,11 @@ class QueryRunner:
         """End the tick: report pending failures, expire the caches, and return the distinct problems."""
         self.report_failures()
         self.state.unresponsive = not self.answered
-        self.state.failed = {query: at for query, at in self.state.failed.items() if self.at - at < CACHE_TTL_SECONDS}
-        self._expire_label_caches()
+        failed = self.state.failed.items()
+        self.state.failed = {query: at for query, at in failed if self.at - at < FAILURE_MEMORY_SECONDS}
         if self.down is not None and not self.answered:
             self.problems.insert(0, Problem(self.down.system, self.down.message))
         return list(dict.fromkeys(self.problems))
-
-    def _expire_label_caches(self) -> None:
-        """Clear the label caches hourly, or when label churn has made them much larger than one tick needs."""
-        state = self.state
-        state.peak_series = max(state.peak_series, self._series)
-        if (
-            self.at - state.cleared_at >= CACHE_TTL_SECONDS
-            or sum(map(len, state.rows.values())) > 2 * state.peak_series
-        ):
-            state.rows = {}
-            state.cleared_at = self.at
-            state.peak_series = 0
 
     def _run_and_distribute(self, batch: BatchedQuery) -> bool:
         """Run a batched query and distribute its series to the policies, bisecting the batch if it is rejected.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import compress
 from sys import intern
@@ -36,7 +36,7 @@ from trimtab_controller.observe.prometheus.promql import (
     SignalQuery,
     first_metric_name,
 )
-from trimtab_controller.observe.prometheus.response import LabelCache, Labels, QueryResult
+from trimtab_controller.observe.prometheus.response import Labels, QueryResult
 
 NAME_MAX_CHARS = 500
 """Length limit of an instance name, which ends up in logs, metrics and rankings. DNS names have up to 253."""
@@ -147,8 +147,8 @@ class _PolicySeries:
     labelled: list[tuple[SeriesLabels, float]] = field(default_factory=list)
 
 
-def new_label_cache(batch: BatchedQuery) -> LabelCache[SeriesLabels]:
-    """Create a cache that splits a batched query's label sets into policy labels, instance name and the rest."""
+def label_reader(batch: BatchedQuery) -> Callable[[Labels], SeriesLabels]:
+    """Create a function that splits a batched query's label sets into policy labels, instance name and the rest."""
     found_by = batch.labels
     key = batch.key
     places = dict[_PolicyLabels, _PolicyLabels]()
@@ -165,12 +165,7 @@ def new_label_cache(batch: BatchedQuery) -> LabelCache[SeriesLabels]:
         # Share equal strings and tuples to save memory.
         return SeriesLabels(places.setdefault(policy_labels, policy_labels), intern(name), other_labels or _NO_LABELS)
 
-    return LabelCache(row)
-
-
-def label_cache_key(batch: BatchedQuery) -> tuple[object, ...]:
-    """Return a key that is equal for batched queries that can share a label cache."""
-    return batch.join, batch.key, batch.labels
+    return row
 
 
 def distribute_series(
