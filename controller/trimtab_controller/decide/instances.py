@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
-from functools import lru_cache
 from operator import attrgetter
 from statistics import median_high, median_low
 from typing import NamedTuple
@@ -116,7 +115,7 @@ def instance_metrics(
     quantile = get(_QUANTILE, latency)
     if slo is not None:
         quantile = _worst_slo_latency(values, quantile, slo)
-    told = _intern(known if known.issuperset(values) else known.union(values))
+    told = known if known.issuperset(values) else known.union(values)
     # Usually every signal is fresh, so the shared set can be reused.
     fresh = told if len(told) == len(values) else frozenset(values)
     facts = InstanceMetrics(
@@ -129,12 +128,6 @@ def instance_metrics(
             _CPU in values or _UTILISATION in values
         )
     return facts
-
-
-@lru_cache(maxsize=1024)
-def _intern(signals: frozenset[Signal]) -> frozenset[Signal]:
-    """Return a shared copy of an equal signal set, to save memory in large fleets."""
-    return signals
 
 
 def _worst_slo_latency(values: Mapping[Signal, float], answer: float | None, slo: Slo) -> float | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import assert_never
 
@@ -46,68 +46,24 @@ IDLE = Absent("idle: no requests in the window")
 """A freshly scraped histogram without an observation. Unlike any other absence, it is not missing data."""
 
 
-class Samples(Mapping[Signal, Sample]):
-    """A compact mapping of one instance's valid samples of equal age. Sample objects are created on access.
-
-    Args:
-        signals: the signals that the policy defines.
-        numbers: their values.
-        age: in seconds.
-        fresh: whether that age is low enough to act on.
-    """
-
-    __slots__ = ("age", "fresh", "numbers", "signals")
-
-    def __init__(self, signals: tuple[Signal, ...], numbers: tuple[float, ...], age: float, *, fresh: bool) -> None:
-        self.signals, self.numbers, self.age, self.fresh = signals, numbers, age, fresh
-
-    def __getitem__(self, signal: Signal) -> Sample:
-        if signal not in self.signals:
-            raise KeyError(signal)
-        return (Fresh if self.fresh else Stale)(self.numbers[self.signals.index(signal)], self.age)
-
-    def __contains__(self, signal: object) -> bool:
-        return signal in self.signals
-
-    def __iter__(self) -> Iterator[Signal]:
-        return iter(self.signals)
-
-    def __len__(self) -> int:
-        return len(self.signals)
-
-
 def fresh_signal_value(samples: Mapping[Signal, Sample], signal: Signal) -> float | None:
     """Return one signal's value from an instance's samples, or None unless it is fresh."""
-    if type(samples) is Samples:
-        return samples.numbers[samples.signals.index(signal)] if samples.fresh and signal in samples.signals else None
     sample = samples.get(signal)
     return sample.value if isinstance(sample, Fresh) else None
 
 
 def any_fresh(samples: Mapping[Signal, Sample]) -> bool:
     """Return whether at least one of an instance's samples is fresh."""
-    if type(samples) is Samples:
-        return samples.fresh and bool(samples.signals)
     return any(isinstance(sample, Fresh) for sample in samples.values())
 
 
 def count_by_freshness(instances: Iterable[Mapping[Signal, Sample]]) -> Mapping[str, int]:
     """Count the samples of all these instances by state: fresh, stale, absent and invalid."""
-    counts, fresh = Counter[str](), 0
-    for samples in instances:
-        if type(samples) is Samples and samples.fresh:
-            fresh += len(samples.signals)
-        else:
-            counts.update(type(sample).__name__.lower() for sample in samples.values())
-    counts["fresh"] += fresh
-    return counts
+    return Counter(type(sample).__name__.lower() for samples in instances for sample in samples.values())
 
 
 def fresh_values(samples: Mapping[Signal, Sample]) -> tuple[dict[Signal, float], float | None, bool]:
     """Return an instance's fresh values by signal, the age of its youngest sample, and whether any is stale."""
-    if type(samples) is Samples:
-        values = dict(zip(samples.signals, samples.numbers, strict=True)) if samples.fresh else {}
-        return values, samples.age if samples.signals else None, bool(samples.signals) and not samples.fresh
     values = {signal: sample.value for signal, sample in samples.items() if isinstance(sample, Fresh)}
     aged = [sample for sample in samples.values() if isinstance(sample, Fresh | Stale)]
     return values, min([sample.age_seconds for sample in aged], default=None), len(aged) > len(values)

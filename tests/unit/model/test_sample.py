@@ -6,20 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_common.signals import Signal
 from trimtab_controller.model.sample import (
     Absent,
     Fresh,
     Invalid,
-    Samples,
     Stale,
-    any_fresh,
     classify_sample,
-    count_by_freshness,
     describe_sample,
-    fresh_signal_value,
     fresh_value,
-    fresh_values,
     last_value,
 )
 
@@ -47,24 +41,6 @@ def test_sample_is_classified_by_finiteness_and_age(value, age, kind):
 def test_negligible_value_is_rounded_to_zero(value):
     assert math.copysign(1.0, classify_sample(value, 0.0, fresh_for_seconds=60.0).value) == 1.0
     assert classify_sample(value, 0.0, fresh_for_seconds=60.0).value == 0.0
-
-
-@pytest.mark.parametrize("fresh", [True, False])
-@pytest.mark.parametrize("signals", [(), (Signal.RATE, Signal.CPU)])
-def test_batch_classification_equals_individual_classification(signals, fresh):
-    samples = Samples(signals, (2.0, 0.5)[: len(signals)], 7.0, fresh=fresh)
-    one_by_one = {signal: samples[signal] for signal in signals}
-    assert dict(samples) == one_by_one
-    assert [s for s in Signal if s in samples] == [s for s in Signal if s in one_by_one]
-    for read in (
-        fresh_values,
-        any_fresh,
-        lambda told: count_by_freshness([told]),
-        lambda told: [fresh_signal_value(told, s) for s in Signal],
-    ):
-        assert read(samples) == read(one_by_one)
-    with pytest.raises(KeyError):
-        samples[Signal.QUEUE]
 
 
 @given(st.floats(), st.floats(allow_nan=False))

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import compress
 from sys import intern
-from typing import NamedTuple, TypeGuard, cast
+from typing import NamedTuple
 
 from trimtab_common.policy.instance_labels import template_labels
 from trimtab_common.policy.presets import preset_names
@@ -16,13 +16,10 @@ from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
 from trimtab_controller.model.sample import (
     IDLE,
-    MAX_SAMPLE_VALUE,
-    MIN_SAMPLE_VALUE,
     Absent,
     Fresh,
     Invalid,
     Sample,
-    Samples,
     classify_sample,
 )
 from trimtab_controller.observe.prometheus.promql import (
@@ -212,34 +209,7 @@ def classify_samples(
     signal_queries: Collection[SignalQuery], metrics: PolicyMetrics, names: Collection[str], at: float
 ) -> Mapping[str, Mapping[Signal, Sample]]:
     """Classify each instance's signal values as fresh, stale, absent or invalid; return them by instance name."""
-    signal_wants = [signal_query for signal_query in signal_queries if isinstance(signal_query.measurement, Signal)]
-    signals = tuple(
-        signal_query.measurement for signal_query in signal_wants if isinstance(signal_query.measurement, Signal)
-    )
-    if not signals or metrics.failed or metrics.missing or metrics.several:
-        return {name: _classify_instance(signal_wants, metrics, name, at) for name in names}
-    # Fast path: nearly all values are valid, and a large fleet has very many, so check whole columns at once.
-    fresh_for = signal_wants[0].policy.spec.signals.freshFor
-    samples = dict[str, Mapping[Signal, Sample]]()
-    columns = [[*map(metrics.values.get(signal, {}).get, names)] for signal in signals]
-    all_valid = all(map(_all_valid, columns))
-    for name, numbers in zip(names, zip(*columns, strict=True), strict=True):
-        newest = metrics.newest(name)
-        if newest is not None and (all_valid or _all_valid(numbers)):
-            age = at - newest if at > newest else 0.0
-            samples[name] = Samples(signals, numbers, age, fresh=age <= fresh_for)
-        else:
-            samples[name] = _classify_instance(signal_wants, metrics, name, at)
-    return samples
-
-
-def _all_valid(values: Sequence[float | None]) -> TypeGuard[Sequence[float]]:
-    """Return whether all values are present, finite, and either zero or within the plausible range."""
-    if None in values:
-        return False
-    known = cast("Sequence[float]", values)
-    least, most = min(filter(None, known), default=MIN_SAMPLE_VALUE), max(known, default=0.0)
-    return math.isfinite(sum(known)) and least >= MIN_SAMPLE_VALUE and most <= MAX_SAMPLE_VALUE
+    return {name: _classify_instance(signal_queries, metrics, name, at) for name in names}
 
 
 def _classify_instance(
