@@ -17,7 +17,7 @@ from trimtab_common.http_limits import MESSAGE_MAX_CHARS, close_connections, err
 
 SYSTEM = "Kubernetes"
 WATCH_SECONDS = 60
-"""The duration of one watch. Shorter notices a dead connection sooner, but resends all objects more often."""
+"""The duration of one watch. Shorter notices a dead connection sooner, but needs more requests."""
 EVENT_LIMIT_BYTES = 4 << 20
 """More than the API server stores in one object."""
 
@@ -41,39 +41,20 @@ class Watch:
         self._timeout_seconds = timeout_seconds
         self._response: BaseHTTPResponse | None = None
         self._is_stopped = False
-        self._version = 0
-        """The highest resource version of the last watch if that ended normally, and otherwise 0."""
+        self.version = 0
+        """The resource version from which `events` continues; 0 if the last watch did not end normally."""
 
-    def resume_from(self, version: int) -> None:
-        """Let the next `events(resume=True)` continue from the resource version of a list."""
-        self._version = version
-
-    @property
-    def can_resume(self) -> bool:
-        """Whether the next `events(resume=True)` will miss no change."""
-        return bool(self._version)
-
-    def objects(self) -> Iterator[dict[str, Any]]:
-        """Yield each existing object, then each added or changed one, until the watch ends or is stopped.
-
-        Raises:
-            DependencyError: the watch was refused, or its connection failed.
-        """
-        return (event.object for event in self.events() if not event.is_deleted)
-
-    def events(self, *, resume: bool = False, on_open: Callable[[], None] | None = None) -> Iterator[WatchEvent]:
-        """Yield each existing object, then each change or deletion, until the watch ends or is stopped.
+    def events(self, on_open: Callable[[], None] | None = None) -> Iterator[WatchEvent]:
+        """Yield each change or deletion since `version`, until the watch ends or is stopped.
 
         Args:
-            resume: skip the existing objects if the server can continue from where the last call ended.
             on_open: called when the server has accepted the watch.
 
         Raises:
             DependencyError: the watch was refused, or its connection failed.
         """
-        start = self._version if resume else 0
-        self._version = 0
-        # Version 0 starts from the server's cache. Without it, the watch fails while that cache lags behind etcd.
+        start = self.version
+        self.version = 0
         parameters = {"watch": "true", "resourceVersion": start, "timeoutSeconds": WATCH_SECONDS}
         if start:  # with version 0, bookmarks request a streaming list, which needs a recent etcd
             parameters["allowWatchBookmarks"] = "true"
@@ -119,18 +100,18 @@ class Watch:
         for line in _lines(response):
             match json.loads(line):
                 case {"type": "ADDED" | "MODIFIED" | "DELETED" as kind, "object": dict(changed)}:
-                    version = max(version, _resource_version(changed))
+                    version = max(version, resource_version(changed))
                     yield WatchEvent(changed, is_deleted=kind == "DELETED")
                 case {"type": "BOOKMARK", "object": dict(bookmark)}:
-                    version = max(version, _resource_version(bookmark))
+                    version = max(version, resource_version(bookmark))
                 case {"type": "ERROR", "object": {"code": HTTPStatus.GONE}}:
-                    return  # too old to resume from, so the next watch starts from the current state
+                    return  # too old to resume from, so the collection must be listed again
                 case {"type": "ERROR", "object": status}:
                     raise Unreachable(SYSTEM, f"watch: {_status_message(json.dumps(status))}")
-        self._version = version
+        self.version = version
 
 
-def _resource_version(raw: Mapping[str, Any]) -> int:
+def resource_version(raw: Mapping[str, Any]) -> int:
     """Return an object's resource version, or 0 if it is not a number."""
     match raw:
         case {"metadata": {"resourceVersion": str(text)}} if text.isdecimal():

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import Any
 
 from structlog.typing import FilteringBoundLogger
 
@@ -15,11 +14,12 @@ from trimtab._clock import Clock
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import DependencyError, Rejected
 from trimtab_common.kubernetes.client import SYSTEM, KubeApi
-from trimtab_common.kubernetes.collection_feed import CollectionFeed
+from trimtab_common.kubernetes.watch import WatchEvent
 from trimtab_common.policy.schema import LoadPolicy, Scaling
 from trimtab_common.scaler_kinds import BOUNDS, ScalerKind
 from trimtab_controller.act.events import RESTORED, EventRecorder
 from trimtab_controller.act.hpa import HpaWriter, Written
+from trimtab_controller.clients.change_feed import ChangeFeed
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import BoundsGuard, HpaWrite
@@ -88,7 +88,7 @@ class BoundsWatch:
         """By kind, namespace and name. Only the tick's thread changes it."""
         self._keys: dict[str, tuple[ScalerKind, str, str]] = {}
         """By policy."""
-        self._feeds: dict[tuple[ScalerKind, str], CollectionFeed] = {}
+        self._feeds: dict[tuple[ScalerKind, str], ChangeFeed] = {}
 
     def update(self, policies: Sequence[LoadPolicy], report: TickReport) -> None:
         """Take over the guards of a finished tick."""
@@ -140,12 +140,12 @@ class BoundsWatch:
         for collection in self._feeds.keys() - collections:
             self._feeds.pop(collection).stop()
         for scaler, namespace in collections - self._feeds.keys():
-            self._feeds[scaler, namespace] = CollectionFeed(
+            self._feeds[scaler, namespace] = ChangeFeed(
                 self._kube,
                 scaler.api,
                 scaler.plural,
                 namespace,
-                on_object=partial(self._on_object, scaler),
+                callback=partial(self._on_change, scaler),
                 consequence="a lowered minReplicas is restored later",
                 poll_seconds=self._poll_seconds,
                 log=self._log,
@@ -157,10 +157,12 @@ class BoundsWatch:
         polling = sum(feed.is_polling for feed in tuple(self._feeds.values()))
         return max(POLL_SECONDS, polling / MOST_POLLS_PER_SECOND)
 
-    def _on_object(self, scaler: ScalerKind, raw: Mapping[str, Any]) -> None:
+    def _on_change(self, scaler: ScalerKind, event: WatchEvent) -> None:
         """Restore a changed object's bounds if they are below its guard, or delay that while it is throttled."""
+        if event.is_deleted:
+            return
         try:
-            live = parse_autoscaler(raw)
+            live = parse_autoscaler(event.object)
         except Rejected:
             return  # the tick reports an object that cannot be read
         key = (scaler, live.namespace, live.name)

@@ -7,6 +7,7 @@ from support.objects import deployment
 from virtual_world import REPLICAS
 
 from lab.proxy import Answer
+from trimtab_common.kubernetes.watch import WatchEvent
 from trimtab_controller.commands.plan import plan
 
 CHAT_PODS = [f"chat-{number}" for number in range(REPLICAS)]
@@ -41,7 +42,7 @@ def delete_pod(world, name):
 
 def notify(world, controller, pod, **event):
     """Deliver a watch event, which the emulator cannot, and let one second pass."""
-    controller.app.republisher.watch.record(world.namespace, pod, **event)
+    controller.app.republisher.watch.record(world.namespace, WatchEvent(pod, **event))
     world.clock.advance(1)
 
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from typing import Any
 
 from structlog.typing import FilteringBoundLogger
 
 from trimtab._clock import Clock
 from trimtab_common.errors import Rejected
 from trimtab_common.kubernetes.client import KubeApi
-from trimtab_common.kubernetes.collection_feed import CollectionFeed
 from trimtab_common.kubernetes.pods import Pod, parse_pod
+from trimtab_common.kubernetes.watch import WatchEvent
+from trimtab_controller.clients.change_feed import ChangeFeed
 from trimtab_controller.observe.kubernetes.roster import Roster
 
 ChangedPods = Mapping[str, Pod | None]
@@ -32,7 +32,7 @@ class PodWatch:
         self._on_change = on_change
         self._log = log
         self._clock = clock
-        self._feeds: dict[str, CollectionFeed] = {}
+        self._feeds: dict[str, ChangeFeed] = {}
         self._changed: dict[str, dict[str, Pod | None]] = {}
         self._lock = threading.Lock()
 
@@ -41,20 +41,20 @@ class PodWatch:
         for namespace in self._feeds.keys() - set(namespaces):
             self._feeds.pop(namespace).stop()
         for namespace in set(namespaces) - self._feeds.keys():
-            self._feeds[namespace] = CollectionFeed(
+            self._feeds[namespace] = ChangeFeed(
                 self._kube,
                 "v1",
                 "pods",
                 namespace,
-                on_object=partial(self.record, namespace),
-                on_deleted=partial(self.record, namespace, is_deleted=True),
+                callback=partial(self.record, namespace),
                 consequence="a change in readiness reaches the ranking only with the next tick",
                 log=self._log,
                 clock=self._clock,
             )
 
-    def record(self, namespace: str, raw: Mapping[str, Any], *, is_deleted: bool = False) -> None:
+    def record(self, namespace: str, event: WatchEvent) -> None:
         """Note a pod's new state."""
+        raw, is_deleted = event
         try:
             pod = parse_pod(raw)
         except (Rejected, ValueError):

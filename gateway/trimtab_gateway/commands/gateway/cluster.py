@@ -11,9 +11,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
+from trimtab_common.errors import Denied, NotFound, Rejected
 from trimtab_common.kubernetes.client import SERVICE_ACCOUNT_TOKEN, KubeApi, resource_path
+from trimtab_common.kubernetes.list_watch import ListWatch
 from trimtab_common.kubernetes.pods import parse_pod
-from trimtab_common.kubernetes.reflector import Reflector
+from trimtab_common.kubernetes.watch import WatchEvent
 from trimtab_common.settings import Settings
 from trimtab_gateway.pool.cluster import Labels, Mirror, Namespace, Pod
 
@@ -21,6 +23,8 @@ RBAC_FILE = "manifests/components/gateway/rbac.yaml"
 INFERENCE_API = "inference.networking.k8s.io/v1"
 PICKER_SERVICE = "trimtab-gateway"
 """The Service by which an InferencePool names this picker. An overlay may add a prefix or suffix."""
+RETRY_SECONDS = (1.0, 2.0, 4.0, 8.0)
+"""The pauses after consecutive failures. They grow to spare an API server that is recovering."""
 
 T = TypeVar("T")
 
@@ -62,11 +66,11 @@ class Cluster:
         parse: Callable[[Mapping[str, Any]], T | None],
         mirror: Mirror[T],
         api: str = "v1",
-    ) -> Reflector[T]:
+    ) -> ListWatch:
         """Start filling a mirror with one collection."""
         remedy = f"let the gateway list and watch {plural} in that namespace, as {RBAC_FILE} does"
-        path = resource_path(api, plural, namespace)
-        return Reflector(self.connect, path, parse, _InLoop(mirror), if_denied=remedy, is_optional=api != "v1")
+        updater = _MirrorUpdater(mirror, parse, if_denied=remedy, is_optional=api != "v1")
+        return ListWatch(self.connect, resource_path(api, plural, namespace), updater)
 
 
 def find_cluster(settings: Settings) -> Cluster | None:
@@ -92,24 +96,56 @@ def find_cluster(settings: Settings) -> Cluster | None:
     return None
 
 
-class _InLoop(Generic[T]):
-    """Passes a reflector's calls from its thread to a mirror in the event loop."""
+class _MirrorUpdater(Generic[T]):
+    """Parses a collection's objects in the thread that watches it, and passes them to a mirror in the event loop.
 
-    def __init__(self, mirror: Mirror[T]) -> None:
+    Args:
+        parse: reduces an object to what the mirror needs, or returns None to leave it out.
+        if_denied: the next step to report if permission is missing.
+        is_optional: whether the collection counts as empty while its CRD is not installed.
+    """
+
+    def __init__(
+        self, mirror: Mirror[T], parse: Callable[[Mapping[str, Any]], T | None], *, if_denied: str, is_optional: bool
+    ) -> None:
         self._mirror = mirror
+        self._parse = parse
+        self._if_denied = if_denied
+        self._is_optional = is_optional
+        self._listed: dict[str, T] = {}
         self._loop = asyncio.get_running_loop()
 
-    def replace(self, items: dict[str, T]) -> None:
-        """Pass on a complete list."""
-        self._call(self._mirror.replace, items)
+    def on_list(self, objects: Iterator[dict[str, Any]]) -> None:
+        """Hold a list back until the watch is open. Otherwise a Role without `watch` would seem to work."""
+        self._listed = {}
+        for raw in objects:
+            if (item := self._parse_or_skip(raw)) is not None:
+                self._listed[raw["metadata"]["name"]] = item
 
-    def update(self, name: str, item: T | None) -> None:
+    def on_synced(self) -> None:
+        """Pass on the list."""
+        self._call(self._mirror.replace, self._listed)
+
+    def on_event(self, event: WatchEvent) -> None:
         """Pass on a change."""
-        self._call(self._mirror.update, name, item)
+        item = None if event.is_deleted else self._parse_or_skip(event.object)
+        self._call(self._mirror.update, event.object["metadata"]["name"], item)
 
-    def fail(self, error: str) -> None:
-        """Pass on a failure."""
-        self._call(self._mirror.fail, error)
+    def on_error(self, error: Exception, failures: int) -> float:
+        """Pass on a failure, and return the seconds until a retry."""
+        if self._is_optional and isinstance(error, NotFound):
+            self._call(self._mirror.replace, {})
+        else:
+            remedy = f"; {self._if_denied}" if isinstance(error, Denied) else ""
+            self._call(self._mirror.fail, f"{error}{remedy}")
+        return RETRY_SECONDS[min(failures, len(RETRY_SECONDS)) - 1]
+
+    def _parse_or_skip(self, raw: Mapping[str, Any]) -> T | None:
+        """Parse an object. A malformed one is left out, because it may be another team's."""
+        try:
+            return self._parse(raw)
+        except (Rejected, ValueError):
+            return None
 
     def _call(self, method: Callable[..., None], *arguments: object) -> None:
         """Have the event loop call a method."""

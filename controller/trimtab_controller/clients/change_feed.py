@@ -1,0 +1,91 @@
+"""Pass the objects of one kind in one namespace to a callback as they change, and log why that fails."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from structlog.typing import FilteringBoundLogger
+
+from trimtab._clock import Clock
+from trimtab_common.errors import Denied, DependencyError, Rejected
+from trimtab_common.kubernetes.client import KubeApi, resource_path
+from trimtab_common.kubernetes.list_watch import ListWatch
+from trimtab_common.kubernetes.watch import WatchEvent
+
+RETRY_SECONDS = 5.0
+"""How long to wait or poll after a watch has failed, before watching again."""
+REFUSED_RETRY_SECONDS = 60.0
+"""The same after the server has refused a watch. A corrected Role takes effect within this time."""
+
+
+class ChangeFeed:
+    """Calls `callback` in a background thread for each object of a collection, and again on every change.
+
+    Args:
+        consequence: what is worse without a watch, for the log.
+        poll_seconds: returns the current time between two polls. Without it, nothing replaces a failed watch.
+    """
+
+    def __init__(
+        self,
+        kube: KubeApi,
+        api: str,
+        plural: str,
+        namespace: str,
+        *,
+        callback: Callable[[WatchEvent], None],
+        consequence: str,
+        log: FilteringBoundLogger,
+        clock: Clock,
+        poll_seconds: Callable[[], float] | None = None,
+    ) -> None:
+        self._resource = plural
+        self._callback = callback
+        self._consequence = consequence
+        self._poll_seconds = poll_seconds
+        self._log = log.bind(namespace=namespace, resource=plural)
+        self._failure: type[DependencyError] | None = None
+        self._reported_bugs: set[type[Exception]] = set()
+        path = resource_path(api, plural, namespace)
+        self.stop = ListWatch(lambda: kube, path, self, poll_seconds=poll_seconds, clock=clock).stop
+
+    @property
+    def is_polling(self) -> bool:
+        """Return whether the last watch has failed."""
+        return self._failure is not None
+
+    def on_list(self, objects: Iterator[dict[str, Any]]) -> None:
+        """Pass on each object as if it had changed."""
+        for raw in objects:
+            self.on_event(WatchEvent(raw))
+
+    def on_synced(self) -> None:
+        """Log a recovery from an earlier failure."""
+        if self._failure is not None:
+            self._failure = None
+            self._log.info("watching again")
+
+    def on_event(self, event: WatchEvent) -> None:
+        """Call the callback, so that an object which breaks it does not hide the objects after it."""
+        try:
+            self._callback(event)
+        except Exception as bug:  # noqa: BLE001
+            self._report_bug(bug)
+
+    def on_error(self, error: Exception, _failures: int) -> float:
+        """Log a failure unless the previous one was of the same type, and return the seconds until a retry."""
+        if not isinstance(error, DependencyError):
+            self._report_bug(error)
+        elif type(error) is not self._failure:
+            self._failure = type(error)
+            polling = "" if self._poll_seconds is None else f"polling every {self._poll_seconds():g} s instead, so "
+            remedy = f"; add the verb watch on {self._resource} to Trimtab's Role" if isinstance(error, Denied) else ""
+            self._log.warning("cannot watch", message=f"{error.message}; {polling}{self._consequence}{remedy}")
+        return REFUSED_RETRY_SECONDS if isinstance(error, Denied | Rejected) else RETRY_SECONDS
+
+    def _report_bug(self, bug: Exception) -> None:
+        """Log the first unexpected exception of each type."""
+        if type(bug) not in self._reported_bugs:
+            self._reported_bugs.add(type(bug))
+            self._log.error("bug", exc_info=bug, message=f"please report this; {self._consequence}")
