@@ -216,11 +216,12 @@ def _read_autoscaler(calls: _TickReader, policy: LoadPolicy, scaling: Scaling) -
     target = scaling.scaleTargetRef
     if isinstance(listed, Unknown):
         return listed
-    items = [item for item in listed.value if item is not None]
-    autoscaler = find_autoscaler(items, policy.key, (target.kind, target.name), target.name)
+    autoscaler = find_autoscaler(
+        listed.value.mentioning(target.name), policy.key, (target.kind, target.name), target.name
+    )
     if autoscaler is not None:
         autoscaler = restricted_to(autoscaler, scaling.named_fields)
-    elif len(items) < len(listed.value):
+    elif not listed.value.is_complete:
         return calls.report_unknown(
             f"some {scaling.scaler.word} cannot be parsed, and may be the one that this policy manages"
         )
@@ -231,7 +232,8 @@ def _read_autoscaler(calls: _TickReader, policy: LoadPolicy, scaling: Scaling) -
     hpas = calls.list_autoscalers(HPA, policy.metadata.namespace)
     if isinstance(hpas, Unknown):
         return hpas
-    generated_hpa = next((item for item in hpas.value if item is not None and item.name == autoscaler.made), None)
+    candidates = hpas.value.mentioning(autoscaler.made)
+    generated_hpa = next((item for item in candidates if item.name == autoscaler.made), None)
     if reason := _unpropagated_bounds_warning(autoscaler, generated_hpa):
         calls.policy_warnings[policy.key] = reason
     return Known(with_status(autoscaler, generated_hpa))
@@ -245,8 +247,8 @@ def _find_non_hpa_scaler(
         others = calls.list_autoscalers(scaler, namespace)
         if isinstance(others, Unknown):
             return others
-        for item in others.value:
-            if item is not None and scaler != HPA and (item.spec.target_kind, item.spec.target_name) == target:
+        for item in others.value.mentioning(target[1]):
+            if scaler != HPA and (item.spec.target_kind, item.spec.target_name) == target:
                 return Known(replace(item, foreign_owner=describe_parent_scaler(scaler, item.name)))
     return Known(None)
 
@@ -314,6 +316,22 @@ def _read_scale(
     return calls.read(f"{path}/scale", parse_scale, missing=nothing)
 
 
+class _Autoscalers:
+    """A namespace's autoscalers of one kind, indexed so that each policy need not search through all of them."""
+
+    def __init__(self, items: Sequence[HpaView | None]) -> None:
+        self.is_complete = None not in items
+        """Whether all of them could be parsed."""
+        self._by_name: dict[str, list[HpaView]] = {}
+        for item in filter(None, items):
+            for name in {item.name, item.spec.target_name}:
+                self._by_name.setdefault(name, []).append(item)
+
+    def mentioning(self, name: str) -> Sequence[HpaView]:
+        """Return those that have this name, or scale a workload of this name."""
+        return self._by_name.get(name, ())
+
+
 class _TickReader:
     """A per-tick cache of Kubernetes API reads that stops calling the server once it appears to be down."""
 
@@ -334,12 +352,11 @@ class _TickReader:
         self.policy_warnings: dict[str, str] = {}
         """What is wrong with one policy's objects, by its key."""
 
-    def list_autoscalers(self, scaler: ScalerKind, namespace: str) -> Known[list[HpaView | None]] | Unknown:
-        """List a namespace's autoscalers of one kind, with None in place of each that cannot be parsed."""
+    def list_autoscalers(self, scaler: ScalerKind, namespace: str) -> Known[_Autoscalers] | Unknown:
+        """List a namespace's autoscalers of one kind."""
         path = resource_path(scaler.api, scaler.plural, namespace)
-        return self._cached(
-            (path, ""), lambda: parse_autoscaler_list(list_or_empty(self._kube, path, deadline=self._deadline), scaler)
-        )
+        fetch = partial(list_or_empty, self._kube, path, deadline=self._deadline)
+        return self._cached((path, ""), lambda: _Autoscalers(parse_autoscaler_list(fetch(), scaler)))
 
     def pods(self, namespace: str, selector: str = "", *, all_teams: bool = False) -> Known[tuple[Pod, ...]] | Unknown:
         """List a namespace's unfinished pods, optionally filtered by a label selector."""
