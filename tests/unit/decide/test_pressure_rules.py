@@ -10,12 +10,12 @@ from decide_world import hpa, policy, published, queue, scale
 from rule_world import fleet, server, web_policy
 from tables import code_of, gateways, replicas_of, service, table
 
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.admission import AdmissionWindow
 from trimtab_controller.decide.replicas import admission_load, saturation, server_queues
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState, LoadState, ReplicasState, Trial
 from trimtab_controller.model.replicas_state import TrialPhase as Phase
-from trimtab_controller.model.sample import Signal
 
 PRESSURE = Code.UnderTraffic()
 OVERLOADED = gateways(refused=12_000)
