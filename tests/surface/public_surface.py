@@ -17,6 +17,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
+from enum import Enum
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,10 @@ INTERNAL_INTEGRATIONS = ("prompts", "responses_api", "target", "transport")
 Entries = Iterator[tuple[str, str]]
 PROMISED = ("trimtab", "trimtab.balancer", "trimtab.queue")
 """Modules whose `__all__` is the promise; of the others below, each name that they define."""
+
+
+def _enum_call(value, names=None, *, module=None, qualname=None, type=None, start=1, boundary=None):  # noqa: A002
+    """Stand in for the signature of an enum. It is Python's own, and reported differently by each version."""
 
 
 # The client library.
@@ -62,7 +67,9 @@ def described(name: str, value: Any) -> Entries:
         return
     errors = [base.__name__ for base in value.__mro__[1:] if issubclass(base, Exception)]  # `except` goes by them
     yield name, f"error, also {', '.join(errors)}" if errors else "class"
-    if not errors and (not is_dataclass(value) or value.__module__ == "trimtab.contract"):  # others are ours to make
+    if issubclass(value, Enum):
+        yield from arguments(name, _enum_call)
+    elif not errors and (not is_dataclass(value) or value.__module__ == "trimtab.contract"):  # others are ours to make
         yield from arguments(name, value)
     ours = [base for base in value.__mro__ if base.__module__.startswith("trimtab")]
     made = re.findall(r"\bself\.([a-z]\w*)(?::[^=\n]+)? = ", "".join(map(inspect.getsource, ours)))
@@ -118,10 +125,13 @@ def flags(name: str, parser: argparse.ArgumentParser) -> Entries:
                 yield f"{name} {command}", "command"
                 yield from flags(f"{name} {command}", below)
             continue
+        # Python 3.11 marks such a positional argument as required, and later versions do not. All accept none.
+        is_open_list = not action.option_strings and action.nargs == "*" and action.default is None
+        is_required = action.required or is_open_list
         for flag in action.option_strings or [str(action.metavar or action.dest)]:
             yield (
                 f"{name} {flag}",
-                f"takes {action.nargs if action.nargs is not None else 1}{', required' * action.required}",
+                f"takes {action.nargs if action.nargs is not None else 1}{', required' * is_required}",
             )
             for choice in action.choices or ():
                 yield f"{name} {flag} = {choice}", "choice"

@@ -80,9 +80,9 @@ def test_no_endpoint_gets_a_key_while_it_is_over_its_bound(situation, cost):
 def test_one_busy_key_starves_no_other():
     made = core(EQUAL)
     home = homes(made, ["busy"])["busy"]
-    held = [made.take(key="busy") for _ in range(600)]
+    held = [made.take(key="busy") for _ in range(605)]  # the bound has just passed 126, by more than rounding
     counts = Counter(ticket.endpoint for ticket in held)
-    assert max(counts.values()) <= LOAD_BOUND_FACTOR * 600 / 6 + 1
+    assert max(counts.values()) == 127
     assert counts[home] == max(counts.values())
     assert set(homes(made).values()) == set(EQUAL) - {home}
 
