@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 # Demo, benches and tests start many processes: each module is compiled once, whatever the machine's settings say.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help env tools cluster demo example test-tools test test-slow test-integration test-cluster test-servers test-realtime test-all mutation e2e check format bench clean lock
+.PHONY: help env tools cluster demo example test-tools test test-slow test-integration test-cluster test-servers test-realtime test-client test-all mutation e2e check format bench clean lock
 .DEFAULT_GOAL := help
 
 help:  ## this list
@@ -76,6 +76,21 @@ test-realtime: test-tools cluster  ## kills, hangs, failovers, the demo and pack
 test-all:  ## all tiers, one after the other
 	@for tier in test test-slow test-integration test-cluster test-servers test-realtime; do $(MAKE) --no-print-directory $$tier || exit; done
 
+# The client library also supports Python 3.10, on which the controller and most of lab/ cannot be imported.
+CLIENT_VENV := build/client-tests
+CLIENT_TESTS := tests/unit/balancer tests/unit/queue tests/virtual_time/queue \
+	tests/unit/test_python_310_fallbacks.py tests/unit/test_redis_url.py tests/unit/test_subscription_watchdog.py
+
+test-client: $(CLIENT_VENV)/.ready  ## the client library's fast tests, in an environment of their own: PYTHON=python3.10
+	@hack/tools.sh tests
+	@hack/oldest-redis/install.sh $(CLIENT_VENV)/bin/python
+	@$(CLIENT_VENV)/bin/pytest $(PYTEST_ARGS) -p no:plugins.planes --tier fast $(CLIENT_TESTS)
+
+$(CLIENT_VENV)/.ready: hack/constraints/client.txt
+	@"$(PYTHON)" -m venv --clear $(@D)
+	@$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile --require-hashes --requirement $<
+	@touch $@
+
 MUTATION_VENV := build/mutation-tool
 
 mutation: test-tools $(MUTATION_VENV)/.ready  ## random changes to a folder that no fast test notices: ARGS="FOLDER [flags]"
@@ -107,13 +122,16 @@ format: env  ## format and fix what can be fixed
 bench: env tools  ## one benchmark: ARGS="SCENARIO [flags]"; without ARGS, the list of scenarios
 	@$(BIN)/python -m bench $(ARGS)
 
-LOCK := uv pip compile --generate-hashes --universal --python-version 3.11 --no-header --quiet
+COMPILE := uv pip compile --generate-hashes --no-header --quiet
+LOCK := $(COMPILE) --universal --python-version 3.11
 
 lock:  ## compile the constraints files anew (needs uv)
 	$(LOCK) pyproject.toml --extra gateway --extra demo --extra dev --output-file hack/constraints/all.txt
 	$(LOCK) pyproject.toml --extra gateway --extra serve --constraint hack/constraints/all.txt --output-file hack/constraints/image.txt
 	printf 'hatchling\npip\n' | $(LOCK) - --constraint hack/constraints/all.txt --output-file hack/constraints/build.txt
 	printf 'cosmic-ray\n' | $(LOCK) - --output-file hack/constraints/mutation.txt
+	printf '%s\n' hypothesis pytest pytest-randomly pytest-timeout redis requests structlog \
+		| $(COMPILE) --python-version 3.10 - --output-file hack/constraints/client.txt
 	$(LOCK) $(EXAMPLE)/requirements.in --output-file $(EXAMPLE)/requirements.txt
 	$(LOCK) lab/e2e/model/requirements.in --constraint $(EXAMPLE)/requirements.txt --output-file lab/e2e/model/requirements.txt
 

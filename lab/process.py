@@ -20,11 +20,14 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Self
+from typing import IO, TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from lab import guard
 from trimtab_common.errors import TrimtabError
+
+if TYPE_CHECKING:  # the client's tests import this module on Python 3.10
+    from typing import Self
 
 POLL_SECONDS = 0.02
 READY_WITHIN_SECONDS = 180.0

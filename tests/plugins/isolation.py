@@ -6,6 +6,7 @@ import logging
 import os
 import signal
 import threading
+from pathlib import Path
 
 import pytest
 import structlog
@@ -55,12 +56,13 @@ def _restore_logging():
 @contextlib.contextmanager
 def _restore_environment():
     variables = dict(os.environ)
-    with contextlib.chdir("."):
-        try:
-            yield
-        finally:
-            os.environ.clear()
-            os.environ.update(variables)
+    folder = Path.cwd()  # `contextlib.chdir` needs Python 3.11, and the client's tests also run on 3.10
+    try:
+        yield
+    finally:
+        os.environ.clear()
+        os.environ.update(variables)
+        os.chdir(folder)
 
 
 @contextlib.contextmanager

@@ -1,6 +1,7 @@
 """Whatever way a request ends, its count ends with it."""
 
 import asyncio
+import contextlib
 import gc
 import multiprocessing
 import os
@@ -12,6 +13,7 @@ from contextlib import suppress
 import pytest
 
 from lab.clock import VirtualEventLoop
+from trimtab import _compat
 from trimtab.balancer import AsyncBalancer, Balancer
 from trimtab.balancer.ticket import outcome_of_exception
 
@@ -121,7 +123,7 @@ def test_cancellation_and_timeouts_release_the_ticket(async_balancer):
             await task
         assert counts(async_balancer) == {}
         with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0.01):
+            async with _compat.timeout(0.01):
                 await request(asyncio.Event())
         assert counts(async_balancer) == {}
 
@@ -271,8 +273,8 @@ def test_forty_thousand_picks_in_tasks_leak_nothing(async_balancer, clock):
             ends += await asyncio.gather(*tasks, return_exceptions=True)
         return {type(end) for end in ends}
 
-    with asyncio.Runner(loop_factory=lambda: VirtualEventLoop(clock)) as runner:
-        assert runner.run(main()) == {type(None), Oops, asyncio.CancelledError}
+    with contextlib.closing(VirtualEventLoop(clock)) as loop:
+        assert loop.run_until_complete(main()) == {type(None), Oops, asyncio.CancelledError}
     assert counts(async_balancer) == {}
 
 
