@@ -1,4 +1,4 @@
-# A tag `v1.2.3` publishes the image, the chart and both Python packages of that commit, signed by this workflow's identity.
+# Once ci.yaml has passed, a tag `v1.2.3` publishes the image, the chart and both Python packages of that commit, signed by this workflow's identity.
 # It needs the variable REGISTRY, such as registry.example/team, the secrets REGISTRY_USERNAME and REGISTRY_PASSWORD, and a trusted publisher
 # (this file, environment `release`) for `trimtab` and `trimtab-controller` at the package index.
 name: release
@@ -11,8 +11,14 @@ env:
   REGISTRY: ${{ vars.REGISTRY }}
 
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yaml
+    permissions: { contents: read }
+
   image-and-chart:
+    needs: ci
     runs-on: ubuntu-24.04
+    timeout-minutes: 60 # the arm64 image is built under emulation
     environment: release
     permissions: { contents: read, id-token: write }
     steps:
@@ -49,6 +55,7 @@ jobs:
   packages:
     needs: image-and-chart
     runs-on: ubuntu-24.04
+    timeout-minutes: 20
     environment: release
     permissions: { contents: read, id-token: write }
     steps:

@@ -1,6 +1,8 @@
 """Assign each test to exactly one tier, and give it that tier's timeout. `--tier NAME` runs one tier."""
 
+import argparse
 import faulthandler
+import re
 import sys
 
 import pytest
@@ -16,6 +18,14 @@ def pytest_addoption(parser):
     parser.addoption(
         "--tier", action="append", choices=list(TIMEOUT_SECONDS), help="run only this tier; may be given repeatedly"
     )
+    parser.addoption("--shard", type=_parse_shard, metavar="K/N", help="run only the Kth of N parts of the test files")
+
+
+def _parse_shard(text):
+    match = re.fullmatch(r"(\d+)/(\d+)", text)
+    if match is None or not 1 <= int(match[1]) <= int(match[2]):
+        raise argparse.ArgumentTypeError(f"invalid shard {text!r}; expected a value such as 1/2 or 2/2")
+    return int(match[1]), int(match[2])
 
 
 def tier_of(item):
@@ -52,8 +62,17 @@ def pytest_collection_modifyitems(config, items):
         if config.getoption("timeout") is None and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(TIMEOUT_SECONDS[tier_of(item)]))
     if wanted := config.getoption("tier"):
-        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) not in wanted])
-        items[:] = [item for item in items if tier_of(item) in wanted]
+        _select(config, items, lambda item: tier_of(item) in wanted)
+    if shard := config.getoption("shard"):
+        number, count = shard
+        # Whole files, whose tests share fixtures. They are sorted, because each run has another random order.
+        paths = set(sorted({item.path for item in items})[number - 1 :: count])
+        _select(config, items, lambda item: item.path in paths)
+
+
+def _select(config, items, is_wanted):
+    config.hook.pytest_deselected(items=[item for item in items if not is_wanted(item)])
+    items[:] = filter(is_wanted, items)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,0 +1,76 @@
+"""The GitHub workflows test every tier and every Python version that the packages claim, before any release."""
+
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+import yaml
+from plugins.tiers import TIMEOUT_SECONDS
+
+ROOT = Path(__file__).parents[2]
+WORKFLOWS = ROOT / ".github" / "workflows"
+CI = yaml.safe_load((WORKFLOWS / "ci.yaml").read_text())
+RELEASE = yaml.safe_load((WORKFLOWS / "release.yaml").read_text())
+MATRIX = CI["jobs"]["make"]["strategy"]["matrix"]["include"]
+
+
+def make_target(tier):
+    return "test" if tier == "fast" else f"test-{tier}"
+
+
+def claimed_versions(project):
+    classifiers = tomllib.loads((ROOT / project).read_text())["project"]["classifiers"]
+    return set(re.findall(r"Python :: (3\.\d+)", "\n".join(classifiers)))
+
+
+@pytest.mark.parametrize("target", ["check", *map(make_target, TIMEOUT_SECONDS)])
+def test_the_checks_and_every_shard_of_every_tier_have_a_job(target):
+    shards = {job.get("shard", "1/1") for job in MATRIX if job["target"] == target}
+    assert shards
+    assert shards == {f"{number + 1}/{len(shards)}" for number in range(len(shards))}
+
+
+def test_the_local_run_includes_every_tier():
+    (targets,) = re.findall(r"^test-all:.*\n\t@for tier in (.*?);", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    assert set(targets.split()) == set(map(make_target, TIMEOUT_SECONDS))
+    assert "make test-all" in (ROOT / ".ci" / "run").read_text()
+
+
+@pytest.mark.parametrize(
+    ("project", "targets"),
+    [
+        pytest.param("pyproject.toml", {"test"}, id="the controller"),
+        pytest.param("trimtab/pyproject.toml", {"test", "test-client"}, id="the client library"),
+    ],
+)
+def test_every_claimed_python_version_is_tested(project, targets):
+    assert {job["python"] for job in MATRIX if job["target"] in targets} == claimed_versions(project)
+
+
+def test_nothing_is_published_before_the_tests_have_passed():
+    jobs = RELEASE["jobs"]
+    assert jobs["ci"]["uses"] == "./.github/workflows/ci.yaml"
+    assert [name for name, job in jobs.items() if "needs" not in job] == ["ci"]
+
+
+@pytest.mark.parametrize("workflow", [CI, RELEASE], ids=["ci", "release"])
+def test_actions_are_pinned_by_hash_and_permissions_are_granted_by_job(workflow):
+    actions = [step["uses"] for job in workflow["jobs"].values() for step in job.get("steps", ()) if "uses" in step]
+    assert [action for action in actions if not re.search(r"@[0-9a-f]{40}$", action)] == []
+    assert workflow["permissions"] == {}
+
+
+@pytest.mark.parametrize(("shard", "files"), [("1/1", "abc"), ("1/2", "ac"), ("2/2", "b")])
+def test_shards_divide_the_files_among_them(pytester, shard, files):
+    pytester.makepyfile(**{f"test_{name}": "def test_one(): ...\ndef test_two(): ..." for name in "abc"})
+    result = pytester.runpytest_inprocess("-p", "plugins.tiers", "--collect-only", "-q", f"--shard={shard}")
+    collected = re.findall(r"test_(\w)\.py::", result.stdout.str())
+    assert sorted(collected) == sorted(2 * files)
+
+
+@pytest.mark.parametrize("shard", ["0/2", "3/2", "1", "a/b"])
+def test_an_invalid_shard_is_refused(pytester, shard):
+    result = pytester.runpytest_inprocess("-p", "plugins.tiers", f"--shard={shard}")
+    assert result.ret == pytest.ExitCode.USAGE_ERROR
+    assert "expected a value such as 1/2" in result.stderr.str()
