@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import ast
 import json
+import os
 import shlex
 import shutil
 import subprocess
@@ -58,11 +59,24 @@ def copy_project() -> None:
         (COPY / name).symlink_to(ROOT / name)
 
 
-def write_config(folder: Path, tests: list[str]) -> None:
+def pytest_command(tests: list[str]) -> list[str]:
+    """Return the command that tests a mutant. It keeps the order of the paths, so the cheapest can come first."""
+    return [str(ROOT / ".venv/bin/pytest"), "--tier=fast", "--exitfirst", "-q", "-p", "no:randomly", *tests]
+
+
+def passes_unchanged(folder: Path, command: list[str]) -> bool:
+    """Run the tests without a mutation, and keep the bytecode of all but the folder, as Cosmic Ray writes none."""
+    environment = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}
+    result = subprocess.run(command, cwd=COPY, env=environment, timeout=TEST_TIMEOUT_SECONDS, check=False)  # noqa: S603 - our own arguments
+    for bytecode in list((COPY / folder).rglob("__pycache__")):
+        shutil.rmtree(bytecode)
+    return result.returncode == 0
+
+
+def write_config(folder: Path, command: list[str]) -> None:
     """Write Cosmic Ray's configuration. JSON strings are valid TOML."""
-    command = shlex.join([str(ROOT / ".venv/bin/pytest"), "--tier=fast", "--exitfirst", "-q", *tests])
     CONFIG.write_text(
-        f"[cosmic-ray]\nmodule-path = {json.dumps(str(folder))}\ntest-command = {json.dumps(command)}\n"
+        f"[cosmic-ray]\nmodule-path = {json.dumps(str(folder))}\ntest-command = {json.dumps(shlex.join(command))}\n"
         f'timeout = {TEST_TIMEOUT_SECONDS}\n[cosmic-ray.distributor]\nname = "local"\n'
     )
 
@@ -117,8 +131,9 @@ def main() -> None:
     """Check that the tests pass without a mutation, and then run them on each drawn mutant."""
     options = parse_arguments()
     copy_project()
-    write_config(options.folder, options.tests)
-    if run_tool("baseline", CONFIG):
+    command = pytest_command(options.tests)
+    write_config(options.folder, command)
+    if not passes_unchanged(options.folder, command):
         sys.exit("the tests fail without any mutation; fix them, or add new files to Git")
     if run_tool("init", CONFIG, SESSION):
         sys.exit(f"Cosmic Ray could not read {options.folder}")
