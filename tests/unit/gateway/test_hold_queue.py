@@ -282,6 +282,19 @@ def test_a_request_that_brings_a_prefix_to_an_engine_makes_those_that_share_it_c
     assert leader.waiter.tenant.work_in_flight == leader.waiter.uncached_bytes + 4096
 
 
+def test_a_request_that_extends_a_cached_prefix_makes_only_those_cheaper_that_share_the_new_part():
+    desk = Desk()
+    desk.report(slots=1)
+    first = desk.send(LONG)
+    leader, follower = (desk.send(LONG + "y" * 30_000 + last) for last in "ab")
+    other = desk.send(LONG + "z" * 30_000)
+    other.waiter.uncached_bytes = 99_999  # shows whether it is looked up again
+    first.end()
+    desk.run_round()
+    assert leader.outcome == "sent"
+    assert (follower.waiter.uncached_bytes < 10_000, other.waiter.uncached_bytes) == (True, 99_999)
+
+
 def behind_its_prefix(count=1, *, other_requests=0, **ranking):
     """Return requests whose prefix is on a full engine with three requests, while another engine has room."""
     desk = Desk(2, **{"admission": Admission(first_token_seconds=600.0), **ranking})

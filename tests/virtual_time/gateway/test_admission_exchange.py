@@ -223,6 +223,7 @@ def test_while_redis_fails_a_gateway_keeps_to_its_share_and_only_probes_it(
             assert desk.queue.ledger.held == 1
         await advance(2 * INSTANT)
         assert desk.queue.ledger.held == sent
+        assert cause in caplog.text
         await advance(1.7)
         assert redis.times(0.25) == [1.25 + seconds]
         assert redis.calls[-1]["row"]["claims"] == []

@@ -551,3 +551,11 @@ def test_arrivals_at_a_long_queue_share_rounds():
         assert 0 < start_round.call_count < 20
 
     run(scenario, **LLM)
+
+
+@pytest.mark.parametrize(("ranking", "state"), [(WEB, 400), ({}, "sent")], ids=["admission control", "none"])
+def test_an_invalid_priority_is_an_error_only_where_it_would_matter(ranking, state):
+    async def scenario(proxy):
+        assert proxy.state(await proxy.request(priority="urgent")) == [state]
+
+    run(scenario, **ranking)
