@@ -271,3 +271,20 @@ def test_a_schedule_ramps_up_in_the_policys_steps_rounded_to_ticks(seconds_befor
     rules = web_policy({"schedules": [window], "steps": {"replicas": 3, "percent": 50, "every": "40s"}}).spec.scaling
     found = schedule.schedule_floor(rules, 8 * 3600 - seconds_before, interval_seconds=15, warm_up_seconds=60)
     assert (found and found.replicas) == replicas
+
+
+@table(
+    ("before", "expected"),
+    {
+        "nothing": ({}, {"min_changed_at": None, "max_changed_at": None, "requests_moved_at": 9, "hpa_seen_at": 9}),
+        "the minimum, in the last tick": ({"hpa_min": 3}, {"min_changed_at": 985, "max_changed_at": None}),
+        "the maximum, in the last tick": ({"hpa_max": 11}, {"min_changed_at": None, "max_changed_at": 985}),
+        "a lower requests target": ({"requests_target": 60}, {"requests_target": 50, "requests_moved_at": 1000}),
+        "a higher one": ({"requests_target": 40}, {"requests_target": 50, "requests_moved_at": 1000}),
+        "the HPA is new": ({"hpa_min": None, "hpa_seen_at": None}, {"min_changed_at": None, "hpa_seen_at": 1000}),
+    },
+)
+def test_a_cooldown_starts_when_the_hpa_is_seen_to_change(before, expected):
+    state = ReplicasState(hpa_min=2, hpa_max=10, hpa_seen_at=9, requests_target=50, requests_moved_at=9)
+    view = service(rules=POLICY, hpa=hpa(2, 10, targets=(ResourceTarget(REQUESTS, 50),)))
+    assert_fields(learning.update_state(view, RULES, replace(state, **before), None), expected)

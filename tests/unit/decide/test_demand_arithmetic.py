@@ -242,6 +242,7 @@ def test_the_window_is_the_shortest_that_bridges_recurring_peaks_with_a_margin(p
         "a rise from zero": ([0] * 9 + [250], 60, {"headroom": 1, "burst_factor": 4}),
         "2 % of the requests may come too early": ([100] * 74 + [150], 60, {"headroom": 1}),
         "but no more": ([100] * 73 + [150], 60, {"headroom": 1.2}),
+        "also at a low rate": ([0.1] * 73 + [0.15], 60, {"headroom": 1.2}),
         "a quick start keeps up with a ramp": ([100, 100, 100, 120, 125, 150], 1, {"headroom": 1}),
         "a slower one does not": ([100, 100, 100, 120, 125, 150], 61, {"headroom": 1.2}),
     },
@@ -330,3 +331,14 @@ def test_the_desired_replicas_are_the_highest_need(missing, floors, under_pressu
     view = service(rules=rules, hpa=hpa(), scale=scale(5))
     arguments = (view, rules.spec.scaling, demand, floor_of(required), floor_of(cached))
     assert desired_replicas(*arguments, under_pressure=under_pressure) == desired
+
+
+@pytest.mark.parametrize(("rps", "replicas"), [(0, 0), (0.1, None)])
+def test_any_load_on_slow_replicas_of_unknown_capacity_has_no_floor(rps, replicas):
+    assert replicas_of(estimate(service(fleet(100, 3)), rps=rps, capacity=None).floor) == replicas
+
+
+def test_a_rounding_error_adds_no_replica():
+    assert (
+        estimate(rps=0.1 + 0.2, capacity=measured_capacity(0.2), view=service(fleet(1, 10))).min_replicas_for_load == 3
+    )

@@ -12,9 +12,17 @@ from tables import code_of, gateways, replicas_of, service, table
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.admission import AdmissionWindow
-from trimtab_controller.decide.replicas import admission_load, saturation, server_queues
+from trimtab_controller.decide.replicas import admission_load, crashes, saturation, server_queues
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState, LoadState, ReplicasState, Trial
+from trimtab_controller.model.replicas_state import (
+    ArrivalsState,
+    CapacityState,
+    CrashEpisode,
+    CrashState,
+    LoadState,
+    ReplicasState,
+    Trial,
+)
 from trimtab_controller.model.replicas_state import TrialPhase as Phase
 
 PRESSURE = Code.UnderTraffic()
@@ -110,6 +118,7 @@ def test_without_demand_a_trial_plans_for_the_lower_of_the_arriving_and_the_serv
         "nearly idle replicas": (slow(), {}, on_trial(Phase.FAILED, in_flight=0.3), Code.FewInFlight),
         "a trial under way": (slow(), {}, on_trial(), None),
         "the SLO is met": (fleet(), {}, on_trial(Phase.FAILED), None),
+        "an empty queue": (slow(), {"queue": queue(0, 5)}, on_trial(Phase.FAILED), Code.ReplicasDoNotHelp),
         "a request in the queue": (slow(), {"queue": queue(1, 5)}, on_trial(Phase.FAILED), None),
         "an overload at the gateways": (slow(), {"admission": OVERLOADED}, on_trial(Phase.FAILED), None),
     },
@@ -288,3 +297,9 @@ def test_the_latest_arrivals_are_a_surge_only_beyond_the_noise(mean_rps, arrived
 def test_a_cold_start_needs_no_more_replicas_than_take_all_its_requests(servers, counts, readings, replicas):
     view = service(servers, admission=gateways(is_cold=True, **counts), **readings)
     assert admission_load.cold_start_ceiling(view) == replicas
+
+
+@pytest.mark.parametrize(("serving", "replicas"), [(0, 32), (2, 32), (3, 16)])
+def test_a_fleet_of_eight_that_crashes_down_to_a_quarter_is_doubled_twice(serving, replicas):
+    state = CrashState(episode=CrashEpisode(at=990, replicas=8, throughput=100))
+    assert crashes.crash_floor(service(fleet(size=serving)), state).replicas == replicas

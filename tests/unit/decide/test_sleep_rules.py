@@ -8,7 +8,7 @@ from tables import gateways, service, table
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.scale_to_zero import plan_sleep_and_wake, wake_seconds
-from trimtab_controller.model.plan import Actuator, Change, Hold, Plan, Publish
+from trimtab_controller.model.plan import Actuator, AdmissionLevel, Change, Hold, Plan, Publish
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import IdleState, PodStartup, ReplicasState, SleepRecord
 from trimtab_controller.model.snapshot import Callers, Known, ScaleView
@@ -159,3 +159,9 @@ def test_a_sleeping_workload_is_reported_as_asleep_and_not_as_switched_off():
 def test_callers_are_told_how_long_a_cold_start_takes(configured, startups, seconds):
     state = ReplicasState(warm_ups=tuple(PodStartup(str(taken), 0, taken) for taken in startups))
     assert wake_seconds(web_policy(SCALING | {"warmUp": configured}).spec.scaling, state) == seconds
+
+
+def test_the_reason_for_waking_counts_the_requests_of_both_priorities():
+    level = AdmissionLevel(waiting=3, in_flight=5, low_priority_waiting=6, low_priority_in_flight=7)
+    plan, _ = tick_at_zero(admission=replace(gateways(), level=level))
+    assert plan.changes[-1].reason.values == {"waiting": 9, "in_flight": 12}
