@@ -57,7 +57,6 @@ def main(policies: str, prometheus_url: str, redis_url: str, kubeconfig: str) ->
     clock = SteppedClock()
     with app.build(settings, dry_run=False, clock=clock) as controller:
         controller.loop.warm_start = None  # reads a policy's history once, in the background
-        app.tune_garbage_collector()
         for line in sys.stdin:
             clock.at = float(line)
             before = time.process_time()

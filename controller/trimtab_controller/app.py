@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import gc
 import os
 import signal
 import socket
@@ -76,9 +75,6 @@ SHUTDOWN_WRITE_SECONDS = 5.0
 DUE_SLACK_SECONDS = 0.5
 """A policy is due this much before its interval is over: a tick that starts a little early must not skip it."""
 
-GC_YOUNG_THRESHOLD = 100_000
-"""Allocations between two runs of the cycle collector. A small fleet reaches this only after many ticks."""
-
 
 @dataclass(slots=True)
 class App:
@@ -144,7 +140,6 @@ class App:
             policies=[policy.key for policy in self.store.policies],
             settings=asdict(self.settings),
         )
-        tune_garbage_collector()
         self.run_until(stop)
         server.stop()
         self.log.info("stopped")
@@ -176,8 +171,7 @@ class App:
         due = [*(policy for policy in policies if policy.key in early), *due]
         if due or self._must_mark_removals():
             cpu = self.clock.cpu_time()
-            with _garbage_collector_paused():
-                report = self.loop.tick(due, deadline)
+            report = self.loop.tick(due, deadline)
             if self.bounds_watch and self.scheduler:  # ticks that are driven by hand start no threads
                 self.bounds_watch.update(due, report)
             if self.republisher and self.scheduler:
@@ -410,26 +404,6 @@ def _add_watches(app: App, kube: KubeApi, installation: str, closing: contextlib
 def _log_notice(log: FilteringBoundLogger, text: str) -> None:
     """Log what limits the choice of a policy's servers."""
     log.warning("server discovery", message=text)
-
-
-def tune_garbage_collector() -> None:
-    """Freeze existing objects and raise the garbage collector's thresholds.
-
-    A tick's values form no cycles, and scanning them took a quarter of a large fleet's tick.
-    """
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(GC_YOUNG_THRESHOLD, 20, 20)
-
-
-@contextlib.contextmanager
-def _garbage_collector_paused() -> Iterator[None]:
-    """Disable the cycle collector within the block. A tick frees as much as it allocates, so little accumulates."""
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.enable()
 
 
 def _needs_limiter(policy: LoadPolicy) -> bool:

@@ -68,11 +68,9 @@ def _restore_environment():
 @contextlib.contextmanager
 def _restore_interpreter():
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
-    gc_threshold = gc.get_threshold()
     try:
         yield
     finally:
-        gc.set_threshold(*gc_threshold)
         for number, handler in handlers.items():
             signal.signal(number, handler)
 
