@@ -7,7 +7,7 @@ from dataclasses import astuple, replace
 
 import pytest
 from decide_world import hpa, scale
-from rule_world import fleet, web_policy
+from rule_world import fleet, server, web_policy
 from tables import assert_fields, code_of, service, table
 
 from trimtab_controller.decide.proposal import Move
@@ -16,10 +16,17 @@ from trimtab_controller.decide.replicas.concurrency_target import propose_reques
 from trimtab_controller.decide.replicas.cpu_target import propose_cpu_target, record_cpu_evidence
 from trimtab_controller.decide.replicas.floor import Floor
 from trimtab_controller.decide.replicas.guards import MAX, MIN, GuardContext
-from trimtab_controller.decide.replicas.warmup import PendingReplicas
+from trimtab_controller.decide.replicas.unused_replicas import limit_to_running
+from trimtab_controller.decide.replicas.warmup import PendingReplicas, pending_replicas
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import CpuTargetState, RecentDemandState, ReplicasState, Reserve
+from trimtab_controller.model.replicas_state import (
+    ArrivalsState,
+    CpuTargetState,
+    RecentDemandState,
+    ReplicasState,
+    Reserve,
+)
 from trimtab_controller.model.snapshot import ResourceTarget
 from trimtab_controller.scaler.triggers import REQUESTS
 
@@ -288,3 +295,46 @@ def test_a_cooldown_starts_when_the_hpa_is_seen_to_change(before, expected):
     state = ReplicasState(hpa_min=2, hpa_max=10, hpa_seen_at=9, requests_target=50, requests_moved_at=9)
     view = service(rules=POLICY, hpa=hpa(2, 10, targets=(ResourceTarget(REQUESTS, 50),)))
     assert_fields(learning.update_state(view, RULES, replace(state, **before), None), expected)
+
+
+@pytest.mark.parametrize(("percent", "after"), [(49, 50), (50, 50), (90, 90), (91, 90)])
+def test_a_cpu_target_outside_its_range_moves_to_the_nearest_end(percent, after):
+    rules = web_policy({"cpu": {"between": [50, 90]}}).spec.scaling.cpu
+    move = propose_cpu_target(rules, CpuTargetState(percent), percent, at=0)
+    assert (move.after, code_of(move.reason)) == (after, None if after == percent else Code.OutOfRange)
+
+
+def test_an_ordinary_write_does_not_override_another_manager():
+    view = service(rules=POLICY, hpa=hpa(8, 15), scale=scale(8))
+    signals = replace(CALM, floor=floor(9))
+    no_target = Move("requests target", None, None)
+    plan = hpa_plan.adjust_hpa(Plan("p", 1000), view, view.hpa, signals, context(), requests_target=no_target)
+    assert (plan.hpa.after.min_replicas, plan.hpa.overrides_holder) == (9, False)
+
+
+def test_a_floor_below_the_maximum_does_not_keep_it_from_falling():
+    signals = replace(CALM, floor=floor(3))
+    assert bounds.propose_max_replicas(RULES, 15, signals, running=8, is_limiting=False).after == 12
+
+
+def test_a_schedule_with_steps_of_one_size_begins_its_ramp_in_time():
+    window = {"name": "day", "from": "08:00", "to": "18:00", "timezone": "UTC", "minReplicas": 20}
+    rules = web_policy({"schedules": [window], "steps": {"replicas": 3}}).spec.scaling
+    assert schedule.schedule_floor(rules, 8 * 3600 - 255, interval_seconds=15, warm_up_seconds=60).replicas == 2
+
+
+@pytest.mark.parametrize(("wanted", "allowed"), [(3, 3), (4, 4), (5, 4)])
+def test_unused_replicas_cap_a_floor_at_the_replicas_that_run(wanted, allowed):
+    assert limit_to_running(service(scale=scale(4)), floor(wanted), WHY).replicas == allowed
+
+
+@pytest.mark.parametrize(("missing_since", "expected"), [(880, 2), (879, 0), (9, 0)])
+def test_pods_that_are_not_created_are_awaited_for_two_warm_ups(missing_since, expected):
+    assert pending_replicas(service(scale=scale(6, 4)), 60, missing_since).expected == expected
+
+
+@pytest.mark.parametrize(("last_at", "missed"), [(985, 1200), (9, 4800)])
+def test_an_unused_replica_misses_its_share_of_one_rate_window_at_most(last_at, missed):
+    view = service([*fleet(), server("unused", 0)], POLICY)
+    state = learning.update_state(view, RULES, ReplicasState(arrivals=ArrivalsState(last_at)), None)
+    assert state.missed_requests == {"unused": missed}

@@ -44,6 +44,7 @@ def learn(state_fields, *, warm_up=200, **observed_fields):
         "a load that was served before corrects nothing": ({"capacity": 400, "highest_served": 100}, {}, 400),
         "a higher load does": ({"capacity": 400, "highest_served": 99}, {}, 157),
         "a backlog is draining": ({}, {"has_backlog": True}, 100),
+        "an overload has just ended": ({"violated_at": 980}, {}, 100),
         "an overload ended one lag ago": ({"violated_at": 900}, {}, 100),
         "it ended earlier": ({"violated_at": 899}, {}, 157),
     },

@@ -51,6 +51,7 @@ def estimate(view=None, *, rps=400, history=(), warm_up=180, reserve=None, recen
     {
         "a steady load": (service(), {}, 400),
         "a trend, for the warm-up and two minutes": (service(), {"history": RAMP}, 550),
+        "a trend for a longer warm-up": (service(), {"history": RAMP, "warm_up": 181}, 550.5),
         "the queue, within five minutes": (service(queue=queue(3000)), {}, 410),
         "within a longer warm-up": (service(queue=queue(3000)), {"warm_up": 600}, 405),
         "a negative queue": (service(queue=queue(-3000)), {}, 400),

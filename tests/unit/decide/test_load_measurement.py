@@ -248,3 +248,13 @@ def test_the_hit_rate_is_averaged_over_two_minutes(seconds, mean):
 def test_a_removal_is_noticed_from_the_replicas_that_have_a_cache(before, readings, replicas, scaled_in_at):
     state = hit_rate.track_hit_rate(service(**readings), HitRateState(990, 0.5, before))
     assert (state.replicas, state.scaled_in_at) == (replicas, scaled_in_at)
+
+
+def test_a_tick_without_any_data_keeps_the_counters():
+    before = arrival_rate.count_arrivals(service(), None)
+    assert arrival_rate.count_arrivals(service(fleet(extra={Signal.RATE: None}), at=1015), before) == before
+
+
+def test_without_counters_the_rate_is_that_of_completions_until_a_window_has_passed():
+    before = arrival_rate.count_arrivals(service(), None)
+    assert arrival_rate.arrival_rps(arrival_rate.count_arrivals(service(fleet(200), at=1015), before)) == 800

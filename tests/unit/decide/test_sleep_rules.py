@@ -6,6 +6,7 @@ from decide_world import hpa, queue, scale
 from rule_world import fleet, server, web_policy
 from tables import gateways, service, table
 
+from trimtab_common.scaler_kinds import SCALED_OBJECT
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.scale_to_zero import plan_sleep_and_wake, wake_seconds
 from trimtab_controller.model.plan import Actuator, AdmissionLevel, Change, Hold, Plan, Publish
@@ -165,3 +166,24 @@ def test_the_reason_for_waking_counts_the_requests_of_both_priorities():
     level = AdmissionLevel(waiting=3, in_flight=5, low_priority_waiting=6, low_priority_in_flight=7)
     plan, _ = tick_at_zero(admission=replace(gateways(), level=level))
     assert plan.changes[-1].reason.values == {"waiting": 9, "in_flight": 12}
+
+
+def test_a_long_gap_restarts_the_idle_time():
+    assert tick(idle=IdleState(5, 10))[1].idle.since == 1000
+
+
+def test_a_sleeping_workload_that_nobody_waits_for_is_desired_to_stay_at_zero():
+    assert tick_at_zero()[0].desired_replicas == 0
+
+
+def test_under_keda_an_idle_service_resets_only_its_minimum_and_is_desired_at_zero():
+    target = {"apiVersion": "keda.sh/v1alpha1", "kind": "ScaledObject", "name": "so"}
+    scaled_object = hpa(3, 4, scaler=SCALED_OBJECT, name="so", idle_min_replicas=0)
+    rules = web_policy(SCALING | {"scaleTargetRef": target})
+    view = service(fleet(0, size=1), rules, hpa=scaled_object, scale=scale(3), callers=Known(Callers()))
+    why = Code.NoneReady()
+    changes = (Change("limit", 5, 6, why), Change("maxReplicas", 4, 3, why, 3, Actuator.HPA))
+    plan = replace(PLAN, changes=changes, holds=(Hold("limit", why), Hold("minReplicas", why)))
+    plan, _ = plan_sleep_and_wake(view, ReplicasState(sampled=True, idle=IdleState(400, 985)), plan)
+    assert [(change.field, change.after) for change in plan.changes] == [("limit", 6), ("minReplicas", 0)]
+    assert ([hold.field for hold in plan.holds], plan.desired_replicas) == (["limit", "replicas"], 0)
