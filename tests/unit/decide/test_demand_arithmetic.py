@@ -343,3 +343,11 @@ def test_a_rounding_error_adds_no_replica():
     assert (
         estimate(rps=0.1 + 0.2, capacity=measured_capacity(0.2), view=service(fleet(1, 10))).min_replicas_for_load == 3
     )
+
+
+def test_a_reserve_never_lowers_the_floor():
+    assert estimate(service(queue=queue(150_000)), reserve=Reserve(headroom=1.3)).floor.replicas == 9
+
+
+def test_a_reserve_is_dated_by_the_last_rate_in_its_backtest():
+    assert reserve_for([100, 100, 100]).at == 180
