@@ -17,6 +17,8 @@ SCENARIOS = {
     "tick-cost": ("tick_cost.run", "the controller's CPU time and memory for each tick, at 10 to 1,000 policies"),
     "random-fleets": ("admission.random_fleets", "admission control beside its absence, on random fleets and traffic"),
     "jobs": ("admission.jobs", "how soon a job finishes without an SLO, beside least connections"),
+    "plain-fleets": ("plain_fleets.comparison", "latency on random fleets of plain servers, beside HAProxy and nginx"),
+    "busy-servers": ("plain_fleets.busy_servers", "whether stated slots are exact, behind one gateway and three"),
     "gateway-latency": ("gateway_latency", "latency of a service that is not an LLM, beside Envoy least-request"),
     "scaling": ("scaling.comparison", "SLO violations and cost beside KEDA and CPU targets, also on the first day"),
     "scaling-random": ("scaling.random_scenes", "random servers and traffic, beside a clairvoyant and a fixed fleet"),
