@@ -39,7 +39,10 @@ class Fault(Enum):
     """The reasons why a server's load is unknown. Each value is the next step."""
 
     UNANSWERED = "check that the server's HTTP process is reachable and has enough CPU"
-    MISSING = "enable the page (SGLang: --enable-metrics; vLLM: no --disable-log-stats), or pass --models-key-file"
+    MISSING = (
+        "enable the page (SGLang, LMDeploy: --enable-metrics; vLLM: no --disable-log-stats;"
+        " TensorRT-LLM: return_perf_metrics and enable_iter_perf_stats), or pass --models-key-file"
+    )
     OVERSIZED = "reduce the labels or histogram buckets of the server's metrics"
     FROZEN = "check that the engine is not hung, and that no proxy caches the page"
     RESET = "unless the server has restarted, check that its address does not hide several servers"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Collection, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 
 from trimtab_gateway.engines.kinds import GENERIC, Kind, recognise_page, signature_paths
@@ -27,6 +26,7 @@ class Identity:
         error: why not.
         engines: its data-parallel ranks; None if its metrics could not be read, or do not say.
         swaps_models: whether it loads its models on demand.
+        path: the one page to read for as long as it lists these models; empty if the search has not ended.
     """
 
     llm_kind: str = ""
@@ -36,6 +36,7 @@ class Identity:
     error: str = ""
     engines: int | None = None
     swaps_models: bool = False
+    path: str = ""
 
     def describe(self) -> str:
         """Return a few words for the log and the dashboard."""
@@ -62,8 +63,8 @@ class Inspector:
         self._model_client = model_client
         self._llm_kinds = llm_kinds
 
-    async def inspect(self, upstream: Upstream) -> Identity:
-        """Return what a server is."""
+    async def inspect(self, upstream: Upstream, last: Identity) -> Identity:
+        """Return what a server is. `last` is the previous result, or a blank one if the server has been down."""
         cards = None
         error = ""
         try:
@@ -72,32 +73,37 @@ class Inspector:
             pass
         except ModelListError as failure:
             error = str(failure)
-        kind, page = await self._recognise(upstream, cards)
+        base_models = tuple(sorted(name for name, card in (cards or {}).items() if not card.get("parent")))
+        known_path = last.path if base_models == last.models else ""
+        kind, path, page = await self._recognise(upstream, cards, known_path)
         preset = await asyncio.to_thread(self._match_preset, page)
         is_llm = cards is not None or kind is not GENERIC
-        base_models = sorted(name for name, card in (cards or {}).items() if not card.get("parent"))
         setup = kind.parse_setup(page)
         return Identity(
             llm_kind=preset or (kind.name if is_llm else ""),
-            models=None if error else tuple(base_models),
+            models=None if error else base_models,
             cache_tokens=setup.cache_tokens,
             is_asleep=setup.is_asleep,
             error=error,
             engines=setup.engines,
             swaps_models=kind.swaps_models,
+            path="" if error else path,
         )
 
-    async def _recognise(self, upstream: Upstream, cards: ModelList | None) -> tuple[Kind, bytes]:
-        """Return a server's kind, and the page that describes it: its kind's own, or else its metrics."""
+    async def _recognise(self, upstream: Upstream, cards: ModelList | None, known_path: str) -> tuple[Kind, str, bytes]:
+        """Return a server's kind, and the path and content of its kind's own page, or else of its metrics."""
         kind = GENERIC if cards is None else cards.kind
-        paths = signature_paths(cards) if kind is GENERIC else filter(None, [kind.poll_path])
+        own_path = kind.poll_path or known_path
         pages = {}
-        with suppress(ModelListError):  # the monitor keeps what it knows, and asks again
-            for path in paths:
+        try:
+            for path in [own_path] if own_path else signature_paths(cards):
                 pages[path] = page = await self._model_client.read_page(upstream, path)
                 if (signed := recognise_page(path, page)) is not GENERIC:
-                    return signed, page
-        return kind, pages.get(kind.poll_path or METRICS_PATH, b"")
+                    return signed, path, page
+        except ModelListError:  # the monitor keeps what it knows, and asks again
+            return kind, own_path, pages.get(METRICS_PATH, b"")
+        path = own_path or METRICS_PATH
+        return kind, path, pages[path]
 
     def _match_preset(self, page: bytes) -> str:
         """Return the LLM preset whose metrics a page has; empty if there is none."""

@@ -35,7 +35,7 @@ class ServerMonitor:
 
     Args:
         find_server: returns the record of an endpoint in its current pool.
-        inspect: returns the identity of a server.
+        inspect: returns the identity of a server, given the last one since it came up.
         on_change: called when `identity`, `is_checked` or `member` may have changed.
 
     Attributes:
@@ -49,7 +49,7 @@ class ServerMonitor:
         endpoint: str,
         shared: Shared,
         find_server: Callable[[str], Server],
-        inspect: Callable[[Upstream], Awaitable[Identity]],
+        inspect: Callable[[Upstream, Identity], Awaitable[Identity]],
         on_change: Callable[[], None],
     ) -> None:
         self.endpoint = endpoint
@@ -107,7 +107,8 @@ class ServerMonitor:
             self._came_up_at = self._shared.clock.time()  # with an empty cache
             self._inspect_at = -inf
         if self._shared.clock.monotonic() >= self._inspect_at:
-            self._record(await self._inspect(upstream))
+            last = self.identity if self.is_identified else Identity()
+            self._record(await self._inspect(upstream, last))
 
     def _record(self, identity: Identity) -> None:
         """Take in the result of an inspection, and schedule the next one."""

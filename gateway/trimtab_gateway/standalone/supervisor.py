@@ -64,7 +64,7 @@ class ListedServers:
     """
 
     urls: Sequence[str]
-    inspect: Callable[[Upstream], Awaitable[Identity]]
+    inspect: Callable[[Upstream, Identity], Awaitable[Identity]]
     settings: ServiceSettings
     file: UrlFile | None = None
     connect: Callable[[str], Any] = lambda _: None

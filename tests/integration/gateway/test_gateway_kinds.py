@@ -86,6 +86,24 @@ def test_vllm_is_polled_although_its_models_do_not_identify_it(fleet, api_key):
     eventually(lambda: post(gateway, model="m").ok and fleet.arrivals.count("/metrics") > 2)
 
 
+class Nim(Handler):
+    """Has the owner that OpenAI's API has too, and records each reading of its metrics as an arrival."""
+
+    def do_GET(self):  # noqa: N802
+        if self.path != "/v1/metrics":
+            self.reply(200, {"data": [{"id": "m", "owned_by": "system"}]})
+            return
+        self.server.fleet.arrivals.append(self.path)
+        page = b"num_requests_running 0\nnum_requests_waiting 0\n"
+        self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(page), page))
+
+
+def test_nim_is_recognised_by_its_page_and_polled_there(fleet):
+    fleet.publish("web", [fleet.server("a", ["m"], Nim)], llm=True, prefix_aware=True)
+    gateway = fleet.gateway(f"{NAMESPACE}/web")
+    eventually(lambda: post(gateway, model="m").ok and fleet.arrivals.count("/v1/metrics") > 2)
+
+
 def test_the_error_for_an_unknown_model_names_the_path_to_a_server_without_models(fleet):
     gateway = serve_llms(fleet, fleet.server("llm", ["m"]), fleet.server("whisper"), count=1)
     path = "/v1/audio/transcriptions"

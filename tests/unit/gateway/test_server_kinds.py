@@ -1,5 +1,6 @@
 """How each kind of server is recognised and read, and which names and routes lead to it."""
 
+import asyncio
 import json
 from math import inf
 
@@ -15,13 +16,16 @@ from trimtab_gateway.engines.kinds.ollama import OLLAMA
 from trimtab_gateway.engines.kinds.sglang import SGLANG
 from trimtab_gateway.engines.kinds.vllm import VLLM
 from trimtab_gateway.engines.reading import EngineReading, Reading
+from trimtab_gateway.pool.model_client import ModelListError
 from trimtab_gateway.pool.models import parse_cards
+from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.request.document import ModelScanner, read_body
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.services import lookup
 from trimtab_gateway.standalone.grouping import group_servers
-from trimtab_gateway.standalone.inspection import Identity
+from trimtab_gateway.standalone.inspection import Identity, Inspector
 
+LMDEPLOY, NIM, TRTLLM = ({kind.name: kind for kind in KINDS}[name] for name in ("lmdeploy", "nim", "trtllm-serve"))
 VLLM_RANKS = b"""# TYPE vllm:num_requests_running gauge
 vllm:num_requests_running{engine="10",model_name="a} #b"} 5.0
 vllm:num_requests_running{engine="9",model_name="a} #b"} 3.0 1700000000
@@ -40,6 +44,12 @@ INVALID_VLLM = b"vllm:num_requests_running NaN\nvllm:num_requests_waiting -1\nvl
 SGLANG_SCHEDULERS = b"""sglang:num_running_reqs{tp_rank="0"} 3\nsglang:num_running_reqs{tp_rank="1"} 3
 sglang:num_queue_reqs{priority=""} 2\nsglang:num_queue_reqs{priority="5"} 1\nsglang:token_usage 0.5
 sglang:inter_token_latency_seconds_sum 4\nsglang:inter_token_latency_seconds_count 100"""
+LMDEPLOY_RANKS = b"""lmdeploy:num_requests_running{engine="0"} 1\nlmdeploy:num_requests_running{engine="1"} 2
+lmdeploy:num_requests_waiting{engine="0"} 2\nlmdeploy:gpu_cache_usage_perc{engine="0"} 0.5"""
+NIM_GAUGES = b'num_requests_running{model_name="m"} 3\nnum_requests_waiting 2\ngpu_cache_usage_perc 0.5'
+TRTLLM_RANKS = b"""trtllm_num_requests_running 3\ntrtllm_num_requests_waiting 2
+trtllm_kv_cache_utilization{dp_rank="0"} 0.25\ntrtllm_kv_cache_utilization{dp_rank="1"} 0.5"""
+GAUGES = Reading((EngineReading(running=3, waiting=2, kv_usage=0.5),))
 ROUTER = b'{"data": [{"id": "a", "status": {"value": "loaded"}}, {"id": "b", "status": {"value": "unloaded"}}]}'
 BUSY = EngineReading(running=3, waiting=2, kv_usage=0.5, itl_count=100, itl_seconds=4)
 PAGES = {
@@ -48,6 +58,11 @@ PAGES = {
     "invalid values": (VLLM, INVALID_VLLM, Reading((EngineReading(),))),
     "no metrics": (VLLM, b"<html>", Reading()),
     "sglang": (SGLANG, SGLANG_SCHEDULERS, Reading((BUSY,))),
+    "lmdeploy": (LMDEPLOY, LMDEPLOY_RANKS, GAUGES),
+    "nim": (NIM, NIM_GAUGES, GAUGES),
+    "tensorrt-llm": (TRTLLM, TRTLLM_RANKS, GAUGES),
+    "another prefix": (NIM, LMDEPLOY_RANKS, Reading()),
+    "one invalid rank": (NIM, b'num_requests_running{a="0"} 1\nnum_requests_running{a="1"} NaN', Reading()),
     "llama.cpp": (LLAMACPP, b'{"total_slots": 2}', Reading((EngineReading(slots=2),))),
     "router": (LLAMACPP_ROUTER, ROUTER, Reading((), frozenset("a"), 4)),
     "ollama": (OLLAMA, b'{"models": [{"name": "a"}]}', Reading((), frozenset("a"), 1)),
@@ -78,6 +93,9 @@ def test_a_damaged_page_never_raises_or_gives_an_invalid_value(page, position, d
         ({"owned_by": "library"}, OLLAMA),
         ({"owned_by": "llamacpp"}, LLAMACPP),
         ({"owned_by": "llamacpp", "status": {}}, LLAMACPP_ROUTER),
+        ({"owned_by": "lmdeploy"}, LMDEPLOY),
+        ({"owned_by": "tensorrt_llm"}, TRTLLM),
+        ({"owned_by": "system"}, GENERIC),
         ({"owned_by": []}, GENERIC),
     ],
     ids=lambda value: getattr(value, "name", ""),
@@ -86,10 +104,75 @@ def test_a_list_of_models_identifies_its_server(fields, kind):
     assert parse_cards([{"id": "m", **fields}]).kind is kind
 
 
-def test_only_a_server_that_could_be_ollama_is_asked_for_more_than_its_metrics():
+def test_only_a_server_that_could_be_ollama_or_nim_is_asked_for_more_than_its_metrics():
     assert signature_paths(None) == signature_paths(parse_cards([{"id": "m"}])) == ["/metrics"]
     assert signature_paths({}) == signature_paths(parse_cards([{"id": "team/m:1"}])) == ["/metrics", "/api/ps"]
     assert recognise_page("/api/ps", b'{"models":[]}') is OLLAMA
+    assert signature_paths(parse_cards([{"id": "m", "owned_by": "system"}])) == ["/metrics", "/v1/metrics"]
+
+
+@pytest.mark.parametrize(
+    ("path", "page", "kind"),
+    [
+        pytest.param("/metrics", LMDEPLOY_RANKS, LMDEPLOY, id="lmdeploy"),
+        pytest.param("/v1/metrics", NIM_GAUGES, NIM, id="nim"),
+        pytest.param("/v1/metrics", b"# TYPE num_requests_running gauge\n", NIM, id="unused nim"),
+        pytest.param("/metrics", NIM_GAUGES, GENERIC, id="the names of nim on another page"),
+        pytest.param("/v1/metrics", b"app_num_requests_running 1\nnum_requests_running_max 1", GENERIC, id="similar"),
+    ],
+)
+def test_a_page_identifies_only_its_own_server(path, page, kind):
+    assert recognise_page(path, page) is kind
+
+
+class Pages:
+    """Stands in for the client of one server, and records the paths that are read. None is a timeout."""
+
+    def __init__(self, owner, pages):
+        self.card = {"id": "m", "owned_by": owner}
+        self.pages = pages
+        self.paths = []
+
+    async def fetch(self, _upstream):
+        return parse_cards([self.card])
+
+    async def read_page(self, _upstream, path):
+        self.paths.append(path)
+        if (page := self.pages.get(path, b"")) is None:
+            raise ModelListError("no answer")
+        return page
+
+    def inspect(self, last):
+        self.paths.clear()
+        return asyncio.run(Inspector(self, {}).inspect(Upstream("127.0.0.1:1"), last))
+
+
+@pytest.mark.parametrize(
+    ("owner", "pages", "kind", "path"),
+    [
+        ("system", {"/v1/metrics": NIM_GAUGES}, NIM, "/v1/metrics"),
+        ("system", {}, GENERIC, "/metrics"),
+        ("tensorrt_llm", {}, TRTLLM, "/prometheus/metrics"),
+        ("someone", {"/metrics": LMDEPLOY_RANKS}, LMDEPLOY, "/metrics"),
+    ],
+    ids=["nim", "the owner of nim", "tensorrt-llm", "lmdeploy"],
+)
+def test_serve_reads_only_one_page_of_a_server_that_it_has_inspected(owner, pages, kind, path):
+    server = Pages(owner, pages)
+    first = server.inspect(Identity())
+    assert first.llm_kind == kind.name
+    assert server.inspect(first) == first
+    assert server.paths == [path]
+
+
+def test_serve_searches_the_pages_again_after_a_timeout_or_a_change_of_model():
+    server = Pages("system", {"/v1/metrics": None})
+    unanswered = server.inspect(Identity())
+    server.pages = {"/v1/metrics": NIM_GAUGES}
+    nim = server.inspect(unanswered)
+    server.card["id"] = "other"
+    server.pages = {"/metrics": OLD_VLLM}
+    assert (nim.llm_kind, server.inspect(nim).llm_kind) == (NIM.name, VLLM.name)
 
 
 def test_servers_that_swap_models_form_one_service_whatever_they_list():

@@ -42,7 +42,7 @@ class World:
             ProbeResult() if self.servers[upstream.address] else ProbeResult("Connection refused", is_connected=False)
         )
 
-    async def inspect(self, upstream):
+    async def inspect(self, upstream, _last):
         self.inspections += 1
         return self.servers[upstream.address]
 

@@ -51,7 +51,7 @@ class Kind:
         name: for the log and the dashboard.
         owns: whether an entry of `GET /v1/models` identifies this kind.
         signature: what identifies it in the response to `poll_path`, if the entries do not.
-        may_own: whether an entry could be of this kind. Other servers are not checked for the signature.
+        may_own: whether a server's entries could be of this kind. Other servers are not checked for the signature.
         poll_path: a page that reports the load, and does not wake a sleeping server; empty if there is none.
         parse: reads that page. It never raises, and leaves out what is missing or invalid.
         parse_setup: reads the rest of that page, likewise.
@@ -66,7 +66,7 @@ class Kind:
     name: str
     owns: Callable[[ModelCard], bool] = lambda _: False
     signature: re.Pattern[bytes] | None = None
-    may_own: Callable[[ModelCard], bool] = lambda _: True
+    may_own: Callable[[Collection[ModelCard]], bool] = lambda _: True
     poll_path: str = ""
     parse: Callable[[bytes], Reading] = lambda _: Reading()
     parse_setup: Callable[[bytes], Setup] = lambda _: Setup()

@@ -31,7 +31,7 @@ OLLAMA = Kind(
     name="ollama",
     owns=lambda card: card.get("owned_by") == "library",  # the default namespace
     signature=re.compile(rb'\A\{"models":\s*\[\s*(?:\]|\{"name":)'),
-    may_own=lambda card: ":" in card["id"],
+    may_own=lambda cards: all(":" in card["id"] for card in cards),
     poll_path="/api/ps",
     parse=parse,
     aliases=aliases,
