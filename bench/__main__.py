@@ -30,6 +30,7 @@ SCENARIOS = {
     "scaling-batch": ("scaling.batch_job", "autoscaling beside an endless batch job"),
     "vllm-cache": ("real.cache", "prefix cache hits on two real vLLM servers"),
     "vllm-admission": ("real.admission", "admission control on real vLLM, at half of its capacity and at twice it"),
+    "fastapi-admission": ("real.fastapi_admission", "the same on a real embedding model behind FastAPI"),
     "vllm-withheld": ("real.withheld", "admission control while real vLLM withholds tool calls"),
     "vllm-nixl": ("real.nixl", "prefill and decode servers on real vLLM: transfers, answers and stranded blocks"),
     "clients": ("real.clients", "vllm bench serve, aiperf and OpenAI's SDK with default flags, beside nginx"),
