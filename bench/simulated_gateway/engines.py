@@ -36,7 +36,13 @@ class TimedEngine(Engine):
         """Return what vLLM's metrics would show now. They do not include the slots."""
         self.advance_to(self._timeline.monotonic())
         self._set_timer()
-        return EngineReading(**self.gauges._asdict(), itl_count=self.itl_count, itl_seconds=self.itl_seconds_sum)
+        return EngineReading(
+            **self.gauges._asdict(),
+            itl_count=self.itl_count,
+            itl_seconds=self.itl_seconds_sum,
+            prefill_tokens=self.prefill_tokens,
+            prefill_seconds=self.prefill_seconds_sum,
+        )
 
     def _set_timer(self) -> None:
         if (at := self.predict_next_event()) < self._wake_at:

@@ -73,6 +73,7 @@ class _Sequence:
     pinned_blocks: int = 0
     joined_step: int | None = None
     last_token_at: float = 0.0
+    scheduled_at: float | None = None
 
     @property
     def context_tokens(self) -> int:
@@ -154,6 +155,8 @@ class Engine:
         self.preemptions = 0
         self.itl_count = 0
         self.itl_seconds_sum = 0.0
+        self.prefill_tokens = 0
+        self.prefill_seconds_sum = 0.0
         self.cache_query_tokens = 0
         self.cache_hit_tokens = 0
         self._latency_seconds_sum = 0.0
@@ -239,7 +242,7 @@ class Engine:
         self._take_arrivals()
         while self._free_tokens < 0 and len(self._running) > 1:
             self._preempt_newest(now)
-        prefill_tokens, attention_pairs = self._schedule_prefills()
+        prefill_tokens, attention_pairs = self._schedule_prefills(now)
         batch = self._batch
         seconds = self.profile.step_seconds(batch.size, batch.context_tokens, prefill_tokens, attention_pairs)
         self._started_at = now
@@ -268,7 +271,7 @@ class Engine:
         self._waiting.appendleft(sequence)
         self.preemptions += 1
 
-    def _schedule_prefills(self) -> tuple[int, float]:
+    def _schedule_prefills(self, now: float) -> tuple[int, float]:
         """Fill the step's token budget with prompts, and return their tokens and attention pairs."""
         budget = self.profile.max_step_tokens - self._batch.size
         tokens = 0
@@ -276,6 +279,8 @@ class Engine:
         unfinished = self._prefilling[0] if self._prefilling else None
         while tokens < budget and (sequence := unfinished or self._start_next()):
             unfinished = None
+            if sequence.scheduled_at is None:
+                sequence.scheduled_at = now
             chunk = min(sequence.context_tokens - sequence.computed_tokens, budget - tokens)
             tokens += chunk
             attention_pairs += chunk * (sequence.computed_tokens + chunk / 2)
@@ -363,6 +368,8 @@ class Engine:
             self._release(sequence)
             request.finished_at = now
             self.finished += 1
+            self.prefill_tokens += request.input_tokens - request.cached_tokens
+            self.prefill_seconds_sum += request.first_token_at - (sequence.scheduled_at or 0.0)
             self._latency_seconds_sum += now - request.at
         else:
             index = bisect(request.reported_tokens, tokens)

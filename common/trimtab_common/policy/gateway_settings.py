@@ -26,12 +26,11 @@ def admission_settings(spec: Spec) -> Admission | None:
     """Return what gateways need for the policy's admission control, or None if it has none."""
     if spec.admission is None:
         return None
-    # The targets that are assumed for an LLM may not suit its prompts, so they must not refuse its requests.
+    # Default targets may not suit the service, so they must not refuse its requests.
     slo = spec.slo
-    has_response_slo = slo.sets("latency") if spec.is_llm else slo.latency_applies
     return Admission(
         first_token_seconds=slo.ttft if slo.sets("ttft") else None,
-        response_seconds=slo.latency if has_response_slo else None,
+        response_seconds=slo.latency if slo.sets("latency") else None,
         max_wait_seconds=spec.admission.maxWait,
         queue=None if spec.concurrency is None else spec.concurrency.queue,
         inter_token_seconds=slo.itl if slo.sets("itl") else None,

@@ -25,7 +25,7 @@ from trimtab_gateway.admission.refusal import (
     slo_of,
 )
 from trimtab_gateway.admission.tenants import FLOOD_FACTOR, Tenant, Tenants
-from trimtab_gateway.admission.waiter import HeldRequest, Need, Permit, Waiter
+from trimtab_gateway.admission.waiter import Gate, HeldRequest, Need, Permit, Waiter
 from trimtab_gateway.averages import DecayingRatio
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.request.headers import Request
@@ -241,10 +241,10 @@ class HoldQueue:
         self.on_change(waiter.has_slot)
 
     def refuse(self, waiter: Waiter, reason: Refusal) -> None:
-        """End a request's wait with an error and a time to retry, or by forwarding it if it is exempt."""
+        """End a request's wait with an error and a time to retry, or by forwarding it if it may not be refused."""
         if waiter.is_decided:
             return
-        if self.is_exempt(waiter) and reason is not Refusal.COLD_START:
+        if reason is not Refusal.COLD_START and (self.is_exempt(waiter) or self._is_held_by_guess(waiter, reason)):
             self._release(waiter)
             return
         self._drop(waiter, reason)
@@ -321,6 +321,14 @@ class HoldQueue:
 
     # Helpers
 
+    def _is_held_by_guess(self, waiter: Waiter, reason: Refusal) -> bool:
+        """Return whether a request waits only by an estimate that no server has confirmed. Sending it tests that."""
+        if not waiter.has_slo or waiter.remote_prefill is not None or reason is Refusal.QUEUE_FULL:
+            return False
+        now = self._clock.monotonic()
+        is_confirmed = any(engine.state.backlog.has_seen_queue(now) for engine in self._pool.serving_engines())
+        return waiter.gate is Gate.PREFILL_TIME and not is_confirmed
+
     def _observe(self, now: float) -> None:
         """Bring what the limits depend on up to date."""
         self._dispatcher.has_foreground = self.protects_requests(now) or self.ledger.protects_elsewhere
@@ -335,7 +343,7 @@ class HoldQueue:
         """Set a request's deadline, and its rank among the claims for slots."""
         server_seconds = 0.0
         if waiter.is_stream and home is not None:
-            server_seconds = home.prefill_seconds(waiter.uncached_bytes, now)
+            server_seconds = home.prefill_seconds(waiter.uncached_bytes, now, may_guess=False)
         elif rules.response_seconds:
             server_seconds = self._response_seconds.value
         waiter.slack_seconds = slack_seconds(waiter, rules, server_seconds)

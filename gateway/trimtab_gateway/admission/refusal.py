@@ -20,9 +20,9 @@ STANDING_SECONDS = 5.0
 LASTING_SHARE = 0.3
 """An overload lasts while requests use this part of their slack. With less, it would outlast its cause."""
 PATIENT_WAIT_SECONDS = 300.0
-"""The longest wait of a request that has no SLO. It leaves OpenAI's client as long for the response."""
+"""The longest wait of a request without a latency target. It leaves OpenAI's client as long for the response."""
 DEFAULT_SLO_SECONDS = 10.0
-"""Stands in for the SLO if a policy has admission control but no target."""
+"""Bounds the engines' queues if a policy has admission control but no target. It refuses no request."""
 EVICTED_WAIT_SECONDS = 60.0
 """The deadline of a session whose history is in no cache. Another has to end first, and it should not fail by that."""
 
@@ -76,7 +76,7 @@ def allowed_wait_seconds(waiter: Waiter, rules: Admission) -> float:
     """Return how long a request may wait before it can be refused."""
     if rules.max_wait_seconds is not None:
         return rules.max_wait_seconds
-    if not waiter.has_slo:
+    if not (waiter.has_slo and latency_target_seconds(rules)):
         return PATIENT_WAIT_SECONDS
     is_evicted = waiter.session.is_running and waiter.gate is Gate.WORKING_SET
     return max(waiter.slack_seconds, EVICTED_WAIT_SECONDS) if is_evicted else waiter.slack_seconds
@@ -92,6 +92,11 @@ def longest_wait_seconds(waiter: Waiter, rules: Admission) -> float:
 def slo_of(waiter: Waiter, rules: Admission) -> float | None:
     """Return the target for what a client sees first, a token or the whole response; None if there is none."""
     return rules.first_token_seconds if waiter.is_stream else rules.response_seconds
+
+
+def latency_target_seconds(rules: Admission) -> float | None:
+    """Return the stated target for a whole response, or else that for the first token; None if there is neither."""
+    return rules.response_seconds or rules.first_token_seconds
 
 
 def first_token_slo_seconds(rules: Admission) -> float:

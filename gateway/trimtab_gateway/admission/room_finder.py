@@ -84,7 +84,7 @@ class RoomFinder:
         if not is_background or waiter.remote_prefill is not None or len(self._engines) <= 1:
             return None
         reserve = max(self._engines, key=lambda each: each.name)  # the same at all gateways
-        seconds = reserve.prefill_seconds(waiter.uncached_bytes_on(reserve), self._now)
+        seconds = reserve.prefill_seconds(waiter.uncached_bytes_on(reserve), self._now, may_guess=not waiter.has_slo)
         return reserve if seconds > LONG_PREFILL_SHARE * first_token_slo_seconds(self._rules) else None
 
     def _limits_for(self, waiter: Waiter) -> Limits:

@@ -66,7 +66,7 @@ class WorkingSet:
     def classify(self, waiter: Waiter, engine: Engine, slo_seconds: float, now: float) -> Session:
         """Return whether a request begins or continues a session, while sessions are long and a miss is expensive."""
         cheap_seconds = EXPENSIVE_MISS_SHARE * slo_seconds
-        if engine.prefill_seconds(self.session_bytes, now) <= cheap_seconds:
+        if engine.prefill_seconds(self.session_bytes, now, may_guess=False) <= cheap_seconds:
             return Session()
         if not waiter.request.is_later_turn:
             return Session(cache_share=NEW_SESSION_SHARE)

@@ -6,6 +6,7 @@ It is a leaky bucket. Each observation gives bounds for its level, and the dista
 from __future__ import annotations
 
 from collections.abc import Hashable
+from math import inf
 
 REQUEST_BYTES = 1024
 """A request's work besides its uncached prompt, as prompt text."""
@@ -19,6 +20,8 @@ PROBE_GROWTH = 0.1
 """How much the rate rises per second while the bucket is never empty and the engine has no queue."""
 UNUSED_DECAY = 0.03
 """How much a rate above the initial one falls per second otherwise, because only a queue could disprove it."""
+CONFIRMED_SECONDS = 60.0
+"""How long a queue in the engine confirms the rate. Less overloads a full engine more often, to see its queue again."""
 
 
 class PrefillBacklog:
@@ -33,12 +36,17 @@ class PrefillBacklog:
         self._pending: dict[Hashable, int] = {}  # the work of the requests without a first token, oldest first
         self._pending_bytes = 0
         self._empty_at = self._observed_at = 0.0
+        self._queue_seen_at = -inf
         self.bytes_per_second = INITIAL_RATE
         self.processed_bytes = 0
 
     def seconds(self, now: float) -> float:
         """Return how long the engine needs for the backlog."""
         return max(self._empty_at - now, 0.0)
+
+    def has_seen_queue(self, now: float) -> bool:
+        """Return whether requests have recently queued in the engine. If not, the rate may be far too low."""
+        return now - self._queue_seen_at < CONFIRMED_SECONDS
 
     def add(self, request: Hashable, uncached_bytes: int, now: float) -> None:
         """Count a request that is being sent."""
@@ -67,6 +75,8 @@ class PrefillBacklog:
         """
         elapsed_seconds = min(now - self._observed_at, CORRECTION_SECONDS)
         self._observed_at = now
+        if fewest:
+            self._queue_seen_at = now
         if not fewest and self.seconds(now):
             self.bytes_per_second *= 1.0 + PROBE_GROWTH * elapsed_seconds
         elif self.bytes_per_second > INITIAL_RATE:

@@ -16,6 +16,8 @@ class EngineReading(NamedTuple):
         slots: the most requests that it runs at once.
         itl_count: the intervals between output tokens since it started.
         itl_seconds: their sum.
+        prefill_tokens: the uncached input tokens of the requests that it has finished since it started.
+        prefill_seconds: the time of their prefills, without the wait in its queue.
     """
 
     running: float | None = None
@@ -24,6 +26,8 @@ class EngineReading(NamedTuple):
     slots: float | None = None
     itl_count: float | None = None
     itl_seconds: float | None = None
+    prefill_tokens: float | None = None
+    prefill_seconds: float | None = None
 
 
 class Reading(NamedTuple):

@@ -1,7 +1,8 @@
 """Learns how fast each LLM server prefills compared with the others, from the times of its first tokens. Pure.
 
 A first token is compared with what the fastest server needs for as much uncached text. A server is judged by its
-faster first tokens, because the slower ones have waited in its queue.
+faster first tokens, because the slower ones have waited in its queue. Without streams, the servers' own counters give
+the pool's speed.
 """
 
 from __future__ import annotations
@@ -9,6 +10,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from math import inf
+
+from trimtab.balancer.shared_state import BYTES_PER_TOKEN
+from trimtab_gateway.engines.reading import EngineReading
 
 SAMPLES = 12
 """The first tokens that are kept for each server. More give a steadier estimate, which follows a change later."""
@@ -27,7 +31,7 @@ RETEST_DOUBLING_SECONDS = 15.0
 FORGET_SECONDS = 110.0
 """The speed of a server that has had no sample for this long is unknown again."""
 DEFAULT_SECONDS_PER_BYTE = 50e-6
-"""The prefill time before the first samples: 5,000 tokens/s, between a desktop and a data center GPU."""
+"""The guess before any sample, which never refuses a request: 5,000 tokens/s, as on a small data center GPU."""
 BEST_SECONDS = 300.0
 """How long a server is judged by its best samples. Under overload, all recent ones may have waited for a slot."""
 TOLERATED_SLOWDOWN = 1.5
@@ -45,7 +49,8 @@ class Speeds:
     """The speeds of one pool's servers, by endpoint. Times are monotonic.
 
     Attributes:
-        seconds_per_byte: the prefill time of the fastest server; 0 if it is unknown.
+        seconds_per_byte: the prefill time of the fastest server, by first tokens; 0 if it is unknown.
+        reported_seconds_per_byte: the same by the servers' counters.
     """
 
     def __init__(self) -> None:
@@ -54,7 +59,18 @@ class Speeds:
         self._sampled_at: dict[str, float] = {}
         self._slowdowns: Mapping[str, float] = {}
         self._updated_at = -inf
-        self.seconds_per_byte = 0.0
+        self._reported: deque[float] = deque(maxlen=SAMPLES)
+        self.seconds_per_byte = self.reported_seconds_per_byte = 0.0
+
+    def record_counters(self, reading: EngineReading, last: EngineReading) -> None:
+        """Learn from the prefills that an engine has reported between two readings."""
+        if last.prefill_tokens is None or last.prefill_seconds is None:
+            return
+        size_bytes = BYTES_PER_TOKEN * ((reading.prefill_tokens or 0.0) - last.prefill_tokens)
+        seconds = (reading.prefill_seconds or 0.0) - last.prefill_seconds
+        if size_bytes >= MIN_SAMPLE_BYTES and seconds > 0.0:
+            self._reported.append(seconds / size_bytes)
+            self.reported_seconds_per_byte = lower_quartile(self._reported)
 
     def record(self, endpoint: str, seconds: float, uncached_bytes: int, now: float, cached_bytes: int = 0) -> None:
         """Learn from the time between sending a prompt and its first token, unless a cache miss can explain it."""

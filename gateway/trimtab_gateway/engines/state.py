@@ -60,6 +60,7 @@ class EngineState:
         batch_limit: the largest batch that it can run at present; infinity if no limit is known.
         cache_tokens: the size of its KV cache; None if that is unknown.
         reading: the reading in force; `NO_READING` if the metrics are missing, old or frozen.
+        last_reading: the latest one, in force or not.
         is_frozen: whether the metrics have stopped changing, and contradict the gateways' counts.
         direct_requests: the requests that no known gateway has sent.
         service_seconds: the mean time for which a request holds a slot; None before the first response.
@@ -70,7 +71,7 @@ class EngineState:
     def __init__(self, stats: EndpointStats) -> None:
         self._stats = stats
         self._sent: set[SentRequest] = set()
-        self._last_reading = NO_READING
+        self.last_reading = NO_READING
         self._changed_at = -inf
         self._work_at_reading = 0.0
         self._unexplained = deque([0.0], maxlen=CONFIRMING_READINGS)
@@ -195,8 +196,8 @@ class EngineState:
 
     def record_reading(self, reading: EngineReading, now: float) -> float:
         """Correct the state by a reading, and return the output tokens since the last one."""
-        last = self._last_reading
-        self._last_reading = reading
+        last = self.last_reading
+        self.last_reading = reading
         known = self._stats.fleet_requests()
         reported = (reading.running or 0.0) + (reading.waiting or 0.0)
         is_idle = not (known or reported or reading.kv_usage)

@@ -88,6 +88,7 @@ class Server:
         for number, engine in enumerate(self.engines):
             engine.state.slots.assumed = reading.assumed_slots
             if len(by_rank) == len(self.engines):
+                self.pool.speeds.record_counters(by_rank[number], engine.state.last_reading)
                 self.pool.timed_tokens += engine.state.record_reading(by_rank[number], now)
             else:
                 engine.state.refresh(now)
@@ -125,10 +126,12 @@ class Engine:
         """Whether its requests fail. It then looks empty, but is no alternative to a full engine."""
         return self.health.state is HealthState.FAILING
 
-    def prefill_seconds(self, uncached_bytes: float, now: float) -> float:
-        """Estimate how long it takes to process this much prompt text."""
+    def prefill_seconds(self, uncached_bytes: float, now: float, *, may_guess: bool = True) -> float:
+        """Estimate how long it takes to process this much prompt text. Without a measured speed or a guess, it is 0."""
         slowdown = self.pool.slowdowns(now).get(self.endpoint, 1.0)
-        return uncached_bytes * (self.pool.speeds.seconds_per_byte or DEFAULT_SECONDS_PER_BYTE) * slowdown
+        speeds = self.pool.speeds
+        guess = DEFAULT_SECONDS_PER_BYTE if may_guess else 0.0
+        return uncached_bytes * (speeds.seconds_per_byte or speeds.reported_seconds_per_byte or guess) * slowdown
 
     def is_stalled(self, now: float) -> bool:
         """Return whether a first token is overdue, and the engine produces no other output."""

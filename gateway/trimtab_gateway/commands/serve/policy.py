@@ -36,13 +36,7 @@ def service_settings(arguments: argparse.Namespace) -> ServiceSettings:
     if arguments.slo:
         settings = replace(settings, has_stated_slo=True)
     targets = _read_slo(arguments.slo) if arguments.slo else {}
-    llm_admission = replace(settings.llm.admission or Admission(), **targets)
-    if llm_admission.first_token_seconds is None:
-        llm_admission = replace(
-            llm_admission,
-            first_token_seconds=PACING.first_token_seconds,
-            inter_token_seconds=llm_admission.inter_token_seconds or PACING.inter_token_seconds,
-        )
+    llm_admission = replace(settings.llm.admission or Admission(), **targets) if settings.has_stated_slo else PACING
     is_prefix_aware = settings.llm.prefix_aware or not arguments.policy
     llm = replace(settings.llm, llm=True, prefix_aware=is_prefix_aware, admission=llm_admission)
     if (arguments.prefill_min_bytes or 0) < 0:
@@ -116,10 +110,7 @@ def _read_policy(path: Path) -> ServiceSettings:
     is_prefix_aware = spec.routing is None or spec.routing.prefixAware is not False
     # Only an LLM has a window, so other servers are admitted by the concurrency limit or not at all.
     other = stated if spec.concurrency else replace(stated, admission=None)
-    admission = stated.admission
-    if admission is not None and not spec.slo.sets("latency"):
-        admission = replace(admission, response_seconds=None)
-    llm = replace(stated, prefix_aware=is_prefix_aware, admission=admission)
+    llm = replace(stated, prefix_aware=is_prefix_aware)
     has_stated_slo = spec.slo.sets_latency_target or bool(spec.admission or spec.concurrency)
     settings = ServiceSettings(item.policy.metadata.name, llm, other, has_stated_slo=has_stated_slo)
     return replace(settings, limit_for=partial(base_limit, spec.concurrency)) if spec.concurrency else settings

@@ -25,6 +25,8 @@ def parse(page: bytes) -> Reading:
     waiting = _read_waiting(page)
     kv_usage = _read_by_rank(page, b"vllm:kv_cache_usage_perc", b"vllm:gpu_cache_usage_perc", limit=1.0)
     itl_count, itl_seconds = _read_itl(page)
+    prefill_tokens = _read_by_rank(page, b"vllm:request_prefill_kv_computed_tokens_sum")
+    prefill_seconds = _read_by_rank(page, b"vllm:request_prefill_time_seconds_sum")
     engines = [
         EngineReading(
             running=running.get(rank),
@@ -32,6 +34,8 @@ def parse(page: bytes) -> Reading:
             kv_usage=kv_usage.get(rank),
             itl_count=itl_count.get(rank),
             itl_seconds=itl_seconds.get(rank),
+            prefill_tokens=prefill_tokens.get(rank),
+            prefill_seconds=prefill_seconds.get(rank),
         )
         for rank in sort_ranks(running or waiting or kv_usage)
     ]
