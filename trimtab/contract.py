@@ -337,6 +337,13 @@ class Admission:
     """The request queue whose workers share the concurrency limit; None if the policy has no limit."""
     inter_token_seconds: float | None = None
     """The SLO for the inter-token latency."""
+    slots: int | None = None
+    """The most requests that one server may have, other than an LLM's generations; None if only the limit says."""
+
+    @property
+    def latency_target_seconds(self) -> float | None:
+        """The SLO for the whole response, or else that for the first token."""
+        return self.response_seconds or self.first_token_seconds
 
 
 @dataclass(frozen=True, slots=True)
@@ -555,6 +562,7 @@ def _parse_admission(section: Any) -> Admission | None:
         max_wait_seconds=_number_field(section, "max_wait_seconds", optional=True),
         queue=None if section.get("queue") is None else _string_field(section, "queue"),
         inter_token_seconds=_number_field(section, "inter_token_seconds", optional=True),
+        slots=int(_number_field(section, "slots", optional=True) or 0) or None,
     )
 
 

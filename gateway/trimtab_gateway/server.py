@@ -178,9 +178,11 @@ def _log_changes(picker: Picker, logged: dict[str, str]) -> dict[str, str]:
         lines[service.policy] = line = "; ".join([summary, *problems])
         if line != logged.get(service.policy):
             log.log(logging.WARNING if problems else logging.INFO, "%s: %s", service.policy, line)
+        for problem in service.find_unenforced():
+            picker.warn_once(f"{service.policy}: {problem}")
         if refusals := service.summarize_refusals():
             log.warning("%s: %s", service.policy, refusals)
-        if picker.has_outdated_envoy and service.hold_queue.rules is not None:
+        if picker.has_outdated_envoy and service.hold_queue.has_priorities:
             picker.warn_about_proxy("Envoy reports no priorities or first tokens, so admission uses only the limit")
     if picker.has_outdated_envoy and picker.directory.shared.routes_by_model:
         picker.warn_about_proxy("Envoy may send a request to a server of another model when it retries")

@@ -22,16 +22,16 @@ def gateway_errors(policy: LoadPolicy) -> Iterator[tuple[Path, str]]:
         yield PREFILL_FIELD, "only LLM servers have a prefill; use an LLM preset, or set `routing.prefixAware: true`"
     if spec.admission is not None and spec.routing is None:
         yield _ADMISSION, "the gateway applies admission control, and it needs a ranking: add `routing: {}`"
-    if spec.admission is not None and spec.concurrency is None and not spec.is_llm:
-        fix = "add `concurrency: {perInstance: N}`, with the requests that one server handles at once"
-        yield _ADMISSION, f"a service that is not an LLM is admitted by its concurrency limit: {fix}"
+    if spec.admission is not None and spec.concurrency is None and not (spec.is_llm or spec.slo.sets("latency")):
+        fix = "set `slo.latency`, or add `concurrency: {perInstance: N}` with the requests that one server runs at once"
+        yield _ADMISSION, f"a service that is not an LLM is admitted by its latency or its concurrency limit: {fix}"
 
 
 def gateway_warnings(spec: Spec) -> Iterator[tuple[Path, str]]:
     """Yield the field and message of each limitation that the policy would meet behind a gateway."""
-    if spec.admission is not None and spec.concurrency is None:
-        fix = "to limit those too, add `concurrency: {perInstance: N}`"
-        yield _ADMISSION, f"embeddings and the number of running non-streaming requests are not limited; {fix}"
+    if spec.admission is not None and spec.concurrency is None and spec.is_llm:
+        fix = "to limit it, add `concurrency: {perInstance: N}`"
+        yield _ADMISSION, f"the number of running non-streaming requests is not limited; {fix}"
     if _admits_streams_by_latency(spec):
         fix = "set a target for the first token, such as `slo: {ttft: 2s}`"
         yield _ADMISSION, f"without slo.ttft, a stream may wait as long as slo.latency for its first token; {fix}"

@@ -34,4 +34,13 @@ def admission_settings(spec: Spec) -> Admission | None:
         max_wait_seconds=spec.admission.maxWait,
         queue=None if spec.concurrency is None else spec.concurrency.queue,
         inter_token_seconds=slo.itl if slo.sets("itl") else None,
+        slots=_slots_per_server(spec),
     )
+
+
+def _slots_per_server(spec: Spec) -> int | None:
+    """Return `perInstance` for servers that are not LLMs, unless the limit may give each server more than that."""
+    rules = spec.concurrency
+    if rules is None or spec.is_llm or rules.adaptive or rules.min > rules.perInstance:
+        return None
+    return rules.perInstance

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from trimtab.balancer.prompt import BLOCK_ENDS
 from trimtab.contract import Admission
@@ -60,7 +60,7 @@ class Dispatcher:
     def update_work(self, waiter: Waiter, home: Engine, rules: Admission, now: float) -> None:
         """Record what a request would cost on the engine that routing prefers for it."""
         waiter.uncached_bytes = waiter.uncached_bytes_on(home)
-        if waiter.has_slo or waiter.is_low_priority:
+        if (waiter.has_slo or waiter.is_low_priority) and not waiter.is_prediction:
             waiter.session = self.working_set.classify(waiter, home, first_token_slo_seconds(rules), now)
 
     def update_room(self, waiters: Collection[Waiter], rules: Admission, now: float) -> list[Waiter]:
@@ -71,6 +71,30 @@ class Dispatcher:
             waiter.room = finder.for_class(waiter)
         return [waiter for waiter in searching if waiter.room.engines]
 
+    def match_predictions(
+        self, waiters: Iterable[Waiter], rules: Admission, now: float
+    ) -> Iterator[tuple[Waiter, Engine | None]]:
+        """Like `match`, for predictions that are in order. Each takes the free server that will finish it first."""
+        finder = self.room_finder(rules, now)
+        passed_over = 0
+        for waiter in waiters:
+            waiter.room = finder.for_class(waiter)
+            if not waiter.room.engines or passed_over >= SEARCHES_PER_ROUND:
+                continue
+            engine = self._choose_among(waiter, waiter.room.engines)
+            if engine is None and self._scheduler.choose(waiter.request, waiter.prompt) is None:
+                yield waiter, None
+            elif engine is None or finder.has_sooner_finish(waiter, engine, passed_over):
+                passed_over += 1
+            else:
+                yield waiter, engine
+                finder.record_admission(engine)
+
+    def in_order(self, waiters: Collection[Waiter], rules: Admission, now: float) -> Iterator[Waiter]:
+        """Yield the requests for whose class there is room, best first."""
+        is_shedding = self._standing_queue.is_overloaded and rules.max_wait_seconds is None
+        return in_fair_order(self.update_room(waiters, rules, now), now, is_shedding=is_shedding)
+
     def match(
         self, waiters: Collection[Waiter], rules: Admission, now: float
     ) -> Iterator[tuple[Waiter, Engine | None]]:
@@ -79,10 +103,9 @@ class Dispatcher:
         The caller sends a request before it asks for the next one.
         """
         finder = self.room_finder(rules, now)
-        is_shedding = self._standing_queue.is_overloaded and rules.max_wait_seconds is None
         searches = 0
         detours = []
-        for waiter in in_fair_order(self.update_room(waiters, rules, now), now, is_shedding=is_shedding):
+        for waiter in self.in_order(waiters, rules, now):
             if searches >= SEARCHES_PER_ROUND:
                 break
             waiter.room = finder.for_class(waiter)

@@ -39,6 +39,8 @@ MIN_PAUSE_SECONDS = 0.002
 """A shorter pause is skipped, because timers round it up, and rounds on a short queue are cheap."""
 RENEW_SECONDS = 1.0
 """Interval at which held permits are renewed, and at which a failed Redis is probed."""
+MAX_SLOTS = 1 << 30
+"""Stands for unlimited slots, because JSON has no infinity."""
 
 log = logging.getLogger("gateway")
 
@@ -126,16 +128,18 @@ class PermitExchange:
         """Report to Redis, and return which claims it grants; None if it cannot be used."""
         if self._script is None:
             return None
-        rules = self._queue.rules
+        queue = self._queue
+        rules = queue.rules
         queue_prefix = "" if rules is None or rules.queue is None else self._keys.queue(rules.queue).prefix
         row = "" if is_leaving else self._row(claims)
-        arguments = [self._id, row, int(self._has_freed_permit), self._queue.limit or 0, queue_prefix]
+        arguments = [self._id, row, int(self._has_freed_permit), queue.limit or 0, queue_prefix]
         self._has_freed_permit = False
-        ledger = self._queue.ledger
+        ledger = queue.ledger
         try:
             async with asyncio.timeout(self._call_seconds):
                 reply = await self._script(keys=[self._keys.admission], args=arguments)
-            flags, own_slots, protects = reply
+            flags, own_slots, protects, servers = reply
+            granted_elsewhere = json.loads(servers) or {}
         except Exception as error:  # noqa: BLE001 - requests must be decided whatever the client raises
             self._on_failure(error)
             return None
@@ -145,6 +149,8 @@ class PermitExchange:
         self._has_row = True
         ledger.own_slots = None if own_slots < 0 else own_slots
         ledger.protects_elsewhere = bool(protects)
+        if queue.record_other_gateways(granted_elsewhere) and queue.waiters:
+            self._wake.set()
         return [flag == "1" for flag in flags]
 
     def _row(self, claims: Sequence[Waiter]) -> str:
@@ -160,7 +166,8 @@ class PermitExchange:
         low_priority_waiting, low_priority_in_flight = queue.low_priority_requests
         row = {
             "held": {SLOTS: queue.ledger.held},
-            "claims": [(round(1000 * (waiter.slot_rank - now)), waiter.is_low_priority) for waiter in claims],
+            "servers": queue.granted_by_engine,
+            "claims": [self._describe_claim(waiter, now) for waiter in claims],
             "waiting": queue.waiting_for_servers,
             "in_flight": max(round(self._state.own_in_flight) - low_priority_in_flight, 0),
             "low_priority": (low_priority_waiting, low_priority_in_flight),
@@ -169,8 +176,17 @@ class PermitExchange:
         }
         return json.dumps(row, separators=(",", ":"))
 
+    def _describe_claim(self, waiter: Waiter, now: float) -> list[object]:
+        """Return a claim's rank and priority, and for a prediction its engine with that engine's slots."""
+        claim: list[object] = [round(1000 * (waiter.slot_rank - now)), waiter.is_low_priority]
+        if waiter.is_prediction:
+            engine = self._queue.claimed_engines.get(waiter)
+            claim += ["" if engine is None else engine.name, min(self._queue.slots_per_server, MAX_SLOTS)]
+        return claim
+
     def _on_failure(self, error: Exception) -> None:
         """Switch to local decisions, and say so once."""
+        self._queue.record_other_gateways({})
         cause = (
             f"no reply within {self._call_seconds:g} s" if isinstance(error, TimeoutError) else describe_error(error)
         )

@@ -5,8 +5,8 @@ This module does no I/O. `exchange` runs its rounds, and gets the slots of the c
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
-from itertools import compress
+from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import compress, islice
 from math import inf
 from operator import attrgetter
 
@@ -16,7 +16,7 @@ from trimtab.contract import Admission
 from trimtab_gateway.admission.cold_start import ColdStart, as_retry_after
 from trimtab_gateway.admission.counters import AdmissionCounters, Refusal
 from trimtab_gateway.admission.dispatch import Dispatcher
-from trimtab_gateway.admission.permits import CLAIMS_PER_ROUND, PermitLedger
+from trimtab_gateway.admission.permits import CLAIMS_PER_ROUND, PermitLedger, slots_per_server
 from trimtab_gateway.admission.refusal import (
     StandingQueue,
     allowed_wait_seconds,
@@ -29,7 +29,7 @@ from trimtab_gateway.admission.waiter import Gate, HeldRequest, Need, Permit, Wa
 from trimtab_gateway.averages import DecayingRatio
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.request.headers import Request
-from trimtab_gateway.request.routes import is_inference
+from trimtab_gateway.request.routes import is_inference, is_prediction
 from trimtab_gateway.scheduling.scheduler import Scheduler
 
 WAIT_REQUESTS = 1000
@@ -53,6 +53,7 @@ class HoldQueue:
     Attributes:
         cold_start_seconds: the longest time for which a request is held during a cold start.
         decode_queues: those of the services for which this one prefills. Its requests wait there.
+        claimed_engines: during a round, the engine on which each prediction asks for a stated slot.
         is_backed_up: whether the last round has left a request waiting that is not of low priority.
         needs_another_round: whether the last round has left requests that may get a slot at once.
         on_change: called when a request arrives or leaves, with whether it has freed a slot.
@@ -83,6 +84,7 @@ class HoldQueue:
         self.cold_start_seconds = seconds
         self.decode_queues: list[HoldQueue] = []
         self.ledger = PermitLedger()
+        self.claimed_engines: dict[Waiter, Engine] = {}
         self.counters = AdmissionCounters()
         self._low_priority_waiting: set[Waiter] = set()
         self._low_priority_in_flight: set[Waiter] = set()
@@ -94,9 +96,15 @@ class HoldQueue:
 
     @property
     def rules(self) -> Admission | None:
-        """The policy's admission settings; None if it has no admission control. A decode policy is always paced."""
-        settings = self._pool.settings
-        return settings.admission or (PACING if settings.prefill and self._pool.state.expects_ranking else None)
+        """The admission settings; None if no request waits. Prefill servers and inferred slots need no policy."""
+        pool = self._pool
+        is_paced = pool.has_inferred_slots or (pool.settings.prefill and pool.state.expects_ranking)
+        return pool.settings.admission or (PACING if is_paced else None)
+
+    @property
+    def has_priorities(self) -> bool:
+        """Whether the user has turned on anything that orders requests."""
+        return self.rules is not None and (self._pool.settings.admission is not None or self._pool.settings.llm)
 
     @property
     def _has_stated_slo(self) -> bool:
@@ -119,7 +127,31 @@ class HoldQueue:
     @property
     def limit(self) -> int | None:
         """The last known concurrency limit; None if there is none."""
+        rules = self.rules
+        if rules is not None and rules.queue is None and rules.slots:
+            return rules.slots * len(self._pool.serving_engines())
         return self._pool.limit
+
+    @property
+    def slots_per_server(self) -> float:
+        """The stated slots of each engine for predictions; infinity if there are none."""
+        rules = self.rules
+        return inf if rules is None else slots_per_server(self._pool, rules)
+
+    @property
+    def granted_by_engine(self) -> dict[str, int]:
+        """The stated slots that this gateway holds, by the engine's name."""
+        engines = self._pool.engines if self.ledger.held else ()
+        return {engine.name: count for engine in engines if (count := engine.state.predictions.granted)}
+
+    def record_other_gateways(self, granted_by_engine: Mapping[str, int]) -> bool:
+        """Note the stated slots that the other gateways hold, and return whether that is news."""
+        if granted_by_engine == self.ledger.granted_elsewhere:
+            return False
+        self.ledger.granted_elsewhere = granted_by_engine
+        for engine in self._pool.engines:
+            engine.state.predictions.granted_elsewhere = granted_by_engine.get(engine.name, 0)
+        return True
 
     @property
     def waiters(self) -> Collection[Waiter]:
@@ -148,6 +180,7 @@ class HoldQueue:
         tenant.open_requests += 1
         has_slo = self._has_stated_slo and not is_low_priority
         waiter = Waiter(held, request, now, tenant, priority, is_counted, is_low_priority, has_slo)
+        waiter.is_prediction = is_counted and is_prediction(request, is_llm=self._pool.settings.llm)
         if is_counted and not is_low_priority:
             self._protected_at = now
             self.counters.arrived += not request.is_retry
@@ -185,9 +218,15 @@ class HoldQueue:
         rules = self.rules
         if rules is None:
             return Need.NOTHING
-        if self._pool.settings.llm and request.calls_generation_api and sees_first_token:
+        is_llm = self._pool.settings.llm
+        is_generation = is_llm and request.calls_generation_api
+        if is_generation and sees_first_token:
             return Need.ROOM if request.is_streaming or rules.queue is None else Need.ROOM_AND_SLOT
-        return Need.NOTHING if rules.queue is None else Need.SLOT
+        if rules.queue is not None or (rules.slots and not is_generation):
+            return Need.SLOT
+        has_target = self._has_stated_slo and rules.latency_target_seconds
+        may_wait = (has_target or self._pool.has_inferred_slots) and request.has_body and not is_generation
+        return Need.ROOM if may_wait else Need.NOTHING
 
     def admit(self, waiter: Waiter, need: Need, prompt: Prompt | None) -> None:
         """Let a request go on once it has what it needs, or refuse it when it has waited too long."""
@@ -237,6 +276,8 @@ class HoldQueue:
             now = self._clock.monotonic()
             self._response_seconds.add(now - waiter.permit.granted_at, 1.0, now)
             self._count_if_late(waiter)
+        if waiter.permit.engine is not None:
+            waiter.permit.engine.state.predictions.granted -= 1
         self.ledger.held -= waiter.has_slot
         self.on_change(waiter.has_slot)
 
@@ -283,13 +324,37 @@ class HoldQueue:
         now = self._clock.monotonic()
         self._pool.refresh(now)
         self._observe(now)
-        for waiter, engine in self._dispatcher.match([w for w in self.waiters if w.need is Need.ROOM], rules, now):
+        dispatcher = self._dispatcher
+        for waiter, engine in dispatcher.match(self._waiting_for(Need.ROOM), rules, now):
             self._release(waiter, engine)
-        with_room = self._dispatcher.update_room([w for w in self.waiters if w.need is Need.ROOM_AND_SLOT], rules, now)
+        if predictions := self._waiting_for(Need.ROOM, predictions=True):
+            in_order = dispatcher.in_order(predictions, rules, now)
+            for waiter, engine in dispatcher.match_predictions(in_order, rules, now):
+                self._release(waiter, engine)
+        with_room = dispatcher.update_room(self._waiting_for(Need.ROOM_AND_SLOT), rules, now)
         for waiter in with_room:
             waiter.room = waiter.room._replace(gate=None)
-        claims = with_room + [waiter for waiter in self.waiters if waiter.need is Need.SLOT]
-        return sorted(claims, key=_BY_SLOT_RANK)[:CLAIMS_PER_ROUND]
+        unplaced = self._claim_servers(rules, now)
+        claims = sorted([*with_room, *self._waiting_for(Need.SLOT), *self.claimed_engines], key=_BY_SLOT_RANK)
+        # A prediction without a server gets no slot, but its claim keeps its place among the gateways.
+        return [*claims, *unplaced][:CLAIMS_PER_ROUND]
+
+    def _waiting_for(self, need: Need, *, predictions: bool = False) -> list[Waiter]:
+        """Return the predictions or the other requests that have a need."""
+        return [each for each in self.waiters if each.need is need and each.is_prediction is predictions]
+
+    def _claim_servers(self, rules: Admission, now: float) -> list[Waiter]:
+        """Reserve a server for each prediction that needs a stated slot, and return those that find none."""
+        waiters = sorted(self._waiting_for(Need.SLOT, predictions=True), key=_BY_SLOT_RANK)
+        if not waiters:
+            return []
+        for waiter, engine in islice(self._dispatcher.match_predictions(waiters, rules, now), CLAIMS_PER_ROUND):
+            if engine is None:
+                self._release(waiter)
+            else:
+                self.claimed_engines[waiter] = engine
+                engine.state.predictions.claimed += 1
+        return [each for each in waiters if not (each.is_decided or each in self.claimed_engines)]
 
     def settle(self, claims: Sequence[Waiter], granted: Sequence[bool], started_at: float) -> None:
         """Send the requests whose claims were granted, and refuse those that have waited too long.
@@ -299,15 +364,19 @@ class HoldQueue:
         """
         now = self._clock.monotonic()
         rules = self.rules or Admission()
-        winners = [waiter for waiter in compress(claims, granted) if not waiter.is_decided]
+        engines, self.claimed_engines = self.claimed_engines, {}
+        for claimed in engines.values():
+            claimed.state.predictions.claimed -= 1
+        granted_to = [each for each in compress(claims, granted) if each in engines or not each.is_prediction]
+        winners = [waiter for waiter in granted_to if not waiter.is_decided]
         for waiter in winners:
             if waiter.need is Need.SLOT:
-                self._release(waiter, has_slot=True)
+                self._release(waiter, engines.get(waiter), has_slot=True)
         # No request keeps a slot while it waits for an engine, or a batch job could hold them all.
         for waiter, engine in self._dispatcher.match([each for each in winners if not each.is_decided], rules, now):
             self._release(waiter, engine, has_slot=True)
         used_slots = sum(waiter.has_slot for waiter in winners)
-        if used_slots < sum(granted):
+        if used_slots < len(granted_to):
             self.on_change(True)
         self.needs_another_round = used_slots == CLAIMS_PER_ROUND
         if self.needs_another_round:
@@ -323,6 +392,8 @@ class HoldQueue:
 
     def _is_held_by_guess(self, waiter: Waiter, reason: Refusal) -> bool:
         """Return whether a request waits only by an estimate that no server has confirmed. Sending it tests that."""
+        if waiter.gate is Gate.INFERRED_SLOTS:
+            return True
         if not waiter.has_slo or waiter.remote_prefill is not None or reason is Refusal.QUEUE_FULL:
             return False
         now = self._clock.monotonic()
@@ -369,8 +440,9 @@ class HoldQueue:
         capacity = self._max_requests if self.is_backed_up else self._max_requests + CLAIMS_PER_ROUND
         while len(self) > capacity and self._awaiting_permits:
             last = max(reversed(self._awaiting_permits), key=_BY_SLOT_RANK)
+            is_forwarded = self.is_exempt(last) or self._is_held_by_guess(last, Refusal.QUEUE_FULL)
             # Forwarding the newest request would let it overtake the whole queue.
-            self.refuse(next(iter(self.waiters)) if self.is_exempt(last) else last, Refusal.QUEUE_FULL)
+            self.refuse(next(iter(self.waiters)) if is_forwarded else last, Refusal.QUEUE_FULL)
 
     def _release(self, waiter: Waiter, engine: Engine | None = None, *, has_slot: bool = False) -> None:
         """Take a request out of the queue, and have it sent to this engine, or to any."""
@@ -385,7 +457,9 @@ class HoldQueue:
         if engine is not None:
             self._dispatcher.record_admission(waiter, engine, now)
         if waiter.need is not Need.NOTHING:
-            waiter.permit = Permit(now, waiter.work)
+            waiter.permit = Permit(now, waiter.work, engine if has_slot and waiter.is_prediction else None)
+            if waiter.permit.engine is not None:
+                waiter.permit.engine.state.predictions.granted += 1
             waiter.request.awaits_first_token = waiter.is_stream
             self._tenants_of(waiter).record_admission(waiter.tenant, waiter.work, now)
         if waiter.is_counted:

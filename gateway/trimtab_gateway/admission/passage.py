@@ -30,7 +30,7 @@ class HeldBody(Protocol):
 
 def check_priority(queue: HoldQueue, request: Request) -> None:
     """Raise `Answered` if admission control would need a priority that it cannot read."""
-    if queue.rules is not None and request.priority is None:
+    if queue.has_priorities and request.priority is None:
         message = f"Invalid {PRIORITY_HEADER}; expected high, normal, low or an integer."
         raise Answered(error(http_status.BAD_REQUEST, message, "invalid_priority"))
 
@@ -63,6 +63,11 @@ class Passage:
     def is_exempt(self) -> bool:
         """Whether the request may not be refused for load."""
         return self._queue.is_exempt(self.waiter)
+
+    @property
+    def holds_server_slot(self) -> bool:
+        """Whether the request has a stated slot of one server, so that a retry on another could exceed its slots."""
+        return self.waiter.permit is not None and self.waiter.permit.engine is not None
 
     async def wait_for_cold_start(self) -> None:
         """Return once the service has a server. Raise `Answered` if the request cannot wait that long."""

@@ -1,12 +1,15 @@
 -- One gateway's round of admission: store the slots that it holds, and decide on its claims atomically.
 -- KEYS[1]  hash: gateway id -> {"at": ms, "held": {"": slots}, "wants": [["", 1, rank in ms]], "stalled": [],
 --          "waiting": n, "in_flight": n, "low_priority": [waiting, in flight], "protects": whether it has requests
---          that are not of low priority}. Gateways up to 0.4.0 share the hash during an upgrade. They delete a row
+--          that are not of low priority, "servers": {engine: stated slots held there}}.
+--          Gateways up to 0.4.0 share the hash during an upgrade. They delete a row
 --          without "stalled", and name resources other than "". The policy's other keys are derived from it.
--- ARGV     gateway id; its row, with "claims": [[rank in ms from now, whether it has low priority]] in place of "at",
+-- ARGV     gateway id; its row, with "claims": [[rank in ms from now, whether it has low priority, and for a prediction
+--          its engine, or "" if it has none, and that engine's slots]] in place of "at",
 --          "wants" and "stalled", and "counts": {counter: increment}, or "" to delete the row; 1 to announce that a
 --          slot is free; the limit to use if none is published, or 0 for no limit; the queue's key prefix, or ""
--- Reply    {a digit per claim: 1 if granted; this gateway's share of the limit, or -1; 1 if another gateway protects}
+-- Reply    {a digit per claim: 1 if granted; this gateway's share of the limit, or -1; 1 if another gateway protects;
+--          the other gateways' "servers", added up, as JSON}
 local call, key, gateway, queue = redis.call, KEYS[1], ARGV[1], ARGV[5]
 local PERMIT_MS = 3000 -- a silent gateway's permits are freed after this long
 local WANT_MS = 250 -- and its claims stop taking precedence
@@ -16,7 +19,7 @@ local SLOTS = ''
 local time = call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 
-local used, wants = 0, {}
+local used, wants, elsewhere = 0, {}, {}
 local gateways, waiting, in_flight = 1, 0, 0
 local low_waiting, low_in_flight, protects = 0, 0, false
 
@@ -36,6 +39,9 @@ local function add_other_row(text)
   protects = protects or row.protects ~= false
   if age >= PERMIT_MS then return end
   add_row(row)
+  for engine, count in pairs(row.servers or {}) do
+    elsewhere[engine] = (elsewhere[engine] or 0) + count
+  end
   for _, want in ipairs(age < WANT_MS and row.wants or {}) do
     if want[1] == SLOTS then wants[#wants + 1] = want[3] + row.at end
   end
@@ -54,11 +60,12 @@ add_row(own)
 
 -- While both gateways and queue workers have requests waiting, each side can get half of the limit.
 local limit = queue ~= '' and tonumber(call('GET', key:sub(1, -#'admission' - 1) .. 'limit')) or nil
-if not limit and queue ~= '' and ARGV[4] ~= '0' then
+if not limit and ARGV[4] ~= '0' then
   limit = tonumber(ARGV[4])
 end
-local slots, has_backlog = math.huge, false
-if limit then
+local slots, has_backlog = limit or math.huge, false
+local has_workers = limit and queue ~= ''
+if has_workers then
   local workers = call('ZCOUNT', queue .. ':3:leases', now, '+inf')
   local places = workers > 0 and call('HGET', queue .. ':3:places', 'places')
   if places then
@@ -76,8 +83,11 @@ for i, claim in ipairs(own.claims) do
   for _, other_rank in ipairs(wants) do
     if other_rank < rank then taken = taken + 1 end
   end
-  if taken < slots then
+  local engine = claim[3]
+  local has_room = not engine or (engine ~= '' and (own.servers[engine] or 0) + (elsewhere[engine] or 0) < claim[4])
+  if taken < slots and has_room then
     flags[i] = '1'
+    if engine then own.servers[engine] = (own.servers[engine] or 0) + 1 end
     used = used + 1
     own.held[SLOTS] = own.held[SLOTS] + 1
     if not claim[2] then -- a request of low priority is counted as it is in the next round
@@ -90,7 +100,7 @@ for i, claim in ipairs(own.claims) do
   end
 end
 
-if limit then
+if has_workers then
   local wanted = used + #wants + #denied
   local reserved = math.max(used, math.min(wanted, math.ceil(limit / 2)))
   local before = tonumber(call('GET', queue .. ':gateway_slots')) or 0
@@ -124,4 +134,4 @@ if ARGV[3] == '1' and others_are_waiting then
   call('PUBLISH', key .. ':changed', gateway)
 end
 local own_slots = limit and limit > 0 and math.max(math.floor(slots / gateways), 1) or -1
-return {table.concat(flags), own_slots, protects and 1 or 0}
+return {table.concat(flags), own_slots, protects and 1 or 0, cjson.encode(elsewhere)}

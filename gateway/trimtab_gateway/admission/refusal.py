@@ -11,7 +11,7 @@ from math import inf
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission.counters import Refusal
-from trimtab_gateway.admission.waiter import Gate, Waiter
+from trimtab_gateway.admission.waiter import Gate, Need, Waiter
 
 WAIT_SHARE = 0.6
 """The part of its slack within the SLO that a request may wait. The rest is for the wait in the server."""
@@ -54,8 +54,9 @@ class StandingQueue:
             self._is_standing = any(waited >= LASTING_SHARE * slack for waited, slack in waits)
 
     def refusal_of(self, waiter: Waiter, rules: Admission, now: float) -> Refusal | None:
-        """Return why a request's wait ends now, or None if it goes on. A wait for a slot or `maxWait` is strict."""
-        is_strict = waiter.gate is None or not waiter.has_slo or rules.max_wait_seconds is not None
+        """Return why a request's wait ends now, or None if it goes on. A wait for the limit or `maxWait` is strict."""
+        awaits_limit = waiter.gate is None or (waiter.need is Need.SLOT and rules.queue is not None)
+        is_strict = awaits_limit or not waiter.has_slo or rules.max_wait_seconds is not None
         if now < waiter.deadline or not (is_strict or self.is_overloaded):
             return None
         if waiter.yield_reason is not None:
@@ -76,7 +77,7 @@ def allowed_wait_seconds(waiter: Waiter, rules: Admission) -> float:
     """Return how long a request may wait before it can be refused."""
     if rules.max_wait_seconds is not None:
         return rules.max_wait_seconds
-    if not (waiter.has_slo and latency_target_seconds(rules)):
+    if not (waiter.has_slo and rules.latency_target_seconds):
         return PATIENT_WAIT_SECONDS
     is_evicted = waiter.session.is_running and waiter.gate is Gate.WORKING_SET
     return max(waiter.slack_seconds, EVICTED_WAIT_SECONDS) if is_evicted else waiter.slack_seconds
@@ -92,11 +93,6 @@ def longest_wait_seconds(waiter: Waiter, rules: Admission) -> float:
 def slo_of(waiter: Waiter, rules: Admission) -> float | None:
     """Return the target for what a client sees first, a token or the whole response; None if there is none."""
     return rules.first_token_seconds if waiter.is_stream else rules.response_seconds
-
-
-def latency_target_seconds(rules: Admission) -> float | None:
-    """Return the stated target for a whole response, or else that for the first token; None if there is neither."""
-    return rules.response_seconds or rules.first_token_seconds
 
 
 def first_token_slo_seconds(rules: Admission) -> float:

@@ -10,8 +10,9 @@ from math import inf
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission.refusal import first_token_slo_seconds
-from trimtab_gateway.admission.waiter import Gate, Limits
+from trimtab_gateway.admission.waiter import Gate, Limits, PredictionLimits
 from trimtab_gateway.engines.decoding import SMALL_BATCH
+from trimtab_gateway.engines.predictions import Predictions
 from trimtab_gateway.engines.state import EngineState
 from trimtab_gateway.pool.pool import Engine
 
@@ -27,8 +28,10 @@ THROUGHPUT = Limits(queue=1.0, itl=inf, slots=1.25, kv_cache=inf, burst_bytes=1 
 """Without a latency to protect, an engine gets enough of a queue never to run dry."""
 
 
-def find_shortage(state: EngineState, limits: Limits, rules: Admission, now: float) -> Gate | None:
+def find_shortage(state: EngineState, limits: Limits | PredictionLimits, rules: Admission, now: float) -> Gate | None:
     """Return what an engine lacks for one more request, or None if it has room. An idle engine always has."""
+    if isinstance(limits, PredictionLimits):
+        return _find_slot_shortage(state.predictions, limits)
     requests = state.requests
     if requests < 1.0 or (limits is THROUGHPUT and not state.is_capacity_reported):
         return None
@@ -43,6 +46,16 @@ def find_shortage(state: EngineState, limits: Limits, rules: Admission, now: flo
     if usage is not None and usage > limits.kv_cache:
         return Gate.KV_CACHE
     return None
+
+
+def _find_slot_shortage(predictions: Predictions, limits: PredictionLimits) -> Gate | None:
+    """Return why an engine cannot take one more prediction, or None if it can."""
+    if predictions.granted + predictions.granted_elsewhere + predictions.claimed >= limits.slots:
+        return Gate.BATCH_SLOTS
+    requests = predictions.in_flight + predictions.claimed
+    if limits.has_target and requests >= predictions.limit:
+        return Gate.BATCH_SLOTS
+    return Gate.INFERRED_SLOTS if limits.uses_inferred_slots and requests >= predictions.inference.bound else None
 
 
 def _largest_batch(state: EngineState, limits: Limits, queue_seconds: float, itl_seconds: float) -> float:
@@ -68,14 +81,15 @@ class Vacancies:
         self._engines = engines
         self._rules = rules
         self._now = now
-        self._known: dict[Limits, tuple[list[Engine], Gate]] = {}
+        self._known: dict[Limits | PredictionLimits, tuple[list[Engine], Gate]] = {}
 
-    def under(self, limits: Limits) -> tuple[Sequence[Engine], Gate]:
+    def under(self, limits: Limits | PredictionLimits) -> tuple[Sequence[Engine], Gate]:
         """Return the engines with room, and what the first of the others lacks."""
         if limits not in self._known:
             gates = {engine: find_shortage(engine.state, limits, self._rules, self._now) for engine in self._engines}
             free = [engine for engine, gate in gates.items() if gate is None]
-            self._known[limits] = free, next(filter(None, gates.values()), Gate.PREFILL_TIME)
+            default = Gate.PREFILL_TIME if isinstance(limits, Limits) else Gate.BATCH_SLOTS
+            self._known[limits] = free, next(filter(None, gates.values()), default)
         return self._known[limits]
 
     def update(self, engine: Engine | None) -> None:

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+from functools import cached_property
+from math import inf
+
 from trimtab.contract import Admission
-from trimtab_gateway.admission.refusal import first_token_slo_seconds
+from trimtab_gateway.admission.permits import slots_per_server
+from trimtab_gateway.admission.refusal import LASTING_SHARE, first_token_slo_seconds
 from trimtab_gateway.admission.room import BACKGROUND, FLOOD, NORMAL, OVERLOAD, THROUGHPUT, Vacancies, find_shortage
 from trimtab_gateway.admission.tenants import Tenant, Tenants
-from trimtab_gateway.admission.waiter import Gate, Limits, Room, Waiter
+from trimtab_gateway.admission.waiter import Gate, Limits, Need, PredictionLimits, Room, Waiter
 from trimtab_gateway.admission.working_set import WorkingSet
+from trimtab_gateway.engines.predictions import Predictions
 from trimtab_gateway.pool.pool import Engine, Pool
 
 LONG_PREFILL_SHARE = 0.7
 """A prefill cannot be interrupted. One engine gets no background prompt that takes this part of the TTFT target."""
 LIGHT_TENANT_FACTOR = 0.5
 """A tenant with less than this part of an even share of the demand has not caused an overload."""
+MIN_SPEEDUP = 2.0
+"""A request waits for a busy server only if that is this many times faster than a free one."""
 
 
 class RoomFinder:
@@ -34,6 +41,7 @@ class RoomFinder:
         is_overloaded: bool,
         has_foreground: bool,
     ) -> None:
+        self._pool = pool
         self._engines = pool.serving_engines()
         self._tenants = tenants
         self._working_set = working_set
@@ -46,6 +54,8 @@ class RoomFinder:
 
     def for_class(self, waiter: Waiter) -> Room:
         """Return the engines with room for a request's class. This is cheap, because it does not route the request."""
+        if waiter.is_prediction:
+            return Room(*self._vacancies.under(self._prediction_limits(waiter)))
         limits = self._limits_for(waiter)
         engines, gate = self._vacancies.under(limits)
         room = Room(engines, gate, limits is FLOOD, waiter.room.waits_for_prefill)
@@ -55,13 +65,15 @@ class RoomFinder:
 
     def on_engine(self, waiter: Waiter, engine: Engine) -> Room:
         """Return this engine if a request may go there now, or else the reason why not."""
-        limits = self._limits_for(waiter)
+        limits = self._prediction_limits(waiter) if waiter.is_prediction else self._limits_for(waiter)
         gate = find_shortage(engine.state, limits, self._rules, self._now)
         room = self.guarded(waiter, Room([engine], gate, limits is FLOOD, waiter.room.waits_for_prefill))
         return room if room.gate is None else room._replace(engines=())
 
     def guarded(self, waiter: Waiter, room: Room) -> Room:
         """Drop the engines where a prompt would block the last free prefill, evict sessions, or lack a remote one."""
+        if waiter.is_prediction:
+            return room
         if reserve := self._reserved_engine(waiter, room):
             others = [engine for engine in room.engines if engine is not reserve]
             room = room._replace(engines=others, gate=room.gate if others else Gate.PREFILL_TIME)
@@ -86,6 +98,44 @@ class RoomFinder:
         reserve = max(self._engines, key=lambda each: each.name)  # the same at all gateways
         seconds = reserve.prefill_seconds(waiter.uncached_bytes_on(reserve), self._now, may_guess=not waiter.has_slo)
         return reserve if seconds > LONG_PREFILL_SHARE * first_token_slo_seconds(self._rules) else None
+
+    def has_sooner_finish(self, waiter: Waiter, engine: Engine, ahead: int) -> bool:
+        """Return whether full servers would finish a prediction sooner than one with room, behind `ahead` others.
+
+        Times are multiples of the pool's median service time.
+        """
+        own = engine.state.predictions
+        turns = 1.0 if waiter.need is Need.SLOT else max((own.in_flight + 1) / own.inference.parallel, 1.0)
+        # A wait that has outlasted a free server's work disproves the estimate.
+        has_waited = turns == 1.0 and self._now >= waiter.arrived_at + own.service_seconds
+        if has_waited or self._now >= waiter.deadline:
+            return False
+        finish = turns * own.slowdown
+        full = [
+            each.state.predictions for each in self._engines if not (each.is_failing or each in waiter.room.engines)
+        ]
+        faster = [each for each in full if MIN_SPEEDUP * each.slowdown <= finish]
+        if not faster:
+            return False
+        rate = sum(self._running(each, waiter) / each.slowdown for each in faster)
+        return min(each.slowdown for each in faster) + (ahead + 1) / rate < finish
+
+    def _running(self, predictions: Predictions, waiter: Waiter) -> float:
+        """Return how many requests a full server runs at once."""
+        return self._slots if waiter.need is Need.SLOT else predictions.inference.parallel
+
+    def _prediction_limits(self, waiter: Waiter) -> PredictionLimits:
+        """Return a prediction's limits. Inferred slots hold it only while that cannot make it late."""
+        has_target = waiter.has_slo and self._rules.latency_target_seconds is not None
+        if waiter.need is Need.SLOT:
+            return PredictionLimits(self._slots, has_target, uses_inferred_slots=False)
+        has_time = not self._is_overloaded and self._now - waiter.arrived_at < LASTING_SHARE * waiter.slack_seconds
+        return PredictionLimits(inf, has_target, self._pool.has_inferred_slots and (has_time or not has_target))
+
+    @cached_property
+    def _slots(self) -> float:
+        """The stated slots of each engine."""
+        return slots_per_server(self._pool, self._rules)
 
     def _limits_for(self, waiter: Waiter) -> Limits:
         """Return how far a request may fill an engine."""

@@ -30,7 +30,7 @@ class Need(Enum):
     NOTHING = "nothing"
     ROOM = "room in an engine"
     ROOM_AND_SLOT = "that, and a slot of the concurrency limit"
-    SLOT = "only a slot"
+    SLOT = "only a slot; for a prediction, one on a certain server"
 
 
 class Gate(StrEnum):
@@ -40,6 +40,7 @@ class Gate(StrEnum):
     BATCH_SLOTS = "batch_slots"
     KV_CACHE = "kv_cache"
     WORKING_SET = "working_set"
+    INFERRED_SLOTS = "inferred_slots"
 
 
 class HeldRequest(Protocol):
@@ -77,6 +78,20 @@ class Limits(NamedTuple):
     blind_batch: float = inf
     burst_bytes: int = 0
     min_batch: int = SMALL_BATCH
+
+
+class PredictionLimits(NamedTuple):
+    """How many predictions an engine may have.
+
+    Attributes:
+        slots: the stated slots, for all gateways together; infinity if there are none.
+        has_target: whether it is limited to the requests that can meet the latency target.
+        uses_inferred_slots: whether the request would rather wait in the gateway than in a server's queue.
+    """
+
+    slots: float
+    has_target: bool
+    uses_inferred_slots: bool
 
 
 class Room(NamedTuple):
@@ -125,10 +140,15 @@ class RemotePrefill(Protocol):
 
 
 class Permit(NamedTuple):
-    """When a request was admitted, and the work that its tenant has in flight for it."""
+    """When a request was admitted, and the work that its tenant has in flight for it.
+
+    Attributes:
+        engine: the one of whose stated slots it holds one, if any.
+    """
 
     granted_at: float
     work: int
+    engine: Engine | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -139,6 +159,7 @@ class Waiter:
         is_counted: whether it is an inference request, and the policy had admission control when it arrived.
         is_low_priority: whether it is an LLM request with a negative priority.
         has_slo: whether the user has stated an SLO that applies to it.
+        is_prediction: whether it is inference other than an LLM's generation.
         is_decided: whether it has been admitted or refused, or has left.
         had_cold_start: whether it has waited for a cold start, and so keeps that longer deadline.
         slack_seconds: how long it can wait and still meet the SLO.
@@ -156,6 +177,7 @@ class Waiter:
     is_counted: bool
     is_low_priority: bool
     has_slo: bool
+    is_prediction: bool = False
     is_decided: bool = False
     had_cold_start: bool = False
     need: Need = Need.NOTHING
@@ -191,7 +213,7 @@ class Waiter:
     @property
     def is_stream(self) -> bool:
         """Whether it is a generation whose client sees the first token."""
-        return self.need is Need.ROOM and self.request.is_streaming
+        return self.need is Need.ROOM and self.request.is_streaming and not self.is_prediction
 
     @property
     def work(self) -> int:

@@ -14,6 +14,7 @@ from trimtab.balancer.shared_state import BYTES_PER_TOKEN, EndpointStats
 from trimtab_gateway.averages import DecayingRatio
 from trimtab_gateway.engines.backlog import PrefillBacklog
 from trimtab_gateway.engines.decoding import DecodeSpeed
+from trimtab_gateway.engines.predictions import Predictions
 from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.engines.slots import Slots
 
@@ -84,6 +85,7 @@ class EngineState:
         self.slots = Slots()
         self.backlog = PrefillBacklog()
         self.decoding = DecodeSpeed()
+        self.predictions = Predictions()
         self.cache_tokens: int | None = None
         self.reading = NO_READING
         self.is_frozen = False
@@ -248,6 +250,7 @@ class EngineState:
             unstarted = len(self._unstarted)
             self.backlog.record_queue(max(unstarted - 1, 0), unstarted, now, is_batch_full=False)
         self.slots.expire(now)
+        self.predictions.inference.update()
         # Behind a standing queue, the batch is as large as the slots, the KV cache and the prefill speed allow.
         self.batch_limit = (self.reading.running or 1.0) if self._has_standing_queue else self.slots.count
 

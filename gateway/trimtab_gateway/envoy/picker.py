@@ -80,6 +80,10 @@ class Picker:
 
     def warn_about_proxy(self, problem: str) -> None:
         """Warn once about a problem with the proxy's configuration."""
-        if problem not in self._warnings:
-            self._warnings.add(problem)
-            log.warning("%s; update the proxy's configuration from manifests/components/gateway/envoy.yaml", problem)
+        self.warn_once(f"{problem}; update the proxy's configuration from manifests/components/gateway/envoy.yaml")
+
+    def warn_once(self, message: str) -> None:
+        """Log a warning, unless it has been logged before."""
+        if message not in self._warnings:
+            self._warnings.add(message)
+            log.warning("%s", message)

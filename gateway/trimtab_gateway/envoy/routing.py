@@ -111,7 +111,7 @@ class RoutedRequest:
             proxy.facts.prefill_server = self._prefill.server_name
         report: replies.Report = "response-id" if self._tracks_id else "hang-up" if is_llm else ""
         to = proxy.route_to(self._destination, assignment.address, assignment.rank)
-        may_retry = assignment.may_retry and self._fits_other_servers(prompts)
+        may_retry = assignment.may_retry and not self._passage.holds_server_slot and self._fits_other_servers(prompts)
         reply = replies.route(proxy.phase, to, assignment.id, may_retry=may_retry, report=report, marker=marker)
         proxy.call.send(reply + plan + proxy.describe(is_metered=runs_llm))
         proxy.restart_timeout()

@@ -13,6 +13,7 @@ from math import inf
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.shared_state import EndpointStats, SharedState
 from trimtab.contract import Endpoint, GatewaySettings
+from trimtab_gateway.engines.predictions import compare_speeds
 from trimtab_gateway.engines.reading import Reading, combine
 from trimtab_gateway.engines.speed import DEFAULT_SECONDS_PER_BYTE, Speeds, beyond_tolerance
 from trimtab_gateway.engines.state import EngineState
@@ -161,6 +162,8 @@ class Pool:
         settings: those of the ranking, or else `policy_settings`.
         policy_settings: the settings in the policy's file.
         has_stated_slo: whether the user chose the admission targets. If not, they only pace requests of low priority.
+        may_infer_slots: whether requests may wait for slots that nobody has stated.
+        has_inferred_slots: whether they do, because a server has been seen to queue.
         limit_for: returns the policy's concurrency limit for a number of servers, in place of a ranking's.
         members: all servers by endpoint.
         servers: those that have an address, and so can get requests.
@@ -190,6 +193,8 @@ class Pool:
         self.source: MembershipSource | None = None
         self.settings = self.policy_settings = GatewaySettings()
         self.has_stated_slo = True
+        self.may_infer_slots = True
+        self.has_inferred_slots = False
         self.limit_for: Callable[[int], int | None] = lambda _: None
         self.members: dict[str, Server] = {}
         self.servers: list[Server] = []
@@ -331,6 +336,14 @@ class Pool:
             for engine in self.engines:
                 engine.state.refresh(now)
             self._record_stalls(now)
+            self._compare_predictions(now)
+
+    def _compare_predictions(self, now: float) -> None:
+        """Update the speeds of servers that are not LLMs. Inferred slots matter only if a request has a choice."""
+        predictions = [] if self.settings.llm else [engine.state.predictions for engine in self.engines]
+        compare_speeds(predictions, now)
+        has_choice = self.may_infer_slots and len(predictions) > 1
+        self.has_inferred_slots = has_choice and any(each.inference.slots for each in predictions)
 
     def update_health(self, server: Server, now: float) -> None:
         """Derive a server's health state and tier from the latest evidence."""

@@ -22,3 +22,8 @@ def is_inference(request: Request, *, is_llm: bool) -> bool:
     if request.method == "POST":
         return not _HELPER_ROUTES.search(request.path)
     return not (is_llm or request.method in ("HEAD", "OPTIONS") or _METADATA_ROUTES.search(request.path))
+
+
+def is_prediction(request: Request, *, is_llm: bool) -> bool:
+    """Return whether a request is inference other than an LLM's generation, such as an embedding or an image."""
+    return not (is_llm and request.calls_generation_api) and is_inference(request, is_llm=is_llm)

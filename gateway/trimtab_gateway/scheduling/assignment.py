@@ -6,10 +6,11 @@ from trimtab._clock import Clock
 from trimtab.balancer.prompt import least_uncached_bytes
 from trimtab.balancer.shared_state import REFUSAL_STATUSES
 from trimtab_gateway import http_status
+from trimtab_gateway.engines.slot_inference import Position
 from trimtab_gateway.engines.state import SentRequest
 from trimtab_gateway.pool.pool import Engine, Pool, Server, Tier
 from trimtab_gateway.request.headers import Request
-from trimtab_gateway.request.routes import is_inference
+from trimtab_gateway.request.routes import is_inference, is_prediction
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.scheduling.filters.context_length import is_last_resort
 from trimtab_gateway.scheduling.metrics import Failure, Histogram, PickerMetrics, metrics_of
@@ -34,6 +35,7 @@ class Assignment:
         "_engine",
         "_is_timed",
         "_metrics",
+        "_position",
         "_prefills",
         "_prompts",
         "_request",
@@ -85,6 +87,10 @@ class Assignment:
         now = self._clock.monotonic()
         model = server.pool.models.listed_name(self._request.model)
         self._sent: SentRequest | None = None
+        self._position: Position | None = None
+        # A request without a body may be a WebSocket or a poll, whose time says nothing about the model.
+        if self._request.has_body and is_prediction(self._request, is_llm=server.pool.settings.llm):
+            self._position = engine.state.predictions.record_sent(now)
         if self._request.calls_generation_api:
             size_bytes = self._request.body_bytes if prompt is None else prompt.size_bytes
             cached_bytes = 0 if prompt is None else server.pool.state.cached_bytes(engine.stats, prompt)
@@ -185,7 +191,8 @@ class Assignment:
     def finish(self, *, is_complete: bool = True) -> None:
         """Stop counting the request as in flight, and report its outcome unless that has been done."""
         self._assignments.pop(self.id, None)
-        self._leave_engine(succeeded=is_complete and self.ticket.open and self.status == http_status.OK)
+        is_success = http_status.OK <= self.status < http_status.MULTIPLE_CHOICES
+        self._leave_engine(succeeded=is_complete and self.ticket.open and is_success)
         if not is_complete:
             self.ticket.release_with_status(ABORTED_STATUS)
         elif self.status == http_status.BAD_REQUEST and is_last_resort(self._engine, self._request, self._prompts):
@@ -202,6 +209,12 @@ class Assignment:
 
     def _leave_engine(self, *, succeeded: bool) -> None:
         """Take the request out of its engine's state. A model that has answered is loaded until a reading differs."""
+        if self._position is not None:
+            rules = self._server.pool.settings.admission
+            slo_seconds = None if rules is None else rules.latency_target_seconds
+            now = self._clock.monotonic()
+            self._engine.state.predictions.record_end(self._position, now, succeeded=succeeded, slo_seconds=slo_seconds)
+            self._position = None
         if self._sent is None:
             return
         self._engine.state.record_end(self._sent, self._clock.monotonic(), succeeded=succeeded)

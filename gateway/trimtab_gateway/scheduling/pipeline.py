@@ -31,6 +31,7 @@ PREFERENCES = (
     "capacity",
     "session",
     "implausibly_fast",
+    "earliest_finish",
     "loaded_model",
     "free_slots",
     "kv_cache",

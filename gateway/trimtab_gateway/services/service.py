@@ -10,7 +10,9 @@ from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.shared_state import SharedState
+from trimtab.contract import Admission
 from trimtab_gateway.admission.cold_start import ColdStart
+from trimtab_gateway.admission.enforcement import describe_unenforced
 from trimtab_gateway.admission.exchange import PermitExchange
 from trimtab_gateway.admission.hold_queue import WAIT_REQUESTS, WAIT_SECONDS, HoldQueue
 from trimtab_gateway.admission.messages import RefusalSummary
@@ -75,6 +77,8 @@ class Service:
     Attributes:
         on_change: called when the servers or their models may have changed.
         prefill: the link to its prefill servers, if it has the decode role.
+        wanted_targets: the SLO of `serve`, of which only a part may apply to this service.
+        ignores_slots: whether `--slots` does not apply to it.
     """
 
     def __init__(self, state: SharedState, redis: Any, shared: Shared) -> None:
@@ -83,6 +87,8 @@ class Service:
         self.policy = state.policy
         self.on_change: Callable[[], None] = lambda: None
         self.prefill: PrefillLink | None = None
+        self.wanted_targets: Admission | None = None
+        self.ignores_slots = False
         self.pool = pool = Pool(state, clock, shared.upstreams)
         self.scheduler = Scheduler(pool, shared.assignments, shared.random, clock)
         cold_start = ColdStart(pool, self._are_servers_usable)
@@ -180,6 +186,13 @@ class Service:
         if pool.source is not None:
             summary += f", servers from {pool.source.name}"
         return summary, problems
+
+    def find_unenforced(self) -> list[str]:
+        """Describe each stated target or limit that has no effect on this service's servers."""
+        problems = describe_unenforced(self.wanted_targets or self.hold_queue.stated_rules, self.pool)
+        if self.ignores_slots:
+            problems.append("--slots does not apply to an LLM engine; use --slo, or a policy's concurrency")
+        return problems
 
     def summarize_refusals(self) -> str:
         """Return a line for the log on the latest refusals; empty if none is due."""

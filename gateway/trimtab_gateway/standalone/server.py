@@ -62,13 +62,13 @@ def check_address(address: Address) -> Address:
         raise ListenError(str(address), error) from error
 
 
-async def serve(listed: ListedServers, shared: Shared, options: Options, on_ready: Callable[[int], None]) -> None:
+async def serve(listed: ListedServers, shared: Shared, options: Options, on_ready: Callable[[int, bool], None]) -> None:
     """Serve the listed servers until SIGTERM, SIGINT or the end of the terminal.
 
     A second signal does not wait for running responses. SIGHUP rereads the files.
 
     Args:
-        on_ready: called with the port of the dashboard, once requests are accepted.
+        on_ready: called once requests are accepted, with the port of the dashboard and whether the SLO is enforced.
 
     Raises:
         ListenError: the address of the metrics cannot be bound.
@@ -97,7 +97,9 @@ async def serve(listed: ListedServers, shared: Shared, options: Options, on_read
             dashboard_port = status_port if options.metrics_listen else options.listen.port
             picking = asyncio.create_task(_run_picker(picker))
             try:
-                await _until_first(picking, envoy.run(lambda: on_ready(dashboard_port)), stop.wait())
+                await _until_first(
+                    picking, envoy.run(lambda: on_ready(dashboard_port, _enforces_all(picker))), stop.wait()
+                )
                 stop.clear()
                 await _until_first(picking, envoy.drain(), stop.wait())
             finally:
@@ -105,6 +107,11 @@ async def serve(listed: ListedServers, shared: Shared, options: Options, on_read
                 envoy.kill()
                 for connection in list(picker.grpc.connections):
                     connection.abort()
+
+
+def _enforces_all(picker: PickerServer) -> bool:
+    """Return whether every stated target and limit applies to all servers that are known so far."""
+    return not any(service.find_unenforced() for service in picker.directory)
 
 
 def _reload(options: Options, supervisor: StaticSupervisor, picker: PickerServer, envoy: Envoy) -> None:

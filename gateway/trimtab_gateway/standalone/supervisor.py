@@ -11,6 +11,7 @@ from typing import Any
 
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import GatewaySettings, Keys
+from trimtab_gateway.engines.kinds import GENERIC
 from trimtab_gateway.pool.dns import Resolver
 from trimtab_gateway.pool.membership import StaticMembership
 from trimtab_gateway.pool.pool import Server
@@ -42,6 +43,8 @@ class ServiceSettings:
         other: those for any other server.
         limit_for: returns the concurrency limit for a number of servers; None if there is none.
         has_stated_slo: whether the user chose the admission targets.
+        has_slots: whether `--slots` is given. A server of no known LLM engine then counts as another server.
+        may_infer_slots: whether requests may wait for slots that nobody has stated.
     """
 
     namespace: str = "serve"
@@ -49,6 +52,8 @@ class ServiceSettings:
     other: GatewaySettings = field(default_factory=GatewaySettings)
     limit_for: Callable[[int], int | None] = lambda _: None
     has_stated_slo: bool = True
+    has_slots: bool = False
+    may_infer_slots: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,7 +238,8 @@ class StaticSupervisor:
     def _update(self, running: _Running, monitors: Sequence[ServerMonitor], prefill: str | None) -> None:
         """Give a service its servers, and the settings for their kind."""
         listed = self._listed
-        is_llm = prefill or any(monitor.identity.llm_kind for monitor in monitors)
+        kinds = {monitor.identity.llm_kind for monitor in monitors}
+        is_llm = bool(prefill or kinds - ({"", GENERIC.name} if listed.settings.has_slots else {""}))
         has_identified = any(monitor.is_identified for monitor in monitors)
         running.membership.listed = [monitor.member(has_identified_peer=has_identified) for monitor in monitors]
         file_problem = listed.file.current.problem if listed.file else ""
@@ -242,10 +248,15 @@ class StaticSupervisor:
         )
         running.membership.problem = file_problem or ("" if monitors else if_empty)
         settings = listed.settings.llm if is_llm else listed.settings.other
-        running.service.pool.policy_settings = replace(settings, prefill=prefill)
-        running.service.pool.limit_for = listed.settings.limit_for
-        running.service.pool.has_stated_slo = listed.settings.has_stated_slo
-        running.service.pool.update()
+        pool = running.service.pool
+        pool.policy_settings = replace(settings, prefill=prefill)
+        pool.limit_for = listed.settings.limit_for
+        pool.has_stated_slo = listed.settings.has_stated_slo or (listed.settings.has_slots and not is_llm)
+        pool.may_infer_slots = listed.settings.may_infer_slots
+        is_known = has_identified and listed.settings.has_stated_slo
+        running.service.wanted_targets = listed.settings.llm.admission if is_known else None
+        running.service.ignores_slots = listed.settings.has_slots and is_llm
+        pool.update()
 
     def _mark_complete(self) -> None:
         """Let the gateway become ready."""

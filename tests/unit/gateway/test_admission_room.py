@@ -185,5 +185,7 @@ def test_a_long_prompt_of_a_flood_waits_for_prefill_time_if_only_the_reserved_en
     request = waiter(body_bytes=1 << 20)
     finder = finder_for(desk)
     *others, reserved = desk.engines
+    assert finder.guarded(request, Room([reserved], is_flooding=True)).engines, "held by a guessed speed"
+    desk.service.pool.speeds.reported_seconds_per_byte = 50e-6
     assert finder.guarded(request, Room([reserved], Gate.KV_CACHE, True))[:2] == ([], Gate.PREFILL_TIME)
     assert finder.guarded(request, Room(desk.engines, Gate.KV_CACHE, True))[:2] == (others, Gate.KV_CACHE)

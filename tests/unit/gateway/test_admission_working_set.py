@@ -13,7 +13,7 @@ class Cache:
     """An engine and its prefix index of 100 kB. It prefills 10 kB a second."""
 
     capacity_bytes = 100_000
-    is_size_known = True
+    is_size_known = is_speed_measured = True
     stats = used_at = None
 
     def __init__(self):
@@ -35,8 +35,8 @@ class Cache:
         self.windows.append((start, end))
         return self.used_bytes
 
-    def prefill_seconds(self, size_bytes, _):
-        return size_bytes / 10_000
+    def prefill_seconds(self, size_bytes, _, *, may_guess=True):
+        return size_bytes / 10_000 if may_guess or self.is_speed_measured else 0.0
 
     def send(self, size_bytes, *, hit_bytes=0, is_later_turn=True, now=0.0):
         self.hit_bytes = hit_bytes
@@ -85,6 +85,8 @@ def test_only_new_and_evicted_sessions_have_to_fit_beside_the_working_set(
     request = waiter(prompt=prompt(size_bytes), uncached_bytes=uncached_bytes)
     request.request.is_later_turn = is_later_turn
     assert cache.working_set.classify(request, cache, slo_seconds, 0.0) == session
+    cache.is_speed_measured = False
+    assert cache.working_set.classify(request, cache, slo_seconds, 0.0) == Session()
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ import pytest
 import yaml
 
 from trimtab.contract import Admission
+from trimtab_common.errors import ConfigError
 from trimtab_common.manifests import manifests_folder
 from trimtab_controller.cli import main
 from trimtab_gateway.commands.serve.arguments import add_serve_arguments
@@ -49,11 +50,54 @@ def policy_flag(folder, preset, *lines):
     ],
     ids=str,
 )
-def test_llm_servers_get_a_first_token_target_and_other_servers_are_never_refused(flags, admission):
+def test_llm_servers_get_only_the_stated_targets_and_other_servers_only_a_latency(flags, admission):
     settings = settings_for(*flags)
     assert settings.llm.admission == admission
     assert settings.llm.prefix_aware
-    assert (settings.other.llm, settings.other.admission) == (False, None)
+    has_latency = admission is not None and admission.response_seconds
+    assert (settings.other.llm, settings.other.admission) == (False, admission if has_latency else None)
+    assert settings.may_infer_slots is (admission is not None)
+
+
+@pytest.mark.parametrize(
+    ("flags", "admission", "banner"),
+    [
+        (["--slots=2"], Admission(slots=2), "with 2 at a time on each; to shed load"),
+        (["--slots", " 02 ", "--slo=ttft=1s"], Admission(slots=2), "on each; under overload"),
+        (["--slots=1", "--slo=latency=5s"], Admission(response_seconds=5.0, slots=1), "would miss latency=5s"),
+    ],
+    ids=str,
+)
+def test_slots_apply_only_to_servers_that_are_not_llms(flags, admission, banner):
+    settings = settings_for(*flags)
+    assert (settings.other.admission, settings.llm.admission.slots) == (admission, None)
+    assert banner in describe_admission(settings)
+
+
+@pytest.mark.parametrize("value", ["0", "-1", "1.5", "many", "10001", ""])
+def test_invalid_slots_are_a_usage_error(value, capsys):
+    with pytest.raises(SystemExit):
+        settings_for(f"--slots={value}")
+    assert "expected a whole number from 1 to 10000" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("preset", "section", "cause"),
+    [("", "", "--no-admission"), ("fastapi", "concurrency: {}", "both state the slots"), ("vllm", "", "not LLMs")],
+)
+def test_slots_that_cannot_apply_are_an_error(tmp_path, preset, section, cause):
+    flag = policy_flag(tmp_path, preset, "routing: {}", section) if preset else "--no-admission"
+    with pytest.raises(ConfigError, match=cause):
+        settings_for("--slots=1", flag)
+
+
+def test_the_banner_promises_no_refusals_where_a_target_cannot_be_enforced():
+    assert "429" not in describe_admission(settings_for("--slo=ttft=1s"), is_enforced=False)
+
+
+def test_a_policys_default_latency_refuses_no_request(tmp_path):
+    settings = settings_for(policy_flag(tmp_path, "fastapi", "concurrency: {perInstance: 2}"))
+    assert settings.other.admission == Admission(queue="model_requests", slots=2)
 
 
 @pytest.mark.parametrize(
@@ -95,7 +139,7 @@ def test_a_policy_gives_the_remaining_settings_and_slo_overrides_it(tmp_path):
 def test_a_concurrency_limit_also_applies_to_servers_that_are_not_llms(tmp_path):
     settings = settings_for(policy_flag(tmp_path, "fastapi", "concurrency: {}"), "--slo=latency=3s")
     assert not settings.other.llm
-    assert settings.other.admission == Admission(response_seconds=3.0, queue="model_requests")
+    assert settings.other.admission == Admission(response_seconds=3.0, queue="model_requests", slots=5)
 
 
 def test_the_fields_of_a_policy_that_need_the_controller_are_named(tmp_path, caplog):

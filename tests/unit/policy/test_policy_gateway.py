@@ -46,8 +46,11 @@ def test_settings_that_cannot_take_effect_are_errors(sections, message):
     ("preset", "sections", "settings"),
     [
         ("fastapi", LIMITED, None),
-        ("fastapi", (*LIMITED, "admission:"), Admission(None, 0.5, None, "q")),
-        ("fastapi", (*LIMITED, "admission: {maxWait: 2 s}"), Admission(None, 0.5, 2.0, "q")),
+        ("fastapi", (*LIMITED, "admission:"), Admission(None, None, None, "q", slots=5)),
+        ("fastapi", ("routing:", "admission:", "slo: {latency: 3s}"), Admission(None, 3.0)),
+        ("fastapi", ("routing:", "admission:", "concurrency: {queue: q, adaptive: true}"), Admission(queue="q")),
+        ("fastapi", ("routing:", "admission:", "concurrency: {queue: q, min: 6}"), Admission(queue="q")),
+        ("fastapi", (*LIMITED, "admission: {maxWait: 2 s}"), Admission(None, None, 2.0, "q", slots=5)),
         ("vllm", (*LIMITED, "admission: {}"), Admission(None, None, None, "q")),
         ("vllm", ("routing:", "admission:", "slo: {ttft: 2s}"), Admission(2.0, None, None, None)),
         ("vllm", ("routing:", "admission:", "slo: {ttft: 2s, latency: 30s}"), Admission(2.0, 30.0, None, None)),
@@ -60,7 +63,7 @@ def test_gateways_get_only_the_targets_that_apply(preset, sections, settings):
 
 def test_an_llm_without_a_limit_is_warned_about_non_streaming_requests():
     (warning,) = load("routing: {}", "admission: {}", preset="vllm").warnings
-    assert "non-streaming requests are not limited" in warning.message
+    assert "non-streaming requests is not limited" in warning.message
     assert not load(*LIMITED, "admission: {}", preset="vllm").warnings
 
 

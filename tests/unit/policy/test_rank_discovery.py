@@ -92,7 +92,7 @@ def served(folder, routing):
         f"  signals: {{preset: vllm}}\n  routing:\n    {routing}\n"
     )
     flags = {"slo": [], "no_admission": False, "prefill": [], "prefill_min_bytes": None, "prefill_sidecar": False}
-    return service_settings(argparse.Namespace(policy=str(folder / "policy.yaml"), **flags)).llm
+    return service_settings(argparse.Namespace(policy=str(folder / "policy.yaml"), slots=None, **flags)).llm
 
 
 @pytest.mark.parametrize(

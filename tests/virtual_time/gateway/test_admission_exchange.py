@@ -11,6 +11,7 @@ from trimtab.contract import Admission
 from trimtab_gateway.admission import exchange
 
 JOBS = Admission(response_seconds=1000.0, queue="jobs")
+SERVER = "http://127.0.0.1:8000"
 INSTANT = 2**-12
 
 
@@ -23,6 +24,7 @@ class Redis:
         self.free = 99
         self.own_slots = -1
         self.protects = 0
+        self.servers = {}
         self.fault = None
         self.messages = asyncio.Queue()
         self.subscriptions = 0
@@ -41,7 +43,7 @@ class Redis:
         if self.fault:
             raise ConnectionError(self.fault)
         claims = len(row["claims"]) if row else 0
-        return ("1" * self.free).ljust(claims, "0")[:claims], self.own_slots, self.protects
+        return ("1" * self.free).ljust(claims, "0")[:claims], self.own_slots, self.protects, json.dumps(self.servers)
 
     def subscribe(self, *_):
         self.subscriptions += 1
@@ -93,7 +95,8 @@ def test_a_row_has_the_claims_the_requests_and_each_count_once(run):
         first, second = (call["row"] for call in redis.calls)
         assert first == {
             "held": {"": 0},
-            "claims": [[-250_000, False], [0, False]],
+            "servers": {},
+            "claims": [[-250_000, False, SERVER, 3], [0, False, SERVER, 3]],
             "waiting": 2,
             "in_flight": 0,
             "low_priority": [0, 0],
@@ -101,6 +104,7 @@ def test_a_row_has_the_claims_the_requests_and_each_count_once(run):
             "counts": {"arrived": 2},
         }
         assert (second["held"], second["in_flight"], second["counts"]) == ({"": 2}, 2, {"arrived": 1, "admitted": 2})
+        assert second["servers"] == {SERVER: 2}
         assert (redis.calls[0]["limit"], redis.calls[0]["queue"]) == (3, "trimtab:{models/llm}:queue:jobs")
 
     assert run(scenario).calls[-1] | {"at": 0, "queue": ""} == {"at": 0, "row": "", "freed": 1, "limit": 3, "queue": ""}
@@ -229,10 +233,25 @@ def test_while_redis_fails_a_gateway_keeps_to_its_share_and_only_probes_it(
         assert redis.calls[-1]["row"]["claims"] == []
         redis.fault = None
         await advance(1.0)
-        assert {client.outcome for client in clients} == {"sent"}
+        assert desk.queue.ledger.held == 3
 
     with caplog.at_level("INFO"):
         run(scenario)
     failure, recovery = caplog.messages
     assert cause in failure
     assert "shared through Redis again" in recovery
+
+
+def test_a_request_claims_a_server_as_soon_as_redis_shows_that_another_gateway_has_left_it(run):
+    async def scenario(desk, redis, advance):
+        redis.servers = {SERVER: 3}
+        redis.free = 0
+        client = desk.send()
+        await advance()
+        redis.servers = {}
+        redis.free = 1
+        await advance(0.05)
+        assert [call["row"]["claims"][0][2] for call in redis.calls] == [SERVER, "", "", SERVER]
+        assert (redis.times(), client.outcome) == ([0.05, 0.05], "sent")
+
+    run(scenario)

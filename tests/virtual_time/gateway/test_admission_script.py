@@ -1,6 +1,7 @@
 """The script through which gateways share permits, on a real Redis in virtual time."""
 
 import json
+from collections import Counter
 from random import Random
 
 import pytest
@@ -42,7 +43,7 @@ def ask(client, gateway, *waited_ms, held=0, fallback_limit=0):
         row["claims"] = [(SLOT, 1, -ms, 0, False) for ms in waited_ms] + [(SERVER, 0.5, -60_000, 100, False)]
         row["stalled"] = [SERVER]
     reply = client.eval(script, 1, KEYS.admission, gateway, json.dumps(row), 1, fallback_limit, QUEUE.prefix)
-    return reply[0][: len(waited_ms)], *reply[1:]
+    return reply[0][: len(waited_ms)], *(reply[1:] if gateway == "old" else reply[1:3])
 
 
 def granted(*arguments, **options):
@@ -112,3 +113,29 @@ def test_a_malformed_row_is_deleted_and_blocks_nobody(client, row):
     client.hset(KEYS.admission, "other", row)
     assert granted(client, "a", 0) == "1"
     assert client.hkeys(KEYS.admission) == ["a"]
+
+
+def claim_servers(client, gateway, *servers, held=(), waited_ms=0, queue=""):
+    """Claim one of the two slots of each server, of four in all. Return the flags, and what the others hold."""
+    row = {"held": {SLOT: len(held)}, "servers": Counter(held), "waiting": 0, "in_flight": 0, "counts": {}}
+    row["claims"] = [(-waited_ms, False, server, 2) for server in servers]
+    reply = client.eval(SCRIPT, 1, KEYS.admission, gateway, json.dumps(row), 1, 4, queue)
+    return reply[0], json.loads(reply[3])
+
+
+@pytest.mark.parametrize("queue", ["", QUEUE.prefix], ids=["--slots", "a policy's limit"])
+def test_a_servers_slots_are_exact_across_gateways(client, queue):
+    client.set(KEYS.limit, 4)
+    assert claim_servers(client, "a", "x", queue=queue) == ("1", {})
+    assert claim_servers(client, "b", "x", "y", "x", queue=queue) == ("110", {"x": 1})
+    assert claim_servers(client, "b", held=["x", "y"], queue=queue) == ("", {"x": 1})
+    assert claim_servers(client, "c", "x", "", "y", queue=queue) == ("001", {"x": 2, "y": 1})
+    assert claim_servers(client, "a", queue=queue) == ("", {"x": 1, "y": 2})
+    assert claim_servers(client, "c", "x", held=["y"], queue=queue)[0] == "1"
+
+
+def test_a_request_without_a_free_server_keeps_its_place_among_the_gateways(client):
+    assert claim_servers(client, "a", "x", "x", "y", "y")[0] == "1111"
+    assert claim_servers(client, "b", "", waited_ms=500)[0] == "0"
+    assert claim_servers(client, "a", "y", held=["x", "x", "y"])[0] == "0"
+    assert claim_servers(client, "b", "y", waited_ms=500)[0] == "1"

@@ -8,6 +8,16 @@ from trimtab_gateway.commands.gateway.arguments import add_picker_arguments
 
 DEFAULT_PORT = 10000
 """As in `envoy.yaml`. The model servers' own default ports stay free."""
+MAX_SLOTS = 10_000
+"""As for a policy's `concurrency.perInstance`."""
+
+
+def _parse_slots(text: str) -> int:
+    """Return the value of `--slots`."""
+    digits = text.strip()
+    if not (digits.isdecimal() and len(digits) < 10 and 1 <= int(digits) <= MAX_SLOTS):
+        raise argparse.ArgumentTypeError(f"expected a whole number from 1 to {MAX_SLOTS}, found {text[:40]!r}")
+    return int(digits)
 
 
 def add_serve_arguments(parser: argparse.ArgumentParser) -> None:
@@ -30,7 +40,13 @@ def add_serve_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="TARGETS",
         action="append",
         default=[],
-        help="refuse requests under overload to keep these targets, such as ttft=2s,itl=100ms; default: none",
+        help="refuse requests under overload to keep these targets, such as ttft=2s,itl=100ms or latency=5s",
+    )
+    parser.add_argument(
+        "--slots",
+        metavar="N",
+        type=_parse_slots,
+        help="the requests that each server runs at once, unless it is an LLM engine; the others wait in the gateway",
     )
     parser.add_argument(
         "--no-admission", action="store_true", help="never hold or refuse a request, not even one of low priority"

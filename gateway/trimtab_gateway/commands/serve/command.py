@@ -37,7 +37,7 @@ from trimtab_gateway.standalone.envoy_config import DASHBOARD_PATH, METRICS_PATH
 from trimtab_gateway.standalone.envoy_process import EnvoyError
 from trimtab_gateway.standalone.inspection import Inspector
 from trimtab_gateway.standalone.server import Options, check_address, serve
-from trimtab_gateway.standalone.supervisor import ListedServers
+from trimtab_gateway.standalone.supervisor import ListedServers, ServiceSettings
 from trimtab_gateway.standalone.url_file import UrlFile
 from trimtab_gateway.standalone.urls import (
     MAX_SERVERS,
@@ -94,7 +94,7 @@ def run(arguments: argparse.Namespace) -> None:
         names_server=arguments.server_header,
     )
     scheme = "https" if arguments.listener_tls_cert else "http"
-    on_ready = partial(_print_ready, options, scheme, describe_admission(listed.settings))
+    on_ready = partial(_print_ready, options, scheme, listed.settings)
     try:
         uvloop.run(serve(listed, shared, options, on_ready))
     except ListenError as error:
@@ -188,7 +188,9 @@ def _read_envoy_config() -> Any:
     return config
 
 
-def _print_ready(options: Options, scheme: str, admission: str, dashboard_port: int) -> None:
+def _print_ready(
+    options: Options, scheme: str, settings: ServiceSettings, dashboard_port: int, is_enforced: bool
+) -> None:
     """Print the gateway's URLs, and the targets that apply."""
     url = status_url = options.listen.url.replace("http", scheme, 1)
     if options.metrics_listen:
@@ -198,5 +200,5 @@ def _print_ready(options: Options, scheme: str, admission: str, dashboard_port: 
     print_safe(f"  base URL   {url}/v1", sys.stdout)
     print_safe(f"  dashboard  {status_url}{DASHBOARD_PATH}/", sys.stdout)
     print_safe(f"  metrics    {status_url}{METRICS_PATH}", sys.stdout)
-    print_safe(f"  admission  {admission}", sys.stdout)
+    print_safe(f"  admission  {describe_admission(settings, is_enforced=is_enforced)}", sys.stdout)
     sys.stdout.flush()

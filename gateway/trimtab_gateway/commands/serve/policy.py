@@ -13,6 +13,7 @@ from trimtab.contract import Admission
 from trimtab_common.errors import ConfigError, PolicyError
 from trimtab_gateway.admission.hold_queue import PACING
 from trimtab_gateway.admission.messages import describe_slo
+from trimtab_gateway.admission.refusal import PATIENT_WAIT_SECONDS
 from trimtab_gateway.standalone.supervisor import ServiceSettings
 
 USED_FIELDS = {
@@ -30,8 +31,9 @@ log = logging.getLogger("gateway")
 
 def service_settings(arguments: argparse.Namespace) -> ServiceSettings:
     """Return the settings for LLM servers and for others. Raise `ConfigError` for an invalid SLO or policy."""
-    if arguments.no_admission and arguments.slo:
-        raise ConfigError("--slo has no effect with --no-admission; leave out one of them")
+    if arguments.no_admission and (arguments.slo or arguments.slots):
+        flag = "--slo" if arguments.slo else "--slots"
+        raise ConfigError(f"{flag} has no effect with --no-admission; leave out one of them")
     settings = _read_policy(Path(arguments.policy)) if arguments.policy else ServiceSettings(has_stated_slo=False)
     if arguments.slo:
         settings = replace(settings, has_stated_slo=True)
@@ -42,14 +44,34 @@ def service_settings(arguments: argparse.Namespace) -> ServiceSettings:
     if (arguments.prefill_min_bytes or 0) < 0:
         raise ConfigError("--prefill-min-bytes cannot be negative")
     llm = replace(llm, prefill_min_bytes=arguments.prefill_min_bytes, prefill_sidecar=arguments.prefill_sidecar)
-    other = settings.other
-    if other.llm:  # the policy says so, whatever the servers do
-        other = llm
-    elif other.admission is not None:
-        other = replace(other, admission=replace(other.admission, **targets))
+    # A policy for an LLM applies whatever the servers do.
+    other = llm if settings.other.llm else replace(settings.other, admission=_admission_for_others(llm_admission))
+    settings = replace(settings, llm=llm, other=other)
+    if arguments.slots:
+        return _with_slots(settings, arguments.slots)
     if arguments.no_admission:
-        return replace(settings, llm=replace(llm, admission=None), other=replace(other, admission=None))
-    return replace(settings, llm=llm, other=other)
+        other = replace(other, admission=None)
+        return replace(settings, llm=replace(llm, admission=None), other=other, may_infer_slots=False)
+    return settings
+
+
+def _admission_for_others(rules: Admission) -> Admission | None:
+    """Return what applies to servers without tokens: a concurrency limit, or else only a latency target."""
+    if rules.queue is not None:
+        return rules
+    if rules.response_seconds is None:
+        return None
+    return Admission(response_seconds=rules.response_seconds, max_wait_seconds=rules.max_wait_seconds)
+
+
+def _with_slots(settings: ServiceSettings, slots: int) -> ServiceSettings:
+    """Return the settings with `--slots`. Raise `ConfigError` if the policy contradicts that."""
+    rules = settings.other.admission or Admission(max_wait_seconds=(settings.llm.admission or PACING).max_wait_seconds)
+    if settings.other.llm:
+        raise ConfigError("--slots is for servers that are not LLMs; use the policy's concurrency.perInstance")
+    if rules.queue is not None:
+        raise ConfigError("--slots and the policy's concurrency both state the slots; leave out one of them")
+    return replace(settings, other=replace(settings.other, admission=replace(rules, slots=slots)), has_slots=True)
 
 
 def reread_settings(arguments: argparse.Namespace, namespace: str) -> ServiceSettings | None:
@@ -67,14 +89,28 @@ def reread_settings(arguments: argparse.Namespace, namespace: str) -> ServiceSet
     return replace(settings, namespace=namespace)
 
 
-def describe_admission(settings: ServiceSettings) -> str:
-    """Say when LLM requests are refused."""
+def describe_admission(settings: ServiceSettings, *, is_enforced: bool = True) -> str:
+    """Say when requests wait, and when they are refused.
+
+    Args:
+        is_enforced: whether every target can be enforced on all servers.
+    """
     if settings.llm.admission is None:
         return "off"
-    if not settings.has_stated_slo:
-        return "requests may wait for a free server; to shed load, state an SLO such as --slo ttft=2s,itl=100ms"
-    slo = describe_slo(settings.llm.admission)
-    return f"under overload, LLM requests that would miss {slo} get status 429 (--slo, --no-admission)"
+    slots = settings.other.admission.slots if settings.other.admission else None
+    waiting = f"requests wait for a free server, with {slots} at a time on each" if slots else ""
+    slo = describe_slo(settings.llm.admission) if settings.has_stated_slo else ""
+    if not slo and settings.has_stated_slo:
+        rules = settings.llm.admission
+        seconds = PATIENT_WAIT_SECONDS if rules.max_wait_seconds is None else rules.max_wait_seconds
+        return f"requests wait for a free server, and get status 429 after {seconds:g} s (--slo, --no-admission)"
+    if not slo:
+        example = "--slo latency=10s" if slots else "--slo ttft=2s,itl=100ms or --slo latency=10s"
+        return f"{waiting or 'requests may wait for a free server'}; to shed load, state an SLO such as {example}"
+    shedding = f"under overload, requests that would miss {slo} get status 429 (--slo, --no-admission)"
+    if not is_enforced:
+        shedding = f"{slo} cannot be enforced in full on these servers; see the warnings in the log"
+    return f"{waiting}; {shedding}" if waiting else shedding
 
 
 def _read_slo(values: list[str]) -> dict[str, Any]:
@@ -108,11 +144,9 @@ def _read_policy(path: Path) -> ServiceSettings:
     spec = item.policy.spec
     stated = gateway_settings(spec.model_copy(update={"admission": spec.admission or AdmissionSection()}))
     is_prefix_aware = spec.routing is None or spec.routing.prefixAware is not False
-    # Only an LLM has a window, so other servers are admitted by the concurrency limit or not at all.
-    other = stated if spec.concurrency else replace(stated, admission=None)
     llm = replace(stated, prefix_aware=is_prefix_aware)
     has_stated_slo = spec.slo.sets_latency_target or bool(spec.admission or spec.concurrency)
-    settings = ServiceSettings(item.policy.metadata.name, llm, other, has_stated_slo=has_stated_slo)
+    settings = ServiceSettings(item.policy.metadata.name, llm, stated, has_stated_slo=has_stated_slo)
     return replace(settings, limit_for=partial(base_limit, spec.concurrency)) if spec.concurrency else settings
 
 

@@ -55,6 +55,7 @@ class _Server(NamedTuple):
         return Kind(
             name=self.name,
             owns=self.owns,
+            reports_queue=True,
             # A gauge with labels has only its comments until the first request.
             signature=re.compile(rb"^(?:# TYPE )?%snum_requests_running[{ ]" % re.escape(self.prefix), re.MULTILINE),
             may_own=self.may_own,

@@ -55,6 +55,8 @@ class Kind:
         poll_path: a page that reports the load, and does not wake a sleeping server; empty if there is none.
         parse: reads that page. It never raises, and leaves out what is missing or invalid.
         parse_setup: reads the rest of that page, likewise.
+        reports_queue: whether that page shows when it is full, by its queue or its slots.
+        reports_itl: whether that page has its inter-token latency.
         aliases: the other names by which a client may select a listed model.
         accepts_any_model: whether it answers a request with any model name, or none.
         swaps_models: whether it lists a library of models, and loads them on demand.
@@ -70,6 +72,8 @@ class Kind:
     poll_path: str = ""
     parse: Callable[[bytes], Reading] = lambda _: Reading()
     parse_setup: Callable[[bytes], Setup] = lambda _: Setup()
+    reports_queue: bool = False
+    reports_itl: bool = False
     aliases: Callable[[ModelCard], Collection[str]] = lambda _: ()
     accepts_any_model: bool = False
     swaps_models: bool = False

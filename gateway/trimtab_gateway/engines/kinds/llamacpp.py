@@ -47,6 +47,7 @@ LLAMACPP = Kind(
     owns=lambda card: card.get("owned_by") == _OWNER and "status" not in card,
     poll_path="/props",
     parse=parse_properties,
+    reports_queue=True,
     aliases=aliases,
     accepts_any_model=True,
     prompt_apis=_PROMPT_APIS,

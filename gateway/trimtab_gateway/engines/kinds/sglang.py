@@ -47,6 +47,7 @@ SGLANG = Kind(
     signature=re.compile(rb"^sglang:", re.MULTILINE),
     poll_path=METRICS_PATH,
     parse=parse,
+    reports_queue=True,
     parse_setup=parse_setup,
     aliases=adapter_aliases,
     prompt_apis={"/generate": PromptApi(("lora_path", "text", "input_ids"), ("sampling_params", "max_new_tokens"))},

@@ -94,4 +94,6 @@ VLLM = Kind(
     poll_path=METRICS_PATH,
     parse=parse,
     parse_setup=parse_setup,
+    reports_queue=True,
+    reports_itl=True,
 )

@@ -1,0 +1,29 @@
+"""Which of a service's stated targets admission control cannot enforce, for the log. This module is pure."""
+
+from __future__ import annotations
+
+from trimtab.contract import Admission
+from trimtab_gateway.pool.pool import Pool
+
+
+def describe_unenforced(stated: Admission | None, pool: Pool) -> list[str]:
+    """Return a sentence for each target that has no effect on a pool's servers, with the remedy."""
+    if stated is None:
+        return []
+    if not pool.settings.llm:
+        applied = pool.settings.admission or Admission()
+        if (stated.first_token_seconds or stated.inter_token_seconds) and not applied.latency_target_seconds:
+            return ["ttft and itl are not enforced, because its servers are not LLMs; state a latency target"]
+        return []
+    if pool.models.unasked():
+        return []
+    problems = []
+    for kind in sorted(pool.models.kinds, key=lambda each: each.name):
+        if stated.inter_token_seconds and not kind.reports_itl:
+            problems.append(f"itl is not enforced, because {kind.name} servers do not report it")
+        if stated.latency_target_seconds and not (kind.reports_queue or stated.queue):
+            problems.append(
+                f"the SLO is not enforced for generations that are not streamed, because {kind.name} servers do not "
+                "report their queue; state a concurrency limit in a policy"
+            )
+    return problems

@@ -1,0 +1,114 @@
+"""What an engine's response times show about its predictions. This module is pure.
+
+A prediction is any inference request but an LLM's generation: an embedding, an image, a transcription. It has no
+tokens to count, so only its latency shows the engine's speed, its slots and its throughput.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from math import exp, inf, log
+from statistics import fmean, median_low
+
+from trimtab_gateway.engines.slot_inference import Position, SlotInference
+
+SPEED_SAMPLES = 16
+"""The service times that are kept. More tell speeds apart more finely, and notice a change later."""
+FORGET_SECONDS = 30.0
+FORGET_RESPONSES = 20.0
+"""A speed is unknown again after that long without a sample, and after this many of its service times."""
+PRIOR_VARIANCE = 0.25
+"""The variance of the logarithm of the service time, until the samples show it. Less trusts a first response more."""
+STANDARD_ERRORS = 2.5
+"""A difference in speed of this many standard errors counts. Less leaves equal servers idle by chance."""
+TOLERATED_SLOWDOWN = 1.25
+"""Servers whose speeds differ by less count as equal, so that their weights decide."""
+LATENCY_WEIGHT = 0.2
+GAP_WEIGHT = 0.05
+"""The weights of one response in the mean latency, and in the mean time between responses. A batch ends at once."""
+TARGET_SHARE = 0.6
+"""The part of the SLO that a request may spend on a saturated server. Less starves one that batches."""
+MIN_SLOWDOWN = 1.3
+"""That time is at least this multiple of the service time. A shorter one would idle the server in vain."""
+RELEASE_SHARE = 0.5
+"""The limit is lifted once the latency has fallen to this part of that time. More lifts it while it is needed."""
+
+
+class Predictions:
+    """This gateway's predictions on one engine. Times are monotonic.
+
+    Attributes:
+        in_flight: those that have been sent.
+        granted: those that hold one of the engine's stated slots.
+        claimed: those that are asking Redis for one.
+        granted_elsewhere: the stated slots that other gateways held in the last round.
+        slowdown: its service time relative to the pool's median; 1 unless the difference is clear.
+        limit: the requests in flight with which it meets the SLO; infinity unless it is saturated.
+    """
+
+    def __init__(self) -> None:
+        self._log_seconds: deque[float] = deque(maxlen=SPEED_SAMPLES)
+        self._sampled_at = -inf
+        self._busy_since = 0.0
+        self._responses = 0
+        self._latency_seconds = self._gap_seconds = 0.0
+        self.inference = SlotInference()
+        self.in_flight = self.granted = self.claimed = self.granted_elsewhere = 0
+        self.slowdown = 1.0
+        self.limit = inf
+
+    @property
+    def service_seconds(self) -> float:
+        """The typical time of a request that does not wait; 0 if it is unknown."""
+        return exp(fmean(self._log_seconds)) if self._log_seconds else 0.0
+
+    def record_sent(self, now: float) -> Position:
+        """Count a request. The caller must call `record_end`."""
+        if not self.in_flight:
+            self._busy_since = now
+        self.in_flight += 1
+        return self.inference.position(self.in_flight - 1, now)
+
+    def record_end(self, position: Position, now: float, *, succeeded: bool, slo_seconds: float | None) -> None:
+        """Stop counting a request, and learn from it if it has succeeded."""
+        self.in_flight -= 1
+        self.inference.record_end(position, now, succeeded=succeeded)
+        if not succeeded:
+            return
+        seconds = now - position.sent_at
+        self._responses += 1
+        self._latency_seconds += max(LATENCY_WEIGHT, 1 / self._responses) * (seconds - self._latency_seconds)
+        self._gap_seconds += max(GAP_WEIGHT, 1 / self._responses) * (now - self._busy_since - self._gap_seconds)
+        self._busy_since = now
+        if position.ahead < self.inference.parallel and seconds > 0.0:
+            self._log_seconds.append(log(seconds))
+            self._sampled_at = now
+        if slo_seconds is not None:
+            self._update_limit(slo_seconds)
+
+    def _update_limit(self, slo_seconds: float) -> None:
+        """Limit a saturated engine by Little's law. Any other may have a low throughput only for lack of requests."""
+        target_seconds = max(TARGET_SHARE * slo_seconds, MIN_SLOWDOWN * self.inference.idle_seconds)
+        saturated_seconds = target_seconds if self.limit == inf else RELEASE_SHARE * target_seconds
+        is_saturated = self._latency_seconds > saturated_seconds and self._gap_seconds > 0.0
+        self.limit = target_seconds / self._gap_seconds if is_saturated else inf
+
+    def recent_log_seconds(self, now: float) -> Sequence[float]:
+        """Return the logarithms of the service times; none if they are old, so that a slow server is tried again."""
+        if now - self._sampled_at > max(FORGET_SECONDS, FORGET_RESPONSES * self.service_seconds):
+            self._log_seconds.clear()
+        return self._log_seconds
+
+
+def compare_speeds(engines: Sequence[Predictions], now: float) -> None:
+    """Set the slowdown of each engine of a pool."""
+    samples = {engine: values for engine in engines if (values := engine.recent_log_seconds(now))}
+    means = {engine: fmean(values) for engine, values in samples.items()}
+    squares = sum((value - means[engine]) ** 2 for engine, values in samples.items() for value in values)
+    variance = (squares + PRIOR_VARIANCE) / (sum(map(len, samples.values())) - len(samples) + 1)
+    typical = median_low(means.values()) if means else 0.0
+    for engine in engines:
+        difference = means.get(engine, typical) - typical
+        noise = STANDARD_ERRORS * (variance / len(samples.get(engine, [0.0]))) ** 0.5
+        engine.slowdown = exp(difference) if abs(difference) > max(noise, log(TOLERATED_SLOWDOWN)) else 1.0
