@@ -10,7 +10,9 @@ data only, the cost is
 
     (own in flight + peers' recent failures + 1) x penalty / weight
 
-where the penalty reflects recent latency and failures (see `health`). The exceptions are, in order:
+where the penalty reflects recent latency and failures (see `health`). In both cases, an idle endpoint's cost is
+scaled by `IDLE_COST_FACTOR`. A fleet of at most d endpoints is compared in full while no other client's requests
+count. The exceptions are, in order:
 
 1. An implausibly fast endpoint (see `outliers`) gets exactly the share of its weight.
 2. A request with a key goes where `affinity` says.
@@ -58,6 +60,11 @@ HEALTHY_PENALTY = 2.0
 
 Above it, the endpoint is taken with probability `HEALTHY_PENALTY` / penalty, so its share fades gradually.
 """
+IDLE_COST_FACTOR = 0.5
+"""Scales an idle endpoint's cost. That it is free is a fact, whereas a high latency may only stem from one long job.
+
+A lower factor queues fewer requests on busy servers, but sends more to slow ones.
+"""
 UNHEALTHY_PENALTY = 12.0
 """The penalty above which the search is widened: two recent failures, or twelve times the median latency."""
 WIDE_SEARCH_SIZE = 32
@@ -96,7 +103,7 @@ class Selector:
             raise ValueError(f"choices is {choices}; it must be at least 1")
         self.clock = clock
         self.unix_time: Callable[[], float] = time.time
-        self._more_draws = range(choices - 1)
+        self._choices = choices
         self._random = random
         self._lock = RLock()
         self._known: dict[str, Endpoint] = {}
@@ -312,13 +319,18 @@ class Selector:
         if use_peer_load:
             serving, cumulative, total = table.by_cost
             best = serving[bisect(cumulative, draw() * total)]
-        cost_of = self.cost
-        cost = cost_of(best, now, use_peer_load)
-        for _ in self._more_draws:
-            other = serving[bisect(cumulative, draw() * total)]
-            if other is not best and (other_cost := cost_of(other, now, use_peer_load)) < cost:
-                best = other
-                cost = other_cost
+        # Draws can repeat and miss the only free endpoint, but that also keeps clients that share counts from herding.
+        can_herd = use_peer_load and self._peer_load.in_flight > 0.0
+        if len(serving) <= self._choices and not can_herd:
+            best = self._cheapest(serving, now, use_peer_load=use_peer_load)
+        else:
+            cost_of = self._discounted_cost
+            cost = cost_of(best, now, use_peer_load)
+            for _ in range(self._choices - 1):
+                other = serving[bisect(cumulative, draw() * total)]
+                if other is not best and (other_cost := cost_of(other, now, use_peer_load)) < cost:
+                    best = other
+                    cost = other_cost
         if self.is_heavily_penalized(best, now, use_peer_load):
             wider = table.sample_excluding(_NO_EXCLUSIONS, draw, WIDE_SEARCH_SIZE)
             return self._cheapest([best, *wider], now, use_peer_load=use_peer_load)
@@ -360,13 +372,12 @@ class Selector:
         """
         table = self.table
         serving, cumulative, total = table.by_cost if use_peer_load else table.by_weight
-        wanted = len(self._more_draws) + 1
         drawn: list[Endpoint] = []
-        for _ in range(4 * wanted if serving else 0):
+        for _ in range(4 * self._choices if serving else 0):
             endpoint = serving[bisect(cumulative, self._random() * total)]
             if endpoint.name not in excluded:
                 drawn.append(endpoint)
-                if len(drawn) == wanted:
+                if len(drawn) == self._choices:
                     break
         found = drawn or table.sample_excluding(excluded, self._random, WIDE_SEARCH_SIZE)
         if not found:
@@ -381,7 +392,13 @@ class Selector:
         """Return the endpoint with the lowest cost for one more request, breaking ties at random."""
         draw = self._random
         # The draw breaks ties: without it, the first of equals would take every request.
-        return min(endpoints, key=lambda e: (self.cost(e, now, use_peer_load), draw()))
+        return min(endpoints, key=lambda e: (self._discounted_cost(e, now, use_peer_load), draw()))
+
+    def _discounted_cost(self, endpoint: Endpoint, now: float, use_peer_load: bool) -> float:
+        """Return the cost by which endpoints are compared, which favours those that are idle and have not failed."""
+        cost = self.cost(endpoint, now, use_peer_load)
+        load = endpoint.in_flight + (endpoint.shared if use_peer_load else endpoint.failed)
+        return cost * IDLE_COST_FACTOR if load < _IDLE_IN_FLIGHT and not endpoint.failures else cost
 
     def cost(self, endpoint: Endpoint, now: float, use_peer_load: bool) -> float:
         """Return the relative cost of sending one more request to an endpoint, from its load, speed and failures."""

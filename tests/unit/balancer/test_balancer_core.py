@@ -61,6 +61,32 @@ def test_the_least_loaded_of_the_draws_wins():
     assert abs(counts["a"] - counts["b"]) <= 4
 
 
+@pytest.mark.parametrize("shares_load", [False, True])
+def test_the_only_free_endpoint_of_a_small_fleet_is_always_found(shares_load):
+    made, _ = core(dict.fromkeys("abcd", 0.25))
+    if shares_load:
+        made.set_peer_load({})
+    busy = [made.take(exclude=set("abcd") - {name}) for name in "abc"]
+    assert shares(made, 200) == {"d": 1.0}
+    assert all(ticket.open for ticket in busy)
+
+
+def test_clients_that_share_counts_do_not_all_pick_the_same_endpoint():
+    made, _ = core(dict.fromkeys("abcd", 0.25))
+    made.set_peer_load(dict.fromkeys("abc", 1.0))
+    assert 0.6 < shares(made, 500)["d"] < 0.9
+
+
+@pytest.mark.parametrize(("last_seconds", "expected"), [(3.0, "free"), (30.0, "busy")])
+def test_a_free_endpoint_beats_a_busy_one_unless_it_is_much_slower(last_seconds, expected):
+    made, clock = core({"busy": 0.5, "free": 0.5})
+    made.record("busy", 1.0, ok=True)
+    made.record("free", last_seconds, ok=True)
+    with made.take(exclude="free"):
+        picks = Counter(made.choose(clock.now).name for _ in range(200))
+    assert picks[expected] > 180
+
+
 def test_other_clients_in_flight_counts_affect_the_pick():
     made, _ = core({"a": 0.5, "b": 0.5})
     made.set_peer_load({"a": 100.0})
