@@ -15,8 +15,6 @@ def describe_unenforced(stated: Admission | None, pool: Pool) -> list[str]:
         if (stated.first_token_seconds or stated.inter_token_seconds) and not applied.latency_target_seconds:
             return ["ttft and itl are not enforced, because its servers are not LLMs; state a latency target"]
         return []
-    if pool.models.unasked():
-        return []
     problems = []
     for kind in sorted(pool.models.kinds, key=lambda each: each.name):
         if stated.inter_token_seconds and not kind.reports_itl:

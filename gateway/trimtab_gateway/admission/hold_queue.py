@@ -27,6 +27,7 @@ from trimtab_gateway.admission.refusal import (
 from trimtab_gateway.admission.tenants import FLOOD_FACTOR, Tenant, Tenants
 from trimtab_gateway.admission.waiter import Gate, HeldRequest, Need, Permit, Waiter
 from trimtab_gateway.averages import DecayingRatio
+from trimtab_gateway.engines.predictions import TARGET_SHARE
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.routes import is_inference, is_prediction
@@ -417,6 +418,10 @@ class HoldQueue:
             server_seconds = home.prefill_seconds(waiter.uncached_bytes, now, may_guess=False)
         elif rules.response_seconds:
             server_seconds = self._response_seconds.value
+        if waiter.is_prediction and (target := rules.latency_target_seconds):
+            # The mean still includes the queues that saturated servers had before they were limited.
+            is_limited = any(engine.state.predictions.limit < inf for engine in self._pool.serving_engines())
+            server_seconds = TARGET_SHARE * target if is_limited else server_seconds
         waiter.slack_seconds = slack_seconds(waiter, rules, server_seconds)
         wait_seconds = allowed_wait_seconds(waiter, rules)
         if waiter.had_cold_start:

@@ -27,7 +27,7 @@ TOLERATED_SLOWDOWN = 1.25
 LATENCY_WEIGHT = 0.2
 GAP_WEIGHT = 0.05
 """The weights of one response in the mean latency, and in the mean time between responses. A batch ends at once."""
-TARGET_SHARE = 0.6
+TARGET_SHARE = 0.5
 """The part of the SLO that a request may spend on a saturated server. Less starves one that batches."""
 MIN_SLOWDOWN = 1.3
 """That time is at least this multiple of the service time. A shorter one would idle the server in vain."""

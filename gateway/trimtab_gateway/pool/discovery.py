@@ -98,6 +98,13 @@ class Discovery:
         self.refresh()
         return now
 
+    @property
+    def is_recognising(self) -> bool:
+        """Whether a server that counts as generic may still turn out to be of a known kind."""
+        kind_of = self._pool.models.kind_of
+        pending = (name for name, each in self._servers.items() if each.has_answered and each.signature_attempts_left)
+        return self._pool.settings.llm and any(kind_of(name) is GENERIC for name in pending)
+
     def api_keys(self) -> set[str | None]:
         """Return the keys that the servers need: empty text for none, and None for one that the gateway lacks."""
         return {server.api_key for server in self._servers.values() if server.has_answered}

@@ -189,7 +189,8 @@ class Service:
 
     def find_unenforced(self) -> list[str]:
         """Describe each stated target or limit that has no effect on this service's servers."""
-        problems = describe_unenforced(self.wanted_targets or self.hold_queue.stated_rules, self.pool)
+        stated = self.wanted_targets or self.hold_queue.stated_rules
+        problems = [] if self.discovery.is_recognising else describe_unenforced(stated, self.pool)
         if self.ignores_slots:
             problems.append("--slots does not apply to an LLM engine; use --slo, or a policy's concurrency")
         return problems
