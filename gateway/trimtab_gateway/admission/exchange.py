@@ -149,7 +149,7 @@ class PermitExchange:
         self._has_row = True
         ledger.own_slots = None if own_slots < 0 else own_slots
         ledger.protects_elsewhere = bool(protects)
-        if queue.record_other_gateways(granted_elsewhere) and queue.waiters:
+        if queue.server_slots.record_other_gateways(granted_elsewhere) and queue.waiters:
             self._wake.set()
         return [flag == "1" for flag in flags]
 
@@ -166,7 +166,7 @@ class PermitExchange:
         low_priority_waiting, low_priority_in_flight = queue.low_priority_requests
         row = {
             "held": {SLOTS: queue.ledger.held},
-            "servers": queue.granted_by_engine,
+            "servers": queue.server_slots.granted if queue.ledger.held else {},
             "claims": [self._describe_claim(waiter, now) for waiter in claims],
             "waiting": queue.waiting_for_servers,
             "in_flight": max(round(self._state.own_in_flight) - low_priority_in_flight, 0),
@@ -180,13 +180,13 @@ class PermitExchange:
         """Return a claim's rank and priority, and for a prediction its engine with that engine's slots."""
         claim: list[object] = [round(1000 * (waiter.slot_rank - now)), waiter.is_low_priority]
         if waiter.is_prediction:
-            engine = self._queue.claimed_engines.get(waiter)
-            claim += ["" if engine is None else engine.name, min(self._queue.slots_per_server, MAX_SLOTS)]
+            engine = self._queue.server_slots.claims.get(waiter)
+            claim += ["" if engine is None else engine.name, min(self._queue.server_slots.slots, MAX_SLOTS)]
         return claim
 
     def _on_failure(self, error: Exception) -> None:
         """Switch to local decisions, and say so once."""
-        self._queue.record_other_gateways({})
+        self._queue.server_slots.record_other_gateways({})
         cause = (
             f"no reply within {self._call_seconds:g} s" if isinstance(error, TimeoutError) else describe_error(error)
         )

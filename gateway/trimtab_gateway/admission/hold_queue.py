@@ -5,7 +5,7 @@ This module does no I/O. `exchange` runs its rounds, and gets the slots of the c
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from itertools import compress, islice
 from math import inf
 from operator import attrgetter
@@ -16,7 +16,7 @@ from trimtab.contract import Admission
 from trimtab_gateway.admission.cold_start import ColdStart, as_retry_after
 from trimtab_gateway.admission.counters import AdmissionCounters, Refusal
 from trimtab_gateway.admission.dispatch import Dispatcher
-from trimtab_gateway.admission.permits import CLAIMS_PER_ROUND, PermitLedger, slots_per_server
+from trimtab_gateway.admission.permits import CLAIMS_PER_ROUND, PermitLedger
 from trimtab_gateway.admission.refusal import (
     StandingQueue,
     allowed_wait_seconds,
@@ -24,6 +24,7 @@ from trimtab_gateway.admission.refusal import (
     slack_seconds,
     slo_of,
 )
+from trimtab_gateway.admission.server_slots import ServerSlots, slots_per_server
 from trimtab_gateway.admission.tenants import FLOOD_FACTOR, Tenant, Tenants
 from trimtab_gateway.admission.waiter import Gate, HeldRequest, Need, Permit, Waiter
 from trimtab_gateway.averages import DecayingRatio
@@ -54,7 +55,6 @@ class HoldQueue:
     Attributes:
         cold_start_seconds: the longest time for which a request is held during a cold start.
         decode_queues: those of the services for which this one prefills. Its requests wait there.
-        claimed_engines: during a round, the engine on which each prediction asks for a stated slot.
         is_backed_up: whether the last round has left a request waiting that is not of low priority.
         needs_another_round: whether the last round has left requests that may get a slot at once.
         on_change: called when a request arrives or leaves, with whether it has freed a slot.
@@ -85,7 +85,7 @@ class HoldQueue:
         self.cold_start_seconds = seconds
         self.decode_queues: list[HoldQueue] = []
         self.ledger = PermitLedger()
-        self.claimed_engines: dict[Waiter, Engine] = {}
+        self.server_slots = ServerSlots(self._pool)
         self.counters = AdmissionCounters()
         self._low_priority_waiting: set[Waiter] = set()
         self._low_priority_in_flight: set[Waiter] = set()
@@ -132,27 +132,6 @@ class HoldQueue:
         if rules is not None and rules.queue is None and rules.slots:
             return rules.slots * len(self._pool.serving_engines())
         return self._pool.limit
-
-    @property
-    def slots_per_server(self) -> float:
-        """The stated slots of each engine for predictions; infinity if there are none."""
-        rules = self.rules
-        return inf if rules is None else slots_per_server(self._pool, rules)
-
-    @property
-    def granted_by_engine(self) -> dict[str, int]:
-        """The stated slots that this gateway holds, by the engine's name."""
-        engines = self._pool.engines if self.ledger.held else ()
-        return {engine.name: count for engine in engines if (count := engine.state.predictions.granted)}
-
-    def record_other_gateways(self, granted_by_engine: Mapping[str, int]) -> bool:
-        """Note the stated slots that the other gateways hold, and return whether that is news."""
-        if granted_by_engine == self.ledger.granted_elsewhere:
-            return False
-        self.ledger.granted_elsewhere = granted_by_engine
-        for engine in self._pool.engines:
-            engine.state.predictions.granted_elsewhere = granted_by_engine.get(engine.name, 0)
-        return True
 
     @property
     def waiters(self) -> Collection[Waiter]:
@@ -336,7 +315,7 @@ class HoldQueue:
         for waiter in with_room:
             waiter.room = waiter.room._replace(gate=None)
         unplaced = self._claim_servers(rules, now)
-        claims = sorted([*with_room, *self._waiting_for(Need.SLOT), *self.claimed_engines], key=_BY_SLOT_RANK)
+        claims = sorted([*with_room, *self._waiting_for(Need.SLOT), *self.server_slots.claims], key=_BY_SLOT_RANK)
         # A prediction without a server gets no slot, but its claim keeps its place among the gateways.
         return [*claims, *unplaced][:CLAIMS_PER_ROUND]
 
@@ -349,13 +328,13 @@ class HoldQueue:
         waiters = sorted(self._waiting_for(Need.SLOT, predictions=True), key=_BY_SLOT_RANK)
         if not waiters:
             return []
+        self.server_slots.slots = slots_per_server(self._pool, rules)
         for waiter, engine in islice(self._dispatcher.match_predictions(waiters, rules, now), CLAIMS_PER_ROUND):
             if engine is None:
                 self._release(waiter)
             else:
-                self.claimed_engines[waiter] = engine
-                engine.state.predictions.claimed += 1
-        return [each for each in waiters if not (each.is_decided or each in self.claimed_engines)]
+                self.server_slots.claim(waiter, engine)
+        return [each for each in waiters if not (each.is_decided or each in self.server_slots.claims)]
 
     def settle(self, claims: Sequence[Waiter], granted: Sequence[bool], started_at: float) -> None:
         """Send the requests whose claims were granted, and refuse those that have waited too long.
@@ -365,9 +344,7 @@ class HoldQueue:
         """
         now = self._clock.monotonic()
         rules = self.rules or Admission()
-        engines, self.claimed_engines = self.claimed_engines, {}
-        for claimed in engines.values():
-            claimed.state.predictions.claimed -= 1
+        engines = self.server_slots.end_round()
         granted_to = [each for each in compress(claims, granted) if each in engines or not each.is_prediction]
         winners = [waiter for waiter in granted_to if not waiter.is_decided]
         for waiter in winners:

@@ -6,9 +6,9 @@ from functools import cached_property
 from math import inf
 
 from trimtab.contract import Admission
-from trimtab_gateway.admission.permits import slots_per_server
 from trimtab_gateway.admission.refusal import LASTING_SHARE, first_token_slo_seconds
 from trimtab_gateway.admission.room import BACKGROUND, FLOOD, NORMAL, OVERLOAD, THROUGHPUT, Vacancies, find_shortage
+from trimtab_gateway.admission.server_slots import slots_per_server
 from trimtab_gateway.admission.tenants import Tenant, Tenants
 from trimtab_gateway.admission.waiter import Gate, Limits, Need, PredictionLimits, Room, Waiter
 from trimtab_gateway.admission.working_set import WorkingSet

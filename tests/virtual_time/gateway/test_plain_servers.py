@@ -5,9 +5,11 @@ from statistics import fmean, geometric_mean
 
 import pytest
 from support.admission_desk import Desk
+from support.gateway_pools import Pools
 from support.plain_fleet import Gateway, LeastConnections
 
 from bench.plain_fleets.scenes import Job, Scene, draw_scene
+from lab.clock import VirtualClock
 from trimtab.contract import Admission
 
 ONE_SLOT = Scene(1, speeds=(1.0,) * 4, job_sigma=0.5, load=0.8)
@@ -66,6 +68,14 @@ def test_a_slow_server_is_tried_again_and_used_once_it_has_recovered():
     gateway.timeline.call_later(10.0, lambda: setattr(gateway.servers[1], "speed", 1.0))
     play(gateway, scene)
     assert (*slowdowns, slow.slowdown) == pytest.approx((5.0, 1.0))
+
+
+def test_under_load_the_requests_in_flight_follow_the_controllers_weights():
+    pools = Pools(VirtualClock())
+    pool = pools.add("images", {1: 0.8, 2: 0.2}).pool
+    for _ in range(20):
+        pools.route({":path": "/predict"})
+    assert [engine.stats.in_flight for engine in pool.engines] == [16, 4]
 
 
 def test_a_server_that_fails_quickly_does_not_drain_the_queue():
@@ -156,7 +166,7 @@ def test_the_limit_of_an_slo_is_lifted_after_the_overload():
     predictions = gateway.service.pool.engines[0].state.predictions
     gateway.timeline.call_later(15.0, lambda: limits.append(predictions.limit))
     gateway.play([*scene.draw_jobs(15.0), *(Job(20.0 + number, 0.2) for number in range(30))], 15.0)
-    assert (*limits, predictions.limit) == pytest.approx((6.0, float("inf")))
+    assert (*limits, predictions.limit) == pytest.approx((5.0, float("inf")))
 
 
 @pytest.mark.parametrize(("has_stated_slo", "outcome"), [(True, "waits"), (False, "sent")], ids=["an SLO", "none"])

@@ -41,6 +41,7 @@ const GATES = {
   batch_slots: "room in a batch",
   kv_cache: "room in a KV cache",
   working_set: "room in a prefix cache",
+  inferred_slots: "a free server",
 };
 
 const expandedPolicies = new Set();

@@ -10,14 +10,18 @@ from trimtab_gateway.scheduling.context import Context
 
 def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     """Keep the servers with the earliest finish. Failing ones stay too, so that their cost decides on a new trial."""
-    if len(engines) == 1 or any(pool.settings.llm for pool in context.pools) or len(context.pools) > 1:
+    pool = context.pools[0]
+    if len(engines) == 1 or len(context.pools) > 1 or pool.settings.llm:
         return engines
-    uses_peer_load = context.uses_peer_load(context.pools[0])
+    uses_peer_load = context.uses_peer_load(pool)
+    slowdowns_by_weight = pool.slowdowns(context.now)
     finishes = {}
     for engine in engines:
         if not engine.is_failing:
             predictions = engine.state.predictions
             requests = engine.stats.fleet_requests() if uses_peer_load else engine.stats.in_flight
-            finishes[engine] = (requests + predictions.claimed + 1) * predictions.slowdown
+            # A low weight, as for a pod that is warming up, counts only once the server has a request.
+            slowdown = max(predictions.slowdown, slowdowns_by_weight.get(engine.endpoint, 0.0))
+            finishes[engine] = (requests + predictions.claimed) * slowdown + predictions.slowdown
     earliest = min(finishes.values(), default=0.0)
     return [engine for engine in engines if finishes.get(engine, earliest) == earliest]
