@@ -12,16 +12,17 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from http import HTTPStatus
 from itertools import product
 from pathlib import Path
 from random import Random
 
 from bench.arguments import positive
+from bench.plain_fleets.http1 import Client
 from bench.plain_fleets.proxies import run_trimtab
 from bench.plain_fleets.servers import RefusingServer
-from bench.plain_fleets.testbed import RETRY_PAUSE_SECONDS, open_session, post_job, start_proxy
+from bench.plain_fleets.testbed import RETRY_PAUSE_SECONDS, post_job, start_proxy
 from bench.report import Report
 from lab.redis import RedisServer
 
@@ -30,7 +31,7 @@ CALLERS_PER_SLOT = 2
 JOB_SECONDS = (0.02, 0.4)
 
 
-async def call_gateways(urls: Sequence[str], callers: int, seconds: float) -> tuple[Counter[int | None], float]:
+async def call_gateways(clients: Sequence[Client], callers: int, seconds: float) -> tuple[Counter[int | None], float]:
     """Run the callers. Return the responses by status, and the mean number of busy slots."""
     statuses: Counter[int | None] = Counter()
     work_seconds: list[float] = []
@@ -39,15 +40,14 @@ async def call_gateways(urls: Sequence[str], callers: int, seconds: float) -> tu
     async def call(random: Random) -> None:
         while time.monotonic() < started_at + seconds:
             job_seconds = random.uniform(*JOB_SECONDS)
-            status = await post_job(session, random.choice(urls), job_seconds)
+            status = await post_job(random.choice(clients), job_seconds)
             statuses[status] += 1
             if status == HTTPStatus.OK:
                 work_seconds.append(job_seconds)
             else:
                 await asyncio.sleep(RETRY_PAUSE_SECONDS)
 
-    async with open_session() as session:
-        await asyncio.gather(*(call(Random(seed)) for seed in range(callers)))
+    await asyncio.gather(*(call(Random(seed)) for seed in range(callers)))
     return statuses, sum(work_seconds) / (time.monotonic() - started_at)
 
 
@@ -60,7 +60,8 @@ async def run_fleet(gateways: int, slots: int, seconds: float, folder: Path) -> 
             redis = stack.enter_context(RedisServer.start(folder / "redis"))
             flags.append(f"--redis-url={redis.url}")
         urls = [await start_proxy(run_trimtab(addresses, folder / str(n), flags), stack) for n in range(gateways)]
-        return await call_gateways(urls, CALLERS_PER_SLOT * SERVERS * slots, seconds)
+        clients = [stack.enter_context(closing(Client(url))) for url in urls]
+        return await call_gateways(clients, CALLERS_PER_SLOT * SERVERS * slots, seconds)
 
 
 def main(argv: list[str]) -> int:

@@ -7,14 +7,16 @@ HAProxy and Trimtab each run twice: with the servers' slots stated (`-slots`), a
 from __future__ import annotations
 
 import argparse
-import asyncio
 import gc
+import math
 import resource
 import sys
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean, geometric_mean
+
+import uvloop
 
 from bench.arguments import positive
 from bench.plain_fleets.proxies import CONTENDERS, HAPROXY, HAPROXY_SLOTS, NGINX, TRIMTAB, TRIMTAB_SLOTS, require_peers
@@ -88,14 +90,21 @@ def check_machine(report: Report, disturbances: Sequence[Disturbance]) -> None:
     report.check("p99 event loop lag in ms, worst round", lag_ms, f"<= {MAX_LAG_P99_MS}", lag_ms <= MAX_LAG_P99_MS)
 
 
+def split_into_rounds(scenes: Sequence[Scene], parallel: int) -> list[list[Scene]]:
+    """Split the scenes into rounds of at most `parallel`, with similar total request rates."""
+    count = math.ceil(len(scenes) / parallel)
+    by_rate = sorted(scenes, key=Scene.rate_rps)
+    return [by_rate[first::count] for first in range(count)]
+
+
 def run_round(scenes: Sequence[Scene], names: Sequence[str], seconds: float) -> tuple[Sequence[Outcomes], Disturbance]:
     """Run scenes at the same time, and print how disturbed the machine was."""
     gc.collect()
     gc.freeze()  # a full collection would otherwise pause all servers
     with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder:
-        results, disturbance = asyncio.run(run_scenes(scenes, names, seconds, Path(folder)))
+        results, disturbance = uvloop.run(run_scenes(scenes, names, seconds, Path(folder)))
     print(
-        f"seeds {scenes[0].seed} to {scenes[-1].seed}: CPU {disturbance.cpu_share:.0%},"
+        f"seeds {sorted(scene.seed for scene in scenes)}: CPU {disturbance.cpu_share:.0%},"
         f" load {disturbance.load_average:.2f}, event loop lag {1000 * disturbance.lag_p99_seconds:.1f} ms at p99"
         f" and {1000 * disturbance.lag_max_seconds:.0f} ms at most",
         file=sys.stderr,
@@ -108,7 +117,7 @@ def parse_options(argv: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m bench plain-fleets", description=__doc__)
     parser.add_argument("--seeds", nargs=2, type=int, default=(0, 30), metavar=("FIRST", "END"), help="default: 0 30")
     parser.add_argument("--only", nargs="+", type=int, metavar="SEED", help="run these seeds instead of a range")
-    parser.add_argument("--parallel", type=positive(int), default=8, metavar="N", help="scenes at once; default: 8")
+    parser.add_argument("--parallel", type=positive(int), default=6, metavar="N", help="scenes at once; default: 6")
     parser.add_argument("--seconds", type=positive(float), default=60.0, help="of arrivals in a scene; default: 60")
     parser.add_argument("--contenders", nargs="+", choices=CONTENDERS, default=CONTENDERS, help="default: all")
     options = parser.parse_args(argv)
@@ -125,14 +134,14 @@ def main(argv: list[str]) -> int:
     report = Report("mean/p95 latency in seconds (failed attempts), on servers x slots")
     scenes = [draw_scene(seed) for seed in sorted(set(options.only or range(*options.seeds)))]
     names = [name for name in CONTENDERS if name in options.contenders]
-    results: list[Outcomes] = []
+    results: dict[Scene, Outcomes] = {}
     disturbances = []
-    for first in range(0, len(scenes), options.parallel):
-        round_results, disturbance = run_round(scenes[first : first + options.parallel], names, options.seconds)
-        results += round_results
+    for round_scenes in split_into_rounds(scenes, options.parallel):
+        round_results, disturbance = run_round(round_scenes, names, options.seconds)
+        results.update(zip(round_scenes, round_results, strict=True))
         disturbances.append(disturbance)
-    for scene, outcomes in zip(scenes, results, strict=True):
-        add_scene(report, scene, outcomes)
-    check_latencies(report, results)
+    for scene in scenes:
+        add_scene(report, scene, results[scene])
+    check_latencies(report, list(results.values()))
     check_machine(report, disturbances)
     return report.finish()

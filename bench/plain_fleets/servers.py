@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator
 from http import HTTPStatus
 
-from aiohttp import web
-
+from bench.plain_fleets.http1 import CONNECTION_ERRORS, encode_message, read_message
 from bench.plain_fleets.scenes import Scene
 from lab.ports import free_port
 
@@ -29,14 +29,10 @@ class Server(ABC):
     @contextlib.asynccontextmanager
     async def listen(self) -> AsyncIterator[str]:
         """Serve on a loopback port, and yield the address as HOST:PORT."""
-        runner = web.ServerRunner(web.Server(self._handle, access_log=None), shutdown_timeout=0.1)
-        await runner.setup()
-        try:
-            port = free_port()
-            await web.TCPSite(runner, "127.0.0.1", port, backlog=1024).start()
+        port = free_port()
+        listener = await asyncio.start_server(self._serve_connection, "127.0.0.1", port, backlog=1024)
+        with contextlib.closing(listener):
             yield f"127.0.0.1:{port}"
-        finally:
-            await runner.cleanup()
 
     @abstractmethod
     async def run(self, seconds: float, /) -> HTTPStatus:
@@ -49,11 +45,18 @@ class Server(ABC):
         await asyncio.sleep(seconds / self.speed)
         return HTTPStatus.OK
 
-    async def _handle(self, request: web.BaseRequest) -> web.Response:
-        if request.path != JOB_PATH:
-            return web.Response(status=HTTPStatus.OK if request.path == HEALTH_PATH else HTTPStatus.NOT_FOUND)
-        job = await request.json()
-        return web.json_response({}, status=await self.run(job["seconds"]))
+    async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(*CONNECTION_ERRORS):
+            while not writer.is_closing():
+                head, body = await read_message(reader)
+                status = await self._handle(head.split(maxsplit=2)[1].decode(), body)
+                if not writer.is_closing():
+                    writer.write(encode_message(f"HTTP/1.1 {status.value} {status.phrase}", "{}"))
+
+    async def _handle(self, path: str, body: bytes) -> HTTPStatus:
+        if path == JOB_PATH:
+            return await self.run(json.loads(body)["seconds"])
+        return HTTPStatus.OK if path == HEALTH_PATH else HTTPStatus.NOT_FOUND
 
 
 class QueueingServer(Server):

@@ -6,13 +6,12 @@ import asyncio
 import os
 import time
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, AsyncExitStack
+from contextlib import AbstractContextManager, AsyncExitStack, closing
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
 
-import aiohttp
-
+from bench.plain_fleets.http1 import Client
 from bench.plain_fleets.proxies import run_contender
 from bench.plain_fleets.scenes import Job, Scene
 from bench.plain_fleets.servers import JOB_PATH, Server, build_servers
@@ -49,16 +48,15 @@ class Disturbance:
 class Contender:
     """A running proxy with its own servers and client."""
 
-    url: str
+    client: Client
     servers: Sequence[Server]
-    session: aiohttp.ClientSession
     outcome: Outcome = field(default_factory=Outcome)
 
     async def complete(self, job: Job, due_at: float) -> None:
         """Send a job until it succeeds or times out, and record the time since it was due."""
         try:
             async with asyncio.timeout(TIMEOUT_SECONDS):
-                while await post_job(self.session, self.url, job.seconds) != HTTPStatus.OK:
+                while await post_job(self.client, job.seconds) != HTTPStatus.OK:
                     self.outcome.failures += 1
                     await asyncio.sleep(RETRY_PAUSE_SECONDS)
         except TimeoutError:
@@ -66,19 +64,9 @@ class Contender:
         self.outcome.latencies.append(time.monotonic() - due_at)
 
 
-async def post_job(session: aiohttp.ClientSession, url: str, seconds: float) -> int | None:
+async def post_job(client: Client, seconds: float) -> int | None:
     """Send a job once, and return the response's status, or None if the connection failed."""
-    try:
-        async with session.post(url + JOB_PATH, json={"seconds": seconds}) as response:
-            await response.read()
-            return response.status
-    except aiohttp.ClientError:
-        return None
-
-
-def open_session() -> aiohttp.ClientSession:
-    """Return a client that keeps its connections alive, and opens as many as it needs."""
-    return aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))
+    return await client.post(JOB_PATH, f'{{"seconds": {seconds}}}')
 
 
 async def start_proxy(proxy: AbstractContextManager[str], stack: AsyncExitStack) -> str:
@@ -122,7 +110,7 @@ async def start_contenders(
         servers = build_servers(scene)
         addresses = [await stack.enter_async_context(server.listen()) for server in servers]
         url = await start_proxy(run_contender(name, addresses, scene.slots, folder / name), stack)
-        contenders[name] = Contender(url, servers, await stack.enter_async_context(open_session()))
+        contenders[name] = Contender(stack.enter_context(closing(Client(url))), servers)
     return contenders
 
 
