@@ -177,6 +177,8 @@ class Service:
             routing = "all servers sleep, and inference requests get 503"
         elif pool.settings.prefix_aware:
             routing += " by prompt prefix"
+        elif pool.has_inferred_slots and not self.hold_queue.limit:
+            routing += ", and wait in the gateway because those have queued them"
         summary = f"ranking {status.state}, {routing}" if pool.state.expects_ranking else routing
         if self._shared.routes_by_model and self.is_discovered:
             model_count = len(pool.models.cards())
