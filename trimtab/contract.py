@@ -10,6 +10,7 @@ import json
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass, fields
+from enum import StrEnum
 from typing import Any
 
 DOCUMENT_VERSION = 1
@@ -346,6 +347,15 @@ class Admission:
         return self.response_seconds or self.first_token_seconds
 
 
+class Balancing(StrEnum):
+    """Who chooses the server for a gateway's request."""
+
+    AUTO = "auto"
+    """The picker, and Envoy while the picker is overloaded."""
+    PICKER = "picker"
+    ENVOY = "envoy"
+
+
 @dataclass(frozen=True, slots=True)
 class GatewaySettings:
     """What a policy says about the routing and admission of its requests. `Ranking` describes each field."""
@@ -359,6 +369,7 @@ class GatewaySettings:
     prefill: str | None = None
     prefill_min_bytes: int | None = None
     prefill_sidecar: bool = False
+    balancer: str | None = None
 
     def as_document(self) -> dict[str, Any]:
         """Return the fields of a ranking document. Those that are off or unset are left out."""
@@ -405,6 +416,8 @@ class Ranking:
     """The uncached prompt size from which a request goes to a prefill server; None for the gateway's default."""
     prefill_sidecar: bool = False
     """Whether a sidecar of the decode server calls the prefill server, which the gateway names in a header."""
+    balancer: str | None = None
+    """A value of `Balancing`; None for the gateway's default."""
 
     @property
     def gateway_settings(self) -> GatewaySettings:
@@ -439,6 +452,7 @@ def ranking_document(
     prefill: str | None = None,
     prefill_min_bytes: int | None = None,
     prefill_sidecar: bool = False,
+    balancer: str | None = None,
     settings: GatewaySettings | None = None,
     write: Callable[[Any], str] = _as_json,
 ) -> str:
@@ -463,6 +477,7 @@ def ranking_document(
             prefill,
             prefill_min_bytes,
             prefill_sidecar,
+            balancer,
         )
     document = {
         "v": DOCUMENT_VERSION,
@@ -538,6 +553,7 @@ def parse_ranking(text: str | bytes) -> Ranking:
         prefill=None if document.get("prefill") is None else _string_field(document, "prefill"),
         prefill_min_bytes=_count_field(document, "prefill_min_bytes", 0, MAX_PREFILL_MIN_BYTES),
         prefill_sidecar=document.get("prefill_sidecar") is True,
+        balancer=document.get("balancer") if document.get("balancer") in tuple(Balancing) else None,
     )
 
 

@@ -1,5 +1,5 @@
 -- Applies the short idle timeout while a request's body arrives, and reports the size of a body without a length.
--- It also gives the picker a digest of the API key, which tells tenants apart.
+-- It also gives the picker a digest of the API key, which tells tenants apart, and the time, which shows its backlog.
 
 local BUFFER_LIMIT_BYTES = 67108864 -- request_body_buffer_limit, at which Envoy stops reading a request that waits
 local FIRST_REPORT_BYTES = 65536 -- smaller bodies are not worth a call
@@ -50,6 +50,7 @@ end
 function envoy_on_request(request)
   local headers = request:headers()
   set_key_digest(headers)
+  request:streamInfo():dynamicMetadata():set('trimtab.upload', 'sent_ms', request:timestamp())
   local length = headers:get('content-length')
   local is_empty = length == '0' or (not length and headers:get(':method') == 'GET')
   if is_empty or may_pause_between_messages(headers) then return end

@@ -7,6 +7,7 @@ It runs as a separate process and imports nothing from the controller.
     shutdown      drains connections on SIGTERM
     standalone/   `trimtab serve`: listed servers in place of policies, and an Envoy of its own
     promise       a result for which a request's handler waits
+    lag           how far the picker is behind
     request/      parses a request's headers and body, and makes the gateway's own answers
     services/     starts a service for each policy, and finds the one for a request
     pool/         the servers of a service: membership, the ranking's advice, health and models

@@ -160,6 +160,10 @@ def _routing_metrics(services: Sequence[Service]) -> Iterator[Metric]:
     text = "Prompts of a decode service, by whether a prefill server has processed them, or why not."
     yield _labelled("prefills", text, "outcome", services, lambda s: s.prefill.outcomes if s.prefill else {})
     yield _servers_by_health(services)
+    text = "Periods in which the picker could not keep up. Add gateways, or use --balancer=envoy."
+    yield _counter("overloads", text, services, lambda s: s.overloads)
+    text = "1 while Envoy balances the service by itself, so that the other metrics miss those requests."
+    yield _gauge("bypassed", text, services, lambda s: s.is_bypassed)
     text = "Time spent hashing a prompt and choosing a server."
     yield _histogram("pick_seconds", text, services, lambda s: s.scheduler.metrics.pick_seconds)
     text = "Time from a stream's arrival to its first token, including its wait for admission."

@@ -72,7 +72,8 @@ class PickerServer:
         self.directory.on_change = self._news.set
         self.tasks = BackgroundTasks()
         self.picker = Picker(self.directory, names_server=names_server)
-        self.grpc = GrpcServer(grpc_methods(self.picker))
+        self.grpc = GrpcServer(grpc_methods(self.picker), shared.clock.monotonic)
+        self.picker.bypass.body_wait_seconds = self.grpc.turn_wait_seconds
         self._stack = AsyncExitStack()
         self._stack.push_async_callback(self.tasks.stop)
 
@@ -122,7 +123,15 @@ class PickerServer:
                 self.tasks.check()
                 logged = _log_changes(self.picker, logged)
                 self.grpc.check_timeouts()
-            await wait_for_event(self._news, POLL_SECONDS)
+            await self._wait_for_news()
+
+    async def _wait_for_news(self) -> None:
+        """Wait for a change or the next poll, and measure how late the event loop is."""
+        shared = self.directory.shared
+        shared.lag.wake_by = shared.clock.monotonic() + POLL_SECONDS
+        await wait_for_event(self._news, POLL_SECONDS)
+        now = shared.clock.monotonic()
+        shared.lag.record(now - shared.lag.wake_by, now)
 
 
 async def serve(

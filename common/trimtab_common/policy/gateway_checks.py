@@ -10,11 +10,12 @@ from trimtab_common.signals import Signal
 
 PREFILL_FIELD = ("spec", "routing", "prefill")
 _ADMISSION = ("spec", "admission")
+_BALANCER = ("spec", "routing", "balancer")
 _ENDPOINT = ("spec", "instances", "endpoint")
 
 
 def gateway_errors(policy: LoadPolicy) -> Iterator[tuple[Path, str]]:
-    """Yield the field and message of each reason why `admission` or `routing.prefill` could not take effect."""
+    """Yield the field and message of each reason why a setting for the gateway could not take effect."""
     spec = policy.spec
     if policy.prefill_key == policy.key:
         yield PREFILL_FIELD, "names this policy itself; give the prefill servers a policy of their own, and name that"
@@ -25,6 +26,24 @@ def gateway_errors(policy: LoadPolicy) -> Iterator[tuple[Path, str]]:
     if spec.admission is not None and spec.concurrency is None and not (spec.is_llm or spec.slo.sets("latency")):
         fix = "set `slo.latency`, or add `concurrency: {perInstance: N}` with the requests that one server runs at once"
         yield _ADMISSION, f"a service that is not an LLM is admitted by its latency or its concurrency limit: {fix}"
+    for name in _fields_that_need_picker(spec):
+        yield _BALANCER, f"`{name}` needs the picker; remove either it or `balancer: envoy`"
+
+
+def _fields_that_need_picker(spec: Spec) -> list[str]:
+    """Return the fields that are set, but could not take effect because the balancing is left to Envoy."""
+    routing = spec.routing
+    if routing is None or routing.balancer != "envoy":
+        return []
+    is_set = {
+        "admission": spec.admission is not None,
+        "routing.prefill": routing.prefill is not None,
+        "routing.prefixAware": routing.prefixAware is True,
+        "routing.dataParallelSize": (routing.dataParallelSize or 1) > 1,
+        "routing.offloadedCacheTokens": bool(routing.offloadedCacheTokens),
+        "scaling.idleAfter": spec.scaling is not None and spec.scaling.idleAfter is not None,
+    }
+    return [name for name in is_set if is_set[name]]
 
 
 def gateway_warnings(spec: Spec) -> Iterator[tuple[Path, str]]:

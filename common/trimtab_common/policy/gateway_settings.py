@@ -19,6 +19,7 @@ def gateway_settings(spec: Spec) -> GatewaySettings:
         prefill=None if spec.routing is None else spec.routing.prefill,
         prefill_min_bytes=None if spec.routing is None else spec.routing.prefillMinBytes,
         prefill_sidecar=spec.routing is not None and spec.routing.prefillSidecar,
+        balancer=None if spec.routing is None else spec.routing.balancer,
     )
 
 

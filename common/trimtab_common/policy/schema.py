@@ -131,6 +131,11 @@ class Routing(Section):
     prefillSidecar: bool = Field(
         False, description="Name the prefill server in a header for llm-d's sidecar, instead of calling it."
     )
+    balancer: Literal["auto", "picker", "envoy"] | None = Field(
+        None,
+        description="Who chooses the servers in the gateway. `envoy` costs less, but has no cache-aware routing or "
+        "admission control. `auto` uses Envoy while the picker is overloaded. Default: the gateway's --balancer.",
+    )
 
 
 MAX_WAIT_SECONDS = 3500.0

@@ -302,10 +302,11 @@ class Published:
     data_parallel_size: int | None = None
     """The ranking's override of those."""
     offloaded_cache_tokens: int | None = None
+    """The ranking's size of each server's offloaded cache."""
     prefill: str | None = None
     prefill_min_bytes: int | None = None
     prefill_sidecar: bool = False
-    """The ranking's size of each server's offloaded cache."""
+    balancer: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

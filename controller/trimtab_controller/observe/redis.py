@@ -40,7 +40,14 @@ RANKING_MAX_BYTES = 2 << 20
 TEXT_MAX_BYTES = 1000
 MAX_SAFE_INTEGER = 1 << 53
 """The largest integer that Redis' Lua scripts represent exactly."""
-GATEWAY_SETTING_KEYS = ('"models":', '"admission":', '"data_parallel_size":', '"offloaded_cache_tokens":', '"prefill')
+GATEWAY_SETTING_KEYS = (
+    '"models":',
+    '"admission":',
+    '"data_parallel_size":',
+    '"offloaded_cache_tokens":',
+    '"prefill',
+    '"balancer":',
+)
 RANK_SUFFIX = re.compile(r"#[0-9]+$")
 """Ends the names under which a gateway repeats a server's load rank by rank."""
 
@@ -197,6 +204,7 @@ def _parse_published(
             prefill=None if for_gateways is None else for_gateways.prefill,
             prefill_min_bytes=None if for_gateways is None else for_gateways.prefill_min_bytes,
             prefill_sidecar=for_gateways is not None and for_gateways.prefill_sidecar,
+            balancer=None if for_gateways is None else for_gateways.balancer,
         )
     )
 

@@ -19,12 +19,14 @@ from trimtab_gateway.envoy.replies import POOL
 from trimtab_gateway.grpc.stream import WatchStream
 from trimtab_gateway.pool.upstream import Upstream, Upstreams
 from trimtab_gateway.request.headers import as_integer
-from trimtab_gateway.services.directory import ANY_POOL, PREFILL_POOL, Directory
+from trimtab_gateway.services.directory import ANY_POOL, PREFILL_POOL, WEIGHT_STEPS, Directory
 
 PATH = b"/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints"
 
 WAKING = "waking"
 """Name of the internal listener and cluster in envoy.yaml that retry requests during a cold start."""
+DIRECT_CLUSTERS = {"servers": "direct", "grpc_servers": "grpc_direct"}
+"""The copies of the clusters in envoy.yaml for requests that skip the picker. Only they get weights."""
 UNREACHABLE_ADDRESS = "127.0.0.1:1"
 """An address that refuses connections, so that Envoy keeps retrying until a real server exists."""
 SCALED_TO_ZERO_VERSION = f"servers: {WAKING}"
@@ -48,6 +50,7 @@ class ServerList:
         self._built_from = -1
         self._version = ""
         self.pools: Mapping[str, Sequence[str]] = {}
+        self.weights: Mapping[str, int] = {}
 
     def version(self) -> str | None:
         """Bring `pools` up to date and return their version, or None until the servers are known."""
@@ -64,7 +67,9 @@ class ServerList:
             else:
                 self.pools = directory.pools()
                 upstreams = [repr(directory.shared.upstreams.at(address)) for address in self.pools]
-                self._version = f"servers: {sha256(json.dumps([self.pools, upstreams]).encode()).hexdigest()[:16]}"
+                self.weights = directory.weights()
+                content = json.dumps([self.pools, upstreams, *self.weights.items()])
+                self._version = f"servers: {sha256(content.encode()).hexdigest()[:16]}"
         return self._version
 
 
@@ -122,7 +127,8 @@ class EdsStream(WatchStream):
         for cluster in request.resource_names:
             is_unused = cluster == WAKING and self._picker.directory.shared.routes_by_model
             listed = {address: own for address, own in pools.items() if _is_in_cluster(own, cluster)}
-            assignment = _load_assignment(cluster, {} if is_unused else listed, upstreams)
+            weights = self._servers.weights if cluster in DIRECT_CLUSTERS.values() else {}
+            assignment = _load_assignment(cluster, {} if is_unused else listed, upstreams, weights)
             response.resources.add(type_url=request.type_url, value=assignment)
         self._request = None
         self.send(response.SerializeToString())
@@ -137,12 +143,19 @@ def _is_in_cluster(pools: Sequence[str], cluster: str) -> bool:
     return any((pool == PREFILL_POOL) == (cluster == PREFILL_POOL) for pool in pools)
 
 
-def _load_assignment(cluster: str, pools_by_address: Mapping[str, Sequence[str]], upstreams: Upstreams) -> bytes:
+def _load_assignment(
+    cluster: str,
+    pools_by_address: Mapping[str, Sequence[str]],
+    upstreams: Upstreams,
+    weights: Mapping[str, int] | None = None,
+) -> bytes:
     """Serialize a ClusterLoadAssignment that lists these addresses, each with its pools, for an Envoy cluster."""
     assignment = ClusterLoadAssignment(cluster_name=cluster)
     group = assignment.endpoints.add()
     for address, pools in pools_by_address.items():
         entry = group.lb_endpoints.add()
+        if weights:
+            entry.load_balancing_weight.value = weights.get(address, WEIGHT_STEPS)
         pool_list = entry.metadata.filter_metadata.add(key="envoy.lb").value.fields.add(key=POOL).value.list_value
         for pool in pools:
             pool_list.values.add(string_value=pool)

@@ -24,6 +24,8 @@ async def handle(picker: Picker, call: Call) -> None:
     """Take one request from its headers to the end of its response."""
     with Proxy(picker, call) as proxy:
         request = await proxy.receive_request()
+        if proxy.may_route_alone:
+            return
         try:
             with BodyTransfer(proxy) as transfer:
                 body = Body(proxy, transfer)

@@ -684,20 +684,39 @@ class LbEndpoint(google.protobuf.message.Message):
 
     ENDPOINT_FIELD_NUMBER: builtins.int
     METADATA_FIELD_NUMBER: builtins.int
+    LOAD_BALANCING_WEIGHT_FIELD_NUMBER: builtins.int
     @property
     def endpoint(self) -> global___Endpoint: ...
     @property
     def metadata(self) -> global___Metadata: ...
+    @property
+    def load_balancing_weight(self) -> global___UInt32Value: ...
     def __init__(
         self,
         *,
         endpoint: global___Endpoint | None = ...,
         metadata: global___Metadata | None = ...,
+        load_balancing_weight: global___UInt32Value | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["endpoint", b"endpoint", "metadata", b"metadata"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["endpoint", b"endpoint", "metadata", b"metadata"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["endpoint", b"endpoint", "load_balancing_weight", b"load_balancing_weight", "metadata", b"metadata"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["endpoint", b"endpoint", "load_balancing_weight", b"load_balancing_weight", "metadata", b"metadata"]) -> None: ...
 
 global___LbEndpoint = LbEndpoint
+
+@typing.final
+class UInt32Value(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    VALUE_FIELD_NUMBER: builtins.int
+    value: builtins.int
+    def __init__(
+        self,
+        *,
+        value: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["value", b"value"]) -> None: ...
+
+global___UInt32Value = UInt32Value
 
 @typing.final
 class Endpoint(google.protobuf.message.Message):

@@ -8,6 +8,7 @@ from weakref import WeakSet
 
 from trimtab_gateway.request.body import BodyBudget
 from trimtab_gateway.request.cors import AllowedOrigins
+from trimtab_gateway.services.bypass import Bypass
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.model_search import ModelSearch
 
@@ -33,6 +34,7 @@ class Picker:
     def __init__(self, directory: Directory, *, names_server: bool = False) -> None:
         self.directory = directory
         self.model_search = ModelSearch(directory)
+        self.bypass = Bypass(directory)
         self.names_server = names_server
         self.allowed_origins = AllowedOrigins()
         self.body_budget = BodyBudget()
@@ -59,6 +61,7 @@ class Picker:
         for service in self.directory.all_services:
             service.pool.check_sleep()
             service.hold_queue.poll()
+        self.bypass.update()
         self.model_search.poll()
         self._expire_waits()
 

@@ -33,7 +33,7 @@ MAX_TOTAL_WAIT_SECONDS = PROXY_TIMEOUT_SECONDS - 30
 SERVED = "x-gateway-destination-endpoint-served"
 SUBSET = "x-gateway-destination-endpoint-subset"
 UPLOAD_NAMESPACE = "trimtab.upload"
-"""Metadata in which the bundled Envoy names a body that has no length, for its reports of the size."""
+"""Metadata in which the bundled Envoy notes a request's arrival, and names a body that has no length."""
 _BODIES: Final = ("request_body", "response_body")
 _LATER_PARTS: Final = ("request_body", "response_body", "request_trailers", "response_trailers", "response_headers")
 _ASSUMED_MODES = BodyModes()
@@ -76,6 +76,7 @@ class Proxy:
         request: available after `receive_request`.
         phase: the message whose answer routes the request.
         upload_id: the name under which the proxy reports the size of a body that has no length; empty if it does not.
+        may_route_alone: whether it is the bundled Envoy, and would no longer send this request to the picker.
     """
 
     request: Request
@@ -86,6 +87,7 @@ class Proxy:
         self.modes = _ASSUMED_MODES
         self.phase: replies.Phase = "request_headers"
         self.upload_id = ""
+        self.may_route_alone = False
         self.facts = Facts()
         self._extended_phase: replies.Phase | None = None
 
@@ -115,8 +117,13 @@ class Proxy:
         headers = header_map(message.request_headers.headers)
         self.request = request = Request(headers, not message.request_headers.end_of_stream, _subset_hint(message))
         request.pool_ips = self.picker.directory.inference_pools.ips_for(self.call.authority)
-        if not request.content_length:
-            self.upload_id = metadata_string(message.metadata_context, UPLOAD_NAMESPACE, "id")
+        upload = namespace_of(message.metadata_context, UPLOAD_NAMESPACE)
+        if "id" in upload and not request.content_length:
+            self.upload_id = upload["id"].string_value
+        if "sent_ms" in upload:
+            now = self.picker.directory.shared.clock.time()
+            self.picker.bypass.record_wait(now - upload["sent_ms"].number_value / 1000)
+            self.may_route_alone = self.picker.bypass.may_skip(request)
         return request
 
     @staticmethod

@@ -40,6 +40,9 @@ class Feature:
     def edit(self, config: EnvoyConfig) -> None:
         """Edit the configuration and write any watched files, before Envoy starts."""
 
+    def finish(self, config: EnvoyConfig) -> None:
+        """Make the edits that must follow all others, including those of the command."""
+
     def refresh(self, config: EnvoyConfig) -> None:
         """Rewrite the watched files whose sources have changed. This runs in a thread, and may raise `OSError`."""
 
@@ -61,6 +64,11 @@ class Features:
         for feature in self.enabled:
             feature.edit(self._config)
         return self._config
+
+    def finish(self, config: EnvoyConfig) -> None:
+        """Make the last edits, just before the configuration is saved."""
+        for feature in self.enabled:
+            feature.finish(config)
 
     def reload(self) -> None:
         """Handle SIGHUP."""

@@ -44,6 +44,9 @@ MAX_CONCURRENT_STREAMS = 10_000
 """Open streams per connection. Proxies open another connection when they need more."""
 CONNECTION_WINDOW_BYTES = 1 << 24
 """The connection's receive window. A larger window needs fewer WINDOW_UPDATE frames."""
+TURN_SECONDS = 0.02
+"""The time after which a connection lets others run. A backlog must not delay Envoy's health check until it fails,
+because Envoy would then send all held requests to the servers."""
 HANDSHAKE_TIMEOUT_SECONDS = 10
 """Time for a new peer to complete TLS or send the HTTP/2 preface."""
 WRITE_TIMEOUT_SECONDS = 60
@@ -61,24 +64,35 @@ _DRAIN_PING = b"leaving!"
 
 
 class GrpcServer:
-    """The open connections and their shared memory budget. `services` maps each gRPC path to a stream factory."""
+    """The open connections and their shared memory budget. `services` maps each gRPC path to a stream factory.
 
-    def __init__(self, services: Mapping[bytes, Callable[[], GrpcStream]]) -> None:
+    Args:
+        monotonic: the clock that limits a connection's turn. By default, turns have no limit.
+    """
+
+    def __init__(
+        self, services: Mapping[bytes, Callable[[], GrpcStream]], monotonic: Callable[[], float] = lambda: 0.0
+    ) -> None:
+        self.monotonic = monotonic
         self.services = services
         self.connections: set[Connection] = set()
         self.buffered_bytes = 0
         self.budget = ReceiveBudget()
-        self._turns: dict[GrpcStream, Callable[[], None]] = {}
+        self._turns: dict[GrpcStream, tuple[float, Callable[[], None]]] = {}
+
+    def turn_wait_seconds(self) -> float:
+        """Return how long the next large message has waited for its turn; 0 if there is none."""
+        return next((self.monotonic() - queued_at for queued_at, _ in self._turns.values()), 0.0)
 
     def await_turn(self, stream: GrpcStream, deliver: Callable[[], None]) -> None:
         """Have a large message delivered later. The event loop serves all other calls between two such messages."""
         if not self._turns:
             asyncio.get_running_loop().call_soon(self._take_turn)
-        self._turns.setdefault(stream, deliver)
+        self._turns.setdefault(stream, (self.monotonic(), deliver))
 
     def _take_turn(self) -> None:
         """Deliver the large message that has waited longest."""
-        deliver = self._turns.pop(next(iter(self._turns)))
+        _, deliver = self._turns.pop(next(iter(self._turns)))
         if self._turns:
             asyncio.get_running_loop().call_soon(self._take_turn)
         deliver()
@@ -103,7 +117,7 @@ class Connection(ConnectionWriter):
         self._paths = PathDecoder()
         self._partial_headers: tuple[int, int, bytearray] | None = None  # headers that are not complete
         self._consumed_bytes = self._last_stream_id = self._silent_seconds = 0
-        self._got_preface = self._paused = False
+        self._got_preface = self._paused = self._is_yielding = False
         self._age_seconds = 0
         self._sent_goaway = False
 
@@ -137,7 +151,7 @@ class Connection(ConnectionWriter):
     def resume_writing(self) -> None:
         """Resume reading now that the write buffer has drained."""
         self._paused = False
-        if not self._closed:
+        if not (self._closed or self._is_yielding):
             self._transport.resume_reading()
 
     def data_received(self, data: bytes) -> None:
@@ -145,6 +159,9 @@ class Connection(ConnectionWriter):
         if self._closed:
             return
         self._silent_seconds = 0
+        if self._is_yielding:
+            self._buffer += data
+            return
         self._reading = True
         try:
             self._buffer = self._process_frames(self._buffer + data if self._buffer else data)
@@ -155,6 +172,19 @@ class Connection(ConnectionWriter):
         finally:
             self._reading = False
         self._flush()
+
+    def _yield_turn(self) -> None:
+        """Leave the remaining frames to the next pass of the event loop."""
+        self._is_yielding = True
+        self._transport.pause_reading()
+        asyncio.get_running_loop().call_soon(self._continue_turn)
+
+    def _continue_turn(self) -> None:
+        """Process more of the buffered frames, and read again once there are none."""
+        self._is_yielding = False
+        self.data_received(b"")
+        if not (self._closed or self._paused or self._is_yielding):
+            self._transport.resume_reading()
 
     # Timeouts and shutdown
 
@@ -200,6 +230,8 @@ class Connection(ConnectionWriter):
                 return data
             self._got_preface = True
             offset = len(PREFACE)
+        monotonic = self._server.monotonic
+        turn_ends_at = monotonic() + TURN_SECONDS
         while size - offset >= FRAME_HEADER.size:
             length_and_type, flags, stream_id = FRAME_HEADER.unpack_from(data, offset)
             frame_type = length_and_type & 0xFF
@@ -214,6 +246,9 @@ class Connection(ConnectionWriter):
             if handler := _FRAME_HANDLERS.get(frame_type):  # other frame types are ignored
                 handler(self, flags, stream_id & MAX_INT31, data[begin:end])
             offset = end
+            if offset < size and monotonic() > turn_ends_at:
+                self._yield_turn()
+                break
         return data[offset:]
 
     def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:

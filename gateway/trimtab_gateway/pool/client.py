@@ -17,6 +17,7 @@ from string import punctuation
 from typing import NamedTuple
 from urllib.parse import quote
 
+from trimtab_gateway.lag import timeout_without_lag
 from trimtab_gateway.pool.upstream import Upstream, tls_context
 
 TIMEOUT_SECONDS = 3.0
@@ -164,7 +165,7 @@ def bearer(api_key: str) -> dict[str, str]:
 async def _deadline(seconds: float) -> AsyncIterator[None]:
     """Limit the time of a call, and translate its errors to `ClientError`."""
     try:
-        async with asyncio.timeout(seconds):
+        async with timeout_without_lag(seconds):
             yield
     except TimeoutError:
         raise NoAnswer(f"no answer within {seconds:g} s") from None
@@ -190,7 +191,7 @@ async def _open_first(upstream: Upstream) -> tuple[asyncio.StreamReader, asyncio
     for address in addresses:
         host, _, port = address.rpartition(":")
         try:
-            async with asyncio.timeout(None if address == addresses[-1] else NEXT_ADDRESS_SECONDS):
+            async with timeout_without_lag(None if address == addresses[-1] else NEXT_ADDRESS_SECONDS):
                 return await asyncio.open_connection(
                     host.strip("[]"), int(port), ssl=context, server_hostname=server_name
                 )

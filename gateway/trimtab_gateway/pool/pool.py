@@ -17,6 +17,7 @@ from trimtab_gateway.engines.predictions import compare_speeds
 from trimtab_gateway.engines.reading import Reading, combine
 from trimtab_gateway.engines.speed import DEFAULT_SECONDS_PER_BYTE, Speeds, beyond_tolerance
 from trimtab_gateway.engines.state import EngineState
+from trimtab_gateway.lag import Lag
 from trimtab_gateway.pool.address import NO_UPSTREAM, AddressBook
 from trimtab_gateway.pool.advice import advise
 from trimtab_gateway.pool.dns import Resolver
@@ -172,6 +173,7 @@ class Pool:
         timed_tokens: the output tokens whose latency the readings have reported.
         neighbours: the pools of other services that have one of this service's models.
         is_asleep: whether the service is scaled to zero, and will scale up for a request.
+        lag: how far the picker is behind.
         on_update: called after `update`.
         on_availability: called when a server has gone down or come back.
         on_suspicion: called when a server needs a probe.
@@ -206,6 +208,7 @@ class Pool:
         self.addresses = AddressBook(self.resolver, upstreams or Upstreams())
         self.models = ModelCatalog()
         self.is_asleep = False
+        self.lag = Lag()
         self.on_update: Callable[[], None] = lambda: None
         self.on_availability: Callable[[], None] = lambda: None
         self.on_suspicion: Callable[[Server], None] = lambda _: None
@@ -394,7 +397,8 @@ class Pool:
     def _record_stalls(self, now: float) -> None:
         """Find the engines that may hang. One stalled rank does not stall its server's others."""
         earlier = self._stalled
-        names = {engine.name for engine in self.engines if engine.is_stalled(now)}
+        read_until = now - 2.0 * self.lag.seconds(now)  # both the route and the first token's report are delayed
+        names = {engine.name for engine in self.engines if engine.is_stalled(read_until)}
         self._stalled = names
         self._stalled_at = now
         for name in {*names, *earlier}:

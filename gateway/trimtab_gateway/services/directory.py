@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 
+from trimtab.contract import Balancing
 from trimtab_gateway.engines.kinds.kind import ModelCard
 from trimtab_gateway.pool.inference_pool import InferencePools
 from trimtab_gateway.pool.models import merge_cards
@@ -21,6 +22,8 @@ ANY_POOL = "*"
 """The pool of a gateway with one service. Envoy falls back to it if a request has no other."""
 PREFILL_POOL = "prefill"
 """The only pool of a prefill server, and the name of Envoy's cluster for it."""
+WEIGHT_STEPS = 10
+"""The weight in Envoy of a service's best server. With more steps, noise would keep changing Envoy's endpoints."""
 
 
 class Unrouted(StrEnum):
@@ -38,6 +41,7 @@ class _Listing:
     Attributes:
         names: those by which clients may select the models in `cards`.
         pools: for each server's IP:PORT, the groups within which Envoy may choose it by itself.
+        weights: by IP:PORT, if the service is left to Envoy.
     """
 
     cards: dict[str, ModelCard]
@@ -45,6 +49,14 @@ class _Listing:
     pools: dict[str, tuple[str, ...]]
     knows_servers: bool
     is_asleep: bool
+    weights: dict[str, int] = field(default_factory=dict)
+
+
+def _weights_of(service: Service) -> dict[str, int]:
+    """Return Envoy's weight for each server of a service that is left to it."""
+    servers = service.pool.serving() if service.balancer is Balancing.ENVOY else ()
+    top_weight = max((server.stats.weight for server in servers), default=0.0) or 1.0
+    return {server.address: max(round(WEIGHT_STEPS * server.stats.weight / top_weight), 1) for server in servers}
 
 
 def _sources_of(service: Service) -> object:
@@ -52,7 +64,7 @@ def _sources_of(service: Service) -> object:
     pool = service.pool
     addresses = {endpoint: pool.addresses.address(endpoint) for endpoint in pool.members}
     serving = {server.endpoint for server in pool.serving()}
-    return pool.models.version, addresses, serving, pool.source is not None, pool.is_asleep
+    return pool.models.version, addresses, serving, pool.source is not None, pool.is_asleep, _weights_of(service)
 
 
 class Directory:
@@ -185,6 +197,12 @@ class Directory:
         matches = [service for policy, service in self._services.items() if policy.partition("/")[2] == name]
         return matches[0] if len(matches) == 1 else self.aliases.get(name)
 
+    def names_of(self, service: Service) -> tuple[str, ...]:
+        """Return the names that select a service both in a header and in a path, whatever follows them there."""
+        name = service.policy.partition("/")[2]
+        is_namespace = any(policy.startswith(f"{name}/") for policy in (*self._services, *self.aliases))
+        return (service.policy, name) if self.by_name(name) is service and not is_namespace else (service.policy,)
+
     def by_path(self, target: str) -> tuple[Service, str] | None:
         """Return the service that a path under `PATH_PREFIX` names, and the path and query without that prefix."""
         path, separator, query = target.removeprefix(PATH_PREFIX).partition("?")
@@ -217,6 +235,11 @@ class Directory:
                 merged.setdefault(address, set()).update(pools)
         return {address: sorted(merged[address]) for address in sorted(merged)}
 
+    def weights(self) -> dict[str, int]:
+        """Return the weight of each IP:PORT of the services that are left to Envoy."""
+        self.refresh()
+        return dict(sorted(item for listing in self._listings.values() for item in listing.weights.items()))
+
     def pool_for(self, service: Service, request: Request) -> str:
         """Return the group of servers to which Envoy must keep a request, if it retries or the picker fails."""
         if request.has_several_services or (request.model and service.pool.models.is_partial(request.model)):
@@ -245,7 +268,7 @@ class Directory:
             own_pools += whole if is_serving else ()
             if own_pools and (address := pool.addresses.address(endpoint)):
                 pools[address] = tuple(sorted(own_pools))
-        return _Listing(cards, all_names, pools, pool.source is not None, pool.is_asleep)
+        return _Listing(cards, all_names, pools, pool.source is not None, pool.is_asleep, _weights_of(service))
 
     def _rebuild(self) -> None:
         """Index the services by model, and divide the memory for prefix indexes by their numbers of servers."""

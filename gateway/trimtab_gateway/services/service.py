@@ -10,13 +10,14 @@ from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.shared_state import SharedState
-from trimtab.contract import Admission
+from trimtab.contract import Admission, Balancing
 from trimtab_gateway.admission.cold_start import ColdStart
 from trimtab_gateway.admission.enforcement import describe_unenforced
 from trimtab_gateway.admission.exchange import PermitExchange
 from trimtab_gateway.admission.hold_queue import WAIT_REQUESTS, WAIT_SECONDS, HoldQueue
 from trimtab_gateway.admission.messages import RefusalSummary
 from trimtab_gateway.grpc.stream import WatchRegistry
+from trimtab_gateway.lag import Lag
 from trimtab_gateway.pool.adapter_loader import AdapterLoader
 from trimtab_gateway.pool.client import Page
 from trimtab_gateway.pool.discovery import REFRESH_SECONDS, Discovery
@@ -31,6 +32,7 @@ from trimtab_gateway.prefill.link import PrefillLink
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.scheduler import Scheduler
+from trimtab_gateway.services.direct import DirectService
 
 
 @dataclass(slots=True)
@@ -43,10 +45,13 @@ class Shared:
         forwards_fleet_commands: whether a command for all servers, such as a weight update, may go to only one.
         describes_requests: whether the proxy logs, traces or meters each request.
         has_authenticated_tenants: whether the proxy derives the tenant from an API key.
+        balancer: who chooses the servers of a service whose policy does not say.
+        publish_direct_routes: has Envoy balance these services, and no others, by itself; None if it cannot be told.
         wait_seconds: how long a request is held during a cold start.
         wait_requests: the capacity of each service's hold queue.
         fallback: the servers to use until any others are known.
         assignments: the requests in flight, by the id under which the proxy reports them.
+        has_bypassed: whether Envoy has ever balanced requests by itself, which are not among those.
     """
 
     routes_by_model: bool = False
@@ -54,6 +59,9 @@ class Shared:
     forwards_fleet_commands: bool = False
     describes_requests: bool = False
     has_authenticated_tenants: bool = False
+    balancer: Balancing = Balancing.AUTO
+    publish_direct_routes: Callable[[Sequence[DirectService]], None] | None = None
+    lag: Lag = field(default_factory=Lag)
     wait_seconds: float = WAIT_SECONDS
     wait_requests: int = WAIT_REQUESTS
     model_client: ModelClient = field(default_factory=ModelClient)
@@ -66,6 +74,7 @@ class Shared:
     random: Random = field(default_factory=Random)
     watches: WatchRegistry = field(default_factory=WatchRegistry)
     assignments: dict[str, Assignment] = field(default_factory=dict)
+    has_bypassed: bool = False
 
 
 class Service:
@@ -79,6 +88,8 @@ class Service:
         prefill: the link to its prefill servers, if it has the decode role.
         wanted_targets: the SLO of `serve`, of which only a part may apply to this service.
         ignores_slots: whether `--slots` does not apply to it.
+        is_bypassed: whether Envoy balances it without the picker.
+        overloads: the periods in which the picker could not keep up.
     """
 
     def __init__(self, state: SharedState, redis: Any, shared: Shared) -> None:
@@ -89,6 +100,8 @@ class Service:
         self.prefill: PrefillLink | None = None
         self.wanted_targets: Admission | None = None
         self.ignores_slots = False
+        self.is_bypassed = False
+        self.overloads = 0
         self.pool = pool = Pool(state, clock, shared.upstreams)
         self.scheduler = Scheduler(pool, shared.assignments, shared.random, clock)
         cold_start = ColdStart(pool, self._are_servers_usable)
@@ -101,6 +114,7 @@ class Service:
         self.prober = Prober(pool, shared.send_probe)
         self.poller = Poller(pool, shared.model_client, shared.page_client, clock)
         pool.sources = (RankingMembership(), fallback_membership(shared.fallback))
+        pool.lag = shared.lag
         pool.on_update = self._on_pool_update
         pool.on_availability = self._on_availability
         pool.update()
@@ -111,6 +125,11 @@ class Service:
         pool = self.pool
         lacks_models = self._shared.routes_by_model and (pool.models.unasked() or not self._model_store.has_loaded)
         return not (lacks_models or pool.resolver.unresolved())
+
+    @property
+    def balancer(self) -> Balancing:
+        """Who should choose its servers."""
+        return Balancing(self.pool.settings.balancer or self._shared.balancer)
 
     @property
     def reads_prompts(self) -> bool:
@@ -175,6 +194,8 @@ class Service:
             routing = "the service sleeps, and requests wait"
         elif pool.are_all_servers_asleep:
             routing = "all servers sleep, and inference requests get 503"
+        elif self.is_bypassed and self.balancer is Balancing.ENVOY:
+            routing += ", chosen by Envoy"
         elif pool.settings.prefix_aware:
             routing += " by prompt prefix"
         elif pool.has_inferred_slots and not self.hold_queue.limit:

@@ -28,8 +28,6 @@ ADMIN_SECONDS = 2.0
 """Timeout of a call to the admin socket."""
 MAX_MESSAGE_CHARACTERS = 400
 """Envoy repeats its whole configuration in some errors."""
-WORKERS = 2
-"""As in the manifests. By default Envoy starts a worker, with its own memory, for every core of the machine."""
 LOG_FLUSH_MS = 500
 """The longest delay of a line in the access log. Envoy's default is 10 s."""
 OUTPUT_CHECK_SECONDS = 5.0
@@ -49,9 +47,12 @@ class EnvoyError(Exception):
 class Envoy:
     """One Envoy, which must be used from the main thread's event loop."""
 
-    def __init__(self, program: str, config_file: Path, admin_socket: str, *, has_access_log: bool = False) -> None:
+    def __init__(
+        self, program: str, config_file: Path, admin_socket: str, workers: int = 1, *, has_access_log: bool = False
+    ) -> None:
         self._has_access_log = has_access_log
         self._program = program
+        self._workers = workers
         self._config_file = config_file
         self._admin_socket = admin_socket
         self._process: subprocess.Popen[bytes] | None = None
@@ -117,7 +118,7 @@ class Envoy:
 
     async def _start(self) -> None:
         """Start the process, and wait until it accepts requests."""
-        command = [self._program, "--config-path", str(self._config_file), "--concurrency", str(WORKERS)]
+        command = [self._program, "--config-path", str(self._config_file), "--concurrency", str(self._workers)]
         command += ["--disable-hot-restart", "--drain-strategy", "immediate", "--log-level", "error"]
         command += ["--log-format", "%v", "--file-flush-interval-msec", str(LOG_FLUSH_MS)]
         self._is_ready = False

@@ -38,6 +38,7 @@ class Options:
     """
 
     envoy_program: str
+    envoy_workers: int
     envoy_config: Any
     features: Features
     reread_settings: Callable[[], ServiceSettings | None]
@@ -132,8 +133,13 @@ def _prepare_envoy(options: Options, addresses: Addresses, folder: Path) -> Envo
     """Write Envoy's configuration into a folder, and return the Envoy that will use it."""
     config = options.features.apply(options.envoy_config, folder)
     adapt_config(config, addresses)
+    options.features.finish(config)
     return Envoy(
-        options.envoy_program, config.save("envoy.json"), addresses.admin_socket, has_access_log=config.has_access_log
+        options.envoy_program,
+        config.save("envoy.json"),
+        addresses.admin_socket,
+        options.envoy_workers,
+        has_access_log=config.has_access_log,
     )
 
 

@@ -162,7 +162,10 @@ class StaticSupervisor:
             if self._is_listed(address):
                 return
             if not any(assignment.address == address for assignment in assignments.values()):
-                log.info("%s is drained and idle: this gateway has no requests in flight on it", endpoint)
+                if self._directory.shared.has_bypassed:
+                    log.info("%s may still run requests that Envoy sent by itself; check before you stop it", endpoint)
+                else:
+                    log.info("%s is drained and idle: this gateway has no requests in flight on it", endpoint)
                 return
 
     def _is_listed(self, address: str) -> bool:

@@ -303,6 +303,7 @@ EDITS = [
         Edit("prefill", "other"),
         Edit("prefillMinBytes", 0),
         Edit("prefillSidecar", value=True),
+        Edit("balancer", "envoy"),
         Edit("serverName", "llm.default.svc"),
         Edit("offloadedCacheTokens", 1_000_000),
     ),

@@ -15,6 +15,7 @@ AMENDED_SETTINGS = (
     "prefill",
     "prefill_min_bytes",
     "prefill_sidecar",
+    "balancer",
 )
 """The fields of `GatewaySettings` that take effect even while the ranking cannot be renewed."""
 

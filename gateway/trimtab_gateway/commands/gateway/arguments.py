@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 from trimtab_common.settings import env_var_name
 from trimtab_gateway.commands.gateway import (
+    balancer_options,
     fleet_options,
     listener_options,
     prefill_options,
@@ -15,7 +16,14 @@ from trimtab_gateway.commands.gateway import (
     upstream_options,
 )
 
-FEATURE_OPTIONS = (upstream_options, prefill_options, fleet_options, telemetry_options, listener_options)
+FEATURE_OPTIONS = (
+    upstream_options,
+    prefill_options,
+    fleet_options,
+    balancer_options,
+    telemetry_options,
+    listener_options,
+)
 """Each has `add_arguments` and `configure`. Prefill copies the finished cluster, and the key check goes before all."""
 
 

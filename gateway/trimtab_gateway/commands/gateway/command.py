@@ -106,6 +106,7 @@ def _render_envoy_config(arguments: argparse.Namespace, features: Features) -> N
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         config = features.apply(shipped, folder)
         listen_on_both_families(config)
+        features.finish(config)
         config.save()
     except OSError as error:
         raise ConfigError(f"--envoy-dir {folder}: {error.strerror}") from error

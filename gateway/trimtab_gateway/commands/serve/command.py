@@ -29,9 +29,11 @@ from trimtab_gateway.commands.gateway.picker import (
     read_envoy_config,
     read_prefix_key,
 )
+from trimtab_gateway.commands.serve import balancer
 from trimtab_gateway.commands.serve.arguments import DEFAULT_PORT
 from trimtab_gateway.commands.serve.memory import raise_memory_limits, read_memory_bytes
 from trimtab_gateway.commands.serve.policy import describe_admission, reread_settings, service_settings
+from trimtab_gateway.commands.serve.workers import default_workers
 from trimtab_gateway.server import ListenError
 from trimtab_gateway.standalone.envoy_config import DASHBOARD_PATH, METRICS_PATH
 from trimtab_gateway.standalone.envoy_process import EnvoyError
@@ -49,6 +51,7 @@ from trimtab_gateway.standalone.urls import (
 )
 
 ENVOY_VERSION = "1.40"
+MAX_WORKERS = 1024
 
 log = logging.getLogger("gateway")
 
@@ -73,6 +76,7 @@ def run(arguments: argparse.Namespace) -> None:
     features = build_features(arguments, shared)
     inspector = Inspector(shared.model_client, _llm_kinds())
     listed = ListedServers(urls, inspector.inspect, service_settings(arguments), prefix_key=read_prefix_key(arguments))
+    balancer.check_balancer(arguments, listed.settings)
     listed = replace(listed, prefill_urls=prefill_urls)
     if arguments.redis_url or os.environ.get(env_var_name("redis_url")):
         listed = replace(listed, connect=_redis_connector(settings))
@@ -86,6 +90,7 @@ def run(arguments: argparse.Namespace) -> None:
     _warn_if_exposed(arguments, listen)
     options = Options(
         envoy_program=program,
+        envoy_workers=_count_workers(arguments.envoy_workers),
         envoy_config=_read_envoy_config(),
         features=features,
         reread_settings=partial(reread_settings, arguments, listed.settings.namespace),
@@ -94,7 +99,8 @@ def run(arguments: argparse.Namespace) -> None:
         names_server=arguments.server_header,
     )
     scheme = "https" if arguments.listener_tls_cert else "http"
-    on_ready = partial(_print_ready, options, scheme, listed.settings)
+    describe_mode = partial(_describe_mode, arguments, listed.settings)
+    on_ready = partial(_print_ready, options, scheme, describe_mode)
     try:
         uvloop.run(serve(listed, shared, options, on_ready))
     except ListenError as error:
@@ -181,6 +187,13 @@ def _find_envoy(given: str | None) -> str:
     )
 
 
+def _count_workers(given: int | None) -> int:
+    """Return the number of Envoy's workers. Raise `ConfigError` if the given one is invalid."""
+    if given is not None and not 1 <= given <= MAX_WORKERS:
+        raise ConfigError(f"--envoy-workers {given}: expected a number from 1 to {MAX_WORKERS}")
+    return given or default_workers()
+
+
 def _read_envoy_config() -> Any:
     """Return the shipped configuration, with memory limits for this machine."""
     config = read_envoy_config()
@@ -188,8 +201,15 @@ def _read_envoy_config() -> Any:
     return config
 
 
+def _describe_mode(arguments: argparse.Namespace, settings: ServiceSettings, is_enforced: bool) -> str:
+    """Return the banner's last line, which says what happens to a request."""
+    if balancer.is_left_to_envoy(arguments, settings):
+        return f"balancer   {balancer.DESCRIPTION}"
+    return f"admission  {describe_admission(settings, is_enforced=is_enforced)}"
+
+
 def _print_ready(
-    options: Options, scheme: str, settings: ServiceSettings, dashboard_port: int, is_enforced: bool
+    options: Options, scheme: str, describe_mode: Callable[[bool], str], dashboard_port: int, is_enforced: bool
 ) -> None:
     """Print the gateway's URLs, and the targets that apply."""
     url = status_url = options.listen.url.replace("http", scheme, 1)
@@ -200,5 +220,5 @@ def _print_ready(
     print_safe(f"  base URL   {url}/v1", sys.stdout)
     print_safe(f"  dashboard  {status_url}{DASHBOARD_PATH}/", sys.stdout)
     print_safe(f"  metrics    {status_url}{METRICS_PATH}", sys.stdout)
-    print_safe(f"  admission  {describe_admission(settings, is_enforced=is_enforced)}", sys.stdout)
+    print_safe(f"  {describe_mode(is_enforced)}", sys.stdout)
     sys.stdout.flush()

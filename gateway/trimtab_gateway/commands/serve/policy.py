@@ -14,6 +14,7 @@ from trimtab_common.errors import ConfigError, PolicyError
 from trimtab_gateway.admission.hold_queue import PACING
 from trimtab_gateway.admission.messages import describe_slo
 from trimtab_gateway.admission.refusal import PATIENT_WAIT_SECONDS
+from trimtab_gateway.commands.serve.balancer import check_balancer, is_left_to_envoy
 from trimtab_gateway.standalone.supervisor import ServiceSettings
 
 USED_FIELDS = {
@@ -21,7 +22,7 @@ USED_FIELDS = {
     "signals": None,
     "admission": None,
     "slo": ("ttft", "itl", "latency"),
-    "routing": ("prefixAware", "models", "dataParallelSize", "offloadedCacheTokens"),
+    "routing": ("prefixAware", "models", "dataParallelSize", "offloadedCacheTokens", "balancer"),
     "concurrency": ("perInstance", "min", "max", "queue"),
 }
 """The sections of a policy that `serve` uses, or that every policy needs, with their fields; None stands for all."""
@@ -80,12 +81,14 @@ def reread_settings(arguments: argparse.Namespace, namespace: str) -> ServiceSet
         return None
     try:
         settings = service_settings(arguments)
+        check_balancer(arguments, settings)
     except ConfigError as error:
         log.warning("the last valid policy stays in use: %s", error)
         return None
     if settings.namespace != namespace:
         log.warning("%s: the policy's new name applies after a restart", arguments.policy)
-    log.info("reloaded --policy %s; admission: %s", arguments.policy, describe_admission(settings))
+    admission = "off, as Envoy balances" if is_left_to_envoy(arguments, settings) else describe_admission(settings)
+    log.info("reloaded --policy %s; admission: %s", arguments.policy, admission)
     return replace(settings, namespace=namespace)
 
 
