@@ -15,7 +15,7 @@ from trimtab.balancer.prompt import Prompt
 from trimtab.contract import Admission
 from trimtab_gateway.admission.cold_start import ColdStart, as_retry_after
 from trimtab_gateway.admission.counters import AdmissionCounters, Refusal
-from trimtab_gateway.admission.dispatch import Dispatcher
+from trimtab_gateway.admission.dispatch import SEARCHES_PER_ROUND, Dispatcher
 from trimtab_gateway.admission.permits import CLAIMS_PER_ROUND, PermitLedger
 from trimtab_gateway.admission.refusal import (
     StandingQueue,
@@ -26,7 +26,7 @@ from trimtab_gateway.admission.refusal import (
 )
 from trimtab_gateway.admission.server_slots import ServerSlots, slots_per_server
 from trimtab_gateway.admission.tenants import FLOOD_FACTOR, Tenant, Tenants
-from trimtab_gateway.admission.waiter import Gate, HeldRequest, Need, Permit, Waiter
+from trimtab_gateway.admission.waiter import Gate, HeldRequest, Need, Permit, Room, Waiter
 from trimtab_gateway.averages import DecayingRatio
 from trimtab_gateway.engines.predictions import TARGET_SHARE
 from trimtab_gateway.pool.pool import Engine
@@ -227,6 +227,8 @@ class HoldQueue:
         self._tenants_of(waiter).record_demand(waiter.tenant, waiter.work, now)
         if home is not None:
             waiter.room = self._dispatcher.room_finder(rules, now).on_engine(waiter, home)
+        elif waiter.is_prediction:
+            waiter.room = Room(gate=Gate.BATCH_SLOTS)
         if waiter.yield_reason is not None:
             self.counters.yielded[waiter.yield_reason] += 1
         if waiter.room.engines and need is Need.ROOM and all(each.priority < waiter.priority for each in self.waiters):
@@ -326,6 +328,7 @@ class HoldQueue:
     def _claim_servers(self, rules: Admission, now: float) -> list[Waiter]:
         """Reserve a server for each prediction that needs a stated slot, and return those that find none."""
         waiters = sorted(self._waiting_for(Need.SLOT, predictions=True), key=_BY_SLOT_RANK)
+        del waiters[CLAIMS_PER_ROUND + SEARCHES_PER_ROUND :]  # a round can neither place nor pass over more
         if not waiters:
             return []
         self.server_slots.slots = slots_per_server(self._pool, rules)

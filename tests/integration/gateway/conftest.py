@@ -95,3 +95,11 @@ def stage(running):
     running.await_both_servers()
     eventually(lambda: running.in_flight() == {})
     return running
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _picker_never_steps_aside():
+    """Keep a slow machine from counting as an overload, after which requests would skip the picker."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TRIMTAB_BALANCER", "picker")
+        yield
