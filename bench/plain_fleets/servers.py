@@ -12,7 +12,6 @@ from http import HTTPStatus
 
 from bench.plain_fleets.http1 import CONNECTION_ERRORS, encode_message, read_message
 from bench.plain_fleets.scenes import Scene
-from lab.ports import free_port
 
 JOB_PATH = "/predict"
 HEALTH_PATH = "/health"
@@ -29,10 +28,9 @@ class Server(ABC):
     @contextlib.asynccontextmanager
     async def listen(self) -> AsyncIterator[str]:
         """Serve on a loopback port, and yield the address as HOST:PORT."""
-        port = free_port()
-        listener = await asyncio.start_server(self._serve_connection, "127.0.0.1", port, backlog=1024)
+        listener = await asyncio.start_server(self._serve_connection, "127.0.0.1", 0, backlog=1024)
         with contextlib.closing(listener):
-            yield f"127.0.0.1:{port}"
+            yield f"127.0.0.1:{listener.sockets[0].getsockname()[1]}"
 
     @abstractmethod
     async def run(self, seconds: float, /) -> HTTPStatus:
