@@ -24,6 +24,8 @@ STANDARD_ERRORS = 2.5
 """A difference in speed of this many standard errors counts. Less leaves equal servers idle by chance."""
 TOLERATED_SLOWDOWN = 1.25
 """Servers whose speeds differ by less count as equal, so that their weights decide."""
+OVERDUE_WEIGHT = 0.5
+"""A busy server's service time counts as at least this part of its silence, so that one that hangs is avoided."""
 LATENCY_WEIGHT = 0.2
 GAP_WEIGHT = 0.05
 """The weights of one response in the mean latency, and in the mean time between responses. A batch ends at once."""
@@ -62,6 +64,10 @@ class Predictions:
     def service_seconds(self) -> float:
         """The typical time of a request that does not wait; 0 if it is unknown."""
         return exp(fmean(self._log_seconds)) if self._log_seconds else 0.0
+
+    def silent_seconds(self, now: float) -> float:
+        """Return how long the engine has had requests without finishing one."""
+        return now - self._busy_since if self.in_flight else 0.0
 
     def record_sent(self, now: float) -> Position:
         """Count a request. The caller must call `record_end`."""
@@ -112,3 +118,5 @@ def compare_speeds(engines: Sequence[Predictions], now: float) -> None:
         difference = means.get(engine, typical) - typical
         noise = STANDARD_ERRORS * (variance / len(samples.get(engine, [0.0]))) ** 0.5
         engine.slowdown = exp(difference) if abs(difference) > max(noise, log(TOLERATED_SLOWDOWN)) else 1.0
+        if means:
+            engine.slowdown = max(engine.slowdown, OVERDUE_WEIGHT * engine.silent_seconds(now) / exp(typical))

@@ -21,6 +21,8 @@ MIN_SERVICE_SHARE = 0.8
 """The part of the usual service time that those must still have taken after their wait."""
 MIN_SERVICE_SECONDS = 0.04
 """A faster server is never bounded, because it would idle while its next request passes the gateway."""
+SHORT_SERVICE_SECONDS = 0.25
+"""A faster one keeps a request in its queue for the same reason. With less, that pause costs more than 1 %."""
 SAME_BATCH_SECONDS = 0.005
 """Responses that end this close together have run together."""
 TEST_SAMPLES = 6
@@ -79,7 +81,7 @@ class SlotInference:
         if self.slots is None:
             return inf
         is_testing = self._ended % SAMPLES >= SAMPLES - TEST_SAMPLES
-        return 2 * self.slots + 1 if is_testing else 2 * self.slots - 1
+        return 2 * self.slots + 1 if is_testing else 2 * self.slots - (self.idle_seconds >= SHORT_SERVICE_SECONDS)
 
     @property
     def idle_seconds(self) -> float:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import NoReturn
 
 from trimtab_gateway import http_status
 from trimtab_gateway.admission.passage import Passage
@@ -18,7 +17,7 @@ from trimtab_gateway.envoy.token_events import marker_for
 from trimtab_gateway.grpc.stream import UNAVAILABLE, GrpcError
 from trimtab_gateway.request.answer import ALL_SERVERS_ASLEEP, NO_SERVER, Answered, still_starting
 from trimtab_gateway.request.cors import ALLOW_ORIGIN
-from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.headers import Request, as_integer
 from trimtab_gateway.request.routes import is_inference
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.context import Prompts
@@ -28,6 +27,9 @@ from trimtab_gateway.services import lookup
 from trimtab_gateway.services.fleet_commands import FleetCommand
 from trimtab_gateway.services.lookup import Destination
 from trimtab_gateway.services.service import Service, Shared
+
+SMALL_RESPONSE_BYTES = 1 << 16
+"""A response of this size fits into a socket's buffer, so its server has finished when the headers arrive."""
 
 
 @contextmanager
@@ -128,19 +130,28 @@ class RoutedRequest:
         is_shortest = server is None or pool.models.context_tokens(server.endpoint, self._request.model) <= shortest
         return is_shortest or estimate_tokens(self._request, prompts) <= shortest
 
-    async def track(self, reset: FleetCommand | None) -> NoReturn:
-        """Follow the response until the proxy ends the call. A cache reset is repeated on the other servers first."""
+    async def track(self, reset: FleetCommand | None) -> None:
+        """Follow the response until its server is free. A cache reset is repeated on the other servers first."""
         proxy = self._proxy
         while True:
             message = proxy.parse(await proxy.call.receive())
             if message.HasField("response_headers"):
-                await self._on_headers(proxy.read_response_headers(message), reset)
+                head = proxy.read_response_headers(message)
+                await self._on_headers(head, reset)
+                if self._has_left_server(head):
+                    return
                 continue
             is_response = message.HasField("response_body") or message.HasField("response_trailers")
             if is_response and self._response.on_body_or_trailers(message):
                 self._on_first_token()
             proxy.pass_on(message)
             del message  # a large chunk must not stay in memory until the next one
+
+    def _has_left_server(self, head: ResponseHeaders) -> bool:
+        """Return whether a prediction is finished, so that its server need not idle until the call ends."""
+        if not self._passage.waiter.is_prediction or self._proxy.modes.must_echo("response_body"):
+            return False
+        return not head.has_body or 0 < as_integer(head.headers.get("content-length", "")) <= SMALL_RESPONSE_BYTES
 
     async def _on_headers(self, head: ResponseHeaders, reset: FleetCommand | None) -> None:
         """Report the response's status and server, and let the response continue or replace it."""

@@ -195,10 +195,10 @@ def run(scenario):
         loop = asyncio.get_running_loop()
         gateway = Gateway(clock)
         rounds = [asyncio.create_task(service.exchange.run()) for service in gateway.services.values()]
-        occupants = [gateway.submit("full", False), gateway.start("limited", False)]
+        gateway.occupants = [gateway.submit("full", False), gateway.start("limited", False)]
         await loop.advance(INSTANT)
         await scenario(gateway)
-        for stream in occupants:
+        for stream in gateway.occupants:
             gateway.reset(stream)
         await loop.advance(1.0)
         assert gateway.held() == {}
@@ -221,6 +221,30 @@ def test_a_disconnect_releases_what_each_stage_holds_at_once(stage, is_streamed)
         gateway.reset(stream)
         await asyncio.get_running_loop().advance(0.1)
         assert repr(gateway.held().get(resource)) == before
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("length", "is_streamed", "is_free"),
+    [("65536", False, True), ("65537", False, False), ("", False, False), ("10", True, False)],
+    ids=["small", "large", "of unknown length", "through the picker"],
+)
+def test_the_headers_of_a_small_response_free_a_predictions_slot(length, is_streamed, is_free):
+    async def scenario(gateway):
+        service = gateway.services["limited"]
+        gateway.reset(gateway.occupants[1])
+        first, second = (gateway.start("limited", each) for each in (is_streamed, False))
+        await asyncio.get_running_loop().advance(INSTANT)
+        gateway.send(
+            ProcessingRequest(response_headers=header_list({":status": "200", "content-length": length})), first
+        )
+        await asyncio.get_running_loop().advance(INSTANT)
+        assert len(service.hold_queue) == (not is_free)
+        gateway.send(ProcessingRequest(response_trailers={}), first)
+        assert gateway.replies(first)[-1].HasField("response_trailers")
+        for stream in (first, second):
+            gateway.reset(stream)
 
     run(scenario)
 

@@ -70,6 +70,25 @@ def test_a_slow_server_is_tried_again_and_used_once_it_has_recovered():
     assert (*slowdowns, slow.slowdown) == pytest.approx((5.0, 1.0))
 
 
+def test_a_server_that_has_been_silent_for_long_gets_no_more_requests_than_its_silence_warrants():
+    scene = Scene(1, load=0.3)
+    gateway = Gateway(scene)
+    gateway.play([*scene.draw_jobs(10.0), Job(20.0, 1000.0), *[Job(40.0, 1.0)] * 8], 10.0)
+    assert sum(seconds > 100.0 for seconds in gateway.latencies()) == 1
+
+
+@pytest.mark.parametrize(("job_seconds", "bounds"), [(0.2, {2, 3}), (0.3, {1, 3})], ids=["short jobs", "long jobs"])
+def test_a_server_with_short_jobs_keeps_one_in_its_queue_and_every_bound_is_tested(job_seconds, bounds):
+    scene = Scene(1, job_seconds=job_seconds, load=0.95, max_burst_size=6)
+    gateway = Gateway(scene)
+    inference = gateway.service.pool.engines[0].state.predictions.inference
+    seen = set()
+    for step in range(50, 100):
+        gateway.timeline.call_later(step * job_seconds, lambda: seen.add(inference.bound))
+    play(gateway, scene, 100 * job_seconds)
+    assert seen == bounds
+
+
 def test_under_load_the_requests_in_flight_follow_the_controllers_weights():
     pools = Pools(VirtualClock())
     pool = pools.add("images", {1: 0.8, 2: 0.2}).pool
