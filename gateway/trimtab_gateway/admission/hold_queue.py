@@ -375,7 +375,8 @@ class HoldQueue:
         """Return whether a request waits only by an estimate that no server has confirmed. Sending it tests that."""
         if waiter.gate is Gate.INFERRED_SLOTS:
             return True
-        if not waiter.has_slo or waiter.remote_prefill is not None or reason is Refusal.QUEUE_FULL:
+        # A request that yields waits for the other tenants' sake, whatever the speed.
+        if waiter.yield_reason or waiter.remote_prefill is not None or reason is Refusal.QUEUE_FULL:
             return False
         now = self._clock.monotonic()
         is_confirmed = any(engine.state.backlog.has_seen_queue(now) for engine in self._pool.serving_engines())

@@ -4,6 +4,8 @@ import pytest
 from support.admission_desk import SLO, Desk
 
 from trimtab.contract import Admission
+from trimtab_gateway.admission.counters import Refusal
+from trimtab_gateway.admission.waiter import Gate, Room
 from trimtab_gateway.engines.kinds import vllm
 from trimtab_gateway.pool.models import parse_cards
 
@@ -29,6 +31,14 @@ def test_a_prefill_backlog_refuses_a_request_only_if_the_engine_has_shown_a_queu
     assert client.waiter.gate == "prefill_time"
     desk.run_round(0.5)
     assert client.outcome == outcome
+
+
+def test_a_flooding_tenant_is_refused_whatever_the_speed():
+    desk = Desk(admission=STRICT)
+    client = desk.arrive(LONG)
+    client.waiter.room = Room(gate=Gate.PREFILL_TIME, is_flooding=True)
+    desk.queue.refuse(client.waiter, Refusal.YIELDED)
+    assert client.outcome == "yielded"
 
 
 @pytest.mark.parametrize(

@@ -77,7 +77,7 @@ def test_settings_change_while_the_rows_are_kept_even_across_a_restart(world, co
     world.write_policy("plain", world.plain_spec() | {"routing": {"models": "a"}, "admission": {"maxWait": "2s"}})
     restarted = world.start_controller()
     amended = ranking(world, world.plain)
-    assert (amended.models, amended.admission) == (("a",), Admission(None, 0.5, 2.0, "plain"))
+    assert (amended.models, amended.admission) == (("a",), Admission(None, None, 2.0, "plain", slots=5))
     assert amended.limit == world.limit(world.plain)
     assert {row.endpoint for row in amended.endpoints} == {row.endpoint for row in rows}
     world.write_policy("plain", world.plain_spec())
