@@ -4,6 +4,7 @@ import json
 import socket
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from types import SimpleNamespace
 
@@ -117,14 +118,18 @@ def test_serve_checks_keys_logs_requests_and_ejects_a_server_that_fails_quickly(
 
 
 @pytest.mark.realtime
-def test_an_overloaded_picker_steps_aside_and_keeps_limits_and_large_uploads(tmp_path, monkeypatch):
+def test_an_overloaded_picker_steps_aside_and_keeps_limits_cold_starts_and_large_uploads(tmp_path, monkeypatch):
     monkeypatch.delenv("TRIMTAB_BALANCER")
     with Fleet(tmp_path) as fleet, ExitStack() as clients:
         fleet.publish("web", [fleet.server("web", handler=Telling)])
         admission = Admission(max_wait_seconds=PATIENCE_SECONDS, queue="jobs")
         fleet.publish("limited", [fleet.server("limited", handler=Telling)], limit=1, admission=admission)
+        fleet.publish("cold", [], asleep=True, wake_seconds=PATIENCE_SECONDS)
         gateway = start_gateway(fleet)
         eventually(lambda: post(gateway, "/services/web/x").ok and post(gateway, "/services/limited/x").ok)
+        pool = clients.enter_context(ThreadPoolExecutor())
+        held = [pool.submit(post, gateway, "/services/cold/x")]
+        eventually(lambda: fleet.redis.get(Keys(f"{NAMESPACE}/cold").wanted))
 
         gateway.picker.pause()
         for _ in range(BACKLOG):
@@ -135,6 +140,7 @@ def test_an_overloaded_picker_steps_aside_and_keeps_limits_and_large_uploads(tmp
         eventually(lambda: "the picker is overloaded" in "".join(gateway.picker.last_lines()))
         gateway.picker.pause()
         try:
+            held.append(pool.submit(post, gateway, "/services/cold/x"))
             assert not is_picked(gateway, "/services/web/x")
             assert requests.get(f"{gateway.url}/services/web/x", timeout=PATIENCE_SECONDS).ok
             for path, size in (("limited", 1), ("web", 2_000_000)):
@@ -142,6 +148,9 @@ def test_an_overloaded_picker_steps_aside_and_keeps_limits_and_large_uploads(tmp
                     requests.post(f"{gateway.url}/services/{path}/x", b"x" * size, timeout=0.5)
         finally:
             gateway.picker.resume()
+        assert not wait(held, timeout=0.5).done
+        fleet.publish("cold", [fleet.server("cold", handler=Telling)])
+        assert [reply.result().json()["server"] for reply in held] == ["cold", "cold"]
         assert fleet.metric(gateway, "overloads_total", "web") >= 1
         eventually(lambda: is_picked(gateway, "/services/web/x"))
         assert fleet.metric(gateway, "bypassed") == 0
