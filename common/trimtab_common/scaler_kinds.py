@@ -21,10 +21,14 @@ class ScalerKind:
     Args:
         by: the project whose controller acts on it.
         word: its name in messages. In lower case, kubectl accepts it.
-        min: its name for minReplicas; likewise `max` and `metrics`.
+        min: the spec field for the minimum replicas.
+        max: the spec field for the maximum replicas.
+        metrics: the spec field for the scaling metrics.
         shares: whether another manager's hold on its metrics also stops Trimtab from moving the bounds.
-        default_min: its minimum when it states none; likewise `default_max`.
-        current: its name for the current replicas in its status; likewise `desired`.
+        default_min: the minimum if the spec omits it.
+        default_max: the maximum if the spec omits it.
+        current: the status field for the current replicas.
+        desired: the status field for the desired replicas.
         makes: the name of its generated HPA, if its status does not give that.
         part: the field that restricts it to a part of its workload. Such an object is left alone.
         sleeps: whether it supports scale to zero with `idleAfter`.

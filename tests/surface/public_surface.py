@@ -31,7 +31,7 @@ PROMISED = ("trimtab", "trimtab.balancer", "trimtab.queue")
 """Modules whose `__all__` is the promise; of the others below, each name that they define."""
 
 
-def _enum_call(value, names=None, *, module=None, qualname=None, type=None, start=1, boundary=None):  # noqa: A002
+def _enum_call(value, names=None, *, module=None, qualname=None, type=None, start=1, boundary=None):  # noqa: A002 - enum's own
     """Stand in for the signature of an enum. It is Python's own, and reported differently by each version."""
 
 

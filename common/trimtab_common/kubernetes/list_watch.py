@@ -32,7 +32,7 @@ class Subscriber(Protocol):
         """Take one change."""
 
     def on_error(self, error: Exception, failures: int, /) -> float:
-        """Note that listing or watching has failed so many times in a row, and return the seconds until a retry."""
+        """Handle a failed list or watch, given the consecutive failures, and return the backoff in seconds."""
 
 
 class ListWatch:

@@ -70,7 +70,7 @@ class ChangeFeed:
         """Call the callback, so that an object which breaks it does not hide the objects after it."""
         try:
             self._callback(event)
-        except Exception as bug:  # noqa: BLE001
+        except Exception as bug:  # noqa: BLE001 - it is reported, and the watch must continue
             self._report_bug(bug)
 
     def on_error(self, error: Exception, _failures: int) -> float:

@@ -182,7 +182,7 @@ class HoldQueue:
         return self._need_of(waiter.request, sees_first_token=sees_first_token) if waiter.is_counted else Need.NOTHING
 
     def is_exempt(self, waiter: Waiter) -> bool:
-        """Return whether a request may not be refused for load, because nobody has stated an SLO."""
+        """Return whether a request may not be refused for load, because no SLO is configured."""
         return not (self._has_stated_slo or waiter.is_low_priority)
 
     def is_at_limit(self, request: Request) -> bool:
@@ -443,9 +443,10 @@ class HoldQueue:
         if engine is not None:
             self._dispatcher.record_admission(waiter, engine, now)
         if waiter.need is not Need.NOTHING:
-            waiter.permit = Permit(now, waiter.work, engine if has_slot and waiter.is_prediction else None)
-            if waiter.permit.engine is not None:
-                waiter.permit.engine.state.predictions.granted += 1
+            slot_engine = engine if has_slot and waiter.is_prediction else None
+            waiter.permit = Permit(now, waiter.work, slot_engine)
+            if slot_engine is not None:
+                slot_engine.state.predictions.granted += 1
             waiter.request.awaits_first_token = waiter.is_stream
             self._tenants_of(waiter).record_admission(waiter.tenant, waiter.work, now)
         if waiter.is_counted:
@@ -486,9 +487,9 @@ class HoldQueue:
 
     def _counters_for_wait(self, waiter: Waiter) -> AdmissionCounters:
         """Return the counters of the service whose servers a request has waited for, so that only that one grows."""
-        return (
-            waiter.remote_prefill.counters if waiter.remote_prefill and waiter.room.waits_for_prefill else self.counters
-        )
+        if waiter.remote_prefill and waiter.room.waits_for_prefill:
+            return waiter.remote_prefill.counters
+        return self.counters
 
     def _count_if_late(self, waiter: Waiter) -> None:
         """Count a request that has missed the SLO only by its wait, which the server's own metrics do not show."""

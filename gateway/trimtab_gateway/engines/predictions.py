@@ -16,8 +16,9 @@ from trimtab_gateway.engines.slot_inference import Position, SlotInference
 SPEED_SAMPLES = 16
 """The service times that are kept. More tell speeds apart more finely, and notice a change later."""
 FORGET_SECONDS = 30.0
+"""How long a measured speed stays valid without a new sample. Less sends more requests to a slow server."""
 FORGET_RESPONSES = 20.0
-"""A speed is unknown again after that long without a sample, and after this many of its service times."""
+"""The minimum of that period in service times, so that a server of long jobs is not retried after each one."""
 PRIOR_VARIANCE = 0.25
 """The variance of the logarithm of the service time, until the samples show it. Less trusts a first response more."""
 STANDARD_ERRORS = 2.5
@@ -27,14 +28,15 @@ TOLERATED_SLOWDOWN = 1.25
 OVERDUE_WEIGHT = 0.5
 """A busy server's service time counts as at least this part of its silence, so that one that hangs is avoided."""
 LATENCY_WEIGHT = 0.2
+"""The weight of one response in the moving average of the latency. More detects saturation sooner, with more noise."""
 GAP_WEIGHT = 0.05
-"""The weights of one response in the mean latency, and in the mean time between responses. A batch ends at once."""
+"""The weight of one response in the mean time between responses. It is low because a batch's responses end together."""
 TARGET_SHARE = 0.5
 """The part of the SLO that a request may spend on a saturated server. Less starves one that batches."""
 MIN_SLOWDOWN = 1.3
-"""That time is at least this multiple of the service time. A shorter one would idle the server in vain."""
+"""The lowest latency target for a saturated server, relative to its idle latency. A lower one only leaves it idle."""
 RELEASE_SHARE = 0.5
-"""The limit is lifted once the latency has fallen to this part of that time. More lifts it while it is needed."""
+"""The limit is lifted once the latency has fallen to this part of its target. More lifts it too early."""
 
 
 class Predictions:
@@ -112,11 +114,14 @@ def compare_speeds(engines: Sequence[Predictions], now: float) -> None:
     samples = {engine: values for engine in engines if (values := engine.recent_log_seconds(now))}
     means = {engine: fmean(values) for engine, values in samples.items()}
     squares = sum((value - means[engine]) ** 2 for engine, values in samples.items() for value in values)
-    variance = (squares + PRIOR_VARIANCE) / (sum(map(len, samples.values())) - len(samples) + 1)
+    degrees_of_freedom = sum(len(values) - 1 for values in samples.values())
+    variance = (squares + PRIOR_VARIANCE) / (degrees_of_freedom + 1)  # pooled; the prior counts as one sample
     typical = median_low(means.values()) if means else 0.0
     for engine in engines:
         difference = means.get(engine, typical) - typical
-        noise = STANDARD_ERRORS * (variance / len(samples.get(engine, [0.0]))) ** 0.5
-        engine.slowdown = exp(difference) if abs(difference) > max(noise, log(TOLERATED_SLOWDOWN)) else 1.0
+        sample_count = len(samples[engine]) if engine in samples else 1
+        standard_error = (variance / sample_count) ** 0.5
+        is_significant = abs(difference) > max(STANDARD_ERRORS * standard_error, log(TOLERATED_SLOWDOWN))
+        engine.slowdown = exp(difference) if is_significant else 1.0
         if means:
             engine.slowdown = max(engine.slowdown, OVERDUE_WEIGHT * engine.silent_seconds(now) / exp(typical))

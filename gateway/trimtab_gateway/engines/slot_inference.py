@@ -22,7 +22,7 @@ MIN_SERVICE_SHARE = 0.8
 MIN_SERVICE_SECONDS = 0.04
 """A faster server is never bounded, because it would idle while its next request passes the gateway."""
 SHORT_SERVICE_SECONDS = 0.25
-"""A faster one keeps a request in its queue for the same reason. With less, that pause costs more than 1 %."""
+"""A faster server gets one more request, so that it does not idle while the next one passes the gateway."""
 SAME_BATCH_SECONDS = 0.005
 """Responses that end this close together have run together."""
 TEST_SAMPLES = 6
@@ -77,11 +77,14 @@ class SlotInference:
 
     @property
     def bound(self) -> float:
-        """The requests that the server should get at once. Twice the slots let it fill a batch while another runs."""
+        """The requests that the server should get at once."""
         if self.slots is None:
             return inf
+        two_batches = 2 * self.slots  # so that it can fill one while another runs
         is_testing = self._ended % SAMPLES >= SAMPLES - TEST_SAMPLES
-        return 2 * self.slots + 1 if is_testing else 2 * self.slots - (self.idle_seconds >= SHORT_SERVICE_SECONDS)
+        if is_testing:
+            return two_batches + 1
+        return two_batches if self.idle_seconds < SHORT_SERVICE_SECONDS else two_batches - 1
 
     @property
     def idle_seconds(self) -> float:
@@ -115,8 +118,9 @@ class SlotInference:
         if self.idle_seconds < MIN_SERVICE_SECONDS:
             self.slots = None
             return
-        deepest = sorted((each.ahead for each in self._samples), reverse=True)[MIN_DEEP_SAMPLES - 1 :]
-        testable = range(self.parallel, max(deepest, default=0) // 2 + 1)
+        depths = sorted((each.ahead for each in self._samples), reverse=True)
+        repeated_depth = depths[MIN_DEEP_SAMPLES - 1] if len(depths) >= MIN_DEEP_SAMPLES else 0
+        testable = range(self.parallel, repeated_depth // 2 + 1)
         if slots := next(filter(self._explains_samples, testable[:SAMPLES]), None):
             self.slots = slots
         elif self.slots is not None and (self.slots < self.parallel or self.slots in testable):

@@ -163,7 +163,7 @@ class Pool:
         settings: those of the ranking, or else `policy_settings`.
         policy_settings: the settings in the policy's file.
         has_stated_slo: whether the user chose the admission targets. If not, they only pace requests of low priority.
-        may_infer_slots: whether requests may wait for slots that nobody has stated.
+        may_infer_slots: whether to infer each server's slots if none are configured, and hold requests for them.
         has_inferred_slots: whether they do, because a server has been seen to queue.
         limit_for: returns the policy's concurrency limit for a number of servers, in place of a ranking's.
         members: all servers by endpoint.

@@ -44,7 +44,7 @@ class ServiceSettings:
         limit_for: returns the concurrency limit for a number of servers; None if there is none.
         has_stated_slo: whether the user chose the admission targets.
         has_slots: whether `--slots` is given. A server of no known LLM engine then counts as another server.
-        may_infer_slots: whether requests may wait for slots that nobody has stated.
+        may_infer_slots: whether to infer each server's slots if none are configured, and hold requests for them.
     """
 
     namespace: str = "serve"

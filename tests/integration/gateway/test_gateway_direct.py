@@ -96,8 +96,11 @@ def test_envoy_follows_the_weights(scene):
     scene.fleet.redis.set(keys.ranking, document)
     scene.fleet.redis.publish(keys.changed, 100)
     eventually(lambda: "::weight::10\n" in requests.get(f"{scene.gateway.admin_url}/clusters", timeout=9).text)
-    share = lambda: Counter(post(scene.gateway, "/services/web/x").json()["server"] for _ in range(55))["web2"]  # noqa: E731
-    eventually(lambda: 1 <= share() <= 10)
+
+    def count_requests_to_web2():
+        return Counter(post(scene.gateway, "/services/web/x").json()["server"] for _ in range(55))["web2"]
+
+    eventually(lambda: 1 <= count_requests_to_web2() <= 10)
 
 
 def test_serve_checks_keys_logs_requests_and_ejects_a_server_that_fails_quickly(tmp_path):

@@ -24,7 +24,7 @@ class Ollama(Handler):
     def do_GET(self):  # noqa: N802 - named by http.server
         self.reply(200, {"data": [{"id": "m:1", "owned_by": "library"}], "models": [{"name": "m:1"}]})
 
-    def do_POST(self):  # noqa: N802
+    def do_POST(self):  # noqa: N802 - named by http.server
         if b'"stream": false' in self.rfile.read(int(self.headers["Content-Length"])):
             self.reply(200, {"prompt_eval_count": 5000, "eval_count": 100})
             return
@@ -68,7 +68,7 @@ def test_the_first_line_of_an_ollama_stream_is_its_first_token(fleet, change):
 class AnonymousVllm(Handler):
     """Lists its models without an owner, and records each reading of its metrics as an arrival."""
 
-    def do_GET(self):  # noqa: N802
+    def do_GET(self):  # noqa: N802 - named by http.server
         if self.path != "/metrics":
             super().do_GET()
             return
@@ -89,7 +89,7 @@ def test_vllm_is_polled_although_its_models_do_not_identify_it(fleet, api_key):
 class Nim(Handler):
     """Has the owner that OpenAI's API has too, and records each reading of its metrics as an arrival."""
 
-    def do_GET(self):  # noqa: N802
+    def do_GET(self):  # noqa: N802 - named by http.server
         if self.path != "/v1/metrics":
             self.reply(200, {"data": [{"id": "m", "owned_by": "system"}]})
             return

@@ -36,7 +36,7 @@ LOWER_BOUND = CapacityState(0, 200, sustained=100, recent=((990, 200),))
 
 
 def estimate(view=None, *, rps=400, history=(), warm_up=180, reserve=None, recent=(), **fields):
-    reserve = replace(reserve or Reserve(), at=history[-1][0] if history else 0)  # so that it is not chosen anew
+    reserve = replace(reserve or Reserve(), at=history[-1][0] if history else 0)  # so that it is not recomputed
     state = ReplicasState(
         arrivals=ArrivalsState(1000, totals=((940, 0), (1000, 60 * rps)), rate_history=history),
         load=LoadState(1000, served_rps=100, request_cost=2),

@@ -36,7 +36,7 @@ def measure(servers, rps=125 / 120, **before):
 
 
 def llm(output_tokens, input_tokens=None, rps=100):
-    """Return replicas whose requests have so many tokens."""
+    """Return replicas with the given tokens per request."""
     rates = {Signal.TOKENS: output_tokens * rps, Signal.PREFILL_TOKENS: input_tokens and input_tokens * rps}
     return fleet(rps, extra=rates)
 

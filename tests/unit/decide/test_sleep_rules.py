@@ -24,7 +24,7 @@ PLAN = Plan("models/m", 1000, publish=Publish((), 5, panic=False, valid_for_seco
 
 
 def tick(servers=None, *, interval="15s", plan=PLAN, idle=None, asleep=None, **readings):
-    """Decide at time 1000. By default, one server runs and nobody uses it."""
+    """Decide at time 1000. By default, one idle server runs."""
     readings = {"hpa": hpa(1, 4), "scale": scale(1), "callers": Known(Callers())} | readings
     view = service(fleet(0, size=1) if servers is None else servers, web_policy(SCALING, interval=interval), **readings)
     return plan_sleep_and_wake(view, ReplicasState(sampled=True, idle=idle, asleep=asleep), plan)
@@ -117,7 +117,7 @@ def test_a_start_right_after_a_sleep_is_reported_as_undoing_it(record, code):
 @table(
     ("arguments", "replicas", "attempts"),
     {
-        "nobody waits": ({"asleep": replace(RECORD, wake_attempts=2)}, None, 0),
+        "no waiting requests": ({"asleep": replace(RECORD, wake_attempts=2)}, None, 0),
         "to the HPA's minimum": (
             {"callers": WAITING, "asleep": replace(RECORD, wake_attempts=2), "hpa": hpa(2, 4)},
             2,
