@@ -1,0 +1,62 @@
+"""The speed, slots and limit that a server's response times show."""
+
+from math import inf
+
+import pytest
+
+from trimtab_gateway.engines.predictions import Predictions, compare_speeds
+from trimtab_gateway.engines.slot_inference import SlotInference
+
+
+def serve_in_turn(latencies, slo_seconds=None):
+    """Return a server that has answered one request at a time, with these latencies."""
+    server = Predictions()
+    now = 0.0
+    for seconds in latencies:
+        position = server.record_sent(now)
+        now += seconds
+        server.record_end(position, now, succeeded=True, slo_seconds=slo_seconds)
+    return server
+
+
+def serve_burst(end_times):
+    """Return the inference after requests that all arrive at time 0, and end at these times."""
+    inference = SlotInference()
+    positions = [inference.position(ahead, 0.0) for ahead in range(len(end_times))]
+    for position, now in zip(positions, end_times, strict=True):
+        inference.record_end(position, now, succeeded=True)
+    inference.update()
+    return inference
+
+
+@pytest.mark.parametrize(
+    ("typical", "latencies", "slowdown"),
+    [
+        pytest.param([1.0] * 16, [1.5] * 16, 1.5, id="a steady difference"),
+        pytest.param([1.0] * 16, [1.2] * 16, 1.0, id="a small difference"),
+        pytest.param([0.25, 4.0] * 2, [0.375, 6.0] * 2, 1.0, id="a difference within the noise"),
+    ],
+)
+def test_a_server_counts_as_slower_only_if_the_difference_is_large_and_significant(typical, latencies, slowdown):
+    server = serve_in_turn(latencies)
+    compare_speeds([serve_in_turn(typical), serve_in_turn(typical), server], now=30.0)
+    assert server.slowdown == pytest.approx(slowdown)
+
+
+def test_a_server_that_needs_most_of_the_slo_when_idle_is_not_limited():
+    assert serve_in_turn([0.8] * 10, slo_seconds=1.0).limit == inf
+
+
+@pytest.mark.parametrize(
+    ("end_times", "slots"),
+    [
+        pytest.param([1.0, 2.0, 3.0, 4.0], None, id="two requests found twice the slots taken"),
+        pytest.param([1.0, 2.0, 3.0, 4.0, 5.0], 1, id="three did"),
+    ],
+)
+def test_slots_are_inferred_only_after_several_requests_have_queued(end_times, slots):
+    assert serve_burst(end_times).slots == slots
+
+
+def test_responses_that_end_within_milliseconds_count_as_one_batch():
+    assert serve_burst([1.0, 1.001, 1.002, 1.003]).parallel == 4
