@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
-from typing import Any
+from typing import Any, Protocol
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Admission, Balancing
+from trimtab.queue.counters import Inspection
 from trimtab_gateway.admission.cold_start import ColdStart
 from trimtab_gateway.admission.enforcement import describe_unenforced
 from trimtab_gateway.admission.exchange import PermitExchange
@@ -35,6 +36,13 @@ from trimtab_gateway.scheduling.scheduler import Scheduler
 from trimtab_gateway.services.direct import DirectService
 
 
+class JobQueues(Protocol):
+    """The queues of the jobs that this gateway accepts."""
+
+    async def inspect(self) -> dict[str, Inspection]:
+        """Return a snapshot of each queue, by its policy. May raise `QueueError`."""
+
+
 @dataclass(slots=True)
 class Shared:
     """What all services of a gateway have in common.
@@ -52,6 +60,7 @@ class Shared:
         fallback: the servers to use until any others are known.
         assignments: the requests in flight, by the id under which the proxy reports them.
         has_bypassed: whether Envoy has ever balanced requests by itself, which are not among those.
+        jobs: the queues of HTTP jobs; None without `--jobs`.
     """
 
     routes_by_model: bool = False
@@ -75,6 +84,7 @@ class Shared:
     watches: WatchRegistry = field(default_factory=WatchRegistry)
     assignments: dict[str, Assignment] = field(default_factory=dict)
     has_bypassed: bool = False
+    jobs: JobQueues | None = None
 
 
 class Service:
