@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
+from urllib.parse import quote
 
 
 def to_json(value: Any) -> bytes:
@@ -63,6 +64,11 @@ class Job:
         if self.held is not None and self.key in self.held:
             self.held[self.key] = lambda: self
         return self.key
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The HTTP headers to send when this job calls a Trimtab gateway, so that the call uses the job's own slot."""
+        return {"X-Trimtab-Lease": quote(self.key, safe="")}
 
     def __reduce__(self) -> tuple[type[Job], tuple[bytes, bytes]]:
         """Pickle the lease and payload, so that another process can settle the job."""
