@@ -28,6 +28,8 @@ MAX_ENGINES = 256
 MAX_PREFILL_MIN_BYTES = 1_000_000_000
 MAX_OFFLOADED_CACHE_TOKENS = 1_000_000_000
 """The largest offloaded cache of one server. A gateway's prefix index grows with it."""
+JOBS_QUEUE = "http_jobs"
+"""The name of the request queue that holds the jobs submitted over HTTP."""
 
 
 def policy_index_key(namespace: str) -> str:
@@ -148,6 +150,13 @@ class Keys:
     def queue(self, name: str) -> QueueKeys:
         """Return the keys of the request queue `name`."""
         return QueueKeys(self._key(f"queue:{name}"))
+
+    def queue_limit(self, name: str) -> str:
+        """Return the key of the concurrency limit that the workers of the request queue `name` obey.
+
+        `JOBS_QUEUE` has its own, because the gateway's admission control already applies the policy's to its jobs.
+        """
+        return f"{self.queue(name).prefix}:limit" if name == JOBS_QUEUE else self.limit
 
 
 FORM = 3

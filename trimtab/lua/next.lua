@@ -5,7 +5,7 @@
 --   repeated 1: this is a retry after a lost reply. alone 1: this worker holds nothing else, and takes nothing until the
 --   job that it gets now is settled. The nonce is unique for each call, and has no colon.
 --   done  value = result          retry  value = delay_ms:reason
---   dead  value = reason          back   value unused: returned unstarted, the attempt is not counted
+--   dead  value = reason          back   value = delay_ms or empty; the attempt is not counted
 -- Reply: {wait_ms, flags, lease, payload, lease, payload, ...}; one flag per settled lease, 1 settled, 0 the lease was lost;
 --   wait_ms: if nothing was taken, the time until the next lease, delay or deadline expires
 -- A request that was running when REPEATED_LOSS workers died may be the cause. It is the only job in its reply, and its
@@ -100,6 +100,8 @@ for i = 3, #argv, 3 do
       local delay = 0
       if verb == 'retry' then
         delay, value = match(value, '^(%d+):(.*)$')
+      elseif verb == 'back' then
+        delay = match(value, '^%d+$') or 0
       end
       call('HINCRBY', counters, verb == 'back' and 'released' or 'failures', '1')
       returned[#returned + 1] = {verb, lease, value, tonumber(delay)}

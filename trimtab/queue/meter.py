@@ -29,7 +29,7 @@ def inspect_command(policy: str, name: str = "model_requests", default_limit: in
         default_limit: what `Inspection.limit` says while no limit is set.
     """
     keys = Keys(policy)
-    names = keys.queue(name).script_keys(keys.limit)
+    names = keys.queue(name).script_keys(keys.queue_limit(name))
     return "EVAL", script("inspect").text.decode(), len(names), *names, default_limit
 
 

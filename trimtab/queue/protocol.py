@@ -93,13 +93,14 @@ class Settings:
     timeout_seconds: float
     max_dead_letters: int
     dead_letter_ttl_seconds: float
+    outage_seconds: float = 300.0
 
     def __post_init__(self) -> None:
         """Raise ValueError for a setting that is out of range."""
         for name, minimum in (
             *(("default_limit", 0), ("lease_seconds", 0.1), ("max_attempts", 1), ("result_ttl_seconds", 1)),
             *(("priority_seconds", 0), ("backoff_seconds", 0), ("timeout_seconds", 0.01)),
-            *(("max_dead_letters", 0), ("dead_letter_ttl_seconds", 1)),
+            *(("max_dead_letters", 0), ("dead_letter_ttl_seconds", 1), ("outage_seconds", 0)),
         ):
             value = getattr(self, name)
             if not minimum <= value < math.inf:
@@ -151,9 +152,9 @@ class Protocol:
         self.name = name
         self.settings = settings
         self.keys = keys.queue(name)
-        self.limit = keys.limit
+        self.limit = keys.queue_limit(name)
         self.changed = keys.changed
-        self.all_keys = tuple(key.encode() for key in self.keys.script_keys(keys.limit))
+        self.all_keys = tuple(key.encode() for key in self.keys.script_keys(self.limit))
         self.default_limit = _encode_int(settings.default_limit)
         self.lease_ms = _encode_int(settings.lease_seconds * 1000)
         self.aging_us = _encode_int(settings.priority_seconds * 1e6)
@@ -301,6 +302,13 @@ def completion(job: Job, result: bytes | None) -> Settlement:
     if result is not None and not isinstance(result, bytes):
         raise TypeError(f"a result must be bytes or None, not {type(result).__name__}; to_json() makes some")
     return b"done", job, result or b""
+
+
+def release(job: Job, after_seconds: float = 0.0) -> Settlement:
+    """Build the settlement that returns a job to the queue after a delay, without counting its attempt."""
+    if not 0 <= after_seconds < MAX_DELAY_SECONDS:
+        raise ValueError(f"after_seconds is {after_seconds}; it must be a finite number, at least 0")
+    return b"back", job, _encode_int(math.ceil(after_seconds * 1000)) if after_seconds else b""
 
 
 def parse_jobs(reply: Any) -> list[Job]:
