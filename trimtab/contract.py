@@ -379,6 +379,7 @@ class GatewaySettings:
     prefill_min_bytes: int | None = None
     prefill_sidecar: bool = False
     balancer: str | None = None
+    jobs: Admission | None = None
 
     def as_document(self) -> dict[str, Any]:
         """Return the fields of a ranking document. Those that are off or unset are left out."""
@@ -427,6 +428,8 @@ class Ranking:
     """Whether a sidecar of the decode server calls the prefill server, which the gateway names in a header."""
     balancer: str | None = None
     """A value of `Balancing`; None for the gateway's default."""
+    jobs: Admission | None = None
+    """None unless gateways should accept jobs. Its `queue` and `slots` limit them if `admission` is None."""
 
     @property
     def gateway_settings(self) -> GatewaySettings:
@@ -563,6 +566,7 @@ def parse_ranking(text: str | bytes) -> Ranking:
         prefill_min_bytes=_count_field(document, "prefill_min_bytes", 0, MAX_PREFILL_MIN_BYTES),
         prefill_sidecar=document.get("prefill_sidecar") is True,
         balancer=document.get("balancer") if document.get("balancer") in tuple(Balancing) else None,
+        jobs=_parse_admission(document.get("jobs"), "jobs"),
     )
 
 
@@ -575,12 +579,12 @@ def _parse_models(names: Any) -> tuple[str, ...] | None:
     return tuple(names)
 
 
-def _parse_admission(section: Any) -> Admission | None:
-    """Parse a ranking's `admission`. Raise `InvalidDocument` if it is malformed."""
+def _parse_admission(section: Any, name: str = "admission") -> Admission | None:
+    """Parse a ranking's `admission` or `jobs`. Raise `InvalidDocument` if it is malformed."""
     if section is None:
         return None
     if not isinstance(section, dict):
-        raise InvalidDocument("admission is not an object")
+        raise InvalidDocument(f"{name} is not an object")
     return Admission(
         first_token_seconds=_number_field(section, "first_token_seconds", optional=True),
         response_seconds=_number_field(section, "response_seconds", optional=True),

@@ -27,6 +27,7 @@ from trimtab_gateway.pool.load import load_of
 from trimtab_gateway.request.proxy_buffers import UNKNOWN_SERVICE, ProxyBuffers
 from trimtab_gateway.scheduling.metrics import Histogram, ServerMetrics, metrics_of
 from trimtab_gateway.services.directory import Directory
+from trimtab_gateway.services.jobs import describe_services
 from trimtab_gateway.services.service import Service
 
 PREFIX = "trimtab_gateway_"
@@ -265,7 +266,18 @@ def serve_metrics(directory: Directory, host: str, port: int) -> Iterator[int]:
     registry.register(Collector(directory, loop))
     ProcessCollector(registry=registry)
     data = DashboardData(directory)
-    server = HttpServer(host, port, registry, lambda: {"services": read_on_loop(loop, data.services())})
+
+    def read_jobs() -> dict[str, Any]:
+        """Return how many jobs each service can take."""
+        return {"services": read_on_loop(loop, describe_services(directory))[0]}
+
+    server = HttpServer(
+        host,
+        port,
+        registry,
+        lambda: {"services": read_on_loop(loop, data.services())},
+        None if directory.shared.jobs is None else read_jobs,
+    )
     server.start()
     try:
         with data.sampling():

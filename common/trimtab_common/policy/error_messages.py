@@ -33,6 +33,7 @@ _SWITCHED_SECTIONS: Mapping[str, tuple[str, str]] = {
     "spec.routing": ("routing: {}", "remove the section"),
     "spec.concurrency": ("concurrency: {}", "remove the section"),
     "spec.admission": ("admission: {}", "remove the section"),
+    "spec.jobs": ("jobs: {}", "remove the section"),
     "spec.scaling": ("scaling: {scaleTargetRef: {name: WORKLOAD}}", "remove the section"),
     "spec.scaling.demand": ("demand: {}", "write `demand: null`"),
     "spec.scaling.cpu": ("cpu: {}", "write `cpu: null`"),

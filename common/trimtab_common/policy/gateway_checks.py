@@ -10,6 +10,7 @@ from trimtab_common.signals import Signal
 
 PREFILL_FIELD = ("spec", "routing", "prefill")
 _ADMISSION = ("spec", "admission")
+_JOBS = ("spec", "jobs")
 _BALANCER = ("spec", "routing", "balancer")
 _ENDPOINT = ("spec", "instances", "endpoint")
 
@@ -26,6 +27,8 @@ def gateway_errors(policy: LoadPolicy) -> Iterator[tuple[Path, str]]:
     if spec.admission is not None and spec.concurrency is None and not (spec.is_llm or spec.slo.sets("latency")):
         fix = "set `slo.latency`, or add `concurrency: {perInstance: N}` with the requests that one server runs at once"
         yield _ADMISSION, f"a service that is not an LLM is admitted by its latency or its concurrency limit: {fix}"
+    if spec.jobs is not None and spec.routing is None:
+        yield _JOBS, "the gateway runs the jobs, and it needs a ranking: add `routing: {}`"
     for name in _fields_that_need_picker(spec):
         yield _BALANCER, f"`{name}` needs the picker; remove either it or `balancer: envoy`"
 
@@ -37,6 +40,7 @@ def _fields_that_need_picker(spec: Spec) -> list[str]:
         return []
     is_set = {
         "admission": spec.admission is not None,
+        "jobs": spec.jobs is not None,
         "routing.prefill": routing.prefill is not None,
         "routing.prefixAware": routing.prefixAware is True,
         "routing.dataParallelSize": (routing.dataParallelSize or 1) > 1,

@@ -20,7 +20,15 @@ def gateway_settings(spec: Spec) -> GatewaySettings:
         prefill_min_bytes=None if spec.routing is None else spec.routing.prefillMinBytes,
         prefill_sidecar=spec.routing is not None and spec.routing.prefillSidecar,
         balancer=None if spec.routing is None else spec.routing.balancer,
+        jobs=_job_settings(spec),
     )
+
+
+def _job_settings(spec: Spec) -> Admission | None:
+    """Return the limits that jobs keep to even without admission control, or None if the policy accepts no jobs."""
+    if spec.jobs is None:
+        return None
+    return Admission(queue=None if spec.concurrency is None else spec.concurrency.queue, slots=_slots_per_server(spec))
 
 
 def admission_settings(spec: Spec) -> Admission | None:

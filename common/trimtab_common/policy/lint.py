@@ -24,6 +24,7 @@ _NULL_SECTIONS: Mapping[str, str] = {
     "routing": "null enables routing with its defaults; remove the line to disable it",
     "concurrency": "null enables the concurrency limit with its defaults; remove the line to disable it",
     "admission": "null enables admission control with its defaults; remove the line to disable it",
+    "jobs": "null enables jobs; remove the line to disable them",
     "slo": "null does not disable the SLO: the default SLO applies; set your own targets",
     "scaling.steps": "null does not remove the step limits: the defaults apply; set `replicas` or `percent`",
 }

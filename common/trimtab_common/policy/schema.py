@@ -150,6 +150,10 @@ class Admission(Section):
     )
 
 
+class Jobs(Section):
+    """Jobs over HTTP: the gateway stores requests, and runs them when the servers have room."""
+
+
 MAX_LIMIT = 10_000_000
 """The highest concurrency limit. As the default of `concurrency.max`, it binds no real fleet."""
 
@@ -390,6 +394,9 @@ class Spec(Section):
     )
     admission: Annotated[Admission | None, WithDefaults] = Field(
         None, description="Hold or refuse requests at the gateway while the fleet is full. Disabled if omitted."
+    )
+    jobs: Annotated[Jobs | None, WithDefaults] = Field(
+        None, description="Accept jobs at gateways that have --jobs, and scale for their backlog. Disabled if omitted."
     )
     scaling: Annotated[Scaling | None, WithDefaults] = Field(
         None, description="Manage the workload's autoscaler. Disabled if omitted."

@@ -143,6 +143,12 @@ class HoldQueue:
         """The numbers of LLM requests of low priority that wait, and that are in flight."""
         return len(self._low_priority_waiting), len(self._low_priority_in_flight)
 
+    @property
+    def job_slots(self) -> int:
+        """How many jobs this gateway should have open so that no server idles."""
+        engines = len(self._pool.serving_engines())
+        return engines and max(self.limit or engines, 1)
+
     def protects_requests(self, now: float) -> bool:
         """Return whether this gateway has recently had a request that is not of low priority."""
         return now - self._protected_at < MEMORY_SECONDS

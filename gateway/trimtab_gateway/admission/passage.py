@@ -30,7 +30,7 @@ class HeldBody(Protocol):
 
 def check_priority(queue: HoldQueue, request: Request) -> None:
     """Raise `Answered` if admission control would need a priority that it cannot read."""
-    if queue.has_priorities and request.priority is None:
+    if queue.has_priorities and request.priority is None and not request.is_job:
         message = f"Invalid {PRIORITY_HEADER}; expected high, normal, low or an integer."
         raise Answered(error(http_status.BAD_REQUEST, message, "invalid_priority"))
 

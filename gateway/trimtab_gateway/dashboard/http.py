@@ -26,17 +26,23 @@ class HttpServer(Server):
 
     Args:
         read_services: returns the dashboard's data. Like `registry`, it raises `TimeoutError` if the gateway hangs.
+        read_jobs: likewise returns how many jobs each service can take; None without `--jobs`.
     """
 
     def __init__(
-        self, host: str, port: int, registry: CollectorRegistry, read_services: Callable[[], Mapping[str, Any]]
+        self,
+        host: str,
+        port: int,
+        registry: CollectorRegistry,
+        read_services: Callable[[], Mapping[str, Any]],
+        read_jobs: Callable[[], Mapping[str, Any]] | None = None,
     ) -> None:
         listener, *unused_sockets = bind_sockets(host, port)
         for unused in unused_sockets:
             unused.close()
         super().__init__(listener, self._route, LIMITS)
         self._metrics_app = make_wsgi_app(registry)
-        self._read_services = read_services
+        self._documents = {"services": read_services, "api/jobs": read_jobs}
 
     async def _route(self, request: Request) -> Response:
         """Answer a request to the metrics or the dashboard."""
@@ -52,8 +58,8 @@ class HttpServer(Server):
         name = path.removeprefix(PREFIX)
         if name in CONTENT_TYPES:
             return Response(HTTPStatus.OK, read_page_file(__package__, name), CONTENT_TYPES[name])
-        if name == "services":
-            return await _answer_in_thread(lambda: encode_json(self._read_services()))
+        if read := self._documents.get(name):
+            return await _answer_in_thread(lambda: encode_json(read()))
         return Response(HTTPStatus.NOT_FOUND, f"try {PREFIX} or /metrics\n".encode())
 
     def _scrape(self, request: Request) -> Response:

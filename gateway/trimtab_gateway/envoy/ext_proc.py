@@ -14,8 +14,10 @@ from trimtab_gateway.envoy.proxy import Proxy
 from trimtab_gateway.envoy.routing import route
 from trimtab_gateway.grpc.call import Call
 from trimtab_gateway.request.answer import Answered
+from trimtab_gateway.request.headers import JOB_HEADER
 from trimtab_gateway.services.finder import ServiceFinder
 from trimtab_gateway.services.fleet_commands import check_command
+from trimtab_gateway.services.jobs import name_service
 
 PATH = b"/envoy.service.ext_proc.v3.ExternalProcessor/Process"
 
@@ -24,7 +26,9 @@ async def handle(picker: Picker, call: Call) -> None:
     """Take one request from its headers to the end of its response."""
     with Proxy(picker, call) as proxy:
         request = await proxy.receive_request()
-        if proxy.may_route_alone:
+        job_step = None if picker.directory.shared.jobs is None else request.headers.get(JOB_HEADER)
+        request.is_job = job_step == "run"
+        if proxy.may_route_alone and job_step is None:
             return
         try:
             with BodyTransfer(proxy) as transfer:
@@ -33,6 +37,8 @@ async def handle(picker: Picker, call: Call) -> None:
                 service = destination.service
                 check_priority(service.hold_queue, request)
                 proxy.facts.policy = service.policy
+                if job_step == "find":
+                    raise Answered(name_service(service))  # noqa: TRY301 - as any stage ends a request
                 reset = check_command(picker.directory, destination, request)
                 body.reserve_memory(service)
 

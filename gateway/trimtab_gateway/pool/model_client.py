@@ -54,13 +54,17 @@ class ModelClient:
 
     def __init__(self, api_keys: Sequence[str] = ()) -> None:
         self.api_keys = api_keys
-        self._accepted_keys: dict[str, str] = {}  # by address
+        self._accepted_keys: dict[str, str] = {}  # by address; empty if the server has refused all keys
         self._parser = ThreadPoolExecutor(1, thread_name_prefix="models")  # a list may have megabytes
         self._parsed: WeakValueDictionary[bytes, ModelList] = WeakValueDictionary()  # by the digest of the reply
 
     def key_of(self, upstream: Upstream) -> str:
         """Return the one of `api_keys` with which a server last listed its models; empty if it needed none."""
         return self._accepted_keys.get(upstream.address, "")
+
+    def needs_key(self, upstream: Upstream) -> bool:
+        """Return whether a server last asked for an API key that the proxy does not add to requests."""
+        return upstream.address in self._accepted_keys
 
     async def fetch(self, upstream: Upstream) -> ModelList:
         """Return a server's models.
@@ -69,15 +73,22 @@ class ModelClient:
             NoModelList: the server has no such list.
             ModelListError: it did not answer, or answered with an error.
         """
-        with _translated_errors():
-            key, body = await self._read_list(upstream)
-        cards = await asyncio.get_running_loop().run_in_executor(self._parser, self._parse, body)
+        try:
+            with _translated_errors():
+                key, body = await self._read_list(upstream)
+        except (KeyRefused, NoModelList) as error:
+            self._record_key(upstream, "" if isinstance(error, KeyRefused) else None)
+            raise
+        self._record_key(upstream, key or None)
+        return await asyncio.get_running_loop().run_in_executor(self._parser, self._parse, body)
+
+    def _record_key(self, upstream: Upstream, key: str | None) -> None:
+        """Note the key that a server needs: None for none, and empty text for one that the gateway lacks."""
         self._accepted_keys.pop(upstream.address, None)
-        if key:
+        if key is not None:
             self._accepted_keys[upstream.address] = key
         if len(self._accepted_keys) > MAX_KEYED_SERVERS:
             del self._accepted_keys[next(iter(self._accepted_keys))]
-        return cards
 
     async def read_page(self, upstream: Upstream, path: str) -> bytes:
         """Return a server's page; empty if it has none. Raise `ModelListError` if it does not answer."""

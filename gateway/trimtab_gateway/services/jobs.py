@@ -1,0 +1,36 @@
+"""What the picker tells the process that stores and forwards jobs. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from http import HTTPStatus
+from typing import Any
+
+from trimtab_gateway.pool.pool import Tier
+from trimtab_gateway.request.answer import Answer
+from trimtab_gateway.services.directory import Directory
+from trimtab_gateway.services.service import Service
+
+
+def name_service(service: Service) -> Answer:
+    """Build the answer to a request that only asks which service would get it."""
+    return Answer(HTTPStatus.OK, {"policy": service.policy})
+
+
+def describe_services(directory: Directory) -> Iterator[list[dict[str, Any]]]:
+    """Yield one list of all services, for `read_on_loop`. This does not count as a use of any of them."""
+    yield [_describe(service, directory) for service in directory]
+
+
+def _describe(service: Service, directory: Directory) -> dict[str, Any]:
+    """Return whether a service takes jobs, and how many at once."""
+    pool = service.pool
+    model_client = directory.shared.model_client
+    return {
+        "policy": service.policy,
+        "accepts_jobs": pool.settings.jobs is not None or not pool.state.expects_ranking,
+        "servers": len(pool.servers),
+        "healthy_servers": sum(server.tier < Tier.DOWN for server in pool.servers),
+        "job_slots": service.hold_queue.job_slots,
+        "needs_key": any(model_client.needs_key(server.upstream) for server in pool.servers),
+    }
