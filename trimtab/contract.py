@@ -263,10 +263,31 @@ class QueueKeys:
     def results(self) -> str:
         """Key of the set that names the result hashes, each of which is stored at this key plus `:name`.
 
-        A hash maps request ids to `state digest stamp`, a newline, and the result or reason. Results with the same TTL
-        alternate between two hashes, named `ttl_ms:0` and `ttl_ms:1`.
+        A hash maps request ids to `state digest stamp attempts enqueued_us finished_us`, a newline, and the result or
+        reason. Results with the same TTL alternate between two hashes, named `ttl_ms:0` and `ttl_ms:1`. Those of
+        deferred requests are in hashes named `until:expiry_ms`.
         """
         return self._versioned_key("results")
+
+    @property
+    def needed(self) -> str:
+        """Key of the due times (ms) of deferred requests whose priority moves them forward: a sorted set of ids."""
+        return self._versioned_key("needed")
+
+    @property
+    def overflow(self) -> str:
+        """Key of the hash whose field `bytes` says how much results have grown Redis since it reached `maxmemory`."""
+        return self._versioned_key("overflow")
+
+    @property
+    def followed(self) -> str:
+        """Key of the set of request ids that the scripts move to `ended` when their request ends in any way."""
+        return f"{self.prefix}:followed"
+
+    @property
+    def ended(self) -> str:
+        """Key of the set of followed requests that have ended. Whoever follows them removes the ids."""
+        return f"{self.prefix}:ended"
 
     @property
     def waiters(self) -> str:

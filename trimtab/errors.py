@@ -4,6 +4,7 @@
   + NoEndpoints             no endpoint is known, or all are excluded
   + QueueError
     - QueueFull             the queue holds `max_length` requests
+      * RedisFull           Redis is at `maxmemory`; also a QueueUnavailable
     - IdReused              the id is already in use with a different payload
     - LeaseLost             the lease expired and another worker has the request
     - RequestDead           the request failed its last attempt, or was rejected
@@ -148,3 +149,16 @@ class WaitTimedOut(QueueError, TimeoutError):
 
 class QueueUnavailable(QueueError, ConnectionError):
     """Redis did not answer within `timeout_seconds`, or refused. Calls may be repeated with the same id."""
+
+
+class RedisFull(QueueFull, QueueUnavailable):
+    """Redis is at `maxmemory`; nothing of the call was accepted. `retry_after_seconds` is not an estimate."""
+
+    def __init__(self, name: str, depth: int, retry_after_seconds: float = 5.0) -> None:
+        super().__init__(name, depth, retry_after_seconds)
+        self.args = (
+            (
+                f"queue {name} is full: Redis is at maxmemory (OOM), with {depth} requests waiting; "
+                "delete results once they are fetched, or raise maxmemory"
+            ),
+        )

@@ -6,7 +6,7 @@
 --     (0: the id was generated). A deferred request appends ` due_ms`, from now.
 --     Empty means 0 0 1 0. Arguments are packed because each costs Redis a third of a command's time.
 -- Reply: text, one flag per request: 1 accepted, 0 duplicate (a dead or cancelled request is
---   enqueued again instead); or {"full", retry_after_ms, depth}; or
+--   enqueued again instead); or {"full", retry_after_ms, depth}; or {"memory", depth}: Redis is at maxmemory; or
 --   {"reused", id...}: these ids are known with another payload
 local call, match = redis.call, string.match
 local own, shared = KEYS[1] .. ':3:', KEYS[1] .. ':'
@@ -15,12 +15,12 @@ local now_us = time[1] * 1000000 + time[2]
 local enqueued = time[1] .. string.sub('00000' .. time[2], -6)
 local may_be_known, default_limit, max_length, aging_us = match(ARGV[1], '^(%d) (%d+) (%d+) (%d+)$')
 local new = (#ARGV - 1) / 3
-local known = {}
+local known, again, kept = {}, {}, {}
 local ABOUT = '^(%-?%d+) (%d+) (%d+) (%w+) ?(%d*)$'
 
 if may_be_known == '1' then
-  local reused, payloads, again = {'reused'}, {}, {}
-  local kept = call('SMEMBERS', own .. 'results')
+  local reused, payloads = {'reused'}, {}
+  kept = call('SMEMBERS', own .. 'results')
   for i, name in ipairs(kept) do
     kept[i] = own .. 'results:' .. name
   end
@@ -46,14 +46,12 @@ if may_be_known == '1' then
   if #reused > 1 then
     return reused
   end
-  for _, id in ipairs(again) do
-    for _, hash in ipairs(kept) do
-      call('HDEL', hash, id)
-    end
-    if call('ZREM', shared .. 'dead', id) == 1 then
-      call('HDEL', shared .. 'reasons', id)
-    end
-  end
+end
+
+-- At maxmemory, Redis rejects this write, which changes nothing.
+local probe = new > 0 and redis.pcall('ZADD', own .. 'waiting', 'XX', '0', '')
+if type(probe) == 'table' and string.find(probe.err, 'OOM', 1, true) then
+  return {'memory', call('ZCARD', own .. 'waiting') + call('ZCARD', own .. 'delayed') + call('ZCARD', own .. 'due')}
 end
 
 if max_length ~= '0' and new > 0 then
@@ -84,6 +82,15 @@ if max_length ~= '0' and new > 0 then
   end
 end
 
+for _, id in ipairs(again) do
+  for _, hash in ipairs(kept) do
+    call('HDEL', hash, id)
+  end
+  if call('ZREM', shared .. 'dead', id) == 1 then
+    call('HDEL', shared .. 'reasons', id)
+  end
+end
+
 local flags = ''
 local accepted, waiting, due, records, deadlines = 0, {}, {}, {}, {}
 for i = 2, #ARGV, 3 do
@@ -99,6 +106,9 @@ for i = 2, #ARGV, 3 do
       local priority, wait_ms, cost, digest, due_ms = match(ARGV[i + 2], ABOUT)
       local head, deadline = priority * tonumber(aging_us), '0'
       if due_ms ~= '' then
+        if head > 0 then -- its position is then before its due time, until which keep.lua keeps the result
+          call('ZADD', own .. 'needed', math.floor(now_us / 1000) + due_ms + 1, id)
+        end
         priority, head, line = '0', head - due_ms * 1000 - 1, due -- these values mark it as deferred
       end
       if wait_ms ~= '0' then
@@ -126,6 +136,11 @@ if accepted > 0 then
   if #due > 0 then
     call('ZADD', own .. 'due', unpack(due))
     call('HINCRBY', shared .. 'counters', 'due_starts', 0) -- tells readers to look for deferred requests
+    call('ZREMRANGEBYSCORE', own .. 'needed', '-inf', math.floor(now_us / 1000))
+    local last = call('ZRANGE', own .. 'needed', -1, -1, 'WITHSCORES')[2]
+    if last then
+      call('PEXPIREAT', own .. 'needed', string.format('%.0f', last))
+    end
   end
   if #records > 0 then
     call('HSET', own .. 'records', unpack(records))

@@ -11,7 +11,8 @@ kept[#kept + 1], kept[#kept + 2] = shared .. 'results:0', shared .. 'results:1' 
 for _, hash in ipairs(kept) do
   local known = call('HGET', hash, id)
   if known then
-    return {string.match(known, '^(%l+) [^\n]*\n(.*)$')}
+    local _, newline, state = string.find(known, '^(%l+) [^\n]*\n') -- a pattern would take long over a large result
+    return {state, string.sub(known, newline + 1)}
   end
 end
 if call('HEXISTS', shared .. 'requests', id) == 0 then

@@ -6,7 +6,8 @@
 --   job that it gets now is settled. The nonce is unique for each call, and has no colon.
 --   done  value = result          retry  value = delay_ms:reason
 --   dead  value = reason          back   value = delay_ms or empty; the attempt is not counted
--- Reply: {wait_ms, flags, lease, payload, lease, payload, ...}; one flag per settled lease, 1 settled, 0 the lease was lost;
+-- Reply: {wait_ms, flags, lease, payload, lease, payload, ...}; one flag per settled lease, 1 settled, 0 the lease was lost,
+--   and then F if nothing was taken because Redis is full;
 --   wait_ms: if nothing was taken, the time until the next lease, delay or deadline expires
 -- A request that was running when REPEATED_LOSS workers died may be the cause. It is the only job in its reply, and its
 -- lease says whether it may start: 2 yes, alone; 1 not yet: keep it or give it `back`, and call again with `alone`.
@@ -21,6 +22,7 @@ local LEASE = '^%d+:([^:]+):(%d+):(%d):%d+:((%d+):(%d+):(%d+):(%-?%d+):(%d+):(%d
 local RECORD = '^(%d+):(%d+):(%d+):(%-?%d+):(%d+):(%d+):(%w+):(%-?%d+)$'
 local RECORDED = 0.5 -- a score with this fraction marks a request that has a record
 local REPEATED_LOSS = 2 -- a single loss is usually a node failure or a deployment, not the request's fault
+local MAX_OVERFLOW_BYTES = 1048576 -- results that are a little larger than their payloads must not stop the queue
 local own = KEYS[1] .. ':3:'  -- prefix of this format's keys
 local shared = KEYS[1] .. ':' -- prefix of the shared keys and of earlier formats' keys
 local waiting, leases, requests, counters = own .. 'waiting', own .. 'leases', shared .. 'requests', shared .. 'counters'
@@ -54,17 +56,38 @@ local results = {} -- id, outcome, ...: written at the end
 local gone = {}    -- ids whose payload is not needed any more
 local returned = {} -- leases to requeue or dead-letter
 local buried = {}  -- what becomes a dead letter
+local due_at -- id -> due time in ms, of the deferred requests among the results
 local flags = ''
-local rare = call('EXISTS', own .. 'waited', own .. 'called_off', shared .. 'waiters') > 0 -- any waiters or cancellations
-if #argv == 2 then
-  -- At maxmemory, Redis rejects a script whose first write needs memory. Settling starts with ZREM; others need this.
+local rare = call('EXISTS', own .. 'waited', own .. 'called_off', shared .. 'waiters', shared .. 'followed', own .. 'overflow') > 0
+
+-- At maxmemory, Redis rejects a script's first write if it could need memory, and allows all after one that cannot.
+-- Finished work is always stored. `overflow` is how much more its results took than its payloads freed while Redis was
+-- full: nothing starts while that is large, yet a Redis that is full of payloads drains.
+local overflow, overflow_changed
+local probe = redis.pcall('ZADD', leases, 'XX', '0', '')
+if probe ~= 0 and string.find(probe.err, 'OOM', 1, true) then
   call('SREM', own .. 'waited', '')
+  overflow = tonumber(call('HGET', own .. 'overflow', 'bytes')) or 0
+elseif rare or probe ~= 0 then
+  call('UNLINK', own .. 'overflow') -- also raises any other refusal of writes
+end
+
+local function finish(id, state, digest, stamp, attempts, priority, enqueued, head, text)
+  results[#results + 1] = id
+  results[#results + 1] = state .. ' ' .. digest .. ' ' .. stamp .. ' ' .. attempts .. ' ' .. enqueued .. ' ' .. started .. '\n' .. text
+  if state ~= 'dead' then
+    gone[#gone + 1] = id
+  end
+  if priority == '0' and head ~= '0' then -- deferred
+    due_at = due_at or {}
+    due_at[id] = (enqueued - head) / 1000
+  end
 end
 
 for i = 3, #argv, 3 do
   local verb, lease, value = argv[i], argv[i + 1], argv[i + 2]
-  local stamp, start, charged, priority, digest, head, id =
-    match(lease, '^((%d+):[^:]+):(%d+):%d:%d+:%d+:%d+:%d+:(%-?%d+):%d+:%d+:(%w+):(%-?%d+):(.*)$')
+  local stamp, start, charged, attempt, priority, enqueued, digest, head, id =
+    match(lease, '^((%d+):[^:]+):(%d+):%d:%d+:(%d+):%d+:%d+:(%-?%d+):%d+:(%d+):(%w+):(%-?%d+):(.*)$')
   local flag = '0'
   if start and call('ZREM', leases, lease) == 1 then
     flag = '1'
@@ -93,9 +116,10 @@ for i = 3, #argv, 3 do
         bucket = 80
       end
       call('HINCRBY', counters, string.format('service:%d', bucket), '1')
-      results[#results + 1] = id
-      results[#results + 1] = 'done ' .. digest .. ' ' .. stamp .. '\n' .. value
-      gone[#gone + 1] = id
+      finish(id, 'done', digest, stamp, attempt, priority, enqueued, head, value)
+      if overflow then
+        overflow, overflow_changed = math.max(overflow + #value - call('HSTRLEN', requests, id), 0), true
+      end
     else
       local delay = 0
       if verb == 'retry' then
@@ -108,10 +132,10 @@ for i = 3, #argv, 3 do
     end
   elseif start and verb == 'done' then
     -- A completion that is retried after a lost reply is not a lost lease.
-    local outcome = 'done ' .. digest .. ' ' .. stamp .. '\n'
+    local outcome = 'done ' .. digest .. ' ' .. stamp
     for _, name in ipairs(call('SMEMBERS', own .. 'results')) do
       local known = call('HGET', own .. 'results:' .. name, id)
-      if known and string.sub(known, 1, #outcome) == outcome then
+      if known and string.sub(known, 1, #outcome) == outcome and string.find(known, '^%s', #outcome + 1) then
         flag = '1'
       end
     end
@@ -195,7 +219,7 @@ if sweep or #returned > 0 then
       lost = lost + 1
     end
     if verb == 'dead' or verb == 'retry' and attempt - lost >= most or verb == 'lost' and alone == '2' and lost >= most then
-      buried[#buried + 1] = {id, attempt, cost, priority, digest, reason}
+      buried[#buried + 1] = {lease, reason}
     else
       if verb ~= 'back' then
         record = table.concat({attempt + 1, lost, cost, priority, deadline, enqueued, digest, head}, ':')
@@ -223,12 +247,10 @@ if sweep or #returned > 0 then
     for _, id in ipairs(call('ZRANGEBYSCORE', own .. 'deadlines', '-inf', now, 'LIMIT', 0, 100)) do
       call('ZREM', own .. 'deadlines', id)
       if call('ZREM', waiting, id) + call('ZREM', own .. 'delayed', id) + call('ZREM', due, id) > 0 then
-        local digest = match(call('HGET', own .. 'records', id) or '', '(%w+):%-?%d+$')
+        local attempt, _, _, priority, _, enqueued, digest, head = match(call('HGET', own .. 'records', id) or '1:0:1:0:0:0:0:0', RECORD)
         call('HDEL', own .. 'records', id)
         expired = expired + 1
-        results[#results + 1] = id
-        results[#results + 1] = 'expired ' .. (digest or '0') .. '\n'
-        gone[#gone + 1] = id
+        finish(id, 'expired', digest, '0', attempt - 1, priority, enqueued, head, '')
       end
     end
   end
@@ -265,6 +287,11 @@ if n > 0 and repeated == '1' then
   end
 end
 
+local paused = n > 0 and overflow and overflow > MAX_OVERFLOW_BYTES
+if paused then
+  n, blocked, reply[2] = 0, true, flags .. 'F'
+end
+
 -- include due.lua
 
 -- Bound each call to about 1,000 expired requests, so that it neither blocks Redis nor exceeds Lua's unpack limit.
@@ -288,9 +315,9 @@ while n > 0 and not blocked and not closed and #results < 3000 and (free > 0 or 
     local id, place = popped[i], popped[i + 1]
     local record = (line == due or string.find(place, '.', 1, true)) and call('HGET', own .. 'records', id)
     local lost, cost, deadline, enqueued, digest, charged, can_wait = '0', '1', '0', place, '0', 1, false
+    local attempt, priority, head, _
     if record then
-      local _, priority, head
-      _, lost, cost, priority, deadline, enqueued, digest, head = match(record, RECORD)
+      attempt, lost, cost, priority, deadline, enqueued, digest, head = match(record, RECORD)
       can_wait = priority == '0' and head ~= '0'
       if cost ~= '1' then
         -- Gateways may keep half of the limit in use, so a higher charge would wait for ever.
@@ -313,9 +340,7 @@ while n > 0 and not blocked and not closed and #results < 3000 and (free > 0 or 
       end
       if deadline ~= '0' and tonumber(deadline) <= now then
         expired = expired + 1
-        results[#results + 1] = id
-        results[#results + 1] = 'expired ' .. digest .. '\n'
-        gone[#gone + 1] = id
+        finish(id, 'expired', digest, '0', attempt - 1, priority, enqueued, head, '')
       else
         free = free - charged
         extra = extra + charged - 1
@@ -342,11 +367,11 @@ while n > 0 and not blocked and not closed and #results < 3000 and (free > 0 or 
         reply[#reply + 1] = given[2 * i]
         reply[#reply + 1] = payloads[i]
       else
-        local _, charged, _, _, attempt, _, cost, priority, _, _, digest, _, id = match(given[2 * i], LEASE)
+        local _, charged = match(given[2 * i], LEASE)
         call('ZREM', leases, given[2 * i])
         free = free + charged
         extra = extra - (charged - 1)
-        buried[#buried + 1] = {id, attempt, cost, priority, digest, 'payload lost: Redis evicted or lost it'}
+        buried[#buried + 1] = {given[2 * i], 'payload lost: Redis evicted or lost it'}
       end
     end
     local count = (#reply - before) / 2
@@ -360,12 +385,12 @@ end
 if #buried > 0 or now - window_at >= 5000 then
   local max_dead, dead_ttl = match(settings, '^%d+ %d+ (%d+) (%d+)')
   for _, b in ipairs(buried) do
-    local id, attempt, cost, priority, digest, reason = unpack(b)
+    local lease, reason = unpack(b)
+    local _, _, _, _, attempt, _, cost, priority, _, enqueued, digest, head, id = match(lease, LEASE)
     call('ZADD', shared .. 'dead', now, id)
     call('HSET', shared .. 'reasons', id, table.concat({attempt, cost, priority, digest, max_dead, now + dead_ttl}, ':') .. '\n' .. reason)
     call('HINCRBY', counters, 'dead', 1)
-    results[#results + 1] = id
-    results[#results + 1] = 'dead ' .. digest .. '\n' .. reason
+    finish(id, 'dead', digest, match(lease, '^%d+'), attempt, priority, enqueued, head, reason)
   end
   -- include letters.lua
 end
@@ -376,8 +401,19 @@ if #results > 0 then
   local ttl = tonumber(result_ttl)
   local slot = math.floor(now / ttl)
   local name = result_ttl .. (slot % 2 == 0 and ':0' or ':1')
-  call('HSET', own .. 'results:' .. name, unpack(results))
-  if slot ~= kept_slot or ttl ~= kept_ttl then
+  local ordinary, kept_until = results, (slot + 2) * ttl - 1
+  if due_at then
+    -- include keep.lua
+  end
+  if #ordinary > 0 then
+    call('HSET', own .. 'results:' .. name, unpack(ordinary))
+  end
+  if overflow_changed then -- it ends when the results that caused it expire
+    kept_until = string.format('%.0f', math.max(kept_until, tonumber(call('HGET', own .. 'overflow', 'until')) or 0))
+    call('HSET', own .. 'overflow', 'bytes', string.format('%.0f', overflow), 'until', kept_until)
+    call('PEXPIREAT', own .. 'overflow', kept_until)
+  end
+  if #ordinary > 0 and (slot ~= kept_slot or ttl ~= kept_ttl) then
     kept_ttl, kept_slot, kept_changed, changed = ttl, slot, true, true
     call('PEXPIREAT', own .. 'results:' .. name, (slot + 2) * ttl - 1)
     for _, hash in ipairs(call('SMEMBERS', own .. 'results')) do
@@ -390,6 +426,7 @@ if #results > 0 then
   local hash, first -- the alternating hashes in which earlier releases look for results
   for i = 1, (rare or now < others_until) and #results or 0, 2 do
     local id, outcome = results[i], results[i + 1]
+    call('SMOVE', shared .. 'followed', shared .. 'ended', id)
     local theirs = call('SREM', shared .. 'waiters', id) == 1
     if call('SREM', own .. 'waited', id) == 1 or theirs then
       call('PUBLISH', shared .. 'waiters:' .. id, match(outcome, '^%l+'))
@@ -478,7 +515,9 @@ elseif not blocked and room > 0 and call('LLEN', own .. 'wake') == 0
   call('LPUSH', own .. 'wake', '1')
 end
 
-if #reply == 2 and n > 0 then
+if paused then
+  reply[1] = 1000 -- results that expire wake nobody
+elseif #reply == 2 and n > 0 then
   -- A worker that starts a job later tracks that job's expiry itself.
   local soonest = again and now or now + math.max(1000, math.min(4000, lease_ms))
   for _, key in ipairs({leases, own .. 'delayed', own .. 'deadlines'}) do

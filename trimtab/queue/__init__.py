@@ -5,6 +5,7 @@
     Request             one request for `enqueue_many`
     Job                 one leased request, as passed to a handler
     Reject, Retry       exceptions with which a handler decides what happens to its request
+    Status              where one request stands, as reported by `status()`
     Counters            the queue's cumulative counters
     Due                 a group of deferred requests, as reported by `inspect()`
 
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 from trimtab.queue.counters import Counters, Due, Inspection
 from trimtab.queue.job import DeadLetter, Job, Reject, Retry, to_json
 from trimtab.queue.meter import Discontinuity, Window, between, inspect_command, parse_inspection
+from trimtab.queue.status import Status
 
 if TYPE_CHECKING:
     from trimtab.queue.asynchronous import AsyncRequestQueue
@@ -38,6 +40,7 @@ __all__ = [
     "Request",
     "RequestQueue",
     "Retry",
+    "Status",
     "Window",
     "between",
     "inspect_command",

@@ -24,6 +24,7 @@ from trimtab.errors import (
     IdReused,
     QueueError,
     QueueFull,
+    RedisFull,
     RequestCancelled,
     RequestDead,
     RequestExpired,
@@ -209,6 +210,12 @@ class Protocol:
             raise IdReused(tuple(name.decode() for name in reply[1:]))
         if reply[0] == b"full":
             raise QueueFull(self.name, int(reply[2]), int(reply[1]) / 1000)
+        if reply[0] == b"memory":
+            raise RedisFull(self.name, int(reply[1]))
+
+    def cancel(self, ids: Sequence[bytes]) -> list[bytes]:
+        """Build the arguments of the `cancel` script."""
+        return [b"", _encode_int(self.settings.result_ttl_seconds * 1000), *ids]
 
     def nonce(self) -> bytes:
         """Return a globally unique id for one script call. It includes the process id and host name."""
@@ -350,6 +357,8 @@ def parse_result(request_id: str, reply: Any) -> bytes | None:
 
 def id_batches(ids: Iterable[str]) -> Iterator[list[bytes]]:
     """Yield the ids, encoded, in lists of at most `MAX_BATCH`."""
+    if isinstance(ids, str):
+        raise TypeError(f"ids must be a list of ids, not the string {ids!r}")
     named = (name.encode() for name in ids)
     while part := list(itertools.islice(named, MAX_BATCH)):
         yield part
