@@ -131,6 +131,10 @@ class Keys:
         """Pub/sub channel on which a gateway announces that a permit has become free."""
         return self._key("admission:changed")
 
+    def admission_lease(self, digest: str) -> str:
+        """Return the key that names the gateway at which a request uses the worker's lease with this digest."""
+        return self._key(f"admission:lease:{digest}")
+
     @property
     def admission_counters(self) -> str:
         """Key of the hash with all gateways' admission totals. It is absent until the first request.
@@ -144,6 +148,8 @@ class Keys:
         `low_priority_prefill_bytes` (their uncached prompt bytes), and the gauges `low_priority_waiting` and
         `low_priority_in_flight`. The counter `prefill_bytes` has the uncached prompt bytes of the other admitted
         requests. Gateways of 0.3.0 write none of these five.
+
+        Jobs, and workers' requests with a verified lease, are in no field, because their queues count them.
         """
         return self._key("admission:counters")
 

@@ -199,6 +199,11 @@ def _admission_metrics(services: Sequence[Service], buffers: ProxyBuffers) -> It
     for policy in (UNKNOWN_SERVICE, *(service.policy for service in services)):
         refused.add_metric([policy, "buffer_full"], buffers.refused[policy])
     yield refused
+    jobs = GaugeMetricFamily(f"{PREFIX}jobs", "Jobs that this gateway has open.", labels=["policy", "state"])
+    for service in (each for each in services if each.hold_queue.jobs.were_seen):
+        jobs.add_metric([service.policy, "waiting"], len(service.hold_queue.jobs.waiting))
+        jobs.add_metric([service.policy, "running"], len(service.hold_queue.jobs.running))
+    yield jobs
     admitting = [service for service in services if service.hold_queue.rules is not None]
     text = "Requests, without the retries that clients mark as such."
     yield _counter("arrivals", text, admitting, lambda s: s.hold_queue.counters.arrived)

@@ -21,11 +21,11 @@ PROFILE = replace(QWEN_32B, slots=64)
 class Call:
     """One request, which takes the same steps as in ext_proc."""
 
-    def __init__(self, fleet, input_tokens, output_tokens, *, stream, tenant, priority):
+    def __init__(self, fleet, input_tokens, output_tokens, *, stream, tenant, priority, is_job):
         self._fleet = fleet
         headers = {":method": "POST", ":path": "/v1/completions"}
         headers |= {"x-trimtab-tenant": tenant, "x-trimtab-priority": priority}
-        self._request = Request(headers, has_body=True, model=MODEL, is_streaming=stream)
+        self._request = Request(headers, has_body=True, model=MODEL, is_streaming=stream, is_job=is_job)
         text = f"{len(fleet.calls)} ".ljust(4 * input_tokens, "x")
         self.prompt = fleet.service.scheduler.read_prompt(self._request, {"prompt": text})
         self._work = simulated.Request(fleet.now, input_tokens, output_tokens, on_tokens=self._on_tokens)
@@ -99,8 +99,8 @@ class Fleet:
             engine.speed = speed
             engine.profile = replace(PROFILE, **profile)
 
-    def send(self, input_tokens=2000, output_tokens=50, *, stream=True, tenant="", priority=""):
-        call = Call(self, input_tokens, output_tokens, stream=stream, tenant=tenant, priority=priority)
+    def send(self, input_tokens=2000, output_tokens=50, *, stream=True, tenant="", priority="", is_job=False):
+        call = Call(self, input_tokens, output_tokens, stream=stream, tenant=tenant, priority=priority, is_job=is_job)
         self.calls.append(call)
         self.queue.admit(call.waiter, self.queue.need_of(call.waiter, sees_first_token=True), call.prompt)
         return call

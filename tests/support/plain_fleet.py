@@ -4,6 +4,7 @@ from collections import deque
 from functools import partial
 from random import Random
 
+from bench.plain_fleets.scenes import Job
 from bench.simulated_gateway.gateways import Timeline
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import GatewaySettings
@@ -142,17 +143,50 @@ class Gateway(Proxy):
         self._rounds_due.remove(delay_seconds)
         queue = self.service.hold_queue
         claims = queue.start_round()
-        queue.settle(claims, queue.ledger.grant_locally(len(claims), queue.limit), self.timeline.monotonic())
+        queue.settle(claims, queue.grant_locally(claims), self.timeline.monotonic())
         if queue.waiters:
             self._schedule_round(0.0 if queue.needs_another_round else RECHECK_SECONDS)
 
 
-class _Call:
-    def __init__(self, gateway, job):
+class Forwarder:
+    """Keeps a gateway's `job_slots` jobs open until a time. `results` has each job's end, status and service time."""
+
+    POLL_SECONDS = 0.2
+    TURNAROUND_SECONDS = 0.008
+
+    def __init__(self, gateway, draw_seconds, until):
         self._gateway = gateway
+        self._timeline = gateway.timeline
+        self._draw_seconds = draw_seconds
+        self._until = until
+        self._slots = self._open = 0
+        self.results = []
+        self._poll()
+
+    def record(self, job, status):
+        self.results.append((self._timeline.monotonic(), status, job.seconds))
+        self._timeline.call_later(self.TURNAROUND_SECONDS, partial(self._fill, 1))
+
+    def _poll(self):
+        self._slots = self._gateway.service.hold_queue.job_slots
+        self._fill(0)
+        if self._timeline.monotonic() < self._until:
+            self._timeline.call_later(self.POLL_SECONDS, self._poll)
+
+    def _fill(self, ended):
+        self._open -= ended
+        while self._open < self._slots and self._timeline.monotonic() < self._until:
+            self._open += 1
+            _Call(self._gateway, Job(self._timeline.monotonic(), self._draw_seconds()), self)
+
+
+class _Call:
+    def __init__(self, gateway, job, forwarder=None):
+        self._gateway = gateway
+        self._record = (forwarder or gateway).record
         self._job = job
         self._queue = queue = gateway.service.hold_queue
-        self._request = Request({":method": "POST", ":path": "/predict"}, has_body=True)
+        self._request = Request({":method": "POST", ":path": "/predict"}, has_body=True, is_job=forwarder is not None)
         self._waiter = queue.arrive(self, self._request)
         queue.admit(self._waiter, queue.need_of(self._waiter, sees_first_token=True), None)
 
@@ -170,4 +204,4 @@ class _Call:
 
     def _end(self, status):
         self._queue.leave(self._waiter, succeeded=status == 200)
-        self._gateway.record(self._job, status)
+        self._record(self._job, status)

@@ -41,6 +41,8 @@ RENEW_SECONDS = 1.0
 """Interval at which held permits are renewed, and at which a failed Redis is probed."""
 MAX_SLOTS = 1 << 30
 """Stands for unlimited slots, because JSON has no infinity."""
+LEASED = -1
+"""Stands in a claim for a slot of the limit that a worker already holds."""
 
 log = logging.getLogger("gateway")
 
@@ -52,20 +54,22 @@ class PermitExchange:
         redis: an asyncio client for the policy's keys; None to always decide locally.
 
     Attributes:
+        id: this gateway's name in Redis.
+        call_seconds: how long a request may wait for Redis.
         error: why Redis cannot be used for admission; empty if it can.
     """
 
     def __init__(
         self, queue: HoldQueue, state: SharedState, redis: Any, redis_timeout_seconds: float, clock: Clock
     ) -> None:
-        self._call_seconds = TIMEOUT_SHARE * redis_timeout_seconds
+        self.call_seconds = TIMEOUT_SHARE * redis_timeout_seconds
         self._queue = queue
         self._state = state
         self._redis = redis
         self._clock = clock
         self._keys = Keys(state.policy)
         self._script = None if redis is None else redis.register_script(SCRIPT)
-        self._id = uuid4().hex
+        self.id = uuid4().hex
         self._wake = asyncio.Event()
         self._has_failed = asyncio.Event()
         self._has_waited = asyncio.Event()
@@ -101,7 +105,7 @@ class PermitExchange:
             claims = queue.start_round()
             granted = None if self.error else await self._call(claims)
             if granted is None:
-                granted = queue.ledger.grant_locally(len(claims), queue.limit)
+                granted = queue.grant_locally(claims)
             queue.settle(claims, granted, started_at)
             if queue.needs_another_round:
                 self._wake.set()
@@ -121,6 +125,8 @@ class PermitExchange:
             now = self._clock.monotonic()
             deadline = min((waiter.deadline for waiter in self._queue.waiters if waiter.deadline > now), default=inf)
             return min(RECHECK_SECONDS, deadline - now)
+        if self._queue.jobs.running or self._queue.jobs.running_elsewhere:
+            return RENEW_SECONDS
         is_in_use = len(self._queue) or self._queue.ledger.held or self._state.own_in_flight
         return RENEW_SECONDS if is_in_use and (self._queue.rules or self._queue.decode_queues) else None
 
@@ -129,16 +135,16 @@ class PermitExchange:
         if self._script is None:
             return None
         queue = self._queue
-        rules = queue.rules
-        queue_prefix = "" if rules is None or rules.queue is None else self._keys.queue(rules.queue).prefix
+        rules = queue.round_rules
+        queue_prefix = "" if rules.queue is None else self._keys.queue(rules.queue).prefix
         row = "" if is_leaving else self._row(claims)
-        arguments = [self._id, row, int(self._has_freed_permit), queue.limit or 0, queue_prefix]
+        arguments = [self.id, row, int(self._has_freed_permit), queue.limit or 0, queue_prefix]
         self._has_freed_permit = False
         ledger = queue.ledger
         try:
-            async with asyncio.timeout(self._call_seconds):
+            async with asyncio.timeout(self.call_seconds):
                 reply = await self._script(keys=[self._keys.admission], args=arguments)
-            flags, own_slots, protects, servers = reply
+            flags, own_slots, protects, servers, jobs = reply
             granted_elsewhere = json.loads(servers) or {}
         except Exception as error:  # noqa: BLE001 - requests must be decided whatever the client raises
             self._on_failure(error)
@@ -149,6 +155,7 @@ class PermitExchange:
         self._has_row = True
         ledger.own_slots = None if own_slots < 0 else own_slots
         ledger.protects_elsewhere = bool(protects)
+        queue.jobs.running_elsewhere = jobs
         if queue.server_slots.record_other_gateways(granted_elsewhere) and queue.waiters:
             self._wake.set()
         return [flag == "1" for flag in flags]
@@ -166,10 +173,11 @@ class PermitExchange:
         low_priority_waiting, low_priority_in_flight = queue.low_priority_requests
         row = {
             "held": {SLOTS: queue.ledger.held},
-            "servers": queue.server_slots.granted if queue.ledger.held else {},
+            "servers": queue.server_slots.granted if queue.ledger.held or queue.requests_from_queues else {},
             "claims": [self._describe_claim(waiter, now) for waiter in claims],
             "waiting": queue.waiting_for_servers,
-            "in_flight": max(round(self._state.own_in_flight) - low_priority_in_flight, 0),
+            "in_flight": max(round(self._state.own_in_flight) - low_priority_in_flight - queue.requests_from_queues, 0),
+            "jobs": len(queue.jobs.running),
             "low_priority": (low_priority_waiting, low_priority_in_flight),
             "protects": queue.protects_requests(now),
             "counts": counts,
@@ -177,19 +185,23 @@ class PermitExchange:
         return json.dumps(row, separators=(",", ":"))
 
     def _describe_claim(self, waiter: Waiter, now: float) -> list[object]:
-        """Return a claim's rank and priority, and for a prediction its engine with that engine's slots."""
-        claim: list[object] = [round(1000 * (waiter.slot_rank - now)), waiter.is_low_priority]
+        """Return a claim's rank, whether it is reported as waiting, and for a prediction its engine and limits."""
+        claim: list[object] = [round(1000 * (waiter.slot_rank - now)), waiter.is_low_priority or waiter.is_from_queue]
         if waiter.is_prediction:
             engine = self._queue.server_slots.claims.get(waiter)
-            claim += ["" if engine is None else engine.name, min(self._queue.server_slots.slots, MAX_SLOTS)]
+            on_engine, in_total = (min(slots, MAX_SLOTS) for slots in self._queue.server_slots.limits_for(waiter))
+            claim += [
+                "" if engine is None else engine.name,
+                on_engine,
+                LEASED if waiter.request.is_leased else in_total,
+            ]
         return claim
 
     def _on_failure(self, error: Exception) -> None:
         """Switch to local decisions, and say so once."""
         self._queue.server_slots.record_other_gateways({})
-        cause = (
-            f"no reply within {self._call_seconds:g} s" if isinstance(error, TimeoutError) else describe_error(error)
-        )
+        self._queue.jobs.running_elsewhere = 0
+        cause = f"no reply within {self.call_seconds:g} s" if isinstance(error, TimeoutError) else describe_error(error)
         if not self.error:
             log.warning(
                 "%s: admission control cannot use Redis, so this gateway keeps to its own share of the limit: %s; "
@@ -218,7 +230,8 @@ class PermitExchange:
                 async with aclosing(AsyncSubscription(self._redis, channels, log, self._clock.monotonic)) as channel:
                     while not is_cancelled():
                         message = await channel.receive(PROBE_AFTER_SECONDS)
-                        if message is not None and message["data"] != self._id and self._queue.is_backed_up:
+                        is_waiting = self._queue.is_backed_up or self._queue.jobs.waiting
+                        if message is not None and message["data"] != self.id and is_waiting:
                             self._wake.set()
             except Exception as error:  # noqa: BLE001 - the periodic rounds still find free permits
                 if not has_warned:

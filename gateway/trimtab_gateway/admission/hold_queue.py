@@ -6,6 +6,7 @@ This module does no I/O. `exchange` runs its rounds, and gets the slots of the c
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from itertools import compress, islice
 from math import inf
 from operator import attrgetter
@@ -14,21 +15,18 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.prompt import Prompt
 from trimtab.contract import Admission
 from trimtab_gateway.admission.cold_start import ColdStart, as_retry_after
-from trimtab_gateway.admission.counters import AdmissionCounters, Refusal
+from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.dispatch import SEARCHES_PER_ROUND, Dispatcher
+from trimtab_gateway.admission.jobs import Jobs
+from trimtab_gateway.admission.needs import find_need
 from trimtab_gateway.admission.permits import CLAIMS_PER_ROUND, PermitLedger
-from trimtab_gateway.admission.refusal import (
-    StandingQueue,
-    allowed_wait_seconds,
-    longest_wait_seconds,
-    slack_seconds,
-    slo_of,
-)
+from trimtab_gateway.admission.refusal import StandingQueue, longest_wait_seconds
 from trimtab_gateway.admission.server_slots import ServerSlots, slots_per_server
+from trimtab_gateway.admission.tally import Tally, count_waiting_for_prefill
 from trimtab_gateway.admission.tenants import FLOOD_FACTOR, Tenant, Tenants
+from trimtab_gateway.admission.wait_plan import expected_server_seconds, plan_wait
 from trimtab_gateway.admission.waiter import Gate, HeldRequest, Need, Permit, Room, Waiter
 from trimtab_gateway.averages import DecayingRatio
-from trimtab_gateway.engines.predictions import TARGET_SHARE
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.routes import is_inference, is_prediction
@@ -38,19 +36,18 @@ WAIT_REQUESTS = 1000
 """Default capacity of the hold queue. A larger queue rejects fewer requests and buffers more."""
 WAIT_SECONDS = 600.0
 """Default time for which a request is held during a cold start. It equals the default timeout of OpenAI's client."""
-MAX_WAIT_SECONDS = 3500.0
-"""Upper limit of the hold time, because Envoy's message timeout cannot exceed one hour."""
 MEMORY_SECONDS = 30.0
 """How long a request of normal priority makes others yield, and the time constant of the mean response time."""
 
 PACING = Admission(first_token_seconds=2.0, inter_token_seconds=0.1)
 """The targets of an interactive chat. They pace requests if no SLO is configured."""
 
+_JOB_PRIORITY = -(10**9)  # below any that a header can give
 _BY_SLOT_RANK = attrgetter("slot_rank")
 
 
 class HoldQueue:
-    """A bounded queue of one service's requests.
+    """A bounded queue of one service's requests. Jobs wait in it too, but take none of its capacity.
 
     Attributes:
         cold_start_seconds: the longest time for which a request is held during a cold start.
@@ -86,14 +83,14 @@ class HoldQueue:
         self.decode_queues: list[HoldQueue] = []
         self.ledger = PermitLedger()
         self.server_slots = ServerSlots(self._pool)
-        self.counters = AdmissionCounters()
-        self._low_priority_waiting: set[Waiter] = set()
-        self._low_priority_in_flight: set[Waiter] = set()
+        self.jobs = Jobs(self._pool)
+        self._tally = Tally()
+        self.counters = self._tally.counters
         self.is_backed_up = self.needs_another_round = False
         self.on_change: Callable[[bool], None] = lambda _: None
 
     def __len__(self) -> int:
-        return len(self._awaiting_servers) + len(self._awaiting_permits)
+        return len(self._awaiting_servers) + len(self._awaiting_permits) - len(self.jobs.waiting)
 
     @property
     def rules(self) -> Admission | None:
@@ -101,6 +98,14 @@ class HoldQueue:
         pool = self._pool
         is_paced = pool.has_inferred_slots or (pool.settings.prefill and pool.state.expects_ranking)
         return pool.settings.admission or (PACING if is_paced else None)
+
+    @property
+    def round_rules(self) -> Admission:
+        """The settings of a round. Jobs wait even where nothing else does, and keep to the policy's limits."""
+        settings = self._pool.settings
+        if settings.admission is None and settings.jobs is not None:
+            return replace(PACING, queue=settings.jobs.queue, slots=settings.jobs.slots)
+        return settings.admission or PACING
 
     @property
     def has_priorities(self) -> bool:
@@ -115,10 +120,10 @@ class HoldQueue:
     @property
     def waiting_for_servers(self) -> int:
         """The requests above low priority that lack room on this service's servers, in whichever queue they wait."""
-        own = len(self) - len(self._low_priority_waiting)
+        own = len(self) - len(self._tally.low_priority_waiting) - len(self._tally.leased_waiting)
         if self._pool.settings.prefill:
-            own -= _count_waiting_for_prefill(self.waiters)
-        return own + sum(_count_waiting_for_prefill(queue.waiters) for queue in self.decode_queues)
+            own -= count_waiting_for_prefill(self.waiters)
+        return own + sum(count_waiting_for_prefill(queue.waiters) for queue in self.decode_queues)
 
     @property
     def stated_rules(self) -> Admission | None:
@@ -128,8 +133,8 @@ class HoldQueue:
     @property
     def limit(self) -> int | None:
         """The last known concurrency limit; None if there is none."""
-        rules = self.rules
-        if rules is not None and rules.queue is None and rules.slots:
+        rules = self.round_rules
+        if rules.queue is None and rules.slots:
             return rules.slots * len(self._pool.serving_engines())
         return self._pool.limit
 
@@ -141,13 +146,17 @@ class HoldQueue:
     @property
     def low_priority_requests(self) -> tuple[int, int]:
         """The numbers of LLM requests of low priority that wait, and that are in flight."""
-        return len(self._low_priority_waiting), len(self._low_priority_in_flight)
+        return len(self._tally.low_priority_waiting), len(self._tally.low_priority_in_flight)
+
+    @property
+    def requests_from_queues(self) -> int:
+        """The jobs and the requests with a lease that are in flight. Their queues count them."""
+        return len(self.jobs.running) + len(self._tally.leased_in_flight)
 
     @property
     def job_slots(self) -> int:
         """How many jobs this gateway should have open so that no server idles."""
-        engines = len(self._pool.serving_engines())
-        return engines and max(self.limit or engines, 1)
+        return self.jobs.slots(self.round_rules, self.limit)
 
     def protects_requests(self, now: float) -> bool:
         """Return whether this gateway has recently had a request that is not of low priority."""
@@ -157,25 +166,30 @@ class HoldQueue:
 
     def arrive(self, held: HeldRequest, request: Request) -> Waiter:
         """Register a new request. The caller must call `leave` when it ends."""
-        is_counted = self.rules is not None and is_inference(request, is_llm=self._pool.settings.llm)
+        is_llm = self._pool.settings.llm
+        has_rules = self._rules_for(request) is not None
+        runs_model = (has_rules or self.jobs.were_seen) and is_inference(request, is_llm=is_llm)
+        is_counted = has_rules and runs_model
         now = self._clock.monotonic()
-        priority = request.priority or 0
-        is_low_priority = is_counted and self._pool.settings.llm and priority < 0
+        priority = _JOB_PRIORITY if request.is_job else request.priority or 0
+        is_low_priority = is_counted and (is_llm or request.is_job) and priority < 0
         tenants = self._low_priority_tenants if is_low_priority else self._tenants
         tenant = tenants.find(request.tenant, now) if is_counted else Tenant("")
         tenant.open_requests += 1
         has_slo = self._has_stated_slo and not is_low_priority
         waiter = Waiter(held, request, now, tenant, priority, is_counted, is_low_priority, has_slo)
-        waiter.is_prediction = is_counted and is_prediction(request, is_llm=self._pool.settings.llm)
-        if is_counted and not is_low_priority:
+        waiter.is_prediction = is_counted and is_prediction(request, is_llm=is_llm)
+        self.jobs.were_seen |= waiter.is_job
+        if runs_model and not is_low_priority:
             self._protected_at = now
-            self.counters.arrived += not request.is_retry
+        if is_counted:
+            self._tally.record_arrival(waiter)
         return waiter
 
     def await_cold_start(self, waiter: Waiter) -> None:
         """Hold a request until the service has a server, and ask for one. Refuse it if the queue is full."""
         self.cold_start.request(self._clock.monotonic())
-        is_full = len(self) >= self._max_requests and not self.is_exempt(waiter)
+        is_full = len(self) >= self._max_requests and not (self.is_exempt(waiter) or waiter.is_job)
         if is_full or not self.cold_start_seconds:
             self.refuse(waiter, Refusal.COLD_START)
             return
@@ -201,22 +215,14 @@ class HoldQueue:
 
     def _need_of(self, request: Request, *, sees_first_token: bool) -> Need:
         """Return what a request that is subject to admission control has to wait for."""
-        rules = self.rules
+        rules = self._rules_for(request)
         if rules is None:
             return Need.NOTHING
-        is_llm = self._pool.settings.llm
-        is_generation = is_llm and request.calls_generation_api
-        if is_generation and sees_first_token:
-            return Need.ROOM if request.is_streaming or rules.queue is None else Need.ROOM_AND_SLOT
-        if rules.queue is not None or (rules.slots and not is_generation):
-            return Need.SLOT
-        has_target = self._has_stated_slo and rules.latency_target_seconds
-        may_wait = (has_target or self._pool.has_inferred_slots) and request.has_body and not is_generation
-        return Need.ROOM if may_wait else Need.NOTHING
+        return find_need(request, self._pool, rules, has_slo=self._has_stated_slo, sees_first_token=sees_first_token)
 
     def admit(self, waiter: Waiter, need: Need, prompt: Prompt | None) -> None:
         """Let a request go on once it has what it needs, or refuse it when it has waited too long."""
-        rules = self.rules
+        rules = self._rules_for(waiter.request)
         if rules is None or need is Need.NOTHING:
             self._release(waiter)
             return
@@ -235,8 +241,7 @@ class HoldQueue:
             waiter.room = self._dispatcher.room_finder(rules, now).on_engine(waiter, home)
         elif waiter.is_prediction:
             waiter.room = Room(gate=Gate.BATCH_SLOTS)
-        if waiter.yield_reason is not None:
-            self.counters.yielded[waiter.yield_reason] += 1
+        self._tally.record_yield(waiter)
         if waiter.room.engines and need is Need.ROOM and all(each.priority < waiter.priority for each in self.waiters):
             self._release(waiter, home)
             return
@@ -247,26 +252,30 @@ class HoldQueue:
     def on_first_token(self, waiter: Waiter) -> None:
         """Note that a stream's prefill has ended, which may make room for another."""
         if waiter.is_stream:
-            self._count_if_late(waiter)
+            self._tally.record_response(waiter, self.rules, self._clock.monotonic())
         if self._awaiting_permits:
             self.on_change(False)
 
     def leave(self, waiter: Waiter, *, succeeded: bool) -> None:
         """Remove a request whose response has ended or whose client has hung up, and free its slot."""
-        self._low_priority_in_flight.discard(waiter)
+        now = self._clock.monotonic()
+        self._tally.record_end(waiter)
         waiter.tenant.open_requests -= 1
         if not waiter.is_decided:
             self._drop(waiter, Refusal.ABANDONED)
+        if waiter.is_job:
+            self.jobs.record_end(waiter, now, succeeded=succeeded, has_foreground=self._dispatcher.has_foreground)
         if waiter.permit is None:
+            if self.jobs.waiting:  # they wait for every request on a server, even one that needed no permit
+                self.on_change(False)
             return
         self._tenants_of(waiter).record_end(waiter.tenant, waiter.permit.work)
-        if succeeded and not waiter.is_stream:
-            now = self._clock.monotonic()
+        if succeeded and not (waiter.is_stream or waiter.is_job):
             self._response_seconds.add(now - waiter.permit.granted_at, 1.0, now)
-            self._count_if_late(waiter)
+            self._tally.record_response(waiter, self.rules, now)
         if waiter.permit.engine is not None:
             waiter.permit.engine.state.predictions.granted -= 1
-        self.ledger.held -= waiter.has_slot
+        self.ledger.held -= waiter.holds_limit_slot
         self.on_change(waiter.has_slot)
 
     def refuse(self, waiter: Waiter, reason: Refusal) -> None:
@@ -290,6 +299,7 @@ class HoldQueue:
         for waiter in list(self._awaiting_servers):
             if not self.cold_start.is_active:
                 self._awaiting_servers.pop(waiter, None)
+                self.jobs.waiting.discard(waiter)
                 waiter.held.on_cold_start_over()
             elif now >= waiter.deadline:
                 self.refuse(waiter, Refusal.COLD_START)
@@ -303,12 +313,13 @@ class HoldQueue:
 
     def start_round(self) -> list[Waiter]:
         """Send the requests that have room and need nothing else. Return those that claim a slot, best first."""
-        rules = self.rules
-        if rules is None or not self._pool.engines or self._pool.are_all_servers_asleep:
-            for waiter in list(self._awaiting_permits):
+        has_servers = self._pool.engines and not self._pool.are_all_servers_asleep
+        if self.rules is None or not has_servers:
+            for waiter in [each for each in self.waiters if not (each.is_job and has_servers)]:
                 self._release(waiter)
-        if rules is None or not self._awaiting_permits:
+        if not self._awaiting_permits:
             return []
+        rules = self.round_rules
         now = self._clock.monotonic()
         self._pool.refresh(now)
         self._observe(now)
@@ -326,6 +337,11 @@ class HoldQueue:
         claims = sorted([*with_room, *self._waiting_for(Need.SLOT), *self.server_slots.claims], key=_BY_SLOT_RANK)
         # A prediction without a server gets no slot, but its claim keeps its place among the gateways.
         return [*claims, *unplaced][:CLAIMS_PER_ROUND]
+
+    def grant_locally(self, claims: Sequence[Waiter]) -> list[bool]:
+        """Decide on a round's claims without Redis. A request with a lease needs no slot of the limit."""
+        granted = iter(self.ledger.grant_locally(len(claims), self.limit))
+        return [waiter.request.is_leased or next(granted) for waiter in claims]
 
     def _waiting_for(self, need: Need, *, predictions: bool = False) -> list[Waiter]:
         """Return the predictions or the other requests that have a need."""
@@ -352,7 +368,7 @@ class HoldQueue:
             started_at: when the claims were made. A request that was within its deadline then gets another round.
         """
         now = self._clock.monotonic()
-        rules = self.rules or Admission()
+        rules = self.round_rules
         engines = self.server_slots.end_round()
         granted_to = [each for each in compress(claims, granted) if each in engines or not each.is_prediction]
         winners = [waiter for waiter in granted_to if not waiter.is_decided]
@@ -369,7 +385,7 @@ class HoldQueue:
         if self.needs_another_round:
             return
         self._standing_queue.update(self.waiters, now)
-        self.is_backed_up = len(self._awaiting_permits) > len(self._low_priority_waiting)
+        self.is_backed_up = any(not waiter.is_low_priority for waiter in self.waiters)
         for waiter in [each for each in self.waiters if each.deadline <= started_at]:
             if reason := self._standing_queue.refusal_of(waiter, rules, started_at):
                 self.refuse(waiter, reason)
@@ -380,7 +396,7 @@ class HoldQueue:
     def _is_held_by_guess(self, waiter: Waiter, reason: Refusal) -> bool:
         """Return whether a request waits only by an estimate that no server has confirmed. Sending it tests that."""
         if waiter.gate is Gate.INFERRED_SLOTS:
-            return True
+            return not waiter.is_job
         # A request that yields waits for the other tenants' sake, whatever the speed.
         if waiter.yield_reason or waiter.remote_prefill is not None or reason is Refusal.QUEUE_FULL:
             return False
@@ -398,43 +414,34 @@ class HoldQueue:
         """Return the tenants with which a request competes. Batch jobs share what the others leave."""
         return self._low_priority_tenants if waiter.is_low_priority else self._tenants
 
+    def _rules_for(self, request: Request) -> Admission | None:
+        """Return the settings by which a request waits; None if it does not."""
+        return self.round_rules if request.is_job else self.rules
+
     def _plan_wait(self, waiter: Waiter, home: Engine | None, rules: Admission, now: float) -> None:
         """Set a request's deadline, and its rank among the claims for slots."""
-        server_seconds = 0.0
-        if waiter.is_stream and home is not None:
-            server_seconds = home.prefill_seconds(waiter.uncached_bytes, now, may_guess=False)
-        elif rules.response_seconds:
-            server_seconds = self._response_seconds.value
-        if waiter.is_prediction and (target := rules.latency_target_seconds):
-            # The mean still includes the queues that saturated servers had before they were limited.
-            is_limited = any(engine.state.predictions.limit < inf for engine in self._pool.serving_engines())
-            server_seconds = TARGET_SHARE * target if is_limited else server_seconds
-        waiter.slack_seconds = slack_seconds(waiter, rules, server_seconds)
-        wait_seconds = allowed_wait_seconds(waiter, rules)
-        if waiter.had_cold_start:
-            wait_seconds = max(wait_seconds, self.cold_start_seconds)
-        waiter.deadline = waiter.arrived_at + min(wait_seconds, MAX_WAIT_SECONDS)
-        # The head start is bounded, so every request eventually outranks all new ones.
-        priority = waiter.priority - (self._tenants_of(waiter).demand_factor(waiter.tenant, now) > FLOOD_FACTOR)
-        head_start_seconds = longest_wait_seconds(waiter, rules) / 2 * priority / (abs(priority) + 1)
-        waiter.slot_rank = waiter.arrived_at - head_start_seconds + MAX_WAIT_SECONDS * waiter.is_low_priority
+        mean_seconds = self._response_seconds.value
+        server_seconds = expected_server_seconds(waiter, home, self._pool, rules, mean_seconds=mean_seconds, now=now)
+        is_flooding = self._tenants_of(waiter).demand_factor(waiter.tenant, now) > FLOOD_FACTOR
+        plan_wait(waiter, rules, server_seconds, self.cold_start_seconds, is_flooding=is_flooding)
 
     def _hold(self, waiter: Waiter, stage: dict[Waiter, None]) -> None:
         """Put a request into one of the two stages of the queue."""
         stage[waiter] = None
-        if waiter.is_low_priority:
-            self._low_priority_waiting.add(waiter)
+        self._tally.record_hold(waiter)
+        if waiter.is_job:
+            self.jobs.waiting.add(waiter)
         self._notify(waiter)
 
     def _shed_excess(self) -> None:
         """End the wait of the lowest-ranked requests while the queue is over its capacity."""
         # Every claim passes through the queue, so until one has been denied, a round's worth does not count.
         capacity = self._max_requests if self.is_backed_up else self._max_requests + CLAIMS_PER_ROUND
-        while len(self) > capacity and self._awaiting_permits:
-            last = max(reversed(self._awaiting_permits), key=_BY_SLOT_RANK)
+        while len(self) > capacity and (requests := [each for each in self.waiters if not each.is_job]):
+            last = max(reversed(requests), key=_BY_SLOT_RANK)
             is_forwarded = self.is_exempt(last) or self._is_held_by_guess(last, Refusal.QUEUE_FULL)
             # Forwarding the newest request would let it overtake the whole queue.
-            self.refuse(next(iter(self.waiters)) if is_forwarded else last, Refusal.QUEUE_FULL)
+            self.refuse(requests[0] if is_forwarded else last, Refusal.QUEUE_FULL)
 
     def _release(self, waiter: Waiter, engine: Engine | None = None, *, has_slot: bool = False) -> None:
         """Take a request out of the queue, and have it sent to this engine, or to any."""
@@ -445,9 +452,11 @@ class HoldQueue:
         self._awaiting_permits.pop(waiter, None)
         waiter.is_decided = True
         waiter.has_slot = has_slot
-        self.ledger.held += has_slot
+        self.ledger.held += waiter.holds_limit_slot
         if engine is not None:
             self._dispatcher.record_admission(waiter, engine, now)
+        if waiter.is_job:
+            self.jobs.record_sent(waiter, engine, self.round_rules, now)
         if waiter.need is not Need.NOTHING:
             slot_engine = engine if has_slot and waiter.is_prediction else None
             waiter.permit = Permit(now, waiter.work, slot_engine)
@@ -455,8 +464,7 @@ class HoldQueue:
                 slot_engine.state.predictions.granted += 1
             waiter.request.awaits_first_token = waiter.is_stream
             self._tenants_of(waiter).record_admission(waiter.tenant, waiter.work, now)
-        if waiter.is_counted:
-            self._count_admission(waiter, now)
+        self._tally.record_admission(waiter, now)
         if not was_waiting:  # otherwise a round is under way
             self._notify(waiter)
         waiter.held.on_admitted("" if engine is None else engine.name)
@@ -469,41 +477,14 @@ class HoldQueue:
         self._awaiting_servers.pop(waiter, None)
         self._awaiting_permits.pop(waiter, None)
         waiter.is_decided = True
-        if waiter.is_counted or was_waiting or reason is not Refusal.ABANDONED:
-            counters = self._counters_for_wait(waiter)
-            counters.refused[reason] += 1
-            counters.low_priority_refused += waiter.is_low_priority
-            if counters is not self.counters:
-                counters.arrived += not (waiter.is_low_priority or waiter.request.is_retry)
-        self._low_priority_waiting.discard(waiter)
+        self._tally.record_refusal(waiter, reason, was_waiting=was_waiting)
+        self.jobs.waiting.discard(waiter)
         self._notify(waiter)
 
     def _notify(self, waiter: Waiter) -> None:
         """Report a change, unless the request is not subject to admission control."""
         if waiter.is_counted:
             self.on_change(False)
-
-    def _count_admission(self, waiter: Waiter, now: float) -> None:
-        """Count a request that is about to be routed."""
-        wait_seconds = now - waiter.arrived_at
-        self.counters.count_admission(wait_seconds, waiter.uncached_bytes, is_low_priority=waiter.is_low_priority)
-        if waiter.is_low_priority:
-            self._low_priority_waiting.discard(waiter)
-            self._low_priority_in_flight.add(waiter)
-
-    def _counters_for_wait(self, waiter: Waiter) -> AdmissionCounters:
-        """Return the counters of the service whose servers a request has waited for, so that only that one grows."""
-        if waiter.remote_prefill and waiter.room.waits_for_prefill:
-            return waiter.remote_prefill.counters
-        return self.counters
-
-    def _count_if_late(self, waiter: Waiter) -> None:
-        """Count a request that has missed the SLO only by its wait, which the server's own metrics do not show."""
-        slo_seconds = None if self.rules is None else slo_of(waiter, self.rules)
-        if slo_seconds is not None and waiter.has_slo and waiter.permit is not None:
-            now = self._clock.monotonic()
-            is_late = now - waiter.permit.granted_at <= slo_seconds < now - waiter.arrived_at
-            self._counters_for_wait(waiter).late += is_late
 
     def _retry_after(self, waiter: Waiter, reason: Refusal) -> int:
         """Return the seconds after which a refused request has a better chance."""
@@ -513,8 +494,3 @@ class HoldQueue:
         if reason is Refusal.CACHE_FULL:
             return as_retry_after(self._dispatcher.working_set.window_seconds() / 2)  # a session has to end first
         return as_retry_after(longest_wait_seconds(waiter, rules))  # by then, all that wait now are gone
-
-
-def _count_waiting_for_prefill(waiters: Collection[Waiter]) -> int:
-    """Count the requests above low priority that only their prefill servers hold back."""
-    return sum(each.room.waits_for_prefill and not each.is_low_priority for each in waiters)

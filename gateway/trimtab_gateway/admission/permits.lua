@@ -1,15 +1,16 @@
 -- One gateway's round of admission: store the slots that it holds, and decide on its claims atomically.
 -- KEYS[1]  hash: gateway id -> {"at": ms, "held": {"": slots}, "wants": [["", 1, rank in ms]], "stalled": [],
 --          "waiting": n, "in_flight": n, "low_priority": [waiting, in flight], "protects": whether it has requests
---          that are not of low priority, "servers": {engine: stated slots held there}}.
+--          that are not of low priority, "servers": {engine: slots held there}, "jobs": those in flight}.
 --          Gateways up to 0.4.0 share the hash during an upgrade. They delete a row
 --          without "stalled", and name resources other than "". The policy's other keys are derived from it.
--- ARGV     gateway id; its row, with "claims": [[rank in ms from now, whether it has low priority, and for a prediction
---          its engine, or "" if it has none, and that engine's slots]] in place of "at",
+-- ARGV     gateway id; its row, with "claims": [[rank in ms from now, whether "waiting" leaves it out, and for a
+--          prediction its engine, or "" if it has none, that engine's slots, and a limit of its own, or -1 if a worker
+--          holds its slot of the limit]] in place of "at",
 --          "wants" and "stalled", and "counts": {counter: increment}, or "" to delete the row; 1 to announce that a
 --          slot is free; the limit to use if none is published, or 0 for no limit; the queue's key prefix, or ""
 -- Reply    {a digit per claim: 1 if granted; this gateway's share of the limit, or -1; 1 if another gateway protects;
---          the other gateways' "servers", added up, as JSON}
+--          the other gateways' "servers", added up, as JSON; the sum of their "jobs"}
 local call, key, gateway, queue = redis.call, KEYS[1], ARGV[1], ARGV[5]
 local PERMIT_MS = 3000 -- a silent gateway's permits are freed after this long
 local WANT_MS = 250 -- and its claims stop taking precedence
@@ -20,7 +21,7 @@ local time = call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 
 local used, wants, elsewhere = 0, {}, {}
-local gateways, waiting, in_flight = 1, 0, 0
+local gateways, waiting, in_flight, jobs = 1, 0, 0, 0
 local low_waiting, low_in_flight, protects = 0, 0, false
 
 local function add_row(row)
@@ -39,6 +40,7 @@ local function add_other_row(text)
   protects = protects or row.protects ~= false
   if age >= PERMIT_MS then return end
   add_row(row)
+  jobs = jobs + (row.jobs or 0)
   for engine, count in pairs(row.servers or {}) do
     elsewhere[engine] = (elsewhere[engine] or 0) + count
   end
@@ -85,18 +87,21 @@ for i, claim in ipairs(own.claims) do
   end
   local engine = claim[3]
   local has_room = not engine or (engine ~= '' and (own.servers[engine] or 0) + (elsewhere[engine] or 0) < claim[4])
-  if taken < slots and has_room then
+  local is_leased = claim[5] == -1
+  if has_room and (is_leased or taken < math.min(slots, claim[5] or slots)) then
     flags[i] = '1'
     if engine then own.servers[engine] = (own.servers[engine] or 0) + 1 end
-    used = used + 1
-    own.held[SLOTS] = own.held[SLOTS] + 1
-    if not claim[2] then -- a request of low priority is counted as it is in the next round
+    if not is_leased then
+      used = used + 1
+      own.held[SLOTS] = own.held[SLOTS] + 1
+    end
+    if not claim[2] then -- any other request is counted as it is in the next round
       own.waiting, own.in_flight = own.waiting - 1, own.in_flight + 1
       waiting, in_flight = waiting - 1, in_flight + 1
     end
   else
     flags[i] = '0'
-    denied[#denied + 1] = {SLOTS, 1, claim[1]}
+    if not is_leased then denied[#denied + 1] = {SLOTS, 1, claim[1]} end
   end
 end
 
@@ -134,4 +139,4 @@ if ARGV[3] == '1' and others_are_waiting then
   call('PUBLISH', key .. ':changed', gateway)
 end
 local own_slots = limit and limit > 0 and math.max(math.floor(slots / gateways), 1) or -1
-return {table.concat(flags), own_slots, protects and 1 or 0, cjson.encode(elsewhere)}
+return {table.concat(flags), own_slots, protects and 1 or 0, cjson.encode(elsewhere), jobs}

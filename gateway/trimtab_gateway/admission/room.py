@@ -12,7 +12,6 @@ from trimtab.contract import Admission
 from trimtab_gateway.admission.refusal import first_token_slo_seconds
 from trimtab_gateway.admission.waiter import Gate, Limits, PredictionLimits
 from trimtab_gateway.engines.decoding import SMALL_BATCH
-from trimtab_gateway.engines.predictions import Predictions
 from trimtab_gateway.engines.state import EngineState
 from trimtab_gateway.pool.pool import Engine
 
@@ -26,12 +25,16 @@ BACKGROUND = Limits(queue=0.05, itl=0.55, slots=0.7, kv_cache=0.8, growth=1.25, 
 """Leaves room for the other requests that arrive before this one ends."""
 THROUGHPUT = Limits(queue=1.0, itl=inf, slots=1.25, kv_cache=inf, burst_bytes=1 << 20)
 """Without a latency to protect, an engine gets enough of a queue never to run dry."""
+JOBS = Limits(queue=0.3, itl=inf, slots=1.0, kv_cache=inf, growth=1.25, is_for_jobs=True)
+"""Jobs fill an engine's batch but not its queue, in which the next interactive request would wait behind them."""
+BACKGROUND_JOBS = BACKGROUND._replace(is_for_jobs=True)
+"""The same beside interactive traffic."""
 
 
 def find_shortage(state: EngineState, limits: Limits | PredictionLimits, rules: Admission, now: float) -> Gate | None:
     """Return what an engine lacks for one more request, or None if it has room. An idle engine always has."""
     if isinstance(limits, PredictionLimits):
-        return _find_slot_shortage(state.predictions, limits)
+        return _find_slot_shortage(state, limits)
     requests = state.requests
     if requests < 1.0 or (limits is THROUGHPUT and not state.is_capacity_reported):
         return None
@@ -48,8 +51,20 @@ def find_shortage(state: EngineState, limits: Limits | PredictionLimits, rules: 
     return None
 
 
-def _find_slot_shortage(predictions: Predictions, limits: PredictionLimits) -> Gate | None:
+def job_capacity(state: EngineState, stated_slots: float, *, is_prediction: bool) -> float:
+    """Return how many jobs an engine can have at present, if it has no other requests."""
+    if is_prediction:
+        return state.job_window.size if stated_slots == inf else stated_slots
+    return _largest_batch(state, JOBS, 0.0, inf)
+
+
+def _find_slot_shortage(state: EngineState, limits: PredictionLimits) -> Gate | None:
     """Return why an engine cannot take one more prediction, or None if it can."""
+    predictions = state.predictions
+    if limits.is_for_jobs:
+        capacity = job_capacity(state, limits.slots, is_prediction=True)
+        if state.occupied_slots + predictions.claimed >= capacity:
+            return Gate.BATCH_SLOTS
     if predictions.granted + predictions.granted_elsewhere + predictions.claimed >= limits.slots:
         return Gate.BATCH_SLOTS
     requests = predictions.in_flight + predictions.claimed
@@ -60,11 +75,13 @@ def _find_slot_shortage(predictions: Predictions, limits: PredictionLimits) -> G
 
 def _largest_batch(state: EngineState, limits: Limits, queue_seconds: float, itl_seconds: float) -> float:
     """Return the requests from which an engine takes no more."""
+    if limits.is_for_jobs and not state.reports_batch:
+        return state.job_window.size
     if not state.is_capacity_reported:
         # Assumed slots may be too few, so they hold back only the traffic that should leave room anyway.
         return inf if limits.blind_batch == inf else min(limits.blind_batch, state.batch_limit)
     # By Little's law, the engine starts one batch in each service time.
-    queued_batches = queue_seconds / (state.service_seconds or inf)
+    queued_batches = 0.0 if limits.is_for_jobs else queue_seconds / (state.service_seconds or inf)
     by_slots = state.batch_limit * (limits.slots + queued_batches) - 0.5  # rounds to the nearest request
     if state.reading.running is None:
         return by_slots

@@ -7,7 +7,17 @@ from math import inf
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission.refusal import LASTING_SHARE, first_token_slo_seconds
-from trimtab_gateway.admission.room import BACKGROUND, FLOOD, NORMAL, OVERLOAD, THROUGHPUT, Vacancies, find_shortage
+from trimtab_gateway.admission.room import (
+    BACKGROUND,
+    BACKGROUND_JOBS,
+    FLOOD,
+    JOBS,
+    NORMAL,
+    OVERLOAD,
+    THROUGHPUT,
+    Vacancies,
+    find_shortage,
+)
 from trimtab_gateway.admission.server_slots import slots_per_server
 from trimtab_gateway.admission.tenants import Tenant, Tenants
 from trimtab_gateway.admission.waiter import Gate, Limits, Need, PredictionLimits, Room, Waiter
@@ -104,6 +114,8 @@ class RoomFinder:
 
         Times are multiples of the pool's median service time.
         """
+        if waiter.is_job:  # more are waiting, so no server should idle
+            return False
         own = engine.state.predictions
         turns = 1.0 if waiter.need is Need.SLOT else max((own.in_flight + 1) / own.inference.parallel, 1.0)
         # A wait that has outlasted a free server's work disproves the estimate.
@@ -126,6 +138,11 @@ class RoomFinder:
 
     def _prediction_limits(self, waiter: Waiter) -> PredictionLimits:
         """Return a prediction's limits. Inferred slots hold it only while that cannot make it late."""
+        if waiter.is_job:
+            # It must not take a place that an interactive request would be denied.
+            holds_others = self._has_foreground and self._slots == inf
+            has_inferred_slots = holds_others and self._pool.has_inferred_slots
+            return PredictionLimits(self._slots, self._has_foreground, has_inferred_slots, is_for_jobs=True)
         has_target = waiter.has_slo and self._rules.latency_target_seconds is not None
         if waiter.need is Need.SLOT:
             return PredictionLimits(self._slots, has_target, uses_inferred_slots=False)
@@ -139,6 +156,8 @@ class RoomFinder:
 
     def _limits_for(self, waiter: Waiter) -> Limits:
         """Return how far a request may fill an engine."""
+        if waiter.is_job:
+            return BACKGROUND_JOBS if self._has_foreground else JOBS
         if not waiter.has_slo:
             return BACKGROUND if waiter.is_low_priority and self._has_foreground else THROUGHPUT
         if not self._is_overloaded or waiter.session.is_running:

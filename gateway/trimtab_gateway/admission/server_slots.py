@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from math import ceil, inf
 
 from trimtab.contract import Admission
+from trimtab_gateway.admission.room import job_capacity
 from trimtab_gateway.admission.waiter import Waiter
 from trimtab_gateway.pool.pool import Engine, Pool
 
@@ -38,6 +39,17 @@ class ServerSlots:
     def granted(self) -> dict[str, int]:
         """The slots that this gateway holds, by the engine's name."""
         return {engine.name: count for engine in self._pool.engines if (count := engine.state.predictions.granted)}
+
+    def limits_for(self, waiter: Waiter) -> tuple[float, float]:
+        """Return the slots that may be held with a claim: on its engine, and on all engines together.
+
+        The second number keeps a job from taking a slot for which a request waits at another gateway.
+        """
+        if not waiter.is_job:
+            return self.slots, inf
+        engine = self.claims.get(waiter)
+        on_engine = self.slots if engine is None else job_capacity(engine.state, self.slots, is_prediction=True)
+        return on_engine, self.slots * max(len(self._pool.serving_engines()), 1)
 
     def claim(self, waiter: Waiter, engine: Engine) -> None:
         """Keep a slot for a request until the round ends."""

@@ -68,6 +68,7 @@ class Limits(NamedTuple):
         blind_batch: the batch on a server that reports neither its queue nor its slots.
         burst_bytes: the backlog that is allowed until requests queue for prefills, which shows the real rate.
         min_batch: the batch that is allowed while the ITL is met, so that the engine can show a higher throughput.
+        is_for_jobs: whether no request may wait in the engine for a slot.
     """
 
     queue: float
@@ -78,6 +79,7 @@ class Limits(NamedTuple):
     blind_batch: float = inf
     burst_bytes: int = 0
     min_batch: int = SMALL_BATCH
+    is_for_jobs: bool = False
 
 
 class PredictionLimits(NamedTuple):
@@ -87,11 +89,13 @@ class PredictionLimits(NamedTuple):
         slots: the stated slots, for all gateways together; infinity if there are none.
         has_target: whether it is limited to the requests that can meet the latency target.
         uses_inferred_slots: whether the request would rather wait in the gateway than in a server's queue.
+        is_for_jobs: whether all requests on the engine count, and its window stands in for stated slots.
     """
 
     slots: float
     has_target: bool
     uses_inferred_slots: bool
+    is_for_jobs: bool = False
 
 
 class Room(NamedTuple):
@@ -157,7 +161,7 @@ class Waiter:
 
     Attributes:
         is_counted: whether it is an inference request, and the policy had admission control when it arrived.
-        is_low_priority: whether it is an LLM request with a negative priority.
+        is_low_priority: whether it is a job, or an LLM request with a negative priority.
         has_slo: whether the user has stated an SLO that applies to it.
         is_prediction: whether it is inference other than an LLM's generation.
         is_decided: whether it has been admitted or refused, or has left.
@@ -192,6 +196,21 @@ class Waiter:
     searches_at: float = -inf
     permit: Permit | None = None
     remote_prefill: RemotePrefill | None = None
+
+    @property
+    def is_job(self) -> bool:
+        """Whether it is a job that runs the model."""
+        return self.request.is_job and self.is_counted
+
+    @property
+    def is_from_queue(self) -> bool:
+        """Whether a queue in Redis counts it as demand."""
+        return self.request.is_job or self.request.is_leased
+
+    @property
+    def holds_limit_slot(self) -> bool:
+        """Whether the gateway holds a slot of the concurrency limit for it. With a lease, its worker does."""
+        return self.has_slot and not self.request.is_leased
 
     @property
     def gate(self) -> Gate | None:

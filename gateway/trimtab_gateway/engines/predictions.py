@@ -78,21 +78,24 @@ class Predictions:
         self.in_flight += 1
         return self.inference.position(self.in_flight - 1, now)
 
-    def record_end(self, position: Position, now: float, *, succeeded: bool, slo_seconds: float | None) -> None:
-        """Stop counting a request, and learn from it if it has succeeded."""
+    def record_end(
+        self, position: Position, now: float, *, succeeded: bool, slo_seconds: float | None, is_job: bool = False
+    ) -> None:
+        """Stop counting a request, and learn from it if it has succeeded. A job's latency is not judged by the SLO."""
         self.in_flight -= 1
         self.inference.record_end(position, now, succeeded=succeeded)
         if not succeeded:
             return
         seconds = now - position.sent_at
-        self._responses += 1
-        self._latency_seconds += max(LATENCY_WEIGHT, 1 / self._responses) * (seconds - self._latency_seconds)
-        self._gap_seconds += max(GAP_WEIGHT, 1 / self._responses) * (now - self._busy_since - self._gap_seconds)
+        if not is_job:
+            self._responses += 1
+            self._latency_seconds += max(LATENCY_WEIGHT, 1 / self._responses) * (seconds - self._latency_seconds)
+            self._gap_seconds += max(GAP_WEIGHT, 1 / self._responses) * (now - self._busy_since - self._gap_seconds)
         self._busy_since = now
         if position.ahead < self.inference.parallel and seconds > 0.0:
             self._log_seconds.append(log(seconds))
             self._sampled_at = now
-        if slo_seconds is not None:
+        if slo_seconds is not None and not is_job:
             self._update_limit(slo_seconds)
 
     def _update_limit(self, slo_seconds: float) -> None:

@@ -14,6 +14,7 @@ from trimtab.balancer.shared_state import BYTES_PER_TOKEN, EndpointStats
 from trimtab_gateway.averages import DecayingRatio
 from trimtab_gateway.engines.backlog import PrefillBacklog
 from trimtab_gateway.engines.decoding import DecodeSpeed
+from trimtab_gateway.engines.job_window import JobWindow
 from trimtab_gateway.engines.predictions import Predictions
 from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.engines.slots import Slots
@@ -86,6 +87,7 @@ class EngineState:
         self.backlog = PrefillBacklog()
         self.decoding = DecodeSpeed()
         self.predictions = Predictions()
+        self.job_window = JobWindow()
         self.cache_tokens: int | None = None
         self.reading = NO_READING
         self.is_frozen = False
@@ -141,6 +143,18 @@ class EngineState:
     def is_capacity_reported(self) -> bool:
         """Whether the server reports its queue or its slots."""
         return self.reading.waiting is not None or self.slots.reported is not None
+
+    @property
+    def reports_batch(self) -> bool:
+        """Whether the server's readings show how far its batch may grow."""
+        return self.slots.reported is not None or None not in (self.reading.running, self.reading.waiting)
+
+    @property
+    def occupied_slots(self) -> float:
+        """The predictions on the engine, with or without a permit. An LLM's batch has slots of its own."""
+        predictions = self.predictions
+        known = max(predictions.granted, predictions.in_flight) + predictions.granted_elsewhere
+        return known if self.reports_batch else max(known, self._stats.fleet_requests())
 
     @property
     def oldest_unstarted(self) -> SentRequest | None:

@@ -6,6 +6,9 @@ raises `Answered`. If the client disconnects, the coroutine is closed, and each 
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
+from trimtab_gateway.admission.leases import is_verified
 from trimtab_gateway.admission.passage import Passage, check_priority
 from trimtab_gateway.envoy.body import Body
 from trimtab_gateway.envoy.body_transfer import BodyTransfer
@@ -14,7 +17,7 @@ from trimtab_gateway.envoy.proxy import Proxy
 from trimtab_gateway.envoy.routing import route
 from trimtab_gateway.grpc.call import Call
 from trimtab_gateway.request.answer import Answered
-from trimtab_gateway.request.headers import JOB_HEADER
+from trimtab_gateway.request.headers import JOB_HEADER, LEASE_HEADER
 from trimtab_gateway.services.finder import ServiceFinder
 from trimtab_gateway.services.fleet_commands import check_command
 from trimtab_gateway.services.jobs import name_service
@@ -28,10 +31,10 @@ async def handle(picker: Picker, call: Call) -> None:
         request = await proxy.receive_request()
         job_step = None if picker.directory.shared.jobs is None else request.headers.get(JOB_HEADER)
         request.is_job = job_step == "run"
-        if proxy.may_route_alone and job_step is None:
+        if proxy.may_route_alone:
             return
         try:
-            with BodyTransfer(proxy) as transfer:
+            with BodyTransfer(proxy) as transfer, ExitStack() as held:
                 body = Body(proxy, transfer)
                 destination = await ServiceFinder(picker.directory, picker.model_search, request, body).find()
                 service = destination.service
@@ -41,6 +44,8 @@ async def handle(picker: Picker, call: Call) -> None:
                     raise Answered(name_service(service))  # noqa: TRY301 - as any stage ends a request
                 reset = check_command(picker.directory, destination, request)
                 body.reserve_memory(service)
+                if LEASE_HEADER in request.headers:
+                    request.is_leased = await is_verified(held.enter_context(service.leases.use(request)))
 
                 with Passage(service.hold_queue, request, transfer) as passage:
                     proxy.facts.arrived_at = passage.waiter.arrived_at

@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple
 from trimtab_gateway.envoy.protos import HeadersResponse, HttpStatus, ImmediateResponse, ProcessingResponse
 from trimtab_gateway.http_status import BAD_REQUEST
 from trimtab_gateway.request.answer import Answer
+from trimtab_gateway.request.headers import LEASE_HEADER
 
 DESTINATION = "x-gateway-destination-endpoint"
 SERVER_HEADER = "x-trimtab-server"
@@ -162,7 +163,8 @@ def _new_target(target: str) -> bytes:
 def _with_destination(phase: Phase, destination: str, metadata: dict[str, str]) -> ProcessingResponse:
     """Build a response that names the destination, if there is one, both in a header and in dynamic metadata."""
     response = ProcessingResponse()
-    getattr(response, phase).SetInParent()
+    # A copy of an earlier envoy.yaml hides this header from the picker, and would pass it on to the server.
+    getattr(response, phase).response.header_mutation.remove_headers.append(LEASE_HEADER)
     if destination:
         header = getattr(response, phase).response.header_mutation.set_headers.add().header
         header.key = DESTINATION

@@ -15,7 +15,7 @@ from trimtab_gateway.envoy.proxy import Proxy, ResponseHeaders
 from trimtab_gateway.envoy.response import ResponseTracker
 from trimtab_gateway.envoy.token_events import marker_for
 from trimtab_gateway.grpc.stream import UNAVAILABLE, GrpcError
-from trimtab_gateway.request.answer import ALL_SERVERS_ASLEEP, NO_SERVER, Answered, still_starting
+from trimtab_gateway.request.answer import ALL_SERVERS_ASLEEP, JOB_NOT_TAKEN, NO_SERVER, Answered, still_starting
 from trimtab_gateway.request.cors import ALLOW_ORIGIN
 from trimtab_gateway.request.headers import Request, as_integer
 from trimtab_gateway.request.routes import is_inference
@@ -169,6 +169,8 @@ class RoutedRequest:
             self._learn_cors(head.headers)
 
         replacement = self._destination.answer if head.status in self._destination.replaced_statuses else None
+        if self._service.hold_queue.jobs.record_status(self._passage.waiter, server_status):
+            replacement = JOB_NOT_TAKEN  # the gateway has asked too much, which must not become the job's result
         if reset is not None and response.is_success and replacement is None:
             replacement = await asyncio.create_task(reset.complete_reset(assignment.address))
         if replacement is not None:

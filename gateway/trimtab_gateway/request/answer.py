@@ -55,6 +55,12 @@ ALL_SERVERS_ASLEEP = error(
     "no_server",
     retry_after_seconds=1,
 )
+JOB_NOT_TAKEN = error(
+    HTTPStatus.TOO_MANY_REQUESTS,
+    "The server could not run this job beside its other requests. Try again.",
+    "yielded",
+    retry_after_seconds=1,
+)
 NO_ROOM_FOR_BODY = error(
     HTTPStatus.SERVICE_UNAVAILABLE,
     "The gateway has no memory left for this request's body. Try again in 1 s.",

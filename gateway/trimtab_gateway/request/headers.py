@@ -19,6 +19,8 @@ PRIORITY_HEADER = "x-trimtab-priority"
 TENANT_HEADER = "x-trimtab-tenant"
 JOB_HEADER = "x-trimtab-job"
 """Set by the process that handles jobs: `run` on a job, and `find` to ask which service would get a request."""
+LEASE_HEADER = "x-trimtab-lease"
+"""The percent-encoded lease of the job for which a queue worker sends the request."""
 KEY_HEADERS = ("x-trimtab-key-digest", "authorization", "x-api-key", "api-key")
 """The bundled Envoy sends only the first, a digest of the others, so that the picker never sees a credential."""
 MAX_TENANT_CHARACTERS = 100
@@ -52,6 +54,7 @@ class Request:
         pool_ips: the pods of the InferencePool through which it came, if any.
         prompt_api: the servers' own inference API that it calls, if any.
         is_job: whether it comes from the queue of jobs, and so goes after all other requests.
+        is_leased: whether a queue worker's verified lease covers its slot of the concurrency limit.
         content_length: the announced size of the body; 0 if there is none.
         is_body_readable: whether the body is uncompressed, and not announced to be over the size limit.
     """
@@ -71,6 +74,7 @@ class Request:
     pool_ips: Container[str] | None = None
     prompt_api: PromptApi | None = None
     is_job: bool = False
+    is_leased: bool = False
     content_length: int = field(init=False)
     is_body_readable: bool = field(init=False)
 

@@ -213,7 +213,9 @@ class Assignment:
             rules = self._server.pool.settings.admission
             slo_seconds = None if rules is None else rules.latency_target_seconds
             now = self._clock.monotonic()
-            self._engine.state.predictions.record_end(self._position, now, succeeded=succeeded, slo_seconds=slo_seconds)
+            self._engine.state.predictions.record_end(
+                self._position, now, succeeded=succeeded, slo_seconds=slo_seconds, is_job=self._request.is_job
+            )
             self._position = None
         if self._sent is None:
             return

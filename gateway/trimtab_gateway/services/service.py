@@ -16,6 +16,7 @@ from trimtab_gateway.admission.cold_start import ColdStart
 from trimtab_gateway.admission.enforcement import describe_unenforced
 from trimtab_gateway.admission.exchange import PermitExchange
 from trimtab_gateway.admission.hold_queue import WAIT_REQUESTS, WAIT_SECONDS, HoldQueue
+from trimtab_gateway.admission.leases import Leases
 from trimtab_gateway.admission.messages import RefusalSummary
 from trimtab_gateway.grpc.stream import WatchRegistry
 from trimtab_gateway.lag import Lag
@@ -118,6 +119,7 @@ class Service:
         self.hold_queue = HoldQueue(self.scheduler, cold_start, shared.wait_seconds, shared.wait_requests, clock=clock)
         self._refusals = RefusalSummary()
         self.exchange = PermitExchange(self.hold_queue, state, redis, shared.redis_timeout_seconds, clock)
+        self.leases = Leases(self.policy, self.hold_queue, self.exchange, redis)
         self.discovery = Discovery(pool, shared.model_client, self._on_discovery, clock)
         self.adapters = AdapterLoader(pool, shared.model_client, self._on_discovery, clock)
         self._model_store = ModelStore(pool, redis if shared.routes_by_model else None, self._report_change, clock)

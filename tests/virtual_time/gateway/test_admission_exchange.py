@@ -23,7 +23,7 @@ class Redis:
         self.calls = []
         self.free = 99
         self.own_slots = -1
-        self.protects = 0
+        self.protects = self.jobs = 0
         self.servers = {}
         self.fault = None
         self.messages = asyncio.Queue()
@@ -43,7 +43,8 @@ class Redis:
         if self.fault:
             raise ConnectionError(self.fault)
         claims = len(row["claims"]) if row else 0
-        return ("1" * self.free).ljust(claims, "0")[:claims], self.own_slots, self.protects, json.dumps(self.servers)
+        flags = ("1" * self.free).ljust(claims, "0")[:claims]
+        return flags, self.own_slots, self.protects, json.dumps(self.servers), self.jobs
 
     def subscribe(self, *_):
         self.subscriptions += 1
@@ -96,7 +97,8 @@ def test_a_row_has_the_claims_the_requests_and_each_count_once(run):
         assert first == {
             "held": {"": 0},
             "servers": {},
-            "claims": [[-250_000, False, SERVER, 3], [0, False, SERVER, 3]],
+            "claims": [[rank, False, SERVER, 3, exchange.MAX_SLOTS] for rank in (-250_000, 0)],
+            "jobs": 0,
             "waiting": 2,
             "in_flight": 0,
             "low_priority": [0, 0],

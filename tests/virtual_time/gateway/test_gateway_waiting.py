@@ -9,7 +9,7 @@ from support.ext_proc import ProxyPeer
 
 from lab.http2 import grpc_message
 from trimtab.contract import Endpoint, ranking_document
-from trimtab_gateway.admission.hold_queue import MAX_WAIT_SECONDS
+from trimtab_gateway.admission.wait_plan import MAX_WAIT_SECONDS
 from trimtab_gateway.envoy.ext_proc import PATH
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.grpc.frames import FrameKind, frame
