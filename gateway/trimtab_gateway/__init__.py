@@ -6,6 +6,7 @@ It runs as a separate process and imports nothing from the controller.
     server        serves all gRPC services on one port
     shutdown      drains connections on SIGTERM
     standalone/   `trimtab serve`: listed servers in place of policies, and an Envoy of its own
+    child_process starts and restarts the processes that end with the picker
     promise       a result for which a request's handler waits
     lag           how far the picker is behind
     request/      parses a request's headers and body, and makes the gateway's own answers
@@ -15,6 +16,7 @@ It runs as a separate process and imports nothing from the controller.
     admission/    holds requests during a cold start and while the servers are full
     scheduling/   filters and scores the servers, picks one, and tracks the outcome
     prefill/      splits requests between prefill and decode servers
+    jobs/         jobs over HTTP and batches, in a process of their own
     envoy/        the gRPC services: external processing, endpoint discovery, access log and health
     envoy_config/ optional features, each of which edits Envoy's configuration
     dashboard/    the live page, and its figures

@@ -23,12 +23,13 @@ from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.services.supervisor import Sources, Supervisor
 from trimtab_gateway.shutdown import drain
-from trimtab_gateway.tasks import BackgroundTasks, wait_for_event
+from trimtab_gateway.tasks import STOP_SECONDS, BackgroundTasks, wait_for_event
 
 POLL_SECONDS = 0.2
 """Interval for checking the deadlines of cold starts. New servers and acknowledgements are handled at once."""
 STARTUP_SECONDS = 1.0
 """How long the gateway waits for the servers to be known before it listens."""
+_LOOPBACK_FOR = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "[::1]"}  # noqa: S104 - not bound here
 
 log = logging.getLogger("gateway")
 
@@ -100,6 +101,19 @@ class PickerServer:
         except OSError as error:
             raise ListenError(address, error) from error
 
+    async def start_jobs(self, status_address: str | None, status_port: int | None) -> None:
+        """Start the processes of `--jobs`, given where any metrics are served. May raise `TrimtabError`."""
+        if (jobs := self.directory.shared.jobs) is None:
+            return
+        host = (status_address or "").rpartition(":")[0]
+        host = _LOOPBACK_FOR.get(host.strip("[]"), host)
+        status_url = f"http://{host}:{status_port or self.serve_metrics(f'{host}:0')}"
+        await self._stack.enter_async_context(jobs.running(self.tasks, status_url, self._list_job_policies))
+
+    def _list_job_policies(self) -> list[str]:
+        """Return the policies that accept jobs."""
+        return [service.policy for service in self.directory if service.pool.settings.jobs is not None]
+
     def listener(self, address: str, certificate: Certificate | None = None) -> Listener:
         """Bind HOST:PORT for Envoy's gRPC calls. May raise `ListenError`."""
         try:
@@ -170,13 +184,16 @@ async def serve(
         handle_hangups(server.tasks, features.reload, on_signal)
         with Supervisor(sources, server.directory, server.tasks):
             await server.wait_for_servers()
-            if metrics_listen:
-                server.serve_metrics(metrics_listen)
+            status_port = server.serve_metrics(metrics_listen) if metrics_listen else None
             async with server.listener(listen, certificate):
+                await server.start_jobs(metrics_listen, status_port)
                 await server.run(until=stop.is_set)
                 stop.clear()  # a second signal interrupts the drain
             shared.watches.close_all()
+            jobs_drained = asyncio.create_task(shared.jobs.drain()) if shared.jobs else None
             await drain(server.grpc, server.picker, interrupt=stop)
+            if jobs_drained:
+                await asyncio.wait([jobs_drained], timeout=STOP_SECONDS)
 
 
 def _log_changes(picker: Picker, logged: dict[str, str]) -> dict[str, str]:

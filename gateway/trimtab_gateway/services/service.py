@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Protocol
@@ -35,10 +36,19 @@ from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.scheduler import Scheduler
 from trimtab_gateway.services.direct import DirectService
+from trimtab_gateway.tasks import BackgroundTasks
 
 
 class JobQueues(Protocol):
-    """The queues of the jobs that this gateway accepts."""
+    """The queues of the jobs that this gateway accepts, and the processes behind them."""
+
+    def running(
+        self, tasks: BackgroundTasks, status_url: str, list_policies: Callable[[], Iterable[str]]
+    ) -> AbstractAsyncContextManager[None]:
+        """Return a context in which the processes run."""
+
+    async def drain(self) -> None:
+        """Take no more jobs, and return when the running ones have been stored."""
 
     async def inspect(self) -> dict[str, Inspection]:
         """Return a snapshot of each queue, by its policy. May raise `QueueError`."""

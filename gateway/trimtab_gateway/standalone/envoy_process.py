@@ -3,27 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import logging
 import re
-import signal
 import subprocess
-import sys
 from collections import deque
 from collections.abc import Callable
 from contextlib import closing, suppress
-from functools import partial
 from pathlib import Path
 from threading import Thread
 
+from trimtab_gateway.child_process import RESTART_SECONDS, describe_exit, start_child
 from trimtab_gateway.envoy_config.feature import Output
 from trimtab_gateway.shutdown import DRAIN_SECONDS
 
 POLL_SECONDS = 0.02
 START_SECONDS = 30.0
 """Time for Envoy to become ready, which is long only if its program is read from a slow network file system."""
-RESTART_SECONDS = 1.0
-"""The least time between two starts, so that an Envoy that keeps crashing does not take a whole core."""
 ADMIN_SECONDS = 2.0
 """Timeout of a call to the admin socket."""
 MAX_MESSAGE_CHARACTERS = 400
@@ -35,7 +30,6 @@ OUTPUT_CHECK_SECONDS = 5.0
 EXIT_SECONDS = 2.0
 """Time for Envoy to flush its access log before it is killed."""
 _BUSY_STATS = r"http\.gateway\.downstream_(rq_active|cx_tx_bytes_buffered)"
-_PR_SET_PDEATHSIG = 1
 
 log = logging.getLogger("gateway")
 
@@ -125,13 +119,11 @@ class Envoy:
         self._exited.clear()
         self._last_lines.clear()
         try:
-            self._process = process = subprocess.Popen(  # noqa: S603, ASYNC220 - the user's own Envoy, and a brief fork
+            self._process = process = start_child(
                 command,
                 stdin=subprocess.DEVNULL,
                 stdout=None if self._has_access_log else subprocess.DEVNULL,
                 stderr=subprocess.PIPE,
-                start_new_session=True,  # or Ctrl-C would reach it before it is drained
-                preexec_fn=_with_parent(),  # noqa: PLW1509 - it makes one system call, and takes no lock
             )
         except OSError as error:
             raise EnvoyError(f"cannot run {self._program}: {error.strerror}") from error
@@ -168,8 +160,7 @@ class Envoy:
 
     def _describe_exit(self) -> str:
         """Say how the last process ended."""
-        code = (self._process and self._process.returncode) or 0
-        return f"was ended by signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exited with status {code}"
+        return describe_exit((self._process and self._process.returncode) or 0)
 
     async def _is_busy(self) -> bool:
         """Return whether a request is running, or a response is still being sent."""
@@ -189,10 +180,3 @@ class Envoy:
                 writer.write(f"{method} {target} HTTP/1.1\r\n{headers}\r\n".encode())
                 reply = await reader.read()
         return reply.partition(b"\r\n\r\n")[2].decode(errors="replace")
-
-
-def _with_parent() -> Callable[[], object] | None:
-    """Return a function that has Linux kill the calling process when its parent's thread dies, even by SIGKILL."""
-    if sys.platform != "linux":
-        return None
-    return partial(ctypes.CDLL(None).prctl, _PR_SET_PDEATHSIG, int(signal.SIGKILL))

@@ -10,6 +10,7 @@ from trimtab_common.settings import env_var_name
 from trimtab_gateway.commands.gateway import (
     balancer_options,
     fleet_options,
+    job_options,
     listener_options,
     prefill_options,
     telemetry_options,
@@ -20,11 +21,13 @@ FEATURE_OPTIONS = (
     upstream_options,
     prefill_options,
     fleet_options,
+    job_options,
     balancer_options,
     telemetry_options,
     listener_options,
 )
-"""Each has `add_arguments` and `configure`. Prefill copies the finished cluster, and the key check goes before all."""
+"""Each has `add_arguments` and `configure`. Prefill copies the finished cluster, jobs edit the routes before the
+balancer moves them into files, and the key check goes before all."""
 
 
 def add_gateway_arguments(parser: argparse.ArgumentParser) -> None:

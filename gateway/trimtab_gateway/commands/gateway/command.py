@@ -6,6 +6,7 @@ import argparse
 import os
 import re
 from collections.abc import Iterable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from trimtab_common.logs import configure
 from trimtab_common.redis_connection import asyncio_connector
 from trimtab_common.settings import env_var_name
 from trimtab_gateway.commands.gateway.cluster import find_cluster
+from trimtab_gateway.commands.gateway.job_options import find_supervisor
 from trimtab_gateway.commands.gateway.picker import (
     build_features,
     build_shared,
@@ -70,6 +72,9 @@ def run(arguments: argparse.Namespace) -> None:
     _render_envoy_config(arguments, features)
     if arguments.render_only:
         return
+    if jobs := find_supervisor(shared):
+        namespace = min([*namespaces, *(policy.partition("/")[0] for policy in policies)])
+        jobs.options = replace(jobs.options, settings=settings, home=f"{namespace}/_jobs")
     cluster = find_cluster(settings)
     has_policy_files = arguments.policies is not None or env_var_name("policies") in os.environ
     sources = Sources(

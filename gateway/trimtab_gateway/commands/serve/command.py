@@ -21,7 +21,9 @@ from trimtab_common.errors import ConfigError, TrimtabError
 from trimtab_common.logs import configure
 from trimtab_common.policy.presets import load_preset, preset_names
 from trimtab_common.settings import Settings, env_var_name
+from trimtab_common.state_dir import default_state_dir
 from trimtab_common.terminal import print_safe
+from trimtab_gateway.commands.gateway.job_options import find_supervisor
 from trimtab_gateway.commands.gateway.picker import (
     build_features,
     build_shared,
@@ -35,6 +37,7 @@ from trimtab_gateway.commands.serve.memory import raise_memory_limits, read_memo
 from trimtab_gateway.commands.serve.policy import describe_admission, reread_settings, service_settings
 from trimtab_gateway.commands.serve.workers import default_workers
 from trimtab_gateway.server import ListenError
+from trimtab_gateway.services.service import Shared
 from trimtab_gateway.standalone.envoy_config import DASHBOARD_PATH, METRICS_PATH
 from trimtab_gateway.standalone.envoy_process import EnvoyError
 from trimtab_gateway.standalone.inspection import Inspector
@@ -78,7 +81,8 @@ def run(arguments: argparse.Namespace) -> None:
     listed = ListedServers(urls, inspector.inspect, service_settings(arguments), prefix_key=read_prefix_key(arguments))
     balancer.check_balancer(arguments, listed.settings)
     listed = replace(listed, prefill_urls=prefill_urls)
-    if arguments.redis_url or os.environ.get(env_var_name("redis_url")):
+    has_redis = bool(arguments.redis_url or os.environ.get(env_var_name("redis_url")))
+    if has_redis:
         listed = replace(listed, connect=_redis_connector(settings))
     program = _find_envoy(arguments.envoy)
     try:
@@ -87,6 +91,7 @@ def run(arguments: argparse.Namespace) -> None:
         raise TrimtabError(f"--listen {error.address}: {error}; choose another address with --listen") from error
     if arguments.url_file:
         listed = replace(listed, file=UrlFile(Path(arguments.url_file), listen.url))
+    jobs_line = _prepare_jobs(arguments, shared, settings, listed.settings.namespace, has_redis=has_redis)
     _warn_if_exposed(arguments, listen)
     options = Options(
         envoy_program=program,
@@ -100,13 +105,31 @@ def run(arguments: argparse.Namespace) -> None:
     )
     scheme = "https" if arguments.listener_tls_cert else "http"
     describe_mode = partial(_describe_mode, arguments, listed.settings)
-    on_ready = partial(_print_ready, options, scheme, describe_mode)
+    on_ready = partial(_print_ready, options, scheme, describe_mode, jobs_line=jobs_line)
     try:
         uvloop.run(serve(listed, shared, options, on_ready))
     except ListenError as error:
         raise TrimtabError(f"--metrics-listen {error.address}: {error}") from error
     except EnvoyError as error:
         raise TrimtabError(f"{error}; --envoy takes the path of an Envoy {ENVOY_VERSION} or later") from error
+
+
+def _prepare_jobs(
+    arguments: argparse.Namespace, shared: Shared, settings: Settings, namespace: str, *, has_redis: bool
+) -> str:
+    """Choose where jobs are stored, and return the banner's text about them; empty without `--jobs`."""
+    if (jobs := find_supervisor(shared)) is None:
+        return ""
+    from trimtab_gateway.jobs.private_redis import PrivateRedis
+
+    jobs.options = replace(jobs.options, settings=settings, home=f"{namespace}/jobs", has_one_queue=True)
+    if has_redis and arguments.state_dir:
+        raise ConfigError("--state-dir has no effect with --redis-url; leave out one of them")
+    place = str(settings.redis_url)
+    if not has_redis:
+        jobs.private_redis = PrivateRedis(Path(arguments.state_dir or default_state_dir()), read_memory_bytes())
+        place = str(jobs.private_redis.folder)
+    return f"POST with the header Prefer: respond-async, or /v1/batches; stored in {place}"
 
 
 def _parse_roles(arguments: argparse.Namespace, own_url: str) -> tuple[list[str], list[str]]:
@@ -209,7 +232,13 @@ def _describe_mode(arguments: argparse.Namespace, settings: ServiceSettings, is_
 
 
 def _print_ready(
-    options: Options, scheme: str, describe_mode: Callable[[bool], str], dashboard_port: int, is_enforced: bool
+    options: Options,
+    scheme: str,
+    describe_mode: Callable[[bool], str],
+    dashboard_port: int,
+    is_enforced: bool,
+    *,
+    jobs_line: str,
 ) -> None:
     """Print the gateway's URLs, and the targets that apply."""
     url = status_url = options.listen.url.replace("http", scheme, 1)
@@ -220,5 +249,7 @@ def _print_ready(
     print_safe(f"  base URL   {url}/v1", sys.stdout)
     print_safe(f"  dashboard  {status_url}{DASHBOARD_PATH}/", sys.stdout)
     print_safe(f"  metrics    {status_url}{METRICS_PATH}", sys.stdout)
+    if jobs_line:
+        print_safe(f"  jobs       {jobs_line}", sys.stdout)
     print_safe(f"  {describe_mode(is_enforced)}", sys.stdout)
     sys.stdout.flush()

@@ -1,0 +1,96 @@
+"""The routes to the jobs process, and the listener through which that process runs each job.
+
+The listener is a copy of the clients' one without TLS and keys, on a Unix socket. A job therefore takes the ordinary
+path under its tenant's name, and no key has to be stored.
+"""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+from trimtab_gateway.envoy_config.api_keys import BUFFER_FILTER, CREDENTIALS_FILTER, KEYS_FILTER
+from trimtab_gateway.envoy_config.config import DISABLED, EXT_PROC, EnvoyConfig, extension, named
+from trimtab_gateway.envoy_config.feature import Feature
+from trimtab_gateway.request.headers import JOB_HEADER
+
+JOBS_PATH = "/trimtab/jobs"
+CAUSE_HEADER = "x-trimtab-cause"
+"""Tells the forwarder who made a response: Envoy's response flags, a space, and its response code details."""
+MAX_WAIT_SECONDS = 300
+"""The longest `Prefer: wait`."""
+API_SOCKET = "jobs.sock"
+ENVOY_SOCKET = "envoy.sock"
+MAX_CONNECTIONS = 50_000
+"""As for clients, because each one that waits for a job has a connection."""
+
+_NAME = "jobs"
+_KEY_FILTERS = (CREDENTIALS_FILTER, KEYS_FILTER)
+_IS_POST = {"name": ":method", "string_match": {"exact": "POST"}}
+_NOT_PREFLIGHT = {"name": ":method", "string_match": {"exact": "OPTIONS"}, "invert_match": True}
+_PREFERS_ASYNC = {"name": "prefer", "string_match": {"contains": "respond-async", "ignore_case": True}}
+_MATCHES = (
+    *({"path_separated_prefix": path, "headers": [_NOT_PREFLIGHT]} for path in (JOBS_PATH, "/v1/files", "/v1/batches")),
+    {"prefix": "/", "headers": [_IS_POST, _PREFERS_ASYNC]},
+)
+
+
+class JobRoutes(Feature):
+    """Connects Envoy and the jobs process.
+
+    Attributes:
+        socket_folder: holds both sockets, and must be private. By default, it is that of Envoy's configuration.
+    """
+
+    flag = "--jobs"
+
+    def __init__(self, socket_folder: Path | None) -> None:
+        self.socket_folder = socket_folder
+
+    def finish(self, config: EnvoyConfig) -> None:
+        """Copy the finished listener, and then add the routes, ahead of all others."""
+        self.socket_folder = folder = self.socket_folder or config.folder
+        config.root["static_resources"]["listeners"].append(_forwarder_listener(config, folder / ENVOY_SOCKET))
+        config.clusters.append(_cluster(folder / API_SOCKET))
+        mutation_type = "extensions.http.early_header_mutation.header_mutation.v3.HeaderMutation"
+        removal = extension(JOB_HEADER, mutation_type, mutations=[{"remove": JOB_HEADER}])
+        for manager in config.connection_managers:
+            manager.setdefault("early_header_mutation_extensions", []).append(removal)
+            names = [entry["name"] for entry in manager["http_filters"][:-1]]
+            skipped = {name: DISABLED for name in names if name not in _KEY_FILTERS}
+            action = {"cluster": _NAME, "timeout": "0s", "idle_timeout": f"{MAX_WAIT_SECONDS + 60}s"}
+            routes = [{"match": match, "route": action, "typed_per_filter_config": skipped} for match in _MATCHES]
+            for host in manager["route_config"]["virtual_hosts"]:
+                host["routes"][:0] = routes
+
+
+def _forwarder_listener(config: EnvoyConfig, socket: Path) -> dict[str, Any]:
+    """Build the listener for the forwarder, from the one for HTTP/1 clients."""
+    network_filter = deepcopy(config.listener["filter_chains"][0]["filters"][0])
+    manager = network_filter["typed_config"]
+    filters = manager["http_filters"]
+    filters[:] = [entry for entry in filters if entry["name"] not in (*_KEY_FILTERS, BUFFER_FILTER)]
+    if rules := named(filters, EXT_PROC)["typed_config"].get("forward_rules", {}).get("allowed_headers"):
+        rules["patterns"].append({"exact": JOB_HEADER})
+    table = manager["route_config"]
+    for host in table["virtual_hosts"]:  # the routes that skip filters are those of the dashboard and of probes
+        host["routes"] = [route for route in host["routes"] if "typed_per_filter_config" not in route]
+    cause = {"key": CAUSE_HEADER, "value": "%RESPONSE_FLAGS% %RESPONSE_CODE_DETAILS%"}
+    overwrite = {"header": cause, "append_action": "OVERWRITE_IF_EXISTS_OR_ADD"}
+    table.setdefault("response_headers_to_add", []).append(overwrite)
+    table.setdefault("request_headers_to_remove", []).append(JOB_HEADER)
+    address = {"pipe": {"path": str(socket), "mode": 0o666}}
+    return {"name": _NAME, "address": address, "filter_chains": [{"filters": [network_filter]}]}
+
+
+def _cluster(socket: Path) -> dict[str, Any]:
+    """Build the cluster of the jobs process."""
+    endpoint = {"endpoint": {"address": {"pipe": {"path": str(socket)}}}}
+    limits = dict.fromkeys(("max_connections", "max_pending_requests", "max_requests"), MAX_CONNECTIONS)
+    return {
+        "name": _NAME,
+        "connect_timeout": "1s",
+        "circuit_breakers": {"thresholds": [limits]},
+        "load_assignment": {"cluster_name": _NAME, "endpoints": [{"lb_endpoints": [endpoint]}]},
+    }

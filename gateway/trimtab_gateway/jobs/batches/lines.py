@@ -1,0 +1,122 @@
+"""Reads the lines of an input file, and writes those of the output files. This module is pure."""
+
+from __future__ import annotations
+
+import base64
+import codecs
+import io
+import json
+from dataclasses import dataclass
+from typing import Any
+
+from trimtab_gateway.jobs.formats import StoredResponse, to_json
+from trimtab_gateway.jobs.submission import MAX_BODY_BYTES
+
+MAX_CUSTOM_ID_CHARACTERS = 512
+
+
+class LineSplitter:
+    """Splits a file that arrives in chunks, in UTF-8 or UTF-16, with any line ending and byte order mark."""
+
+    def __init__(self) -> None:
+        self._decoder: io.IncrementalNewlineDecoder | None = None
+        self._unfinished: list[str] = []
+        self._count = 0
+
+    def split(self, chunk: bytes) -> list[tuple[int, str]]:
+        """Return the number and text of each line that this chunk completes, if it is not blank. b"" ends the file."""
+        if self._decoder is None:
+            is_utf16 = chunk.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+            encoding, errors = ("utf-16", "replace") if is_utf16 else ("utf-8", "surrogateescape")
+            self._decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(errors), translate=True)
+        *lines, rest = (self._decoder.decode(chunk, final=not chunk) + ("" if chunk else "\n")).split("\n")
+        if lines:
+            lines[0] = "".join([*self._unfinished, lines[0]])
+            self._unfinished = []
+        self._unfinished.append(rest)
+        numbered = enumerate((line.strip().lstrip("\ufeff") for line in lines), start=self._count + 1)
+        self._count += len(lines)
+        return [(number, line) for number, line in numbered if line]
+
+
+class BadLine(Exception):
+    """A line is invalid."""
+
+    def __init__(self, code: str, message: str, param: str | None = None) -> None:
+        super().__init__(message)
+        self.code = code
+        self.param = param
+
+    def describe(self, number: int | None) -> dict[str, Any]:
+        """Return an entry of the batch's `errors`."""
+        message = f"Line {number}: {self}" if number else str(self)
+        return {"code": self.code, "message": message, "param": self.param, "line": number}
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """One request of a batch."""
+
+    custom_id: str | int
+    model: str
+    body: bytes
+
+
+def _parse_object(text: str) -> dict[str, Any]:
+    """Parse a line as a JSON object. May raise `BadLine`."""
+    try:
+        fields = json.loads(text.encode())
+    except UnicodeEncodeError:
+        raise BadLine("invalid_json_line", "it is not UTF-8; save the file as UTF-8.") from None
+    except json.JSONDecodeError as error:
+        raise BadLine("invalid_json_line", f"invalid JSON at column {error.colno}: {error.msg}.") from None
+    except (ValueError, RecursionError):
+        raise BadLine("invalid_json_line", "its JSON is nested too deeply, or has too long a number.") from None
+    if not isinstance(fields, dict):
+        raise BadLine("invalid_json_line", "expected one JSON object with custom_id, method, url and body.")
+    return fields
+
+
+def parse_line(text: str, endpoint: str) -> Line:
+    """Parse a line of a batch for this endpoint. May raise `BadLine`."""
+    fields = _parse_object(text)
+    custom_id, body = fields.get("custom_id"), fields.get("body")
+    if type(custom_id) not in (str, int) or not 0 < len(str(custom_id)) <= MAX_CUSTOM_ID_CHARACTERS:
+        raise BadLine(
+            "invalid_custom_id", f"custom_id must have 1 to {MAX_CUSTOM_ID_CHARACTERS} characters.", "custom_id"
+        )
+    if str(fields.get("method", "POST")).upper() != "POST":
+        raise BadLine("invalid_method", "method must be POST.", "method")
+    if str(fields.get("url", endpoint)).strip("/ ") != endpoint.strip("/"):
+        raise BadLine("mismatched_url", f"url must be the batch's endpoint, {endpoint}.", "url")
+    if not isinstance(body, dict):
+        raise BadLine("invalid_body", "body must be a JSON object.", "body")
+    if body.get("stream") is True:
+        raise BadLine("invalid_body", "a batch cannot stream; remove stream.", "body.stream")
+    encoded = json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
+    if len(encoded) > MAX_BODY_BYTES:
+        raise BadLine("too_large", f"body is larger than {MAX_BODY_BYTES >> 20} MiB.", "body")
+    return Line(fields["custom_id"], str(body.get("model", "")), encoded)
+
+
+def format_result(job_id: str, custom_id: Any, response: StoredResponse) -> bytes:
+    """Return the output line for a response. A body that is not text, such as an image, is given in Base64."""
+    body: Any
+    try:
+        body = json.loads(response.body)
+    except (ValueError, RecursionError):
+        try:
+            body = response.body.decode()
+        except UnicodeDecodeError:
+            body = {
+                "content_type": response.headers.get("Content-Type"),
+                "b64": base64.b64encode(response.body).decode(),
+            }
+    result = {"status_code": response.status, "request_id": job_id, "body": body}
+    return to_json({"id": job_id, "custom_id": custom_id, "response": result, "error": None}) + b"\n"
+
+
+def format_error(job_id: str, custom_id: Any, code: str, message: str) -> bytes:
+    """Return the output line for a request that got no response."""
+    error = {"code": code, "message": message}
+    return to_json({"id": job_id, "custom_id": custom_id, "response": None, "error": error}) + b"\n"

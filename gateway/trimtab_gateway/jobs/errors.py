@@ -1,0 +1,83 @@
+"""The errors of the HTTP interface, in OpenAI's format."""
+
+from __future__ import annotations
+
+import math
+from http import HTTPStatus
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+from redis import exceptions as redis_errors
+
+from trimtab.errors import IdReused, QueueFull, QueueUnavailable
+from trimtab_gateway.jobs.formats import UnknownFormat
+from trimtab_gateway.request.answer import error
+
+RETRY_AFTER_SECONDS = 5
+STORAGE_ERRORS = (QueueUnavailable, redis_errors.RedisError)
+
+
+class ApiError(Exception):
+    """Ends a request with an error."""
+
+    def __init__(self, status: int, code: str, message: str, *, retry_after_seconds: float | None = None) -> None:
+        super().__init__(message)
+        self.status = status
+        self.code = code
+        self.retry_after_seconds = retry_after_seconds
+
+    def to_response(self) -> web.Response:
+        """Build the HTTP response."""
+        response = web.json_response(error(self.status, str(self), self.code).document, status=self.status)
+        if self.retry_after_seconds is not None:
+            response.headers["Retry-After"] = str(math.ceil(self.retry_after_seconds))
+        return response
+
+
+def invalid(message: str, code: str = "invalid_request") -> ApiError:
+    """Build a 400."""
+    return ApiError(HTTPStatus.BAD_REQUEST, code, message)
+
+
+def not_found(kind: str) -> ApiError:
+    """Build a 404, which is the same for another tenant's object as for one that never existed."""
+    return ApiError(HTTPStatus.NOT_FOUND, "not_found", f"No such {kind}. It may have expired or been deleted.")
+
+
+def too_large(message: str) -> ApiError:
+    """Build a 413."""
+    return ApiError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "too_large", message)
+
+
+def full(message: str, retry_after_seconds: float = RETRY_AFTER_SECONDS) -> ApiError:
+    """Build a 429."""
+    return ApiError(HTTPStatus.TOO_MANY_REQUESTS, "queue_full", message, retry_after_seconds=retry_after_seconds)
+
+
+def unavailable(message: str) -> ApiError:
+    """Build a 503."""
+    status = HTTPStatus.SERVICE_UNAVAILABLE
+    return ApiError(status, "jobs_unavailable", message, retry_after_seconds=RETRY_AFTER_SECONDS)
+
+
+@web.middleware
+async def translate_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Turn the exceptions of handlers and of the storage into responses."""
+    try:
+        return await handler(request)
+    except ApiError as failure:
+        refusal = failure
+    except web.HTTPClientError as failure:
+        refusal = ApiError(failure.status, "invalid_request", f"{failure.reason}.")
+    except IdReused:
+        message = "This Idempotency-Key was used for a different request. Give each job a key of its own."
+        refusal = ApiError(HTTPStatus.UNPROCESSABLE_ENTITY, "idempotency_key_reused", message)
+    except QueueFull as failure:
+        refusal = full(f"Nothing was stored: {failure}.", failure.retry_after_seconds)
+    except redis_errors.OutOfMemoryError:
+        refusal = full("Redis is at its maxmemory. Delete results or files, or wait until they expire.")
+    except STORAGE_ERRORS:  # the background tasks log the cause, which may name addresses
+        refusal = unavailable("Redis is unavailable. Try again; an Idempotency-Key makes that safe for a job.")
+    except UnknownFormat as failure:
+        refusal = unavailable(f"This gateway cannot read it: {failure}.")
+    return refusal.to_response()

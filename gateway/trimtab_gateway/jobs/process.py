@@ -1,0 +1,139 @@
+"""The jobs process. It reads its options from standard input, and ends with the picker or on SIGTERM."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import pickle
+import signal
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import uvloop
+from aiohttp import web
+
+from trimtab_common.logs import configure
+from trimtab_gateway.jobs.api import JobApi
+from trimtab_gateway.jobs.batches.api import BatchApi
+from trimtab_gateway.jobs.batches.runner import BatchRunner
+from trimtab_gateway.jobs.batches.store import BATCH_PREFIX, BatchStore
+from trimtab_gateway.jobs.errors import STORAGE_ERRORS, translate_errors
+from trimtab_gateway.jobs.forwarder import Forwarder
+from trimtab_gateway.jobs.gateway import Gateway
+from trimtab_gateway.jobs.loops import repeat
+from trimtab_gateway.jobs.options import JobOptions
+from trimtab_gateway.jobs.storage import Storage
+from trimtab_gateway.jobs.webhooks import Webhooks
+
+ENDINGS_PER_STEP = 200
+SAFE_HEADERS = {
+    "Cache-Control": "no-store",
+    "Content-Security-Policy": "sandbox; default-src 'none'",
+    "X-Content-Type-Options": "nosniff",
+}
+"""Results and files are other people's content on the dashboard's origin, so a browser must not run them."""
+
+log = logging.getLogger("gateway")
+
+
+class JobService:
+    """The HTTP interface and its background tasks. An unexpected error ends the process, which is then restarted."""
+
+    def __init__(self, options: JobOptions, stop: asyncio.Event) -> None:
+        self._options = options
+        self._stop = stop
+        self._storage = Storage(options)
+        self._gateway = Gateway(options)
+        self._webhooks = Webhooks(options, self._storage)
+        self._batch_store = BatchStore(self._storage, options.keep_seconds)
+        self._batches = BatchRunner(self._batch_store, self._storage, self._gateway)
+        self._forwarders: dict[str, Forwarder] = {}
+        self._loops: list[asyncio.Task[None]] = []
+        self._group = asyncio.TaskGroup()
+
+    async def run(self) -> None:
+        """Serve until stopped, and then finish the jobs that are running."""
+        async with self._group:
+            await self._follow_services()
+            runner = await self._listen()
+            self._start("reach the picker", self._follow_services)
+            self._start("advance the batches", self._batches.advance_all)
+            self._group.create_task(self._webhooks.deliver(self._stop))
+            self._group.create_task(self._warn_if_volatile())
+            await self._stop.wait()
+            for loop in self._loops:
+                loop.cancel()
+        for forwarder in self._forwarders.values():
+            await forwarder.finish()
+        await runner.cleanup()
+        await self._gateway.close()
+
+    def _start(self, purpose: str, step: Callable[[], Awaitable[bool]]) -> None:
+        """Repeat a step until the process stops."""
+        self._loops.append(self._group.create_task(repeat(purpose, step)))
+
+    async def _listen(self) -> web.AppRunner:
+        """Start the HTTP server."""
+        app = web.Application(middlewares=[translate_errors])
+        app.on_response_prepare.append(_add_safe_headers)
+        app.add_routes(BatchApi(self._options, self._batch_store, self._gateway).routes())
+        app.add_routes(JobApi(self._options, self._storage, self._gateway, self._webhooks, self._stop).routes())
+        runner = web.AppRunner(app, access_log=None, auto_decompress=False, max_line_size=65_536, max_field_size=65_536)
+        await runner.setup()
+        await web.UnixSite(runner, self._options.api_socket, backlog=4096).start()
+        Path(self._options.api_socket).chmod(0o666)  # noqa: ASYNC240 - Envoy may be another user; the folder is private
+        return runner
+
+    async def _follow_services(self) -> bool:
+        """Read the services, and start the tasks of each new queue."""
+        await self._gateway.refresh()
+        for policy in self._gateway.queues.keys() - self._forwarders.keys():
+            self._forwarders[policy] = forwarder = Forwarder(policy, self._storage.jobs(policy), self._gateway)
+            self._start(f"take the jobs of {policy} from Redis", forwarder.take)
+            self._start(f"read the ended jobs of {policy} from Redis", partial(self._pass_on_endings, policy))
+        return False
+
+    async def _pass_on_endings(self, policy: str) -> bool:
+        """Pass ended jobs to their batches and webhooks, and return whether there may be more. It can be repeated."""
+        ids = await self._storage.find_ended(policy, ENDINGS_PER_STEP)
+        if not ids:
+            return False
+        await self._batches.collect(policy, [each for each in ids if each.startswith(BATCH_PREFIX)])
+        for job_id in ids:
+            if not job_id.startswith(BATCH_PREFIX):
+                await self._webhooks.announce(policy, job_id)
+        await self._storage.acknowledge(policy, ids)
+        return len(ids) == ENDINGS_PER_STEP
+
+    async def _warn_if_volatile(self) -> None:
+        """Warn if Redis may lose jobs. Its user need not have the right to ask."""
+        with suppress(*STORAGE_ERRORS):
+            info = await self._storage.redis.info()
+            if info.get("aof_enabled") == 0:
+                log.warning("jobs: Redis has no append-only file, so its restart loses jobs; set `appendonly yes`")
+            if info.get("maxmemory") and info.get("maxmemory_policy") != "noeviction":
+                log.warning("jobs: Redis may evict jobs and results; set `maxmemory-policy noeviction`")
+
+
+async def _add_safe_headers(_: web.Request, response: web.StreamResponse) -> None:
+    """Add `SAFE_HEADERS` to a response."""
+    response.headers.update(SAFE_HEADERS)
+
+
+async def _serve(options: JobOptions) -> None:
+    """Run until SIGTERM, or until the picker's end of standard input is closed."""
+    stop = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    loop.add_signal_handler(signal.SIGTERM, stop.set)
+    loop.add_reader(sys.stdin.fileno(), os._exit, 1)
+    await JobService(options, stop).run()
+
+
+if __name__ == "__main__":
+    given: JobOptions = pickle.load(sys.stdin.buffer)  # noqa: S301 - from the picker, over a private pipe
+    configure(given.settings.log_format, given.settings.log_level, sys.stderr)
+    uvloop.run(_serve(given))

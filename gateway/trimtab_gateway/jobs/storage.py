@@ -1,0 +1,87 @@
+"""The Redis clients and queues of the jobs."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from trimtab.contract import JOBS_QUEUE
+from trimtab.queue import AsyncRequestQueue
+from trimtab_common.redis_connection import build_topology
+from trimtab_gateway.jobs.options import JobOptions
+
+MAX_ATTEMPTS = 5
+"""A job fails once it has broken its connection this often. Its first two attempts may be another job's fault."""
+MAX_RUNNING = 10_000
+"""The queue's own limit, which is high because admission control applies the service's."""
+SILENCE_SECONDS = 5.0
+MAX_CONNECTIONS = 2000
+
+
+class Storage:
+    """Opens each policy's queue on first use.
+
+    Attributes:
+        redis: the client for the keys that `key` returns.
+    """
+
+    def __init__(self, options: JobOptions) -> None:
+        self._options = options
+        self._topology = build_topology(
+            options.settings,
+            text=False,
+            protocol=2,
+            legacy_responses=True,
+            socket_timeout=SILENCE_SECONDS,
+            max_connections=MAX_CONNECTIONS,
+            client_name="trimtab-jobs",
+        )
+        self._clients: dict[str, Any] = {}
+        self._queues: dict[str, AsyncRequestQueue] = {}
+        self.redis = self.client(options.home)
+
+    def key(self, *parts: str) -> str:
+        """Return the name of a key that belongs to no policy."""
+        return ":".join((f"trimtab:{{{self._options.home}}}", *parts))
+
+    def client(self, policy: str) -> Any:
+        """Return the asyncio client for a policy's keys."""
+        if policy not in self._clients:
+            self._clients[policy] = self._topology.asyncio_client(f"{{{policy}}}")
+        return self._clients[policy]
+
+    def open_queue(self, policy: str, name: str, **settings: Any) -> AsyncRequestQueue:
+        """Create a queue that keeps its results as long as jobs are kept."""
+        keeper = self._topology.client(f"{{{policy}}}")
+        keep_seconds = self._options.keep_seconds
+        return AsyncRequestQueue(
+            policy, self.client(policy), keeper=keeper, name=name, result_ttl_seconds=keep_seconds, **settings
+        )
+
+    def jobs(self, policy: str) -> AsyncRequestQueue:
+        """Return a policy's queue of jobs."""
+        if policy not in self._queues:
+            self._queues[policy] = self.open_queue(
+                policy,
+                JOBS_QUEUE,
+                default_limit=MAX_RUNNING,
+                max_length=self._options.max_backlog,
+                max_attempts=MAX_ATTEMPTS,
+            )
+        return self._queues[policy]
+
+    async def follow(self, policy: str, *ids: str) -> None:
+        """Have the queue record the end of these jobs, which are about to be enqueued."""
+        await self.client(policy).sadd(self.jobs(policy).protocol.keys.followed, *ids)
+
+    async def unfollow(self, policy: str, job_id: str) -> None:
+        """Stop following a job that was not enqueued after all."""
+        await self.client(policy).srem(self.jobs(policy).protocol.keys.followed, job_id)
+
+    async def find_ended(self, policy: str, count: int) -> list[str]:
+        """Return up to `count` of the followed jobs that have ended. They are returned again until acknowledged."""
+        ids = await self.client(policy).srandmember(self.jobs(policy).protocol.keys.ended, count)
+        return [each.decode() for each in ids]
+
+    async def acknowledge(self, policy: str, ids: list[str]) -> None:
+        """Forget that these jobs have ended."""
+        await self.client(policy).srem(self.jobs(policy).protocol.keys.ended, *ids)

@@ -1,0 +1,102 @@
+"""Turns an HTTP request into a job. Only listed headers are stored, because any other may hold a credential."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from hashlib import sha256
+from http import HTTPStatus
+
+from aiohttp import web
+
+from trimtab.integrations.target import SESSION_HEADER
+from trimtab_gateway.jobs.errors import ApiError, full, invalid, too_large
+from trimtab_gateway.jobs.formats import StoredRequest
+from trimtab_gateway.jobs.options import JobOptions
+from trimtab_gateway.request.headers import SERVICE_HEADER, TENANT_HEADER
+
+MAX_BODY_BYTES = 64 << 20
+"""The largest body that Envoy can retry, and in which the picker finds a model."""
+MAX_UPLOADING_BYTES = 256 << 20
+"""Bounds the memory for the bodies of all submissions in progress."""
+STALL_SECONDS = 45.0
+"""As for other uploads in `envoy.yaml`."""
+KEPT_HEADERS = (
+    *("accept", "accept-language", "content-encoding", "content-type"),
+    *("anthropic-beta", "anthropic-version", "inference-header-content-length", "openai-beta"),
+    *(SESSION_HEADER, SERVICE_HEADER, TENANT_HEADER),
+)
+_KEY_PARAMETER = re.compile(r"(x[-_]?)?api[-_]?key|access[-_]?token", re.IGNORECASE)
+_BOUNDARY = re.compile(r"""^\s*multipart/.*?boundary="?([^";]+)""", re.IGNORECASE)
+
+
+def owner_of(request: web.Request, options: JobOptions) -> str:
+    """Return the authenticated tenant. Without keys, all clients are one owner, and an id is its own secret."""
+    return request.headers[TENANT_HEADER] if options.has_api_keys else ""
+
+
+def kept_headers(request: web.Request, names: tuple[str, ...]) -> dict[str, str]:
+    """Return those of these headers that a request has. Raise `ApiError` if one could not be sent again."""
+    headers = {name: request.headers[name] for name in names if name in request.headers}
+    if unreadable := [name for name, value in headers.items() if not value.replace("\t", " ").isprintable()]:
+        raise invalid(f"The header {unreadable[0]} is not UTF-8 text.")
+    return headers
+
+
+def stalled() -> ApiError:
+    """Build the error for an upload that has stopped."""
+    return ApiError(HTTPStatus.REQUEST_TIMEOUT, "timeout", f"The upload stalled for {STALL_SECONDS:g} s.")
+
+
+class Submissions:
+    """Reads the requests that are to become jobs, within a shared limit on memory."""
+
+    def __init__(self, options: JobOptions) -> None:
+        self._header_names = (*KEPT_HEADERS, *options.kept_headers)
+        self._bodies: dict[int, bytearray] = {}
+
+    @contextmanager
+    def buffer(self) -> Iterator[bytearray]:
+        """Yield a buffer that counts towards the limit until the job is stored."""
+        body = bytearray()
+        self._bodies[id(body)] = body
+        try:
+            yield body
+        finally:
+            del self._bodies[id(body)]
+
+    async def read(self, request: web.Request, body: bytearray, webhook: str) -> StoredRequest:
+        """Read a request into a buffer. Raise `ApiError` if it cannot be stored."""
+        if any(map(_KEY_PARAMETER.fullmatch, request.query)):
+            message = "The query holds an API key, and a job never stores one. Use --server-keys-file."
+            raise invalid(message, "server_key_required")
+        headers = kept_headers(request, self._header_names)
+        while max(len(body), request.content_length or 0) <= MAX_BODY_BYTES:
+            try:
+                async with asyncio.timeout(STALL_SECONDS):
+                    chunk = await request.content.readany()
+            except TimeoutError:
+                raise stalled() from None
+            if not chunk:
+                return _with_stable_boundary(StoredRequest(request.raw_path, headers, bytes(body), webhook))
+            body += chunk
+            if sum(map(len, self._bodies.values())) > MAX_UPLOADING_BYTES:
+                raise full("The gateway has no memory for another upload now.", 1)
+        raise too_large(f"A job's body may have at most {MAX_BODY_BYTES >> 20} MiB.")
+
+
+def _with_stable_boundary(request: StoredRequest) -> StoredRequest:
+    """Replace a form's random boundary by one derived from its parts, so that a repeated upload is the same job."""
+    content_type = request.headers.get("content-type", "")
+    match = _BOUNDARY.match(content_type)
+    if match is None or "content-encoding" in request.headers:
+        return request
+    parts = (b"\r\n" + request.body).split(b"\r\n--" + match[1].strip().encode())
+    if len(parts) == 1:
+        return request
+    boundary = sha256(b"".join(parts)).hexdigest()[:32]
+    body = f"\r\n--{boundary}".encode().join(parts)[2:]
+    content_type = f"{content_type[: match.start(1)]}{boundary}{content_type[match.end(1) :]}"
+    return StoredRequest(request.target, {**request.headers, "content-type": content_type}, body, request.webhook)
