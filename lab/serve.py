@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
@@ -36,6 +37,13 @@ class Serve:
 
     def envoy_pid(self) -> int | None:
         """Return the process ID of its Envoy, or None while there is none."""
+        return self.child_pid("--config-path")
+
+    def child_pid(self, text: str) -> int | None:
+        """Return the process ID of the child whose command contains this text, or None while there is none."""
         pid = self.process.pid
-        children = Path(f"/proc/{pid}/task/{pid}/children").read_text(encoding="ascii").split()
-        return int(children[0]) if children else None
+        for child in Path(f"/proc/{pid}/task/{pid}/children").read_text(encoding="ascii").split():
+            with suppress(OSError):  # it has just ended
+                if text.encode() in Path(f"/proc/{child}/cmdline").read_bytes():
+                    return int(child)
+        return None

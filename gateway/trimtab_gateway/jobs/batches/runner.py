@@ -144,9 +144,9 @@ class BatchRunner:
     async def _enqueue(self, batch: Record) -> None:
         """Enqueue the lines that are not in the queue yet."""
         policy = batch["policy"]
+        due_seconds = batch["expires_at"] - SYSTEM_CLOCK.time()  # the same for all lines, which keeps their order
         try:
             async for lines in self._read_lines(batch):
-                due_seconds = batch["expires_at"] - SYSTEM_CLOCK.time()
                 requests = []
                 for number, text in lines:
                     if number > batch["enqueued_line"]:

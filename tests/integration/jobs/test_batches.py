@@ -1,0 +1,121 @@
+"""The Batch API, with OpenAI's own SDK."""
+
+import json
+
+import openai
+import pytest
+from support.eventually import eventually
+from support.job_server import error_of, jsonl
+
+pytestmark = pytest.mark.xdist_group("jobs")
+ENDED = ("completed", "failed", "cancelled", "expired")
+
+
+@pytest.fixture
+def connect(stack):
+    return lambda client: stack.enter_context(openai.OpenAI(base_url=f"{client.url}/v1", api_key="-", max_retries=0))
+
+
+@pytest.fixture
+def sdk(shared, connect):
+    return connect(shared)
+
+
+def create(sdk, content, window="24h", **fields):
+    file = sdk.files.create(file=("in.jsonl", content), purpose="batch")
+    return sdk.batches.create(input_file_id=file.id, endpoint="/v1/embeddings", completion_window=window, **fields)
+
+
+def wait(sdk, batch):
+    return eventually(lambda: (seen := sdk.batches.retrieve(batch.id)).status in ENDED and seen)
+
+
+def lines_of(sdk, file_id):
+    content = sdk.files.content(file_id).content
+    assert len(content) == sdk.files.retrieve(file_id).bytes
+    return {line["custom_id"]: line for line in map(json.loads, content.splitlines())}
+
+
+def test_each_line_gets_its_own_response_in_the_output_or_the_error_file(sdk):
+    bodies = [{"input": "bad" if n == 7 else f"é {n}"} for n in range(600)]
+    batch = wait(sdk, create(sdk, jsonl(bodies), metadata={"run": "1"}))
+    openai.types.Batch.model_validate(batch.model_dump())
+    assert (batch.status, batch.metadata) == ("completed", {"run": "1"})
+    assert batch.request_counts.model_dump() == {"total": 600, "completed": 599, "failed": 1}
+    answers = {name: line["response"]["body"] for name, line in lines_of(sdk, batch.output_file_id).items()}
+    assert answers == {f"line-{n}": body for n, body in enumerate(bodies) if n != 7}
+    assert lines_of(sdk, batch.error_file_id)["line-7"]["response"]["status_code"] == 422
+    with pytest.raises(openai.ConflictError):
+        sdk.batches.cancel(batch.id)
+
+
+def test_files_are_returned_unchanged_and_listed_in_pages_while_they_are_deleted(serve, server, connect):
+    sdk = connect(serve(server.url))
+    content = b"\xef\xbb\xbf" + jsonl([{"input": "x" * 400_000}] * 2).replace(b"\n", b"\r\n")
+    ids = [sdk.files.create(file=(f"{n}.jsonl", content), purpose="batch").id for n in range(5)]
+    assert sdk.files.content(ids[0]).content == content
+    assert [file.id for file in sdk.files.list(limit=2, order="asc")] == ids
+    assert list(sdk.files.list(purpose="batch_output")) == []
+    batches = [create(sdk, content).id for _ in range(3)]
+    assert [batch.id for batch in sdk.batches.list(limit=2)] == batches[::-1]
+    deleted = [sdk.files.delete(file.id).id for file in sdk.files.list(limit=2) if file.id in ids]
+    assert deleted == ids[::-1]
+    with pytest.raises(openai.NotFoundError):
+        sdk.files.retrieve(ids[0])
+
+
+def test_bad_lines_fail_the_batch_with_their_numbers_and_none_runs(sdk, shared):
+    count = len(shared.server.requests)
+    batch = wait(sdk, create(sdk, jsonl([{}]) + b"\r\n{oops\n" + jsonl([{}])))
+    assert batch.status == "failed"
+    assert [(each.line, each.code) for each in batch.errors.data] == [
+        (3, "invalid_json_line"),
+        (4, "duplicate_custom_id"),
+    ]
+    assert wait(sdk, create(sdk, b"\n")).errors.data[0].code == "empty_file"
+    assert len(shared.server.requests) == count
+
+
+@pytest.mark.parametrize(("window", "status"), [("24h", "cancelled"), ("4s", "expired")])
+def test_a_batch_that_is_stopped_keeps_its_results_and_lists_the_rest(serve, server, connect, window, status):
+    sdk = connect(serve(server.url, "--slots=1"))
+    batch = create(sdk, jsonl([{"input": "hold" if n >= 2 else "go"} for n in range(700)]), window)
+    if status == "cancelled":
+        eventually(lambda: sdk.batches.retrieve(batch.id).request_counts.completed == 2)
+        assert sdk.batches.cancel(batch.id).status in ("cancelling", "cancelled")
+    batch = wait(sdk, batch)
+    done = lines_of(sdk, batch.output_file_id) if batch.output_file_id else {}
+    rest = lines_of(sdk, batch.error_file_id)
+    assert (batch.status, len(done), len(rest)) == (status, batch.request_counts.completed, 700 - len(done))
+    assert done.keys() <= {"line-0", "line-1"}
+    assert {line["error"]["code"] for line in rest.values()} == {f"batch_{status}"}
+
+
+def test_a_job_passes_a_batch_and_a_batch_past_the_backlog_is_refused(serve, server, connect):
+    client = serve(server.url, "--slots=1", "--jobs-max-backlog=30")
+    sdk = connect(client)
+    create(sdk, jsonl([{"input": "hold"}] * 20))
+    eventually(lambda: server.requests)
+    with pytest.raises(openai.RateLimitError, match="jobs-max-backlog"):
+        create(sdk, jsonl([{}] * 11))
+    location = client.submit(data=b"urgent")
+    server.gate.set()
+    client.wait(location)
+    assert server.requests[1].body == b"urgent"
+
+
+@pytest.mark.parametrize(
+    ("path", "options", "expected"),
+    [
+        pytest.param("/v1/files", {"files": {"file": b"{}\n" * 50_001}}, 413, id="too many lines"),
+        pytest.param("/v1/files", {"files": {"file": b"{}"}, "data": {"purpose": "vision"}}, 400, id="purpose"),
+        pytest.param("/v1/files", {"json": {}}, 400, id="no form"),
+        pytest.param("/v1/files", {"data": b"x", "headers": {"Content-Type": "multipart/form-data"}}, 400, id="form"),
+        pytest.param("/v1/batches", {"data": b"["}, 400, id="no JSON"),
+        pytest.param("/v1/batches", {"json": {"input_file_id": "f", "endpoint": "http://a/b"}}, 400, id="a URL"),
+        pytest.param("/v1/batches", {"json": {"input_file_id": "f", "endpoint": "/a"}}, 404, id="no file"),
+        pytest.param("/v1/batches/a/b", {}, 404, id="no route"),
+    ],
+)
+def test_an_invalid_call_gets_an_error_in_openais_format(shared, path, options, expected):
+    assert error_of(shared.call("POST", path, **options))[0] == expected

@@ -1,0 +1,99 @@
+"""The processes behind `--jobs`: their start, their stop, and what a crash of each leaves."""
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+import redis
+from support.eventually import PATIENCE_SECONDS, eventually
+from support.job_server import error_of, jsonl
+
+from lab.redis import RedisServer
+from lab.serve import TRIMTAB
+
+
+def run_serve(*arguments, **environment):
+    command = [*TRIMTAB, "serve", "http://127.0.0.1:1", "--listen=127.0.0.1:0", *arguments]
+    env = os.environ | environment
+    done = subprocess.run(command, capture_output=True, text=True, env=env, timeout=PATIENCE_SECONDS, check=False)
+    return done.returncode, done.stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize(
+    "victim",
+    ["jobs.process", "redis-server", "--config-path", "serve"],
+    ids=["the jobs process", "Redis", "Envoy", "the gateway"],
+)
+def test_no_job_or_line_is_lost_when_a_process_is_killed(serve, server, victim):
+    client = serve(server.url, "--slots=2")
+    held = client.submit("/hold", data=b"held")
+    file = client.call("POST", "/v1/files", files={"file": jsonl([{"input": "hold"}] * 20)}).json()["id"]
+    batch = client.call("POST", "/v1/batches", json={"input_file_id": file, "endpoint": "/v1/embeddings"}).json()["id"]
+    eventually(lambda: len(server.requests) == 2)
+    queued = [client.submit(data=b"%d" % n) for n in range(10)]
+    if victim == "serve":
+        os.kill(client.gateway.process.pid, signal.SIGKILL)
+        client = serve(server.url, "--slots=2")
+    else:
+        os.kill(client.gateway.child_pid(victim), signal.SIGKILL)
+        eventually(lambda: "restarting it" in client.gateway.output())
+    server.gate.set()
+
+    def is_complete():
+        try:
+            return client.status(f"/v1/batches/{batch}").get("status") == "completed"
+        except OSError:  # Envoy is restarting
+            return False
+
+    eventually(is_complete, describe=client.gateway.output)
+    assert client.status(f"/v1/batches/{batch}")["request_counts"] == {"total": 20, "completed": 20, "failed": 0}
+    assert [client.result(each).content for each in (held, *queued)] == [b"held", *(b"%d" % n for n in range(10))]
+
+
+def test_a_stop_finishes_the_running_job_and_leaves_the_rest_for_the_next_start(serve, server, tmp_path):
+    state = f"--state-dir={tmp_path / ('a long name with spaces ' * 5)}"
+    client = serve(server.url, "--slots=1", state)
+    running = client.submit("/hold", data=b"running")
+    eventually(lambda: server.requests)
+    queued = client.submit(data=b"queued")
+    os.kill(client.gateway.process.pid, signal.SIGTERM)
+    eventually(lambda: "waiting for responses" in client.gateway.output())
+    server.gate.set()
+    eventually(lambda: not client.gateway.process.running)
+    client = serve(server.url, state)
+    assert [client.result(each).content for each in (running, queued)] == [b"running", b"queued"]
+    assert [request.body for request in server.requests] == [b"running", b"queued"]
+
+
+def test_two_gateways_share_one_redis_and_say_when_it_is_away_or_full(serve, server, stack, tmp_path):
+    store = stack.enter_context(RedisServer.start(tmp_path / "redis"))
+    first, second = (serve(server.url, f"--redis-url={store.url}") for _ in range(2))
+    assert second.result(first.submit(data=b"shared")).content == b"shared"
+    assert "appendonly yes" in first.gateway.output()
+    with redis.Redis.from_url(store.url) as admin:
+        admin.config_set("maxmemory", 1)
+        assert error_of(first.post()) == (429, "queue_full")
+        assert error_of(first.call("POST", "/v1/files", files={"file": b"{}"})) == (429, "queue_full")
+    store.process.kill()
+    assert error_of(first.post()) == (503, "jobs_unavailable")
+    assert first.call("POST", "/predict", data=b"interactive").content == b"interactive"
+    eventually(lambda: "will keep trying" in first.gateway.output())
+
+
+def test_a_state_folder_serves_one_gateway_at_a_time(serve, server, tmp_path):
+    serve(server.url)
+    code, message = run_serve("--jobs", f"--state-dir={tmp_path / 'state'}")
+    assert (code, "in use by another gateway" in message) == (2, True)
+
+
+def test_without_redis_the_error_says_how_to_install_it(tmp_path):
+    code, message = run_serve("--jobs", f"--state-dir={tmp_path}", PATH=os.path.dirname(sys.executable))  # noqa: PTH120
+    assert (code, "apt install redis-server" in message) == (2, True)
+
+
+def test_damaged_data_stops_the_start_with_the_message_of_redis(tmp_path):
+    (tmp_path / "appendonly.aof").write_text("damaged\n")
+    code, message = run_serve("--jobs", f"--state-dir={tmp_path}")
+    assert (code, "the private Redis exited" in message, "redis-check-aof" in message) == (1, True, True)

@@ -1,0 +1,50 @@
+"""Webhooks, verified with the library of Standard Webhooks."""
+
+import pytest
+from standardwebhooks import Webhook
+from support.eventually import eventually
+from support.job_server import JobServer, error_of
+
+SECRET = "whsec_MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="
+
+
+@pytest.fixture
+def receiver(stack):
+    return stack.enter_context(JobServer())
+
+
+@pytest.fixture
+def client(serve, server, receiver, tmp_path):
+    (tmp_path / "secret").write_text(f"{SECRET}\n")
+    flags = [f"--jobs-webhook-urls={receiver.url}/hooks", f"--jobs-webhook-secret-file={tmp_path / 'secret'}"]
+    return serve(server.url, "--slots=1", *flags)
+
+
+def events(receiver):
+    return [Webhook(SECRET).verify(call.body, dict(call.headers)) for call in receiver.requests]
+
+
+def test_a_webhook_is_signed_and_retried_and_follows_no_redirect(client, receiver):
+    receiver.statuses.append(307)
+    location = client.submit(headers={"X-Trimtab-Webhook": f"{receiver.url}/hooks/a?order=1"})
+    eventually(lambda: len(receiver.requests) == 2)
+    assert [call.path for call in receiver.requests] == ["/hooks/a?order=1"] * 2
+    assert len({call.headers["webhook-id"] for call in receiver.requests}) == 1
+    assert (events(receiver)[1]["type"], events(receiver)[1]["data"]) == ("job.succeeded", client.status(location))
+
+
+def test_each_way_to_end_is_reported_once(client, server, receiver):
+    hook = {"X-Trimtab-Webhook": f"{receiver.url}/hooks"}
+    assert error_of(client.post(headers={"X-Trimtab-Webhook": f"{receiver.url}/other"})) == (400, "webhook_not_allowed")
+    client.submit("/hold", hook | {"Idempotency-Key": "k"})
+    eventually(lambda: server.requests)
+    client.call("DELETE", client.submit(headers=hook))
+    late = client.submit(headers=hook | {"X-Trimtab-Deadline": "1ms"})
+    eventually(lambda: client.status(late)["status"] == "expired")
+    server.gate.set()
+    eventually(lambda: len(receiver.requests) == 3)
+    client.submit("/hold", hook | {"Idempotency-Key": "k"})
+    client.submit("/status/400", hook)
+    eventually(lambda: "job.failed" in [event["type"] for event in events(receiver)])
+    kinds = sorted(event["type"] for event in events(receiver))
+    assert kinds == ["job.cancelled", "job.expired", "job.failed", "job.succeeded"]
