@@ -3,9 +3,11 @@
 import json
 from concurrent.futures import ThreadPoolExecutor
 
+import openai
 import pytest
 import requests
 from support.eventually import PATIENCE_SECONDS, eventually
+from support.job_server import jsonl
 
 from lab.real_servers import PROGRAMS, RealServers, create_ollama_model
 from lab.serve import Serve
@@ -109,3 +111,31 @@ def test_a_sleeping_llamacpp_is_woken_only_by_a_request_for_it(servers):
     assert server_of(url, "/completion") == llamacpp
     eventually(lambda: "exiting sleeping state" in log.read_text())
     eventually(lambda: get(llamacpp, "/props")["is_sleeping"])
+
+
+def test_openais_sdk_runs_and_cancels_batches_on_llamacpp(servers):
+    url = servers.start_llamacpp("--model", str(servers.write_model("tiny")), "--alias", "tiny")
+    gateway = servers.enter_context(Serve(servers.folder / "serve.log", url, "--jobs", f"--state-dir={servers.folder}"))
+    sdk = servers.enter_context(openai.OpenAI(base_url=f"{gateway.url}/v1", api_key="unused"))
+
+    def create(count):
+        message = {"role": "user", "content": "Hello"}
+        bodies = [
+            {"model": "tiny", "messages": [message], "max_tokens": 1 + n % 3, "ignore_eos": True} for n in range(count)
+        ]
+        file = sdk.files.create(file=("chats.jsonl", jsonl(bodies, CHAT)), purpose="batch")
+        return sdk.batches.create(input_file_id=file.id, endpoint=CHAT, completion_window="24h").id
+
+    small = create(30)
+    output = eventually(lambda: sdk.batches.retrieve(small).output_file_id, describe=gateway.output)
+    lines = map(json.loads, sdk.files.content(output).content.splitlines())
+    tokens = {line["custom_id"]: line["response"]["body"]["usage"]["completion_tokens"] for line in lines}
+    assert tokens == {f"line-{n}": 1 + n % 3 for n in range(30)}
+
+    large = create(5000)
+    eventually(lambda: sdk.batches.retrieve(large).request_counts.completed)
+    sdk.batches.cancel(large)
+    eventually(lambda: sdk.batches.retrieve(large).status == "cancelled")
+    assert [(batch.id, batch.status) for batch in sdk.batches.list()] == [(large, "cancelled"), (small, "completed")]
+    counts = sdk.batches.retrieve(large).request_counts
+    assert counts.completed + counts.failed == 5000

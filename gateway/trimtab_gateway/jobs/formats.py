@@ -12,7 +12,7 @@ VERSION = 1
 MAX_HEADER_CHARACTERS = 256
 RESULT_HEADERS = ("Content-Type", "Content-Encoding", "Location", "Inference-Header-Content-Length")
 """The response headers without which a client cannot use the body. The last is Triton's."""
-RESULT_HEAD_BYTES = 8192
+RESULT_HEAD_BYTES = 16_384
 """Holds the first line of any result, even if all of its header values are escaped."""
 
 

@@ -11,7 +11,7 @@ from functools import partial
 
 import aiohttp
 
-from trimtab._clock import SYSTEM_CLOCK
+from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.errors import LeaseLost, QueueUnavailable
 from trimtab.queue import AsyncRequestQueue, Job
 from trimtab.queue.protocol import MAX_BATCH
@@ -37,7 +37,8 @@ Settle = Callable[[], Awaitable[object]]
 class Forwarder:
     """Keeps as many jobs open as the servers can run. The rest stay in the queue, where they keep their order."""
 
-    def __init__(self, policy: str, queue: AsyncRequestQueue, gateway: Gateway) -> None:
+    def __init__(self, policy: str, queue: AsyncRequestQueue, gateway: Gateway, clock: Clock = SYSTEM_CLOCK) -> None:
+        self._clock = clock
         self._policy = policy
         self._queue = queue
         self._gateway = gateway
@@ -76,7 +77,7 @@ class Forwarder:
 
     def _window(self) -> int:
         """Return how many jobs should be open."""
-        while self._completed_at and self._completed_at[0] < SYSTEM_CLOCK.monotonic() - 1:
+        while self._completed_at and self._completed_at[0] < self._clock.monotonic() - 1:
             self._completed_at.popleft()
         slots = self._capacity.job_slots
         return slots + min(slots, int(PREFETCH_SHARE * len(self._completed_at)))
@@ -121,7 +122,7 @@ class Forwarder:
             log.info("jobs of %s are running again", self._policy)
         self._failures_in_a_row = 0
         self._retries.forget(job.id)
-        self._completed_at.append(SYSTEM_CLOCK.monotonic())
+        self._completed_at.append(self._clock.monotonic())
         return partial(self._queue.complete, job, reply.response.pack())
 
     def _retry(self, job: Job, failure: Failure, capacity: Capacity, reason: str) -> Settle:
@@ -129,7 +130,7 @@ class Forwarder:
         self._failures_in_a_row += 1
         if self._failures_in_a_row == FAILURES_BEFORE_BACKOFF:
             log.warning("jobs of %s keep failing, and stay queued until a server works: %s", self._policy, reason)
-        uses_attempt, delay_seconds = self._retries.record(job.id, failure, capacity, SYSTEM_CLOCK.monotonic())
+        uses_attempt, delay_seconds = self._retries.record(job.id, failure, capacity, self._clock.monotonic())
         if not uses_attempt:
             return partial(self._queue.release, [job], after_seconds=delay_seconds)
         log.warning("jobs: attempt %d of %s failed: %s", job.attempt, job.id, reason)

@@ -61,7 +61,7 @@ def test_a_stop_finishes_the_running_job_and_leaves_the_rest_for_the_next_start(
     os.kill(client.gateway.process.pid, signal.SIGTERM)
     eventually(lambda: "waiting for responses" in client.gateway.output())
     server.gate.set()
-    eventually(lambda: not client.gateway.process.running)
+    eventually(lambda: client.gateway.process.returncode() == 0)
     client = serve(server.url, state)
     assert [client.result(each).content for each in (running, queued)] == [b"running", b"queued"]
     assert [request.body for request in server.requests] == [b"running", b"queued"]

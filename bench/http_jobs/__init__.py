@@ -1,0 +1,1 @@
+"""Jobs over HTTP: crashes in front of a real model, and large batches."""
