@@ -33,12 +33,25 @@ class FallbackTimeout:
     def __init__(self, seconds: float | None) -> None:
         self._seconds = seconds
         self._timer: asyncio.TimerHandle | None = None
+        self._task: asyncio.Task[Any] | None = None
         self._expired_task: asyncio.Task[Any] | None = None
 
-    async def __aenter__(self) -> None:
-        task = asyncio.current_task()
-        if self._seconds is not None and task is not None:
-            self._timer = task.get_loop().call_later(self._seconds, self._expire, task)
+    async def __aenter__(self) -> Self:
+        self._task = asyncio.current_task()
+        if self._seconds is not None:
+            self.reschedule(asyncio.get_running_loop().time() + self._seconds)
+        return self
+
+    def reschedule(self, when: float) -> None:
+        """Move the deadline to this time of the event loop's clock."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._task is not None:
+            self._timer = self._task.get_loop().call_at(when, self._expire, self._task)
+
+    def expired(self) -> bool:
+        """Return whether the deadline has passed."""
+        return self._expired_task is not None
 
     def _expire(self, task: asyncio.Task[Any]) -> None:
         """Cancel the task, and schedule another cancellation in case this one is swallowed."""

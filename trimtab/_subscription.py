@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 PROBE_AFTER_SECONDS = 10.0
@@ -78,7 +78,7 @@ def log_dead_connection(log: logging.Logger, channel: str) -> None:
 
 
 class Subscription:
-    """A subscription to fixed channels. Replies to health checks are not passed on."""
+    """A subscription to channels. Replies to health checks are not passed on."""
 
     def __init__(
         self, client: Any, channels: Sequence[str], log: logging.Logger, clock: Callable[[], float] = time.monotonic
@@ -89,6 +89,22 @@ class Subscription:
         self._clock = clock
         self._pubsub: Any = None
         self._watchdog = Watchdog(clock)
+
+    def set_channels(self, channels: Collection[str]) -> None:
+        """Subscribe to exactly these channels from now on. `receive` needs at least one."""
+        before = set(self._channels)
+        self._channels = tuple(channels)
+        if self._pubsub is None:
+            return
+        try:
+            if added := set(channels) - before:
+                self._pubsub.subscribe(*added)
+                self._watchdog.expect_confirmation()
+            if removed := before.difference(channels):
+                self._pubsub.unsubscribe(*removed)
+        except Exception:
+            self.close()
+            raise
 
     def receive(self, timeout_seconds: float) -> Message | None:
         """Return the next message or confirmation, or None after the timeout or on finding the connection dead.

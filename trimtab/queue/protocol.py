@@ -323,6 +323,11 @@ def parse_jobs(reply: Any) -> list[Job]:
     return [Job(reply[i], reply[i + 1]) for i in range(2, len(reply), 2)]
 
 
+def is_redis_full(reply: Any) -> bool:
+    """Return whether the `next` script leased nothing because results have taken Redis past `maxmemory`."""
+    return bool(reply[1].endswith(b"F"))
+
+
 def lost_ids(reply: Any, settlements: Sequence[Settlement]) -> tuple[str, ...]:
     """Return the ids of the settled jobs whose lease had already expired, from a reply of the `next` script."""
     flags = reply[1]

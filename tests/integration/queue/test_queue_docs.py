@@ -49,7 +49,7 @@ def test_queue_examples_print_their_documented_output(own_server):
         names["redis"].close()
     assert isinstance(names["window"], Window)
     promised = re.findall(r"print\(.*\)  # (.*)$", text, flags=re.MULTILINE)
-    assert len(promised) == 5
+    assert len(promised) == 7
     assert [line for line in said.getvalue().splitlines() if line in promised] == promised
 
 

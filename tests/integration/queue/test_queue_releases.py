@@ -6,10 +6,13 @@ import itertools
 import socket
 
 import pytest
+from redis import Redis
 from support.eventually import PATIENCE_SECONDS
 from support.redis_lab import RedisServer, oldest_redis, until
 from support.releases import EARLIER, SAME_FORMAT, TODAY, Program, Raised
 from support.virtual_redis import VirtualRedis
+
+from trimtab import RedisFull, RequestQueue
 
 pytestmark = pytest.mark.integration
 LIMIT = 4
@@ -137,6 +140,38 @@ def test_old_and_new_clients_see_the_same_outcome(start, earlier):
     assert sorted(job["payload"] for job in new.take(9)) == ["new dead", "old dead"]
 
 
+@pytest.mark.parametrize("earlier", SAME_FORMAT[-1:])
+def test_status_and_deletion_cover_the_requests_of_the_last_release(start, earlier):
+    old, new = start(earlier), start(TODAY)
+    name = old.enqueue("x")
+    assert (new.status(name)["state"], new.status(name)["position"]) == ("queued", 1)
+    old.take(1)
+    running = new.status(name)
+    old.complete(name, "well")
+    (done,) = new.statuses([name], result_bytes=None)
+    assert (running["state"], done["state"], done["result"]) == ("running", "succeeded", "well")
+    assert (done["started_at"], done["finished_at"]) == (running["started_at"], None)
+    assert new.delete(name) is True
+    with pytest.raises(Raised, match="UnknownRequest"):
+        old.wait(name)
+
+
+@pytest.mark.parametrize("earlier", SAME_FORMAT[-1:])
+def test_the_last_release_finds_a_deferred_result_when_it_is_due(earlier, clock, tmp_path):
+    with (
+        VirtualRedis(tmp_path, program=oldest_redis()) as server,
+        Program(earlier, server.url, "a/b", **PATIENT) as old,
+        Program(TODAY, server.url, "a/b", **PATIENT) as new,
+    ):
+        server.follow(clock)
+        old.enqueue("x", id="report", due="8h")
+        new.take(1)
+        new.complete("report", "well")
+        clock.advance(8 * 3600)
+        old.enqueue("x", id="report", due="8h")
+        assert (old.wait("report", timeout_seconds=0), old.inspect()["waiting"]) == ("well", 0)
+
+
 USERS = """user default off
 user admin on nopass allkeys allchannels allcommands
 user worker on nopass resetchannels ~trimtab:{a/b}:queue:* &trimtab:{a/b}:queue:* &trimtab:{a/b}:changed \
@@ -188,6 +223,25 @@ def test_mixed_releases_work_on_a_cluster_and_with_a_restricted_user(elsewhere, 
             new.complete(job["id"], job["payload"])
         assert [new.wait(name, timeout_seconds=PATIENCE_SECONDS) for name in names] == names
         assert answer.result(timeout=PATIENCE_SECONDS) == "0"
+
+
+def test_status_deletion_and_memory_limits_work_on_a_cluster_and_with_a_restricted_user(elsewhere):
+    megabyte = 1 << 20
+    with (
+        Redis.from_url(elsewhere.replace("worker", "admin")) as admin,
+        RequestQueue("a/b", elsewhere, **PATIENT) as queue,
+    ):
+        names = [queue.enqueue(b"x", due=60, priority=1) for _ in range(4)]
+        admin.sadd(queue.protocol.keys.followed, *names)
+        admin.config_set("maxmemory", 10 * megabyte)
+        (job,) = queue.complete(queue.take()[0], bytes(11 * megabyte), take=1)
+        assert queue.complete(job, bytes(10 * megabyte - 1000), take=1) == []
+        with pytest.raises(RedisFull):
+            queue.enqueue(b"x")
+        assert queue.cancel(names[3])
+        assert [status.state for status in queue.statuses(names)] == ["failed", "succeeded", "queued", "cancelled"]
+        assert (admin.scard(queue.protocol.keys.ended), queue.delete_many(names)) == (3, 3)
+        assert [job.id for job in queue.take()] == [names[2]]
 
 
 @pytest.mark.parametrize("kept", [600, 36_000], ids=lambda seconds: f"{seconds} s")

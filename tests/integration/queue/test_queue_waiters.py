@@ -145,6 +145,28 @@ def test_a_notification_for_a_pending_request_costs_one_lookup(make, redis, pool
     assert count == 1
 
 
+def test_waiting_threads_share_one_subscription_connection(make_sync, redis):
+    queue = make_sync(default_limit=150)
+    with ThreadPoolExecutor(150) as pool:
+        results = pool.map(lambda n: queue.wait(queue.enqueue(b"%d" % n), PATIENCE_SECONDS), range(150))
+        until(lambda: redis.scard(queue.protocol.keys.waited) == 150)
+        assert len(redis.client_list(_type="pubsub")) == 1
+        queue.complete_many([(job, job.payload) for job in queue.take(150)])
+        assert list(results) == [b"%d" % n for n in range(150)]
+    until(lambda: not redis.pubsub_channels("*:waiters:*"))
+
+
+@pytest.mark.parametrize("form", ["asyncio"])
+def test_a_burst_of_asyncio_callers_shares_a_few_connections(make, redis):
+    queue = make(timeout_seconds=0.01)  # no time for a retry
+
+    async def enqueue_all():
+        return await asyncio.gather(*(queue.async_queue.enqueue(b"x") for _ in range(1000)))
+
+    assert len(set(queue.loop_thread.run(enqueue_all()))) == 1000
+    assert redis.info("clients")["connected_clients"] < 60
+
+
 @pytest.mark.parametrize("form", ["asyncio"])
 def test_waiters_that_start_together_share_one_subscription_connection(make, redis):
     queue = make()
