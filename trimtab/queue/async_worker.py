@@ -6,26 +6,26 @@ import asyncio
 import contextlib
 import logging
 import math
-import signal
-import threading
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from inspect import isawaitable
-from types import FrameType
-from typing import Any, Protocol
+from typing import Protocol
 
 from trimtab import _compat
+from trimtab._clock import Clock
 from trimtab.errors import LeaseLost, QueueUnavailable
+from trimtab.queue.counters import Inspection
 from trimtab.queue.job import Job
-from trimtab.queue.protocol import MAX_BATCH, Settlement, completion
+from trimtab.queue.protocol import MAX_BATCH, Settlement
 from trimtab.queue.protocol import Protocol as QueueProtocol
+from trimtab.queue.stop_signals import stopped_by_signals
 from trimtab.queue.worker import (
     MAX_HANGING,
     STOP_CHECK_SECONDS,
     UNAVAILABLE_RETRY_SECONDS,
+    Outcomes,
     check_timeout,
     is_shutdown_request,
-    log_failure,
     too_many_hung_error,
 )
 
@@ -34,17 +34,11 @@ log = logging.getLogger("trimtab.queue")
 AsyncHandler = Callable[[Job], Awaitable[bytes | None]]
 
 
-SIGNALS = (signal.SIGTERM, signal.SIGINT)
-_workers: list[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = []
-"""The running workers that a signal stops."""
-_previous_handlers: dict[int, Any] = {}
-"""The signal handlers that were installed before the first worker started."""
-
-
 class AsyncJobSource(Protocol):
     """The part of `AsyncRequestQueue` that the worker loop uses."""
 
     protocol: QueueProtocol
+    _clock: Clock
 
     async def step(self, settlements: Sequence[Settlement], take: int) -> tuple[float, list[Job], tuple[str, ...]]:
         """Settle jobs and lease up to `take` more. Return (seconds to idle, new jobs, ids of lost leases)."""
@@ -55,38 +49,11 @@ class AsyncJobSource(Protocol):
     async def idle(self, seconds: float) -> bool:
         """Wait up to `seconds` for work, and return whether to poll for it now."""
 
+    async def inspect(self) -> Inspection:
+        """Return a snapshot of the queue's contents and counters."""
+
     def time_out(self, job: Job, seconds: float) -> None:
         """Fail the job's attempt unless it is settled within `seconds`."""
-
-
-@contextlib.contextmanager
-def stopped_by_signals(stop: asyncio.Event, enabled: bool) -> Iterator[None]:
-    """Set `stop` on SIGTERM or SIGINT during the block, while still calling earlier handlers. Main thread only."""
-    if not enabled or threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    worker = (asyncio.get_running_loop(), stop)
-    if not _workers:
-        _previous_handlers.update({number: signal.signal(number, _on_signal) for number in SIGNALS})
-    _workers.append(worker)
-    try:
-        yield
-    finally:
-        _workers.remove(worker)
-        for number, previous in _previous_handlers.items() if not _workers else ():
-            if signal.getsignal(number) is _on_signal:
-                signal.signal(number, previous or signal.SIG_DFL)
-
-
-def _on_signal(number: int, frame: FrameType | None) -> None:
-    """Tell all workers to stop, and forward the signal to the application's previous handler."""
-    for loop, stop in _workers:
-        loop.call_soon_threadsafe(stop.set)
-    previous = _previous_handlers[number]
-    # For SIGINT, Python's own handler and that of asyncio.run would cut the workers off.
-    is_asyncio_handler = _compat.is_asyncio_runner(getattr(getattr(previous, "func", None), "__self__", None))
-    if callable(previous) and previous is not signal.default_int_handler and not is_asyncio_handler:
-        previous(number, frame)
 
 
 async def work(
@@ -102,7 +69,8 @@ async def work(
     if not 1 <= concurrency <= MAX_BATCH:
         raise ValueError(f"concurrency is {concurrency}; it must be 1 to {MAX_BATCH}")
     check_timeout(timeout_seconds)
-    with stopped_by_signals(stop, signals):
+    request_stop = partial(asyncio.get_running_loop().call_soon_threadsafe, stop.set)
+    with stopped_by_signals(request_stop, signals, shared=True):
         await _WorkerPool(queue, handler, concurrency, stop, timeout_seconds).run()
 
 
@@ -129,6 +97,7 @@ class _WorkerPool:
         self.concurrency = concurrency
         self.stop = stop
         self.timeout_seconds = timeout_seconds
+        self.outcomes = Outcomes(queue.protocol, queue._clock)  # noqa: SLF001 - the loop is part of the queue
         self.running: set[asyncio.Task[None]] = set()
         self.hanging: set[asyncio.Task[None]] = set()
         """Past their time-out and cancelled, but not ended."""
@@ -176,6 +145,8 @@ class _WorkerPool:
         self.changed.clear()
         sending = self.settled[:MAX_BATCH]
         try:
+            if self.outcomes.claim_progress_check():
+                self.outcomes.record_progress(await self.queue.inspect())
             _, jobs, lost = await self.queue.step(sending, free_slots)
         except QueueUnavailable as error:
             # The settlements are kept and tried again: only Redis knows whether the leases are still ours.
@@ -192,6 +163,7 @@ class _WorkerPool:
             task.add_done_callback(self.running.discard)
             job.interrupt = partial(loop.call_soon_threadsafe, self._interrupt, task, job)
             if self.timeout_seconds is not None:
+                job.on_timeout = self.outcomes.timed_out
                 self.queue.time_out(job, self.timeout_seconds)
         return bool(jobs) and len(self.running) < self.concurrency
 
@@ -199,20 +171,33 @@ class _WorkerPool:
         """Run the handler on one job and queue its outcome. An exception fails that job only, except during
         shutdown.
         """
+        started_at = self.outcomes.clock.monotonic()
         try:
-            outcome = completion(job, await _require_awaitable(self.handler(job)))
+            outcome = self.outcomes.completed(job, await _require_awaitable(self.handler(job)))
         except BaseException as error:
             if self.interrupted or is_shutdown_request(error):
                 self.settled.append(self.queue.protocol.failure(job, "the worker was interrupted", True, 0.0))
                 raise
             if job.timed_out:
                 return
-            outcome = log_failure(self.queue.protocol, job, error)
+            outcome = self.outcomes.failed(job, error, started_at)
         finally:
             job.ends_at = math.inf
             job.interrupt = None
             self.changed.set()
         self.settled.append(outcome)
+        if outcome[0] == b"back":
+            await self._back_off()
+
+    async def _back_off(self) -> None:
+        """Keep this task's slot empty until it is its turn, the outage ends or the worker stops."""
+        try:
+            while not self.stop.is_set() and (seconds := self.outcomes.claim_turn()):
+                with contextlib.suppress(TimeoutError):
+                    async with _compat.timeout(seconds):
+                        await self.stop.wait()
+        finally:
+            self.changed.set()
 
     def _interrupt(self, task: asyncio.Task[None], job: Job) -> None:
         """Cancel the task of a cancelled or timed-out job. After a timeout, free its slot even if the task hangs."""

@@ -47,6 +47,8 @@ class Job:
     """How long the program has waited for more work while only a local variable referenced this job."""
     interrupt: Callable[[], object] | None = None
     """Called when `cancelled` or `timed_out` becomes true, by another thread."""
+    on_timeout: Callable[[Any], Any] | None = None
+    """Given the settlement of a timed-out attempt, returns the one to send. Called by another thread."""
     held: dict[bytes, Callable[[], Job | None]] | None = None
     """The lease renewer's references to its jobs, by lease."""
 

@@ -1,7 +1,8 @@
 """Background renewal of a worker's leases, which also fails timed-out and leaked jobs.
 
 It runs in a thread even for asyncio, so that a handler that blocks its event loop keeps its lease. It has its own
-connection, so that blocking reads and large payloads cannot delay a renewal.
+connection, so that blocking reads and large payloads cannot delay a renewal. While native code holds the GIL, a
+helper process renews in its place.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from redis import exceptions as redis_errors
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.queue.job import Job
 from trimtab.queue.leak_detection import find_leaked_jobs
+from trimtab.queue.lease_helper import LeaseHelper
 from trimtab.queue.notifier import WorkNotifier
 from trimtab.queue.protocol import MAX_BATCH, Protocol, Settlement, script
 from trimtab.queue.transport import CALL_SECONDS, connect
@@ -75,6 +77,7 @@ class LeaseRenewer:
         self._wakeup = self._clock.event()
         self._wake_at = math.inf
         self._renew_now = False
+        self._helper: LeaseHelper | None = None
         self.notifier = self._make_notifier()
 
     def _make_notifier(self) -> WorkNotifier:
@@ -154,6 +157,8 @@ class LeaseRenewer:
 
     def time_out(self, job: Job, seconds: float) -> None:
         """Schedule the job's attempt to fail unless it is settled within `seconds`."""
+        if self._helper is not None:
+            self._helper.record_timeout(seconds)
         job.allowed_seconds = seconds
         job.ends_at = self._clock.monotonic() + seconds
         if job.ends_at < self._wake_at:
@@ -186,9 +191,18 @@ class LeaseRenewer:
             self._stop = self._clock.event()
             self._wakeup = self._clock.event()
             self.notifier = self._make_notifier()
+            self._restart_helper()
             self._pid = os.getpid()
             self._clock.start_thread(partial(self._run, self._stop, self._wakeup), "trimtab-leases")
             self.notifier.listen()
+
+    def _restart_helper(self) -> None:
+        """Start this process's helper, which works in real time, and let go of one that a fork has inherited."""
+        if self._helper is not None:
+            self._helper.close()
+        if self._clock is SYSTEM_CLOCK:
+            interval = self._protocol.settings.lease_seconds / RENEWALS_PER_LEASE
+            self._helper = LeaseHelper(self._protocol, self._redis, interval)
 
     def _run(self, stop: threading.Event, wakeup: threading.Event) -> None:
         """Renew leases periodically and fail timed-out or leaked jobs, until `stop` is set. Runs in its own thread."""
@@ -211,6 +225,8 @@ class LeaseRenewer:
                 if self._renew_now:
                     self._renew_now = False
                     self._renew_once(link)
+                    if self._helper is not None:
+                        self._helper.beat()
                     renew_at = self._clock.monotonic() + interval
                 self._send_pending_failures(link)
             except redis_errors.RedisError as error:
@@ -249,7 +265,9 @@ class LeaseRenewer:
         if self._held.pop(key, None) is None:
             return False  # settled just now
         log.warning("request %s, attempt %d: %s", job.id, job.attempt, reason)
-        self._pending_failures.append(self._protocol.failure(job, reason, True, None))
+        failure = self._protocol.failure(job, reason, True, None)
+        on_timeout = job.on_timeout
+        self._pending_failures.append(failure if on_timeout is None else on_timeout(failure))
         return True
 
     def _send_pending_failures(self, link: Any) -> None:
@@ -291,10 +309,12 @@ class LeaseRenewer:
                 _mark_cancelled(job)
 
     def close(self) -> None:
-        """Stop the background threads. Unsettled leases are left to expire."""
+        """Stop the background threads and the helper. Unsettled leases are left to expire."""
         self._stop.set()
         self._wakeup.set()
         self.notifier.close()
+        if self._helper is not None:
+            self._helper.close()
         self._held.clear()
         self._pid = 0
 

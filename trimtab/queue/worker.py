@@ -9,15 +9,19 @@ import signal
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from inspect import iscoroutinefunction
 from typing import Protocol
 
+from trimtab._clock import Clock
 from trimtab.errors import LeaseLost, QueueError, QueueUnavailable
+from trimtab.queue.counters import Inspection
 from trimtab.queue.job import Job, Reject, Retry
+from trimtab.queue.outage import OutageBackoff, one_line
 from trimtab.queue.protocol import MAX_BATCH, Settlement, completion
 from trimtab.queue.protocol import Protocol as QueueProtocol
+from trimtab.queue.stop_signals import stopped_by_signals
 
 log = logging.getLogger("trimtab.queue")
 
@@ -29,6 +33,8 @@ UNAVAILABLE_RETRY_SECONDS = 0.5
 """Pause after Redis was unavailable for a whole call."""
 STOP_CHECK_SECONDS = 0.5
 """Interval at which an idle worker checks whether it should stop."""
+PAUSE_CHECK_SECONDS = 0.1
+"""Interval at which a worker that is backing off checks whether it should stop, or whether the outage is over."""
 JOIN_SECONDS = 0.1
 MAX_HANGING = 100
 """Timed-out handlers, beyond the concurrency, at which `work` fails. More tolerate longer hangs but leak memory."""
@@ -38,6 +44,7 @@ class JobSource(Protocol):
     """The part of `RequestQueue` that the worker loop uses."""
 
     protocol: QueueProtocol
+    _clock: Clock
 
     def step(self, settlements: Sequence[Settlement], take: int) -> tuple[float, list[Job], tuple[str, ...]]:
         """Settle jobs and lease up to `take` more. Return (seconds to idle, new jobs, ids of lost leases)."""
@@ -48,24 +55,11 @@ class JobSource(Protocol):
     def idle(self, seconds: float) -> bool:
         """Wait up to `seconds` for work, and return whether to poll for it now."""
 
+    def inspect(self) -> Inspection:
+        """Return a snapshot of the queue's contents and counters."""
+
     def time_out(self, job: Job, seconds: float) -> None:
         """Fail the job's attempt unless it is settled within `seconds`."""
-
-
-@contextlib.contextmanager
-def stopped_by_signals(stop: threading.Event, enabled: bool) -> Iterator[None]:
-    """Set `stop` on SIGTERM or SIGINT during the block. This does nothing outside the main thread."""
-    if not enabled or threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    previous_handlers = {
-        number: signal.signal(number, lambda *_: stop.set()) for number in (signal.SIGTERM, signal.SIGINT)
-    }
-    try:
-        yield
-    finally:
-        for number, handler in previous_handlers.items():
-            signal.signal(number, handler)
 
 
 def is_shutdown_request(error: BaseException) -> bool:
@@ -85,14 +79,50 @@ def is_shutdown_request(error: BaseException) -> bool:
     return any(frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
-def log_failure(protocol: QueueProtocol, job: Job, error: BaseException) -> Settlement:
-    """Log a handler's exception in one line, and return the settlement that retries or dead-letters the job."""
-    verb, _, value = settlement = protocol.outcome(job, error)
-    reason = value.partition(b":")[2] if verb == b"retry" else value
-    level = logging.INFO if job.cancelled or isinstance(error, (Reject, Retry)) else logging.WARNING
-    line = " ".join(reason[:500].decode(errors="replace").split())
-    log.log(level, "request %s, attempt %d failed: %s", job.id, job.attempt, line)
-    return settlement
+class Outcomes:
+    """The translation of one worker's results and failures into settlements, for threads and for asyncio."""
+
+    def __init__(self, protocol: QueueProtocol, clock: Clock) -> None:
+        self._protocol = protocol
+        self._backoff = OutageBackoff(protocol.settings)
+        self.clock = clock
+
+    def completed(self, job: Job, result: bytes | None) -> Settlement:
+        """Return the settlement for a handler's result. Raise TypeError if it is neither bytes nor None."""
+        settlement = completion(job, result)
+        if not job.timed_out and not job.cancelled:
+            self._backoff.record_success(job, self.clock.monotonic())
+        return settlement
+
+    def failed(self, job: Job, error: BaseException, started_at: float) -> Settlement:
+        """Log a handler's exception in one line, and return the settlement that retries, returns or buries the job."""
+        verb, _, value = settlement = self._protocol.outcome(job, error)
+        if not job.timed_out:
+            now = self.clock.monotonic()
+            settlement = self._backoff.record_failure(settlement, now - started_at, now, error)
+        reason = one_line(value.partition(b":")[2] if verb == b"retry" else value)
+        if settlement[0] == b"back":
+            log.info("request %s failed, and keeps its attempt: %s", job.id, reason)
+        else:
+            level = logging.INFO if job.cancelled or isinstance(error, (Reject, Retry)) else logging.WARNING
+            log.log(level, "request %s, attempt %d failed: %s", job.id, job.attempt, reason)
+        return settlement
+
+    def timed_out(self, failure: Settlement) -> Settlement:
+        """Return the settlement for a job whose handler hangs."""
+        return self._backoff.record_failure(failure, failure[1].allowed_seconds, self.clock.monotonic())
+
+    def claim_progress_check(self) -> bool:
+        """Return whether the caller should now inspect the queue for `record_progress`."""
+        return self._backoff.claim_progress_check(self.clock.monotonic())
+
+    def record_progress(self, seen: Inspection) -> None:
+        """Note whether other workers complete jobs while this one fails."""
+        self._backoff.record_completions(seen.counters.completions, self.clock.monotonic())
+
+    def claim_turn(self) -> float:
+        """Return 0 if a slot whose job was returned may take another, or else the seconds until it should ask again."""
+        return min(PAUSE_CHECK_SECONDS, self._backoff.claim_turn(self.clock.monotonic()))
 
 
 def too_many_hung_error(handlers: int) -> QueueError:
@@ -124,7 +154,7 @@ def work(
             f"threads is {threads} and batch is {batch}; they must be at least 1, and batch at most {MAX_BATCH}"
         )
     check_timeout(timeout_seconds)
-    with stopped_by_signals(stop, signals):
+    with stopped_by_signals(stop.set, signals):
         _WorkerPool(queue, handler, batch, stop, timeout_seconds).run(threads)
 
 
@@ -151,6 +181,7 @@ class _WorkerPool:
         self.batch = batch
         self.stop = stop
         self.timeout_seconds = timeout_seconds
+        self.outcomes = Outcomes(queue.protocol, queue._clock)  # noqa: SLF001 - the loop is part of the queue
         self.threads: dict[_Slot, threading.Thread] = {}
         self.hanging = 0
         self.max_hanging = MAX_HANGING
@@ -201,6 +232,8 @@ class _WorkerPool:
         try:
             while not self.stop.is_set() and not slot.abandoned:
                 try:
+                    if self.outcomes.claim_progress_check():
+                        self.outcomes.record_progress(self.queue.inspect())
                     _, slot.jobs, lost = self.queue.step(slot.settled, self.batch)
                 except QueueUnavailable as error:
                     # The settlements are kept and tried again: only Redis knows whether the leases are still ours.
@@ -229,16 +262,18 @@ class _WorkerPool:
             job = slot.job = slot.jobs.pop()
             if self.timeout_seconds is not None:
                 job.interrupt = partial(self._replace_hung_thread, slot, job)
+                job.on_timeout = self.outcomes.timed_out
                 self.queue.time_out(job, self.timeout_seconds)
+            started_at = self.outcomes.clock.monotonic()
             try:
-                settlement = completion(job, self.handler(job))
+                settlement = self.outcomes.completed(job, self.handler(job))
             except BaseException as error:
                 if is_shutdown_request(error):
                     slot.settled.append(
                         self.queue.protocol.failure(job, "the worker was interrupted", retry=True, after_seconds=0.0)
                     )
                     raise
-                settlement = log_failure(self.queue.protocol, job, error)
+                settlement = self.outcomes.failed(job, error, started_at)
             with slot.lock:
                 slot.job = job.interrupt = None
                 job.ends_at = math.inf
@@ -246,11 +281,26 @@ class _WorkerPool:
                     self.hanging -= 1
                     return
                 slot.settled.append(settlement)
-            if slot.jobs and time.monotonic() > flush_at:
-                with contextlib.suppress(QueueUnavailable):
-                    self.queue.step(slot.settled, 0)
-                    slot.settled.clear()
+            if settlement[0] == b"back" and self.outcomes.claim_turn():
+                self._back_off(slot)
+            elif slot.jobs and time.monotonic() > flush_at:
+                self._flush(slot)
                 flush_at = time.monotonic() + FLUSH_SECONDS
+
+    def _flush(self, slot: _Slot) -> None:
+        """Report a slot's outcomes now, or keep them for the next step if Redis is unavailable."""
+        with contextlib.suppress(QueueUnavailable):
+            self.queue.step(slot.settled, 0)
+            slot.settled.clear()
+
+    def _back_off(self, slot: _Slot) -> None:
+        """Return all of a slot's jobs, and wait until it is this thread's turn, the outage ends or the worker stops."""
+        slot.settled += [(b"back", job, b"") for job in slot.jobs]
+        slot.jobs = []
+        self._flush(slot)
+        timer = self.outcomes.clock.event()
+        while not self.stop.is_set() and (seconds := self.outcomes.claim_turn()):
+            timer.wait(seconds)
 
     def _replace_hung_thread(self, slot: _Slot, job: Job) -> None:
         """Abandon a thread whose job timed out, and start a new one that takes over its pending settlements."""
