@@ -15,18 +15,18 @@ def fail(_):
 
 
 @pytest.fixture
-def paused(monkeypatch):
-    """An event that is set when a thread or task has had to wait for its turn twice, and so has returned its jobs."""
-    event, waits, claim_turn = threading.Event(), itertools.count(1), OutageBackoff.claim_turn
+def pauses(monkeypatch):
+    """Receives an item each time that a thread or task is told to wait for its turn."""
+    seen, claim_turn = SimpleQueue(), OutageBackoff.claim_turn
 
     def record(backoff, now):
         seconds = claim_turn(backoff, now)
-        if seconds and next(waits) == 2:
-            event.set()
+        if seconds:
+            seen.put(seconds)
         return seconds
 
     monkeypatch.setattr(OutageBackoff, "claim_turn", record)
-    return event
+    return seen
 
 
 def test_jobs_keep_their_attempts_through_an_outage(make, clock):
@@ -44,21 +44,22 @@ def test_jobs_keep_their_attempts_through_an_outage(make, clock):
         assert [queue.wait(name) for name in names] == [b"2", *[b"1"] * 4]
 
 
-def test_paused_worker_takes_no_more_jobs_and_stops_at_once(make, paused):
+def test_paused_worker_takes_no_more_jobs_and_stops_at_once(make, pauses):
     queue = make()
     queue.enqueue_many([b"x"] * 100)
     with Worker(queue, fail):  # the clock stands still, so only `stop` can end the pause
-        paused.wait()
+        pauses.get()
     counters = queue.inspect().counters
     assert (counters.failures, counters.released) == (1, 33), "the first failure, a scan of 32, and one turn"
 
 
 @pytest.mark.parametrize("form", ["threads"])
-def test_paused_thread_returns_the_rest_of_its_batch(make, paused):
+def test_paused_thread_returns_the_rest_of_its_batch(make, pauses):
     queue = make()
     queue.enqueue_many([b"x"] * 100)
     with Worker(queue, fail, batch=5):
-        paused.wait()
+        pauses.get()
+        pauses.get()  # it asks again after returning its jobs
         assert queue.inspect().in_flight == 0
 
 
