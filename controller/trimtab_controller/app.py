@@ -44,10 +44,12 @@ from trimtab_controller.limiter.redis import LimitWriter, read_counters
 from trimtab_controller.loop import Loop
 from trimtab_controller.model.tick import TickReport
 from trimtab_controller.observe.observer import Observer
+from trimtab_controller.observe.queues import inspect_queues
 from trimtab_controller.observe.redis import policies_with_waiting_requests
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.http import HttpServer
 from trimtab_controller.report.metrics import Metrics
+from trimtab_controller.report.queue_figures import QueueFigures
 from trimtab_controller.report.recent_ticks import RecentTicks
 from trimtab_controller.report.tick_reporter import TickReporter
 from trimtab_controller.republisher import Republisher
@@ -131,7 +133,8 @@ class App:
         # First of all: as process 1 of a container, Python does nothing on SIGTERM by itself.
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, on_signal)
-        server = HttpServer(self.settings.listen_address(), self.metrics, self.health, self.metrics.history)
+        queues = QueueFigures(partial(inspect_queues, self.redis))
+        server = HttpServer(self.settings.listen_address(), self.metrics, self.health, self.metrics.history, queues)
         server.start()
         self.log.info(
             "started",

@@ -17,6 +17,7 @@ from trimtab import __version__
 from trimtab_common.errors import ConfigError, PolicyError, TrimtabError
 from trimtab_common.settings import Settings, env_var_name, flag_name
 from trimtab_common.terminal import print_safe
+from trimtab_controller.commands.queue.arguments import add_queue_command
 from trimtab_controller.commands.replay.arguments import add_replay_command
 from trimtab_gateway.commands.gateway.arguments import add_gateway_arguments
 from trimtab_gateway.commands.serve.arguments import add_serve_arguments
@@ -38,6 +39,7 @@ SETTINGS_IN_HELP = {
     "status": ("policies", "prometheus_", "redis_", "kube"),
     "explain": ("policies", "journal"),
     "replay": ("policies", "prometheus_", "kube", "journal"),
+    "queue": ("policies", "redis_"),
     "uninstall": ("redis_", "kube"),
 }
 """The prefixes of the settings that each command uses. It accepts the others too, so one set of flags works for all."""
@@ -265,6 +267,7 @@ def _build_parser() -> argparse.ArgumentParser:
         "--at", metavar="TIME", help="2026-11-27T14:05:00Z, 14:05 (today) or '10m ago'; default: the last record"
     )
     explain.set_defaults(run=_explain)
+    queue = add_queue_command(commands)
     replay = add_replay_command(commands)
     uninstall = commands.add_parser("uninstall", help="release all autoscalers and delete a stopped controller's data")
     uninstall.add_argument("namespace", metavar="NAMESPACE", help="the namespace in which Trimtab was installed")
@@ -283,7 +286,7 @@ def _build_parser() -> argparse.ArgumentParser:
     validate = commands.add_parser("validate", help="check policy files; exit with 2 on errors, but not on warnings")
     validate.add_argument("paths", nargs="+", metavar="PATH", help="policy files or folders")
     validate.set_defaults(run=_validate)
-    for command in (init, plan, status, explain, replay, validate):
+    for command in (init, plan, status, explain, queue, replay, validate):
         command.add_argument("-o", "--output", choices=("text", "json"), default="text", help="default: text")
     schema = commands.add_parser("schema", help="print the JSON Schema of a policy")
     schema.add_argument("of", nargs="?", choices=("policy", "budget"), default="policy", help=argparse.SUPPRESS)

@@ -280,7 +280,7 @@ def serve_metrics(directory: Directory, host: str, port: int) -> Iterator[int]:
         host,
         port,
         registry,
-        lambda: {"services": read_on_loop(loop, data.services())},
+        lambda: {"services": read_on_loop(loop, data.services()), "jobs": data.jobs},
         None if directory.shared.jobs is None else read_jobs,
     )
     server.start()

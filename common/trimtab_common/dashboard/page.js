@@ -81,3 +81,31 @@ function table(heads, rows, id) {
     h("thead", {}, h("tr", {}, heads.map(([name, kind]) => h("th", { scope: "col", class: kind }, name)))),
     h("tbody", {}, rows.map((row) => h("tr", {}, row.map((value, place) => h("td", { class: heads[place][1], "data-head": heads[place][0] }, value)))))));
 }
+
+// The figures of `trimtab queue`, in its formats.
+function duration(value) {
+  if (value < 120) return `${Math.round(value)} s`;
+  if (value < 7200) return `${Math.round(value / 60)} min`;
+  return value < 172800 ? `${(value / 3600).toFixed(1)} h` : `${(value / 86400).toFixed(1)} days`;
+}
+function throughput({ throughput_per_second: perSecond, throughput_is_estimate: isEstimate }) {
+  if (!known(perSecond)) return "unknown";
+  const [period, unit] = perSecond >= 1 || !perSecond ? [1, "s"] : perSecond >= 1 / 60 ? [60, "min"] : [3600, "h"];
+  const jobs = perSecond * period, digits = jobs >= 10 ? { maximumFractionDigits: 0 } : { maximumSignificantDigits: 2 };
+  return `${isEstimate ? "about " : ""}${jobs.toLocaleString("en", digits)}/${unit}`;
+}
+function queuesPanel({ queues, problem }, namesPolicies) {
+  if (!queues.length && !problem) return null;
+  const whole = (value) => value.toLocaleString("en");
+  const backlog = (queue) => {
+    const parts = ["delayed", "deferred"].filter((kind) => queue[kind]).map((kind) => `${whole(queue[kind])} ${kind}`);
+    return whole(queue.backlog) + (parts.length ? ` (${parts.join(", ")})` : "");
+  };
+  const rows = queues.map((queue) => [namesPolicies ? queue.policy : queue.queue, backlog(queue), whole(queue.running), throughput(queue),
+    queue.paused ? h("span", { class: "wait" }, "paused") : known(queue.seconds_left) ? duration(queue.seconds_left) : "unknown",
+    h("span", { class: queue.dead_letters > 0 && "bad" }, whole(queue.dead_letters))]);
+  const heads = [["queue"], ["backlog", "n"], ["running", "n"], ["throughput", "n"], ["time left", "n"], ["dead letters", "n"]];
+  return h("section", { class: "panel" }, h("h2", {}, "Job queues"),
+    problem ? h("p", { class: "bad" }, `The queues cannot be read: ${problem}`) : table(heads, rows, "job-queues"),
+    queues.some((queue) => queue.dead_letters) ? h("p", { class: "caption" }, h("code", {}, "trimtab queue --dead-letters"), " says why they failed.") : null);
+}

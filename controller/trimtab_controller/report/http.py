@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 from contextlib import suppress
 from http import HTTPStatus
@@ -14,6 +15,7 @@ from trimtab_common.dashboard.server import METHOD_NOT_ALLOWED, Limits, Request,
 from trimtab_common.errors import TrimtabError
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.metrics import Metrics
+from trimtab_controller.report.queue_figures import QueueFigures
 from trimtab_controller.report.recent_ticks import RecentTicks
 
 LIMITS = Limits(connections=64, request_bytes=16_384, request_seconds=5.0, response_seconds=60.0)
@@ -32,7 +34,14 @@ def _bind(host: str, port: int) -> socket.socket:
 class HttpServer(Server):
     """The metrics, probe and dashboard server. It binds on construction, so that a port conflict fails early."""
 
-    def __init__(self, address: tuple[str, int], metrics: Metrics, health: Health, history: RecentTicks) -> None:
+    def __init__(
+        self,
+        address: tuple[str, int],
+        metrics: Metrics,
+        health: Health,
+        history: RecentTicks,
+        queues: QueueFigures | None = None,
+    ) -> None:
         host, port = address
         try:
             listener = _bind(host, port)
@@ -44,6 +53,7 @@ class HttpServer(Server):
         self._metrics = metrics
         self._health = health
         self._history = history
+        self._queues = queues
 
     async def _route(self, request: Request) -> Response:
         """Answer a request to the metrics, probes or dashboard."""
@@ -57,13 +67,16 @@ class HttpServer(Server):
         if request.path in PAGE_PATHS:
             name = request.path.removeprefix("/")
             return Response(HTTPStatus.OK, read_page_file(__package__, name), CONTENT_TYPES[name])
-        document = self._dashboard_data(request.path)
+        document = await self._dashboard_data(request.path)
         if document is not None:
             return encode_json({"now": self._history.clock.time(), **document})
         return Response(HTTPStatus.NOT_FOUND, b"try /, /metrics, /healthz or /readyz\n")
 
-    def _dashboard_data(self, path: str) -> dict[str, Any] | None:
-        """Return the dashboard's JSON for `/services` or `/services/<policy>`; None for an unknown policy."""
+    async def _dashboard_data(self, path: str) -> dict[str, Any] | None:
+        """Return the dashboard's JSON for `/services`, `/services/<policy>` or `/queues/<policy>`, or else None."""
         if path == "/services":
             return {"services": self._history.overview(), "elsewhere": self._history.elsewhere}
+        service = self._history.services.get(path.removeprefix("/queues/"))
+        if self._queues is not None and service is not None and service.policy is not None:
+            return await asyncio.to_thread(self._queues.describe, service.policy)
         return self._history.service(path.removeprefix("/services/"), self._history.clock.time())

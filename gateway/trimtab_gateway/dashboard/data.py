@@ -7,10 +7,13 @@ import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import asdict
 from math import inf
 from typing import Any
 
-from trimtab.contract import Admission
+from trimtab.contract import JOBS_QUEUE, Admission
+from trimtab.errors import QueueError
+from trimtab_common.queue_summary import QueueMeter
 from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.admission.waiter import Gate, Need, Waiter, YieldReason
 from trimtab_gateway.dashboard.bottleneck import Bottleneck, Diagnosis, EngineLoad, diagnose
@@ -21,12 +24,14 @@ from trimtab_gateway.pool.load import load_of, load_of_engine
 from trimtab_gateway.pool.pool import Engine, Server, Tier
 from trimtab_gateway.scheduling.metrics import NO_REQUESTS, Histogram, metrics_of
 from trimtab_gateway.services.directory import Directory
-from trimtab_gateway.services.service import Service
+from trimtab_gateway.services.service import JobQueues, Service
 
 WINDOW_SECONDS = 60.0
 """The period that the figures cover. A longer one gives steadier figures, which follow a change later."""
 SAMPLE_SECONDS = 10.0
 """The step in which the window moves. A shorter one keeps more samples in memory."""
+JOBS_SECONDS = 2.0
+"""The interval at which the job queues are read. A shorter one costs more Redis calls."""
 HISTORY_POINTS = 90
 """The samples that the charts show for a service, which cover 15 minutes."""
 MAX_MODELS = 20
@@ -45,15 +50,33 @@ class DashboardData:
             [(self._clock.monotonic(), {})], maxlen=round(WINDOW_SECONDS / SAMPLE_SECONDS) + 1
         )
         self._history: dict[Service, deque[tuple[float, Traffic]]] = {}
+        self.jobs: dict[str, Any] | None = None
+        """The job queues' summaries as JSON; None without `--jobs`. It is replaced whole, so any thread may read it."""
 
     @contextmanager
     def sampling(self) -> Iterator[None]:
         """Sample the counters at regular intervals, until the block ends."""
-        task = asyncio.create_task(self._sample_regularly())
+        tasks = [asyncio.create_task(self._sample_regularly())]
+        if self._directory.shared.jobs is not None:
+            tasks.append(asyncio.create_task(self._read_jobs_regularly(self._directory.shared.jobs)))
         try:
             yield
         finally:
-            task.cancel()
+            for task in tasks:
+                task.cancel()
+
+    async def _read_jobs_regularly(self, queues: JobQueues) -> None:
+        """Keep `jobs` current. While Redis is unavailable, it has the problem and no figures."""
+        meter = QueueMeter()
+        while True:
+            try:
+                readings = await queues.inspect()
+            except QueueError as error:
+                self.jobs = {"queues": [], "problem": str(error)}
+            else:
+                summaries = [meter.summarize(policy, JOBS_QUEUE, seen) for policy, seen in sorted(readings.items())]
+                self.jobs = {"queues": list(map(asdict, summaries)), "problem": None}
+            await asyncio.sleep(JOBS_SECONDS)
 
     async def _sample_regularly(self) -> None:
         """Add a sample of each service at each interval, and let requests run between two services."""

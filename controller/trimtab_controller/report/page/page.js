@@ -227,7 +227,7 @@ function instances(service) {
     left > 0 ? h("button", { id: "all", click: () => { showAll = true; refresh(); } }, `Show ${left} more`) : null);
 }
 
-function detail(service, now) {
+function detail(service, now, queues) {
   document.title = `${service.policy} – Trimtab`;
   const top = [h("a", { href: "#/", id: "back", class: "soft" }, "← all services"), h("h1", {}, service.policy, " ", service.mode === "observe" ? h("span", { class: "tag soft" }, "observe only") : null)];
   if (!service.instances) return [...top, h("p", {}, "Waiting for the first evaluation.")];
@@ -242,7 +242,7 @@ function detail(service, now) {
   if (notes.length) top.push(h("ul", { class: "notes" }, notes));
   const figures = h("section", { class: "panel figures" }, service.slo.objectives.map((objective) => objectiveFigure(objective, service)), loadFigures(service), capacityFigure(service), demandFigure(service));
   return [...top, figures, charts(service),
-    h("div", { class: "stack" }, service.instances.length ? instances(service) : null,
+    h("div", { class: "stack" }, queuesPanel(queues, false), service.instances.length ? instances(service) : null,
       h("section", { class: "panel" }, h("h2", {}, "Recent changes"), moves.length ? table([["time"], ["change"], ["reason", "long"]], moves) : h("p", { class: "soft" }, "None since this process started.")),
       ahead.length ? h("section", { class: "panel" }, h("h2", {}, "Schedules in the next 24 hours"), table([["name"], ["starts"], ["ends"], ["min replicas", "n"]], ahead)) : null)];
 }
@@ -257,6 +257,16 @@ function showDataAge(data) {
   age.textContent = old > staleAfter ? `Stale data: the last evaluation was ${ago(newest, data.now)}` : `data ${Math.round(Math.max(0, old))} s old`;
 }
 
+// The rest of the page does not need Redis, so a failure here is only a note.
+async function readQueues(policy) {
+  try {
+    const answer = await fetch(`queues/${policy}`, { signal: AbortSignal.timeout(2500) });
+    return answer.status === 404 ? { queues: [] } : await answer.json();
+  } catch {
+    return { queues: [], problem: "no answer in time" };
+  }
+}
+
 async function refresh() {
   const place = decodeURIComponent(location.hash.replace(/^#\/?/, ""));
   try {
@@ -265,10 +275,11 @@ async function refresh() {
     if (!answer.ok) throw new Error(`status ${answer.status}`);
     const data = await answer.json();
     if (data.replica) { main.replaceChildren(h("p", {}, `The replica ${data.replica} manages ${place}. `), h("a", { href: "#/", id: "back" }, "All services")); return; }
+    const queues = place ? await readQueues(place) : null;
     if (place !== decodeURIComponent(location.hash.replace(/^#\/?/, ""))) return; // the user has navigated away
     answered = Date.now();
     const focused = document.activeElement && document.activeElement.id, scrolled = [...main.querySelectorAll(".scroll")].map((box) => box.scrollLeft);
-    main.replaceChildren(...(place ? detail(data, data.now) : data.services.length ? [...overview(data.services, data.now), ...elsewhere(data.elsewhere)] : [h("p", {}, "There are no active policies.")]));
+    main.replaceChildren(...(place ? detail(data, data.now, queues) : data.services.length ? [...overview(data.services, data.now), ...elsewhere(data.elsewhere)] : [h("p", {}, "There are no active policies.")]));
     if (shownAt === place) {
       [...main.querySelectorAll(".scroll")].forEach((box, number) => { box.scrollLeft = scrolled[number] || 0; });
       if (focused && focused !== "main") document.getElementById(focused)?.focus({ preventScroll: true });

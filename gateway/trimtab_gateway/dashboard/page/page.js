@@ -235,10 +235,11 @@ function serviceSection(service) {
 }
 
 // Replace the page's content, and keep the focus and the tables' scroll positions.
-function draw(services) {
+function draw({ services, jobs }) {
   const focusedId = document.activeElement?.id;
   const scrolled = [...main.querySelectorAll(".scroll")].map((box) => [box.id, box.scrollLeft]);
-  main.replaceChildren(...(services.length ? services.map(serviceSection) : [h("p", {}, "This gateway has no services.")]));
+  const queues = jobs && queuesPanel(jobs, true);
+  main.replaceChildren(...(queues ? [h("article", { class: "stack" }, queues)] : []), ...(services.length ? services.map(serviceSection) : [h("p", {}, "This gateway has no services.")]));
   for (const [id, left] of scrolled) document.getElementById(id)?.scrollTo(left, 0);
   if (focusedId) document.getElementById(focusedId)?.focus({ preventScroll: true });
 }
@@ -263,7 +264,7 @@ async function refresh() {
     return;
   }
   answeredAt = Date.now() / 1000;
-  draw(data.services);
+  draw(data);
   showStatus("live", false);
 }
 

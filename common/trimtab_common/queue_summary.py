@@ -1,0 +1,102 @@
+"""A request queue's figures, as `trimtab queue` and both dashboards show them. It has no clock and does no I/O."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+
+from trimtab.queue import Discontinuity, Inspection, Window, between
+
+WINDOW_SECONDS = 60.0
+"""The period over which throughput is measured. A longer one is steadier, and follows a change later."""
+MIN_SAMPLE_SECONDS = 1.0
+"""The least time between two kept readings, which bounds memory however often a dashboard asks."""
+MIN_COMPLETIONS = 10
+"""Completions that make a measurement. With fewer, it comes sooner and is more often wrong."""
+
+
+@dataclass(frozen=True, slots=True)
+class QueueSummary:
+    """The state of one queue. None means unknown.
+
+    Args:
+        backlog: requests that wait, including `delayed` ones before a retry and `deferred` ones with a due time.
+        oldest_seconds: how long the next request has waited.
+        paused: whether the concurrency limit is 0.
+        throughput_per_second: completions.
+        throughput_is_estimate: it comes from the running jobs and the mean job time, because too few have completed.
+        seconds_left: the time for the backlog and the running jobs, without later arrivals.
+        ended: all requests that were ever completed, dead-lettered, expired or cancelled.
+    """
+
+    policy: str
+    queue: str
+    backlog: int
+    delayed: int
+    deferred: int
+    running: int
+    dead_letters: int
+    oldest_seconds: float
+    paused: bool
+    throughput_per_second: float | None
+    throughput_is_estimate: bool
+    seconds_left: float | None
+    ended: int
+
+
+class QueueMeter:
+    """The recent readings of any number of queues."""
+
+    def __init__(self) -> None:
+        self._readings: dict[tuple[str, str], deque[Inspection]] = {}
+
+    def summarize(self, policy: str, queue: str, seen: Inspection) -> QueueSummary:
+        """Add a reading of a queue, and return its summary."""
+        throughput, is_estimate = _find_throughput(seen, self._add(policy, queue, seen))
+        backlog = seen.waiting + seen.delayed
+        remaining = backlog + seen.in_flight
+        seconds_left = remaining / throughput if throughput and seen.limit else None
+        counters = seen.counters
+        return QueueSummary(
+            policy=policy,
+            queue=queue,
+            backlog=backlog,
+            delayed=seen.delayed,
+            deferred=sum(group.requests for group in seen.due),
+            running=seen.in_flight,
+            dead_letters=seen.dead,
+            oldest_seconds=seen.oldest_seconds,
+            paused=seen.limit == 0,
+            throughput_per_second=throughput,
+            throughput_is_estimate=is_estimate,
+            seconds_left=seconds_left if remaining else 0.0,
+            ended=counters.completions + counters.dead + counters.expired + counters.cancelled,
+        )
+
+    def _add(self, policy: str, queue: str, seen: Inspection) -> Window | None:
+        """Keep a reading, and return what happened since the oldest one that is recent and comparable."""
+        readings = self._readings.setdefault((policy, queue), deque())
+        while readings and seen.at - readings[0].at > WINDOW_SECONDS:
+            readings.popleft()
+        window = between(readings[0], seen) if readings else None
+        if isinstance(window, Discontinuity):
+            readings.clear()
+            window = None
+        if not readings or seen.at - readings[-1].at >= MIN_SAMPLE_SECONDS:
+            readings.append(seen)
+        return window
+
+
+def _find_throughput(seen: Inspection, window: Window | None) -> tuple[float | None, bool]:
+    """Return the completions per second, and whether they are estimated by Little's law rather than counted."""
+    counters = seen.counters
+    is_failing = window is not None and window.failures + window.released > window.completions
+    estimate = None
+    if seen.in_flight and counters.service_seconds and not is_failing:
+        estimate = seen.in_flight * counters.completions / counters.service_seconds
+    if window is not None:
+        has_enough = max(window.completions, (estimate or 0.0) * window.seconds) >= MIN_COMPLETIONS
+        is_quiet = (is_failing or not seen.in_flight) and window.seconds >= WINDOW_SECONDS / 2
+        if has_enough or is_quiet:
+            return window.completions_per_second, False
+    return estimate, estimate is not None

@@ -1,0 +1,1 @@
+"""`trimtab queue`: the state of the request queues, and their dead letters."""

@@ -1,0 +1,114 @@
+"""Runs `trimtab queue`: validates the combination of options, and shows or watches the queues."""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import json
+import shutil
+import sys
+from contextlib import ExitStack
+from dataclasses import asdict
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab.errors import QueueError
+from trimtab_common.errors import ConfigError, DependencyError, TrimtabError
+from trimtab_common.queue_summary import QueueMeter, QueueSummary
+from trimtab_common.terminal import print_safe
+from trimtab_controller.commands.queue import dead_letters
+from trimtab_controller.commands.queue.queues import QueueName, Queues
+from trimtab_controller.commands.queue.text import format_progress, format_running, format_summaries, one_line
+
+MEASURE_SECONDS = 1.0
+"""How long a single report measures throughput. A longer time measures slower queues, and delays the output."""
+WATCH_SECONDS = 2.0
+ROUNDS_PER_SCAN = 5
+"""Refreshes between two searches for new queues, each of which scans all keys."""
+
+
+def run(arguments: argparse.Namespace, clock: Clock = SYSTEM_CLOCK) -> int:
+    """Do what the arguments ask, and return the exit code."""
+    _check_options(arguments)
+    as_json = arguments.output == "json"
+    try:
+        with ExitStack() as closing:
+            queues = Queues(arguments, closing)
+            names = queues.find()
+            if arguments.watch:
+                _watch(queues, names, clock, as_json=as_json)
+            if not names and (arguments.policy or arguments.queue):
+                raise TrimtabError(queues.describe_none())
+            if arguments.dead_letters:
+                dead_letters.show(queues, names, show_all=arguments.all, payloads=arguments.payloads, as_json=as_json)
+            elif arguments.requeue is not None or arguments.purge is not None:
+                ids = arguments.requeue or arguments.purge
+                return dead_letters.apply(queues, names, ids, purge=arguments.purge is not None, as_json=as_json)
+            else:
+                _show(queues, names, clock, as_json=as_json)
+    except QueueError as error:
+        raise TrimtabError(str(error)) from error
+    return 0
+
+
+def _check_options(arguments: argparse.Namespace) -> None:
+    """Raise `ConfigError` for options that do not go together."""
+    for flag, ids in (("--requeue", arguments.requeue), ("--purge", arguments.purge)):
+        if ids is not None and bool(ids) == arguments.all:
+            raise ConfigError(f"{flag} needs either ids or --all, as in: trimtab queue POLICY {flag} ID")
+    if arguments.all and not arguments.dead_letters and arguments.requeue is None and arguments.purge is None:
+        raise ConfigError("--all needs --dead-letters, --requeue or --purge")
+    if arguments.payloads and not arguments.dead_letters:
+        raise ConfigError("--payloads needs --dead-letters")
+
+
+def _show(queues: Queues, names: list[QueueName], clock: Clock, *, as_json: bool) -> None:
+    """Print each queue's figures and running jobs once."""
+    meter = QueueMeter()
+    readings = [queues.open(name).inspect() for name in names]
+    if any(seen.in_flight or seen.waiting or seen.delayed for seen in readings):
+        for name, seen in zip(names, readings, strict=True):
+            meter.summarize(*name, seen)
+        clock.sleep(MEASURE_SECONDS)
+        readings = [queues.open(name).inspect() for name in names]
+    rows = [(meter.summarize(*name, seen), seen.running) for name, seen in zip(names, readings, strict=True)]
+    if as_json:
+        described = [asdict(summary) | {"running_jobs": list(map(asdict, running))} for summary, running in rows]
+        print_safe(json.dumps({"queues": described}, indent=2))
+    elif rows:
+        sections = [format_summaries([summary for summary, _ in rows])]
+        sections += [format_running(summary, running) for summary, running in rows if running]
+        print_safe("\n\n".join(sections))
+    else:
+        print_safe(queues.describe_none())
+
+
+def _watch(queues: Queues, names: list[QueueName], clock: Clock, *, as_json: bool) -> None:
+    """Print each queue's progress until interrupted: redrawn on a terminal, and otherwise line by line."""
+    meter = QueueMeter()
+    ended_before: dict[tuple[str, str], int] = {}
+    is_terminal = sys.stdout.isatty() and not as_json
+    for number in itertools.count(1):
+        summaries: list[QueueSummary] = []
+        problem = None
+        try:
+            if number % ROUNDS_PER_SCAN == 0:
+                names = queues.find()
+            summaries = [meter.summarize(*name, queues.open(name).inspect()) for name in names]
+        except (QueueError, DependencyError) as error:
+            problem = f"trimtab: {one_line(str(error))}; trying again"
+        lines = []
+        for summary in summaries:
+            key = (summary.policy, summary.queue)
+            ended_before[key] = min(ended_before.get(key, summary.ended), summary.ended)  # Redis may have been reset
+            columns = shutil.get_terminal_size().columns if is_terminal else None
+            lines.append(format_progress(summary, summary.ended - ended_before[key], columns))
+        if is_terminal:
+            sys.stdout.write("\x1b[H\x1b[2J")
+        if problem is not None:
+            print_safe(problem, sys.stderr)
+        elif as_json:
+            print_safe(json.dumps({"queues": list(map(asdict, summaries))}))
+        else:
+            print_safe("\n".join(lines) or queues.describe_none())
+        sys.stdout.flush()
+        clock.sleep(WATCH_SECONDS)

@@ -1,0 +1,126 @@
+"""Finds the Redis and the queues that `trimtab queue` was asked about."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import sys
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+from trimtab import RequestQueue
+from trimtab.contract import JOBS_QUEUE, Keys
+from trimtab_common.errors import ConfigError, Denied, PolicyError, TrimtabError
+from trimtab_common.policy.default_folder import choose_policy_folder
+from trimtab_common.policy.files import has_policy_files
+from trimtab_common.policy.load import load_paths
+from trimtab_common.redis_connection import build_topology
+from trimtab_common.settings import Settings, Url, env_var_name
+from trimtab_common.state_dir import SOCKET_NAME, default_state_dir, private_redis_url
+from trimtab_common.terminal import print_safe
+from trimtab_controller.clients.redis import connect, redis_errors
+
+DEFAULT_QUEUE = "model_requests"
+_COUNTERS_KEY = re.compile(r"trimtab:\{([^{}]+)\}:queue:(.+):counters", re.DOTALL)
+
+
+class QueueName(NamedTuple):
+    """A queue's policy and its own name."""
+
+    policy: str
+    queue: str
+
+
+class Queues:
+    """The selected queues. `closing` closes their connections."""
+
+    def __init__(self, arguments: argparse.Namespace, closing: ExitStack) -> None:
+        self._policy: str | None = arguments.policy
+        self._queue: str | None = arguments.queue
+        self.settings = Settings.load(vars(arguments))
+        state_dir = _find_state_dir(arguments)
+        if state_dir is not None:
+            self.settings = replace(self.settings, redis_url=Url(private_redis_url(state_dir)))
+        self._only_declared = state_dir is None and not self._policy and _is_given(arguments, "policies")
+        self._declared_policies: set[str] = set()
+        self._declared = set() if state_dir else self._read_policy_files(_is_given(arguments, "policies"))
+        self._closing = closing
+        self._topology = build_topology(self.settings, text=False)
+        self.redis = connect(self.settings)
+        closing.callback(self.redis.close)
+        self._opened: dict[QueueName, RequestQueue] = {}
+
+    def _read_policy_files(self, is_folder_given: bool) -> set[QueueName]:
+        """Return the queues that the policy files declare. Only a folder that the user has named must be valid."""
+        folder = Path(self.settings.policies if is_folder_given else choose_policy_folder().folder)
+        if not is_folder_given and not has_policy_files(folder):
+            return set()
+        loaded = load_paths([folder])
+        if is_folder_given and loaded.faults and not loaded.policies:
+            raise PolicyError(loaded.faults)
+        for fault in loaded.faults:
+            print_safe(f"trimtab: {fault}", sys.stderr)
+        policies = [item.policy for item in loaded.policies]
+        self._declared_policies = {policy.key for policy in policies}
+        return {QueueName(policy.key, policy.spec.concurrency.queue) for policy in policies if policy.spec.concurrency}
+
+    def find(self) -> list[QueueName]:
+        """Return the selected queues that exist in Redis. If none does, return those that the policy files declare."""
+        existing = [name for name in self._scan() if self._is_selected(name)]
+        return sorted(existing or filter(self._is_selected, self._declared))
+
+    def _scan(self) -> set[QueueName]:
+        """Return every queue that has been used, or those whose names are known if Redis does not allow SCAN."""
+        try:
+            with redis_errors():
+                keys = list(self.redis.scan_iter("trimtab:{*}:queue:*:counters", count=1000))
+        except Denied:
+            policies = {name.policy for name in self._declared} | ({self._policy} if self._policy else set())
+            if not policies:
+                raise
+            names = (self._queue or DEFAULT_QUEUE, JOBS_QUEUE)
+            guesses = self._declared | {QueueName(policy, name) for policy in policies for name in names}
+            with redis_errors():
+                keys = [Keys(name.policy).queue(name.queue).counters for name in guesses if self._is_selected(name)]
+                keys = [key for key in keys if self.redis.exists(key)]
+        return {QueueName(*match.groups()) for key in keys if (match := _COUNTERS_KEY.fullmatch(key))}
+
+    def _is_selected(self, name: QueueName) -> bool:
+        """Return whether a queue matches the arguments."""
+        if self._only_declared and name.policy not in self._declared_policies:
+            return False
+        return self._policy in (None, name.policy, name.policy.partition("/")[2]) and self._queue in (None, name.queue)
+
+    def describe_none(self) -> str:
+        """Say that no queue matches, and where it was looked for."""
+        named = f" named {self._queue}" if self._queue else ""
+        owner = f" of {self._policy}" if self._policy else ""
+        return f"no queue{named}{owner} has been used in {self.settings.redis_url}"
+
+    def open(self, name: QueueName) -> RequestQueue:
+        """Return a client of a queue."""
+        if name not in self._opened:
+            client = self._closing.enter_context(self._topology.client(Keys(name.policy).limit))
+            self._opened[name] = self._closing.enter_context(RequestQueue(name.policy, client, name=name.queue))
+        return self._opened[name]
+
+
+def _is_given(arguments: argparse.Namespace, setting: str) -> bool:
+    """Return whether a flag or an environment variable sets a setting."""
+    return getattr(arguments, setting) is not None or env_var_name(setting) in os.environ
+
+
+def _find_state_dir(arguments: argparse.Namespace) -> Path | None:
+    """Return the folder of the private Redis to use: the given one, or the default one if no Redis is configured."""
+    if arguments.state_dir is None:
+        is_running = not _is_given(arguments, "redis_url") and (default_state_dir() / SOCKET_NAME).exists()
+        return default_state_dir() if is_running else None
+    if arguments.redis_url is not None:
+        raise ConfigError("give either --state-dir or --redis-url")
+    folder = Path(arguments.state_dir).expanduser()
+    if not (folder / SOCKET_NAME).exists():
+        raise TrimtabError(f"no Redis is running in {folder}; start `trimtab serve --jobs --state-dir {folder}` first")
+    return folder

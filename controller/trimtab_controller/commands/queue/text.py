@@ -1,0 +1,99 @@
+"""The text that `trimtab queue` prints. Names, ids and reasons come from Redis, so none of them is trusted."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+
+from trimtab.queue.counters import Running
+from trimtab_common.queue_summary import QueueSummary
+from trimtab_controller.commands.table import table
+
+MAX_RUNNING_ROWS = 5
+MAX_BAR_COLUMNS = 50
+
+
+def one_line(text: str) -> str:
+    """Escape line breaks and all other control characters, so that text cannot pose as another row."""
+    return "".join(letter if letter.isprintable() else json.dumps(letter)[1:-1] for letter in text)
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration in the largest unit that keeps it readable."""
+    if seconds < 120:
+        return f"{seconds:.0f} s"
+    if seconds < 7200:
+        return f"{seconds / 60:.0f} min"
+    return f"{seconds / 3600:.1f} h" if seconds < 172_800 else f"{seconds / 86_400:.1f} days"
+
+
+def format_throughput(summary: QueueSummary) -> str:
+    """Format the completions per second, minute or hour, whichever gives a number of at least 1."""
+    rate = summary.throughput_per_second
+    if rate is None:
+        return "unknown"
+    seconds, unit = (1, "s") if rate >= 1 or not rate else (60, "min") if rate >= 1 / 60 else (3600, "h")
+    number = f"{rate * seconds:,.0f}" if rate * seconds >= 10 else f"{rate * seconds:.2g}"
+    return f"{'about ' if summary.throughput_is_estimate else ''}{number}/{unit}"
+
+
+def format_time_left(summary: QueueSummary) -> str:
+    """Format the time until the queue is empty."""
+    if summary.paused:
+        return "paused"
+    return "unknown" if summary.seconds_left is None else format_duration(summary.seconds_left)
+
+
+def format_summaries(summaries: Sequence[QueueSummary]) -> str:
+    """Format one row for each queue."""
+    header = ("POLICY", "QUEUE", "BACKLOG", "RUNNING", "THROUGHPUT", "TIME LEFT", "DEAD LETTERS")
+    rows = [
+        (
+            one_line(summary.policy),
+            one_line(summary.queue),
+            _format_backlog(summary),
+            f"{summary.running:,}",
+            format_throughput(summary),
+            format_time_left(summary),
+            f"{summary.dead_letters:,}",
+        )
+        for summary in summaries
+    ]
+    return table(header, rows)
+
+
+def _format_backlog(summary: QueueSummary) -> str:
+    """Format the backlog, with the parts of it that are not ready to start."""
+    counts = {"delayed": summary.delayed, "deferred": summary.deferred}
+    parts = ", ".join(f"{count:,} {kind}" for kind, count in counts.items() if count)
+    return f"{summary.backlog:,} ({parts})" if parts else f"{summary.backlog:,}"
+
+
+def format_running(summary: QueueSummary, running: Sequence[Running]) -> str:
+    """Format the jobs of a queue that have been running the longest."""
+    rows = [
+        (
+            one_line(job.id),
+            format_duration(job.seconds),
+            job.attempt,
+            one_line(f"{job.host}:{job.pid}") if job.pid else None,
+        )
+        for job in running[:MAX_RUNNING_ROWS]
+    ]
+    title = one_line(f"Longest running in {summary.policy} {summary.queue}:")
+    return f"{title}\n{table(('ID', 'TIME', 'ATTEMPT', 'WORKER'), rows, indent='  ')}"
+
+
+def format_progress(summary: QueueSummary, ended: int, columns: int | None) -> str:
+    """Format a queue's progress since the watch began: with a bar for a terminal of `columns`, or as one line."""
+    total = ended + summary.backlog + summary.running
+    name = one_line(f"{summary.policy} {summary.queue}")
+    progress = f"{ended:,} of {total:,} ended"
+    counts = f"backlog {summary.backlog:,}, running {summary.running:,}, dead letters {summary.dead_letters:,}"
+    speed = f"throughput {format_throughput(summary)}, time left {format_time_left(summary)}"
+    if columns is None:
+        return f"{name}: {progress}, {counts}, {speed}"
+    width = max(10, min(MAX_BAR_COLUMNS, columns - len(progress) - 11))
+    share = ended / total if total else 1.0
+    bar = ("#" * int(share * width)).ljust(width, "-")
+    return f"{name}\n  [{bar}] {int(share * 100):3d} % {progress}\n  {counts}\n  {speed}\n"
