@@ -95,8 +95,13 @@ def _find_throughput(seen: Inspection, window: Window | None) -> tuple[float | N
     if seen.in_flight and counters.service_seconds and not is_failing:
         estimate = seen.in_flight * counters.completions / counters.service_seconds
     if window is not None:
-        has_enough = max(window.completions, (estimate or 0.0) * window.seconds) >= MIN_COMPLETIONS
-        is_quiet = (is_failing or not seen.in_flight) and window.seconds >= WINDOW_SECONDS / 2
-        if has_enough or is_quiet:
+        is_long = window.seconds >= WINDOW_SECONDS / 2
+        expected = (estimate or 0.0) * window.seconds
+        contradicts_estimate = expected >= MIN_COMPLETIONS
+        if window.completions >= MIN_COMPLETIONS or (
+            is_long and (contradicts_estimate or is_failing or not seen.in_flight)
+        ):
             return window.completions_per_second, False
+        if contradicts_estimate:
+            return None, False
     return estimate, estimate is not None
