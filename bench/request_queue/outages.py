@@ -9,8 +9,8 @@ from dataclasses import replace
 from random import Random
 from statistics import median, quantiles
 
-from bench.request_queue.simulation import Result, Scene, simulate
 from bench.report import Report
+from bench.request_queue.simulation import Result, Scene, simulate
 
 
 def draw_healthy(random: Random) -> Scene:
