@@ -16,7 +16,9 @@ from trimtab.queue.transport import call_with_retry, routing_errors
 
 log = logging.getLogger("trimtab.queue")
 
-READ_SECONDS = 0.02
+MIN_READ_SECONDS = 0.001
+"""The listener's read after a message, when a caller's next request is likely. It doubles while nothing arrives."""
+MAX_READ_SECONDS = 0.02
 """Longest read of the listener, and so the longest that a new waiter goes unheard. A shorter one costs CPU time."""
 LINGER_SECONDS = 1.0
 """How long the listener and its connection outlive the last waiter."""
@@ -87,6 +89,7 @@ class _Listener:
         self._is_stale = False
         """Whether the channels with waiters may differ from `_subscribed`."""
         self._is_running = False
+        self._read_seconds = MIN_READ_SECONDS
         self._changed = threading.Condition()
 
     def add(self, waiter: Waiter) -> None:
@@ -111,7 +114,6 @@ class _Listener:
             if not others:
                 self._waiters.pop(waiter.channel, None)
                 self._is_stale = True
-                self._changed.notify()
 
     def wake(self) -> None:
         """End the thread's wait for new waiters."""
@@ -127,7 +129,9 @@ class _Listener:
                 except Exception as error:  # noqa: BLE001 - the waiters raise it
                     self._fail_waiters(error)
                 else:
+                    self._read_seconds = min(2 * self._read_seconds, MAX_READ_SECONDS)
                     if message is not None:
+                        self._read_seconds = MIN_READ_SECONDS
                         self._notify(message)
 
     def _await_waiters(self) -> bool:
@@ -148,7 +152,7 @@ class _Listener:
         with routing_errors(self._client):
             if is_stale:
                 subscription.set_channels(self._subscribed)
-            return subscription.receive(READ_SECONDS) if self._subscribed else None
+            return subscription.receive(self._read_seconds) if self._subscribed else None
 
     def _notify(self, message: Message) -> None:
         """Wake the waiters of a message's channel."""
@@ -158,9 +162,6 @@ class _Listener:
             if message["type"] in ("message", "subscribe"):  # after a reconnect, a message may have been missed
                 for waiter in self._waiters.get(channel, ()):
                     waiter.notified.set()
-            if message["type"] == "message" and self._waiters.keys() == {channel}:
-                # The last waiters are about to leave. A read would delay their next requests, and this wait does not.
-                self._changed.wait(READ_SECONDS)
 
     def _fail_waiters(self, error: Exception) -> None:
         """Make all waiters raise an error."""
