@@ -493,6 +493,7 @@ def ranking_document(
     prefill_min_bytes: int | None = None,
     prefill_sidecar: bool = False,
     balancer: str | None = None,
+    jobs: Admission | None = None,
     settings: GatewaySettings | None = None,
     write: Callable[[Any], str] = _as_json,
 ) -> str:
@@ -518,6 +519,7 @@ def ranking_document(
             prefill_min_bytes,
             prefill_sidecar,
             balancer,
+            jobs,
         )
     document = {
         "v": DOCUMENT_VERSION,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from trimtab.contract import JOBS_QUEUE
 from trimtab_common.policy.schema import LoadPolicy, Spec
 from trimtab_common.policy.yaml import Path
 from trimtab_common.signals import Signal
@@ -29,6 +30,8 @@ def gateway_errors(policy: LoadPolicy) -> Iterator[tuple[Path, str]]:
         yield _ADMISSION, f"a service that is not an LLM is admitted by its latency or its concurrency limit: {fix}"
     if spec.jobs is not None and spec.routing is None:
         yield _JOBS, "the gateway runs the jobs, and it needs a ranking: add `routing: {}`"
+    if spec.jobs is not None and spec.concurrency is not None and spec.concurrency.queue == JOBS_QUEUE:
+        yield ("spec", "concurrency", "queue"), f"{JOBS_QUEUE} is the queue of `jobs`; give the workers another name"
     for name in _fields_that_need_picker(spec):
         yield _BALANCER, f"`{name}` needs the picker; remove either it or `balancer: envoy`"
 

@@ -24,6 +24,7 @@ MAX_LATER_CHANGES = 12
 UNITS = {"latency": " s", "latencyQuantile": " s", "ttft": " s", "itl": " s", "itlMean": " s", "rate": "/s"}
 SHOWN_FIELDS = {
     "queue": ("depth", "in_flight", "due"),
+    "jobs": ("depth", "in_flight", "due"),
     "hpa": ("target", "min", "max", "targets", *ALWAYS_WRITTEN[HpaView]),
     "scale": ("spec_replicas", "status_replicas", "creation_failure"),
 }

@@ -96,6 +96,8 @@ def _collect_status(app: App) -> tuple[list[dict[str, Any]], list[str]]:
         state["not_measured"] = unmeasurable_objectives(policy.spec.slo, service)
         state["scale"] = encode_reading(service.scale)
         state["queue"] = encode_reading(service.queue)
+        if policy.spec.jobs is not None:
+            state["jobs"] = encode_reading(service.jobs)
         if policy.spec.queues_at_gateways:
             has_counters = known(service.admission) is not None
             state["admission"] = admission_status(level) if has_counters else encode_reading(service.admission)
@@ -158,6 +160,8 @@ def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
     lines.append(
         f"  limit    {'none' if state['limit'] is None else state['limit']}{why}{_format_queue(state['queue'], now)}"
     )
+    if jobs := _format_queue(state.get("jobs"), now):
+        lines.append(f"  jobs     {jobs.removeprefix('; queue: ')}")
     if state.get("admission"):
         lines += _admission_lines(state["admission"])
     if state["hpa"] is not None:

@@ -242,8 +242,8 @@ def _describe_missing_data(service: ServiceSnapshot, serving: Sequence[Member]) 
         yield "not every instance is known"
     if not serving:
         yield "no serving instance is known"
-    if isinstance(service.queue, Unknown):
-        yield f"queue: {service.queue.reason}"
+    queues = {"queue": service.queue, "jobs": service.jobs}
+    yield from (f"{name}: {reading.reason}" for name, reading in queues.items() if isinstance(reading, Unknown))
     without_latency = [m.name for m in serving if m.facts.quantile is None and not _has_no_observation(m)]
     if without_latency:
         yield f"no fresh response time from {list_instances(without_latency)}"

@@ -10,6 +10,7 @@ from trimtab_controller.decide.admission import AdmissionView, add_to_service_le
 from trimtab_controller.decide.instances import Member, build_members, learn_capacities
 from trimtab_controller.decide.low_priority import LowPriorityView, measure_low_priority, track_priority_mix
 from trimtab_controller.decide.outliers import find_faults
+from trimtab_controller.decide.queues import total_queue
 from trimtab_controller.decide.slo import adapt_assumed_slo, measure_service_level
 from trimtab_controller.decide.token_speed import learn_speeds, measure_slowdowns
 from trimtab_controller.model.plan import ServiceLevel
@@ -34,6 +35,7 @@ class ServiceView:
         suspects: the ejected and faulty instances, whose metrics are left out of the service level.
         level: the fleet's latency and errors against the SLO.
         published: Trimtab's values in Redis. Like `hpa`, `scale` and `queue`, None if absent or unreadable.
+        queue: the workers' queue and the HTTP jobs together.
         watched: whether the previous tick was recent. After a gap, a calm period starts again.
         admission: the gateways' figures; None without `admission`, or if they are unreadable.
         priority_mix: what to remember about the requests' priorities for the next tick.
@@ -90,6 +92,10 @@ class ServiceView:
         """Return whether low-priority requests shape the servers' metrics, so that nothing may be tuned on them."""
         return self.low_priority is not None and self.low_priority.is_substantial
 
+    def without_jobs(self) -> ServiceView:
+        """Return the view without the backlog of HTTP jobs."""
+        return replace(self, queue=known(self.service.queue))
+
     def without_canaries(self) -> ServiceView:
         """Return the view of the scaled workload alone, without other workloads behind the same Service."""
         others = self.service.others
@@ -142,7 +148,7 @@ def build_view(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState
         published,
         known(service.hpa),
         known(service.scale),
-        known(service.queue),
+        total_queue(service),
         memory.at is None or service.at - memory.at <= GAP_INTERVALS * spec.interval,
         admission,
         priority_mix,

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from trimtab.queue import Counters
 from trimtab_common.deadline import Deadline
 from trimtab_common.policy.schema import LoadPolicy, Mode
+from trimtab_controller.decide.queues import total_queue
 from trimtab_controller.limiter.decision import LimitView
 from trimtab_controller.model.snapshot import Known, Reading, ServiceSnapshot, Snapshot, known
 from trimtab_controller.model.state import PolicyState, retain_only
@@ -104,5 +105,5 @@ class ReadyWatch:
 
 def _has_waiting_requests(service: ServiceSnapshot) -> bool:
     """Return whether a caller waits for a server, or a request waits in the queue."""
-    callers, queue = known(service.callers), known(service.queue)
+    callers, queue = known(service.callers), total_queue(service)
     return (callers is not None and callers.wait) or (queue is not None and queue.depth > 0)

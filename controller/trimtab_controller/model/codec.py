@@ -72,6 +72,7 @@ def encode_snapshot(snapshot: ServiceSnapshot) -> Json:
         scale=encode_reading(snapshot.scale, _encode),
         published=encode_reading(snapshot.published, _encode),
         queue=encode_reading(snapshot.queue, _encode_queue),
+        jobs=encode_reading(snapshot.jobs, _encode_queue),
         callers=encode_reading(snapshot.callers, _encode),
         admission=encode_reading(snapshot.admission, _encode),
     )
@@ -193,6 +194,7 @@ _READING_DECODERS: Mapping[str, Callable[[Json], Any]] = {
     "scale": partial(_decode, ScaleView),
     "published": partial(_decode, Published),
     "queue": partial(_decode, QueueView),
+    "jobs": partial(_decode, QueueView),
     "callers": partial(_decode, Callers),
     "admission": partial(_decode, AdmissionCounters),
 }

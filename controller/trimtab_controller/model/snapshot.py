@@ -307,6 +307,7 @@ class Published:
     prefill_min_bytes: int | None = None
     prefill_sidecar: bool = False
     balancer: str | None = None
+    jobs: Admission | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -383,6 +384,7 @@ class ServiceSnapshot:
         fleet_quantiles: `ttft`, `itl` and `latencyQuantile` from the sum of all instances' histograms. A signal is left
             out if it is not read from a histogram, has no sample in the window, or includes requests of stale
             instances, of `others` or of pods that are not listed.
+        jobs: the queue of HTTP jobs, for a policy with `jobs`.
     """
 
     policy: str
@@ -401,6 +403,7 @@ class ServiceSnapshot:
     client_errors: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
     admission: Reading[AdmissionCounters | None] = field(default_factory=NotAsked)
     fleet_quantiles: Mapping[Signal, float] = field(default_factory=lambda: NO_OPTIONAL_SIGNALS)
+    jobs: Reading[QueueView] = field(default_factory=NotAsked)
 
 
 @dataclass(frozen=True, slots=True)

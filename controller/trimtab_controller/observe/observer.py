@@ -274,6 +274,7 @@ class Observer:
             scale=kube.scale,
             published=published.published,
             queue=published.queue,
+            jobs=published.jobs,
             callers=published.callers,
             admission=published.admission,
             client_errors=published.client_errors,

@@ -12,7 +12,7 @@ from typing import Any
 import redis
 from pydantic_core import from_json
 
-from trimtab.contract import InvalidDocument, Keys, Ranking, parse_ranking
+from trimtab.contract import JOBS_QUEUE, InvalidDocument, Keys, Ranking, parse_ranking
 from trimtab.errors import QueueError
 from trimtab.queue import Counters, inspect_command, parse_inspection
 from trimtab_common.errors import DependencyError, Rejected, as_dependency_error
@@ -47,6 +47,7 @@ GATEWAY_SETTING_KEYS = (
     '"offloaded_cache_tokens":',
     '"prefill',
     '"balancer":',
+    '"jobs":',
 )
 RANK_SUFFIX = re.compile(r"#[0-9]+$")
 """Ends the names under which a gateway repeats a server's load rank by rank."""
@@ -63,6 +64,7 @@ class RedisView:
     """The stored state document, not yet validated; empty if there is none."""
     client_errors: Mapping[str, float] = field(default_factory=dict)
     admission: Reading[AdmissionCounters | None] = field(default_factory=NotAsked)
+    jobs: Reading[QueueView] = field(default_factory=NotAsked)
 
 
 def unknown_redis(policy: LoadPolicy, reason: str) -> RedisView:
@@ -70,7 +72,8 @@ def unknown_redis(policy: LoadPolicy, reason: str) -> RedisView:
     unknown = Unknown(reason)
     queue = unknown if policy.spec.concurrency is not None else NotAsked()
     counters = unknown if policy.spec.queues_at_gateways else NotAsked()
-    return RedisView(unknown, queue, unknown if policy.spec.sleeps else NotAsked(), admission=counters)
+    jobs = unknown if policy.spec.jobs is not None else NotAsked()
+    return RedisView(unknown, queue, unknown if policy.spec.sleeps else NotAsked(), admission=counters, jobs=jobs)
 
 
 def read_redis(
@@ -107,6 +110,7 @@ def read_redis(
         caller_replies = [next(replies) for _ in range(2 if policy.spec.sleeps else 0)]
         rows = None if policy.spec.routing is None else next(replies)
         counters = next(replies) if policy.spec.queues_at_gateways else None
+        job_replies = [next(replies) for _ in range(0 if policy.spec.jobs is None else 2)]
         try:
             view = _parse_published(policy.key, ranking, limit, fence, problems=problems)
             waiting = _parse_queue(policy, *sizes[:4], problems=problems) if sizes else NotAsked()
@@ -114,8 +118,9 @@ def read_redis(
             callers = _parse_callers(*caller_replies) if caller_replies else NotAsked()
             client_errors = _client_errors(policy.key, rows, problems)
             admitted = NotAsked() if counters is None else _parse_admission(policy.key, counters, now, problems)
+            jobs = _parse_jobs(policy.key, *job_replies, problems=problems) if job_replies else NotAsked()
             views[policy.key] = RedisView(
-                view, waiting, callers, state if isinstance(state, str) else "", client_errors, admitted
+                view, waiting, callers, state if isinstance(state, str) else "", client_errors, admitted, jobs
             )
         except Exception as error:  # noqa: BLE001 - only this policy loses data
             reason = Problem(SYSTEM, as_dependency_error(SYSTEM, error).message, policy=policy.key)
@@ -150,6 +155,18 @@ def _add_reads(pipeline: Any, policy: LoadPolicy, *, with_state: bool) -> None:
         pipeline.hrandfield(keys.inflight, SAMPLED_CLIENTS, withvalues=True)
     if policy.spec.queues_at_gateways:
         pipeline.hmget(keys.admission_counters, admission.FIELDS)
+    if policy.spec.jobs is not None:
+        pipeline.execute_command(*inspect_command(policy.key, JOBS_QUEUE))
+        pipeline.zcard(keys.queue(JOBS_QUEUE).delayed)
+
+
+def _parse_jobs(policy: str, inspection: Any, delayed: Any, *, problems: list[Problem]) -> Reading[QueueView]:
+    """Parse the queue of HTTP jobs. Those that await a retry count as waiting, or a service could sleep on them."""
+    for reply in (inspection, delayed):
+        if isinstance(reply, Exception):
+            return _report_error_reply(policy, "jobs", reply, problems)
+    jobs = _queue_with_due(inspection)
+    return Known(replace(jobs.value, depth=jobs.value.depth + int(delayed))) if isinstance(jobs, Known) else jobs
 
 
 def _parse_admission(policy: str, reply: Any, now: float, problems: list[Problem]) -> Reading[AdmissionCounters | None]:
@@ -197,7 +214,9 @@ def _parse_published(
             serving_since=read_only(_column(llm_rows, "serving_since")),
             models=None if for_gateways is None else for_gateways.models,
             admission=None if for_gateways is None else for_gateways.admission,
-            admission_limit=for_gateways.limit if for_gateways and for_gateways.admission else None,
+            admission_limit=for_gateways.limit
+            if for_gateways and (for_gateways.admission or for_gateways.jobs)
+            else None,
             engines=read_only({name: int(count) for name, count in _column(llm_rows, "engines").items()}),
             data_parallel_size=None if for_gateways is None else for_gateways.data_parallel_size,
             offloaded_cache_tokens=None if for_gateways is None else for_gateways.offloaded_cache_tokens,
@@ -205,6 +224,7 @@ def _parse_published(
             prefill_min_bytes=None if for_gateways is None else for_gateways.prefill_min_bytes,
             prefill_sidecar=for_gateways is not None and for_gateways.prefill_sidecar,
             balancer=None if for_gateways is None else for_gateways.balancer,
+            jobs=None if for_gateways is None else for_gateways.jobs,
         )
     )
 
@@ -309,6 +329,9 @@ def policies_with_waiting_requests(client: redis.Redis, policies: Sequence[LoadP
         keys_asked.append(policy.key)
         if concurrency is not None:
             pipeline.zcard(keys.queue(concurrency.queue).waiting)
+            keys_asked.append(policy.key)
+        if policy.spec.jobs is not None:
+            pipeline.zcard(keys.queue(JOBS_QUEUE).waiting)
             keys_asked.append(policy.key)
     try:
         with redis_errors():

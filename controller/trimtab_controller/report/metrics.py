@@ -25,7 +25,7 @@ from trimtab_controller.model.objective import Objective, measure_instance
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import EndpointState
 from trimtab_controller.model.sample import count_by_freshness
-from trimtab_controller.model.snapshot import SYSTEMS, known, mean_cache_hit_rate
+from trimtab_controller.model.snapshot import SYSTEMS, QueueView, known, mean_cache_hit_rate
 from trimtab_controller.model.tick import PolicyTick
 from trimtab_controller.report.dashboard_data import requests_in_flight
 from trimtab_controller.report.recent_ticks import PolicyHistory, RecentTicks, change_kind
@@ -255,8 +255,17 @@ def _instance_cache_hit_rates(_: PolicyHistory, tick: PolicyTick) -> Values:
 
 
 def _queue_counts(_: PolicyHistory, tick: PolicyTick) -> Values:
-    """Return the queue's request counts by state: waiting, running and, for deferred jobs, due and late."""
-    queue = known(tick.service.queue)
+    """Return the requests in the workers' queue by state."""
+    return _counts_by_state(known(tick.service.queue), tick)
+
+
+def _job_counts(_: PolicyHistory, tick: PolicyTick) -> Values:
+    """Return the HTTP jobs by state."""
+    return _counts_by_state(known(tick.service.jobs), tick)
+
+
+def _counts_by_state(queue: QueueView | None, tick: PolicyTick) -> Values:
+    """Count a queue's requests: waiting, running and, for deferred jobs, due and late."""
     if queue is None:
         return {}
     late = sum(step.requests for step in queue.due if step.at < tick.service.at)
@@ -356,6 +365,7 @@ POLICY_METRICS: tuple[tuple[str, str, str, Callable[[PolicyHistory, PolicyTick],
     ("trimtab_endpoint_cache_hit_ratio", "Share of an instance's prompt tokens that were found in its prefix cache.",
         "instance", _instance_cache_hit_rates),
     ("trimtab_queue_requests", "Requests in the queue.", "state", _queue_counts),
+    ("trimtab_jobs", "Jobs that were submitted over HTTP.", "state", _job_counts),
     ("trimtab_admission_requests", "Requests at all gateways with admission control.", "state", _admission_counts),
     ("trimtab_admission_violation_ratio", "Share of the last minute's requests that gateways refused or made late.",
         "", _admission_violations),

@@ -33,6 +33,10 @@ def test_model_names_are_accepted_as_people_write_them(written, names):
         (("routing: {models: ''}",), "must not be empty"),
         ((*LIMITED, "admission: {maxWait: 1h}"), "spec.admission.maxWait: must be at most"),
         (("concurrency: {}", "admission: {}"), "a.yaml:8: spec.admission: the gateway applies admission control"),
+        (("jobs: {}",), "spec.jobs: the gateway runs the jobs"),
+        (("routing: {}", "jobs: true"), "jobs: {}"),
+        (("routing: {balancer: envoy}", "jobs: {}"), "`jobs` needs the picker"),
+        (("routing: {}", "concurrency: {queue: http_jobs}", "jobs: {}"), "give the workers another name"),
         (("routing: {}", "admission: {}"), "add `concurrency: {perInstance: N}`"),
     ],
 )

@@ -146,11 +146,11 @@ def is_set_each_second(view: ServiceView) -> bool:
 def may_be_set_each_second(policy: LoadPolicy) -> bool:
     """Return whether the policy qualifies for the per-second limiter: adaptive, enforced, own queue, no token SLO.
 
-    It must not have `admission` either, because the queue's counters say nothing about the gateways' requests.
+    It must not have `admission` or `jobs`, because the queue's counters say nothing about the gateways' requests.
     """
     spec = policy.spec
     rules = spec.concurrency
-    if rules is None or spec.slo.tokens or spec.admission is not None:
+    if rules is None or spec.slo.tokens or spec.admission is not None or spec.jobs is not None:
         return False
     # A tick may have dropped the assumed token targets, but the limiter sees the policy with them.
     if spec.is_llm and assume_llm_targets(spec.slo, spec.measured_signals).tokens:

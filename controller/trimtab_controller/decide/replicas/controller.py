@@ -34,7 +34,7 @@ from trimtab_controller.decide.replicas.schedule import schedule_floor
 from trimtab_controller.decide.replicas.stabilization import STABILIZATION_SECONDS
 from trimtab_controller.decide.replicas.unused_replicas import limit_to_running, why_new_replicas_are_unused
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.plan import Plan
+from trimtab_controller.model.plan import Overload, Plan
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import RecentDemandState, ReplicasState
 from trimtab_controller.model.snapshot import HpaView, ScaleView
@@ -57,7 +57,7 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
     pressure = scale_up_pressure(view, is_on_trial=is_trying_replicas(view, rules, state))
     state = update_state(view, rules, state, pressure)
     sustained_pressure = pressure if _is_sustained(view, state.pressure_since) else None
-    overload = detect_overload(view, rules, sustained_pressure)
+    overload = _overload_of_requests(view, rules, state, sustained_pressure)
     plan = replace(plan, overload=overload, publish=plan.publish and replace(plan.publish, overload=overload))
     if rules is None:
         return plan, state
@@ -137,6 +137,16 @@ def _note_low_priority(view: ServiceView, demand: DemandEstimate) -> DemandEstim
         return demand
     reason = demand.floor.reason.and_(Code.LowPriorityExcluded(share=view.low_priority.work_share))
     return replace(demand, floor=replace(demand.floor, reason=reason))
+
+
+def _overload_of_requests(
+    view: ServiceView, rules: Scaling | None, state: ReplicasState, sustained_pressure: Reason | None
+) -> Overload | None:
+    """Return the overload that clients are told about. HTTP jobs cause none, as they wait for everything else."""
+    if sustained_pressure is not None and view.policy.spec.jobs is not None:
+        view = view.without_jobs()
+        sustained_pressure = scale_up_pressure(view, is_on_trial=is_trying_replicas(view, rules, state))
+    return detect_overload(view, rules, sustained_pressure)
 
 
 def _is_sustained(view: ServiceView, since: float | None) -> bool:

@@ -50,7 +50,8 @@ def due_jobs_floor(view: ServiceView, busy_replicas: float, warm_up_seconds: flo
     base_replicas = ceil(busy_replicas)
     if not job_seconds:  # one replica is enough to measure it
         return _floor_for(max(base_replicas, 1), batches[0].requests, batches[0], view)
-    jobs_per_second = _slots_per_replica(view) / job_seconds
+    slots = _slots_per_replica(view, busy_replicas)
+    jobs_per_second = (slots or 1.0) / job_seconds
     lead_seconds = SAFETY_FACTOR * (warm_up_seconds + job_seconds) + REACTION_TICKS * view.policy.spec.interval
     spare_replicas = base_replicas - busy_replicas
     floors = []
@@ -61,6 +62,8 @@ def due_jobs_floor(view: ServiceView, busy_replicas: float, warm_up_seconds: flo
         needed = SAFETY_FACTOR * jobs / (jobs_per_second * max(seconds_left, MIN_SECONDS_LEFT))
         shortfall = min(needed - spare_replicas, MAX_REPLICAS)
         extra_replicas = ceil(shortfall) if seconds_left <= MIN_SECONDS_LEFT else floor(shortfall)
+        if slots is None:  # one more replica is enough to measure them
+            extra_replicas = min(extra_replicas, 1)
         if extra_replicas > 0:
             floors.append(_floor_for(base_replicas + extra_replicas, jobs, batch, view))
     return highest_floor(floors)
@@ -73,11 +76,12 @@ def deadline_miss_reason(wanted: Floor | None, ceiling: int) -> Reason | None:
     return wanted.reason.and_(Code.AtMaxReplicas(ceiling=ceiling))
 
 
-def _slots_per_replica(view: ServiceView) -> float:
-    """Return how many requests the queue's concurrency limit lets one replica have in flight."""
+def _slots_per_replica(view: ServiceView, busy_replicas: float) -> float | None:
+    """Return how many jobs one replica may have in flight; None if no limit says so, and none are running."""
     concurrency = view.policy.spec.concurrency
-    if concurrency is None:
-        return 1.0
+    if concurrency is None:  # gateways fill the spare replicas with HTTP jobs
+        running = 0 if view.queue is None else view.queue.in_flight
+        return max(running / max(len(view.serving) - busy_replicas, 1.0), 1.0) if running and view.serving else None
     limit = view.published.limit if view.published else None
     if concurrency.adaptive and limit and view.serving:
         return limit / len(view.serving)

@@ -149,7 +149,7 @@ def _saturation_evidence(view: ServiceView) -> Reason | None:
     utilisations = [m.facts.utilisation for m in view.serving if m.facts.utilisation is not None]
     mean = fsum(utilisations) / len(utilisations) if utilisations else None
     if mean is None:  # without any load metric, the latency has to suffice
-        return Code.UnderTraffic() if queue is None and limit is None else None
+        return Code.UnderTraffic() if view.without_jobs().queue is None and limit is None else None
     return Code.Utilisation(utilisation=mean) if mean >= BUSY_UTILISATION else None
 
 

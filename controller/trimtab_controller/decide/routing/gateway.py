@@ -16,6 +16,7 @@ AMENDED_SETTINGS = (
     "prefill_min_bytes",
     "prefill_sidecar",
     "balancer",
+    "jobs",
 )
 """The fields of `GatewaySettings` that take effect even while the ranking cannot be renewed."""
 
@@ -29,7 +30,7 @@ def amend_outdated_settings(view: ServiceView, plan: Plan) -> Plan:
     if published is None or not published.published_at:
         return plan
     settings = publish.settings
-    has_other_limit = settings.admission is not None and published.admission_limit != publish.limit
+    has_other_limit = bool(settings.admission or settings.jobs) and published.admission_limit != publish.limit
     if has_other_limit or any(getattr(published, name) != getattr(settings, name) for name in AMENDED_SETTINGS):
         return replace(plan, publish=replace(publish, amends_ranking=True))
     return plan

@@ -1,0 +1,21 @@
+"""The queue of HTTP jobs in Redis reaches the metrics, `status` and `explain`."""
+
+from trimtab.contract import JOBS_QUEUE, Admission, Keys, parse_ranking
+from trimtab_controller.commands.explain import explain
+from trimtab_controller.commands.status import status
+
+
+def test_waiting_jobs_and_those_that_await_a_retry_are_reported(world, tmp_path, capsys):
+    world.write_chat_policy(jobs={})
+    keys = Keys(world.chat)
+    world.redis.zadd(keys.queue(JOBS_QUEUE).waiting, {"a": 1, "b": 2})
+    world.redis.zadd(keys.queue(JOBS_QUEUE).delayed, {"c": 3})
+    controller = world.start_controller(journal=str(tmp_path / "journal"))
+    assert controller.metric("trimtab_jobs", policy=world.chat, state="waiting") == 3
+    assert controller.metric("trimtab_jobs", policy=world.plain, state="waiting") is None
+    assert parse_ranking(world.redis.get(keys.ranking)).jobs == Admission(queue="chat", slots=5)
+    settings = world.settings(journal=str(tmp_path / "journal"))
+    assert status(settings, as_json=False, watch_seconds=None, clock=world.clock) == 0
+    assert "jobs     0 in flight, 3 waiting" in capsys.readouterr().out
+    assert explain(settings, "chat", at=None, as_json=False, now=world.clock.now()) == 0
+    assert "jobs: depth 3, in flight 0" in capsys.readouterr().out
