@@ -35,6 +35,11 @@ gateway:
   otlpEndpoint: ""
   # Forward commands such as /sleep and weight updates to one server, instead of refusing them.
   forwardFleetCommands: false
+  # Accept jobs over HTTP for the policies that have `jobs: {}` (docs/jobs.md). Redis stores them, so it needs persistence.
+  jobs: false
+  # The URLs that jobs may name as webhooks, and the existing Secret whose key `secret` signs them. A new secret needs a restart.
+  jobsWebhookUrls: []
+  jobsWebhookSecret: ""
   # More environment variables for `trimtab gateway`, such as OTEL_SERVICE_NAME.
   env: {}
   # More flags for `trimtab gateway` (docs/commands.md), such as "--wait-requests=200".

@@ -23,6 +23,8 @@ FEATURES = {
     "gateway-access-log": {"accessLog": True},
     "gateway-tracing": {"otlpEndpoint": "http://otel-collector.monitoring:4318"},
     "gateway-fleet-commands": {"forwardFleetCommands": True},
+    "gateway-jobs": {"jobs": True},
+    "gateway-jobs-webhooks": {"jobsWebhookSecret": "trimtab-jobs-webhooks"},
 }
 """The components that need the gateway, and the chart's values for the same."""
 POLICIES = {path.stem: path.read_text() for path in (ROOT / "policies").glob("*.yaml") if path.stem != "kustomization"}

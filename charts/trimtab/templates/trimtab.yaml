@@ -9,8 +9,8 @@
 {{- if $gateway.enabled }}{{ $components = append $components "gateway" | uniq }}{{ end }}
 {{- if and $gateway.maxReplicas (has "gateway" $components) }}{{ $components = append $components "gateway-autoscaling" | uniq }}{{ end }}
 {{- /* Each of these values turns on the component gateway-NAME, whose volume is NAME. */}}
-{{- $secrets := dict "tlsSecret" "tls" "apiKeysSecret" "api-keys" "serverCaSecret" "server-ca" "serverKeysSecret" "server-keys" }}
-{{- $switches := dict "serverUrls" "server-urls" "accessLog" "access-log" "otlpEndpoint" "tracing" "forwardFleetCommands" "fleet-commands" }}
+{{- $secrets := dict "tlsSecret" "tls" "apiKeysSecret" "api-keys" "serverCaSecret" "server-ca" "serverKeysSecret" "server-keys" "jobsWebhookSecret" "jobs-webhooks" }}
+{{- $switches := dict "serverUrls" "server-urls" "accessLog" "access-log" "otlpEndpoint" "tracing" "forwardFleetCommands" "fleet-commands" "jobs" "jobs" }}
 {{- range $value, $name := merge dict $secrets $switches }}
   {{- if and (get $gateway $value) (has "gateway" $components) }}{{ $components = printf "gateway-%s" $name | append $components | uniq }}{{ end }}
 {{- end }}
@@ -59,6 +59,7 @@
   {{- $env := list }}
   {{- with .Values.env.TRIMTAB_REDIS_URL }}{{ $env = append $env (dict "name" "TRIMTAB_REDIS_URL" "value" .) }}{{ end }}
   {{- with $gateway.otlpEndpoint }}{{ $env = append $env (dict "name" "OTEL_EXPORTER_OTLP_ENDPOINT" "value" .) }}{{ end }}
+  {{- with $gateway.jobsWebhookUrls }}{{ $env = append $env (dict "name" "TRIMTAB_JOBS_WEBHOOK_URLS" "value" (join "," .)) }}{{ end }}
   {{- range $name, $value := $gateway.env }}{{ $env = append $env (dict "name" $name "value" (toString $value)) }}{{ end }}
   {{- $volumes := list }}
   {{- range $value, $name := $secrets }}

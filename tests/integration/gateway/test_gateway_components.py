@@ -1,6 +1,7 @@
 """The picker understands the variables that the gateway's components set, and Envoy accepts all of them together."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -23,7 +24,9 @@ def read_variables(root):
     variables = {}
     for spec in (each["spec"] for each in objects if "template" in each["spec"]):
         (picker,) = spec["template"]["spec"]["initContainers"]
-        variables |= {each["name"]: each.get("value", "").replace("/etc/", f"{root}/etc/") for each in picker["env"]}
+        variables |= {
+            each["name"]: re.sub(r"^/(?=etc|run)", f"{root}/", each.get("value", "")) for each in picker["env"]
+        }
         for mount in picker.get("volumeMounts", ()):
             Path(f"{root}{mount['mountPath']}").mkdir(parents=True)
     return variables
@@ -38,8 +41,11 @@ def test_envoy_accepts_the_configuration_with_every_component(tmp_path):
     Authority.create(mounts / "server-ca", "ca").issue("../tls/tls", "gateway", hosts=("localhost",))
     (mounts / "api-keys/keys").write_text("team key-of-the-client-0123456789\n")
     (mounts / "server-keys/keys").write_text("* key-of-the-servers\n")
+    (mounts / "jobs-webhooks/secret").write_text("whsec_c2VjcmV0LW9mLXRoZS13ZWJob29rcy0wMTIzNDU2Nzg5\n")
+    variables["TRIMTAB_JOBS_WEBHOOK_URLS"] = "http://127.0.0.1/hooks"
     port = free_port()
     command = [sys.executable, "-m", "controller", "gateway", "a/b", "--kubernetes=off", f"--listen=127.0.0.1:{port}"]
+    command.append(f"--metrics-listen=127.0.0.1:{free_port()}")
     ready = tcp_ready("127.0.0.1", port)  # as the startup probe
     Process.start("the picker", command, log=tmp_path / "log", env=os.environ | variables, ready=ready).kill()
 
@@ -48,3 +54,4 @@ def test_envoy_accepts_the_configuration_with_every_component(tmp_path):
     subprocess.run([envoy, "--mode", "validate", "-c", rendered], check=True, timeout=PATIENCE_SECONDS)
     for feature in ("DownstreamTlsContext", "ApiKeyAuth", "UpstreamTlsContext", "StdoutAccessLog", "OpenTelemetry"):
         assert feature in rendered.read_text()
+    assert f"{tmp_path}/run/trimtab/" in rendered.read_text()

@@ -29,7 +29,7 @@ class Telling(Handler):
         super().reply(status, document | {"is_picked": "x-gateway-destination-endpoint" in self.headers})
 
 
-def start_gateway(fleet):
+def start_gateway(fleet, *more_flags):
     """Run a gateway for the namespace, whose Envoy has the configuration that the picker has written."""
     folder = fleet.folder / "rendered"
 
@@ -42,7 +42,7 @@ def start_gateway(fleet):
         be_patient(config)
         config.update(rendered)
 
-    flags = [f"--envoy-dir={folder}", f"--envoy-config={lab_gateway.CONFIG}"]
+    flags = [f"--envoy-dir={folder}", f"--envoy-config={lab_gateway.CONFIG}", *more_flags]
     return fleet.gateway(f"--namespace={NAMESPACE}", *flags, change=use_rendered)
 
 

@@ -10,7 +10,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from integration.gateway.model_fleet import Fleet, post
+import requests
+from integration.gateway.model_fleet import Fleet, get, post
+from integration.gateway.test_gateway_direct import start_gateway
 from redis import Redis
 from redis.exceptions import NoPermissionError, ResponseError
 from support import teams
@@ -299,6 +301,34 @@ def test_the_gateway_user_may_discover_models_and_admit_requests_but_not_write_t
     for key in (KEYS.ranking, KEYS.limit):
         with pytest.raises(NoPermissionError):
             as_user("gateway").set(key, "1")
+
+
+def test_the_gateway_user_may_run_jobs_and_verify_leases_but_not_touch_the_workers_queue(redis, as_user, tmp_path):
+    admin = as_user("admin")
+    with Fleet(tmp_path / "fleet") as fleet, RequestQueue(POLICY, url(redis, "worker")) as queue:
+        fleet.redis = admin
+        fleet.redis_server = SimpleNamespace(url=url(redis, "gateway"))
+        rules = Admission(max_wait_seconds=PATIENCE_SECONDS, queue="model_requests")
+        fleet.publish("model-service", [fleet.server("a", ["m"])], limit=1, admission=rules, jobs=rules)
+        gateway = start_gateway(fleet, "--jobs")
+        location = eventually(
+            lambda: post(gateway, headers={"Prefer": "respond-async"}, model="m").headers.get("Location")
+        )
+        eventually(lambda: get(gateway, location, {"Prefer": "wait=1"}).json()["status"] == "succeeded")
+        line = b'{"custom_id": "a", "method": "POST", "url": "/v1/embeddings", "body": {"model": "m"}}'
+        file = requests.post(
+            f"{gateway.url}/v1/files", {"purpose": "batch"}, files={"file": line}, timeout=PATIENCE_SECONDS
+        )
+        fields = {"input_file_id": file.json()["id"], "endpoint": "/v1/embeddings", "completion_window": "24h"}
+        batch_id = post(gateway, "/v1/batches", **fields).json()["id"]
+        eventually(lambda: get(gateway, f"/v1/batches/{batch_id}").json()["status"] == "completed")
+        queue.enqueue(b"takes the only slot")
+        (job,) = eventually(queue.take)
+        assert post(gateway, headers=job.headers, model="m").ok
+    assert {entry["object"] for entry in admin.acl_log()} <= {KEYS.ranking}
+    for key in (QUEUE.waiting, QUEUE.leases):
+        with pytest.raises(NoPermissionError):
+            as_user("gateway").zadd(key, {"forged": 1})
 
 
 def test_a_gateway_that_may_not_subscribe_warns_and_still_serves_waiting_requests(redis, as_user, tmp_path):
