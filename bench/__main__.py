@@ -23,6 +23,7 @@ SCENARIOS = {
     "batch-size": ("http_jobs.batch_size", "the time and memory of batches of 5,000 and 50,000 lines"),
     "queue": ("request_queue.cpu", "the request queue's CPU time per job, beside BullMQ and Celery"),
     "queue-outages": ("request_queue.outages", "a worker's backoff beside its absence, in random outages"),
+    "job-backlog": ("plain_fleets.job_backlog", "throughput of `serve --jobs`, and interactive waits beside it"),
     "gateway-latency": ("gateway_latency", "latency of a service that is not an LLM, beside Envoy least-request"),
     "scaling": ("scaling.comparison", "SLO violations and cost beside KEDA and CPU targets, also on the first day"),
     "scaling-random": ("scaling.random_scenes", "random servers and traffic, beside a clairvoyant and a fixed fleet"),

@@ -37,12 +37,13 @@ class Client:
         self._url = urlsplit(url)
         self._idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
 
-    async def post(self, path: str, body: str) -> int | None:
+    async def post(self, path: str, body: str, *headers: str) -> int | None:
         """Send a request once, and return the response's status, or None if the connection failed."""
+        start = "\r\n".join((f"POST {path} HTTP/1.1", f"Host: {self._url.netloc}", *headers))
         with contextlib.suppress(*CONNECTION_ERRORS), contextlib.ExitStack() as cleanup:
             reader, writer = await self._connect()
             cleanup.callback(writer.close)
-            writer.write(encode_message(f"POST {path} HTTP/1.1\r\nHost: {self._url.netloc}", body))
+            writer.write(encode_message(start, body))
             head, _ = await read_message(reader)
             if b"\r\nconnection: close" not in head:
                 cleanup.pop_all()

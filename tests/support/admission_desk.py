@@ -95,5 +95,5 @@ class Desk:
     def run_round(self, after_seconds=0.0):
         self.clock.advance(after_seconds)
         claims = self.queue.start_round()
-        self.queue.settle(claims, self.queue.ledger.grant_locally(len(claims), self.queue.limit), self.now)
+        self.queue.settle(claims, self.queue.grant_locally(claims), self.now)
         return claims

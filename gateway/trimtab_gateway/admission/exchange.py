@@ -185,8 +185,9 @@ class PermitExchange:
         return json.dumps(row, separators=(",", ":"))
 
     def _describe_claim(self, waiter: Waiter, now: float) -> list[object]:
-        """Return a claim's rank, whether it is reported as waiting, and for a prediction its engine and limits."""
-        claim: list[object] = [round(1000 * (waiter.slot_rank - now)), waiter.is_low_priority or waiter.is_from_queue]
+        """Return a claim's rank and kind, and for a prediction its engine and limits. See `permits.lua`."""
+        kind = "job" if waiter.is_job else waiter.is_low_priority or waiter.is_from_queue
+        claim: list[object] = [round(1000 * (waiter.slot_rank - now)), kind]
         if waiter.is_prediction:
             engine = self._queue.server_slots.claims.get(waiter)
             on_engine, in_total = (min(slots, MAX_SLOTS) for slots in self._queue.server_slots.limits_for(waiter))

@@ -389,6 +389,8 @@ class HoldQueue:
         for waiter in [each for each in self.waiters if each.deadline <= started_at]:
             if reason := self._standing_queue.refusal_of(waiter, rules, started_at):
                 self.refuse(waiter, reason)
+        for waiter in self.jobs.find_surplus(rules, self.limit, now):
+            self.refuse(waiter, Refusal.YIELDED)
         self._shed_excess()
 
     # Helpers

@@ -8,20 +8,17 @@ from __future__ import annotations
 
 from http import HTTPStatus
 from math import ceil, inf
+from operator import attrgetter
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission.room import job_capacity
 from trimtab_gateway.admission.server_slots import slots_per_server
 from trimtab_gateway.admission.waiter import Need, Waiter
-from trimtab_gateway.averages import DecayingRatio
 from trimtab_gateway.engines.job_window import JobWindow, Sample
-from trimtab_gateway.engines.slot_inference import SHORT_SERVICE_SECONDS
 from trimtab_gateway.pool.pool import Engine, Pool, Tier
 
-TURNAROUND_SECONDS = 0.03
-"""How long the forwarder may take to replace a job. Short jobs need spare ones in the hold queue to cover that."""
-MEMORY_SECONDS = 30.0
-"""The time constant of the jobs' mean duration."""
+SURPLUS_SECONDS = 5.0
+"""A job whose slot another gateway's jobs keep goes back to the queue after this long. Less returns more by chance."""
 OVERLOAD_STATUSES = (
     HTTPStatus.CONFLICT,
     HTTPStatus.TOO_MANY_REQUESTS,
@@ -42,7 +39,6 @@ class Jobs:
     def __init__(self, pool: Pool) -> None:
         self._pool = pool
         self._samples: dict[Waiter, tuple[JobWindow, Sample]] = {}
-        self._seconds = DecayingRatio(MEMORY_SECONDS)
         self._are_predictions = False  # whether the last one was a prediction, which even an LLM server can answer
         self.waiting: set[Waiter] = set()
         self.running: set[Waiter] = set()
@@ -60,10 +56,15 @@ class Jobs:
         stated = slots_per_server(self._pool, rules) if are_predictions else inf
         capacities = (job_capacity(each.state, stated, is_prediction=are_predictions) for each in engines)
         fleet_slots = min(sum(map(ceil, capacities)), limit or inf)
-        slots = int(max(fleet_slots - self.running_elsewhere, 0))
-        seconds = self._seconds.value
-        is_short = 0.0 < seconds < SHORT_SERVICE_SECONDS
-        return slots + (min(ceil(slots * TURNAROUND_SECONDS / seconds), slots) if is_short else 0)
+        return int(max(fleet_slots - self.running_elsewhere, 0))
+
+    def find_surplus(self, rules: Admission, limit: int | None, now: float) -> list[Waiter]:
+        """Return the jobs that would wait here until the backlog is gone, because other gateways fill the servers."""
+        overdue = [job for job in self.waiting if self.running_elsewhere and now - job.arrived_at >= SURPLUS_SECONDS]
+        if not overdue:
+            return []
+        free_slots = max(self.slots(rules, limit) - len(self.running), 0)
+        return sorted(overdue, key=attrgetter("arrived_at"))[free_slots:]
 
     def record_sent(self, waiter: Waiter, engine: Engine | None, rules: Admission, now: float) -> None:
         """Count a job that is about to be routed, and follow it if the server's window is what limits it."""
@@ -94,8 +95,6 @@ class Jobs:
         """Stop counting a job, and learn from it."""
         self.waiting.discard(waiter)
         self.running.discard(waiter)
-        if succeeded and waiter.permit is not None:
-            self._seconds.add(now - waiter.permit.granted_at, 1.0, now)
         if waiter in self._samples:
             window, sample = self._samples.pop(waiter)
             window.record_end(sample, now, succeeded=succeeded, has_foreground=has_foreground)

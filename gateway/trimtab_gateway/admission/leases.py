@@ -80,8 +80,8 @@ class Leases:
         """Run the script, and return whether it has accepted the lease."""
         try:
             async with asyncio.timeout(self._exchange.call_seconds):
-                arguments = [self._exchange.id, use, lease]
-                return self._script is not None and bool(await self._script(keys=keys, args=arguments))
+                arguments = [self._exchange.id, use, lease, *keys[1:]]
+                return self._script is not None and bool(await self._script(keys=keys[:1], args=arguments))
         except Exception as error:  # noqa: BLE001 - the request goes on whatever the client raises
             if not self._has_warned:
                 log.warning(

@@ -1,10 +1,10 @@
 -- One gateway's round of admission: store the slots that it holds, and decide on its claims atomically.
--- KEYS[1]  hash: gateway id -> {"at": ms, "held": {"": slots}, "wants": [["", 1, rank in ms]], "stalled": [],
+-- KEYS[1]  hash: gateway id -> {"at": ms, "held": {"": slots}, "wants": [["", 1, rank in ms, true for a job]], "stalled": [],
 --          "waiting": n, "in_flight": n, "low_priority": [waiting, in flight], "protects": whether it has requests
 --          that are not of low priority, "servers": {engine: slots held there}, "jobs": those in flight}.
 --          Gateways up to 0.4.0 share the hash during an upgrade. They delete a row
 --          without "stalled", and name resources other than "". The policy's other keys are derived from it.
--- ARGV     gateway id; its row, with "claims": [[rank in ms from now, whether "waiting" leaves it out, and for a
+-- ARGV     gateway id; its row, with "claims": [[rank in ms from now, "job" or whether "waiting" leaves it out, and for a
 --          prediction its engine, or "" if it has none, that engine's slots, and a limit of its own, or -1 if a worker
 --          holds its slot of the limit]] in place of "at",
 --          "wants" and "stalled", and "counts": {counter: increment}, or "" to delete the row; 1 to announce that a
@@ -45,7 +45,7 @@ local function add_other_row(text)
     elsewhere[engine] = (elsewhere[engine] or 0) + count
   end
   for _, want in ipairs(age < WANT_MS and row.wants or {}) do
-    if want[1] == SLOTS then wants[#wants + 1] = want[3] + row.at end
+    if want[1] == SLOTS then wants[#wants + 1] = {rank = want[3] + row.at, is_job = want[4]} end
   end
 end
 
@@ -82,8 +82,10 @@ end
 local flags, denied = {}, {}
 for i, claim in ipairs(own.claims) do
   local rank, taken = claim[1] + now, used
-  for _, other_rank in ipairs(wants) do
-    if other_rank < rank then taken = taken + 1 end
+  local is_job = claim[2] == 'job'
+  for _, want in ipairs(wants) do
+    -- Jobs keep no order between gateways, because a server would idle while its slot is handed over.
+    if want.rank < rank and not (is_job and want.is_job) then taken = taken + 1 end
   end
   local engine = claim[3]
   local has_room = not engine or (engine ~= '' and (own.servers[engine] or 0) + (elsewhere[engine] or 0) < claim[4])
@@ -101,7 +103,7 @@ for i, claim in ipairs(own.claims) do
     end
   else
     flags[i] = '0'
-    if not is_leased then denied[#denied + 1] = {SLOTS, 1, claim[1]} end
+    if not is_leased then denied[#denied + 1] = {SLOTS, 1, claim[1], is_job or nil} end
   end
 end
 

@@ -62,8 +62,10 @@ def _find_slot_shortage(state: EngineState, limits: PredictionLimits) -> Gate | 
     """Return why an engine cannot take one more prediction, or None if it can."""
     predictions = state.predictions
     if limits.is_for_jobs:
+        # The other gateways' counts lag, and an LLM's batch has slots of its own.
+        others = state.requests if limits.has_requests_without_slot and not state.reports_batch else 0.0
         capacity = job_capacity(state, limits.slots, is_prediction=True)
-        if state.occupied_slots + predictions.claimed >= capacity:
+        if max(state.occupied_slots, others) + predictions.claimed >= capacity:
             return Gate.BATCH_SLOTS
     if predictions.granted + predictions.granted_elsewhere + predictions.claimed >= limits.slots:
         return Gate.BATCH_SLOTS

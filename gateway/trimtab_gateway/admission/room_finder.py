@@ -139,15 +139,25 @@ class RoomFinder:
     def _prediction_limits(self, waiter: Waiter) -> PredictionLimits:
         """Return a prediction's limits. Inferred slots hold it only while that cannot make it late."""
         if waiter.is_job:
-            # It must not take a place that an interactive request would be denied.
-            holds_others = self._has_foreground and self._slots == inf
-            has_inferred_slots = holds_others and self._pool.has_inferred_slots
-            return PredictionLimits(self._slots, self._has_foreground, has_inferred_slots, is_for_jobs=True)
+            return self._job_limits
         has_target = waiter.has_slo and self._rules.latency_target_seconds is not None
         if waiter.need is Need.SLOT:
             return PredictionLimits(self._slots, has_target, uses_inferred_slots=False)
         has_time = not self._is_overloaded and self._now - waiter.arrived_at < LASTING_SHARE * waiter.slack_seconds
         return PredictionLimits(inf, has_target, self._pool.has_inferred_slots and (has_time or not has_target))
+
+    @cached_property
+    def _job_limits(self) -> PredictionLimits:
+        """A job's limits. It must not take a place that an interactive request would be denied."""
+        all_need_slots = self._pool.settings.admission is not None and self._slots < inf
+        has_others = self._has_foreground and not all_need_slots
+        return PredictionLimits(
+            self._slots,
+            has_target=self._has_foreground,
+            uses_inferred_slots=has_others and self._pool.has_inferred_slots,
+            is_for_jobs=True,
+            has_requests_without_slot=has_others,
+        )
 
     @cached_property
     def _slots(self) -> float:

@@ -90,12 +90,14 @@ class PredictionLimits(NamedTuple):
         has_target: whether it is limited to the requests that can meet the latency target.
         uses_inferred_slots: whether the request would rather wait in the gateway than in a server's queue.
         is_for_jobs: whether all requests on the engine count, and its window stands in for stated slots.
+        has_requests_without_slot: whether other gateways may have requests there that Redis does not count.
     """
 
     slots: float
     has_target: bool
     uses_inferred_slots: bool
     is_for_jobs: bool = False
+    has_requests_without_slot: bool = False
 
 
 class Room(NamedTuple):

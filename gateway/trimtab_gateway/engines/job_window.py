@@ -11,8 +11,10 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from math import ceil, exp, fsum, inf
+from math import ceil, exp, fsum, inf, sqrt
 from statistics import fmean
+
+from trimtab_gateway.engines.slot_inference import SAME_BATCH_SECONDS
 
 MAX_SIZE = 512
 """Bounds the window on a server that scales without limit, such as a hosted API."""
@@ -30,6 +32,10 @@ MIN_SLOT_GAIN_BESIDE_REQUESTS = 0.5
 """The same beside interactive traffic. It ends a useless trial sooner."""
 PRECISION = 0.03
 """A trial also ends once the gain in throughput is known this exactly."""
+MIN_SPREAD = 0.2
+"""From this relative deviation of their durations, jobs overtake each other on any server that runs two at once."""
+SERIAL_EVIDENCE = 7.0
+"""The jobs in order, times that deviation, that show a server with one slot. Less mistakes more others for one."""
 SMALLER_SHARE = 0.75
 """The size of a smaller window on trial. Less corrects an excess sooner, and costs more throughput."""
 REST_TURNS = (64, 256, 1024)
@@ -44,6 +50,8 @@ class _Phase:
         warm_up: how many more jobs are no samples, because they still meet the load of the previous size.
         pending: the samples in the order of sending. They count only in that order, or short jobs would prevail.
         full_at: when a job last filled the window.
+        was_overtaken: whether a job has ended before an earlier one.
+        largest_batch: the most jobs that have ended at the same time.
     """
 
     size: int
@@ -52,6 +60,8 @@ class _Phase:
     seconds: deque[float] = field(default_factory=lambda: deque(maxlen=SAMPLES))
     samples: int = 0
     full_at: float = -inf
+    was_overtaken: bool = False
+    largest_batch: int = 1
 
 
 @dataclass(slots=True, eq=False)
@@ -75,6 +85,8 @@ class JobWindow:
     def __init__(self) -> None:
         self._base = self._active = _Phase(size=1, warm_up=1)
         self._trial: _Phase | None = None
+        self._batch_ended_at = -inf
+        self._batch = 0  # the jobs that ended then
         self._rests = 0  # the trials in a row that have not made the window grow
         self._rest_from = 0  # the samples of `_base` at the end of the last one
 
@@ -104,6 +116,8 @@ class JobWindow:
         phase = sample.phase
         was_full = phase.full_at >= sample.sent_at
         sample.seconds = now - sample.sent_at if succeeded and was_full else 0.0
+        if succeeded:
+            self._record_order(sample, now)
         while phase.pending and (seconds := phase.pending[0].seconds) is not None:
             phase.pending.popleft()
             if seconds:
@@ -121,6 +135,16 @@ class JobWindow:
         if sample.phase is self._trial:
             self._end_trial(sample.phase, self._base.size)
 
+    def _record_order(self, sample: Sample, now: float) -> None:
+        """Note what the order in which jobs end shows about how many the server runs at once."""
+        if now - self._batch_ended_at > SAME_BATCH_SECONDS:
+            self._batch_ended_at = now
+            self._batch = 0
+        self._batch += 1
+        phase = sample.phase
+        phase.largest_batch = max(phase.largest_batch, min(self._batch, phase.size))
+        phase.was_overtaken |= bool(phase.pending) and phase.pending[0].sent_at < sample.sent_at
+
     def _has_rested(self, *, has_foreground: bool) -> bool:
         """Return whether the next trial is due. A window that has just grown needs no rest."""
         turns = REST_TURNS[-1 if has_foreground else min(self._rests, len(REST_TURNS)) - 1] if self._rests else 0
@@ -137,12 +161,21 @@ class JobWindow:
     def _judge(self, trial: _Phase, min_gain: float) -> None:
         """End a trial once it is clear which size between the two gives the throughput of the larger one."""
         small, large = sorted((self._base, trial), key=lambda phase: phase.size)
+        spread = sqrt(_relative_variance(small, large))
+        if small.size == large.largest_batch == 1 and not large.was_overtaken and spread >= MIN_SPREAD:
+            # The order of such jobs shows a single slot much sooner than their mean does.
+            if spread * len(large.seconds) >= SERIAL_EVIDENCE:
+                self._end_trial(trial, 1)
+            else:
+                self._activate(large)
+            return
         useful = large.size * fmean(small.seconds) / fmean(large.seconds)
         error = _relative_error(small, large)
 
         def size_at(standard_errors: float) -> int:
             """Return the size that is right if the estimate is off by this much."""
-            return min(max(ceil(useful * exp(standard_errors * error) - min_gain), small.size), large.size)
+            size = min(ceil(useful * exp(standard_errors * error) - min_gain), large.size)
+            return max(size, large.largest_batch) if size > small.size else small.size  # no job of a batch has queued
 
         lowest = size_at(-STANDARD_ERRORS)
         rarer = min(small, large, key=lambda phase: len(phase.seconds))
@@ -175,11 +208,16 @@ def _fewest_samples(phase: _Phase) -> int:
     return min(max(phase.size, MIN_SAMPLES), SAMPLES)
 
 
-def _relative_error(*phases: _Phase) -> float:
-    """Return the relative standard error of the ratio of two mean response times."""
-    squares = PRIOR_VARIANCE  # counts as one sample
+def _relative_variance(*phases: _Phase, prior: float = 0.0) -> float:
+    """Return the pooled variance of the response times, relative to their means. The prior counts as one sample."""
+    squares = prior
     for phase in phases:
         mean = fmean(phase.seconds)
         squares += fsum((seconds / mean - 1.0) ** 2 for seconds in phase.seconds)
-    variance = squares / (sum(len(phase.seconds) - 1 for phase in phases) + 1)
-    return float((variance * fsum(1 / len(phase.seconds) for phase in phases)) ** 0.5)
+    return squares / (sum(len(phase.seconds) - 1 for phase in phases) + 1)
+
+
+def _relative_error(*phases: _Phase) -> float:
+    """Return the relative standard error of the ratio of two mean response times."""
+    variance = _relative_variance(*phases, prior=PRIOR_VARIANCE)
+    return sqrt(variance * fsum(1 / len(phase.seconds) for phase in phases))

@@ -150,11 +150,10 @@ class EngineState:
         return self.slots.reported is not None or None not in (self.reading.running, self.reading.waiting)
 
     @property
-    def occupied_slots(self) -> float:
-        """The predictions on the engine, with or without a permit. An LLM's batch has slots of its own."""
+    def occupied_slots(self) -> int:
+        """This gateway's predictions on the engine, and those that hold a slot at other gateways."""
         predictions = self.predictions
-        known = max(predictions.granted, predictions.in_flight) + predictions.granted_elsewhere
-        return known if self.reports_batch else max(known, self._stats.fleet_requests())
+        return max(predictions.granted, predictions.in_flight) + predictions.granted_elsewhere
 
     @property
     def oldest_unstarted(self) -> SentRequest | None:

@@ -9,7 +9,7 @@ import redis
 from support import stored_data
 
 from trimtab.contract import Keys
-from trimtab_gateway.admission.exchange import SCRIPT
+from trimtab_gateway.admission.exchange import LEASED, MAX_SLOTS, SCRIPT
 
 KEYS = Keys("models/web")
 QUEUE = KEYS.queue("jobs")
@@ -139,3 +139,26 @@ def test_a_request_without_a_free_server_keeps_its_place_among_the_gateways(clie
     assert claim_servers(client, "b", "", waited_ms=500)[0] == "0"
     assert claim_servers(client, "a", "y", held=["x", "x", "y"])[0] == "0"
     assert claim_servers(client, "b", "y", waited_ms=500)[0] == "1"
+
+
+def claim_as(client, gateway, kind, total=MAX_SLOTS, server="x", held=(), jobs=0):
+    """Claim a server's only slot, under a limit of 2. Return the flag, and the other gateways' jobs."""
+    row = {"held": {SLOT: len(held)}, "servers": Counter(held), "waiting": 0, "in_flight": 0, "counts": {}}
+    row |= {"jobs": jobs, "claims": [(10**7 - 1000 * (gateway == "b") if kind == "job" else 0, kind, server, 1, total)]}
+    reply = client.eval(SCRIPT, 1, KEYS.admission, gateway, json.dumps(row), 1, 2, QUEUE.prefix)
+    return reply[0], reply[4]
+
+
+@pytest.mark.parametrize(("kind", "flag"), [(False, "0"), ("job", "1")], ids=["a request", "an earlier job"])
+def test_a_job_leaves_a_freed_slot_only_to_a_request_at_another_gateway(client, kind, flag):
+    assert claim_as(client, "a", "job", total=1, held=["x"], jobs=1) == ("0", 0)
+    assert claim_as(client, "b", kind, server="") == ("0", 1)
+    assert claim_as(client, "a", "job", total=1) == (flag, 0)
+
+
+def test_a_claim_with_a_lease_needs_only_its_servers_slot(client):
+    client.zadd(QUEUE.leases, {"first": 2**50, "second": 2**50})
+    assert claim_as(client, "a", False)[0] == "0"
+    assert claim_as(client, "a", True, LEASED)[0] == "1"
+    assert claim_as(client, "b", True, LEASED)[0] == "0"
+    assert json.loads(client.hget(KEYS.admission, "a"))["held"] == {SLOT: 0}

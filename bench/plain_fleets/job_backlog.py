@@ -1,0 +1,164 @@
+"""Measure how busy a backlog of HTTP jobs keeps plain servers, and how long interactive requests wait beside it.
+
+The reference is a closed loop that calls identical servers directly, at the same time, with one caller for each slot.
+An interactive request's wait is the time until a server starts it, in job durations: 1 is a job that has just begun.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, closing
+from http import HTTPStatus
+from pathlib import Path
+from random import Random
+
+from bench.arguments import positive
+from bench.plain_fleets.http1 import Client
+from bench.plain_fleets.proxies import run_trimtab
+from bench.plain_fleets.servers import JOB_PATH, QueueingServer
+from bench.plain_fleets.testbed import post_job, start_proxy
+from bench.report import Report
+from lab.process import LabError
+from lab.redis import RedisServer
+
+SERVERS = 4
+SLOTS = 2
+SUBMITTERS = 16
+WARM_UP_JOBS = 40
+"""The job durations in which the gateway may find the servers' slots, before anything is measured."""
+INTERACTIVE_SECONDS = 0.001
+"""The length by which a server recognizes an interactive request."""
+MIN_THROUGHPUT_RATIO = 0.95
+MAX_WAIT_JOBS = 1.25
+"""One running job, and a margin for the gateway's own latency."""
+POLICY = f"""apiVersion: trimtab/v1
+kind: LoadPolicy
+metadata: {{name: images}}
+spec:
+  instances: {{selector: {{job: images}}}}
+  signals: {{preset: fastapi}}
+  routing: {{}}
+  concurrency: {{perInstance: {SLOTS}}}
+"""
+SETUPS = {
+    "default": (1, []),
+    "slots": (1, [f"--slots={SLOTS}"]),
+    "limit": (1, ["--policy={folder}/policy.yaml"]),
+    "no-admission": (1, ["--no-admission"]),
+    "two-default": (2, []),
+    "two-slots": (2, [f"--slots={SLOTS}"]),
+}
+"""The gateways and their flags."""
+
+
+class CountingServer(QueueingServer):
+    """Counts the jobs that it has finished."""
+
+    finished = 0
+
+    async def run(self, seconds: float) -> HTTPStatus:
+        status = await super().run(seconds)
+        self.finished += seconds != INTERACTIVE_SECONDS
+        return status
+
+
+async def submit(clients: Sequence[Client], jobs: int, job_seconds: float) -> None:
+    """Queue the backlog."""
+    numbers = iter(range(jobs))
+
+    async def submit_next() -> None:
+        for number in numbers:
+            body = f'{{"seconds": {job_seconds}}}'
+            status = await clients[number % len(clients)].post(JOB_PATH, body, "Prefer: respond-async")
+            if status != HTTPStatus.ACCEPTED:
+                raise LabError(f"a submission got status {status}")
+
+    await asyncio.gather(*(submit_next() for _ in range(SUBMITTERS)))
+
+
+async def call_directly(client: Client, job_seconds: float) -> None:
+    """Keep one slot of a server busy until cancelled."""
+    while True:
+        await post_job(client, job_seconds)
+
+
+async def measure_waits(clients: Sequence[Client], job_seconds: float, seconds: float) -> list[float]:
+    """Send interactive requests one after the other, and return their waits in job durations."""
+    random = Random(0)
+    waits = []
+    ends_at = time.monotonic() + seconds
+    while time.monotonic() < ends_at:
+        await asyncio.sleep(random.uniform(0.0, job_seconds))
+        sent_at = time.monotonic()
+        status = await post_job(random.choice(clients), INTERACTIVE_SECONDS)
+        if status != HTTPStatus.OK:
+            raise LabError(f"an interactive request got status {status}")
+        waits.append((time.monotonic() - sent_at - INTERACTIVE_SECONDS) / job_seconds)
+    return waits
+
+
+async def run_setup(name: str, options: argparse.Namespace, folder: Path) -> tuple[float, float, list[float]]:
+    """Return the backlog's throughput ratio alone and beside interactive requests, and their waits."""
+    gateways, flags = SETUPS[name]
+    (folder / "policy.yaml").write_text(POLICY, encoding="utf-8")
+    behind, direct = ([CountingServer(1.0, SLOTS) for _ in range(SERVERS)] for _ in range(2))
+
+    def count() -> tuple[int, int]:
+        return sum(each.finished for each in behind), sum(each.finished for each in direct)
+
+    def ratio_since(start: tuple[int, int]) -> float:
+        now = count()
+        return (now[0] - start[0]) / (now[1] - start[1])
+
+    async with AsyncExitStack() as stack:
+        addresses = [await stack.enter_async_context(server.listen()) for server in behind]
+        storage = f"--state-dir={folder}/state"
+        if gateways > 1:
+            storage = f"--redis-url={stack.enter_context(RedisServer.start(folder / 'redis')).url}"
+        flags = ["--jobs", storage, *(flag.format(folder=folder) for flag in flags)]
+        urls = [await start_proxy(run_trimtab(addresses, folder / str(n), flags), stack) for n in range(gateways)]
+        clients = [stack.enter_context(closing(Client(url))) for url in urls]
+        for server in direct:
+            client = stack.enter_context(closing(Client(f"http://{await stack.enter_async_context(server.listen())}")))
+            for _ in range(SLOTS):
+                stack.callback(asyncio.create_task(call_directly(client, options.job_seconds)).cancel)
+        await asyncio.gather(
+            submit(clients, options.jobs, options.job_seconds), asyncio.sleep(WARM_UP_JOBS * options.job_seconds)
+        )
+        start = count()
+        await asyncio.sleep(options.seconds)
+        alone = ratio_since(start)
+        start = count()
+        waits = await measure_waits(clients, options.job_seconds, options.seconds)
+        if count()[0] + SERVERS * SLOTS >= options.jobs:
+            raise LabError("the backlog ran out; raise --jobs")
+        return alone, ratio_since(start), waits
+
+
+def main(argv: list[str]) -> int:
+    parser = argparse.ArgumentParser("python -m bench job-backlog", description=__doc__)
+    parser.add_argument("--setups", nargs="+", choices=SETUPS, default=list(SETUPS), help="default: all")
+    parser.add_argument("--jobs", type=positive(int), default=10_000, help="the backlog; default: 10000")
+    parser.add_argument("--job-seconds", type=positive(float), default=0.2, help="default: 0.2")
+    parser.add_argument("--seconds", type=positive(float), default=10.0, help="of each measurement; default: 10")
+    options = parser.parse_args(argv)
+    report = Report(f"{options.jobs:,} jobs of {options.job_seconds:g} s on {SERVERS} servers with {SLOTS} slots")
+    ratios = []
+    longest_waits = []
+    for name in options.setups:
+        with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder:
+            alone, beside, waits = asyncio.run(run_setup(name, options, Path(folder)))
+        ratios.append(alone)
+        longest_waits.append(max(waits))
+        report.row(setup=name, throughput=alone, beside_requests=beside, requests=len(waits), longest_wait=max(waits))
+    lowest = min(ratios)
+    longest = max(longest_waits)
+    report.check(
+        "the lowest throughput ratio", lowest, f"{MIN_THROUGHPUT_RATIO} or more", lowest >= MIN_THROUGHPUT_RATIO
+    )
+    report.check("the longest wait in job durations", longest, f"at most {MAX_WAIT_JOBS}", longest <= MAX_WAIT_JOBS)
+    return report.finish()

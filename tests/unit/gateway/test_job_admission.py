@@ -1,0 +1,132 @@
+"""Jobs and workers' leases in the hold queue."""
+
+import pytest
+from support.admission_desk import Desk
+
+from trimtab.contract import Admission
+from trimtab_gateway.admission.jobs import SURPLUS_SECONDS
+from trimtab_gateway.services.jobs import describe_services
+
+ONE_SLOT = Admission(slots=1, response_seconds=2.0)
+LIMITED = Admission(queue="q")
+
+
+def plain(servers=1, admission=ONE_SLOT, **options):
+    return Desk(servers, llm=False, prefix_aware=False, admission=admission, **options)
+
+
+def send(desk, **fields):
+    client = desk.send(**fields)
+    desk.run_round()
+    return client
+
+
+@pytest.mark.parametrize("is_llm", [False, True])
+def test_a_job_goes_after_a_later_request_whatever_their_priorities(is_llm):
+    desk = Desk(llm=is_llm, admission=Admission(queue="q", max_wait_seconds=3000.0), limit=1)
+    running = send(desk)
+    job = send(desk, is_job=True, priority="high")
+    desk.run_round(3000.0)
+    request = send(desk, priority="-999999999")
+    running.end()
+    desk.run_round(1.0)
+    assert (request.outcome, job.outcome) == ("sent", "waits")
+    request.end()
+    desk.run_round(1.0)
+    assert job.outcome == "sent"
+
+
+def test_waiting_jobs_take_no_place_in_the_queue_and_are_in_no_counter():
+    desk = plain(wait_requests=1)
+    jobs = [send(desk, is_job=True) for _ in range(50)]
+    desk.run_round(600.0)
+    assert (len(desk.queue), desk.queue.waiting_for_servers, desk.queue.low_priority_requests) == (0, 0, (0, 0))
+    assert not any(desk.queue.counters.totals().values())
+    assert desk.queue.requests_from_queues == 1
+    assert send(desk).outcome == "waits"
+    assert [job.outcome for job in jobs] == ["sent"] + ["waits"] * 49
+
+
+def test_a_long_job_does_not_count_against_the_servers_latency_target():
+    desk = plain(admission=Admission(response_seconds=2.0))
+    job = send(desk, is_job=True)
+    desk.run_round(300.0)
+    job.end()
+    assert [send(desk).outcome for _ in range(5)] == ["sent"] * 5
+
+
+def test_without_admission_control_a_job_waits_for_a_request_that_is_on_the_server():
+    desk = plain(admission=None)
+    request = send(desk)
+    job = send(desk, is_job=True)
+    assert (request.outcome, job.outcome, send(desk).outcome) == ("sent", "waits", "sent")
+
+
+def test_jobs_keep_to_the_limit_of_a_policy_without_admission_control():
+    desk = plain(admission=None, jobs=Admission(queue="q", slots=3), limit=3)
+    assert [send(desk, is_job=True).outcome for _ in range(4)] == ["sent"] * 3 + ["waits"]
+
+
+@pytest.mark.parametrize(
+    ("servers", "options", "elsewhere", "slots"),
+    [
+        pytest.param(0, {}, 0, 0, id="no server"),
+        pytest.param(3, {"admission": None}, 0, 3, id="one on each server at first"),
+        pytest.param(3, {"admission": Admission(slots=4)}, 0, 12, id="stated slots"),
+        pytest.param(3, {"admission": Admission(slots=4)}, 5, 7, id="less the jobs of other gateways"),
+        pytest.param(3, {"admission": LIMITED, "limit": 7}, 0, 7, id="a limit"),
+    ],
+)
+def test_job_slots_are_what_the_servers_can_run(servers, options, elsewhere, slots):
+    desk = plain(servers, **options)
+    desk.queue.jobs.running_elsewhere = elsewhere
+    assert desk.queue.job_slots == slots
+
+
+@pytest.mark.parametrize("jobs", [None, Admission()])
+def test_a_service_whose_servers_are_down_is_listed_with_one_slot(jobs):
+    desk = plain(2, jobs=jobs)
+    for server in desk.service.pool.servers:
+        desk.service.pool.record_probe(server, "refused")
+    counts = {"servers": 2, "healthy_servers": 0, "job_slots": 1}
+    assert next(describe_services(desk.pools.directory)) == [
+        {"policy": "models/llm", "accepts_jobs": jobs is not None, "needs_key": False, **counts}
+    ]
+
+
+def test_a_job_returns_to_its_queue_if_other_gateways_keep_the_slots():
+    desk = plain()
+    desk.queue.jobs.running_elsewhere = 1
+    desk.queue.server_slots.record_other_gateways({desk.engines[0].name: 1})
+    job = send(desk, is_job=True)
+    desk.run_round(SURPLUS_SECONDS - 0.1)
+    assert job.outcome == "waits"
+    desk.run_round(0.2)
+    assert job.outcome == "yielded"
+
+
+@pytest.mark.parametrize(("status", "is_retried", "slots"), [(409, True, 1), (500, True, 1), (400, False, 2)])
+def test_a_job_that_a_trial_may_have_failed_is_retried_and_ends_the_trial(status, is_retried, slots):
+    desk = plain(admission=None)
+    for _ in range(3):
+        job = send(desk, is_job=True)
+        desk.run_round(1.0)
+        job.end()
+    first, second = send(desk, is_job=True), send(desk, is_job=True)
+    assert not desk.queue.jobs.record_status(first.waiter, status)
+    assert desk.queue.jobs.record_status(second.waiter, status) is is_retried
+    assert desk.queue.job_slots == slots
+
+
+def test_a_request_with_a_lease_takes_a_servers_slot_but_none_of_the_limit_and_is_no_demand():
+    desk = plain(2, LIMITED, limit=2)
+    desk.queue.ledger.own_slots = 1
+    outcomes = [send(desk, is_leased=True).outcome, send(desk).outcome, send(desk, is_leased=True).outcome]
+    assert outcomes == ["sent", "sent", "waits"]
+    totals = desk.queue.counters.totals()
+    assert (desk.queue.ledger.held, desk.queue.waiting_for_servers, totals["arrived"], totals["admitted"]) == (
+        1,
+        0,
+        1,
+        1,
+    )
