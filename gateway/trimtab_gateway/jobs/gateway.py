@@ -38,6 +38,11 @@ class Capacity:
     healthy_servers: int = 0
     job_slots: int = 0
 
+    @property
+    def has_unhealthy_servers(self) -> bool:
+        """Whether a server is down, so that its models may be unknown."""
+        return self.healthy_servers < self.servers
+
 
 @dataclass(frozen=True, slots=True)
 class Reply:
@@ -98,10 +103,15 @@ class Gateway:
 
     async def find_queue(self, request: StoredRequest) -> str:
         """Return the policy in whose queue a request belongs. Raise `ApiError` if it could never run."""
+        service = next(iter(self._needs_key), "")
         if len(self._needs_key) > 1:
-            service = await self._find_service(request)
-        else:
-            service = next(iter(self._needs_key), "")
+            try:
+                service = await self._find_service(request)
+            except ApiError as error:
+                only_queue = self.queues.get(self._options.home, Capacity())
+                if error.code == "model_not_found" and only_queue.has_unhealthy_servers:
+                    return self._options.home
+                raise
         if self._needs_key.get(service):
             raise _missing_key()
         if self._options.has_one_queue:

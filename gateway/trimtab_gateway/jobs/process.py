@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import pickle
 import signal
 import sys
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -21,7 +19,7 @@ from trimtab_gateway.jobs.api import JobApi
 from trimtab_gateway.jobs.batches.api import BatchApi
 from trimtab_gateway.jobs.batches.runner import BatchRunner
 from trimtab_gateway.jobs.batches.store import BATCH_PREFIX, BatchStore
-from trimtab_gateway.jobs.errors import STORAGE_ERRORS, translate_errors
+from trimtab_gateway.jobs.errors import translate_errors
 from trimtab_gateway.jobs.forwarder import Forwarder
 from trimtab_gateway.jobs.gateway import Gateway
 from trimtab_gateway.jobs.loops import repeat
@@ -36,8 +34,6 @@ SAFE_HEADERS = {
     "X-Content-Type-Options": "nosniff",
 }
 """Results and files are other people's content on the dashboard's origin, so a browser must not run them."""
-
-log = logging.getLogger("gateway")
 
 
 class JobService:
@@ -63,7 +59,6 @@ class JobService:
             self._start("reach the picker", self._follow_services)
             self._start("advance the batches", self._batches.advance_all)
             self._group.create_task(self._webhooks.deliver(self._stop))
-            self._group.create_task(self._warn_if_volatile())
             await self._stop.wait()
             for loop in self._loops:
                 loop.cancel()
@@ -108,15 +103,6 @@ class JobService:
                 await self._webhooks.announce(policy, job_id)
         await self._storage.acknowledge(policy, ids)
         return len(ids) == ENDINGS_PER_STEP
-
-    async def _warn_if_volatile(self) -> None:
-        """Warn if Redis may lose jobs. Its user need not have the right to ask."""
-        with suppress(*STORAGE_ERRORS):
-            info = await self._storage.redis.info()
-            if info.get("aof_enabled") == 0:
-                log.warning("jobs: Redis has no append-only file, so its restart loses jobs; set `appendonly yes`")
-            if info.get("maxmemory") and info.get("maxmemory_policy") != "noeviction":
-                log.warning("jobs: Redis may evict jobs and results; set `maxmemory-policy noeviction`")
 
 
 async def _add_safe_headers(_: web.Request, response: web.StreamResponse) -> None:

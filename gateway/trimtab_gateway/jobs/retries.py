@@ -30,12 +30,12 @@ class Failure(Enum):
 def classify(reply: Reply, capacity: Capacity) -> Failure | None:
     """Return why a reply is not the job's result, or None if it is."""
     status = reply.response.status
+    if status == HTTPStatus.NOT_FOUND and b"model" in reply.response.body and capacity.has_unhealthy_servers:
+        return Failure.REFUSED  # a server that is still starting may have the model
     if reply.is_from_server:
         return Failure.REFUSED if status in RETRIED_STATUSES else None
     if reply.was_reset:
         return Failure.CRASHED
-    if status == HTTPStatus.NOT_FOUND and capacity.healthy_servers < capacity.servers:
-        return Failure.REFUSED  # a server that is down may have the model
     return Failure.NO_SERVER if status in RETRIED_STATUSES else None
 
 

@@ -1,10 +1,14 @@
 """The Batch API, with OpenAI's own SDK."""
 
 import json
+import re
+import subprocess
+import sys
+from pathlib import Path
 
 import openai
 import pytest
-from support.eventually import eventually
+from support.eventually import PATIENCE_SECONDS, eventually
 from support.job_server import error_of, jsonl
 
 pytestmark = pytest.mark.xdist_group("jobs")
@@ -119,3 +123,12 @@ def test_a_job_passes_a_batch_and_a_batch_past_the_backlog_is_refused(serve, ser
 )
 def test_an_invalid_call_gets_an_error_in_openais_format(shared, path, options, expected):
     assert error_of(shared.call("POST", path, **options))[0] == expected
+
+
+def test_the_manuals_example_runs(shared, tmp_path):
+    page = (Path(__file__).parents[3] / "docs/jobs.md").read_text()
+    line, program = (re.findall(rf"```{language}\n(.*?)```", page, re.DOTALL)[0] for language in ("json", "python"))
+    (tmp_path / "requests.jsonl").write_text(line)
+    program = program.replace("http://127.0.0.1:10000", shared.url).replace("sleep(5)", "sleep(0.1)")
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True, timeout=PATIENCE_SECONDS)
+    assert json.loads((tmp_path / "results.jsonl").read_text())["response"]["body"] == json.loads(line)["body"]

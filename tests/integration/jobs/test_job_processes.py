@@ -71,7 +71,7 @@ def test_two_gateways_share_one_redis_and_say_when_it_is_away_or_full(serve, ser
     store = stack.enter_context(RedisServer.start(tmp_path / "redis"))
     first, second = (serve(server.url, f"--redis-url={store.url}") for _ in range(2))
     assert second.result(first.submit(data=b"shared")).content == b"shared"
-    assert "appendonly yes" in first.gateway.output()
+    eventually(lambda: "appendonly" in first.gateway.output() + second.gateway.output())
     with redis.Redis.from_url(store.url) as admin:
         admin.config_set("maxmemory", 1)
         assert error_of(first.post()) == (429, "queue_full")

@@ -17,20 +17,30 @@ DOWN = Capacity(servers=2)
     [
         pytest.param(200, "server", HEALTHY, None, id="a success"),
         pytest.param(500, "server", HEALTHY, None, id="a server's 500 is its result"),
-        pytest.param(404, "server", DEGRADED, None, id="a server's 404 is its result"),
         pytest.param(429, "server", HEALTHY, Failure.REFUSED, id="a server's 429"),
         pytest.param(502, "server", HEALTHY, Failure.REFUSED, id="a server's 502"),
         pytest.param(503, "server", HEALTHY, Failure.REFUSED, id="a server's 503"),
         pytest.param(503, "reset", HEALTHY, Failure.CRASHED, id="a broken connection"),
         pytest.param(503, "gateway", HEALTHY, Failure.NO_SERVER, id="no server"),
         pytest.param(429, "gateway", HEALTHY, Failure.NO_SERVER, id="no room"),
-        pytest.param(404, "gateway", HEALTHY, None, id="an unknown model"),
-        pytest.param(404, "gateway", DEGRADED, Failure.REFUSED, id="a model that a stopped server may have"),
+        pytest.param(400, "gateway", HEALTHY, None, id="the gateway's 400 is the result"),
     ],
 )
 def test_a_reply_is_the_result_or_a_kind_of_failure(status, source, capacity, expected):
     reply = Reply(StoredResponse(status, {}, b""), is_from_server=source == "server", was_reset=source == "reset")
     assert classify(reply, capacity) is expected
+
+
+@pytest.mark.parametrize(
+    ("body", "capacity", "expected"),
+    [
+        pytest.param(b"The model `b` does not exist.", DEGRADED, Failure.REFUSED, id="a stopped server may have it"),
+        pytest.param(b"The model `b` does not exist.", HEALTHY, None, id="no server has the model"),
+        pytest.param(b"Not Found", DEGRADED, None, id="an unknown route"),
+    ],
+)
+def test_a_404_is_retried_only_for_a_model_that_may_come_back(body, capacity, expected):
+    assert classify(Reply(StoredResponse(404, {}, body), is_from_server=True, was_reset=False), capacity) is expected
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,95 @@
+"""Jobs in `trimtab gateway`, as on Kubernetes: a queue for each policy, and the shipped Redis user."""
+
+import sys
+from pathlib import Path
+
+import pytest
+from integration.gateway.model_fleet import NAMESPACE, Fleet
+from support.eventually import eventually
+from support.job_server import JobClient, error_of, jsonl
+
+from lab.gateway import CONFIG
+from lab.ports import free_port
+from lab.process import Process, http_ready, tcp_ready
+from lab.serve import TRIMTAB
+from trimtab import RequestQueue
+from trimtab.contract import JOBS_QUEUE, Admission, GatewaySettings
+
+SECRET = "whsec_MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="
+ACCEPTS_JOBS = GatewaySettings(jobs=Admission())
+
+
+@pytest.fixture
+def fleet(tmp_path):
+    with Fleet(tmp_path) as made:
+        yield made
+
+
+def add_gateway_user(fleet):
+    """Create the user of `manifests/redis/users.acl`, and return its URL."""
+    acl = (CONFIG.parents[2] / "redis/users.acl").read_text().replace("{models", "{" + NAMESPACE)
+    (rules,) = (line.split()[2:] for line in acl.splitlines() if line.startswith("user gateway "))
+    fleet.redis.execute_command("ACL", "SETUSER", "gateway", *rules)
+    return fleet.redis_server.url.replace("//", "//gateway:GATEWAY-PASSWORD@")
+
+
+def start_gateway(fleet, *flags):
+    port, picker_port, admin_port = free_port(), free_port(), free_port()
+    text = CONFIG.read_text().replace("address: 0.0.0.0", "address: 127.0.0.1")
+    for shipped, free in ((10000, port), (9002, picker_port), (9901, admin_port)):
+        text = text.replace(f"port_value: {shipped}", f"port_value: {free}")
+    (fleet.folder / "shipped.yaml").write_text(text)
+    command = [*TRIMTAB, "gateway", f"--namespace={NAMESPACE}", "--kubernetes=off", "--jobs", *flags]
+    command += [f"--listen=127.0.0.1:{picker_port}", f"--redis-url={add_gateway_user(fleet)}"]
+    command += [f"--envoy-config={fleet.folder / 'shipped.yaml'}", f"--envoy-dir={fleet.folder / 'envoy'}"]
+    log = fleet.folder / "picker.log"
+    fleet.callback(Process.start("the picker", command, log=log, ready=tcp_ready("127.0.0.1", picker_port)).kill)
+    command = [str(Path(sys.executable).with_name("envoy")), "-c", str(fleet.folder / "envoy/envoy.yaml")]
+    ready = http_ready(f"http://127.0.0.1:{admin_port}/ready")
+    envoy = Process.start("Envoy", [*command, "--disable-hot-restart"], log=fleet.folder / "envoy.log", ready=ready)
+    fleet.callback(envoy.kill)
+    client = JobClient(f"http://127.0.0.1:{port}")
+    eventually(lambda: client.call("GET", "/v1/batches").ok, describe=log.read_text)
+    return client
+
+
+def test_each_policy_has_its_own_queue_and_one_without_the_field_takes_no_jobs(fleet, server):
+    for name in ("a", "b"):
+        fleet.publish(name, [fleet.server(name, [f"model-{name}"])], settings=ACCEPTS_JOBS)
+    fleet.publish("plain", [fleet.server("plain", ["model-plain"])])
+    fleet.publish("asleep", [], settings=ACCEPTS_JOBS, asleep=True)
+    (fleet.folder / "secret").write_text(SECRET)
+    client = start_gateway(
+        fleet, f"--jobs-webhook-urls={server.url}", f"--jobs-webhook-secret-file={fleet.folder / 'secret'}"
+    )
+
+    for name in ("a", "b"):
+        location = client.submit("/v1/embeddings", {"X-Trimtab-Webhook": server.url}, json={"model": f"model-{name}"})
+        assert client.result(location).json()["server"] == name
+        eventually(lambda: server.requests and server.requests.pop())
+        assert client.call("DELETE", location).json()["deleted"]
+    assert client.result(client.submit("/services/b/predict")).json()["path"] == "/predict"
+    assert error_of(client.post("/v1/embeddings", json={"model": "model-plain"})) == (400, "jobs_disabled")
+    assert error_of(client.post("/v1/embeddings", json={"model": "other"})) == (404, "model_not_found")
+
+    waiting = client.submit(headers={"X-Trimtab-Service": "asleep"})
+    with RequestQueue(f"{NAMESPACE}/asleep", fleet.redis_server.url, name=JOBS_QUEUE) as queue:
+        assert queue.inspect().waiting == 1
+    assert client.call("DELETE", client.submit(headers={"X-Trimtab-Service": "asleep"})).json()["status"] == "cancelled"
+    fleet.publish("asleep", [fleet.server("woken")], settings=ACCEPTS_JOBS)
+    assert client.result(waiting).json()["server"] == "woken"
+
+    def run_batch(*models):
+        content = jsonl({"model": model} for model in models)
+        file = client.call("POST", "/v1/files", files={"file": content}).json()["id"]
+        batch = client.call("POST", "/v1/batches", json={"input_file_id": file, "endpoint": "/v1/embeddings"}).json()
+        path = f"/v1/batches/{batch['id']}"
+        return eventually(lambda: (seen := client.status(path))["status"] in ("completed", "failed") and seen)
+
+    output = run_batch("model-b", "model-b")["output_file_id"]
+    assert client.call("GET", f"/v1/files/{output}/content").text.count('"server":"b"') == 2
+    assert client.call("DELETE", f"/v1/files/{output}").ok
+    errors = run_batch("model-a", "model-b", "other")["errors"]["data"]
+    assert [(each["line"], each["code"]) for each in errors] == [(2, "mismatched_model"), (3, "model_not_found")]
+    assert len(client.status("/v1/files")["data"]) == 2
+    assert [entry["object"] for entry in fleet.redis.acl_log(100) if not entry["object"].endswith(":ranking")] == []
