@@ -321,6 +321,7 @@ EDITS = [
         Edit("output.prefix", "other", also=OUTPUT),
     ),
     Edit("spec.admission.maxWait", "300ms", also={"spec.routing": {}, "spec.concurrency": {}}),
+    Edit("spec.jobs", {}, also={"spec.routing": {}}),
     *under(
         "spec.scaling",
         Edit("scaleTargetRef.apiVersion", "apps/v2"),
