@@ -200,7 +200,7 @@ class LeaseRenewer:
         """Start this process's helper, which works in real time, and let go of one that a fork has inherited."""
         if self._helper is not None:
             self._helper.close()
-        if self._clock is SYSTEM_CLOCK:
+        if self._clock is SYSTEM_CLOCK and self._protocol.settings.lease_helper:
             interval = self._protocol.settings.lease_seconds / RENEWALS_PER_LEASE
             self._helper = LeaseHelper(self._protocol, self._redis, interval)
 

@@ -95,6 +95,7 @@ class Settings:
     max_dead_letters: int
     dead_letter_ttl_seconds: float
     outage_seconds: float = 300.0
+    lease_helper: bool = True
 
     def __post_init__(self) -> None:
         """Raise ValueError for a setting that is out of range."""

@@ -52,10 +52,8 @@ class Storage:
     def open_queue(self, policy: str, name: str, **settings: Any) -> AsyncRequestQueue:
         """Create a queue that keeps its results as long as jobs are kept."""
         keeper = self._topology.client(f"{{{policy}}}")
-        keep_seconds = self._options.keep_seconds
-        return AsyncRequestQueue(
-            policy, self.client(policy), keeper=keeper, name=name, result_ttl_seconds=keep_seconds, **settings
-        )
+        settings |= {"result_ttl_seconds": self._options.keep_seconds, "lease_helper": False}
+        return AsyncRequestQueue(policy, self.client(policy), keeper=keeper, name=name, **settings)
 
     def jobs(self, policy: str) -> AsyncRequestQueue:
         """Return a policy's queue of jobs."""
