@@ -20,6 +20,7 @@ from trimtab_common.policy.calendar import (
     validate_date,
     validate_timezone,
 )
+from trimtab_common.policy.gpu_pool import GpuPool, GpuPoolMembership
 from trimtab_common.policy.presets import load_preset, preset_names
 from trimtab_common.policy.quantity import Duration, Interval, Ratio, TokenCount, at_most
 from trimtab_common.policy.roles import FOREIGN_SIGNALS, Role
@@ -292,6 +293,7 @@ class Scaling(Section):
             "With null, only an SLO violation or a backlog raises it."
         ),
     )
+    gpuPool: GpuPoolMembership | None = Field(None, description="Share a GpuPool's GPUs with other models.")
 
     @property
     def scaler(self) -> ScalerKind:
@@ -524,6 +526,18 @@ class LoadPolicy(Section):
     kind: Literal["LoadPolicy"] = Field(description="Always LoadPolicy.")
     metadata: Metadata = Field(description="Which service this policy is for.")
     spec: Spec = Field(description="What to observe and what to control.")
+    _gpu_pool: GpuPool | None = PrivateAttr(None)
+
+    @property
+    def gpu_pool(self) -> GpuPool | None:
+        """The GPU pool that `scaling.gpuPool` names, once the loader has resolved it."""
+        return self._gpu_pool
+
+    def with_gpu_pool(self, pool: GpuPool) -> LoadPolicy:
+        """Return the policy as a member of this GPU pool."""
+        member = self.model_copy()
+        member._gpu_pool = pool  # noqa: SLF001 - its own class
+        return member
 
     @property
     def key(self) -> str:

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 from trimtab.contract import GatewaySettings
 from trimtab_common.signals import LATENCY
+from trimtab_controller.model.gpu_pool import GpuAllocation
 from trimtab_controller.model.objective import Objective
 from trimtab_controller.model.reason import Code, Reason, to_json_types
 from trimtab_controller.model.replicas_state import SleepRecord
@@ -383,6 +384,8 @@ class Plan:
     """What one replica is planned to serve; None without `scaling`, or while nothing is known about it."""
     demand: DemandCalculation | None = None
     """How the demand becomes replicas; None whenever `capacity` is."""
+    gpu_pool: GpuAllocation | None = None
+    """How the policy's GPU pool is divided; None unless it is a member."""
 
     def as_dict(self) -> dict[str, Any]:
         """Convert the plan to plain JSON types for `-o json`, without the internal breakdown and guard."""

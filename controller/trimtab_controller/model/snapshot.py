@@ -10,6 +10,7 @@ from typing import Any, Generic, TypeVar
 from trimtab.contract import Admission
 from trimtab_common.scaler_kinds import HPA, ScalerKind
 from trimtab_common.signals import Signal
+from trimtab_controller.model.gpu_pool import GpuQuota, GpuUsage
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.sample import Absent, Sample, fresh_signal_value
 
@@ -385,6 +386,8 @@ class ServiceSnapshot:
             out if it is not read from a histogram, has no sample in the window, or includes requests of stale
             instances, of `others` or of pods that are not listed.
         jobs: the queue of HTTP jobs, for a policy with `jobs`.
+        gpus: the workload's GPUs, for a member of a GPU pool.
+        gpu_quota: the ResourceQuota of that pool, if it has one.
     """
 
     policy: str
@@ -404,6 +407,8 @@ class ServiceSnapshot:
     admission: Reading[AdmissionCounters | None] = field(default_factory=NotAsked)
     fleet_quantiles: Mapping[Signal, float] = field(default_factory=lambda: NO_OPTIONAL_SIGNALS)
     jobs: Reading[QueueView] = field(default_factory=NotAsked)
+    gpus: Reading[GpuUsage] = field(default_factory=NotAsked)
+    gpu_quota: Reading[GpuQuota] = field(default_factory=NotAsked)
 
 
 @dataclass(frozen=True, slots=True)
