@@ -13,6 +13,7 @@ from pydantic_core import ErrorDetails
 
 from trimtab_common.policy.base import DNS_NAME, LABEL_NAME, QUEUE_NAME
 from trimtab_common.policy.calendar import CALENDAR_DATE, TIME_OF_DAY, WEEKDAYS, expand_days
+from trimtab_common.policy.gpu_pool import POOL_REFERENCE, RESOURCE_NAME
 from trimtab_common.policy.normalize import BOOLEANS
 from trimtab_common.policy.scaling import API_VERSION, KIND, NUMBER_TAG, RANGE_TAG
 from trimtab_common.policy.schema import DNS_LABEL, LoadPolicy
@@ -35,6 +36,7 @@ _SWITCHED_SECTIONS: Mapping[str, tuple[str, str]] = {
     "spec.admission": ("admission: {}", "remove the section"),
     "spec.jobs": ("jobs: {}", "remove the section"),
     "spec.scaling": ("scaling: {scaleTargetRef: {name: WORKLOAD}}", "remove the section"),
+    "spec.scaling.gpuPool": ("gpuPool: NAME", "remove the field"),
     "spec.scaling.demand": ("demand: {}", "write `demand: null`"),
     "spec.scaling.cpu": ("cpu: {}", "write `cpu: null`"),
     "spec.scaling.memory": ("memory: {}", "write `memory: null`"),
@@ -67,6 +69,8 @@ _PATTERN_MESSAGES: Mapping[str, str] = {
         "must be a Prometheus label name: letters, digits and `_`, not starting with a digit; others, "
         "which Prometheus 3 allows, are not supported"
     ),
+    POOL_REFERENCE: "must be a GpuPool's name or namespace/name, in lower case, such as h100",
+    RESOURCE_NAME: "must be a resource as pod templates name it, such as nvidia.com/gpu or amd.com/gpu",
     TIME_OF_DAY: "must be a time of day from 00:00 to 24:00, such as 08:00",
     CALENDAR_DATE: "must be a date such as 2026-12-24",
     QUEUE_NAME: "must be letters, digits and any of `_ . : -`, such as model_requests",

@@ -22,13 +22,18 @@ from trimtab_common.policy.cross_validation import (
 from trimtab_common.policy.error_messages import describe_error, error_path
 from trimtab_common.policy.files import PolicyFile, read_path
 from trimtab_common.policy.gateway_checks import gateway_errors
+from trimtab_common.policy.gpu_pool import GpuPool, GpuPoolSpec
+from trimtab_common.policy.gpu_pool_links import assign_gpu_pools, check_minimums, load_pools
 from trimtab_common.policy.lint import lint, warn_assumed_slo, warn_prefill_link
 from trimtab_common.policy.migrations import migrate
-from trimtab_common.policy.normalize import normalize
+from trimtab_common.policy.normalize import is_gpu_pool, normalize
 from trimtab_common.policy.prefill_links import assign_roles
 from trimtab_common.policy.roles import Role
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.policy.yaml import Document, one_line_text, read_documents
+
+GPU_POOL = "GpuPool"
+"""The `policy` of an error in a GPU pool. The pool's own key would blame a policy of the same name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,11 +57,15 @@ class LoadResult:
         policies: the policies that are valid and free of conflicts.
         faults: the errors, ordered by file and line.
         warnings: the warnings, in the same order.
+        shortages: the GPU pools that cannot give their members' minimums. They stay in force.
+        gpu_pools: the valid GPU pools.
     """
 
     policies: tuple[LoadedPolicy, ...] = ()
     faults: tuple[Fault, ...] = ()
     warnings: tuple[Fault, ...] = ()
+    shortages: tuple[Fault, ...] = ()
+    gpu_pools: tuple[GpuPool, ...] = ()
 
 
 def load_paths(paths: Sequence[Path]) -> LoadResult:
@@ -89,6 +98,8 @@ def load_files(files: Sequence[PolicyFile], last: Sequence[LoadedPolicy] = ()) -
             keeps its name, workload and queue against newcomers.
     """
     valid, sources, faults, warnings = _validate_files(files)
+    pools, pool_faults = load_pools([source for source in sources if is_gpu_pool(source.document)])
+    sources = [source for source in sources if not is_gpu_pool(source.document)]
     valid_places = {item.source.place for item in valid}
     chosen = [
         *valid,
@@ -106,6 +117,14 @@ def load_files(files: Sequence[PolicyFile], last: Sequence[LoadedPolicy] = ()) -
         restored = [previous_versions.pop(place) for place in set(rejected.values()) if place in previous_versions]
         chosen = [item for item in chosen if id(item.source) not in rejected] + restored
     policies = assign_roles({item.policy.key: _without_role(item) for item in chosen})
+    active_places = {item.source.place for item in chosen}
+    policies, membership_faults = assign_gpu_pools(
+        [(policies[item.policy.key], item.source) for item in chosen],
+        pools,
+        last=[old.policy for old in last],
+        inactive=[source for source in sources if source.place not in active_places],
+    )
+    faults += [*(replace(fault, policy=GPU_POOL) for fault in pool_faults), *membership_faults]
     chosen = [replace(item, policy=policies[item.policy.key]) for item in chosen]
     for item in chosen:
         warnings += warn_prefill_link(item.source, policies)
@@ -114,6 +133,8 @@ def load_files(files: Sequence[PolicyFile], last: Sequence[LoadedPolicy] = ()) -
         tuple(sorted(chosen, key=lambda item: (order.get(item.file, -1), item.source.document.line))),
         _sorted_faults(faults, order),
         _sorted_faults(warnings, order),
+        _sorted_faults(tuple(check_minimums(pools, tuple(policies.values()))), order),
+        tuple(item.pool for item in pools.values() if item.pool),
     )
 
 
@@ -146,8 +167,14 @@ def _stored_document(item: LoadedPolicy) -> dict[str, object]:
     source = item.source
     spec = item.policy.spec
     metadata = {key: value for key, value in source.get("metadata").items() if key not in {"labels", "annotations"}}
+    notes: dict[str, str] = {}
     if spec.role is not None:
-        metadata["annotations"] = {"role": spec.role, "series": "shared" if spec.shares_series else "own"}
+        notes |= {"role": spec.role, "series": "shared" if spec.shares_series else "own"}
+    if pool := item.policy.gpu_pool:
+        notes["gpuPool"] = pool.key
+        notes["gpuPoolSpec"] = pool.spec.model_dump_json(exclude_none=True)
+    if notes:
+        metadata["annotations"] = notes
     return {**source.document.value, "metadata": metadata}
 
 
@@ -158,7 +185,7 @@ def deserialize_policies(text: str) -> tuple[LoadedPolicy, ...]:
         for file, line, value in json.loads(text):
             with contextlib.suppress(Exception):
                 item, _ = _load_source(PolicySource(str(file), Document(value, int(line), {})))
-                policies += [] if item is None else [_with_stored_role(item)]
+                policies += [] if item is None else [_with_stored_gpu_pool(_with_stored_role(item))]
     return tuple(policies)
 
 
@@ -170,10 +197,21 @@ def _with_stored_role(item: LoadedPolicy) -> LoadedPolicy:
     return replace(item, policy=item.policy.with_role(Role(role), shares_series=notes.get("series") == "shared"))
 
 
+def _with_stored_gpu_pool(item: LoadedPolicy) -> LoadedPolicy:
+    """Restore the GPU pool that `_stored_document` has noted."""
+    notes = item.policy.metadata.annotations or {}
+    if not (key := notes.get("gpuPool")):
+        return item
+    pool = GpuPool.of_unknown_size(key)
+    with contextlib.suppress(ValidationError):  # it was stored without a size
+        pool = pool.model_copy(update={"spec": GpuPoolSpec.model_validate_json(notes.get("gpuPoolSpec") or "")})
+    return replace(item, policy=item.policy.with_gpu_pool(pool))
+
+
 def _validate_files(
     files: Sequence[PolicyFile],
 ) -> tuple[list[LoadedPolicy], list[PolicySource], list[Fault], list[Fault]]:
-    """Validate each document on its own; return the valid policies, all policy sources, the errors and the warnings."""
+    """Validate each policy on its own; return the valid policies, all sources, the errors and the warnings."""
     valid: list[LoadedPolicy] = []
     sources: list[PolicySource] = []
     faults: list[Fault] = []
@@ -187,6 +225,9 @@ def _validate_files(
         if not documents and not unreadable:
             faults.append(Fault(file.name, 1, "", "the file holds no policy"))
         for written in documents:
+            if is_gpu_pool(written):
+                sources.append(PolicySource(file.name, normalize(written)))
+                continue
             # The upgrade compares values, so it needs them normalized. The fields that it renames need a second pass.
             document, outdated = migrate(normalize(written), file.name)
             source = PolicySource(file.name, normalize(document) if outdated else document)

@@ -17,6 +17,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 from pydantic import BaseModel
 
 from trimtab_common.policy.calendar import canonical_date, canonical_time, canonical_zone, expand_days
+from trimtab_common.policy.gpu_pool import GpuPool, GpuPoolMembership
 from trimtab_common.policy.presets import preset_names
 from trimtab_common.policy.quantity import PERCENT_POINTS
 from trimtab_common.policy.schema import LoadPolicy
@@ -37,8 +38,15 @@ class _Alternative:
 
 def normalize(document: Document) -> Document:
     """Return the document with its values in canonical form."""
-    value = _convert(document.value, (_Alternative(LoadPolicy, ()),), (), document)
+    model = GpuPool if is_gpu_pool(document) else LoadPolicy
+    value = _convert(document.value, (_Alternative(model, ()),), (), document)
     return replace(document, value=value)
+
+
+def is_gpu_pool(document: Document) -> bool:
+    """Return whether a document is meant as a GPU pool. A misspelled kind counts, to get a pool's error messages."""
+    kind = document.value.get("kind") if isinstance(document.value, dict) else None
+    return isinstance(kind, str) and ("gpu" in kind.lower() or "pool" in kind.lower().removeprefix("inferencepool"))
 
 
 def _alternatives(annotation: Any, metadata: tuple[object, ...] = ()) -> Iterator[_Alternative]:
@@ -75,6 +83,8 @@ def _convert(value: Any, alternatives: Iterable[_Alternative], path: Path, docum
             if isinstance(value, dict):  # label values are text, whatever they look like
                 return {key: document.literals.get((*path, key), item) for key, item in value.items()}
         elif isinstance(expected, type) and issubclass(expected, BaseModel):
+            if expected is GpuPoolMembership and not isinstance(value, dict | list | bool):
+                value = {"name": document.literals.get(path, value)}  # the short form
             if isinstance(value, dict):
                 fields = _field_types(expected)
                 return {key: _convert(item, fields.get(key, ()), (*path, key), document) for key, item in value.items()}
@@ -92,7 +102,7 @@ def _convert_list(value: Any, item_type: Any, path: Path, document: Document) ->
         expanded = [expand_days(item) if isinstance(item, str) else None for item in items]
         if all(expanded):
             return [day for days in expanded for day in days or ()]
-    if path[-1] == "models" and isinstance(value, str):
+    if path[-1] in {"models", "namespaces"} and isinstance(value, str):
         items = [name.strip() for name in value.split(",")]
     if path[-1] == "between" and items is not value:
         return value  # one value is not a range
@@ -146,6 +156,8 @@ def _canonical_text(text: str, path: Path) -> str:
             return canonical_time(text)
         case (*_, "schedules", int(), "timezone"):
             return canonical_zone(text)
+        case ("spec", "resource"):
+            return text.removeprefix("requests.").removeprefix("limits.")  # as a ResourceQuota spells it
         case (*_, "dates", int()):
             return canonical_date(text)
         case _:

@@ -11,7 +11,7 @@ from functools import lru_cache
 from pathlib import Path
 
 _POLICY_MARKER = re.compile(
-    rb"""(?:kind["']?\s*:\s*["']?LoadPolicy|apiVersion["']?\s*:\s*["']?trimtab/)""", re.IGNORECASE
+    rb"""(?:kind["']?\s*:\s*["']?(?:LoadPolicy|GpuPool)|apiVersion["']?\s*:\s*["']?trimtab/)""", re.IGNORECASE
 )
 _SNIFFED_BYTES = 65_536
 MAX_SUBFOLDER_ENTRIES = 2000

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from trimtab_common.errors import Fault, PolicyError
 from trimtab_common.policy.files import read_folder
-from trimtab_common.policy.load import LoadedPolicy, load_files
+from trimtab_common.policy.load import GPU_POOL, LoadedPolicy, load_files
 from trimtab_common.policy.schema import LoadPolicy
 
 
@@ -37,6 +37,8 @@ class PolicySet:
 
     def has_last_good(self, fault: Fault) -> bool:
         """Return whether a last good version is active for the policy, file or folder that has this error."""
+        if fault.policy == GPU_POOL:
+            return any(pool.spec.gpus or pool.spec.resourceQuota for p in self.policies if (pool := p.gpu_pool))
         if fault.policy:
             return any(policy.key == fault.policy for policy in self.policies)
         return any(fault.file in (item.file, str(Path(item.file).parent)) for item in self.loaded)
@@ -50,7 +52,7 @@ class PolicySet:
         return frozenset(
             fault.policy
             for fault in self.faults
-            if fault.policy not in keys and (fault.policy or fault.file not in files)
+            if fault.policy not in {*keys, GPU_POOL} and (fault.policy or fault.file not in files)
         )
 
 

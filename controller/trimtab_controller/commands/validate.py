@@ -16,16 +16,20 @@ def validate(paths: Sequence[Path], *, as_json: bool) -> bool:
     """Print the errors and warnings in the given files and folders, and return whether all policies are valid."""
     loaded = load_paths(paths)
     warnings = (*loaded.warnings, *assumed_slo_warnings(loaded.policies))
+    faults = (*loaded.faults, *loaded.shortages)
     if as_json:
-        print_safe(json.dumps({"faults": _rows(loaded.faults), "warnings": _rows(warnings)}, indent=2))
-        return not loaded.faults
+        print_safe(json.dumps({"faults": _rows(faults), "warnings": _rows(warnings)}, indent=2))
+        return not faults
     for warning in warnings:
         print_safe(str(warning))
-    for line in dict.fromkeys(map(str, loaded.faults)):  # a YAML fault is recorded for both its file and its policy
+    for line in dict.fromkeys(map(str, faults)):  # a YAML fault is recorded for both its file and its policy
         print_safe(line, sys.stderr)
-    if not loaded.faults:
-        print_safe(f"{len(loaded.policies)} {'policy' if len(loaded.policies) == 1 else 'policies'}, no errors")
-    return not loaded.faults
+    if not faults:
+        counts = [f"{len(loaded.policies)} {'policy' if len(loaded.policies) == 1 else 'policies'}"]
+        if pools := len(loaded.gpu_pools):
+            counts.append(f"{pools} GPU {'pool' if pools == 1 else 'pools'}")
+        print_safe(f"{', '.join(counts)}, no errors")
+    return not faults
 
 
 def _rows(faults: Sequence[Fault]) -> list[dict[str, str | int]]:
