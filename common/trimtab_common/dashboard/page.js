@@ -50,9 +50,10 @@ function bandPath(at, [low, high], x, y) {
 }
 const LABEL_CLASSES = { odd: "odd", main: "of-main", waiting: "of-waiting" };
 // lines: {name, values, kind, label}; kinds: usual, main, second, bound, waiting, odd. band: two rows of values.
-function chart({ title, now, at, lines, slo, band, show, steps, caption }) {
+// areas: {name, rows, colour}, each filled between its two rows.
+function chart({ title, now, at, lines, slo, band, areas = [], show, steps, caption }) {
   const width = chartWidth();
-  const all = [...lines.flatMap((line) => line.values), ...(band ? band.flat() : []), slo].filter(known);
+  const all = [...lines.flatMap((line) => line.values), ...(band ? band.flat() : []), ...areas.flatMap((area) => area.rows[1]), slo].filter(known);
   const most = (Math.max(...all, 0) || 1) * 1.08, from = at[0], to = Math.max(at[at.length - 1], from + 1);
   const x = (instant) => LEFT + ((instant - from) / (to - from)) * (width - LEFT - RIGHT);
   const y = (value) => CHART_HEIGHT - BOTTOM - (value / most) * (CHART_HEIGHT - TOP - BOTTOM);
@@ -60,6 +61,7 @@ function chart({ title, now, at, lines, slo, band, show, steps, caption }) {
     s("text", { x: LEFT - 6, y: y(0), "text-anchor": "end" }, "0"), s("text", { x: LEFT - 6, y: y(most / 1.08) + 4, "text-anchor": "end" }, show(most / 1.08)),
     s("text", { x: LEFT, y: CHART_HEIGHT - 4 }, clock(from)), s("text", { x: width - RIGHT, y: CHART_HEIGHT - 4, "text-anchor": "end" }, clock(to))];
   if (band) drawn.push(s("path", { class: "band", d: bandPath(at, band, x, y) }));
+  drawn.push(...areas.map(({ name, rows, colour }) => s("g", { color: colour }, s("path", { class: "area", d: bandPath(at, rows, x, y) }, s("title", {}, name)))));
   if (known(slo)) drawn.push(s("line", { class: "slo", x1: LEFT, x2: width - RIGHT, y1: y(slo), y2: y(slo) }));
   const labels = known(slo) ? [{ text: "target", kind: "slo", at: y(slo) }] : [];
   for (const line of lines) {

@@ -8,8 +8,10 @@ import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from textwrap import indent
 from typing import Any, TextIO
 
+from trimtab_controller.commands.gpu_pool_text import format_gpu_pool
 from trimtab_controller.commands.slo_text import format_slo
 from trimtab_controller.commands.table import format_number, format_value, table
 from trimtab_controller.commands.time_args import format_age
@@ -63,6 +65,7 @@ def format_explanation(explanation: Mapping[str, Any], style: Style) -> str:
         _section(style, "WEIGHTS", _weights_section(record, style)),
         _section(style, "REPLICA CAPACITY", _capacity_section(record)),
         _section(style, "DEMAND", _demand_section(record)),
+        _section(style, "GPU POOL", _gpu_pool_section(record)),
         _section(style, "LIMIT AND BOUNDS", _proposals_section(record, style)),
         _section(style, "CHANGED" if record["applied"] else "WOULD CHANGE", _changes_section(record, style)),
         _section(style, "HELD: WHY NOT", _holds_section(record, style)),
@@ -147,6 +150,12 @@ def _demand_section(record: Row) -> str:
     """Render how the demand becomes replicas; empty if the record does not say."""
     demand = record.get("demand")
     return f"  {demand['summary']}" if demand else ""
+
+
+def _gpu_pool_section(record: Row) -> str:
+    """Render how the policy's GPU pool was divided; empty if it is in none."""
+    report = record.get("gpu_pool")
+    return indent(format_gpu_pool(report), "  ") if report else ""
 
 
 def _readiness(instance: Row) -> str | None:

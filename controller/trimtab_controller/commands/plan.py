@@ -12,6 +12,7 @@ from trimtab_common.policy.schema import Mode
 from trimtab_common.settings import Settings
 from trimtab_common.terminal import print_safe
 from trimtab_controller.app import App, build
+from trimtab_controller.commands.gpu_pool_text import format_gpu_pool, pool_reports
 from trimtab_controller.commands.slo_text import format_slo
 from trimtab_controller.commands.table import format_value, table
 from trimtab_controller.model.plan import Plan
@@ -22,23 +23,30 @@ from trimtab_controller.observe.kubernetes.reader import read_pods
 
 
 def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> int:
-    """Print what one tick would change, and why. Return 1 if a policy is invalid or a system failed, else 0."""
+    """Print what one tick would change, and why. Return 1 if a policy, a GPU pool or a system has a problem."""
     configure("console", "critical", sys.stderr)  # the plan itself is the output
     with build(settings, dry_run=True, daemon=False, clock=clock) as app:
         report = app.once(app.store.policies)
         warnings = [*map(str, app.store.current.warnings), *_warnings_about_pods(app)]
-    problems = (*(f"rejected: {fault}" for fault in app.store.current.faults), *report.snapshot.problems)
+    pools = pool_reports(report.plans)
+    problems = (
+        *(f"rejected: {fault}" for fault in app.store.current.faults),
+        *report.snapshot.problems,
+        *(pool["problem"] for pool in pools if pool["problem"]),
+    )
     if as_json:
         document = {
             "at": report.at,
             "problems": problems,
             "warnings": warnings,
             "plans": [p.as_dict() for p in report.plans],
+            "gpu_pools": pools,
         }
         print_safe(json.dumps(document, indent=2, ensure_ascii=False))
     else:
         modes = {policy.key: policy.spec.mode for policy in app.store.policies}
-        print_safe("\n\n".join(_format_plan(p, modes[p.policy]) for p in report.plans))
+        blocks = [*(_format_plan(p, modes[p.policy]) for p in report.plans), *map(format_gpu_pool, pools)]
+        print_safe("\n\n".join(blocks))
     for problem in (*warnings, *problems, *(f"a bug in Trimtab: {bug!r}" for bug in report.bugs)):
         print_safe(f"trimtab: {problem}", sys.stderr)
     return 1 if problems or report.bugs else 0

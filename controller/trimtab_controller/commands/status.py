@@ -20,6 +20,7 @@ from trimtab_common.terminal import print_safe
 from trimtab_controller.app import App, build
 from trimtab_controller.clients.redis import redis_errors
 from trimtab_controller.clients.state_codec import decode_state
+from trimtab_controller.commands.gpu_pool_text import format_gpu_pool, pool_reports
 from trimtab_controller.commands.slo_text import format_slo
 from trimtab_controller.commands.table import format_number, table
 from trimtab_controller.decide.replicas.preconditions import why_replicas_are_contested
@@ -50,8 +51,10 @@ def status(settings: Settings, *, as_json: bool, watch_seconds: float | None, cl
             app.store.refresh()
             state, problems = _collect_status(app)
             warnings = list(map(str, app.store.current.warnings))
-            document = {"policies": state, "problems": problems, "warnings": warnings}
-            text = json.dumps(document, indent=2) if as_json else _format_status(state, app.clock.time())
+            members = [policy for policy in app.store.policies if policy.gpu_pool is not None]
+            pools = pool_reports(app.once(members).plans) if members else []  # only a decision knows what they want
+            document = {"policies": state, "gpu_pools": pools, "problems": problems, "warnings": warnings}
+            text = json.dumps(document, indent=2) if as_json else _format_status(state, pools, app.clock.time())
             if watch_seconds is not None and sys.stdout.isatty():
                 sys.stdout.write("\x1b[H\x1b[2J")
             print_safe(text)
@@ -132,9 +135,9 @@ def _hpa_status(view: HpaView) -> dict[str, Any]:
             "conditions": [asdict(condition) for condition in view.conditions]}  # fmt: skip
 
 
-def _format_status(states: list[dict[str, Any]], now: float) -> str:
-    """Render all policies' status as text, separated by blank lines."""
-    return "\n\n".join("\n".join(_policy_lines(state, now)) for state in states)
+def _format_status(states: list[dict[str, Any]], pools: list[dict[str, Any]], now: float) -> str:
+    """Render the status of all policies and GPU pools as text, separated by blank lines."""
+    return "\n\n".join([*("\n".join(_policy_lines(state, now)) for state in states), *map(format_gpu_pool, pools)])
 
 
 def _policy_lines(state: dict[str, Any], now: float) -> list[str]:

@@ -6,6 +6,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from trimtab_controller.model.codec import encode_snapshot
+from trimtab_controller.model.gpu_pool import GpuAllocation
 from trimtab_controller.model.plan import DemandCalculation, EndpointState, Plan, RankedEndpoint, ServiceLevel
 from trimtab_controller.model.reason import AS_WANTED, Code, to_json_types
 from trimtab_controller.model.redaction import SizeLimiter, redact
@@ -61,7 +62,22 @@ def decision_detail(tick: PolicyTick) -> dict[str, Any]:
         "demand": demand_report(plan.demand),
         "proposals": _proposal_rows(plan, service),
         **({} if admission is None else {"admission": admission}),
+        **({} if plan.gpu_pool is None else {"gpu_pool": gpu_pool_report(plan.gpu_pool)}),
     }
+
+
+def gpu_pool_report(allocation: GpuAllocation) -> dict[str, Any]:
+    """Return a GPU pool's allocation as JSON, with a summary."""
+    held_gpus = sum(share.held_gpus for share in allocation.shares) + allocation.other_gpus
+    size = "an unknown number of" if allocation.gpus is None else allocation.gpus
+    parts = [f"GPU pool {allocation.pool}: {held_gpus} of {size} GPUs in use"]
+    if allocation.other_gpus:
+        parts.append(f"workloads outside the pool hold {allocation.other_gpus} of them")
+    if allocation.missing_gpus:
+        parts.append(f"the models need {allocation.missing_gpus} more than the pool has")
+    if allocation.problem is not None:
+        parts.append(str(allocation.problem))
+    return {**to_json_types(allocation), "held_gpus": held_gpus, "summary": "; ".join(parts)}
 
 
 def capacity_report(plan: Plan) -> dict[str, Any] | None:

@@ -28,6 +28,7 @@ from trimtab_controller.model.sample import count_by_freshness
 from trimtab_controller.model.snapshot import SYSTEMS, QueueView, known, mean_cache_hit_rate
 from trimtab_controller.model.tick import PolicyTick
 from trimtab_controller.report.dashboard_data import requests_in_flight
+from trimtab_controller.report.gpu_pool_metrics import GPU_POOL_METRICS, GpuPoolCollector
 from trimtab_controller.report.recent_ticks import PolicyHistory, RecentTicks, change_kind
 
 TICK_RESULTS = ("ok", "held", "failed")
@@ -89,6 +90,10 @@ class Metrics:
         self._of_policies = [_PolicyCollector(self.history, *metric) for metric in POLICY_METRICS]
         for metric in self._of_policies:
             self.registry.register(metric)
+        for definition in GPU_POOL_METRICS:
+            collector = GpuPoolCollector(self.history.gpu_pools, *definition)
+            self.registry.register(collector)
+            self._of_process.register(collector)
         for result in ("kept", "lost"):
             self.journal.labels(result)
         for result in TICK_RESULTS:

@@ -33,6 +33,7 @@ from trimtab_controller.report.dashboard_data import (
     latency_objectives,
     service_status,
 )
+from trimtab_controller.report.gpu_pools import GpuPoolHistory
 from trimtab_controller.report.scale_up_status import scale_up_status
 from trimtab_controller.report.traffic_share import measure_shares
 
@@ -193,6 +194,7 @@ class RecentTicks:
     def __init__(self, clock: Clock = SYSTEM_CLOCK) -> None:
         self.clock = clock
         self.services: dict[str, PolicyHistory] = {}
+        self.gpu_pools = GpuPoolHistory()
         self.elsewhere: Mapping[str, str] = {}
         """The replica that manages each policy that this one does not, by policy key."""
 
@@ -206,6 +208,7 @@ class RecentTicks:
             if service.past.maxlen != max_ticks:
                 service.past = deque(service.past, max_ticks)
         self.services = services
+        self.gpu_pools.keep({policy.gpu_pool.key for policy in active.values() if policy.gpu_pool})
 
     def _new_service(self) -> PolicyHistory:
         """Create an empty policy history whose counters start now."""
@@ -216,6 +219,7 @@ class RecentTicks:
         parts = [(self.services.setdefault(part.plan.policy, self._new_service()), part) for part in tick.parts()]
         for service, part in parts:
             service.add(part)
+        self.gpu_pools.add(tick.at, tick.plans)
         return parts
 
     def overview(self) -> list[dict[str, Any]]:
@@ -233,6 +237,7 @@ class RecentTicks:
             **service.latest(),
             "schedules": _upcoming_windows(service.policy, now),
             "moves": [_change_as_json(*move) for move in reversed(tuple(service.moves))],
+            "gpu_pools": self.gpu_pools.as_json(policy),
             "past": _unpack_series(tuple(service.past)),
         }
 

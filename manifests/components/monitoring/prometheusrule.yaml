@@ -92,6 +92,13 @@ spec:
           annotations:
             runbook_url: docs/alerts.md#trimtaboverloaded
             summary: "{{ $labels.policy }}: most instances fail, or more replicas are needed and none can be added."
+        - alert: TrimtabGpuPoolTooSmall
+          expr: max by (namespace, pool) (trimtab_gpu_pool_missing_gpus) > 0
+          for: 10m
+          labels: { severity: warning }
+          annotations:
+            runbook_url: docs/alerts.md#trimtabgpupooltoosmall
+            summary: The GPU pool {{ $labels.pool }} is too small; its models need {{ $value }} more GPUs.
         - alert: TrimtabJournalLosesRecords
           expr: increase(trimtab_journal_records_total{result="lost"}[15m]) > 0
           for: 5m

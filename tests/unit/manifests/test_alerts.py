@@ -40,6 +40,12 @@ CASES = {
         "3m",
         {"namespace": "ops"},
     ),
+    "TrimtabGpuPoolTooSmall": (
+        {"trimtab_gpu_pool_missing_gpus{" + POD + ',pool="models/h100"}': "3x60"},
+        {"trimtab_gpu_pool_missing_gpus{" + POD + ',pool="models/h100"}': "3x5 0x55"},
+        "11m",
+        {"namespace": "ops", "pool": "models/h100"},
+    ),
     "TrimtabTwoLeaders": (
         {"trimtab_leader{" + POD + "}": "1x60", 'trimtab_leader{namespace="ops",pod="t-1"}': "1x60"},
         {"trimtab_leader{" + POD + "}": "1x60", 'trimtab_leader{namespace="ops",pod="t-1"}': "0x60"},

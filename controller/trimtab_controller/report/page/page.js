@@ -143,6 +143,30 @@ function overview(services, now) {
   });
 }
 
+// Stack the GPUs that each model holds, below the pool's size. Colours repeat after six models.
+const POOL_COLOURS = ["#2f6fde", "#e08a1e", "#26a079", "#b455c9", "#3fb4d6", "#8a8f36"];
+const poolColour = (place) => POOL_COLOURS[place % POOL_COLOURS.length];
+function gpuPoolChart({ past, shares, gpus, held_gpus: held }) {
+  let below = past.at.map(() => 0);
+  const areas = shares.map(({ policy }, place) => {
+    const rows = [below, below.map((sum, tick) => sum + (past.held[policy][tick] ?? 0))];
+    below = rows[1];
+    return { name: policy, rows, colour: poolColour(place) };
+  });
+  const lines = [{ name: "size of the pool", values: past.gpus, kind: "bound", label: "pool" }, { name: "needed by all models", values: past.needed, kind: "waiting", label: "needed" }];
+  return chart({ title: "GPUs held by each model", now: `${held} of ${gpus ?? "unknown"}`, at: past.at, lines, areas, steps: true, show: count });
+}
+function gpuPoolPanel(pool) {
+  const heads = [["model"], ["priority", "n"], ["GPUs per replica", "n"], ["min", "n"], ["needs", "n"], ["wants", "n"], ["granted", "n"], ["GPUs held", "n"], ["reason", "long"]];
+  const rows = pool.shares.map((share, place) => [
+    h("a", { href: `#/${share.policy}` }, s("svg", { class: "swatch", viewBox: "0 0 1 1", "aria-hidden": "true" }, s("rect", { width: 1, height: 1, fill: poolColour(place) })), share.policy),
+    ...["priority", "gpus_per_replica", "minimum", "needed", "wanted"].map((field) => count(share[field])),
+    h("span", { class: share.granted < share.needed && "bad" }, count(share.granted)), count(share.held_gpus), share.reason]);
+  return h("div", { class: "gpu-pool" }, gpuPoolChart(pool),
+    h("section", { class: "panel" }, h("h2", { class: (pool.missing_gpus > 0 || known(pool.problem)) && "bad" }, pool.summary), table(heads, rows),
+      h("p", { class: "caption" }, "In replicas: a model needs those for its load, and wants margins and reserves too. Its grant is its maxReplicas.")));
+}
+
 // List the policies that other controller replicas manage.
 function elsewhere(replicas) {
   const policies = Object.keys(replicas).sort();
@@ -241,7 +265,7 @@ function detail(service, now, queues) {
   if (service.standing.is === "kept") top.push(h("p", { class: "good" }, notes.length ? "The SLO is met." : "No problems. The SLO is met."));
   if (notes.length) top.push(h("ul", { class: "notes" }, notes));
   const figures = h("section", { class: "panel figures" }, service.slo.objectives.map((objective) => objectiveFigure(objective, service)), loadFigures(service), capacityFigure(service), demandFigure(service));
-  return [...top, figures, charts(service),
+  return [...top, figures, charts(service), ...service.gpu_pools.map(gpuPoolPanel),
     h("div", { class: "stack" }, queuesPanel(queues, false), service.instances.length ? instances(service) : null,
       h("section", { class: "panel" }, h("h2", {}, "Recent changes"), moves.length ? table([["time"], ["change"], ["reason", "long"]], moves) : h("p", { class: "soft" }, "None since this process started.")),
       ahead.length ? h("section", { class: "panel" }, h("h2", {}, "Schedules in the next 24 hours"), table([["name"], ["starts"], ["ends"], ["min replicas", "n"]], ahead)) : null)];
@@ -279,7 +303,7 @@ async function refresh() {
     if (place !== decodeURIComponent(location.hash.replace(/^#\/?/, ""))) return; // the user has navigated away
     answered = Date.now();
     const focused = document.activeElement && document.activeElement.id, scrolled = [...main.querySelectorAll(".scroll")].map((box) => box.scrollLeft);
-    main.replaceChildren(...(place ? detail(data, data.now, queues) : data.services.length ? [...overview(data.services, data.now), ...elsewhere(data.elsewhere)] : [h("p", {}, "There are no active policies.")]));
+    main.replaceChildren(...(place ? detail(data, data.now, queues) : data.services.length ? [...overview(data.services, data.now), ...data.gpu_pools.map(gpuPoolPanel), ...elsewhere(data.elsewhere)] : [h("p", {}, "There are no active policies.")]));
     if (shownAt === place) {
       [...main.querySelectorAll(".scroll")].forEach((box, number) => { box.scrollLeft = scrolled[number] || 0; });
       if (focused && focused !== "main") document.getElementById(focused)?.focus({ preventScroll: true });

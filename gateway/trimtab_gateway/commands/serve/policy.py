@@ -24,6 +24,7 @@ USED_FIELDS = {
     "slo": ("ttft", "itl", "latency"),
     "routing": ("prefixAware", "models", "dataParallelSize", "offloadedCacheTokens", "balancer"),
     "concurrency": ("perInstance", "min", "max", "queue"),
+    "jobs": None,
 }
 """The sections of a policy that `serve` uses, or that every policy needs, with their fields; None stands for all."""
 
