@@ -95,7 +95,7 @@ POLICIES = [
 
 @pytest.mark.parametrize("text", POLICIES)
 def test_the_policies_on_the_pages_are_valid(text):
-    assert len(load_strict([PolicyFile("page.yaml", text.encode())])) == 1
+    assert len(load_strict([PolicyFile("page.yaml", text.encode())])) == text.count("kind: LoadPolicy")
 
 
 @pytest.mark.parametrize("page", [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")], ids=lambda page: page.name)

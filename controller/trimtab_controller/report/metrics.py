@@ -87,13 +87,13 @@ class Metrics:
         )
         self.actions = counter("trimtab_actions", "Writes by actuator and result.", ["actuator", "result"])
         self.journal = counter("trimtab_journal_records", "Decision records.", ["result"])
-        self._of_policies = [_PolicyCollector(self.history, *metric) for metric in POLICY_METRICS]
-        for metric in self._of_policies:
-            self.registry.register(metric)
         for definition in GPU_POOL_METRICS:
             collector = GpuPoolCollector(self.history.gpu_pools, *definition)
             self.registry.register(collector)
             self._of_process.register(collector)
+        self._of_policies = [_PolicyCollector(self.history, *metric) for metric in POLICY_METRICS]
+        for metric in self._of_policies:
+            self.registry.register(metric)
         for result in ("kept", "lost"):
             self.journal.labels(result)
         for result in TICK_RESULTS:
