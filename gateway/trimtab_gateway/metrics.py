@@ -66,7 +66,8 @@ def _service_metrics(directory: Directory) -> Iterator[Metric]:
     yield from _routing_metrics(services)
     yield from _admission_metrics(services, buffers)
     yield _buffered_bytes(services, buffers)
-    unrouted = CounterMetricFamily(f"{PREFIX}unrouted_total", "Requests for no known service.", labels=["reason"])
+    text = "Requests for no known service: unknown_model, unknown_service or no_model."
+    unrouted = CounterMetricFamily(f"{PREFIX}unrouted_total", text, labels=["reason"])
     for reason, count in directory.unrouted.items():
         unrouted.add_metric([str(reason)], count)
     yield unrouted
@@ -104,7 +105,7 @@ def _server_metrics(servers: Sequence[_ServerReading]) -> Iterator[Metric]:
     labels = ["policy", "server"]
     health = GaugeMetricFamily(f"{name}health", "1 for the server's current health.", labels=[*labels, "health"])
     in_flight = GaugeMetricFamily(f"{name}in_flight_requests", "This gateway's requests in flight.", labels=labels)
-    requests = CounterMetricFamily(f"{name}requests_total", "Requests sent to the server.", labels=labels)
+    requests = CounterMetricFamily(f"{name}requests_total", "Requests sent, including retries.", labels=labels)
     prompts = CounterMetricFamily(f"{name}prompt_bytes_total", "Size of the prompts routed by prefix.", labels=labels)
     text = "The part of those prompts that the server was expected to have cached."
     cached = CounterMetricFamily(f"{name}expected_cached_bytes_total", text, labels=labels)
@@ -146,9 +147,13 @@ def _load_gauge(
 def _routing_metrics(services: Sequence[Service]) -> Iterator[Metric]:
     """Yield the metrics about the choice of servers."""
     yield _labelled(
-        "picks", "Servers chosen, by what decided.", "method", services, lambda s: s.scheduler.metrics.picks
+        "picks", "Servers chosen: by prefix, by load, or pinned by a stored response.", "method", services, lambda s: s.scheduler.metrics.picks
     )
-    text = "Failed requests and attempts, by class."
+    text = (
+        "Failed requests and attempts: no_server, retried (the first server refused or was unreachable), "
+        "refused (429, 503), server_error, client_error, error_event, cut_stream, "
+        "or unanswered (an LLM client left before the first byte)."
+    )
     yield _labelled("failures", text, "class", services, lambda s: s.scheduler.metrics.failures)
     text = "Size of the prompts routed by prefix."
     yield _counter("prompt_bytes", text, services, lambda s: s.scheduler.metrics.prompt_bytes)
@@ -163,7 +168,7 @@ def _routing_metrics(services: Sequence[Service]) -> Iterator[Metric]:
     yield _servers_by_health(services)
     text = "Periods in which the picker could not keep up. Add gateways, or use --balancer=envoy."
     yield _counter("overloads", text, services, lambda s: s.overloads)
-    text = "1 while Envoy balances the service by itself, so that the other metrics miss those requests."
+    text = "1 while Envoy balances the service by itself. Only Envoy's cluster `direct` counts those requests."
     yield _gauge("bypassed", text, services, lambda s: s.is_bypassed)
     text = "Time spent hashing a prompt and choosing a server."
     yield _histogram("pick_seconds", text, services, lambda s: s.scheduler.metrics.pick_seconds)
@@ -184,7 +189,8 @@ def _servers_by_health(services: Sequence[Service]) -> Metric:
 
 def _buffered_bytes(services: Sequence[Service], buffers: ProxyBuffers) -> Metric:
     """Build the gauge of each service's request bodies in the proxy's memory."""
-    family = GaugeMetricFamily(f"{PREFIX}buffered_bytes", "Request bodies in Envoy's memory.", labels=["policy"])
+    text = "Request bodies in Envoy's memory. The policy `unknown` has those whose model has not been read yet."
+    family = GaugeMetricFamily(f"{PREFIX}buffered_bytes", text, labels=["policy"])
     sizes = buffers.bytes_by_policy()
     for policy in (UNKNOWN_SERVICE, *(service.policy for service in services)):
         family.add_metric([policy], sizes[policy])
@@ -193,29 +199,31 @@ def _buffered_bytes(services: Sequence[Service], buffers: ProxyBuffers) -> Metri
 
 def _admission_metrics(services: Sequence[Service], buffers: ProxyBuffers) -> Iterator[Metric]:
     """Yield the metrics about the hold queues. Most exist only for policies with admission control."""
-    yield _gauge("waiting_requests", "Requests in the hold queue.", services, lambda s: len(s.hold_queue))
-    text = "Requests that were refused, or left the hold queue without a server."
+    text = "Requests that wait for a cold start or for admission."
+    yield _gauge("waiting_requests", text, services, lambda s: len(s.hold_queue))
+    text = "Requests that got no server: timeout, queue_full, yielded, cache_full, cold_start, buffer_full, abandoned."
     refused = _labelled("refused", text, "reason", services, lambda s: s.hold_queue.counters.refused)
     for policy in (UNKNOWN_SERVICE, *(service.policy for service in services)):
         refused.add_metric([policy, "buffer_full"], buffers.refused[policy])
     yield refused
-    jobs = GaugeMetricFamily(f"{PREFIX}jobs", "Jobs that this gateway has open.", labels=["policy", "state"])
+    text = "Jobs that are waiting for a server, or running. Admission's counters omit jobs and requests with a lease."
+    jobs = GaugeMetricFamily(f"{PREFIX}jobs", text, labels=["policy", "state"])
     for service in (each for each in services if each.hold_queue.jobs.were_seen):
         jobs.add_metric([service.policy, "waiting"], len(service.hold_queue.jobs.waiting))
         jobs.add_metric([service.policy, "running"], len(service.hold_queue.jobs.running))
     yield jobs
     admitting = [service for service in services if service.hold_queue.rules is not None]
-    text = "Requests, without the retries that clients mark as such."
+    text = "Requests, without the retries that clients mark as such. Needs `admission`."
     yield _counter("arrivals", text, admitting, lambda s: s.hold_queue.counters.arrived)
-    text = "Requests that could use only spare capacity."
+    text = "Requests that could use only spare capacity: low_priority or flood. The reason burst no longer occurs."
     yield _labelled("yielded", text, "reason", admitting, lambda s: s.hold_queue.counters.yielded)
-    text = "Output tokens whose latency the servers' metrics have reported to this gateway."
+    text = "Output tokens whose ITL the servers' metrics have reported. While it stays at 0, slo.itl is not enforced."
     yield _counter("timed_tokens", text, admitting, lambda s: s.pool.timed_tokens)
-    text = "Admitted requests that missed the SLO only because of their wait."
+    text = "Admitted requests that missed the SLO only because of their wait. Needs `admission`."
     yield _counter("late", text, admitting, lambda s: s.hold_queue.counters.late)
-    text = "Time from a request's arrival to its admission."
+    text = "Time from a request's arrival to its admission. Needs `admission`."
     yield _histogram("wait_seconds", text, admitting, lambda s: s.hold_queue.counters.wait_seconds)
-    text = "1 if admission is coordinated through Redis, 0 if this gateway decides alone."
+    text = "1 if admission is coordinated through Redis, 0 if this gateway decides alone. Needs `admission`."
     yield _gauge("admission_shared", text, admitting, lambda s: not s.exchange.error)
 
 
