@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 # Demo, benches and tests start many processes: each module is compiled once, whatever the machine's settings say.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help env tools cluster demo example test-tools test test-slow test-integration test-cluster test-servers test-realtime test-client test-all mutation e2e check format bench clean lock
+.PHONY: help env tools cluster demo example test-tools test test-slow test-integration test-cluster test-servers test-realtime test-client test-all mutation e2e check format reference docs docs-serve docs-words bench clean lock
 .DEFAULT_GOAL := help
 
 help:  ## this list
@@ -118,6 +118,10 @@ format: env  ## format and fix what can be fixed
 	@$(BIN)/python hack/embed_lua.py
 	@$(BIN)/ruff format .
 	@$(BIN)/ruff check --fix .
+
+reference: env  ## regenerate the reference pages in docs/ and the policies' JSON Schema from the code
+	@$(BIN)/python -m hack.reference
+	@$(BIN)/trimtab schema > policies/policy.schema.json
 
 bench: env tools  ## one benchmark: ARGS="SCENARIO [flags]"; without ARGS, the list of scenarios
 	@$(BIN)/python -m bench $(ARGS)

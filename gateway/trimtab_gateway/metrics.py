@@ -147,7 +147,11 @@ def _load_gauge(
 def _routing_metrics(services: Sequence[Service]) -> Iterator[Metric]:
     """Yield the metrics about the choice of servers."""
     yield _labelled(
-        "picks", "Servers chosen: by prefix, by load, or pinned by a stored response.", "method", services, lambda s: s.scheduler.metrics.picks
+        "picks",
+        "Servers chosen: by prefix, by load, or pinned by a stored response.",
+        "method",
+        services,
+        lambda s: s.scheduler.metrics.picks,
     )
     text = (
         "Failed requests and attempts: no_server, retried (the first server refused or was unreachable), "

@@ -6,26 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from hack.reference.pages import GENERATORS, render
+from trimtab_common.policy.base import Section
 from trimtab_common.policy.files import PolicyFile
 from trimtab_common.policy.load import load_strict
 from trimtab_common.settings import Settings, env_var_name, flag_name
-from trimtab_controller.report.metrics import Metrics
 
 ROOT = Path(__file__).parents[2]
-
-
-def settings_table():
-    rows = ["| flag | default | meaning |", "|---|---|---|"]
-    for f in fields(Settings):
-        default = f"`{f.default}`" if f.default != "" else ""
-        rows.append(f"| `{flag_name(f.name)}` | {default} | {f.metadata['doc']} |")
-    return "\n".join(rows)
-
-
-def test_settings_table_matches_the_settings():
-    page = (ROOT / "docs" / "operate.md").read_text()
-    table = page.partition("tests/unit/test_docs.py -->\n")[2].partition("\n<!-- end -->")[0]
-    assert table == settings_table()
 
 
 def test_each_variable_is_named_after_its_flag_as_the_page_says():
@@ -34,12 +21,34 @@ def test_each_variable_is_named_after_its_flag_as_the_page_says():
         assert env_var_name(setting.name) == f"TRIMTAB_{flag.upper().replace('-', '_')}"
 
 
-def test_every_metric_is_documented():
-    page = (ROOT / "docs" / "operate.md").read_text()
-    names = {family.name for family in Metrics().registry.collect()}
-    assert len(names) > 10
-    missing = [name for name in names if f"`{name}" not in page]
-    assert not missing
+@pytest.mark.parametrize("name", GENERATORS)
+def test_a_generated_page_is_up_to_date(name):
+    assert (ROOT / "docs" / name).read_text() == render(name), "run `make reference`"
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("commands.md", "`trimtab validate PATH...`: check policy files"),
+        ("commands.md", "| `--slots N` | the requests that each server runs at once"),
+        ("commands.md", "| `--redis-url URL` |"),
+        ("metrics.md", "| `trimtab_ticks_total` | counter by `result` |"),
+        ("metrics.md", "| `trimtab_gateway_server_health` | gauge by `policy`, `server`, `health` |"),
+        ("policy-reference.md", "| `interval` | duration | `15s` |"),
+        ("policy-reference.md", "| `schedules` | [list](#specscalingschedules) |"),
+        ("policy-reference.md", "### GpuPool spec\n"),
+        ("python-api.md", "#### RequestQueue.enqueue\n"),
+        ("python-api.md", "    lease_seconds: float = 10.0,\n"),
+    ],
+)
+def test_a_reference_states_names_types_and_defaults(name, expected):
+    assert expected in (ROOT / "docs" / name).read_text()
+
+
+def test_the_policy_reference_describes_every_field():
+    page = (ROOT / "docs" / "policy-reference.md").read_text()
+    names = {field.alias or name for model in Section.__subclasses__() for name, field in model.model_fields.items()}
+    assert names <= set(re.findall(r"^\| `(\w+)` \|.*[^ ] \|$", page, re.MULTILINE))
 
 
 CHINESE = pytest.mark.parametrize(

@@ -36,15 +36,16 @@ class Instances(Section):
     endpoint: Annotated[str, Field(min_length=1), AfterValidator(validate_endpoint_template)] = Field(
         "http://{pod_ip}:8000",
         description=(
-            "Address template of an instance. Default: the pod's IP and the preset's port. "
-            "`{pod_ip}` comes from Kubernetes, or else from the `instance` label."
+            "Address template of an instance. Default: the pod's IP and the preset's port, or 8000. "
+            "`{pod_ip}` comes from Kubernetes, or else from the `instance` label. Any other name in "
+            "braces is a label."
         ),
     )
     allow: list[Annotated[str, AfterValidator(validate_allowed_host)]] = Field(
         default_factory=list,
         description=(
-            "Networks or DNS suffixes to which clients may be routed. Default: the service's pods, "
-            "if Kubernetes is used."
+            "Networks (`10.0.0.0/8`) or DNS suffixes (`.models.svc`) to which clients may be routed. "
+            "Default: the service's pods, or any host without Kubernetes."
         ),
     )
 

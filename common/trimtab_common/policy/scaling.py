@@ -178,12 +178,12 @@ class ScaleTarget(Section):
 
     apiVersion: Annotated[str, Field(pattern=API_VERSION)] = Field(
         "apps/v1",
-        description="The workload's API version. Required only for kinds that `kind` does not list.",
+        description="The workload's API version. Required only for less common kinds.",
         json_schema_extra=_with_suggestions(API_VERSION, *dict.fromkeys(COMMON_KINDS.values())),
     )
     kind: Annotated[str, BeforeValidator(_canonical_kind), Field(pattern=KIND)] = Field(
         "Deployment",
-        description="Any kind with a scale subresource, or ScaledObject if KEDA scales it.",
+        description="Any kind with a scale subresource, ScaledObject if KEDA scales it, or PodAutoscaler.",
         json_schema_extra=_with_suggestions(KIND, *COMMON_KINDS),
     )
     name: Annotated[str, Field(pattern=DNS_NAME)] = Field(description="Name of the workload, or of the ScaledObject.")

@@ -86,7 +86,8 @@ class Routing(Section):
     )
     floor: Ratio = Field(
         0.1,
-        description="Minimum weight as a fraction of an equal share, so that every instance keeps being measured.",
+        description="Minimum weight as a fraction of an equal share, so that every instance keeps being measured. "
+        "Cache-aware routing ignores it.",
         validate_default=False,
     )
     maxShare: Ratio | None = Field(
@@ -95,7 +96,9 @@ class Routing(Section):
         "Cache-aware routing ignores it.",
     )
     slowStart: Duration = Field(
-        30.0, description="Time over which a new instance's weight ramps up from 10%.", validate_default=False
+        30.0,
+        description="Time over which a new instance's weight ramps up from 10%. Cache-aware routing ignores it.",
+        validate_default=False,
     )
     validFor: Interval = Field(
         VALID_FOR_SECONDS,
@@ -104,8 +107,9 @@ class Routing(Section):
     )
     prefixAware: bool | None = Field(
         None,
-        description="Route each request to a server that has its prompt's prefix cached. Default: on with LLM presets. "
-        "`true` also marks any other server as an LLM.",
+        description="Route each request to a server that has its prompt's prefix cached. Default: on with LLM "
+        "presets. `true` also marks any other server as an LLM. Set it for an LLM behind a proxy's "
+        "preset, such as `istio`.",
     )
     models: Annotated[list[ModelName], Field(min_length=1, max_length=1000)] | None = Field(
         None, description="Model names that the gateway routes to this service. Default: those that its servers list."
@@ -121,10 +125,14 @@ class Routing(Section):
         "together. At most 1000M.",
     )
     serverName: Annotated[str, Field(pattern=DNS_NAME)] | None = Field(
-        None, description="DNS name that the gateway expects in the certificates of HTTPS servers given by IP address."
+        None,
+        description="DNS name that the gateway expects in the certificates of HTTPS servers given by IP address. "
+        "The gateway reads it from --policies.",
     )
     prefill: Annotated[str, Field(pattern=DNS_NAME)] | None = Field(
-        None, description="Name of the policy, in this namespace, whose servers prefill for these decode servers."
+        None,
+        description="Name of the policy, in this namespace, whose servers prefill for these decode servers. It "
+        "needs `routing` and `mode: enforce`.",
     )
     prefillMinBytes: Annotated[int, Field(ge=0, le=MAX_PREFILL_MIN_BYTES)] | None = Field(
         None, description="Uncached prompt size from which a request goes to a prefill server. Default: 2048."
@@ -147,7 +155,9 @@ class Admission(Section):
     """Admission control: while the fleet is full, the gateway holds requests, and refuses those that wait too long."""
 
     maxWait: Annotated[PositiveDuration, AfterValidator(at_most(MAX_WAIT_SECONDS))] | None = Field(
-        None, description="How long a request may wait for admission. Default: as long as it can still meet the SLO."
+        None,
+        description="How long a request may wait for admission; at most 3500s. Default: as long as it can still "
+        "meet the SLO.",
     )
 
 
@@ -169,7 +179,7 @@ class Concurrency(Section):
     min: Annotated[int, Field(ge=1, le=MAX_LIMIT)] = Field(1, description="Lower bound of the limit.")
     max: Annotated[int, Field(ge=1, le=MAX_LIMIT)] = Field(
         MAX_LIMIT,
-        description="Upper bound of the limit. If omitted, the limit follows the ready instances, and `adaptive` "
+        description="Upper bound of the limit. Default: the limit follows the ready instances, and `adaptive` "
         "raises it to at most 4 x perInstance x ready instances, or 200 if that is more.",
     )
     adaptive: bool = Field(
@@ -259,12 +269,14 @@ class Scaling(Section):
     )
     maxReplicas: NumberOrRange = Field(
         10,
-        description="Maximum replicas. With a range, maxReplicas is raised within it as the load requires. "
-        "If omitted, an existing HPA keeps its own.",
+        description="Maximum replicas. With a range, maxReplicas is raised within it as the load requires. If "
+        "omitted, an existing HPA keeps its own. A new HPA gets 10, or the highest minimum if that is "
+        "more.",
     )
     cpu: CpuTarget | None = Field(
         default_factory=CpuTarget,
-        description="CPU target. Applied to an existing HPA only if it has a CPU metric; null omits the metric.",
+        description="CPU target. Applied to an existing HPA only if it has a CPU metric; null omits the metric. "
+        "With `tei` and most LLM presets, a new HPA scales on neither CPU nor memory.",
     )
     memory: MemoryTarget | None = Field(
         default_factory=MemoryTarget,
@@ -275,16 +287,20 @@ class Scaling(Section):
         description="Lets Trimtab tune the target of an HPA metric or KEDA trigger that sums running requests.",
     )
     steps: Annotated[Steps, WithDefaults] = Field(
-        default_factory=Steps, description="Rate limits for changes to the bounds."
+        default_factory=Steps,
+        description="Rate limits for changes to the bounds. With `admission` and no `steps`, a step is 4 replicas "
+        "or 50 % every 15 s.",
     )
     schedules: list[Schedule] = Field(default_factory=list, description="Time windows with a higher minReplicas.")
     warmUp: Annotated[Duration, AfterValidator(at_most(6 * 3600.0))] | None = Field(
         None,
-        description="Startup time of a replica; minReplicas is raised this far ahead. Default: learned from the pods.",
+        description="Startup time of a replica; minReplicas is raised this far ahead. Default: learned from the "
+        "pods. At most 6h.",
     )
     idleAfter: Annotated[Interval, AfterValidator(at_most(30 * 86400.0))] | None = Field(
         None,
-        description="Scale to zero after this long without requests, and up again on the next one. Default: never.",
+        description="Scale to zero after this long without requests, and up again on the next one. Default: "
+        "never. At most 30d.",
     )
     demand: Demand | None = Field(
         None,
@@ -379,7 +395,9 @@ class Scaling(Section):
 class Spec(Section):
     """What to observe and what to control. An omitted section is disabled."""
 
-    interval: Interval = Field(15.0, description="Time between two evaluations of the policy.", validate_default=False)
+    interval: Interval = Field(
+        15.0, description="Time between two evaluations of the policy. At least 1s.", validate_default=False
+    )
     mode: Mode = Field(Mode.ENFORCE, description="`observe` decides and reports, and writes nothing.", strict=False)
     instances: Instances = Field(description="The service's instances, and how clients reach them.")
     signals: Signals = Field(description="The source of the metrics.")
@@ -395,13 +413,19 @@ class Spec(Section):
         None, description="Manage the request queue's concurrency limit. Disabled if omitted."
     )
     admission: Annotated[Admission | None, WithDefaults] = Field(
-        None, description="Hold or refuse requests at the gateway while the fleet is full. Disabled if omitted."
+        None,
+        description="Hold or refuse requests at the gateway while the fleet is full. Disabled if omitted. "
+        "Requires `routing`, and unless the service is an LLM, `slo.latency` or `concurrency`.",
     )
     jobs: Annotated[Jobs | None, WithDefaults] = Field(
-        None, description="Accept jobs at gateways that have --jobs, and scale for their backlog. Disabled if omitted."
+        None,
+        description="Accept jobs at gateways that have --jobs, and scale for their backlog. Disabled if omitted. "
+        "Requires `routing`.",
     )
     scaling: Annotated[Scaling | None, WithDefaults] = Field(
-        None, description="Manage the workload's autoscaler. Disabled if omitted."
+        None,
+        description="Manage the workload's autoscaler. Disabled if omitted. An existing HPA keeps the bounds and "
+        "targets that the policy omits; their defaults apply only to an HPA that Trimtab creates.",
     )
     _role: Role | None = PrivateAttr(None)
     _shares_series: bool = PrivateAttr(False)

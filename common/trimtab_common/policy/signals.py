@@ -78,9 +78,13 @@ class Signals(Section):
     prometheus: Annotated[str, AfterValidator(validate_server_url)] | None = Field(
         None, description="URL of a Prometheus to use instead of the controller's default."
     )
-    window: Interval = Field(60.0, description="Rate window; at least four scrape intervals.", validate_default=False)
+    window: Interval = Field(
+        60.0, description="Rate window; extended if it covers fewer than three scrapes.", validate_default=False
+    )
     freshFor: Interval = Field(
-        60.0, description="Older samples are stale, and block decreases.", validate_default=False
+        60.0,
+        description="A sample older than this, and than 2.5 scrape intervals, is stale, and blocks decreases.",
+        validate_default=False,
     )
     latency: CustomSignal | None = Field(None, description="Mean latency, in seconds.")
     latencyQuantile: CustomSignal | None = Field(None, description="Latency at the SLO's quantile, in seconds.")
@@ -88,8 +92,10 @@ class Signals(Section):
     itl: CustomSignal | None = Field(None, description="Inter-token latency at the SLO's quantile, in seconds.")
     rate: CustomSignal | None = Field(None, description="Requests finished per second.")
     errors: CustomSignal | None = Field(None, description="Error ratio of the finished requests, 0..1.")
-    cpu: CustomSignal | None = Field(None, description="CPU used, ratio of the limit.")
-    memory: CustomSignal | None = Field(None, description="Memory used, ratio of the limit.")
+    cpu: CustomSignal | None = Field(None, description="CPU used, as a ratio of the limit, or else of the request.")
+    memory: CustomSignal | None = Field(
+        None, description="Memory used, as a ratio of the limit, or else of the request."
+    )
     utilisation: CustomSignal | None = Field(None, description="Utilization as the server reports it, 0..1.")
     inFlight: CustomSignal | None = Field(None, description="Requests in flight, both running and queued.")
     queue: CustomSignal | None = Field(None, description="Requests queued in the server.")

@@ -59,8 +59,12 @@ class Metrics:
         gauge = partial(self._add, Gauge)
         counter = partial(self._add, Counter)
         gauge("trimtab_build_info", "Always 1; the version is a label.", ["version"]).labels(__version__).set(1)
-        self.leader = gauge("trimtab_leader", "Fraction of the policies that this replica manages.")
-        self.ticks = counter("trimtab_ticks", "Ticks by result.", ["result"])
+        self.leader = gauge(
+            "trimtab_leader",
+            "1 on the leader; with --shares, the fraction of the policies that this replica manages. The "
+            "replicas sum to 1.",
+        )
+        self.ticks = counter("trimtab_ticks", "Ticks by result: ok, held, failed.", ["result"])
         self.missed = counter("trimtab_ticks_missed", "Ticks that did not start on time.")
         self.turns_missed = counter(
             "trimtab_limiter_turns_missed", "Runs of the limit's one-second loop that did not start on time."
@@ -72,7 +76,9 @@ class Metrics:
             buckets=(0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30),
         )
         self.last_tick = gauge("trimtab_last_tick_timestamp_seconds", "When the last tick ended.")
-        self.interval = gauge("trimtab_interval_seconds", "Time from one tick to the next.")
+        self.interval = gauge(
+            "trimtab_interval_seconds", "Time from one tick to the next: the shortest interval of all policies."
+        )
         self.policies = gauge("trimtab_policies", "Active policies.")
         self.late = gauge("trimtab_policies_late", "Policies that were due in the last tick but were deferred.")
         self.policy_load_success = gauge("trimtab_policy_load_success", "1 if all policy files loaded without errors.")
@@ -81,12 +87,21 @@ class Metrics:
             "Errors in a policy file; the policy label is empty if it is unknown.",
             ["policy", "file"],
         )
-        self.up = gauge("trimtab_dependency_up", "1 while the last call succeeded.", ["system"])
+        self.up = gauge(
+            "trimtab_dependency_up",
+            "1 while the last call to Prometheus, Redis or Kubernetes succeeded; no series if no policy needs it.",
+            ["system"],
+        )
         self.answered = gauge(
             "trimtab_dependency_last_success_timestamp_seconds", "When a system last answered.", ["system"]
         )
-        self.actions = counter("trimtab_actions", "Writes by actuator and result.", ["actuator", "result"])
-        self.journal = counter("trimtab_journal_records", "Decision records.", ["result"])
+        self.actions = counter(
+            "trimtab_actions",
+            "Writes by actuator and result: done, unchanged, refused, failed, or replaced (overwrote "
+            "another writer's value).",
+            ["actuator", "result"],
+        )
+        self.journal = counter("trimtab_journal_records", "Decision records: kept, lost.", ["result"])
         for definition in GPU_POOL_METRICS:
             collector = GpuPoolCollector(self.history.gpu_pools, *definition)
             self.registry.register(collector)
@@ -329,19 +344,42 @@ def _panic(_: PolicyHistory, tick: PolicyTick) -> Values:
 
 # fmt: off
 POLICY_METRICS: tuple[tuple[str, str, str, Callable[[PolicyHistory, PolicyTick], Values]], ...] = (
-    ("trimtab_changes_total", "Applied changes by kind.", "kind",
+    ("trimtab_changes_total",
+        "Changed values, without refused and failed writes.",
+        "kind",
         lambda s, _: {(k,): n for k, n in dict(s.changed).items()}),
-    ("trimtab_samples", "Samples of the last tick.", "freshness", _sample_counts),
-    ("trimtab_endpoint_weight_ratio", "Load balancing weight of an instance.", "instance", _endpoint_weights),
-    ("trimtab_limit_requests", "Concurrency limit.", "", lambda s, _: {(): s.limit}),
-    ("trimtab_overloaded", "1 while more replicas are needed and none can be added.", "",
+    ("trimtab_samples",
+        "Samples of the last tick: fresh, stale, absent, invalid.",
+        "freshness", _sample_counts),
+    ("trimtab_endpoint_weight_ratio",
+        "The weight that this replica has published for an instance; the highest ones have series.",
+        "instance", _endpoint_weights),
+    ("trimtab_limit_requests",
+        "The concurrency limit that this replica has published.",
+        "", lambda s, _: {(): s.limit}),
+    ("trimtab_overloaded",
+        ("1 while more replicas are needed and none can be added, or requests wait with no server "
+        "ready."),
+        "",
         lambda _, tick: {(): int(tick.plan.overload is not None)}),
-    ("trimtab_hpa_replicas", "The HPA's bounds and replicas.", "of", _hpa_replica_counts),
-    ("trimtab_desired_replicas", "Replicas that the service needs now; no series while that is not known.", "",
+    ("trimtab_hpa_replicas",
+        "The HPA's min, max and current replicas.",
+        "of", _hpa_replica_counts),
+    ("trimtab_desired_replicas",
+        ("Replicas that schedules, demand and overload require now, also in observe mode; at least the "
+        "current count while metrics are missing. See docs/hpa.md#scale-on-desired-replicas."),
+        "",
         lambda _, tick: {(): tick.plan.desired_replicas}),
-    ("trimtab_held", "1 while an actuator's change is blocked.", "actuator reason",
+    ("trimtab_held",
+        ("1 while a change is blocked. Reasons include Paused, LeftAlone (another controller owns the "
+        "HPA), AtZero, Cooldown, GradualScaleIn (prefix caches), ReplicasComing (still starting), "
+        "Refused (another manager owns the fields), Failed and MissingData."),
+        "actuator reason",
         lambda _, tick: {(change_kind(hold.field), hold.reason.code.name): 1 for hold in tick.plan.holds}),
-    ("trimtab_would_set", "The limit, min and max that would be written if enforced.", "of", _would_set),
+    ("trimtab_would_set",
+        ("The limit, min and max that would be written, in observe mode, in a dry run and on a "
+        "standby."),
+        "of", _would_set),
     ("trimtab_ranking_expires_timestamp_seconds", "When the published weights expire unless they are renewed.", "",
         lambda s, _: {(): s.expires}),
     ("trimtab_panic", "1 while more than half of the instances fail and all weights are equal.", "", _panic),
@@ -369,12 +407,22 @@ POLICY_METRICS: tuple[tuple[str, str, str, Callable[[PolicyHistory, PolicyTick],
         lambda _, tick: {(): mean_cache_hit_rate(tick.service.instances)}),
     ("trimtab_endpoint_cache_hit_ratio", "Share of an instance's prompt tokens that were found in its prefix cache.",
         "instance", _instance_cache_hit_rates),
-    ("trimtab_queue_requests", "Requests in the queue.", "state", _queue_counts),
-    ("trimtab_jobs", "Jobs that were submitted over HTTP.", "state", _job_counts),
-    ("trimtab_admission_requests", "Requests at all gateways with admission control.", "state", _admission_counts),
-    ("trimtab_admission_violation_ratio", "Share of the last minute's requests that gateways refused or made late.",
+    ("trimtab_queue_requests",
+        "Requests in the queue: waiting, running, due (deferred) and late (deferred and overdue).",
+        "state", _queue_counts),
+    ("trimtab_jobs",
+        "Jobs that were submitted over HTTP, in the same states as trimtab_queue_requests.",
+        "state", _job_counts),
+    ("trimtab_admission_requests",
+        "Requests at all gateways with admission control: waiting, running.",
+        "state", _admission_counts),
+    ("trimtab_admission_violation_ratio",
+        ("Share of the last minute's requests that gateways refused or made late. Above 1 - "
+        "slo.quantile, the SLO is violated."),
         "", _admission_violations),
-    ("trimtab_endpoints", "Endpoints of the ranking by state.", "state", _endpoint_state_counts),
+    ("trimtab_endpoints",
+        "Endpoints of the ranking: serving, warming, stale, ejected, down.",
+        "state", _endpoint_state_counts),
 )
 """Each per-policy metric's name, help text, extra label names, and the function that computes its values."""
 # fmt: on

@@ -8,7 +8,6 @@ import yaml
 from presets_world import filled, needs_promtool, promtool
 from prometheus_client.parser import text_string_to_metric_families
 
-from hack.presets_page import presets_page
 from trimtab_common.policy.presets import load_preset, preset_names
 from trimtab_common.policy.signals import PLACEHOLDERS, fill_placeholders, validate_query
 from trimtab_common.signals import Signal
@@ -509,7 +508,3 @@ def test_a_dollar_inside_a_string_is_no_placeholder(query):
 def test_an_unknown_preset_is_a_key_error():
     with pytest.raises(KeyError):
         load_preset("../fastapi")
-
-
-def test_presets_page_is_up_to_date():
-    assert (ROOT / "docs/presets.md").read_text() == presets_page()

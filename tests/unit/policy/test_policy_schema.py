@@ -8,7 +8,7 @@ import pytest
 import yaml
 from hypothesis import given
 from hypothesis import strategies as st
-from pydantic import BaseModel, ValidationError
+from pydantic import ValidationError
 
 from trimtab_common.policy import schema
 from trimtab_common.policy.files import PolicyFile
@@ -192,31 +192,3 @@ def test_policies_are_immutable():
     slo = schema.Slo()
     with pytest.raises(ValidationError):
         slo.quantile = 0.5
-
-
-PAGE = (ROOT / "docs/policies.md").read_text()
-
-
-def test_policy_reference_lists_every_field():
-    models = [m for m in vars(schema).values() if isinstance(m, type) and issubclass(m, BaseModel)]
-    fields = {info.alias or name for model in models for name, info in model.model_fields.items()} - {"query"}
-    missing = {name for name in fields if not re.search(rf"\b{name}\b", PAGE)}
-    assert missing == set()
-
-
-@pytest.mark.parametrize(
-    ("section", "heading"),
-    [(schema.Slo, "slo"), (schema.Routing, "routing"), (schema.Signals, "signals"), (schema.Steps, "scaling")],
-    ids=lambda value: value if isinstance(value, str) else "",
-)
-def test_policy_reference_states_the_default_durations(section, heading):
-    table = PAGE.split(f"### spec.{heading}\n")[1].split("\n#")[0]
-    checked = 0
-    for line in table.splitlines():
-        cells = re.findall(r"`([^`]+)`", line)
-        name = cells[0].split(".")[-1] if cells else ""
-        field = section.model_fields.get(name)
-        if field is not None and isinstance(field.default, float) and re.fullmatch(r"[0-9.]+(ms|s|m)", cells[1]):
-            assert duration_seconds(cells[1]) == pytest.approx(field.default)
-            checked += 1
-    assert checked

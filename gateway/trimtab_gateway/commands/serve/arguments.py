@@ -27,7 +27,12 @@ def add_serve_arguments(parser: argparse.ArgumentParser) -> None:
         "Needs no Kubernetes, Prometheus, Redis or policy file."
     )
     parser.add_argument("urls", metavar="URL", nargs="*", help="a server, such as http://10.0.0.7:8000")
-    parser.add_argument("--url-file", metavar="FILE", help="a file with more URLs, which is reread when it changes")
+    parser.add_argument(
+        "--url-file",
+        metavar="FILE",
+        help="a file with more URLs and # comments, which is reread when it changes; while it is "
+        "unreadable, the last list applies",
+    )
     parser.add_argument(
         "--listen",
         dest="gateway_listen",

@@ -1,4 +1,4 @@
-"""Generate docs/presets.md from the preset files, and print it."""
+"""Generate the list of presets from their files."""
 
 from __future__ import annotations
 
@@ -37,7 +37,3 @@ def _row(preset: Preset) -> str:
     link = f"[`{preset.name}`]({_FOLDER}/{preset.name}.yaml)"
     path = f"`{preset.metrics}`" if preset.metrics else ""
     return f"| {link} | {preset.summary} | {preset.port or ''} | {path} |"
-
-
-if __name__ == "__main__":
-    print(presets_page(), end="")
