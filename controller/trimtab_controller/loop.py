@@ -13,6 +13,8 @@ from trimtab_common.policy.schema import LoadPolicy, Mode
 from trimtab_controller.act.actor import Actor
 from trimtab_controller.clients.state_codec import decode_state
 from trimtab_controller.decide.decide import decide
+from trimtab_controller.decide.gpu_pools.controller import share_gpu_pools
+from trimtab_controller.decide.gpu_pools.member import Decision
 from trimtab_controller.election.protocol import Leader
 from trimtab_controller.model.plan import Actuator, Hold, Plan
 from trimtab_controller.model.reason import Code
@@ -93,21 +95,27 @@ class Loop:
         self, policies: Sequence[LoadPolicy], snapshot: Snapshot, led: Collection[str]
     ) -> tuple[Planned, tuple[Exception, ...]]:
         """Plan every policy, and return the plans and any exceptions. An exception holds only its own policy."""
-        planned: list[tuple[LoadPolicy, Plan]] = []
+        decisions: list[Decision] = []
         bugs: list[Exception] = []
         for policy in policies:
             try:
-                plan = self._plan(policy, snapshot, acts=policy.key in led)
+                plan, state = self._plan(policy, snapshot, acts=policy.key in led)
             except Exception as bug:  # noqa: BLE001 - a bug in one policy's decision must not stop the others
                 stopped = Hold("everything", Code.Bug(error=repr(bug)), actuator=Actuator.HPA)
                 plan = Plan(policy.key, snapshot.at, holds=(stopped,))
+                state = self.states.get(policy.key, PolicyState())
                 bugs.append(bug)
-            planned.append((policy, plan))
-        return planned, tuple(bugs)
+            decisions.append(Decision(policy, snapshot.services[policy.key], plan, state))
+        shared, pool_bugs = share_gpu_pools(decisions)
+        for alone, decision in zip(decisions, shared, strict=True):
+            key = decision.policy.key
+            if self.states.get(key) is alone.state:  # otherwise it is the leader's, which stays as it was read
+                self.states[key] = decision.state
+        return [(decision.policy, decision.plan) for decision in shared], (*bugs, *pool_bugs)
 
-    def _plan(self, policy: LoadPolicy, snapshot: Snapshot, *, acts: bool) -> Plan:
-        """Plan one policy, from this replica's own state while it leads, and otherwise from the leader's stored
-        state.
+    def _plan(self, policy: LoadPolicy, snapshot: Snapshot, *, acts: bool) -> tuple[Plan, PolicyState]:
+        """Plan one policy alone, from this replica's own state while it leads, and otherwise from the leader's stored
+        state. Return the plan and the state after it.
         """
         key, service = policy.key, snapshot.services[policy.key]
         own = self.states.get(key, PolicyState())
@@ -125,9 +133,9 @@ class Loop:
                 begun = self._seed_from_history(policy, shared) if acts else shared
                 plan, after = decide(policy, replace(service, at=at), begun)
                 self.states[key] = after if acts else shared
-                return plan
+                return plan, after
         plan, self.states[key] = decide(policy, service, self._seed_from_history(policy, own) if acts else own)
-        return plan
+        return plan, self.states[key]
 
     def _seed_from_history(self, policy: LoadPolicy, memory: PolicyState) -> PolicyState:
         """Merge a finished warm start into the state, or begin one if no capacity has been learned yet."""

@@ -40,7 +40,7 @@ def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) ->
     """Decide one policy's weights, concurrency limit and replica bounds; return the plan and the next state.
 
     Current values are read from the snapshot rather than from the state, so a plan that was not applied leaves nothing
-    wrong behind.
+    wrong behind. The plan of a GPU pool's member ignores the pool, until `share_gpu_pools` has limited it.
 
     Args:
         policy: the service's policy. An omitted section does nothing.
@@ -72,7 +72,9 @@ def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) ->
     plan = concurrency.report_stopped_queue(view, plan)
     plan = amend_outdated_settings(view, plan)
     begun = service.instances_complete or (memory.at is not None and memory.begun)
-    return plan, PolicyState(service.at, read_only({m.name: m.memory for m in view.fleet}), begun=begun, **states)
+    instances = read_only({m.name: m.memory for m in view.fleet})
+    gpu_pool = None if policy.gpu_pool is None else memory.gpu_pool
+    return plan, PolicyState(service.at, instances, begun=begun, gpu_pool=gpu_pool, **states)
 
 
 def rerank(

@@ -351,6 +351,29 @@ def format_rounded(value: float) -> str:
 
 
 @dataclass(frozen=True, slots=True)
+class ReplicaNeed:
+    """What a member of a GPU pool asks for, regardless of its current grant. The counts are replicas.
+
+    Args:
+        minimum: what its policy guarantees while it is awake.
+        load: how many the forecast load, a schedule or a backlog fills, as a fraction.
+        wanted: the same with margins and reserves, or what the autoscaler's own metrics ask for.
+        why_not_lower: set if no replica may be taken away.
+        obstacle: set if its autoscaler must not be changed.
+        overload: what to tell clients if it gets no more replicas.
+    """
+
+    minimum: int
+    ceiling: int
+    load: float
+    scheduled: int
+    wanted: int
+    why_not_lower: Reason | None = None
+    obstacle: Reason | None = None
+    overload: Overload | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Plan:
     """What one tick intends for one policy.
 
@@ -386,11 +409,13 @@ class Plan:
     """How the demand becomes replicas; None whenever `capacity` is."""
     gpu_pool: GpuAllocation | None = None
     """How the policy's GPU pool is divided; None unless it is a member."""
+    need: ReplicaNeed | None = None
+    """What the policy asks of its GPU pool; None unless it is a member."""
 
     def as_dict(self) -> dict[str, Any]:
-        """Convert the plan to plain JSON types for `-o json`, without the internal breakdown and guard."""
+        """Convert the plan to plain JSON types for `-o json`, without the internal breakdown, guard and need."""
         shown: dict[str, Any] = to_json_types(replace(self, breakdown=None))
-        del shown["breakdown"], shown["guard"]
+        del shown["breakdown"], shown["guard"], shown["need"]
         if self.level is not None and self.level.objectives:
             measured = {objective.name: objective.measured for objective in self.level.objectives}
             if measured.keys() & {"ttft", "itl"}:  # the control signal is not a latency that anyone has seen

@@ -88,6 +88,31 @@ class Code(Enum):
     )
     StillAsleep = "the HPA or its workload was replaced while asleep; the next request still wakes it"
 
+    # GPU pools.
+    GpuPoolGrant = "GPU pool {pool} allows up to {replicas} replicas"
+    GpuPoolFull = "GPU pool {pool} grants {granted} of the {needed} replicas needed; its other GPUs are with {holders}"
+    GpuPoolNoMargin = (
+        "GPU pool {pool} grants {granted} replicas, enough for the load but not the {wanted} wanted with margins; "
+        "its other GPUs are with {holders}"
+    )
+    GpuPoolWaiting = (
+        "GPU pool {pool} grants {granted} replicas, and {target} once GPUs have been released; "
+        "its other GPUs are with {holders}"
+    )
+    GpuPoolKept = "it keeps its {replicas} replicas in GPU pool {pool}"
+    GpuPoolBlocksRollout = (
+        "GPU pool {pool} has no room for the extra replica that the rollout needs; its other GPUs are with {holders}; "
+        "set the workload's maxUnavailable to 1, or enlarge the pool"
+    )
+    GpuPoolSizeUnknown = "the size of GPU pool {pool} is not known, so its grants stay as they are: {why}"
+    GpuPoolBelowMinimums = (
+        "GPU pool {pool} has {gpus} GPUs, but the minReplicas of its models take {minimums}, so no replica is stopped; "
+        "lower them, or enlarge the pool"
+    )
+    GpusPerReplicaUnknown = "its pod template states no GPUs; set scaling.gpuPool.gpusPerReplica"
+    RoomForRollout = "room for one more replica is kept for its rollout"
+    OnlyObserved = "the policy has mode: observe"
+
     # Reasons that block or limit a change.
     ScalesOnLowPriority = (
         "its target on running requests also counts low-priority requests, so a batch job adds replicas; "

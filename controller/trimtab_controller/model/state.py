@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import Any, TypeVar
 
 from trimtab_common.signals import Signal
+from trimtab_controller.model.gpu_pool import GpuUsage
 from trimtab_controller.model.replicas_state import ReplicasState
 
 K = TypeVar("K")
@@ -133,6 +134,19 @@ class ConcurrencyState:
 
 
 @dataclass(frozen=True, slots=True)
+class GpuPoolState:
+    """The last readings of a GPU pool's member. Grants are not remembered, but read from the autoscalers.
+
+    Args:
+        usage: its workload's GPUs when they were last known.
+        other_gpus: those that workloads outside the pool used of its quota.
+    """
+
+    usage: GpuUsage | None = None
+    other_gpus: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class PolicyState:
     """Everything remembered about one policy. Field names are stored in Redis: see `stored_as` before renaming one.
 
@@ -141,6 +155,7 @@ class PolicyState:
         instances: each instance's state, by name.
         routing: like `concurrency` and `replicas`, the private state of one controller.
         begun: whether a complete list of instances has been seen. Until then, none counts as new.
+        gpu_pool: None unless the policy is a member of one.
     """
 
     at: float | None = None
@@ -149,3 +164,4 @@ class PolicyState:
     concurrency: ConcurrencyState = field(default_factory=ConcurrencyState)
     replicas: ReplicasState = field(default_factory=ReplicasState)
     begun: bool = True
+    gpu_pool: GpuPoolState | None = None

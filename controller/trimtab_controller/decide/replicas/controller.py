@@ -21,9 +21,11 @@ from trimtab_controller.decide.replicas.guards import (
 )
 from trimtab_controller.decide.replicas.hpa_plan import with_hold
 from trimtab_controller.decide.replicas.learning import update_state
+from trimtab_controller.decide.replicas.need import summarize_need
 from trimtab_controller.decide.replicas.saturation import (
     detect_overload,
     is_trying_replicas,
+    overload_without_more_replicas,
     scale_up_pressure,
     trial_floor,
     why_replicas_did_not_help,
@@ -34,7 +36,7 @@ from trimtab_controller.decide.replicas.schedule import schedule_floor
 from trimtab_controller.decide.replicas.stabilization import STABILIZATION_SECONDS
 from trimtab_controller.decide.replicas.unused_replicas import limit_to_running, why_new_replicas_are_unused
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.plan import Overload, Plan
+from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import RecentDemandState, ReplicasState
 from trimtab_controller.model.snapshot import HpaView, ScaleView
@@ -57,7 +59,8 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
     pressure = scale_up_pressure(view, is_on_trial=is_trying_replicas(view, rules, state))
     state = update_state(view, rules, state, pressure)
     sustained_pressure = pressure if _is_sustained(view, state.pressure_since) else None
-    overload = _overload_of_requests(view, rules, state, sustained_pressure)
+    request_view, request_pressure = _pressure_of_requests(view, rules, state, sustained_pressure)
+    overload = detect_overload(request_view, rules, request_pressure)
     plan = replace(plan, overload=overload, publish=plan.publish and replace(plan.publish, overload=overload))
     if rules is None:
         return plan, state
@@ -108,6 +111,13 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
     # An HPA is created only for instances that report now: after a reinstall, the user's own HPA may still be to come.
     is_sampled = preconditions.has_fresh_samples(view) if view.hpa is None else state.sampled
     obstacle = preconditions.first_obstacle(rules, view, sampled=is_sampled)
+    if rules.gpuPool is not None:
+        firm = highest_floor((required, for_trial))
+        need = summarize_need(
+            view, rules, demand, signals, required=firm, scheduled=scheduled, desired=state.desired_replicas
+        )
+        if_capped = overload_without_more_replicas(request_view, request_pressure)
+        plan = replace(plan, need=replace(need, obstacle=obstacle, overload=if_capped))
     is_held_by_manager = (
         obstacle is not None
         and state.own_min is not None
@@ -139,14 +149,14 @@ def _note_low_priority(view: ServiceView, demand: DemandEstimate) -> DemandEstim
     return replace(demand, floor=replace(demand.floor, reason=reason))
 
 
-def _overload_of_requests(
+def _pressure_of_requests(
     view: ServiceView, rules: Scaling | None, state: ReplicasState, sustained_pressure: Reason | None
-) -> Overload | None:
-    """Return the overload that clients are told about. HTTP jobs cause none, as they wait for everything else."""
+) -> tuple[ServiceView, Reason | None]:
+    """Return the view and the pressure that clients are told about, without HTTP jobs, which wait for all else."""
     if sustained_pressure is not None and view.policy.spec.jobs is not None:
         view = view.without_jobs()
         sustained_pressure = scale_up_pressure(view, is_on_trial=is_trying_replicas(view, rules, state))
-    return detect_overload(view, rules, sustained_pressure)
+    return view, sustained_pressure
 
 
 def _is_sustained(view: ServiceView, since: float | None) -> bool:

@@ -56,17 +56,17 @@ def _desired_at_zero(view: ServiceView, rules: Scaling, scheduled_replicas: int)
     queued = (view.queue is not None and view.queue.depth > 0) or view.waiting_at_gateways > 0
     needed = max(int(queued or view.low_priority is not None), scheduled_replicas)
     is_woken_by_keda = rules.scaler != HPA  # under an HPA, zero is a person's decision
-    if needed or (is_woken_by_keda and _policy_minimum(view)):
+    if needed or (is_woken_by_keda and policy_minimum(view)):
         return _clamp(needed, view, rules)
     return None if view.queue is None else 0
 
 
 def _clamp(replicas: int, view: ServiceView, rules: Scaling) -> int:
     """Limit a replica count to the policy's range."""
-    return min(max(replicas, rules.min.floor, _policy_minimum(view)), rules.max.ceiling)
+    return min(max(replicas, rules.min.floor, policy_minimum(view)), rules.max.ceiling)
 
 
-def _policy_minimum(view: ServiceView) -> int:
+def policy_minimum(view: ServiceView) -> int:
     """Return the minimum that the policy itself names, or 0.
 
     The rules in force let a ScaledObject's own minimum of 0 override it, which is right for its bounds only.

@@ -13,6 +13,7 @@ from trimtab_common.policy.schema import Demand, Scaling, Spec
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaView
+from trimtab_controller.scaler.parse import original_values
 
 ADMISSION_STEPS = Steps.model_validate({"replicas": 4, "percent": 50, "every": "15s"})
 """The default with admission control. It caps the autoscaler's own metric, so the bounds must rise quickly."""
@@ -46,6 +47,8 @@ def resolve_scaling(rules: Scaling, hpa: HpaView | None, spec: Spec) -> Scaling:
             "minReplicas": _fixed_range(hpa.spec.min_replicas),
             "maxReplicas": _fixed_range(hpa.spec.max_replicas),
         }
+        if rules.gpuPool is not None:
+            overrides["maxReplicas"] = _fixed_range(_maximum_before_pool(rules, hpa))
     overrides = {field: rule for field, rule in overrides.items() if field not in named}
     if hpa is not None and hpa.idle_min_replicas is not None and "minReplicas" not in overrides:
         scales_to_zero = hpa.idle_min_replicas == 0
@@ -60,6 +63,13 @@ def why_minimum_is_not_managed(view: ServiceView) -> Reason | None:
     if stated is None or view.hpa is None or view.hpa.created or "minReplicas" in stated.model_fields_set:
         return None
     return Code.MinimumNotManaged(what=stated.scaler.word)
+
+
+def _maximum_before_pool(rules: Scaling, hpa: HpaView) -> int:
+    """Return the maxReplicas that the HPA's owner chose. Once it is adopted, its current value is only a grant."""
+    if original := original_values(hpa):
+        return int(original["maxReplicas"])
+    return max(hpa.spec.max_replicas, rules.max.ceiling) if hpa.adopted else hpa.spec.max_replicas
 
 
 def _fixed_range(replicas: int) -> ReplicaRange:

@@ -59,6 +59,9 @@ def adjust_hpa(
         is_limiting=hpa.limited_by_max,
         hpa_wants_more=capped if has_user_metrics else None,
     )
+    if rules.gpuPool is not None:  # the current maximum is a grant, which the pool sets again after this decision
+        maximum = Move(MAX, rules.max.ceiling, rules.max.ceiling)
+        capped = capped if hpa.spec.max_replicas >= rules.max.ceiling else None
     minimum, maximum = guard_bounds(minimum, maximum, context)
     minimum, maximum, is_restored = _with_restored_bounds(minimum, maximum, hpa, signals, context)
     proposed_targets = {name: _propose_resource_target(name, hpa, context) for name in ("cpu", "memory")}

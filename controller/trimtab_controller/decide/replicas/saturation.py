@@ -131,6 +131,11 @@ def detect_overload(view: ServiceView, rules: Scaling | None, sustained_pressure
     )
 
 
+def overload_without_more_replicas(view: ServiceView, sustained_pressure: Reason | None) -> Overload | None:
+    """Return the overload that sustained pressure becomes if a GPU pool grants no more replicas."""
+    return None if sustained_pressure is None else Overload(sustained_pressure, _retry_after_seconds(view))
+
+
 def _saturation_evidence(view: ServiceView) -> Reason | None:
     """Return what shows that the fleet is saturated: a queue, a nearly used limit or high utilisation; otherwise
     None.

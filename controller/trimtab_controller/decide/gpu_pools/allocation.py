@@ -1,0 +1,252 @@
+"""Divide a number of GPUs among claims, starting from the current grants so that few GPUs move."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from math import ceil, inf
+from typing import NamedTuple
+
+MOVE_GAIN = 1.15
+"""A GPU moves only if the taker is this much fuller than the giver would become. Lower restarts replicas for noise."""
+HEADROOM_GAIN = 2.0
+"""The same for headroom, which starts no pod. Lower rewrites the bounds more often."""
+
+
+class Tier(IntEnum):
+    """What a replica is for. A higher tier is served first."""
+
+    HEADROOM = 0
+    MARGIN = 1
+    NEED = 2
+    GUARANTEED = 3
+
+
+class Rank(NamedTuple):
+    """The importance of one replica. `fullness` is the load on each of the member's replicas without it."""
+
+    tier: Tier
+    priority: int
+    fullness: float
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """What one member asks of its pool. The counts are replicas.
+
+    Args:
+        guaranteed: what is never taken away.
+        load: how many replicas the forecast load, a schedule or a backlog fills.
+        wanted: what it would run alone, with its margins and reserves.
+        ceiling: the most that it may be granted.
+        granted: its current grant.
+        running: how much of that grant has pods.
+        held_gpus: the GPUs of all its pods, including terminating ones.
+        scheduled: what a schedule requires. Unlike a load, it has no noise.
+        smallest: the fewest replicas with which it can wake.
+        needs_surge: whether a rollout needs room for one more replica.
+    """
+
+    gpus_per_replica: int
+    guaranteed: int
+    load: float
+    wanted: int
+    ceiling: int
+    granted: int
+    running: int
+    held_gpus: int
+    priority: int = 0
+    scheduled: int = 0
+    smallest: int = 1
+    needs_surge: bool = False
+
+    @property
+    def needed(self) -> int:
+        """Return the replicas for the load, without margins."""
+        return max(self.guaranteed, min(ceil(self.load), self.wanted))
+
+    def rank(self, replica: int) -> Rank:
+        """Return the importance of the member's n-th replica, counted from 1."""
+        others = replica - 1
+        if replica > max(self.wanted, self.guaranteed):
+            return Rank(Tier.HEADROOM, 0, self.wanted / others if others else inf)
+        fullness = self.load / others if others else inf
+        if replica <= self.guaranteed:
+            return Rank(Tier.GUARANTEED, self.priority, fullness)
+        return Rank(Tier.NEED if replica <= self.needed else Tier.MARGIN, self.priority, fullness)
+
+
+class Grant(NamedTuple):
+    """One claim's result.
+
+    Args:
+        replicas: what it may run now.
+        target: what it may run once other members' pods have stopped.
+        has_surge_room: whether GPUs are left free for its rollout.
+    """
+
+    replicas: int
+    target: int
+    has_surge_room: bool
+
+
+def allocate(gpus: int, claims: Sequence[Claim], blocked_gpus: int = 0) -> list[Grant]:
+    """Return each claim's grant. The grants exceed `gpus` only if the guaranteed replicas do.
+
+    Args:
+        blocked_gpus: GPUs that seem to be in use for the moment. No grant rises into them, and none falls for them.
+    """
+    division = _Division(gpus, claims)
+    division.shrink_to_fit()
+    division.reserve_surge_room()
+    division.serve_claims()
+    division.withdraw_occupied_headroom(gpus - blocked_gpus)
+    replicas = division.grants_within(gpus - blocked_gpus)
+    return [Grant(replicas[i], division.targets[i], i in division.surging) for i in range(len(claims))]
+
+
+def is_worth_moving(taker: Rank, giver: Rank, *, is_scheduled: bool = False) -> bool:
+    """Return whether the taker's next replica justifies giving up the giver's last one."""
+    if taker <= giver or giver.tier is Tier.GUARANTEED:
+        return False
+    if giver.tier is Tier.HEADROOM:
+        return taker.tier > Tier.HEADROOM or taker.fullness >= HEADROOM_GAIN * giver.fullness
+    if taker.tier is Tier.NEED and taker.priority > giver.priority:
+        return True
+    if taker.priority < giver.priority:  # the giver would take it back as soon as it is full
+        return MOVE_GAIN * giver.fullness <= 1.0
+    return (is_scheduled and giver.tier is Tier.MARGIN) or taker.fullness > MOVE_GAIN * giver.fullness
+
+
+class _Division:
+    """The members' targets while they are worked out. Members are identified by their index in `claims`."""
+
+    def __init__(self, gpus: int, claims: Sequence[Claim]) -> None:
+        self._gpus = gpus
+        self._claims = claims
+        self._members = range(len(claims))
+        self.targets = [max(c.guaranteed, min(c.granted, c.ceiling, gpus // c.gpus_per_replica)) for c in claims]
+        self.surging: set[int] = set()
+
+    def shrink_to_fit(self) -> None:
+        """Lower the targets until they fit: first those without a pod, and then the least important replicas."""
+        while self._free_gpus() < 0:
+            givers = [i for i in self._members if self.targets[i] > self._claims[i].guaranteed]
+            if not givers:
+                return
+            giver = min(givers, key=lambda i: (self.targets[i] <= self._claims[i].running, self._last_rank(i)))
+            self.targets[giver] -= 1
+
+    def reserve_surge_room(self) -> None:
+        """Leave room for one more replica of each rollout: from margins, or else from the member's own replicas."""
+        for member, claim in enumerate(self._claims):
+            if not claim.needs_surge:
+                continue
+            if self._make_room(claim.gpus_per_replica, member, None):
+                self.surging.add(member)
+            elif self.targets[member] > max(claim.guaranteed, claim.smallest) and self._free_gpus() >= 0:
+                self.targets[member] -= 1
+                self.surging.add(member)
+
+    def serve_claims(self) -> None:
+        """Add the most important replica for which room can be made, until there is none.
+
+        A replica only ever replaces less important ones, so this ends.
+        """
+        while True:
+            takers = [i for i in self._members if self.targets[i] < self._claims[i].ceiling]
+            takers.sort(key=self._next_rank, reverse=True)
+            if not any(self._add_replica(taker) for taker in takers):
+                return
+
+    def withdraw_occupied_headroom(self, gpus: int) -> None:
+        """Take back headroom while stopping or surging pods fill the pool, so that it delays nobody's replicas."""
+        while sum(self._occupied_gpus(i, self.targets[i]) for i in self._members) > gpus:
+            givers = [
+                i
+                for i in self._members
+                if self._last_rank(i).tier is Tier.HEADROOM
+                and self._occupied_gpus(i, self.targets[i] - 1) < self._occupied_gpus(i, self.targets[i])
+            ]
+            if not givers:
+                return
+            self.targets[min(givers, key=self._last_rank)] -= 1
+
+    def grants_within(self, gpus: int) -> list[int]:
+        """Return the grants that are safe now: they fall at once, and rise only into GPUs that nobody can be using.
+
+        They rise in the order of importance, so that a small replica cannot take what is being freed for a large one.
+        """
+        claims = self._claims
+        in_force = [max(claim.granted, claim.guaranteed) for claim in claims]
+        grants = [min(pair) for pair in zip(in_force, self.targets, strict=True)]
+        free_gpus = gpus - sum(self._occupied_gpus(i, in_force[i]) for i in self._members)
+        while rising := [i for i in self._members if grants[i] < self.targets[i]]:
+            member = max(rising, key=lambda i: claims[i].rank(grants[i] + 1))
+            raised = min(max(grants[member] + 1, claims[member].smallest), self.targets[member])
+            free_gpus -= self._occupied_gpus(member, raised) - self._occupied_gpus(member, grants[member])
+            if free_gpus < 0:
+                break
+            grants[member] = raised
+        return grants
+
+    def _add_replica(self, taker: int) -> bool:
+        """Raise a member's target if room can be made, and return whether it was raised."""
+        claim = self._claims[taker]
+        added = max(claim.smallest - self.targets[taker], 1)
+        if not self._make_room(added * claim.gpus_per_replica, taker, self._next_rank(taker)):
+            return False
+        self.targets[taker] += added
+        return True
+
+    def _make_room(self, gpus: int, taker: int, rank: Rank | None) -> bool:
+        """Free this many GPUs from the least important replicas, or change nothing and return False.
+
+        Args:
+            rank: of the replica that gets them; None for a rollout, which may take any margin.
+        """
+        missing_gpus = gpus - self._free_gpus()
+        taken: list[int] = []
+        while missing_gpus > 0:
+            givers = [i for i in self._members if self._may_give(i, taker, rank)]
+            if not givers:
+                break
+            giver = min(givers, key=self._last_rank)
+            self.targets[giver] -= 1
+            missing_gpus -= self._claims[giver].gpus_per_replica
+            taken.append(giver)
+        has_room = missing_gpus <= 0
+        for giver in reversed(taken):  # a large replica can make the small ones before it unnecessary
+            size = self._claims[giver].gpus_per_replica
+            if not has_room or missing_gpus + size <= 0:
+                self.targets[giver] += 1
+                missing_gpus += size
+        return has_room
+
+    def _may_give(self, giver: int, taker: int, rank: Rank | None) -> bool:
+        """Return whether a member's last replica may be given up for a replica of this rank."""
+        if rank is None:
+            return self._last_rank(giver).tier < Tier.NEED
+        is_scheduled = self.targets[taker] < self._claims[taker].scheduled
+        return giver != taker and is_worth_moving(rank, self._last_rank(giver), is_scheduled=is_scheduled)
+
+    def _last_rank(self, member: int) -> Rank:
+        """Return the importance of a member's last replica. A member without one has nothing to give."""
+        return self._claims[member].rank(self.targets[member])
+
+    def _next_rank(self, member: int) -> Rank:
+        """Return the importance of a member's next replica."""
+        return self._claims[member].rank(self.targets[member] + 1)
+
+    def _free_gpus(self) -> int:
+        """Return the GPUs that neither a target nor a rollout takes."""
+        return self._gpus - sum(self._planned_gpus(i, self.targets[i]) for i in self._members)
+
+    def _planned_gpus(self, member: int, replicas: int) -> int:
+        """Return the GPUs for this many replicas of a member, and for its rollout."""
+        return (replicas + (member in self.surging)) * self._claims[member].gpus_per_replica
+
+    def _occupied_gpus(self, member: int, replicas: int) -> int:
+        """Return the GPUs that a member with this grant may be using, with the pods that it still has."""
+        return max(self._planned_gpus(member, replicas), self._claims[member].held_gpus)

@@ -1,0 +1,143 @@
+"""Limit a member's own plan to its grant: the bounds, their guard, a wake, and the number that KEDA reads."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from trimtab_common.scaler_kinds import HPA
+from trimtab_controller.decide.gpu_pools.member import Decision, Member
+from trimtab_controller.decide.replicas.guards import MAX, MIN
+from trimtab_controller.decide.replicas.scale_to_zero import REPLICAS
+from trimtab_controller.model.gpu_pool import GpuAllocation, GpuShare
+from trimtab_controller.model.plan import Actuator, BoundsGuard, Change, Hold, HpaWrite, Plan
+from trimtab_controller.model.reason import Code, Reason
+
+POOL = "GPU pool"
+"""The field of the holds that a pool adds."""
+
+
+def apply_grant(member: Member, allocation: GpuAllocation) -> Plan:
+    """Return a member's plan within its share of the pool."""
+    decision = member.decision
+    share = allocation.share_of(decision.policy.key)
+    plan = replace(decision.plan, gpu_pool=allocation)
+    reason = share.reason or Code.GpuPoolGrant(pool=allocation.pool, replicas=share.granted)
+    if member.why_fixed is not None:
+        plan = keep_bounds(replace(decision, plan=plan), member.claim.running, reason)
+    elif decision.is_at_zero:
+        plan = _apply_at_zero(replace(decision, plan=plan), share.granted, member.claim.smallest, reason)
+    else:
+        maximum = share.granted
+        if decision.hpa is not None and (decision.pause.lowering or allocation.gpus is None):
+            maximum = max(maximum, decision.hpa.spec.max_replicas)
+        plan = _with_bounds(replace(decision, plan=plan), share.granted, maximum, reason)
+        plan = _with_overload(_limit_desired(plan, share.granted), share)
+    reasons = (allocation.problem, share.reason if _is_held(member, share) else None)
+    holds = (Hold(POOL, why, share.wanted, Actuator.HPA) for why in reasons if why is not None)
+    return replace(plan, holds=(*plan.holds, *holds))
+
+
+def keep_bounds(decision: Decision, replicas: int, reason: Reason) -> Plan:
+    """Return a plan that leaves maxReplicas as it is, and starts nothing beyond these replicas."""
+    plan, hpa = decision.plan, decision.hpa
+    if decision.policy.spec.scaling is not None and plan.desired_replicas and (replicas or decision.is_at_zero):
+        plan = _limit_desired(plan, replicas)
+    if decision.is_at_zero:
+        plan = _without_wake(plan)
+    if hpa is None:
+        changes = tuple(change for change in plan.changes if change.actuator is not Actuator.HPA)
+        return plan if plan.hpa is None else replace(plan, hpa=None, changes=changes)
+    maximum = hpa.spec.max_replicas
+    if plan.hpa is not None and plan.hpa.overrides_holder:  # another manager's lower bound would stop its pods
+        maximum = max(maximum, min(plan.hpa.after.max_replicas, replicas))
+    highest_minimum = min(max(replicas, hpa.spec.min_replicas), maximum)
+    return _with_bounds(replace(decision, plan=plan), highest_minimum, maximum, reason)
+
+
+def _is_held(member: Member, share: GpuShare) -> bool:
+    """Return whether a share's reason is worth a hold. Obstacles and missing data have holds of their own."""
+    is_size_unknown = member.why_fixed is not None and member.why_fixed.code is Code.GpusPerReplicaUnknown
+    return share.granted < share.wanted or is_size_unknown or member.claim.needs_surge
+
+
+def _apply_at_zero(decision: Decision, granted: int, smallest: int, reason: Reason) -> Plan:
+    """Wake a workload only within its grant, and keep its bounds so low that waking takes no more than that."""
+    plan, hpa, need = _limit_desired(decision.plan, granted), decision.hpa, decision.plan.need
+    maximum = max(granted, smallest)
+    is_blocked = need is not None and need.obstacle is not None and need.obstacle.code is not Code.AtZero
+    is_switched_off = hpa is not None and hpa.scaler == HPA and decision.state.replicas.asleep is None
+    may_write = hpa is not None and hpa.adopted and not (is_blocked or is_switched_off or decision.pause.lowering)
+    # A wake and new bounds cannot be written in one tick, and bounds that are too high have to go first.
+    if not granted or (may_write and hpa is not None and hpa.spec.max_replicas > maximum):
+        plan = _without_wake(plan)
+    if plan.scale is not None and plan.scale.after > granted:
+        changes = (replace(c, after=granted) if c.field == REPLICAS else c for c in plan.changes)
+        plan = replace(plan, scale=replace(plan.scale, after=granted), changes=tuple(changes))
+    if hpa is None:
+        return plan
+    if not may_write:
+        maximum = hpa.spec.max_replicas
+    return _with_bounds(replace(decision, plan=plan), maximum, maximum, reason)
+
+
+def _without_wake(plan: Plan) -> Plan:
+    """Return the plan without a write that would start replicas."""
+    if plan.scale is None or plan.scale.after <= plan.scale.before:
+        return plan
+    return replace(plan, scale=None, changes=tuple(change for change in plan.changes if change.field != REPLICAS))
+
+
+def _limit_desired(plan: Plan, replicas: int) -> Plan:
+    """Return the plan with at most this many desired replicas."""
+    if plan.desired_replicas is None:
+        return plan
+    return replace(plan, desired_replicas=min(plan.desired_replicas, replicas))
+
+
+def _with_overload(plan: Plan, share: GpuShare) -> Plan:
+    """Tell clients to back off while the service is under pressure, and the pool denies it needed replicas."""
+    pressure = None if plan.need is None else plan.need.overload
+    if pressure is None or plan.overload is not None or share.granted >= share.needed:
+        return plan
+    if plan.publish is not None and plan.publish.asleep:
+        return plan
+    overload = replace(pressure, reason=pressure.reason.and_(share.reason))
+    return replace(plan, overload=overload, publish=plan.publish and replace(plan.publish, overload=overload))
+
+
+def _with_bounds(decision: Decision, highest_minimum: int, maximum: int, reason: Reason) -> Plan:
+    """Return the plan with this maxReplicas, and with its own minReplicas as far as `highest_minimum` allows."""
+    plan = decision.plan
+    before = None if decision.hpa is None else decision.hpa.spec
+    own = before if plan.hpa is None else plan.hpa.after
+    if plan.guard is not None:
+        plan = replace(plan, guard=_limit_guard(plan.guard, highest_minimum, maximum))
+    if own is None or plan.scale is not None:  # the write of the replicas postpones that of the bounds
+        return plan
+    after = replace(own, min_replicas=min(own.min_replicas, highest_minimum), max_replicas=maximum)
+    changes = [change for change in plan.changes if change.field != MAX]
+    if after.min_replicas != own.min_replicas:
+        changes = [change for change in changes if change.field != MIN]
+        if before is None or before.min_replicas != after.min_replicas:
+            current = None if before is None else before.min_replicas
+            changes.append(Change(MIN, current, after.min_replicas, reason, own.min_replicas, Actuator.HPA))
+    if before is None or before.max_replicas != maximum:
+        current = None if before is None else before.max_replicas
+        changes.append(Change(MAX, current, maximum, reason, maximum, Actuator.HPA))
+    changed = {change.field for change in changes}
+    holds = tuple(hold for hold in plan.holds if hold.field not in changed & {MIN, MAX})
+    reasons = dict.fromkeys(str(change.reason) for change in changes if change.actuator is Actuator.HPA)
+    overrides_holder = plan.hpa is not None and plan.hpa.overrides_holder
+    namespace = decision.policy.metadata.namespace
+    write = HpaWrite(namespace, plan.hpa_name, before, after, "; ".join(reasons), overrides_holder)
+    return replace(plan, hpa=write if reasons else None, changes=tuple(changes), holds=holds)
+
+
+def _limit_guard(guard: BoundsGuard, highest_minimum: int, maximum: int) -> BoundsGuard:
+    """Return a guard that never restores more than the grant."""
+    return BoundsGuard(
+        min_replicas=min(guard.min_replicas, highest_minimum),
+        required_min=min(guard.required_min, highest_minimum),
+        max_replicas=maximum,
+        required_max=min(guard.required_max, maximum),
+    )
