@@ -23,6 +23,7 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import ConfigError, Fault, Suspicious
 from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.policy.gpu_pool_links import with_gpu_pool_members
 from trimtab_common.policy.load import assumed_slo_warnings
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.policy.store import PolicySet, PolicyStore
@@ -115,7 +116,7 @@ class App:
         """Run a single tick over these policies, whether or not they are due, and return its report."""
         self._report_policy_faults(self.store.current)
         patience = self.settings.prometheus_timeout_seconds + self.settings.kubernetes_timeout_seconds
-        return self.loop.tick(policies, Deadline.after(2.0 * patience, self.clock))
+        return self._run_tick(policies, Deadline.after(2.0 * patience, self.clock))
 
     def run(self) -> None:
         """Serve HTTP and run the control loop until SIGTERM or SIGINT. A running tick is finished first.
@@ -169,12 +170,12 @@ class App:
         early, self._early = self._early, frozenset()
         # A tick out of turn moves no later one.
         due = [policy for policy in policies if policy.key not in early and self._is_due(policy, started)]
-        due = self.load.first(due, self._ticked_at, started)
+        due = with_gpu_pool_members(self.load.first(due, self._ticked_at, started), policies)
         self._ticked_at |= dict.fromkeys((policy.key for policy in due), started)
-        due = [*(policy for policy in policies if policy.key in early), *due]
+        due = with_gpu_pool_members([*(policy for policy in policies if policy.key in early), *due], policies)
         if due or self._must_mark_removals():
             cpu = self.clock.cpu_time()
-            report = self.loop.tick(due, deadline)
+            report = self._run_tick(due, deadline)
             if self.bounds_watch and self.scheduler:  # ticks that are driven by hand start no threads
                 self.bounds_watch.update(due, report)
             if self.republisher and self.scheduler:
@@ -190,6 +191,19 @@ class App:
             self.restorer.tick(self.loop.leader.fence(), deadline)
         self._report_leadership()
         self.metrics.duration.observe(self.clock.monotonic() - started)
+
+    def _run_tick(self, policies: Sequence[LoadPolicy], deadline: Deadline) -> TickReport:
+        """Run one tick, then restore the maximum of the models that have left a GPU pool."""
+        report = self.loop.tick(policies, deadline)
+        fence = self.loop.leader.fence()
+        if self.loop.actor and fence:
+            outcomes = self.loop.actor.leave_gpu_pools(policies, report.snapshot, fence, deadline)
+            self.metrics.acted(outcomes)
+            for outcome in outcomes:
+                self.log.info(
+                    "leaving GPU pool", policy=outcome.policy, result=outcome.result.value, message=outcome.detail
+                )
+        return report
 
     def _must_mark_removals(self) -> bool:
         """Return whether the policy index needs a tick although no policy is due, as when a shard has lost its last."""
@@ -243,7 +257,8 @@ class App:
         """Reload changed policy files, and apply any change in which policies this replica handles."""
         state = self.store.refresh()
         self._report_policy_faults(state)
-        replicas = self.loop.leader.share(policy.key for policy in state.policies)
+        pools = {policy.key: f"GpuPool {policy.gpu_pool.key}" for policy in state.policies if policy.gpu_pool}
+        replicas = self.loop.leader.share((policy.key for policy in state.policies), pools)
         mine = [policy for policy in state.policies if not replicas[policy.key]]
         kept = {policy.key for policy in mine}
         if state.changed:

@@ -36,6 +36,7 @@ _CONTROLLERS = (  # what Deployments, HPAs and namespaces need; the whole set ta
     "replicaset-controller",
     "statefulset-controller",
     "horizontal-pod-autoscaler-controller",
+    "resourcequota-controller",
     "node-lifecycle-controller",  # pods stay unready without it
     "serviceaccount-controller",
     "serviceaccount-token-controller",

@@ -20,8 +20,16 @@ rules:
     resources: ["*/scale"]
     verbs: [get, patch]
   # Find out whether an operator sets the replicas, before creating an HPA that would fight it.
+  # For a model in a GPU pool: read the GPUs in its pod template, and whether it is rolling out.
   - apiGroups: [apps]
     resources: [deployments, statefulsets]
+    verbs: [get]
+  - apiGroups: [leaderworkerset.x-k8s.io]
+    resources: [leaderworkersets]
+    verbs: [get]
+  # Read the size of a GPU pool that has `resourceQuota`.
+  - apiGroups: [""]
+    resources: [resourcequotas]
     verbs: [get]
   - apiGroups: [""]
     resources: [pods]

@@ -188,7 +188,11 @@ OPTIONAL_GRANTS = {("events", "list"), ("services", "list"), ("deployments", "ge
 """Without them, a hold omits why pods are missing, other workloads are found only through their series, and an operator
 is detected only after it has reset the replicas.
 """
-REQUIRED_GRANTS = [grant for grant in grants() if grant[-1] != "watch" and grant[2:] not in OPTIONAL_GRANTS]
+GPU_POOL_GRANTS = {("resourcequotas", "get"), ("leaderworkersets", "get")}
+"""Only a GPU pool needs them, and test_gpu_pool.py removes them."""
+REQUIRED_GRANTS = [
+    grant for grant in grants() if grant[-1] != "watch" and grant[2:] not in OPTIONAL_GRANTS | GPU_POOL_GRANTS
+]
 """Without `watch` the daemon falls back to polling or to its ticks."""
 
 

@@ -11,6 +11,7 @@ from trimtab_common.deadline import Deadline
 from trimtab_common.kubernetes.api_types import Pod as RawPod
 from trimtab_common.kubernetes.api_types import RawCondition, parse_list, parse_object
 from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.kubernetes.extended_resources import extended_resources
 
 UNFINISHED_FIELD_SELECTOR = "status.phase!=Succeeded,status.phase!=Failed"
 """By default, Kubernetes keeps the pods of up to 12,500 finished Jobs."""
@@ -36,6 +37,7 @@ class Pod:
         ready_at: when it became ready after its start; None if it is not ready, or has restarted.
         last_ready_at: when it last became ready, also after a restart.
         kserve: the KServe InferenceService that the pod serves, if any.
+        extended_resources: what it requests of GPUs and other devices, by resource name.
     """
 
     name: str
@@ -50,6 +52,7 @@ class Pod:
     labels: Mapping[str, str] = field(default_factory=dict, hash=False)
     last_ready_at: float | None = None
     restarts: int = 0
+    extended_resources: Mapping[str, int] = field(default_factory=dict, hash=False)
 
     @property
     def is_serving(self) -> bool:
@@ -126,6 +129,7 @@ def parse_pod(document: Mapping[str, Any]) -> Pod | None:
         labels=metadata.labels or {},
         last_ready_at=last_ready_at,
         restarts=restarts,
+        extended_resources=extended_resources(document.get("spec") or {}),
     )
 
 

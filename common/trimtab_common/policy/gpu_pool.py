@@ -18,8 +18,8 @@ Name = Annotated[str, Field(pattern=DNS_NAME)]
 
 
 @dataclass(frozen=True, slots=True)
-class InactiveMember:
-    """A member whose policy is invalid and has no last good version. Its workload still holds GPUs."""
+class PoolMember:
+    """What is needed to count the GPUs of one member of a pool."""
 
     policy: str
     target: ScaleTarget
@@ -69,7 +69,7 @@ class GpuPool(Section):
     kind: Literal["GpuPool"] = Field(description="Always GpuPool.")
     metadata: GpuPoolMetadata = Field(description="Which GPU pool this is.")
     spec: GpuPoolSpec = Field(description="Its size, and who may join it.")
-    _inactive_members: tuple[InactiveMember, ...] = PrivateAttr(())
+    _inactive_members: tuple[PoolMember, ...] = PrivateAttr(())
 
     @classmethod
     def of_unknown_size(cls, key: str) -> GpuPool:
@@ -85,11 +85,11 @@ class GpuPool(Section):
         return frozenset({self.metadata.namespace, *self.spec.namespaces})
 
     @property
-    def inactive_members(self) -> tuple[InactiveMember, ...]:
-        """The members whose policies are not in force because of errors."""
+    def inactive_members(self) -> tuple[PoolMember, ...]:
+        """The members whose policies are invalid and have no last good version. Their workloads still hold GPUs."""
         return self._inactive_members
 
-    def with_inactive_members(self, members: Iterable[InactiveMember]) -> GpuPool:
+    def with_inactive_members(self, members: Iterable[PoolMember]) -> GpuPool:
         """Return the pool with these inactive members."""
         pool = self.model_copy()
         pool._inactive_members = tuple(members)  # noqa: SLF001 - its own class

@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from trimtab_common.errors import Fault
 from trimtab_common.policy.cross_validation import PolicySource
 from trimtab_common.policy.error_messages import describe_error, did_you_mean, error_path
-from trimtab_common.policy.gpu_pool import GpuPool, GpuPoolMembership, InactiveMember
+from trimtab_common.policy.gpu_pool import GpuPool, GpuPoolMembership, PoolMember
 from trimtab_common.policy.scaling import ReplicaRange, ScaleTarget
 from trimtab_common.policy.schema import LoadPolicy, Mode
 from trimtab_common.policy.yaml import one_line_text
@@ -106,7 +106,7 @@ def assign_gpu_pools(
         if policy.spec.scaling and policy.spec.scaling.gpuPool
     }
     targets = {_target_of(policy) for policy, _ in policies if policy.key in joined}
-    absent: dict[str, list[InactiveMember]] = {}
+    absent: dict[str, list[PoolMember]] = {}
     for source in inactive:
         name = _pool_name(source)
         key = resolve(source, name) if name else ""
@@ -163,7 +163,7 @@ def _pool_name(source: PolicySource) -> str:
     return name if isinstance(name, str) and source.key else ""
 
 
-def _inactive_member(source: PolicySource) -> InactiveMember | None:
+def _inactive_member(source: PolicySource) -> PoolMember | None:
     """Return the workload that an invalid policy names; None if that part is invalid too."""
     try:
         target = ScaleTarget.model_validate(source.get("spec", "scaling", "scaleTargetRef"))
@@ -173,7 +173,7 @@ def _inactive_member(source: PolicySource) -> InactiveMember | None:
         gpus_per_replica = GpuPoolMembership.model_validate(source.get(*_MEMBERSHIP)).gpusPerReplica
     except ValidationError:
         gpus_per_replica = None
-    return InactiveMember(source.key, target, gpus_per_replica)
+    return PoolMember(source.key, target, gpus_per_replica)
 
 
 def check_minimums(stated: Mapping[str, StatedPool], policies: Sequence[LoadPolicy]) -> Iterator[Fault]:

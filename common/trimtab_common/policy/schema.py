@@ -322,6 +322,11 @@ class Scaling(Section):
         return frozenset(name for name in self.model_fields_set if getattr(self, name) is not None)
 
     @property
+    def handed_over(self) -> frozenset[str]:
+        """Return the fields that Trimtab may move on an existing autoscaler. A GPU pool acts through maxReplicas."""
+        return self.named_fields | {"maxReplicas"} if self.gpuPool else self.named_fields
+
+    @property
     def min(self) -> Bound:
         """The range in which minReplicas may be adjusted. A plain number may be raised up to maxReplicas."""
         if isinstance(self.minReplicas, ReplicaRange):

@@ -26,9 +26,10 @@ from trimtab_controller.clients.redis import SYSTEM as REDIS
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Plan
-from trimtab_controller.model.snapshot import HpaView
+from trimtab_controller.model.snapshot import HpaView, Snapshot, known
 from trimtab_controller.model.state import PolicyState, retain_only
-from trimtab_controller.scaler.parse import policy_of
+from trimtab_controller.scaler.parse import INSTALLATION, OWN_MAX, policy_of
+from trimtab_controller.scaler.write_checks import parse_pause
 
 GRACE_SECONDS = 1.0  # for the last call of a lane to be cut and its outcome to be written down
 GRACE_SHARE = 0.1  # of the time left, if that is less: a short interval has no second to spare
@@ -47,6 +48,7 @@ class Actor:
         installation: str = "",
         clock: Clock = SYSTEM_CLOCK,
     ) -> None:
+        self._installation = installation
         self._publisher = Publisher(redis, clock)
         self.index = PolicyIndex(redis, clock)
         self._outputs = OutputWriter(settings, redis)
@@ -106,6 +108,25 @@ class Actor:
         if self._scaling is not None:
             batch.run(policy, HPA, partial(self._scaling.give_back, policy, live, batch, renamed=renamed))
         return tuple(batch.outcomes.get((policy, HPA), ()))
+
+    def leave_gpu_pools(
+        self, policies: Sequence[LoadPolicy], snapshot: Snapshot, fence: Fence, deadline: Deadline
+    ) -> tuple[Outcome, ...]:
+        """Restore maxReplicas where it is still the grant of a GPU pool that no longer limits the model."""
+        batch = WriteBatch(KUBERNETES, fence, deadline)
+        for policy in policies:
+            live = known(snapshot.services[policy.key].hpa)
+            if self._scaling and live and fence.covers(policy.key) and self._has_stale_grant(policy, live, snapshot.at):
+                batch.run(policy.key, HPA, partial(self._scaling.leave_gpu_pool, policy.key, live, batch))
+        return tuple(outcome for outcomes in batch.outcomes.values() for outcome in outcomes)
+
+    def _has_stale_grant(self, policy: LoadPolicy, live: HpaView, now: float) -> bool:
+        """Return whether this installation wrote a grant for a policy that has left its pool, or only observes."""
+        is_limited = policy.gpu_pool is not None and policy.spec.mode is Mode.ENFORCE
+        if is_limited or OWN_MAX not in live.annotations or parse_pause(live.paused, now).raising:
+            return False
+        is_ours = live.adopted and live.annotations.get(INSTALLATION, "") == self._installation
+        return is_ours and policy_of(live) == policy.key
 
     def before_stop(self, policies: Sequence[LoadPolicy], fence: Fence, deadline: Deadline) -> tuple[Outcome, ...]:
         """Raise external queues to their default limit at shutdown, since their limit would never expire."""

@@ -1,10 +1,10 @@
-"""Restore bounds between two ticks, as soon as another manager lowers them below the need."""
+"""Restore bounds between two ticks, as soon as another manager lowers them below the need or exceeds a GPU grant."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from functools import partial
 from math import inf
 
@@ -25,9 +25,9 @@ from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import BoundsGuard, HpaWrite
 from trimtab_controller.model.snapshot import HpaView, known
 from trimtab_controller.model.tick import PolicyTick, TickReport
-from trimtab_controller.scaler.ownership import restricted_to
+from trimtab_controller.scaler.ownership import restricted_to, taken_by
 from trimtab_controller.scaler.parse import field_values, parse_autoscaler
-from trimtab_controller.scaler.restore import restore_reason, restored_spec
+from trimtab_controller.scaler.restore import restore_reason, restored_spec, within_grant
 
 ACTUATOR = "restore"
 WRITE_SECONDS = 5.0
@@ -50,11 +50,23 @@ class _Guarded:
     scaling: Scaling
     guard: BoundsGuard
     workload: tuple[str, str]
+    grant: int | None = None
+    """The maxReplicas that a GPU pool allows; None outside a pool."""
     restored_at: float = -inf
     quick_restores: int = 0
     is_waiting: bool = False
     """Whether a delayed restore is scheduled."""
     lock: threading.Lock = field(default_factory=threading.Lock)
+
+
+def _grant(tick: PolicyTick, hpa: HpaView) -> int:
+    """Return the maxReplicas that a tick has left a GPU pool's member with."""
+    return (hpa.spec if tick.plan.hpa is None else tick.plan.hpa.after).max_replicas
+
+
+def _capped(guard: BoundsGuard, grant: int) -> BoundsGuard:
+    """Return a guard that restores neither bound above a GPU pool's grant."""
+    return BoundsGuard(*(min(bound, grant) for bound in astuple(guard)))
 
 
 class BoundsWatch:
@@ -124,7 +136,8 @@ class BoundsWatch:
         guarded = self._guarded.setdefault(key, _Guarded(plan.policy, scaling, plan.guard, workload))
         guarded.policy = plan.policy
         guarded.scaling = scaling
-        guarded.guard = plan.guard
+        guarded.grant = _grant(tick, hpa) if scaling.gpuPool else None
+        guarded.guard = plan.guard if guarded.grant is None else _capped(plan.guard, guarded.grant)
         guarded.workload = workload
         self._keys[plan.policy] = key
 
@@ -184,12 +197,17 @@ class BoundsWatch:
         """Return the write that restores the object's bounds, or None if it needs none."""
         if (live.spec.target_kind, live.spec.target_name) != guarded.workload:
             return None
-        live = restricted_to(live, guarded.scaling.named_fields)
+        live = restricted_to(live, guarded.scaling.handed_over)
         after = restored_spec(guarded.guard, live, self._clock.time())
+        if guarded.grant is not None:
+            after = within_grant(after, guarded.grant, live, self._clock.time())
         restored = [bound for bound in BOUNDS if field_values(after)[bound] != field_values(live.spec)[bound]]
         if not restored:
             return None
         reason = str(restore_reason(live, restored[0]))
+        if after.max_replicas < live.spec.max_replicas:
+            manager = taken_by(live, "maxReplicas")
+            reason = f"{manager} raised the maximum above the GPU pool's grant; let it ignore that (docs/gitops.md)"
         return HpaWrite(live.namespace, live.name, live.spec, after, reason, overrides_holder=True)
 
     def _restore_later(self, key: tuple[ScalerKind, str, str], guarded: _Guarded) -> None:

@@ -21,7 +21,15 @@ from trimtab_controller.model.state import retain_only
 from trimtab_controller.scaler import give_back, patch
 from trimtab_controller.scaler.advice import annotate_command
 from trimtab_controller.scaler.ownership import restricted_to
-from trimtab_controller.scaler.parse import PAUSED, parse_autoscaler, policy_of, seen_by_policy, with_status
+from trimtab_controller.scaler.parse import (
+    OWN_MAX,
+    PAUSED,
+    parse_autoscaler,
+    policy_of,
+    seen_by_policy,
+    with_moved,
+    with_status,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,18 +77,18 @@ class HpaWriter:
         """
         scaler = scaling.scaler
         live = self.read(scaler, write.namespace, write.name, deadline)
-        live = None if live is None else restricted_to(seen_by_policy(live, policy), scaling.named_fields)
+        live = None if live is None else restricted_to(seen_by_policy(live, policy), scaling.handed_over)
         name = f"{scaler.word} {write.name}"
-        objection = patch.write_objection(live, write, at)
+        objection = patch.write_objection(live, write, at, is_pooled=scaling.gpuPool is not None)
         if objection:
             held = live is not None and live.holder is not None and not write.overrides_holder
             return Written(Result.REFUSED, f"{name}: {objection}", live, held=held)
-        wanted = patch.apply_body(write, policy, live, self._installation)
+        wanted = patch.apply_body(write, policy, live, self._installation, scaling)
         if live is not None and patch.is_up_to_date(live, wanted, write.after):
             return Written(Result.UNCHANGED, f"{name}: {patch.describe_spec(write.after)}", live)
         if not fence.valid():
             return Written(Result.REFUSED, "this replica no longer leads", live)
-        return self._write(write, live, wanted, policy=policy, scaler=scaler, deadline=deadline)
+        return self._write(write, live, wanted, policy=policy, scaling=scaling, deadline=deadline)
 
     def _write(
         self,
@@ -89,17 +97,21 @@ class HpaWriter:
         wanted: dict[str, Any],
         *,
         policy: str,
-        scaler: ScalerKind,
+        scaling: Scaling,
         deadline: Deadline,
     ) -> Written:
         """Apply a checked write, unless a backoff forbids it, and describe the result."""
+        scaler = scaling.scaler
         name = f"{scaler.word} {write.name}"
         backoff = self._backoffs.setdefault(policy, ConflictBackoff(self._installation, self._clock))
-        if live is not None and not write.overrides_holder and (backoff_reason := backoff.backoff_reason(live)):
+        backoff_reason = live is not None and not write.overrides_holder and backoff.backoff_reason(live)
+        # Other models depend on a GPU pool's grant, so it is written during a backoff too.
+        moves_grant = scaling.gpuPool and live is not None and write.after.max_replicas != live.spec.max_replicas
+        if live is not None and backoff_reason and not moves_grant:
             if write.after.min_replicas <= live.spec.min_replicas:
                 return Written(Result.REFUSED, f"{name}: {backoff_reason}", live, held=True)
             write = _only_raised_bounds(write, live.spec)
-            wanted = patch.apply_body(write, policy, live, self._installation)
+            wanted = patch.apply_body(write, policy, live, self._installation, scaling)
         path = resource_path(scaler.api, scaler.plural, write.namespace, write.name)
         try:
             answer = self._apply(path, wanted, live, deadline)
@@ -138,6 +150,26 @@ class HpaWriter:
         except Rejected as error:  # the test of its version: it changed since it was read
             return Written(Result.REFUSED, f"{name}: {error.message}", live)
         return Written(Result.DONE, f"{name}: policy {policy} is gone; {words}", live)
+
+    def leave_gpu_pool(self, seen: HpaView, *, policy: str, fence: Fence, deadline: Deadline) -> Written:
+        """Replace a GPU pool's grant by the model's own maxReplicas, and remove the annotation that marks it."""
+        scaler = seen.scaler
+        name = f"{scaler.word} {seen.name}"
+        live = self.read(scaler, seen.namespace, seen.name, deadline)
+        if live is None or policy_of(live) != policy or not fence.valid():
+            return Written(Result.REFUSED, f"{name}: it changed since it was read")
+        after = give_back.without_grant(live)
+        write = HpaWrite(live.namespace, live.name, live.spec, after, "a GPU pool no longer limits it")
+        annotations = {key: value for key, value in live.annotations.items() if key != OWN_MAX}
+        live = with_moved(replace(live, annotations=annotations), ())  # it takes over no further field
+        if objection := patch.write_objection(live, write, self._clock.time()):
+            return Written(Result.REFUSED, f"{name}: {objection}", live)
+        path = resource_path(scaler.api, scaler.plural, live.namespace, live.name)
+        try:
+            answer = self._apply(path, patch.apply_body(write, policy, live, self._installation), live, deadline)
+        except Conflict:
+            return Written(Result.REFUSED, f"{name}: it changed while being written; the next tick looks again", live)
+        return Written(Result.DONE, f"{name}: {_describe_write(write)}", answer)
 
     def read(self, scaler: ScalerKind, namespace: str, name: str, deadline: Deadline) -> HpaView | None:
         """Fetch an HPA or ScaledObject from the API server, or return None if it does not exist."""

@@ -68,6 +68,12 @@ class ScalingWriter:
         events = self._events.record(policy, live, reason, written.detail, batch.deadline)
         return [Outcome(policy, HPA, written.result, written.detail), *events]
 
+    def leave_gpu_pool(self, policy: str, live: HpaView, batch: WriteBatch) -> list[Outcome]:
+        """Give a former member of a GPU pool its own maxReplicas back, and post an Event."""
+        written = self._hpas.leave_gpu_pool(live, policy=policy, fence=batch.fence, deadline=batch.deadline)
+        events = self._post_write_event(policy, written, batch.deadline)
+        return [Outcome(policy, HPA, written.result, written.detail), *events]
+
     def _scale(self, policy: LoadPolicy, plan: Plan, batch: WriteBatch, pending_events: PendingEvents) -> list[Outcome]:
         """Write one policy's HPA or replica count, and append the result to `pending_events`."""
         scaling, at, fence, deadline = policy.spec.scaling, plan.at, batch.fence, batch.deadline

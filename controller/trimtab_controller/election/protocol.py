@@ -23,6 +23,10 @@ class Leader(Protocol):
     def status(self) -> str:
         """Describe this replica's leadership in one line, for logs and `trimtab status`."""
 
-    def share(self, policies: Iterable[str]) -> Mapping[str, str]:
-        """Return which replica handles each policy; an empty name means this one. Call it only between ticks."""
+    def share(self, policies: Iterable[str], groups: Mapping[str, str] | None = None) -> Mapping[str, str]:  # noqa: ARG002 - one replica has all
+        """Return which replica handles each policy; an empty name means this one. Call it only between ticks.
+
+        Args:
+            groups: by policy, the name of a group whose policies must all be handled by one replica.
+        """
         return dict.fromkeys(policies, "")

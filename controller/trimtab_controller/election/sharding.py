@@ -59,6 +59,7 @@ class ShardingLeader(LeaseLeader):
         self._answered = self._clock.event()
         self._seat: _Membership | None = None
         self._taken: _Assignment | None = None
+        self._groups: Mapping[str, str] = {}
         self._beats: dict[str, tuple[tuple[int, int], float]] = {}
         """Replica -> its last sign of life, and since when we see it."""
 
@@ -67,10 +68,11 @@ class ShardingLeader(LeaseLeader):
         super().start()
         self._answered.wait(self._timing.renew / 2.5)
 
-    def share(self, policies: Iterable[str]) -> Mapping[str, str]:
+    def share(self, policies: Iterable[str], groups: Mapping[str, str] | None = None) -> Mapping[str, str]:
         """Return which replica handles each policy; an empty name means this one. Shards change hands only in this
         call.
         """
+        self._groups = groups or {}
         seat, taken = self._seat, self._taken
         if seat is None:
             self._taken = None
@@ -78,7 +80,7 @@ class ShardingLeader(LeaseLeader):
         if taken is None or (taken.shares, taken.since) != (seat.shares, seat.since):
             leads = cache(lambda policy: seat.shares.leader(policy) == self._identity)
             taken = self._taken = _Assignment(seat.shares, seat.since, cache(seat.shares.owner), leads)
-        owners = {policy: taken.owner(policy) for policy in policies}
+        owners = {policy: taken.owner(self._shard_key(policy)) for policy in policies}
         if self._identity not in owners.values():  # more replicas than policies: it stands by
             return super().share(owners)
         return {policy: "" if owner == self._identity else _replica_name(owner) for policy, owner in owners.items()}
@@ -92,7 +94,7 @@ class ShardingLeader(LeaseLeader):
         taken = self._taken
         if taken is None or not self._holds(taken):
             return None
-        return Fence(taken.shares.epoch, partial(self._holds, taken), taken.leads)
+        return Fence(taken.shares.epoch, partial(self._holds, taken), lambda key: taken.leads(self._shard_key(key)))
 
     def status(self) -> str:
         """Describe which replicas share the policies, in one line for logs and `trimtab status`."""
@@ -101,6 +103,10 @@ class ShardingLeader(LeaseLeader):
             return super().status()
         others = ", ".join(_replica_name(name) for name in seat.shares.rows if name != self._identity)
         return f"shares the policies with {others or 'nobody yet'}, epoch {seat.shares.epoch}"
+
+    def _shard_key(self, policy: str) -> str:
+        """Return what is hashed to assign a policy: its group's name if it has one, and otherwise its own."""
+        return self._groups.get(policy, policy)
 
     def _holds(self, taken: _Assignment) -> bool:
         """Return whether an assignment is still valid: this replica has renewed in time, and has not rejoined since."""

@@ -278,6 +278,8 @@ class Observer:
             callers=published.callers,
             admission=published.admission,
             client_errors=published.client_errors,
+            gpus=kube.gpus,
+            gpu_quota=kube.gpu_quota,
             scraped_every=metrics.scrape_seconds,
             others=frozenset(instance.name for instance in instances if instance.pod in others),
             ready_pods=self.membership.count_ready(policy, kube, roster),
@@ -306,7 +308,7 @@ class Observer:
 def _without_kubernetes(policies: Sequence[LoadPolicy]) -> dict[str, KubeView]:
     """Build the views used when Kubernetes is disabled: no pods, and an unknown autoscaler and scale."""
     off = ((policy.key, unknown_view(policy, KUBERNETES_OFF_REASON)) for policy in policies)
-    return {key: KubeView(view.hpa, view.scale) for key, view in off}
+    return {key: KubeView(view.hpa, view.scale, gpus=view.gpus, gpu_quota=view.gpu_quota) for key, view in off}
 
 
 def _result_or_fallback(call: BackgroundCall[T], deadline: Deadline, fallback: Callable[[DependencyError], T]) -> T:

@@ -18,9 +18,11 @@ from trimtab_controller.scaler.parse import (
     MANAGED_BY,
     MANAGER,
     ORIGINAL,
+    OWN_MAX,
     PAUSED,
     declaring_managers,
     field_values,
+    max_without_gpu_pool,
     original_values,
     owns,
     policy_annotation,
@@ -54,6 +56,9 @@ def restore_patch(live: HpaView) -> tuple[list[dict[str, Any]], str]:
     """
     originally, now = original_values(live), field_values(live.spec)
     ours = [field for field in FIELDS if owns(live, field)]  # the rest has been taken back already
+    if live.created and (own := without_grant(live)) != live.spec:
+        operations = _restoring_operations(live, own, ["maxReplicas"])
+        return [_version_test(live), *operations], f"back to {describe_spec(own)}"
     if live.created or not originally or not ours:
         return [], f"it stays as it is, {describe_spec(live.spec)}"
     back = {field: (originally if field in ours else now)[field] for field in FIELDS}
@@ -71,6 +76,14 @@ def restore_patch(live: HpaView) -> tuple[list[dict[str, Any]], str]:
             f"; {high} replicas run, so maxReplicas is not yet {originally['maxReplicas']} as it was: set it yourself"
         )
     return [_version_test(live), *operations], words + _scale_down_warning(live, after.min_replicas)
+
+
+def without_grant(live: HpaView) -> HpaSpec:
+    """Return the spec with the model's own maxReplicas in place of a GPU pool's lower grant."""
+    own_max = max_without_gpu_pool(live)
+    if own_max is None or not owns(live, "maxReplicas"):
+        return live.spec
+    return replace(live.spec, max_replicas=max(own_max, live.spec.max_replicas))
 
 
 def _restoring_operations(live: HpaView, after: HpaSpec, fields: Sequence[str]) -> list[dict[str, Any]]:
@@ -93,11 +106,14 @@ def _restoring_operations(live: HpaView, after: HpaSpec, fields: Sequence[str]) 
 
 
 def keeping_bounds(live: HpaView) -> HpaView:
-    """Return the HPA as if it had been adopted with its current bounds, so that giving it back leaves them in place."""
+    """Return the HPA as if it had been adopted with its current bounds, so that giving it back leaves them in place.
+
+    A GPU pool's grant is not kept, because nothing would raise it again.
+    """
     if not original_values(live):
         return live
     recorded = json.loads(live.annotations[ORIGINAL])
-    recorded |= {"minReplicas": live.spec.min_replicas, "maxReplicas": live.spec.max_replicas}
+    recorded |= {"minReplicas": live.spec.min_replicas, "maxReplicas": without_grant(live).max_replicas}
     return replace(live, annotations={**live.annotations, ORIGINAL: json.dumps(recorded)})
 
 
@@ -126,7 +142,7 @@ def release_patch(live: HpaView, *, renamed: bool) -> list[dict[str, Any]]:
     """
     marks = {policy_annotation(live), ADOPTED_BY}
     if not renamed:
-        marks |= {ORIGINAL, INSTALLATION, ASLEEP, SLEEP_RECORD}
+        marks |= {ORIGINAL, OWN_MAX, INSTALLATION, ASLEEP, SLEEP_RECORD}
         if not declaring_managers(live, PAUSED):
             marks.add(PAUSED)
     gone = [f"annotations/{name.replace('/', '~1')}" for name in sorted(marks) if name in live.annotations]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -39,6 +40,8 @@ KEDA_PAUSED = "autoscaling.keda.sh/paused"
 """The prefix of KEDA's pause annotations, each of which pauses Trimtab too."""
 ASLEEP = "trimtab/asleep"
 """The annotation with the time at which Trimtab scaled the workload to zero. Without it, a zero is someone else's."""
+OWN_MAX = "trimtab/max-without-gpu-pool"
+"""The annotation that marks maxReplicas as a GPU pool's grant. Its value returns when the model leaves."""
 ADOPT = "adopt"
 """The value of `trimtab/policy` with which a user hands over an HPA that another controller holds."""
 ADOPTED_BY = "trimtab/adopted-by"
@@ -253,6 +256,12 @@ def original_values(view: HpaView) -> Mapping[str, Any]:
     return dict(zip(FIELDS, (low, high, targets), strict=True))
 
 
+def max_without_gpu_pool(view: HpaView) -> int | None:
+    """Return the maxReplicas that replaces a GPU pool's grant; None if the object is not marked as having one."""
+    text = view.annotations.get(OWN_MAX, "")
+    return int(text) if re.fullmatch(r"[1-9][0-9]{0,8}", text) else None
+
+
 def field_values(spec: HpaSpec) -> Mapping[str, Any]:
     """Return a spec's minReplicas, maxReplicas and metric targets, by field name."""
     targets = {target.name: target.percent for target in spec.targets}
@@ -264,7 +273,8 @@ def blocking_owner(view: HpaView, fields: Sequence[str]) -> FieldOwner | None:
 
     kubectl and Helm yield to the first adoption, and when they only re-apply the original manifest. Any other manager
     is assumed to keep reverting, until a user sets `trimtab/policy=adopt`. A tool whose manifest declares that
-    annotation hands the object over with every deployment.
+    annotation hands the object over with every deployment. In a GPU pool, every tool yields when it only re-applies the
+    original, because its maximum would take the other models' GPUs.
     """
     if _awaits_adoption(view):
         return None
@@ -272,13 +282,15 @@ def blocking_owner(view: HpaView, fields: Sequence[str]) -> FieldOwner | None:
     if view.annotations.get(POLICY) == ADOPT:
         yielding |= declaring_managers(view, POLICY)
     current, original = field_values(view.spec), original_values(view)
+    is_pooled = OWN_MAX in view.annotations
     for field in fields:
         if owns(view, field):  # alone, or together with a manager that agrees
             continue
         for manager in field_managers(view, field):
             by_hand = is_run_by_hand(manager)
-            is_reapplied = manager in _MANIFEST_TOOLS and current[field] == original.get(field)
-            if manager not in yielding and not (by_hand and (is_reapplied or not view.adopted)):
+            may_reapply = manager in _MANIFEST_TOOLS or (is_pooled and manager not in INTERACTIVE_MANAGERS)
+            is_reapplied = may_reapply and current[field] == original.get(field)
+            if manager not in yielding and not is_reapplied and not (by_hand and not view.adopted):
                 since = max(entry.since for entry in view.managed_fields if entry.manager == manager) or "some time"
                 return FieldOwner(manager, view.scaler.names[field], since, by_hand=by_hand)
     return None

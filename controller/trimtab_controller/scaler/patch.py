@@ -6,6 +6,7 @@ import json
 from dataclasses import replace
 from typing import Any
 
+from trimtab_common.policy.schema import Scaling
 from trimtab_common.scaler_kinds import FIELDS, HPA
 from trimtab_controller.model.plan import HpaWrite
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
@@ -14,6 +15,7 @@ from trimtab_controller.scaler.parse import (
     MANAGED_BY,
     MANAGER,
     ORIGINAL,
+    OWN_MAX,
     POLICY,
     TARGET_REF,
     blocking_owner,
@@ -29,7 +31,9 @@ from trimtab_controller.scaler.write_checks import ownership_objection as may_wr
 from trimtab_controller.scaler.write_checks import parse_pause
 
 
-def apply_body(write: HpaWrite, policy: str, live: HpaView | None, installation: str = "") -> dict[str, Any]:
+def apply_body(
+    write: HpaWrite, policy: str, live: HpaView | None, installation: str = "", scaling: Scaling | None = None
+) -> dict[str, Any]:
     """Return the apply body with every field that Trimtab owns after this write."""
     after, scaler = write.after, HPA if live is None else live.scaler
     marks = {POLICY if live is None else policy_annotation(live): policy}
@@ -42,12 +46,23 @@ def apply_body(write: HpaWrite, policy: str, live: HpaView | None, installation:
         metadata["labels"] = {MANAGED_BY: MANAGER}
     else:
         marks[ORIGINAL] = _original_annotation(live)
+    if own_max := _own_max_annotation(scaling, live):
+        marks[OWN_MAX] = own_max
     wanted = {**field_values(after), "metrics": merged_metrics(write, live)}
     spec = {scaler.names[field]: wanted[field] for field in FIELDS if live is None or _is_applied(field, live, after)}
     if live is None or live.created or _is_sole_owner(live, TARGET_REF):
         spec[TARGET_REF] = {"apiVersion": after.target_api, "kind": after.target_kind, "name": after.target_name}
     applied = {"apiVersion": scaler.api, "kind": scaler.kind, "metadata": {**metadata, "annotations": marks}}
     return {**applied, "spec": spec} if spec else applied
+
+
+def _own_max_annotation(scaling: Scaling | None, live: HpaView | None) -> str:
+    """Return the maximum that a GPU pool's member has without it. A former member's stays until it is restored."""
+    if scaling is None or scaling.gpuPool is None:
+        return "" if live is None else live.annotations.get(OWN_MAX, "")
+    if live is None or live.created or "maxReplicas" in scaling.named_fields:
+        return str(scaling.max.floor)
+    return str(json.loads(_original_annotation(live))["maxReplicas"])
 
 
 def _is_applied(field: str, live: HpaView, after: HpaSpec) -> bool:
@@ -71,8 +86,11 @@ def is_up_to_date(live: HpaView, wanted: dict[str, Any], after: HpaSpec) -> bool
     return live.adopted and marked and field_values(live.spec) == field_values(after)
 
 
-def write_objection(live: HpaView | None, write: HpaWrite, at: float) -> str | None:
-    """Return why a write planned at time `at` must not be applied to the object as it is now, or None if it may."""
+def write_objection(live: HpaView | None, write: HpaWrite, at: float, *, is_pooled: bool = False) -> str | None:
+    """Return why a write planned at time `at` must not be applied to the object as it is now, or None if it may.
+
+    Only a GPU pool may lower maxReplicas below the running replicas.
+    """
     before, after = write.before, write.after
     if live is None or before is None:
         gone = None if before is None else "it is gone since it was read"
@@ -90,7 +108,8 @@ def write_objection(live: HpaView | None, write: HpaWrite, at: float) -> str | N
     if (pause.lowering and lowers) or (pause.raising and raises):
         return pause.why
     running = running_replicas(live)
-    if after.max_replicas < now.max_replicas and (running is None or running > after.max_replicas):
+    may_stop_replicas = running is None or running > after.max_replicas
+    if after.max_replicas < now.max_replicas and may_stop_replicas and not is_pooled:
         many = "how many replicas run is not known" if running is None else f"{running} replicas run"
         return f"{many}, maxReplicas {after.max_replicas} would stop some at once"
     return None

@@ -31,6 +31,16 @@ def restored_spec(guard: BoundsGuard, live: HpaView, now: float) -> HpaSpec:
     return replace(live.spec, min_replicas=minimum, max_replicas=maximum)
 
 
+def within_grant(spec: HpaSpec, grant: int, live: HpaView, now: float) -> HpaSpec:
+    """Return the spec within a GPU pool's grant, if a deployment has reset the maximum to the manifest's."""
+    is_reset = live.spec.max_replicas > grant and _may_restore(live, "maxReplicas") and live.holder is None
+    if not is_reset or parse_pause(live.paused, now).lowering:
+        return spec
+    if spec.min_replicas > grant and "minReplicas" not in live.moved:
+        return spec
+    return replace(spec, min_replicas=min(spec.min_replicas, grant), max_replicas=grant)
+
+
 def restore_reason(live: HpaView, field: str) -> Reason:
     """Return the reason for restoring `minReplicas` or `maxReplicas`."""
     return Code.BoundRestored(

@@ -22,9 +22,11 @@ from trimtab_common.errors import (
 from trimtab_common.kubernetes.api_types import SYSTEM, ApiResources, Scale, Service, parse_list, parse_object
 from trimtab_common.kubernetes.client import KubeApi, list_or_empty, resource_path
 from trimtab_common.kubernetes.pods import Pod, list_pods_at
+from trimtab_common.policy.gpu_pool import GpuPool, PoolMember
 from trimtab_common.policy.instance_labels import template_labels
 from trimtab_common.policy.schema import LoadPolicy, Scaling
 from trimtab_common.scaler_kinds import HPA, KINDS, ScalerKind
+from trimtab_controller.model.gpu_pool import GpuQuota, GpuUsage
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import (
     HpaSpec,
@@ -38,6 +40,7 @@ from trimtab_controller.model.snapshot import (
     known,
 )
 from trimtab_controller.observe.kubernetes.creation_failures import FailedCreate, latest_cause, read_failures
+from trimtab_controller.observe.kubernetes.gpus import LEADER_WORKER_SET, LWS_NAME_LABEL, gpu_usage, parse_quota
 from trimtab_controller.observe.kubernetes.workload_control import is_control_needed, read_control
 from trimtab_controller.scaler.ownership import restricted_to
 from trimtab_controller.scaler.parse import (
@@ -71,6 +74,8 @@ class KubeView:
         workload_selector: the label selector of the scale target's pods.
         service_selector: the pod selector of the policy's Service; `Known(None)` if there is no such Service.
         namespace_pods: all pods of the namespace, if servers may be among those that `pods` leaves out.
+        gpus: the workload's GPUs, for a member of a GPU pool.
+        gpu_quota: that pool's limit and use, if anything but its active members may take its GPUs.
     """
 
     hpa: Reading[HpaView | None] = field(default_factory=NotAsked)
@@ -80,6 +85,8 @@ class KubeView:
     service_selector: Reading[Mapping[str, str] | None] = field(default_factory=NotAsked)
     namespace_pods: Reading[tuple[Pod, ...]] = field(default_factory=NotAsked)
     workload_selector: str = ""
+    gpus: Reading[GpuUsage] = field(default_factory=NotAsked)
+    gpu_quota: Reading[GpuQuota] = field(default_factory=NotAsked)
 
 
 def needs_kubernetes(policy: LoadPolicy) -> bool:
@@ -95,6 +102,9 @@ def publishes(policy: LoadPolicy) -> bool:
 def unknown_view(policy: LoadPolicy, reason: str) -> KubeView:
     """Build a view in which everything that the policy needs from Kubernetes is unknown for the given reason."""
     unknown = Unknown(reason)
+    if pool := policy.gpu_pool:
+        quota = unknown if pool.spec.resourceQuota else NotAsked()
+        return KubeView(unknown, unknown, unknown, selected=True, gpus=unknown, gpu_quota=quota)
     if policy.spec.scaling is not None:
         return KubeView(unknown, unknown, unknown, selected=True)
     return KubeView(pods=unknown) if needs_kubernetes(policy) else KubeView()
@@ -121,6 +131,8 @@ def read_kubernetes(
     views = {policy.key: _read_policy_view(calls, policy, hpas=hpas) for policy in sample(policies, len(policies))}
     if spanning is not None:
         views |= {p.key: _with_service(calls, p, views[p.key], is_spanning=p.key in spanning) for p in policies}
+    if hpas:
+        views |= {p.key: _with_gpus(calls, p, p.gpu_pool, views[p.key]) for p in policies if p.gpu_pool}
     if hpas:  # last, so that these optional reads take no time from the others
         views |= {policy.key: _with_creation_failure(calls, policy, views[policy.key]) for policy in policies}
         views |= {policy.key: _with_control(calls, policy, views[policy.key], deadline) for policy in policies}
@@ -186,6 +198,48 @@ def _with_service(calls: _TickReader, policy: LoadPolicy, view: KubeView, *, is_
     return view
 
 
+def _with_gpus(calls: _TickReader, policy: LoadPolicy, pool: GpuPool, view: KubeView) -> KubeView:
+    """Add the GPUs of a pool member's workload to its view, and the pool's ResourceQuota."""
+    scaling = policy.spec.scaling
+    if scaling is None or scaling.gpuPool is None:
+        return view
+    member = PoolMember(policy.key, scaling.scaleTargetRef, scaling.gpuPool.gpusPerReplica)
+    view = replace(view, gpus=_read_gpu_usage(calls, member, pool.spec.resource))
+    if pool.spec.resourceQuota is None:
+        return view
+    path = resource_path("v1", "resourcequotas", pool.metadata.namespace, pool.spec.resourceQuota)
+    return replace(view, gpu_quota=calls.read_object(path, partial(parse_quota, resource=pool.spec.resource)))
+
+
+def _read_gpu_usage(calls: _TickReader, member: PoolMember, resource: str) -> Known[GpuUsage] | Unknown:
+    """Read the GPUs of a pool member's workload. One that does not exist has none."""
+    namespace = member.namespace
+    api, kind, name = member.target.api, member.target.kind, member.target.name
+    if KINDS.get(kind, HPA) != HPA:  # the autoscaler object names the workload
+        listed = calls.list_autoscalers(KINDS[kind], namespace)
+        if isinstance(listed, Unknown):
+            return listed
+        spec = next((item.spec for item in listed.value.mentioning(name) if item.name == name), None)
+        if spec is None:
+            return Unknown(f"{kind} {namespace}/{name} does not exist, or cannot be parsed")
+        api, kind, name = spec.target_api, spec.target_kind, spec.target_name
+    scale = _read_scale(calls, api, kind, namespace, name)
+    if isinstance(scale, Unknown):
+        return scale
+    exists, selector = scale.value
+    if exists is None:
+        return Known(GpuUsage(None, 0))
+    if kind == LEADER_WORKER_SET:  # its scale selects only the leaders
+        selector = f"{LWS_NAME_LABEL}={name}"
+    pods = calls.pods(namespace, selector) if selector else Unknown(f"{kind} {namespace}/{name} selects no pods")
+    if isinstance(pods, Unknown):
+        return pods
+    usage = partial(gpu_usage, kind, pods=pods.value, resource=resource, stated_gpus=member.gpus_per_replica)
+    # The shipped Role cannot name every kind. The pods of another kind still show what it holds.
+    if_denied = None if kind in {*PLURALS, LEADER_WORKER_SET} else usage({})
+    return calls.read_object(calls.workload_paths[namespace, kind, name], usage, if_denied)
+
+
 def _with_creation_failure(calls: _TickReader, policy: LoadPolicy, view: KubeView) -> KubeView:
     """Add why pods are not created to the view of a workload that has fewer pods than it requests."""
     scale = known(view.scale)
@@ -220,7 +274,7 @@ def _read_autoscaler(calls: _TickReader, policy: LoadPolicy, scaling: Scaling) -
         listed.value.mentioning(target.name), policy.key, (target.kind, target.name), target.name
     )
     if autoscaler is not None:
-        autoscaler = restricted_to(autoscaler, scaling.named_fields)
+        autoscaler = restricted_to(autoscaler, scaling.handed_over)
     elif not listed.value.is_complete:
         return calls.report_unknown(
             f"some {scaling.scaler.word} cannot be parsed, and may be the one that this policy manages"
@@ -394,6 +448,21 @@ class _TickReader:
         """GET and parse an API path, at most once per tick. If `missing` is given, return it for a 404."""
         return self._cached((path, ""), lambda: parse(self._kube.get(path, deadline=self._deadline)), missing)
 
+    def read_object(
+        self, path: str, parse: Callable[[Mapping[str, Any]], T], if_denied: T | None = None
+    ) -> Known[T] | Unknown:
+        """GET an object at most once per tick, and parse it. A 403 gives `if_denied`, or names the missing rule."""
+        raw = self._result((path, ""), partial(self._kube.get, path, deadline=self._deadline))
+        if isinstance(raw, Denied):
+            remedy = f"add the verb get on {path.split('/')[-2]} to Trimtab's Role"
+            return self.report_unknown(f"{raw.message}; {remedy}") if if_denied is None else Known(if_denied)
+        if isinstance(raw, DependencyError):
+            return self.report_unknown(raw.message)
+        try:
+            return Known(parse(raw))
+        except Exception as error:  # noqa: BLE001 - only the policies that need this object lose data
+            return self.report_unknown(as_dependency_error(SYSTEM, error).message)
+
     def any_succeeded(self) -> bool:
         """Return whether at least one API call has succeeded in this tick."""
         return any(not isinstance(answer, DependencyError) for answer in self._results.values())
@@ -404,14 +473,18 @@ class _TickReader:
         return Unknown(f"{SYSTEM}: {reason}")
 
     def _cached(self, key: tuple[str, str], fetch: Callable[[], T], missing: T | None = None) -> Known[T] | Unknown:
-        """Return the cached result for `key` as a reading, calling `fetch` on first use unless the server is down."""
+        """Return the cached result for `key` as a reading."""
+        answer = self._result(key, fetch)
+        if isinstance(answer, NotFound) and missing is not None:
+            return Known(missing)
+        return self.report_unknown(answer.message) if isinstance(answer, DependencyError) else Known(answer)
+
+    def _result(self, key: tuple[str, str], fetch: Callable[[], T]) -> T | DependencyError:
+        """Return the cached result or error for `key`, calling `fetch` on first use unless the server is down."""
         if key not in self._results:
             group = _api_group(key[0])
             self._results[key] = self._down or self._down_groups.get(group) or self._attempt(fetch, group)
-        answer = self._results[key]
-        if isinstance(answer, NotFound) and missing is not None:
-            return Known(missing)
-        return self.report_unknown(answer.message) if isinstance(answer, DependencyError) else Known(cast("T", answer))
+        return cast("T | DependencyError", self._results[key])
 
     def _attempt(self, fetch: Callable[[], T], group: str) -> T | DependencyError:
         """Call `fetch` if the deadline has not passed, and return its result or the error."""
