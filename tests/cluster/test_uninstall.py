@@ -111,6 +111,17 @@ def test_uninstall_deletes_queued_requests_when_asked(world, uninstall):
 
 
 @pytest.mark.usefixtures("used")
+def test_uninstall_deletes_http_jobs_only_when_asked(world, uninstall):
+    prefix = f"trimtab:{{{world.namespace}/_jobs}}"
+    foreign = "trimtab:{elsewhere/_jobs}:active_batches"
+    world.redis.mset({f"{prefix}:active_batches": "1", f"{prefix}:queue:webhooks:counters": "1", foreign: "1"})
+    assert f"{prefix} holds requests or results, and stays" in uninstall().stdout
+    assert len(world.redis.keys(f"{prefix}:*")) == 2
+    assert uninstall("--queues").returncode == 0
+    assert world.redis.keys("*_jobs}*") == [foreign]
+
+
+@pytest.mark.usefixtures("used")
 def test_uninstall_keeps_unrelated_redis_keys(world, uninstall):
     policy = yaml.safe_load((world.policies / "web.yaml").read_text())
     policy["metadata"]["namespace"] = "elsewhere"

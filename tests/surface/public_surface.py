@@ -150,7 +150,9 @@ def settings() -> Entries:
 def policies() -> Entries:
     """Each field with its type, range and default."""
     schema = import_module("trimtab_common.policy.jsonschema").policy_schema()
-    yield from below("LoadPolicy", schema, schema["definitions"])
+    shared = schema["definitions"]
+    yield from below("LoadPolicy", shared.get("LoadPolicy", schema), shared)  # earlier releases have only this kind
+    yield from below("GpuPool", shared.get("GpuPool", {}), shared)
 
 
 def below(path: str, node: Mapping[str, Any], shared: Mapping[str, Any]) -> Entries:

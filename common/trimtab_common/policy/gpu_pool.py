@@ -80,6 +80,11 @@ class GpuPool(Section):
         return cls.model_construct(apiVersion="trimtab/v1", kind="GpuPool", metadata=metadata, spec=spec)
 
     @property
+    def has_size(self) -> bool:
+        """Whether it states its GPUs or a ResourceQuota, as every valid pool does."""
+        return self.spec.gpus is not None or self.spec.resourceQuota is not None
+
+    @property
     def namespaces(self) -> frozenset[str]:
         """The namespaces whose policies may join."""
         return frozenset({self.metadata.namespace, *self.spec.namespaces})

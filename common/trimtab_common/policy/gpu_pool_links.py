@@ -86,7 +86,7 @@ def assign_gpu_pools(
         last: the policies that were active until now. An invalid or missing pool keeps the version that they had.
         inactive: the documents of policies that are not in force because of errors.
     """
-    last_pools = {policy.key: policy.gpu_pool for policy in last if policy.gpu_pool}
+    last_pools = {policy.key: policy.gpu_pool for policy in last if policy.gpu_pool and policy.gpu_pool.has_size}
     pools = {pool.key: pool for pool in last_pools.values()}
     pools |= {key: item.pool for key, item in stated.items() if item.pool}
     faults: list[Fault] = []

@@ -1,4 +1,4 @@
-"""Generation of the policy's JSON Schema (draft 7), for editors."""
+"""Generation of the JSON Schema (draft 7) of policies and GPU pools, for editors."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 
 from trimtab_common.policy.base import DNS_NAME, QUEUE_NAME
 from trimtab_common.policy.calendar import CALENDAR_DATE, TIME_OF_DAY, WEEKDAYS
+from trimtab_common.policy.gpu_pool import POOL_REFERENCE, GpuPool
 from trimtab_common.policy.normalize import BOOLEANS, INTEGER_TEXT
 from trimtab_common.policy.presets import preset_names
 from trimtab_common.policy.quantity import DURATION_PATTERN, any_case, duration_text
@@ -24,9 +25,11 @@ _OTHER_SPELLINGS = {
 
 
 def policy_schema() -> dict[str, Any]:
-    """Build the policy's JSON Schema, including the preset names and the alternative spellings that are accepted."""
+    """Build the JSON Schema of both kinds, including the preset names and the other spellings that are accepted."""
     schema = _to_draft_seven(LoadPolicy.model_json_schema(ref_template="#/definitions/{model}"))
     definitions: dict[str, Any] = schema.pop("$defs")
+    pool = _to_draft_seven(GpuPool.model_json_schema(ref_template="#/definitions/{model}"))
+    definitions |= pool.pop("$defs")
     preset = definitions["Signals"]["properties"]["preset"]
     preset["anyOf"] = [{"type": "string", "enum": list(preset_names())}, {"type": "null"}]
     for section in ("Slo", "Steps"):
@@ -35,15 +38,17 @@ def policy_schema() -> dict[str, Any]:
         for name, field in owner.get("properties", {}).items():
             _allow_other_spellings(field, name, is_percent=(owner["title"], name) in _PERCENT_FIELDS)
     _allow_other_spellings(definitions["Mode"], "mode", is_percent=False)
+    pool_name = definitions["GpuPoolMembership"]["properties"]["name"]
+    definitions["Scaling"]["properties"]["gpuPool"]["anyOf"].append(pool_name)
     definitions["Duration"] = {
         "anyOf": [{"type": "string", "pattern": DURATION_PATTERN}, {"type": "integer", "minimum": 0, "maximum": 0}]
     }
     return {
         "$schema": DRAFT,
         "title": "Trimtab load policy",
-        "description": schema.pop("description"),
-        **{key: value for key, value in schema.items() if key != "title"},
-        "definitions": definitions,
+        "description": "One service's load policy, or a pool of GPUs that several share.",
+        "anyOf": [{"$ref": "#/definitions/GpuPool"}, {"$ref": "#/definitions/LoadPolicy"}],
+        "definitions": {**definitions, "GpuPool": pool, "LoadPolicy": schema},
     }
 
 
@@ -87,8 +92,8 @@ def _other_spellings(node: dict[str, Any], name: str, *, is_percent: bool) -> li
     kind = node.get("type")
     choices = BOOLEANS if kind == "boolean" else node.get("enum") or ([node["const"]] if "const" in node else [])
     if kind == "array":
-        return [node["items"]] if name in {"days", "dates", "allow", "models"} else []
-    if node.get("pattern") in {DNS_NAME, DNS_LABEL, QUEUE_NAME}:
+        return [node["items"]] if name in {"days", "dates", "allow", "models", "namespaces"} else []
+    if node.get("pattern") in {DNS_NAME, DNS_LABEL, QUEUE_NAME, POOL_REFERENCE}:
         return [{"type": "number"}]
     if kind == "integer":
         pattern = f"^{INTEGER_TEXT}" + (r"\s*%?$" if is_percent else "$")

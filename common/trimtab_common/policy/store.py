@@ -38,7 +38,7 @@ class PolicySet:
     def has_last_good(self, fault: Fault) -> bool:
         """Return whether a last good version is active for the policy, file or folder that has this error."""
         if fault.policy == GPU_POOL:
-            return any(pool.spec.gpus or pool.spec.resourceQuota for p in self.policies if (pool := p.gpu_pool))
+            return all(policy.gpu_pool.has_size for policy in self.policies if policy.gpu_pool)
         if fault.policy:
             return any(policy.key == fault.policy for policy in self.policies)
         return any(fault.file in (item.file, str(Path(item.file).parent)) for item in self.loaded)
@@ -79,15 +79,18 @@ class PolicyStore:
         if not result.policies:
             # Warnings may explain why there is none: the files were skipped, or hold only budgets.
             skipped = tuple(warning for warning in result.warnings if not warning.line)
-            raise PolicyError((*result.faults, *skipped) if result.faults else result.warnings)
+            reasons = (*result.faults, *skipped) if result.faults else result.warnings
+            raise PolicyError(reasons or (Fault(str(self._folder), 0, "", "it has GPU pools, but no LoadPolicy"),))
         return result
 
     def recall(self, last: Sequence[LoadedPolicy]) -> None:
         """Register the policies that were active before this process started, as last good versions for the next
         refresh.
         """
-        places = {item.source.place for item in self.current.loaded}
-        self._last = (*self.current.loaded, *(item for item in last if item.source.place not in places))
+        # A member whose GPU pool is invalid is active already, but only its earlier version knows the pool's size.
+        good = [item for item in self.current.loaded if item.policy.gpu_pool is None or item.policy.gpu_pool.has_size]
+        places = {item.source.place for item in good}
+        self._last = (*good, *(item for item in last if item.source.place not in places))
 
     def refresh(self) -> PolicySet:
         """Reread the folder, and reload its policies if any file has changed. Errors are returned, not raised."""

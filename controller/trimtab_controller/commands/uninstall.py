@@ -44,6 +44,8 @@ PAGE_SIZE = 200
 """HPAs or ScaledObjects per API call."""
 HOUSEKEEPING_KEYS = {"counters", "wake", "gateway_slots"}
 """Keys of a queue that hold no request, result or dead letter."""
+JOBS = "_jobs"
+"""Stands for the policy's name in the keys of a namespace's HTTP jobs that belong to no policy, such as batches."""
 
 
 def uninstall(
@@ -58,7 +60,7 @@ def uninstall(
     """Undo what the Trimtab of namespace `installation` did. Return 1 if something is left, or if nothing was found.
 
     Args:
-        queues: also delete request queues that hold something.
+        queues: also delete request queues and HTTP jobs that hold something.
         keep_bounds: leave minReplicas and maxReplicas at their current values.
         dry_run: only print what would happen to autoscalers and workloads. The controller may still be running.
 
@@ -280,6 +282,9 @@ def _delete_redis_keys(
             ):
                 _, of_queue, name = part.partition("queue:")
                 parts[Keys(policy).queue(name.partition(":")[0]).prefix if of_queue else ""].append(key)
+        own_keys = (key for names in parts.values() for key in names)
+        namespaces = {installation, *(key.removeprefix("trimtab:{").partition("/")[0] for key in own_keys)}
+        parts |= _job_keys(keys, namespaces - {policy.partition("/")[0] for policy in other_installations_policies})
         rankings = [redis.get(key) for key in parts.get("", ()) if may_run and key.endswith("}:ranking")]
     _require_no_recent_ranking(rankings, now)
     with redis_errors():
@@ -290,6 +295,13 @@ def _delete_redis_keys(
                 deleted += redis.unlink(*names)
         deleted += _clear_policy_indexes(redis, keys, other_installations_policies)
         return deleted if keep_state else deleted + int(redis.unlink(own))
+
+
+def _job_keys(keys: Collection[str], namespaces: Collection[str]) -> dict[str, list[str]]:
+    """Return the keys of these namespaces' HTTP jobs by their prefix. Like a queue's, they stay or go together."""
+    prefixes = (f"trimtab:{{{namespace}/{JOBS}}}" for namespace in sorted(namespaces))
+    groups = {prefix: [key for key in keys if key.startswith(f"{prefix}:")] for prefix in prefixes}
+    return {prefix: names for prefix, names in groups.items() if names}
 
 
 def _clear_policy_indexes(redis: Any, keys: Collection[str], kept_policies: Collection[str]) -> int:

@@ -388,6 +388,8 @@ class ServiceSnapshot:
         jobs: the queue of HTTP jobs, for a policy with `jobs`.
         gpus: the workload's GPUs, for a member of a GPU pool.
         gpu_quota: the ResourceQuota of that pool, if it has one.
+        inactive_member_gpus: the GPUs that the pool's members with invalid policies hold, if it has any and states
+            `gpus`. A quota counts them itself.
     """
 
     policy: str
@@ -409,6 +411,7 @@ class ServiceSnapshot:
     jobs: Reading[QueueView] = field(default_factory=NotAsked)
     gpus: Reading[GpuUsage] = field(default_factory=NotAsked)
     gpu_quota: Reading[GpuQuota] = field(default_factory=NotAsked)
+    inactive_member_gpus: Reading[int] = field(default_factory=NotAsked)
 
 
 @dataclass(frozen=True, slots=True)

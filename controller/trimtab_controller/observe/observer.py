@@ -280,6 +280,7 @@ class Observer:
             client_errors=published.client_errors,
             gpus=kube.gpus,
             gpu_quota=kube.gpu_quota,
+            inactive_member_gpus=kube.inactive_member_gpus,
             scraped_every=metrics.scrape_seconds,
             others=frozenset(instance.name for instance in instances if instance.pod in others),
             ready_pods=self.membership.count_ready(policy, kube, roster),

@@ -75,7 +75,8 @@ class KubeView:
         service_selector: the pod selector of the policy's Service; `Known(None)` if there is no such Service.
         namespace_pods: all pods of the namespace, if servers may be among those that `pods` leaves out.
         gpus: the workload's GPUs, for a member of a GPU pool.
-        gpu_quota: that pool's limit and use, if anything but its active members may take its GPUs.
+        gpu_quota: that pool's ResourceQuota, if it has one.
+        inactive_member_gpus: otherwise, the GPUs of its members whose policies are invalid, if there are any.
     """
 
     hpa: Reading[HpaView | None] = field(default_factory=NotAsked)
@@ -87,6 +88,7 @@ class KubeView:
     workload_selector: str = ""
     gpus: Reading[GpuUsage] = field(default_factory=NotAsked)
     gpu_quota: Reading[GpuQuota] = field(default_factory=NotAsked)
+    inactive_member_gpus: Reading[int] = field(default_factory=NotAsked)
 
 
 def needs_kubernetes(policy: LoadPolicy) -> bool:
@@ -206,9 +208,21 @@ def _with_gpus(calls: _TickReader, policy: LoadPolicy, pool: GpuPool, view: Kube
     member = PoolMember(policy.key, scaling.scaleTargetRef, scaling.gpuPool.gpusPerReplica)
     view = replace(view, gpus=_read_gpu_usage(calls, member, pool.spec.resource))
     if pool.spec.resourceQuota is None:
-        return view
+        return replace(view, inactive_member_gpus=_read_inactive_member_gpus(calls, pool))
     path = resource_path("v1", "resourcequotas", pool.metadata.namespace, pool.spec.resourceQuota)
     return replace(view, gpu_quota=calls.read_object(path, partial(parse_quota, resource=pool.spec.resource)))
+
+
+def _read_inactive_member_gpus(calls: _TickReader, pool: GpuPool) -> Reading[int]:
+    """Add up the GPUs that a pool's members with invalid policies hold. A replica of unknown size counts as one."""
+    total = 0
+    for member in pool.inactive_members:
+        reading = _read_gpu_usage(calls, member, pool.spec.resource)
+        if isinstance(reading, Unknown):
+            return reading
+        usage = reading.value
+        total += usage.pods * (member.gpus_per_replica or 1) if usage.gpus is None else usage.gpus
+    return Known(total) if pool.inactive_members else NotAsked()
 
 
 def _read_gpu_usage(calls: _TickReader, member: PoolMember, resource: str) -> Known[GpuUsage] | Unknown:

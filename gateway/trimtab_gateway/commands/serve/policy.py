@@ -138,8 +138,10 @@ def _read_policy(path: Path) -> ServiceSettings:
     from trimtab_common.policy.schema import Admission as AdmissionSection
 
     loaded = load_paths([path])
-    if loaded.faults:
-        raise PolicyError(loaded.faults)
+    # Only the controller needs the GPU pool, which may be stated in another file.
+    faults = tuple(fault for fault in loaded.faults if not (loaded.policies and fault.field == "spec.scaling.gpuPool"))
+    if faults:
+        raise PolicyError(faults)
     if len(loaded.policies) != 1:
         raise ConfigError(f"--policy {path}: expected one policy, found {len(loaded.policies)}")
     (item,) = loaded.policies
