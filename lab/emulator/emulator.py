@@ -87,6 +87,7 @@ class Emulator(ControlPlane):
                 "leases",
                 "services",
                 "configmaps",
+                "resourcequotas",
             ):
                 for obj in self.store.list(resource, namespace):
                     self.store.delete(resource, namespace, obj["metadata"]["name"], grace_seconds=0)

@@ -34,6 +34,7 @@ _ALL = (
     Kind("nodes", "Node", namespaced=False),
     Kind("pods", "Pod"),
     Kind("services", "Service"),
+    Kind("resourcequotas", "ResourceQuota"),
     Kind("configmaps", "ConfigMap"),
     Kind("serviceaccounts", "ServiceAccount"),
     Kind("events", "Event"),

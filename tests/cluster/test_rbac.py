@@ -189,7 +189,7 @@ OPTIONAL_GRANTS = {("events", "list"), ("services", "list"), ("deployments", "ge
 is detected only after it has reset the replicas.
 """
 GPU_POOL_GRANTS = {("resourcequotas", "get"), ("leaderworkersets", "get")}
-"""Only a GPU pool needs them, and test_gpu_pool.py removes them."""
+"""Only a GPU pool needs them, and its own tests check what is reported without them."""
 REQUIRED_GRANTS = [
     grant for grant in grants() if grant[-1] != "watch" and grant[2:] not in OPTIONAL_GRANTS | GPU_POOL_GRANTS
 ]

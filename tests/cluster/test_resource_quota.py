@@ -11,11 +11,10 @@ WARM_UP_SECONDS = 2
 
 
 def fill_quota(world):
-    """Allow no more pods than run now. The quota controller does not run here, so its status is set by hand."""
+    """Allow no more pods than run now."""
     path = f"/api/v1/namespaces/{world.namespace}/resourcequotas"
     pods = {"pods": str(world.ready())}
     world.api.post(path, {"metadata": {"name": "gpus"}, "spec": {"hard": pods}})
-    world.api.merge(f"{path}/gpus/status", {"status": {"hard": pods, "used": pods}})
     probe = ("run", "probe", "--image=none", "--dry-run=server")
     eventually(lambda: "exceeded quota" in world.kubectl(*probe, check=False))
 

@@ -23,7 +23,7 @@ from trimtab_common.policy.quantity import PERCENT_POINTS
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.policy.yaml import Document, Path
 
-INTEGER_TEXT = r"\+?(0|[1-9][0-9]{0,17})(\.0+)?"
+INTEGER_TEXT = r"[-+]?(0|[1-9][0-9]{0,17})(\.0+)?"
 """Leading zeros are excluded, because YAML 1.1 reads `012` as octal."""
 BOOLEANS: Mapping[str, bool] = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 
@@ -137,8 +137,7 @@ def _to_integer(value: Any, *, is_percent: bool) -> Any:
         text = text.removesuffix("%").rstrip()
     elif is_percent and text.startswith("1."):
         return value  # 1.0 may be a ratio that means 100%
-    match = re.fullmatch(INTEGER_TEXT, text)
-    return int(match[1]) if match else value
+    return int(text.partition(".")[0]) if re.fullmatch(INTEGER_TEXT, text) else value
 
 
 def _match_choice(text: str, choices: Iterable[str]) -> str:

@@ -37,6 +37,10 @@ class ReplayedDecision:
         then |= {f"weight {e['instance']}": e["weight"] for e in self.record.get("endpoints") or () if "weight" in e}
         now = then | {name: p["before"] for name, p in proposals.items()}
         now |= {c.field: c.after for c in self.plan.changes if c.field in BOUNDS}
+        if "gpu_pool" in self.record and self.plan.need is not None and "maxReplicas" in then:
+            # The grant also depends on the other members, whose inputs are not in this record.
+            now["maxReplicas"] = min(then["maxReplicas"], self.plan.need.ceiling)
+            now["minReplicas"] = min(now["minReplicas"], now["maxReplicas"])
         if self.plan.publish is not None and self.plan.publish.limit is not None:
             now["limit"] = self.plan.publish.limit
         if self.plan.publish is not None and self.plan.publish.endpoints:

@@ -150,6 +150,9 @@ def _original_annotation(live: HpaView) -> str:
     """
     before = original_values(live)
     kept = [field for field in before if owns(live, field) or not field_managers(live, field)]
+    is_copy = all(entry.manager != MANAGER for entry in live.managed_fields)
+    if before and is_copy and OWN_MAX in live.annotations:  # restored from a backup, with a grant as its maximum
+        kept.append("maxReplicas")
     values = {**field_values(live.spec), **{field: before[field] for field in kept}}
     values |= values.pop("metrics")
     spellings = {field: text for field, text in live_spellings(live).items() if field not in kept}

@@ -169,6 +169,25 @@ def test_shard_table_round_trips():
     assert ShardTable.read(7, str(shares)) == shares
 
 
+def test_a_group_goes_to_one_replica_and_moves_no_other_policy():
+    fleet = Fleet()
+    names = [fleet.add() for _ in range(3)]
+    fleet.settle()
+    policies = [f"models/{number}" for number in range(40)]
+    groups = dict.fromkeys(policies[:10], "GpuPool models/h100")
+
+    def owners(groups):
+        shares = {name: fleet.replicas[name].share(policies, groups) for name in names}
+        led = {policy: [name for name in names if fleet.replicas[name].fence().covers(policy)] for policy in policies}
+        assert led == {policy: [name for name in names if not shares[name][policy]] for policy in policies}
+        return [owner for (owner,) in led.values()]
+
+    alone, grouped = owners({}), owners(groups)
+    assert len(set(alone[:10])) > 1
+    assert len(set(grouped[:10])) == 1
+    assert grouped[10:] == alone[10:]
+
+
 def test_surplus_replicas_stand_by_and_know_the_leader():
     fleet = Fleet()
     names = [fleet.add() for _ in range(3)]

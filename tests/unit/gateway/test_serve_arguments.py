@@ -142,6 +142,11 @@ def test_a_concurrency_limit_also_applies_to_servers_that_are_not_llms(tmp_path)
     assert settings.other.admission == Admission(response_seconds=3.0, queue="model_requests", slots=5)
 
 
+def test_a_member_of_a_gpu_pool_is_served_without_the_pools_file(tmp_path, caplog):
+    settings_for(policy_flag(tmp_path, "vllm", "scaling: {scaleTargetRef: {name: llm}, gpuPool: h100}"))
+    assert caplog.messages[0].endswith("no effect here: scaling")
+
+
 def test_the_fields_of_a_policy_that_need_the_controller_are_named(tmp_path, caplog):
     settings_for(policy_flag(tmp_path, "vllm", "mode: observe", "routing: {ejectAfter: 1m, models: [m]}"))
     assert caplog.messages[0].endswith("no effect here: mode, routing.ejectAfter")

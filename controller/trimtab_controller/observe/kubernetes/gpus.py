@@ -98,7 +98,8 @@ def _is_rolling_out(kind: str, spec: Raw, status: Raw, pods: Sequence[Pod]) -> b
     """Return whether the workload's controller still has replicas to replace. A paused rollout needs no GPUs."""
     if spec.get("paused") or (spec.get("updateStrategy") or {}).get("type") == "OnDelete":
         return False
-    if kind not in {"Deployment", "StatefulSet", LEADER_WORKER_SET} and "updatedReplicas" not in status:
+    is_built_in = kind in {"Deployment", "StatefulSet"} and "observedGeneration" in status
+    if not (is_built_in or kind == LEADER_WORKER_SET or "updatedReplicas" in status):
         return len({pod.revision for pod in pods if not pod.terminating}) > 1
     # The status shows a rollout even while a quota refuses its first pod. It omits counts of 0.
     outdated: int = status.get("replicas", 0) - status.get("updatedReplicas", 0)

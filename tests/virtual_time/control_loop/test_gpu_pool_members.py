@@ -1,0 +1,75 @@
+"""A running controller whose policies join and leave a GPU pool."""
+
+import json
+
+import pytest
+import yaml
+from virtual_fleet import Workload
+from virtual_world import REPLICAS
+
+from trimtab_controller.commands.replay.from_journal import replay_journal
+
+GPUS = 7
+MEMBERSHIP = {"name": "h100", "gpusPerReplica": 1}
+
+
+def write_chat(world, *, mode="enforce", membership=MEMBERSHIP):
+    scaling = {"scaleTargetRef": {"name": "chat"}, "minReplicas": REPLICAS, "maxReplicas": 10, "gpuPool": membership}
+    world.write_chat_policy(scaling=scaling, mode=mode)
+
+
+def add_member(world, **spec):
+    """Deploy a second member with two pods and no metrics."""
+    workload = Workload(world.store, world.namespace, "embed", world._timestamp)
+    workload.add_pod()
+    workload.add_pod()
+    scaling = {"scaleTargetRef": {"name": "embed"}, "gpuPool": MEMBERSHIP}
+    instances = {"selector": {"namespace": world.namespace, "service": "embed"}}
+    world.write_policy("embed", {"instances": instances, "signals": {"preset": "fastapi"}, "scaling": scaling, **spec})
+
+
+@pytest.fixture(autouse=True)
+def _pool(world):
+    metadata = {"name": "h100", "namespace": world.namespace}
+    pool = {"apiVersion": "trimtab/v1", "kind": "GpuPool", "metadata": metadata, "spec": {"gpus": GPUS}}
+    (world.policies / "pool.yaml").write_text(yaml.safe_dump(pool))
+    write_chat(world)
+
+
+@pytest.mark.parametrize("change", [{"membership": None}, {"mode": "observe"}], ids=["left", "observe"])
+def test_a_former_member_gets_its_own_maximum_back_in_the_next_tick(world, change):
+    world.start_controller()
+    assert world.hpa_bounds() == (REPLICAS, GPUS)
+    write_chat(world, **change)
+    world.run_ticks(1)
+    assert world.hpa_bounds() == (REPLICAS, 10)
+
+
+def test_members_with_different_intervals_are_decided_together(world):
+    add_member(world, interval="5m")
+    controller = world.start_controller()
+    for _ in range(3):
+        assert len(controller.last_plan(world.chat)["gpu_pool"]["shares"]) == 2
+        assert world.hpa_bounds() == (REPLICAS, GPUS - 2)
+        world.run_ticks(1)
+
+
+def test_one_of_two_shards_has_all_members(world):
+    for name in "abcdefghij":
+        scaling = {"scaleTargetRef": {"name": name}, "gpuPool": MEMBERSHIP}
+        world.write_policy(name, world.plain_spec() | {"scaling": scaling})
+    replicas = [world.start_controller(shares=True, lease_namespace=world.namespace, identity=name) for name in "xy"]
+    world.run_ticks(2)
+    members = [policy.key for policy in replicas[0].app.store.policies if policy.gpu_pool]
+    assert sorted(sum(map(one.app.loop.leader.fence().covers, members)) for one in replicas) == [0, 11]
+
+
+def test_the_journal_of_an_unchanged_member_replays_with_the_same_bounds(world, tmp_path, capsys):
+    journal = str(tmp_path / "journal")
+    add_member(world)
+    world.start_controller(journal=journal)
+    world.run_ticks(2)
+    assert replay_journal(world.settings(journal=journal), world.chat, since=None, as_json=True) == 0
+    report = json.loads(capsys.readouterr().out)
+    assert report["replayed"]
+    assert not [name for step in report["differ"] for name in step["numbers"] if name.endswith("Replicas")]
