@@ -32,6 +32,7 @@ SCENARIOS = {
     "scaling-rules": ("scaling.rules", "each scaling rule beside its absence"),
     "scaling-admission": ("scaling.admission", "how soon a fleet scales up with and without admission control"),
     "scaling-pools": ("scaling.pools", "a prefill and a decode pool under a changing mix, beside fixed pools"),
+    "scaling-shared": ("scaling.shared_gpus", "models that share a GPU pool, beside PriorityClasses and a fixed split"),
     "scaling-batch": ("scaling.batch_job", "autoscaling beside an endless batch job"),
     "vllm-cache": ("real.cache", "prefix cache hits on two real vLLM servers"),
     "vllm-admission": ("real.admission", "admission control on real vLLM, at half of its capacity and at twice it"),

@@ -139,6 +139,11 @@ class ControllerLoop:
         return observe_instances(observation, self._policy.spec.signals, self._profile)
 
     def __call__(self, observation: Observation) -> tuple[int, int, Metric, Read]:
+        self.apply(*decide(self._policy, self._snapshot(observation), self._state))
+        return self._hpa_inputs(observation)
+
+    def _snapshot(self, observation: Observation) -> ServiceSnapshot:
+        """Return what the controller would observe of these pods and their autoscaler."""
         replicas = len(observation.pods)
         cpu_metrics = pod_cpu_metrics(observation, self._profile)
         cpu_percent = sum(metric.value_milli for metric in cpu_metrics.values()) // (10 * max(len(cpu_metrics), 1))
@@ -165,15 +170,21 @@ class ControllerLoop:
         if hasattr(service, "fleet_quantiles"):  # the controller may be that of an earlier release
             quantiles = query_fleet_quantiles(observation, self._policy.spec.signals, self._profile)
             service = replace(service, fleet_quantiles=quantiles)
-        plan, self._state = decide(self._policy, service, self._state)
+        return service
+
+    def apply(self, plan: Plan, state: PolicyState) -> None:
+        """Carry out a plan, and keep the state for the next tick."""
+        self._state = state
         self.plan = plan
         self.desired_replicas = plan.desired_replicas
-        self.reasons += [
-            f"{observation.at:.0f} s: {change}" for change in plan.changes if change.field == "minReplicas"
-        ]
+        self.reasons += [f"{plan.at:.0f} s: {change}" for change in plan.changes if change.field == "minReplicas"]
         if plan.hpa is not None:
             self._hpa = plan.hpa.after
+
+    def _hpa_inputs(self, observation: Observation) -> tuple[int, int, Metric, Read]:
+        """Return the autoscaler's bounds and its metric."""
         hpa = self._hpa
+        cpu_metrics = pod_cpu_metrics(observation, self._profile)
         return hpa.min_replicas, hpa.max_replicas, Utilization(hpa.targets[0].percent), cpu_metrics
 
 
