@@ -29,7 +29,7 @@ from bench.scaling.profiles import PROFILES, WORK_UNITS, batching_server, gpu_we
 from bench.scaling.runner import CONTROLLER_PATH, make_parser, run_all
 from bench.scaling.scene import HOUR, Load, Mix, Scene, tick_times
 
-SCENE_SECONDS = 2.0 * HOUR
+SCENE_SECONDS = 1.25 * HOUR
 TIGHT, SHORT, AMPLE = 1.15, 0.8, 3.0
 """The pool's sizes, as multiples of the highest total need."""
 LARGER_SPLIT = TIGHT / 0.75
@@ -62,7 +62,7 @@ def draw_models(seed: int) -> list[Model]:
     """Return models whose loads follow waves of one period, with their peaks spread over it."""
     rng = Random(f"shared:{seed}")
     count = rng.randint(2, 8)
-    period = rng.uniform(3.0, 4.0) * HOUR
+    period = rng.uniform(2.0, 2.5) * HOUR
     shift = rng.uniform(0.0, tau)
     models = []
     for index in range(count):
@@ -73,7 +73,7 @@ def draw_models(seed: int) -> list[Model]:
         needed = [size * (1.0 + swing * sin(phase + tau * at / period)) for at in tick_times(SCENE_SECONDS)]
         capacity_rps = measure_capacity_rps(profile, mix)
         loads = [Load(capacity_rps * replicas, mix) for replicas in needed]
-        scene = Scene(profile, loads, 1, rng.choice((60.0, 120.0, 300.0)), 10 * seed + index, needed_replicas=needed)
+        scene = Scene(profile, loads, 1, rng.choice((60.0, 120.0, 180.0)), 10 * seed + index, needed_replicas=needed)
         models.append(Model(scene, rng.choice((1, 1, 2, 4, 8)), stop_seconds=rng.choice((15.0, 60.0, 120.0))))
     rng.shuffle(models)
     return models
@@ -155,7 +155,6 @@ DEFAULT_SETUPS = (
     *((TIGHT, sharing) for sharing in SHARING),
     (LARGER_SPLIT, FIXED_SPLIT),
     (SHORT, POOL),
-    (SHORT, FIXED_SPLIT),
     (AMPLE, POOL),
     (AMPLE, INDEPENDENT),
 )

@@ -357,6 +357,7 @@ class ReplicaNeed:
     Args:
         minimum: what its policy guarantees while it is awake.
         load: how many the forecast load, a schedule or a backlog fills, as a fraction.
+        peak_load: the same for the highest arrival rate of the last minutes.
         wanted: the same with margins and reserves, or what the autoscaler's own metrics ask for.
         why_not_lower: set if no replica may be taken away.
         obstacle: set if its autoscaler must not be changed.
@@ -366,6 +367,7 @@ class ReplicaNeed:
     minimum: int
     ceiling: int
     load: float
+    peak_load: float
     scheduled: int
     wanted: int
     why_not_lower: Reason | None = None

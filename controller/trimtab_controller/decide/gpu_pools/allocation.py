@@ -8,8 +8,12 @@ from enum import IntEnum
 from math import ceil, inf
 from typing import NamedTuple
 
-MOVE_GAIN = 1.15
+MOVE_GAIN = 1.05
 """A GPU moves only if the taker is this much fuller than the giver would become. Lower restarts replicas for noise."""
+PRIORITY_MARGIN = 1.15
+"""A member keeps this multiple of its load against a lower priority. Lower makes it wait for GPUs as its load rises."""
+MAX_PEAK_FACTOR = 1.3
+"""A giver is judged by its recent peak, up to this multiple of its load. Higher is slower to follow a real fall."""
 HEADROOM_GAIN = 2.0
 """The same for headroom, which starts no pod. Lower rewrites the bounds more often."""
 
@@ -43,6 +47,7 @@ class Claim:
         granted: its current grant.
         running: how much of that grant has pods.
         held_gpus: the GPUs of all its pods, including terminating ones.
+        peak_load: the highest load of the last minutes.
         scheduled: what a schedule requires. Unlike a load, it has no noise.
         smallest: the fewest replicas with which it can wake.
         needs_surge: whether a rollout needs room for one more replica.
@@ -57,6 +62,7 @@ class Claim:
     running: int
     held_gpus: int
     priority: int = 0
+    peak_load: float = 0.0
     scheduled: int = 0
     smallest: int = 1
     needs_surge: bool = False
@@ -66,15 +72,23 @@ class Claim:
         """Return the replicas for the load, without margins."""
         return max(self.guaranteed, min(ceil(self.load), self.wanted))
 
-    def rank(self, replica: int) -> Rank:
-        """Return the importance of the member's n-th replica, counted from 1."""
+    def rank_to_get(self, replica: int) -> Rank:
+        """Return how important it is that the member gets its n-th replica, counted from 1."""
+        return self._rank(replica, self.load)
+
+    def rank_to_keep(self, replica: int) -> Rank:
+        """Return how important it is that it keeps that replica. A dip in a noisy load must not cost it one."""
+        return self._rank(replica, max(self.load, min(self.peak_load, MAX_PEAK_FACTOR * self.load)))
+
+    def _rank(self, replica: int, load: float) -> Rank:
+        """Return the importance of the n-th replica under this load."""
         others = replica - 1
         if replica > max(self.wanted, self.guaranteed):
             return Rank(Tier.HEADROOM, 0, self.wanted / others if others else inf)
-        fullness = self.load / others if others else inf
+        fullness = load / others if others else inf
         if replica <= self.guaranteed:
             return Rank(Tier.GUARANTEED, self.priority, fullness)
-        return Rank(Tier.NEED if replica <= self.needed else Tier.MARGIN, self.priority, fullness)
+        return Rank(Tier.NEED if others < load else Tier.MARGIN, self.priority, fullness)
 
 
 class Grant(NamedTuple):
@@ -114,8 +128,8 @@ def is_worth_moving(taker: Rank, giver: Rank, *, is_scheduled: bool = False) -> 
         return taker.tier > Tier.HEADROOM or taker.fullness >= HEADROOM_GAIN * giver.fullness
     if taker.tier is Tier.NEED and taker.priority > giver.priority:
         return True
-    if taker.priority < giver.priority:  # the giver would take it back as soon as it is full
-        return MOVE_GAIN * giver.fullness <= 1.0
+    if taker.priority < giver.priority:
+        return PRIORITY_MARGIN * giver.fullness <= 1.0
     return (is_scheduled and giver.tier is Tier.MARGIN) or taker.fullness > MOVE_GAIN * giver.fullness
 
 
@@ -183,7 +197,7 @@ class _Division:
         grants = [min(pair) for pair in zip(in_force, self.targets, strict=True)]
         free_gpus = gpus - sum(self._occupied_gpus(i, in_force[i]) for i in self._members)
         while rising := [i for i in self._members if grants[i] < self.targets[i]]:
-            member = max(rising, key=lambda i: claims[i].rank(grants[i] + 1))
+            member = max(rising, key=lambda i: claims[i].rank_to_get(grants[i] + 1))
             raised = min(max(grants[member] + 1, claims[member].smallest), self.targets[member])
             free_gpus -= self._occupied_gpus(member, raised) - self._occupied_gpus(member, grants[member])
             if free_gpus < 0:
@@ -233,11 +247,11 @@ class _Division:
 
     def _last_rank(self, member: int) -> Rank:
         """Return the importance of a member's last replica. A member without one has nothing to give."""
-        return self._claims[member].rank(self.targets[member])
+        return self._claims[member].rank_to_keep(self.targets[member])
 
     def _next_rank(self, member: int) -> Rank:
         """Return the importance of a member's next replica."""
-        return self._claims[member].rank(self.targets[member] + 1)
+        return self._claims[member].rank_to_get(self.targets[member] + 1)
 
     def _free_gpus(self) -> int:
         """Return the GPUs that neither a target nor a rollout takes."""

@@ -146,6 +146,7 @@ def _running_claim(decision: Decision, need: ReplicaNeed, counted: Claim) -> Cla
         ceiling=ceiling,
         granted=granted,
         running=running,
+        peak_load=need.peak_load,
         scheduled=need.scheduled,
     )
 

@@ -45,6 +45,7 @@ def summarize_need(
         minimum=min(max(rules.min.floor, policy_minimum(view), 1), rules.max.ceiling),
         ceiling=rules.max.ceiling,
         load=load,
+        peak_load=demand.peak_replicas,
         scheduled=0 if scheduled is None else scheduled.replicas,
         wanted=wanted,
         why_not_lower=_why_not_lower(view, demand, follows_demand=follows_demand),
