@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from math import ceil, inf
+from math import ceil, inf, sqrt
 from typing import NamedTuple
 
 MOVE_GAIN = 1.05
 """A GPU moves only if the taker is this much fuller than the giver would become. Lower restarts replicas for noise."""
 PRIORITY_MARGIN = 1.15
 """A member keeps this multiple of its load against a lower priority. Lower makes it wait for GPUs as its load rises."""
-MAX_PEAK_FACTOR = 1.3
+MAX_PEAK_FACTOR = 1.1
 """A giver is judged by its recent peak, up to this multiple of its load. Higher is slower to follow a real fall."""
 HEADROOM_GAIN = 2.0
 """The same for headroom, which starts no pod. Lower rewrites the bounds more often."""
@@ -28,11 +28,17 @@ class Tier(IntEnum):
 
 
 class Rank(NamedTuple):
-    """The importance of one replica. `fullness` is the load on each of the member's replicas without it."""
+    """The importance of one replica.
+
+    Args:
+        fullness: the load, with room for its bursts, on each of the member's replicas without this one.
+        utilisation: the same without that room.
+    """
 
     tier: Tier
     priority: int
     fullness: float
+    utilisation: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,10 +91,13 @@ class Claim:
         others = replica - 1
         if replica > max(self.wanted, self.guaranteed):
             return Rank(Tier.HEADROOM, 0, self.wanted / others if others else inf)
-        fullness = load / others if others else inf
+        tier = Tier.NEED if others < load else Tier.MARGIN
         if replica <= self.guaranteed:
-            return Rank(Tier.GUARANTEED, self.priority, fullness)
-        return Rank(Tier.NEED if others < load else Tier.MARGIN, self.priority, fullness)
+            tier = Tier.GUARANTEED
+        if others <= 0:
+            return Rank(tier, self.priority, inf, inf)
+        # Square-root staffing: bursts even out less in a small fleet, so it misses its SLO at a lower utilisation.
+        return Rank(tier, self.priority, (load + sqrt(load)) / others, load / others)
 
 
 class Grant(NamedTuple):
@@ -129,8 +138,10 @@ def is_worth_moving(taker: Rank, giver: Rank, *, is_scheduled: bool = False) -> 
     if taker.tier is Tier.NEED and taker.priority > giver.priority:
         return True
     if taker.priority < giver.priority:
-        return PRIORITY_MARGIN * giver.fullness <= 1.0
-    return (is_scheduled and giver.tier is Tier.MARGIN) or taker.fullness > MOVE_GAIN * giver.fullness
+        return PRIORITY_MARGIN * giver.utilisation <= 1.0
+    if taker.tier > giver.tier and (is_scheduled or taker.utilisation > MOVE_GAIN * giver.utilisation):
+        return True
+    return taker.fullness > MOVE_GAIN * giver.fullness
 
 
 class _Division:
