@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from random import Random
@@ -19,6 +20,7 @@ from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import Metric, Read
 from trimtab_controller.model.gpu_pool import GpuUsage
 from trimtab_controller.model.snapshot import Known
+from trimtab_controller.scaler.parse import ORIGINAL
 
 NEVER = 1e12
 """The startup time of a pod that has no GPUs yet."""
@@ -182,7 +184,7 @@ class Autoscaler(TrimtabFromInit):
 
 
 def _is_tick(at: float) -> bool:
-    return at % INTERVAL_SECONDS == SYNC_SECONDS
+    return (at - SYNC_SECONDS) % INTERVAL_SECONDS == 0.0
 
 
 def independent_autoscalers(models: Sequence[Model]) -> Scalers:
@@ -209,12 +211,18 @@ class PoolMember(Autoscaler):
         metadata = policy.metadata.model_copy(update={"name": name})
         self._policy = policy.model_copy(update={"metadata": metadata, "spec": spec}).with_gpu_pool(pool)
         self._gpus_per_replica = model.gpus_per_replica
+        original = {"minReplicas": model.scene.min_replicas, "maxReplicas": model.scene.max_replicas}
+        self._annotations = {ORIGINAL: json.dumps(original)}
 
     def decide_alone(self, observation: Observation, stopping_pods: int) -> Decision:
         """Return the model's own decision."""
         pods = len(observation.pods) + stopping_pods
         usage = GpuUsage(self._gpus_per_replica, pods, pods * self._gpus_per_replica)
-        service = replace(self._snapshot(observation), gpus=Known(usage))
+        service = self._snapshot(observation)
+        assert isinstance(service.hpa, Known)
+        assert service.hpa.value is not None
+        adopted = replace(service.hpa.value, annotations=self._annotations)
+        service = replace(service, hpa=Known(adopted), gpus=Known(usage))
         return Decision(self._policy, service, *decide(self._policy, service, self._state))
 
     def __call__(self, observation: Observation) -> tuple[int, int, Metric, Read]:

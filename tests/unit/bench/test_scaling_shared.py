@@ -4,10 +4,17 @@ from dataclasses import replace
 
 import pytest
 
-from bench.scaling import shared_gpus
+from bench.scaling import gpu_cluster, shared_gpus
 from bench.scaling.controls import Schedule
-from bench.scaling.gpu_cluster import Model, schedule_by_priority, schedule_oldest_first, simulate_cluster
+from bench.scaling.gpu_cluster import (
+    Model,
+    pooled_autoscalers,
+    schedule_by_priority,
+    schedule_oldest_first,
+    simulate_cluster,
+)
 from bench.scaling.scene import HOUR, Load, Scene, ramp, tick_times
+from trimtab_controller.model.reason import Code
 
 SERVER, MIX = shared_gpus.SERVERS[0]
 REPLICA_RPS = 0.365
@@ -19,7 +26,8 @@ def ramping(before, after, replicas, seed, hours=2.0):
 
 
 @pytest.mark.slow
-def test_gpus_follow_the_load_from_one_model_to_another():
+def test_gpus_follow_the_load_from_one_model_to_another(monkeypatch):
+    monkeypatch.setattr(gpu_cluster, "INTERVAL_SECONDS", 15.0)  # the default of a policy
     models = [ramping(10.0, 3.0, 11, 1), ramping(3.0, 10.0, 4, 2)]
     pooled = shared_gpus.run_pool(models, 15)
     assert max(result.miss_ratio for result in pooled) <= 0.05
@@ -51,3 +59,19 @@ def test_the_fixed_split_uses_the_peaks_and_respects_a_priority():
 
     assert replicas(models) == [4, 4]
     assert replicas([replace(models[0], priority=1), models[1]]) == [5, 2]
+
+
+def test_a_starved_model_does_not_conclude_that_replicas_are_useless_or_stuck():
+    server, mix = shared_gpus.SERVERS[4]  # it has no queue gauge, so an overload starts a trial
+    models = [Model(Scene(server, [Load(1.0, mix)] * 100, 2, 60.0))]
+    pooled = pooled_autoscalers(models, 2)
+    seen = set()
+
+    def record_holds(workloads, at):
+        (member,) = pooled(workloads, at)
+        seen.update(hold.reason.code for hold in member.plan.holds)
+        return [member]
+
+    simulate_cluster(models, 2, record_holds)
+    assert Code.GpuPoolFull in seen
+    assert seen.isdisjoint({Code.ReplicasDoNotHelp, Code.PodsStuck, Code.PodsNotCreated, Code.AtMaxReplicas})

@@ -1,20 +1,25 @@
 """What a GPU pool does to its members' plans, from snapshots to writes."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from decide_world import hpa, instance, measured_capacity, policy, published, queue, remember, scale, snapshot
 
+from lab.clock import VirtualClock
+from trimtab_common.deadline import Deadline
 from trimtab_common.policy.gpu_pool import GpuPool
 from trimtab_common.scaler_kinds import SCALED_OBJECT
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.gpu_pools import controller
 from trimtab_controller.decide.gpu_pools.controller import share_gpu_pools
 from trimtab_controller.decide.gpu_pools.member import Decision
+from trimtab_controller.loop import Loop
+from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.gpu_pool import GpuQuota, GpuUsage
 from trimtab_controller.model.plan import Hold, Plan
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.snapshot import Callers, Condition, FieldOwner, Known, Unknown
+from trimtab_controller.model.snapshot import Callers, Condition, FieldOwner, Known, Snapshot, Unknown
 from trimtab_controller.model.state import GpuPoolState
 
 REPLICA_RPS = 10.0
@@ -151,6 +156,31 @@ def test_a_member_that_cannot_be_judged_or_steered_keeps_what_it_has(fields):
     assert other.gpu_pool.missing_gpus == 3
 
 
+@pytest.mark.parametrize("load", [1, 6])
+def test_a_member_that_may_not_grow_does_not_shrink_either(load):
+    unstated = member("a", 4, load, hpa=hpa(4, 9), gpus=Known(GpuUsage(None, 4)))
+
+    def after_a_calm_period(pool):
+        decision = unstated(pool)
+        state = replace(decision.state, replicas=replace(decision.state.replicas, calm_since=0.0))
+        plan, state = decide(decision.policy, replace(decision.service, at=1015.0), state)
+        assert bounds(plan)[0] != 4
+        return replace(decision, plan=plan, state=state)
+
+    (plan,) = plans(99, after_a_calm_period)
+    assert (bounds(plan), plan.desired_replicas, codes(plan)) == (None, 4, [Code.GpuPoolKept])
+
+
+def test_an_observed_member_keeps_the_number_that_keda_reads():
+    (plan,) = plans(2, member("a", 2, 6, mode="observe"))
+    assert (plan.desired_replicas, share(plan).granted, share(plan).wanted) == (6, 2, 6)
+
+
+def test_a_sleeping_member_without_stated_gpus_can_still_be_woken():
+    assert plans(4, sleeper(is_called=True, gpus=Known(GpuUsage(None, 0))))[0].scale.after == 1
+    assert plans(4, sleeper(is_called=True, gpus=Unknown("timeout")))[0].scale is None
+
+
 def test_a_member_whose_decision_failed_is_counted_with_its_pods():
     def failed(pool):
         decision = member("a", 8, 2)(pool)
@@ -265,3 +295,20 @@ def test_a_bug_in_one_pool_holds_only_its_members(monkeypatch):
     assert broken.plan.hpa is not None
     assert (held.plan.hpa, codes(held.plan), len(bugs)) == (None, [Code.Bug], 1)
     assert bounds(other.plan) == (4, 9)
+
+
+def run_loop(members):
+    """Run one tick of the control loop on these members' snapshots, and return the loop and its report."""
+    services = {decision.policy.key: decision.service for decision in members}
+    observer = SimpleNamespace(observe=lambda _policies, at, _deadline: Snapshot(at, services))
+    actor = SimpleNamespace(act=lambda *_: ())
+    leader = SimpleNamespace(fence=lambda: Fence(0, lambda: True))
+    loop = Loop(observer, actor, leader, SimpleNamespace(explain=lambda _: None), now=lambda: 1000.0)
+    return loop, loop.tick([decision.policy for decision in members], Deadline.after(10.0, VirtualClock()))
+
+
+def test_a_controller_without_any_state_moves_nothing_and_remembers_the_gpus():
+    pool = gpu_pool({"gpus": 10})
+    loop, report = run_loop([member("a", 7, 5)(pool), member("b", 3, 2)(pool)])
+    assert [(bounds(plan), share(plan).granted) for plan in report.plans] == [(None, 7), (None, 3)]
+    assert loop.states["models/a"].gpu_pool == GpuPoolState(GpuUsage(1, 7, 7))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from trimtab_common.policy.schema import Bound, Mode
 from trimtab_common.scaler_kinds import HPA
 from trimtab_controller.decide.gpu_pools.member import Decision, Member
 from trimtab_controller.decide.replicas.guards import MAX, MIN
@@ -11,6 +12,7 @@ from trimtab_controller.decide.replicas.scale_to_zero import REPLICAS
 from trimtab_controller.model.gpu_pool import GpuAllocation, GpuShare
 from trimtab_controller.model.plan import Actuator, BoundsGuard, Change, Hold, HpaWrite, Plan
 from trimtab_controller.model.reason import Code, Reason
+from trimtab_controller.model.snapshot import known
 
 POOL = "GPU pool"
 """The field of the holds that a pool adds."""
@@ -22,27 +24,34 @@ def apply_grant(member: Member, allocation: GpuAllocation) -> Plan:
     share = allocation.share_of(decision.policy.key)
     plan = replace(decision.plan, gpu_pool=allocation)
     reason = share.reason or Code.GpuPoolGrant(pool=allocation.pool, replicas=share.granted)
-    if member.why_fixed is not None:
-        plan = keep_bounds(replace(decision, plan=plan), member.claim.running, reason)
+    decision = replace(decision, plan=plan)
+    if decision.policy.spec.mode is not Mode.ENFORCE:  # nothing is written, and KEDA reads what it did before
+        if decision.hpa is not None:
+            maximum = decision.hpa.spec.max_replicas
+            plan = _with_bounds(decision, Bound(0, maximum), maximum, reason)
+    elif member.why_fixed is not None:
+        plan = _keep_replicas(decision, member.claim.running, member.why_fixed, reason)
     elif decision.is_at_zero:
-        plan = _apply_at_zero(replace(decision, plan=plan), share.granted, member.claim.smallest, reason)
+        plan = _apply_at_zero(decision, share.granted, member.claim.smallest, reason)
     else:
         maximum = share.granted
         if decision.hpa is not None and (decision.pause.lowering or allocation.gpus is None):
             maximum = max(maximum, decision.hpa.spec.max_replicas)
-        plan = _with_bounds(replace(decision, plan=plan), share.granted, maximum, reason)
+        plan = _with_bounds(decision, Bound(0, share.granted), maximum, reason)
         plan = _with_overload(_limit_desired(plan, share.granted), share)
     reasons = (allocation.problem, share.reason if _is_held(member, share) else None)
     holds = (Hold(POOL, why, share.wanted, Actuator.HPA) for why in reasons if why is not None)
     return replace(plan, holds=(*plan.holds, *holds))
 
 
-def keep_bounds(decision: Decision, replicas: int, reason: Reason) -> Plan:
-    """Return a plan that leaves maxReplicas as it is, and starts nothing beyond these replicas."""
+def _keep_replicas(decision: Decision, replicas: int, why: Reason, reason: Reason) -> Plan:
+    """Return the plan of a member that the pool cannot steer. It may not grow, so it does not shrink either."""
     plan, hpa = decision.plan, decision.hpa
-    if decision.policy.spec.scaling is not None and plan.desired_replicas and (replicas or decision.is_at_zero):
-        plan = _limit_desired(plan, replicas)
-    if decision.is_at_zero:
+    # Without a number of GPUs, a sleeping member could never be granted any, and would stay asleep.
+    may_wake = decision.is_at_zero and why.code is Code.GpusPerReplicaUnknown
+    if plan.desired_replicas and not may_wake and known(decision.service.scale) is not None:
+        plan = replace(plan, desired_replicas=replicas)
+    if not may_wake:
         plan = _without_wake(plan)
     if hpa is None:
         changes = tuple(change for change in plan.changes if change.actuator is not Actuator.HPA)
@@ -50,12 +59,14 @@ def keep_bounds(decision: Decision, replicas: int, reason: Reason) -> Plan:
     maximum = hpa.spec.max_replicas
     if plan.hpa is not None and plan.hpa.overrides_holder:  # another manager's lower bound would stop its pods
         maximum = max(maximum, min(plan.hpa.after.max_replicas, replicas))
-    highest_minimum = min(max(replicas, hpa.spec.min_replicas), maximum)
-    return _with_bounds(replace(decision, plan=plan), highest_minimum, maximum, reason)
+    minimum = Bound(min(hpa.spec.min_replicas, replicas), min(max(replicas, hpa.spec.min_replicas), maximum))
+    return _with_bounds(replace(decision, plan=plan), minimum, maximum, reason)
 
 
 def _is_held(member: Member, share: GpuShare) -> bool:
     """Return whether a share's reason is worth a hold. Obstacles and missing data have holds of their own."""
+    if member.decision.policy.spec.mode is not Mode.ENFORCE:
+        return False
     is_size_unknown = member.why_fixed is not None and member.why_fixed.code is Code.GpusPerReplicaUnknown
     return share.granted < share.wanted or is_size_unknown or member.claim.needs_surge
 
@@ -65,6 +76,7 @@ def _apply_at_zero(decision: Decision, granted: int, smallest: int, reason: Reas
     plan, hpa, need = _limit_desired(decision.plan, granted), decision.hpa, decision.plan.need
     maximum = max(granted, smallest)
     is_blocked = need is not None and need.obstacle is not None and need.obstacle.code is not Code.AtZero
+    is_blocked = is_blocked or (plan.gpu_pool is not None and plan.gpu_pool.gpus is None)
     is_switched_off = hpa is not None and hpa.scaler == HPA and decision.state.replicas.asleep is None
     may_write = hpa is not None and hpa.adopted and not (is_blocked or is_switched_off or decision.pause.lowering)
     # A wake and new bounds cannot be written in one tick, and bounds that are too high have to go first.
@@ -77,7 +89,7 @@ def _apply_at_zero(decision: Decision, granted: int, smallest: int, reason: Reas
         return plan
     if not may_write:
         maximum = hpa.spec.max_replicas
-    return _with_bounds(replace(decision, plan=plan), maximum, maximum, reason)
+    return _with_bounds(replace(decision, plan=plan), Bound(0, maximum), maximum, reason)
 
 
 def _without_wake(plan: Plan) -> Plan:
@@ -105,16 +117,16 @@ def _with_overload(plan: Plan, share: GpuShare) -> Plan:
     return replace(plan, overload=overload, publish=plan.publish and replace(plan.publish, overload=overload))
 
 
-def _with_bounds(decision: Decision, highest_minimum: int, maximum: int, reason: Reason) -> Plan:
-    """Return the plan with this maxReplicas, and with its own minReplicas as far as `highest_minimum` allows."""
+def _with_bounds(decision: Decision, minimum: Bound, maximum: int, reason: Reason) -> Plan:
+    """Return the plan with this maxReplicas, and with its own minReplicas within the range `minimum`."""
     plan = decision.plan
     before = None if decision.hpa is None else decision.hpa.spec
     own = before if plan.hpa is None else plan.hpa.after
     if plan.guard is not None:
-        plan = replace(plan, guard=_limit_guard(plan.guard, highest_minimum, maximum))
+        plan = replace(plan, guard=_limit_guard(plan.guard, minimum.ceiling, maximum))
     if own is None or plan.scale is not None:  # the write of the replicas postpones that of the bounds
         return plan
-    after = replace(own, min_replicas=min(own.min_replicas, highest_minimum), max_replicas=maximum)
+    after = replace(own, min_replicas=min(max(own.min_replicas, minimum.floor), minimum.ceiling), max_replicas=maximum)
     changes = [change for change in plan.changes if change.field != MAX]
     if after.min_replicas != own.min_replicas:
         changes = [change for change in changes if change.field != MIN]
