@@ -94,13 +94,13 @@ def with_one_priority(models: Sequence[Model], gpus: int) -> list[Model]:
 
 
 def split_gpus(models: Sequence[Model], gpus: int, needs: Sequence[float], utilisation: float = 0.0) -> list[Model]:
-    """Return the models with initial replicas: needs by priority, then evenly until all are below `utilisation`."""
+    """Return the models with initial replicas: a priority's with its margin, then evenly down to `utilisation`."""
     counts = [1] * len(models)
     free_gpus = gpus - sum(model.gpus_per_replica for model in models)
 
     def urgency(index: int) -> tuple[int, float]:
         fullness = needs[index] / counts[index]
-        return (models[index].priority if fullness > 1.0 else 0), fullness
+        return (models[index].priority if fullness > INITIAL_UTILISATION else 0), fullness
 
     while takers := [
         index
@@ -249,7 +249,8 @@ def main(argv: list[str]) -> int:
     if not seeds:
         parser.error("--seeds: END must be above FIRST")
     report = Report(f"models that share GPUs, with {CONTROLLER_PATH}")
-    setups = [setup for setup in DEFAULT_SETUPS if setup[0] in options.sizes or setup[0] == LARGER_SPLIT]
+    sizes = {*options.sizes, LARGER_SPLIT} if TIGHT in options.sizes else set(options.sizes)
+    setups = [setup for setup in DEFAULT_SETUPS if setup[0] in sizes]
     if options.all_baselines:
         setups += [setup for setup in product(options.sizes, SHARING) if setup not in setups]
     by_seed: dict[int, Runs] = {seed: {} for seed in seeds}

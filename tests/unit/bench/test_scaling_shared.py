@@ -55,7 +55,7 @@ def test_the_fixed_split_uses_the_peaks_and_respects_a_priority():
     models = [replace(ramping(0.0, 0.0, 1, 1), gpus_per_replica=2), ramping(0.0, 0.0, 1, 2)]
 
     def replicas(models):
-        return [model.scene.initial_replicas for model in shared_gpus.split_gpus(models, 12, [5.0, 5.0])]
+        return [model.scene.initial_replicas for model in shared_gpus.split_gpus(models, 12, [3.4, 3.4])]
 
     assert replicas(models) == [4, 4]
     assert replicas([replace(models[0], priority=1), models[1]]) == [5, 2]

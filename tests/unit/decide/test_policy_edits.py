@@ -357,6 +357,9 @@ EDITS = [
         Edit("warmUp", "10m"),
         Edit("idleAfter", "1m", also={"spec.scaling.minReplicas": 0}),
         Edit("demand", OMIT),
+        Edit("gpuPool.name", "gpus"),
+        Edit("gpuPool.priority", 1, also={"spec.scaling.gpuPool.name": "gpus"}),
+        Edit("gpuPool.gpusPerReplica", 2, also={"spec.scaling.gpuPool.name": "gpus"}),
     ),
 ]
 

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from math import ceil, inf, sqrt
 from typing import NamedTuple
 
 MOVE_GAIN = 1.05
 """A GPU moves only if the taker is this much fuller than the giver would become. Lower restarts replicas for noise."""
-PRIORITY_MARGIN = 1.15
-"""A member keeps this multiple of its load against a lower priority. Lower makes it wait for GPUs as its load rises."""
 MAX_PEAK_FACTOR = 1.1
 """A giver is judged by its recent peak, up to this multiple of its load. Higher is slower to follow a real fall."""
 HEADROOM_GAIN = 2.0
@@ -57,6 +55,8 @@ class Claim:
         scheduled: what a schedule requires. Unlike a load, it has no noise.
         smallest: the fewest replicas with which it can wake.
         needs_surge: whether a rollout needs room for one more replica.
+        is_preferred: whether another member has a lower priority. Its need then includes room for bursts, since a
+            model whose replicas are exactly full misses its SLO.
     """
 
     gpus_per_replica: int
@@ -72,6 +72,7 @@ class Claim:
     scheduled: int = 0
     smallest: int = 1
     needs_surge: bool = False
+    is_preferred: bool = False
 
     @property
     def needed(self) -> int:
@@ -91,13 +92,14 @@ class Claim:
         others = replica - 1
         if replica > max(self.wanted, self.guaranteed):
             return Rank(Tier.HEADROOM, 0, self.wanted / others if others else inf)
-        tier = Tier.NEED if others < load else Tier.MARGIN
+        # Square-root staffing: bursts even out less in a small fleet, so it misses its SLO at a lower utilisation.
+        with_bursts = load + sqrt(load)
+        tier = Tier.NEED if others < (with_bursts if self.is_preferred else load) else Tier.MARGIN
         if replica <= self.guaranteed:
             tier = Tier.GUARANTEED
         if others <= 0:
             return Rank(tier, self.priority, inf, inf)
-        # Square-root staffing: bursts even out less in a small fleet, so it misses its SLO at a lower utilisation.
-        return Rank(tier, self.priority, (load + sqrt(load)) / others, load / others)
+        return Rank(tier, self.priority, with_bursts / others, load / others)
 
 
 class Grant(NamedTuple):
@@ -120,7 +122,8 @@ def allocate(gpus: int, claims: Sequence[Claim], blocked_gpus: int = 0) -> list[
     Args:
         blocked_gpus: GPUs that seem to be in use for the moment. No grant rises into them, and none falls for them.
     """
-    division = _Division(gpus, claims)
+    lowest_priority = min((claim.priority for claim in claims), default=0)
+    division = _Division(gpus, [replace(c, is_preferred=c.priority > lowest_priority) for c in claims])
     division.shrink_to_fit()
     division.reserve_surge_room()
     division.serve_claims()
@@ -137,8 +140,8 @@ def is_worth_moving(taker: Rank, giver: Rank, *, is_scheduled: bool = False) -> 
         return taker.tier > Tier.HEADROOM or taker.fullness >= HEADROOM_GAIN * giver.fullness
     if taker.tier is Tier.NEED and taker.priority > giver.priority:
         return True
-    if taker.priority < giver.priority:
-        return PRIORITY_MARGIN * giver.utilisation <= 1.0
+    if taker.priority < giver.priority:  # the giver would take it back as soon as it is full
+        return MOVE_GAIN * giver.fullness <= 1.0
     if taker.tier > giver.tier and (is_scheduled or taker.utilisation > MOVE_GAIN * giver.utilisation):
         return True
     return taker.fullness > MOVE_GAIN * giver.fullness
