@@ -32,8 +32,8 @@ example-vllm: env tools  ## two real vLLM servers on CPU, one of them slow (inst
 
 EXAMPLE := examples/embeddings
 
-example: env tools $(EXAMPLE)/.venv/.ready  ## a real embedding model in three replicas, one of them slow
-	@PYTHONPATH=. $(BIN)/python $(EXAMPLE)/run.py
+example: env tools $(EXAMPLE)/.venv/.ready  ## the tutorial: balance, queue and scale a real embedding model; ARGS=--shell to type it yourself
+	@PYTHONPATH=. $(BIN)/python $(EXAMPLE)/run.py $(ARGS)
 
 $(EXAMPLE)/.venv/.ready: $(EXAMPLE)/requirements.txt
 	@"$(PYTHON)" -m venv --without-pip $(@D)
@@ -123,6 +123,24 @@ reference: env  ## regenerate the reference pages in docs/ and the policies' JSO
 	@$(BIN)/python -m hack.reference
 	@$(BIN)/trimtab schema > policies/policy.schema.json
 
+DOCS_VENV := build/docs-tool
+MKDOCS := NO_MKDOCS_2_WARNING=1 $(DOCS_VENV)/bin/mkdocs
+SITE ?= build/site
+
+docs: $(DOCS_VENV)/.ready  ## the documentation site, in build/site; any broken link fails it
+	@$(MKDOCS) build --strict --site-dir "$(SITE)"
+
+docs-serve: $(DOCS_VENV)/.ready  ## the site at http://127.0.0.1:8000, rebuilt on each change
+	@$(MKDOCS) serve
+
+docs-words: env  ## the length of the hand-written manual
+	@$(BIN)/python -m hack.count_words
+
+$(DOCS_VENV)/.ready: hack/constraints/docs.txt | env
+	@"$(PYTHON)" -m venv --clear --without-pip $(@D)
+	@$(BIN)/pip --python $(@D) install --quiet --disable-pip-version-check --no-compile --require-hashes --only-binary :all: --requirement $<
+	@touch $@
+
 bench: env tools  ## one benchmark: ARGS="SCENARIO [flags]"; without ARGS, the list of scenarios
 	@$(BIN)/python -m bench $(ARGS)
 
@@ -133,6 +151,7 @@ lock:  ## compile the constraints files anew (needs uv)
 	$(LOCK) pyproject.toml --extra gateway --extra demo --extra dev --output-file hack/constraints/all.txt
 	$(LOCK) pyproject.toml --extra gateway --extra serve --constraint hack/constraints/all.txt --output-file hack/constraints/image.txt
 	printf 'hatchling\npip\n' | $(LOCK) - --constraint hack/constraints/all.txt --output-file hack/constraints/build.txt
+	printf '%s\n' 'mkdocs<2' mkdocs-material mkdocs-redirects==1.2.2 | $(LOCK) - --output-file hack/constraints/docs.txt
 	printf 'cosmic-ray\n' | $(LOCK) - --output-file hack/constraints/mutation.txt
 	printf '%s\n' hypothesis pytest pytest-randomly pytest-timeout redis requests structlog \
 		| $(COMPILE) --python-version 3.10 - --output-file hack/constraints/client.txt

@@ -1,4 +1,4 @@
-"""Compare round robin with Trimtab on replicas of which the last is slowed down. Used by all examples."""
+"""Compare round robin with Trimtab on replicas of which the last is slowed down."""
 
 import itertools
 import statistics

@@ -16,6 +16,7 @@ jobs:
       matrix:
         include:
           - { target: check, python: "3.11" }
+          - { target: docs, python: "3.11" }
           - { target: test-client, python: "3.10" }
           - { target: test, python: "3.11" }
           - { target: test, python: "3.12" }

@@ -1,5 +1,4 @@
-# Durations are shorter than the defaults, because the example runs for only a minute.
-# `compare.py` adjusts the SLO to your machine.
+# The periods are shorter than the defaults, so that the tutorial takes only a minute.
 apiVersion: trimtab/v1
 kind: LoadPolicy
 metadata: {name: embeddings, namespace: example}
@@ -7,9 +6,10 @@ spec:
   mode: enforce
   interval: 1s
   instances:
-    selector: {job: embeddings}
-    key: instance
+    selector: {namespace: example, service: embeddings}
     endpoint: "http://{instance}"
-  signals: {preset: fastapi, window: 5s, freshFor: 10s, cpu: null, memory: null}
-  slo: {latency: 100ms}
-  routing: {}
+  signals: {preset: fastapi, window: 5s, cpu: null, memory: null}
+  slo: {latency: 1s}
+  routing: {slowStart: 1s}
+  concurrency: {perInstance: 1}
+  jobs: {}

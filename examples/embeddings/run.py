@@ -1,34 +1,49 @@
-"""`make example`: load-balance three replicas of a real embedding model behind FastAPI.
+"""`make example`: run the commands of docs/tutorial.md. With `--shell`, open a shell in which to type them."""
 
-The optional argument is the number of seconds to measure each load balancer.
-"""
-
-import itertools
-import os
+import argparse
+import shlex
+import subprocess
+import sys
+import tempfile
 from pathlib import Path
 
-import requests
+from examples.embeddings.playground import playground
+from lab.manual import find_commands
+from lab.process import LabError
 
-from examples.compare import compare
-from lab.ports import free_port
-from lab.process import Process
-
-HERE = Path(__file__).parent
-TEXTS = itertools.cycle(
-    ["A cat sits on the mat.", "The stock market fell sharply today.", "How do I reset my password?"]
-)
+PAGE = Path(__file__).parents[2] / "docs" / "tutorial.md"
+TIMEOUT_SECONDS = 200
+"""Ends the page's loops if what they wait for never happens."""
 
 
-def start_replica(address, folder):
-    port = address.partition(":")[2]
-    command = [HERE / ".venv/bin/uvicorn", "service:app", f"--app-dir={HERE}", f"--port={port}", "--no-access-log"]
-    return Process.start("uvicorn", command, log=folder / "log", env={**os.environ, "OPENBLAS_NUM_THREADS": "1"})
+def tutorial_script():
+    """Return a script that prints and runs each command of the page, and stops at the first that fails."""
+    commands = [command for command in find_commands(PAGE.read_text()) if not command.startswith("make ")]
+    lines = [f"printf '\\n$ %s\\n' {shlex.quote(command)}\n{command}" for command in commands]
+    return "\n".join(["set -euo pipefail", *lines])
 
 
-def send_request(url):
-    reply = requests.post(f"{url}/embed", json={"text": next(TEXTS)}, timeout=60)
-    reply.raise_for_status()
-    assert len(reply.json()) == 384
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--shell", action="store_true", help="type the commands yourself")
+    arguments = parser.parse_args()
+    print("Starting two replicas of the model, Prometheus, Redis and Trimtab", flush=True)
+    with tempfile.TemporaryDirectory(prefix="trimtab-example-") as folder, playground(Path(folder)) as environment:
+        print(f"The controller's dashboard is at {environment['CONTROLLER']}", flush=True)
+        if arguments.shell:
+            print("Type the commands of docs/tutorial.md here. `exit` stops everything.", flush=True)
+            subprocess.run(["bash", "--norc"], cwd=folder, env=environment | {"PS1": "example$ "}, check=False)
+            return 0
+        command = ["bash", "-c", tutorial_script()]
+        return subprocess.run(command, cwd=folder, env=environment, timeout=TIMEOUT_SECONDS, check=False).returncode
 
 
-compare(HERE / "policy.yaml", [f"127.0.0.1:{free_port()}" for _ in range(3)], start_replica, send_request)
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except LabError as error:
+        sys.exit(f"trimtab: {error}")
+    except subprocess.TimeoutExpired:
+        sys.exit(f"trimtab: the last command above did not finish within the tutorial's {TIMEOUT_SECONDS} s")
+    except KeyboardInterrupt:
+        sys.exit(130)

@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 import yaml
-from support.pages import NOT_RUN, PAGES, ROOT, shown
+from support.pages import NOT_RUN, PAGES, RELEASED_LINKS, ROOT, shown
 
 from lab.manual import BLOCK
 from trimtab_common.policy.files import PolicyFile
@@ -121,3 +121,21 @@ def test_every_page_that_the_programs_and_manifests_name_is_there():
     for page, anchor in links:
         assert (ROOT / page).exists(), page
         assert not anchor or anchor in anchors(ROOT / page), f"{page}#{anchor}"
+
+
+SITE = yaml.safe_load((ROOT / "mkdocs.yml").read_text())
+
+
+@pytest.mark.parametrize("link", RELEASED_LINKS)
+def test_a_link_that_a_release_prints_leads_to_a_page_or_a_redirect(link):
+    redirects = SITE["plugins"][1]["redirects"]["redirect_maps"]
+    if link in redirects:  # a repository has no redirects, so the manual's index names the new place
+        assert f"[`{link}`]({redirects[link]})" in (ROOT / "docs" / "README.md").read_text()
+    page, _, anchor = redirects.get(link, link).partition("#")
+    assert {anchor} <= {"", *anchors(ROOT / "docs" / page)}
+
+
+def test_the_navigation_and_the_index_list_every_page():
+    pages = {page.name for page in ROOT.glob("docs/*.md")} - {"README.md"}
+    assert set(re.findall(r"[\w.-]+\.md", str(SITE["nav"]))) - {"README.md"} == pages
+    assert set(re.findall(r"\]\(([\w.-]+\.md)\)", (ROOT / "docs" / "README.md").read_text())) == pages

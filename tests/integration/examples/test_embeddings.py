@@ -1,4 +1,4 @@
-"""The example with a real model, as `make example` runs it, but shorter."""
+"""The example with a real model, and the commands of docs/tutorial.md as `make example` runs them."""
 
 import os
 import re
@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.pages import shown
 
 ROOT = Path(__file__).parents[3]
 EXAMPLE = ROOT / "examples" / "embeddings"
@@ -36,7 +37,21 @@ def test_model_reproduces_its_documented_similarities(python):
     assert run(python, "-c", code, PYTHONPATH=str(EXAMPLE)).split() == ["0.94", "0.26"]
 
 
+@pytest.mark.realtime
 @pytest.mark.usefixtures("python")
-def test_both_balancing_methods_serve_all_requests():
-    told = run(sys.executable, EXAMPLE / "run.py", "2", PYTHONPATH=str(ROOT))
-    assert re.findall(r"^(\w[\w ]+): +p95 +\d+ ms of \d+ requests$", told, re.MULTILINE) == ["round robin", "Trimtab"]
+def test_the_tutorial_balances_queues_and_scales_the_model():
+    output = run(sys.executable, EXAMPLE / "run.py", PYTHONPATH=str(ROOT))
+
+    typed = re.findall(r"^\$ (.*)", output, re.MULTILINE)
+    assert typed == shown("docs/tutorial.md")[1:]
+    printed = re.sub(r"^\$ .*", "", output, flags=re.MULTILINE)
+    answers = {server: int(count) for count, server in re.findall(r"(\d+) x-trimtab-server: (\S+)", printed)}
+    assert len(answers) == 2
+    assert sum(answers.values()) == 300
+    weights = dict(re.findall(r"^http://(\S+)\n([\d.]+)$", printed, re.MULTILINE))
+    assert weights.keys() == answers.keys()
+    assert sum(map(float, weights.values())) == pytest.approx(1)
+    assert re.search(r"^\[-?0\.\d+,", printed, re.MULTILINE), "the job's result is an embedding"
+    assert " 2000 202\n" in printed
+    assert re.search(r"^minReplicas 2 -> 3 \(\d+ requests wait", printed, re.MULTILINE)
+    assert 'trimtab_hpa_replicas{of="min",policy="example/embeddings"} 3.0' in printed

@@ -1,4 +1,4 @@
-"""The worked example in docs/decisions.md matches what Trimtab decides."""
+"""The worked example in docs/introduction.md matches what Trimtab decides."""
 
 from pathlib import Path
 
@@ -19,7 +19,7 @@ from decide_world import (
 
 from trimtab_controller.decide.decide import decide
 
-PAGE = (Path(__file__).parents[3] / "docs" / "decisions.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "introduction.md").read_text()
 RATES = {"a": 12.0, "b": 12.0, "c": 6.0}
 
 

@@ -1,0 +1,60 @@
+# The documentation site: `make docs`. The pages in docs/ also read in a repository browser, so they use plain Markdown.
+site_name: Trimtab
+site_description: Balance, queue and scale AI model servers.
+site_dir: build/site
+use_directory_urls: false
+hooks: [hack/site/repository_links.py, hack/site/table_labels.py]
+validation: {omitted_files: warn, absolute_links: warn, unrecognized_links: warn, anchors: warn}
+
+theme:
+  name: material
+  custom_dir: hack/site/theme
+  font: false # the site loads nothing from other hosts
+  features: [navigation.footer, navigation.sections, navigation.tabs, search.highlight]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate}
+extra_css: [site.css]
+extra: {generator: false}
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true, toc_depth: 3}
+
+plugins:
+  - search
+  - redirects: # earlier releases print these names
+      redirect_maps:
+        decisions.md: introduction.md
+        from-cronhpa.md: scaling.md#schedules
+        from-keda-cron.md: scaling.md#schedules
+        uninstall.md: install.md#uninstall
+        zero.md: scaling.md#scale-to-zero
+
+nav:
+  - Home: README.md
+  - Tutorials:
+      - Balance, queue and scale a model: tutorial.md
+      - serve.md
+      - install.md
+      - 中文: [quickstart-vllm.zh.md, quickstart-fastapi.zh.md]
+  - Guides:
+      - Balance: [servers.md, gateway.md, admission.md, sharing.md, prefill.md, client.md, measure.md]
+      - Queue: [jobs.md, queue.md, workers.md]
+      - Scale: [policies.md, signals.md, scaling.md, gpu-pools.md, hpa.md, gitops.md, replay.md]
+      - Operate: [operate.md, requests.md, security.md, troubleshooting.md, alerts.md]
+  - Reference:
+      - policy-reference.md
+      - commands.md
+      - metrics.md
+      - python-api.md
+      - presets.md
+      - errors.md
+      - redis.md
+      - queue-protocol.md
+      - formats.md
+  - Explanation:
+      - introduction.md
+      - routing.md
+      - results.md

@@ -1,0 +1,73 @@
+"""The documentation site, as `make docs` builds it, in Chromium."""
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+from support.pages import RELEASED_LINKS, ROOT
+
+from hack.browser import DESKTOP_WIDTH, PHONE_WIDTH, start_browser
+from lab.ports import free_port
+from lab.process import Process, http_ready
+
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("site")]
+RESULTS = "[...document.querySelectorAll('.md-search-result__link')].map(link => link.pathname + link.hash)"
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("site")
+    subprocess.run(["make", "docs", f"PYTHON={sys.executable}", f"SITE={folder}/html"], cwd=ROOT, check=True)
+    port = free_port()
+    url = f"http://127.0.0.1:{port}"
+    command = [sys.executable, "-m", "http.server", "--bind=127.0.0.1", f"--directory={folder}/html", str(port)]
+    with Process.start("the site", command, log=folder / "log", ready=http_ready(url)):
+        yield url
+
+
+@pytest.fixture(scope="module")
+def browser():
+    if shutil.which("chromium") is None:
+        pytest.skip("chromium is not installed: hack/tools.sh integration")
+    with start_browser() as started:
+        yield started
+
+
+def test_every_page_fits_a_phone_and_loads_nothing_from_another_host(site, browser):
+    for page in sorted(ROOT.glob("docs/*.md")):
+        browser.open(f"{site}/{page.stem.replace('README', 'index')}.html", PHONE_WIDTH)
+        loaded = browser.evaluate("performance.getEntriesByType('resource').map(entry => entry.name)")
+        assert loaded
+        assert [url for url in loaded if not url.startswith(f"{site}/")] == [], page.name
+        assert browser.evaluate("[...document.images].every(image => image.naturalWidth > 0)"), page.name
+
+
+@pytest.mark.parametrize("width", [PHONE_WIDTH, DESKTOP_WIDTH])
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("dead letter", "/workers.html#requeue-or-purge-dead-letters"),
+        ("429", "/troubleshooting.html#why-did-a-request-get-a-429"),
+    ],
+)
+def test_the_search_finds_the_section_for_a_symptom(site, browser, width, words, expected):
+    browser.open(site, width, 800)
+    browser.evaluate("document.querySelector('#__search').click()")
+    browser.wait_for("document.forms.search.query.focus(), document.activeElement.name === 'query'")
+    browser.type(words)
+    assert browser.wait_for(f"{RESULTS}.includes({expected!r})")
+
+
+def test_the_links_that_releases_print_lead_to_their_sections(site, browser):
+    for link in RELEASED_LINKS:
+        if "#" in link or not (ROOT / "docs" / link).exists():
+            browser.open(f"{site}/{link.replace('.md', '.html')}", DESKTOP_WIDTH)
+            assert browser.evaluate("document.getElementById(location.hash.slice(1))?.tagName") in {"H2", "H3"}, link
+
+
+def test_a_link_out_of_the_manual_leads_to_a_copy_of_the_file(site, browser):
+    browser.open(f"{site}/tutorial.html", DESKTOP_WIDTH)
+    browser.evaluate("document.querySelector('article a[href*=service]').click()")
+    browser.wait_for("document.body.innerText.includes('app = FastAPI()')")
+    assert browser.evaluate("location.origin") == site
