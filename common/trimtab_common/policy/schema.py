@@ -309,7 +309,9 @@ class Scaling(Section):
             "With null, only an SLO violation or a backlog raises it."
         ),
     )
-    gpuPool: GpuPoolMembership | None = Field(None, description="Share a GpuPool's GPUs with other models.")
+    gpuPool: GpuPoolMembership | None = Field(
+        None, description="Share a GpuPool's GPUs with other models. `gpuPool: NAME` is short for `{name: NAME}`."
+    )
 
     @property
     def scaler(self) -> ScalerKind:

@@ -1,10 +1,13 @@
 """The documentation site, as `make docs` builds it, in Chromium."""
 
+import re
 import shutil
 import subprocess
 import sys
 
 import pytest
+import requests
+from support.eventually import PATIENCE_SECONDS
 from support.pages import RELEASED_LINKS, ROOT
 
 from hack.browser import DESKTOP_WIDTH, PHONE_WIDTH, start_browser
@@ -13,6 +16,12 @@ from lab.process import Process, http_ready
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("site")]
 RESULTS = "[...document.querySelectorAll('.md-search-result__link')].map(link => link.pathname + link.hash)"
+
+
+def read(url):
+    response = requests.get(url, timeout=PATIENCE_SECONDS)
+    response.raise_for_status()
+    return response.text
 
 
 @pytest.fixture(scope="module")
@@ -34,13 +43,21 @@ def browser():
         yield started
 
 
-def test_every_page_fits_a_phone_and_loads_nothing_from_another_host(site, browser):
-    for page in sorted(ROOT.glob("docs/*.md")):
-        browser.open(f"{site}/{page.stem.replace('README', 'index')}.html", PHONE_WIDTH)
-        loaded = browser.evaluate("performance.getEntriesByType('resource').map(entry => entry.name)")
-        assert loaded
-        assert [url for url in loaded if not url.startswith(f"{site}/")] == [], page.name
-        assert browser.evaluate("[...document.images].every(image => image.naturalWidth > 0)"), page.name
+@pytest.mark.parametrize("page", ["index", "introduction", "tutorial", "metrics", "policy-reference", "results"])
+def test_a_page_fits_a_phone_and_loads_nothing_from_another_host(site, browser, page):
+    browser.open(f"{site}/{page}.html", PHONE_WIDTH)  # fails if the page scrolls sideways
+    loaded = browser.evaluate("performance.getEntriesByType('resource').map(entry => entry.name)")
+    assert loaded
+    assert [url for url in loaded if not url.startswith(f"{site}/")] == []
+    assert browser.evaluate("[...document.images].every(image => image.naturalWidth > 0)")
+    cells = "[...document.querySelectorAll('td')]"
+    assert browser.evaluate(f"{cells}.every(cell => cell.getBoundingClientRect().right <= innerWidth)")
+
+
+def test_no_page_embeds_anything_from_another_host(site):
+    for page in ROOT.glob("docs/*.md"):
+        html = read(f"{site}/{page.stem.replace('README', 'index')}.html")
+        assert re.findall(r'(?:src|<link [^>]*href)="(?:https?:)?//[^"]*|class="mermaid"', html) == [], page.name
 
 
 @pytest.mark.parametrize("width", [PHONE_WIDTH, DESKTOP_WIDTH])
@@ -61,9 +78,12 @@ def test_the_search_finds_the_section_for_a_symptom(site, browser, width, words,
 
 def test_the_links_that_releases_print_lead_to_their_sections(site, browser):
     for link in RELEASED_LINKS:
-        if "#" in link or not (ROOT / "docs" / link).exists():
-            browser.open(f"{site}/{link.replace('.md', '.html')}", DESKTOP_WIDTH)
-            assert browser.evaluate("document.getElementById(location.hash.slice(1))?.tagName") in {"H2", "H3"}, link
+        url, _, anchor = f"{site}/{link.replace('.md', '.html')}".partition("#")
+        if (ROOT / "docs" / link.partition("#")[0]).exists():
+            assert (f'id="{anchor}"' if anchor else "<h1") in read(url), link
+        else:
+            browser.open(url, DESKTOP_WIDTH)
+            assert browser.evaluate("document.getElementById(location.hash.slice(1))?.tagName") == "H2", link
 
 
 def test_a_link_out_of_the_manual_leads_to_a_copy_of_the_file(site, browser):
