@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 import inspect
+import json
 import re
 import textwrap
 from collections.abc import Iterator
@@ -58,7 +59,7 @@ def _class(name: str, cls: type) -> Iterator[str]:
     if _is_exception(cls):
         yield _code(f"class {name}({', '.join(base.__name__ for base in cls.__bases__)})")
     elif issubclass(cls, enum.Enum):
-        yield _code("\n".join(f"{name}.{member.name} = {member.value!r}" for member in cls))
+        yield _code("\n".join(f"{name}.{member.name} = {json.dumps(member.value)}" for member in cls))
     elif dataclasses.is_dataclass(cls):
         fields = [f"    {field.name}: {field.type}" for field in dataclasses.fields(cls) if field.name[0] != "_"]
         yield _code("\n".join([f"class {name}:", *fields]))
