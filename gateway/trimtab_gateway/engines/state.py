@@ -44,6 +44,7 @@ class SentRequest:
 
     Attributes:
         batches_ahead: the requests that had to end before it could start, relative to the batch size.
+        is_prefill_visible: whether its response is a stream that begins as soon as the prefill ends.
         answered_at: when its response began.
     """
 
@@ -52,6 +53,7 @@ class SentRequest:
     prompt_bytes: int
     uncached_bytes: int
     batches_ahead: float
+    is_prefill_visible: bool = False
     answered_at: float = inf
 
 
@@ -68,6 +70,7 @@ class EngineState:
         service_seconds: the mean time for which a request holds a slot; None before the first response.
         progressed_at: when the engine was last seen to produce output.
         models_in_flight: this gateway's requests by model.
+        pending_prefill_bytes: the uncached text of this gateway's streams that await their first token.
     """
 
     def __init__(self, stats: EndpointStats) -> None:
@@ -83,6 +86,8 @@ class EngineState:
         self._answers_usage = 0.0
         self._usage_per_answer = DecayingRatio(ANSWER_MEMORY_SECONDS)
         self._unstarted: dict[SentRequest, None] = {}  # streams without a first token that none has overtaken
+        self._prefilling: set[SentRequest] = set()
+        self.pending_prefill_bytes = 0
         self.slots = Slots()
         self.backlog = PrefillBacklog()
         self.decoding = DecodeSpeed()
@@ -125,7 +130,7 @@ class EngineState:
         usage = self.reading.kv_usage
         if usage is None or not self.cache_tokens:
             return usage
-        growth_bytes = self._work - self._work_at_reading + added_bytes
+        growth_bytes = self.work_bytes - self._work_at_reading + added_bytes
         return max(usage + growth_bytes / (BYTES_PER_TOKEN * self.cache_tokens), 0.0)
 
     def grown_kv_usage(self) -> float | None:
@@ -161,7 +166,7 @@ class EngineState:
         return next(iter(self._unstarted), None)
 
     @property
-    def _work(self) -> float:
+    def work_bytes(self) -> float:
         """The uncached prompt bytes that all gateways have in flight."""
         return self._stats.work + self._stats.shared_work
 
@@ -173,17 +178,22 @@ class EngineState:
         self._prompt_bytes += sent.prompt_bytes
         self.models_in_flight[sent.model] += 1
         self.backlog.add(sent, sent.uncached_bytes, sent.sent_at)
+        if sent.is_prefill_visible:
+            self._prefilling.add(sent)
+            self.pending_prefill_bytes += sent.uncached_bytes
         if shows_start:
             self._unstarted[sent] = None
 
     def record_remote_prefill(self, sent: SentRequest, now: float) -> None:
         """Note that another engine prefills a request that has just been sent."""
         self._unstarted.pop(sent, None)
+        self._end_prefill(sent)
         self.backlog.withdraw(sent, now)
 
     def record_first_token(self, sent: SentRequest, now: float) -> None:
         """Note the end of a prefill. Earlier requests without a token wait for something other than the engine."""
         self.progressed_at = now
+        self._end_prefill(sent)
         self.backlog.remove(sent, now, was_processed=True)
         while sent in self._unstarted:
             del self._unstarted[next(iter(self._unstarted))]
@@ -193,6 +203,7 @@ class EngineState:
         self._sent.remove(sent)
         self._prompt_bytes -= sent.prompt_bytes
         self._unstarted.pop(sent, None)
+        self._end_prefill(sent)
         self.backlog.remove(sent, now, was_processed=succeeded)
         self.models_in_flight[sent.model] -= 1
         if not self.models_in_flight[sent.model]:
@@ -207,6 +218,11 @@ class EngineState:
             self.slots.record_batch(1 + sum(_ran_beside(other, sent, now) for other in self._sent), now)
             self.refresh(now)
 
+    def _end_prefill(self, sent: SentRequest) -> None:
+        if sent in self._prefilling:
+            self._prefilling.remove(sent)
+            self.pending_prefill_bytes -= sent.uncached_bytes
+
     # The server's readings
 
     def record_reading(self, reading: EngineReading, now: float) -> float:
@@ -219,7 +235,7 @@ class EngineState:
         if reading != last or is_idle:
             self._changed_at = now
             self.is_frozen = False
-            self._work_at_reading = self._work
+            self._work_at_reading = self.work_bytes
             self._unexplained.append(max(reported - known, 0.0))
         elif now - self._changed_at > VALID_SECONDS:
             self.is_frozen |= reading.waiting is not None and abs(reported - known) > 1.0

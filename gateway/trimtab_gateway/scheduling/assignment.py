@@ -96,6 +96,7 @@ class Assignment:
             cached_bytes = 0 if prompt is None else server.pool.state.cached_bytes(engine.stats, prompt)
             shows_start = self._request.awaits_first_token and not self._request.may_withhold_output
             self._sent = SentRequest(model, now, size_bytes, size_bytes - cached_bytes, engine.state.batches_ahead)
+            self._sent.is_prefill_visible = self._request.is_streaming and not self._request.may_withhold_output
             engine.state.record_sent(self._sent, shows_start=shows_start)
         self.ticket = server.pool.state.open_ticket(engine.stats, prompt, now)
         self._server_metrics = metrics_of(server)

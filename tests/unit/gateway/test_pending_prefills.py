@@ -1,0 +1,77 @@
+"""A prompt avoids a pending prefill, but only among the servers with equal cache hits."""
+
+from random import Random
+
+import pytest
+from support.gateway_pools import MODEL, Pools, answer, endpoint, number_of
+
+from trimtab_gateway.request.headers import Request
+
+PREFILLING = 1
+DECODING = 2
+
+
+def text(name, size_bytes):
+    return Random(name).randbytes(size_bytes // 2).hex()
+
+
+@pytest.fixture
+def service(clock):
+    """Two servers. The second has three answers under way, so it costs more than the first with one long prompt."""
+    service = Pools(clock).add("llm", [PREFILLING, DECODING], llm=True, prefix_aware=True)
+    for number in range(3):
+        send(service, text(number, 10_000), to=DECODING).on_first_token()
+    return service
+
+
+def send(service, prompt, to=None, **traits):
+    request = Request({":method": "POST", ":path": "/v1/responses"}, True, model=MODEL, is_streaming=True)
+    for name, value in traits.items():
+        setattr(request, name, value)
+    prompts = {service.pool: service.scheduler.read_prompt(request, {"input": prompt})}
+    return service.scheduler.assign(request, prompts, endpoint=endpoint(to) if to else "")
+
+
+def server_for(service, prompt):
+    return number_of(send(service, prompt).address)
+
+
+@pytest.mark.parametrize("awaits_first_token", [False, True], ids=["no admission", "admission"])
+def test_new_prompt_avoids_a_pending_prefill(service, awaits_first_token):
+    send(service, text("long", 40_000), to=PREFILLING, awaits_first_token=awaits_first_token)
+    assert server_for(service, text("new", 8000)) == DECODING
+
+
+def test_prompt_waits_behind_a_pending_prefill_for_its_cached_prefix(service):
+    answer(send(service, text("system", 8000), to=PREFILLING))
+    send(service, text("long", 40_000), to=PREFILLING)
+    assert server_for(service, text("system", 8000) + text("question", 1000)) == PREFILLING
+
+
+@pytest.mark.parametrize(
+    "end",
+    [lambda sent: sent.on_first_token(), lambda sent: sent.skip_prefill(), lambda sent: sent.finish(is_complete=False)],
+    ids=["first token", "remote prefill", "client left"],
+)
+def test_prefill_stops_counting_when_it_ends(service, end):
+    end(send(service, text("long", 40_000), to=PREFILLING))
+    assert server_for(service, text("new", 8000)) == PREFILLING
+
+
+def test_prefill_is_subtracted_only_once(service):
+    sent = send(service, text("long", 40_000), to=PREFILLING)
+    sent.on_first_token()
+    answer(sent)
+    assert sent.engine.state.pending_prefill_bytes == 0
+
+
+@pytest.mark.parametrize("traits", [{"is_streaming": False}, {"may_withhold_output": True}], ids=["whole", "withheld"])
+def test_response_that_hides_the_end_of_its_prefill_does_not_count(service, traits):
+    send(service, text("long", 40_000), to=PREFILLING, **traits)
+    assert server_for(service, text("new", 8000)) == PREFILLING
+
+
+def test_pending_prefill_does_not_send_a_prompt_to_a_failing_server(service):
+    answer(send(service, text("failed", 2000), to=DECODING), status=500)
+    send(service, text("long", 200_000), to=PREFILLING)
+    assert server_for(service, text("new", 8000)) == PREFILLING
