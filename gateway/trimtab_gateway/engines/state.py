@@ -145,6 +145,11 @@ class EngineState:
         return usage - self._answers_usage + ANSWER_GROWTH * max(self._answers_usage, usual_usage)
 
     @property
+    def usual_answer_bytes(self) -> float:
+        """The mean text that a running request has generated so far; 0 if the readings do not show it."""
+        return self._usage_per_answer.value * BYTES_PER_TOKEN * (self.cache_tokens or 0)
+
+    @property
     def is_capacity_reported(self) -> bool:
         """Whether the server reports its queue or its slots."""
         return self.reading.waiting is not None or self.slots.reported is not None

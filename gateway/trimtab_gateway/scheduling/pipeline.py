@@ -17,7 +17,7 @@ from trimtab.balancer.shared_state import rendezvous_order
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.pool import Engine, Pool
 from trimtab_gateway.request.headers import Request
-from trimtab_gateway.scheduling import pending_prefills
+from trimtab_gateway.scheduling import equal_hits
 from trimtab_gateway.scheduling.context import Context, Prompts
 
 REQUIREMENTS = (
@@ -104,12 +104,12 @@ def _eligible(context: Context, among: Sequence[Engine] | None = None) -> Sequen
 
 
 def _cheapest(engines: Sequence[Engine], context: Context) -> list[Engine]:
-    """Return the servers with the lowest product of all cost terms, counting their pending prefills."""
+    """Return the servers with the lowest product of all cost terms, as `equal_hits` adjusts it."""
     totals: Sequence[float] = [1.0] * len(engines)
     for term in _cost_terms:
         if (factors := term(engines, context)) is not None:
             totals = list(map(mul, totals, factors))
-    totals = pending_prefills.adjust_costs(engines, totals, context)
+    totals = equal_hits.adjust_costs(engines, totals, context)
     lowest = min(totals)
     return [engine for engine, total in zip(engines, totals, strict=True) if total == lowest]
 

@@ -1,10 +1,11 @@
-"""A prompt avoids a pending prefill, but only among the servers with equal cache hits."""
+"""A prompt avoids pending prefills and long answers, but only among the servers with equal cache hits."""
 
 from random import Random
 
 import pytest
 from support.gateway_pools import MODEL, Pools, answer, endpoint, number_of
 
+from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.request.headers import Request
 
 PREFILLING = 1
@@ -75,3 +76,17 @@ def test_pending_prefill_does_not_send_a_prompt_to_a_failing_server(service):
     answer(send(service, text("failed", 2000), to=DECODING), status=500)
     send(service, text("long", 200_000), to=PREFILLING)
     assert server_for(service, text("new", 8000)) == PREFILLING
+
+
+@pytest.mark.parametrize(("answer_tokens", "expected"), [(0, 2), (3000, 1)], ids=["short answers", "long answers"])
+def test_long_answers_to_tiny_prompts_count_as_work(clock, answer_tokens, expected):
+    service = Pools(clock).add("llm", [1, 2], llm=True, prefix_aware=True)
+    cache_tokens = 100_000
+    for server, sizes in {1: [8000] * 2, 2: [100] * 6}.items():
+        for number, size_bytes in enumerate(sizes):
+            send(service, text(f"{server} {number}", size_bytes), to=server).on_first_token()
+        state = service.pool.engine(endpoint(server)).state
+        state.cache_tokens = cache_tokens
+        usage = (sum(sizes) / 4 + len(sizes) * answer_tokens) / cache_tokens
+        state.record_reading(EngineReading(running=len(sizes), waiting=0, kv_usage=usage), clock.monotonic())
+    assert server_for(service, text("new", 100)) == expected
