@@ -11,6 +11,7 @@ from lab.process import LabError
 
 SCENARIOS = {
     "capacity": ("llm_routing.capacity", "the highest load within the SLO, beside Dynamo, vllm-router, smg and Envoy"),
+    "random-routing": ("random_routing.comparison", "random scenes, beside least-request and the previous release"),
     "disaggregation": ("disaggregation.goodput", "separate prefill and decode servers, beside vllm-router and smg"),
     "router-cpu": ("llm_routing.cpu", "CPU time per request, beside other routers and the previous release"),
     "feature-cpu": ("feature_cpu", "CPU time per request of `serve` with TLS, keys, a log and traces, and without"),

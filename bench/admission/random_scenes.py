@@ -64,7 +64,7 @@ def draw_scene(seed: int) -> RandomScene:
     """Return a seed's scene. Its traits and load are drawn once, so that the limits on size do not bias them."""
     rng = Random(f"random fleet {seed}")
     traits = tuple(rng.choices(list(group), list(group.values()))[0] for group in TRAITS)
-    load = _log_uniform(rng, 0.35, 2.8 if "alone" in traits else 0.6)
+    load = log_uniform(rng, 0.35, 2.8 if "alone" in traits else 0.6)
     budgets = (MAX_REQUESTS * (1 + attempt // ATTEMPTS_PER_BUDGET) for attempt in count())
     return next(filter(None, (_draw_sizes(rng, traits, load, seed, budget) for budget in budgets)))
 
@@ -119,13 +119,14 @@ def _draw_sizes(rng: Random, traits: tuple[str, ...], load: float, seed: int, ma
     return RandomScene(scene, traits, load, capacity.rps)
 
 
-def _draw_deployment(rng: Random, traits: tuple[str, ...]) -> Deployment:
-    step_seconds = _log_uniform(rng, 0.007, 0.045)
-    token_seconds = step_seconds / _log_uniform(rng, 100, 400)
-    cache_tokens = round(_log_uniform(rng, 50_000, 800_000))
-    profile = EngineProfile(
+def draw_engine(rng: Random) -> EngineProfile:
+    """Return a random model on its GPUs."""
+    step_seconds = log_uniform(rng, 0.007, 0.045)
+    token_seconds = step_seconds / log_uniform(rng, 100, 400)
+    cache_tokens = round(log_uniform(rng, 50_000, 800_000))
+    return EngineProfile(
         overhead_seconds=step_seconds,
-        decode_token_seconds=token_seconds * _log_uniform(rng, 0.5, 10.0),
+        decode_token_seconds=token_seconds * log_uniform(rng, 0.5, 10.0),
         prefill_token_seconds=token_seconds,
         context_token_seconds=step_seconds * rng.uniform(0.4, 2.0) / cache_tokens,
         slots=2 ** rng.randint(3, 9),
@@ -133,6 +134,10 @@ def _draw_deployment(rng: Random, traits: tuple[str, ...]) -> Deployment:
         kv_cache_tokens=cache_tokens,
         plans_ahead=rng.random() < 0.5,
     )
+
+
+def _draw_deployment(rng: Random, traits: tuple[str, ...]) -> Deployment:
+    profile = draw_engine(rng)
     speeds = (1.0,) * rng.randint(1, 6)
     ranks = 1
     if "mixed GPUs" in traits:
@@ -144,7 +149,7 @@ def _draw_deployment(rng: Random, traits: tuple[str, ...]) -> Deployment:
         ranks = rng.choice((2, 4, 8))
     deployment = Deployment(profile, speeds, ranks, gateways=3 if "three gateways" in traits else 1)
     changes = {
-        "slow readings": {"reading_seconds": _log_uniform(rng, 0.1, 1.0)},
+        "slow readings": {"reading_seconds": log_uniform(rng, 0.1, 1.0)},
         "some metrics": {"without_metrics": ceil(len(speeds) / 3)},
         "no metrics": {"without_metrics": len(speeds)},
     }
@@ -154,8 +159,8 @@ def _draw_deployment(rng: Random, traits: tuple[str, ...]) -> Deployment:
 def _draw_client(rng: Random, traits: tuple[str, ...], ttft_seconds: float) -> Client:
     client = Client(
         MAIN,
-        input_tokens=round(_log_uniform(rng, 100, 2000)),
-        output_tokens=round(_log_uniform(rng, 20, 1500)),
+        input_tokens=round(log_uniform(rng, 100, 2000)),
+        output_tokens=round(log_uniform(rng, 20, 1500)),
         spread=rng.uniform(0.3, 0.95),
         retries=rng.choice((0, 2)),
     )
@@ -175,7 +180,7 @@ def _draw_client(rng: Random, traits: tuple[str, ...], ttft_seconds: float) -> C
 def _add_prompts(rng: Random, traits: tuple[str, ...], client: Client) -> Client:
     prefix = {"prefix_tokens": BLOCK_TOKENS * rng.randint(2, 16)}
     changes = {
-        "unshared": {"input_tokens": round(_log_uniform(rng, 100, 10_000))},
+        "unshared": {"input_tokens": round(log_uniform(rng, 100, 10_000))},
         "system prompts": prefix | {"prefixes": rng.randint(1, 12)},
         "few-shot": prefix | {"is_few_shot": True},
         "chats": {"turns": 4, "think_seconds": rng.uniform(2.0, 8.0)},
@@ -188,8 +193,8 @@ def _draw_background(rng: Random, traits: tuple[str, ...], scene: Scene) -> Clie
     """Return a client that could fill the fleet several times; None if it would take too much CPU time."""
     client = Client(
         BACKGROUND,
-        input_tokens=round(_log_uniform(rng, 200, 10_000)),
-        output_tokens=round(_log_uniform(rng, 20, 1000)),
+        input_tokens=round(log_uniform(rng, 200, 10_000)),
+        output_tokens=round(log_uniform(rng, 20, 1000)),
         starts_at=scene.warm_up_seconds / 2,
         priority="low" if "batch job" in traits else "normal",
         streamed_share=rng.choice((0.0, 1.0)),
@@ -207,5 +212,5 @@ def _select(changes: Mapping[str, Mapping[str, Any]], traits: tuple[str, ...]) -
     return {name: value for trait in traits for name, value in changes.get(trait, {}).items()}
 
 
-def _log_uniform(rng: Random, low: float, high: float) -> float:
+def log_uniform(rng: Random, low: float, high: float) -> float:
     return low * (high / low) ** rng.random()

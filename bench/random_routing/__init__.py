@@ -1,0 +1,1 @@
+"""Routing on random fleets and traffic, beside least-request and the previous release."""
