@@ -138,6 +138,7 @@ OF_THEIR_OWN |= {"docs/gitops.md"}  # test_gitops_recipes.py
 OF_THEIR_OWN |= {"docs/serve.md", "docs/quickstart-fastapi.zh.md"}  # tests/integration/gateway
 OF_THEIR_OWN |= {"docs/tutorial.md"}  # tests/integration/examples
 OF_THEIR_OWN |= {"lab/e2e/README.md"}  # needs the node of `make e2e`
+OF_THEIR_OWN |= {"docs/results.md"}  # benchmarks, which take minutes
 """Pages that have another test for their commands, or another place in this one."""
 
 
@@ -169,6 +170,7 @@ def test_every_documented_getting_started_command_succeeds(scaling_cluster, name
         "redis-cli": f"redis-cli -p {redis.port}",
         "--at 09:00": "--at '1s ago'",
         "http://localhost:9090": prometheus.url,
+        "redis://localhost:6379/0": redis.url,
     }
     urls = {"TRIMTAB_PROMETHEUS_URL": prometheus.url, "TRIMTAB_REDIS_URL": redis.url}
     person = Person(scaling_cluster, tmp_path / "clone", here, **urls)

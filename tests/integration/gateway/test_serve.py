@@ -61,7 +61,11 @@ def test_each_documented_command_serves(fleet, command, monkeypatch):
     urls = {f"http://gpu{number}:8000": fleet.server(f"gpu{number}", ["m"]).url for number in (1, 2)}
     monkeypatch.chdir(fleet.folder)
     Path("servers.txt").write_text("\n".join(urls.values()))
-    gateway = serve_llms(fleet, *(urls.get(word, word) for word in shlex.split(command, comments=True)[2:]), count=2)
+    Path("webhook-secret").write_text(f"whsec_{'A' * 44}")
+    monkeypatch.setenv("XDG_STATE_HOME", str(fleet.folder))
+    words = shlex.split(command, comments=True)[2:]
+    count = len(urls.keys() & words) or len(urls)  # without URLs, it reads servers.txt
+    gateway = serve_llms(fleet, *(urls.get(word, word) for word in words), count=count)
     assert server_of(gateway, model="m") in {"gpu1", "gpu2"}
 
 
