@@ -45,6 +45,7 @@ class SentRequest:
     Attributes:
         batches_ahead: the requests that had to end before it could start, relative to the batch size.
         is_prefill_visible: whether its response is a stream that begins as soon as the prefill ends.
+        prefix: identifies the cached part of its prompt; empty if there is none.
         answered_at: when its response began.
     """
 
@@ -54,6 +55,7 @@ class SentRequest:
     uncached_bytes: int
     batches_ahead: float
     is_prefill_visible: bool = False
+    prefix: str = ""
     answered_at: float = inf
 
 
@@ -70,6 +72,7 @@ class EngineState:
         service_seconds: the mean time for which a request holds a slot; None before the first response.
         progressed_at: when the engine was last seen to produce output.
         models_in_flight: this gateway's requests by model.
+        prefixes_in_flight: this gateway's requests by their cached prefix.
         pending_prefill_bytes: the uncached text of this gateway's streams that await their first token.
     """
 
@@ -100,6 +103,7 @@ class EngineState:
         self.service_seconds: float | None = None
         self.progressed_at = -inf
         self.models_in_flight: Counter[str] = Counter()
+        self.prefixes_in_flight: Counter[str] = Counter()
 
     # The present state
 
@@ -182,6 +186,7 @@ class EngineState:
         self._sent.add(sent)
         self._prompt_bytes += sent.prompt_bytes
         self.models_in_flight[sent.model] += 1
+        self.prefixes_in_flight[sent.prefix] += 1
         self.backlog.add(sent, sent.uncached_bytes, sent.sent_at)
         if sent.is_prefill_visible:
             self._prefilling.add(sent)
@@ -210,9 +215,8 @@ class EngineState:
         self._unstarted.pop(sent, None)
         self._end_prefill(sent)
         self.backlog.remove(sent, now, was_processed=succeeded)
-        self.models_in_flight[sent.model] -= 1
-        if not self.models_in_flight[sent.model]:
-            del self.models_in_flight[sent.model]
+        _count_down(self.models_in_flight, sent.model)
+        _count_down(self.prefixes_in_flight, sent.prefix)
         if not succeeded:
             return
         self.progressed_at = now
@@ -287,6 +291,12 @@ class EngineState:
         self.predictions.inference.update()
         # Behind a standing queue, the batch is as large as the slots, the KV cache and the prefill speed allow.
         self.batch_limit = (self.reading.running or 1.0) if self._has_standing_queue else self.slots.count
+
+
+def _count_down(counts: Counter[str], key: str) -> None:
+    counts[key] -= 1
+    if not counts[key]:
+        del counts[key]
 
 
 def _ran_beside(other: SentRequest, ended: SentRequest, now: float) -> bool:

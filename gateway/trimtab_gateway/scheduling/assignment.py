@@ -12,6 +12,7 @@ from trimtab_gateway.pool.pool import Engine, Pool, Server, Tier
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.routes import is_inference, is_prediction
 from trimtab_gateway.scheduling.context import Prompts
+from trimtab_gateway.scheduling.costs.prefix_cache import prefix_key
 from trimtab_gateway.scheduling.filters.context_length import is_last_resort
 from trimtab_gateway.scheduling.metrics import Failure, Histogram, PickerMetrics, metrics_of
 
@@ -97,6 +98,7 @@ class Assignment:
             shows_start = self._request.awaits_first_token and not self._request.may_withhold_output
             self._sent = SentRequest(model, now, size_bytes, size_bytes - cached_bytes, engine.state.batches_ahead)
             self._sent.is_prefill_visible = self._request.is_streaming and not self._request.may_withhold_output
+            self._sent.prefix = "" if prompt is None else prefix_key(prompt, cached_bytes)
             engine.state.record_sent(self._sent, shows_start=shows_start)
         self.ticket = server.pool.state.open_ticket(engine.stats, prompt, now)
         self._server_metrics = metrics_of(server)

@@ -1,4 +1,4 @@
-"""A prompt avoids pending prefills and long answers, but only among the servers with equal cache hits."""
+"""A prompt avoids pending prefills and long answers among equal cache hits, and only a hot prefix is copied."""
 
 from random import Random
 
@@ -90,3 +90,27 @@ def test_long_answers_to_tiny_prompts_count_as_work(clock, answer_tokens, expect
         usage = (sum(sizes) / 4 + len(sizes) * answer_tokens) / cache_tokens
         state.record_reading(EngineReading(running=len(sizes), waiting=0, kv_usage=usage), clock.monotonic())
     assert server_for(service, text("new", 100)) == expected
+
+
+@pytest.mark.parametrize(
+    ("sharers", "others", "expected"),
+    [(12, 0, 2), (3, 0, 1), (5, 20, 1)],
+    ids=["hot", "few requests", "small share"],
+)
+def test_only_a_hot_prefix_is_copied_to_a_less_busy_server(clock, sharers, others, expected):
+    service = Pools(clock).add("llm", [1, 2], llm=True, prefix_aware=True)
+    document = text("document", 32_768)
+    answer(send(service, document, to=1))
+    for number in range(sharers):
+        send(service, document + text(number, 100), to=1).on_first_token()
+    for number in range(others):
+        send(service, text(number, 100), to=1).on_first_token()
+    for number in range(3):  # with fewer, the bound on the imbalance would decide
+        send(service, text(number, 100), to=2).on_first_token()
+    assert server_for(service, document + text("new", 100)) == expected
+
+
+def test_prefix_is_forgotten_with_its_last_request(service):
+    for _ in range(2):
+        answer(sent := send(service, text("document", 8000), to=PREFILLING))
+    assert not sent.engine.state.prefixes_in_flight
