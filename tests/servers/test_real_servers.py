@@ -9,6 +9,7 @@ import requests
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.job_server import jsonl
 
+from lab.key_roles import GATEWAY_REFUSALS, call, hung_picker, spellings
 from lab.real_servers import PROGRAMS, RealServers, create_ollama_model
 from lab.serve import Serve
 
@@ -139,3 +140,46 @@ def test_openais_sdk_runs_and_cancels_batches_on_llamacpp(servers):
     assert [(batch.id, batch.status) for batch in sdk.batches.list()] == [(large, "cancelled"), (small, "completed")]
     counts = sdk.batches.retrieve(large).request_counts
     assert counts.completed + counts.failed == 5000
+
+
+APPLICATION, LIMITED = "sk-app-5be1c07a9d3f42e68b10", "sk-limited-5be1c07a9d3f42e68b10"
+OLLAMA_COMMANDS = (
+    *("POST /api/pull", "POST /api/push", "POST /api/create", "POST /api/copy", "DELETE /api/delete"),
+    *(f"POST /api/blobs/sha256:{'0' * 64}", "POST /api/signout", "DELETE /api/user/keys/a"),
+)
+LLAMACPP_COMMANDS = ("POST /models/load", "POST /models/unload", "POST /props", "POST /slots/0", "POST /lora-adapters")
+
+
+@pytest.mark.parametrize("kind", ["ollama", "llama-cpp-router"])
+def test_an_applications_key_changes_no_server_and_a_limited_one_gets_no_other_model(servers, kind):
+    if kind == "ollama":
+        url, commands = servers.start_ollama("mine", "other"), OLLAMA_COMMANDS
+    else:
+        servers.write_model("mine")
+        folder = servers.write_model("other").parent
+        url, commands = servers.start_llamacpp("--models-dir", str(folder)), LLAMACPP_COMMANDS
+    (servers.folder / "keys").write_text(f"version: 2\napp {APPLICATION}\nlimited {LIMITED} models=mine\n")
+    gateway = servers.enter_context(Serve(servers.folder / "log", url, f"--api-keys-file={servers.folder / 'keys'}"))
+    eventually(lambda: f"is up: {kind}," in gateway.output(), describe=gateway.output)
+
+    def chat(key, fields):
+        body = b'{%b, "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 2}' % fields
+        return call(gateway, key, f"POST {CHAT}", body)
+
+    def check_refusals():
+        for method, path in map(str.split, commands):
+            for target in spellings(path, kind):
+                assert call(gateway, APPLICATION, f"{method} {target}", {"model": "other"}).code in GATEWAY_REFUSALS
+        for fields in (b'"model": "other"', b'"model": "mine", "model": "other"', b'"model": "mine", "Model": "other"'):
+            assert chat(LIMITED, fields).code in ("model_not_found", "picker_unavailable")
+        assert call(gateway, LIMITED, "POST /api/show", {"name": "other"}).code
+        assert chat(APPLICATION, b'"model": "other"').status == 200
+
+    assert chat(LIMITED, b'"model": "mine"').status == 200
+    for path in ("/v1/models", "/models", "/api/tags", "/api/ps"):
+        assert b"other" not in call(gateway, LIMITED, f"GET {path}").body
+    assert b"mine" in call(gateway, LIMITED, "GET /v1/models").body
+    check_refusals()
+    with hung_picker(gateway, LIMITED):
+        check_refusals()
+    assert len(get(url, "/v1/models")["data"]) == 2

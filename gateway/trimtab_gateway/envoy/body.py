@@ -15,6 +15,7 @@ from trimtab_gateway.envoy.prefill import PrefillPlan
 from trimtab_gateway.envoy.proxy import Proxy
 from trimtab_gateway.grpc.call import OutOfMemory
 from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.request.access import models_in_body
 from trimtab_gateway.request.answer import NO_ROOM_FOR_BODY, Answered
 from trimtab_gateway.request.document import ModelScanner, read_body
 from trimtab_gateway.services.lookup import Destination
@@ -28,6 +29,7 @@ class Body:
         is_read: whether it has been parsed, or given up on.
         document: the parsed JSON. It is dropped once it is hashed, so that a waiting request takes little memory.
         prompts: the hashed prompt for each pool that may get the request.
+        named_models: for a key that is limited to models, all that the body names; None if that is uncertain.
         parse_seconds: the time that parsing and hashing have taken.
     """
 
@@ -41,6 +43,7 @@ class Body:
         self.is_read = False
         self.document: Mapping[str, Any] | None = None
         self.prompts: dict[Pool, Prompt] = {}
+        self.named_models: list[str] | None = None
         self.parse_seconds = 0.0
 
     def reserve_memory(self, service: Service) -> None:
@@ -55,6 +58,12 @@ class Body:
             return False
         await self._read(replies.Route(), may_be_skipped=False)
         return True
+
+    async def read_for(self, destination: Destination) -> None:
+        """Read the body whether or not its service needs it, if the proxy can deliver it, and hash the prompt."""
+        if not self.is_read and self._check_proxy():
+            await self._read(self._proxy.route_to(destination, ""), may_be_skipped=False)
+            self.hash_prompts([destination.service])
 
     async def read_prompt(self, destination: Destination, *, may_be_skipped: bool) -> None:
         """Read the body if its service needs it and the proxy can deliver it, and hash the prompt.
@@ -92,6 +101,8 @@ class Body:
         started_at = self._clock.monotonic()
         self.is_read = True
         self.document = None if data is None else read_body(self._request, data, scanner)
+        if data is not None and self._request.allowed_models is not None:
+            self.named_models = models_in_body(self._request, data)
         if self.document is None and scanner.candidates:
             known = filter(self._proxy.picker.directory.by_model, scanner.candidates)
             self._request.model = next(known, scanner.candidates[0])

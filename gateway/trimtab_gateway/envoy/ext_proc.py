@@ -31,7 +31,7 @@ async def handle(picker: Picker, call: Call) -> None:
         request = await proxy.receive_request()
         job_step = None if picker.directory.shared.jobs is None else request.headers.get(JOB_HEADER)
         request.is_job = job_step == "run"
-        if proxy.may_route_alone:
+        if proxy.may_route_alone and not request.is_application:
             return
         try:
             with BodyTransfer(proxy) as transfer, ExitStack() as held:

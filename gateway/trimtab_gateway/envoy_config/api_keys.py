@@ -2,21 +2,43 @@
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Callable
 from copy import deepcopy
 from pathlib import Path
+from secrets import token_hex
 from typing import Any
+from urllib.parse import quote
 
-from trimtab_gateway.envoy_config.config import DISABLED, EnvoyConfig, extension, lua_filter, message
-from trimtab_gateway.envoy_config.key_file import parse_keys
+from trimtab_gateway.envoy_config.config import (
+    DISABLED,
+    EXT_PROC,
+    EnvoyConfig,
+    extension,
+    forward_to_picker,
+    lua_filter,
+    message,
+    named,
+)
+from trimtab_gateway.envoy_config.key_file import ADMIN, VERSION_LINE, Key, KeyFile, decode, is_cut_off, parse_keys
+from trimtab_gateway.envoy_config.picker_approval import approval_filter, refusal_mapper
 from trimtab_gateway.envoy_config.watched_files import WatchedFiles
-from trimtab_gateway.request.headers import TENANT_HEADER
+from trimtab_gateway.request.headers import ACCESS_HEADER, MODELS_HEADER, TENANT_HEADER
 
 CREDENTIALS_FILTER = "credentials.lua"
 KEYS_FILTER = "api_keys"
+ACCESS_FILTER = "access.lua"
 BUFFER_FILTER = "exempt_buffer"
 KEY_HEADER = "x-trimtab-key"
 EXEMPT_BUFFER_BYTES = 65536
 """Bounds the memory for the body of a request that must have none."""
+EMPTY_FILE_READS = 8
+"""With a read every half second, how long a file must stay empty to revoke all keys."""
+MAX_LOGGED_PROBLEMS = 10
+_NO_ROLES = (
+    f"every key may change the servers, because the file has no roles. Begin it with the line `{VERSION_LINE}`. "
+    "`TENANT KEY` is then an application's key, and `TENANT KEY admin` keeps all rights"
+)
 _BUFFER = "extensions.filters.http.buffer.v3.Buffer"
 _HEALTH_METHODS = {"name": ":method", "string_match": {"safe_regex": {"regex": "GET|HEAD"}}}
 _PREFLIGHT = (
@@ -40,52 +62,119 @@ _ERROR = {
     "code": "invalid_api_key",
 }
 
+log = logging.getLogger("gateway")
+
 
 class ApiKeys(WatchedFiles):
-    """Requires a key from a file, and names its tenant in `x-trimtab-tenant`."""
+    """Requires a key from a file, names its tenant in `x-trimtab-tenant`, and applies its role.
+
+    Args:
+        may_reach_llm: returns whether any server may be an LLM's.
+    """
 
     checks_api_keys = True
 
-    def __init__(self, flag: str, path: Path) -> None:
-        self._tenants: dict[str, str] = {}
+    def __init__(self, flag: str, path: Path, may_reach_llm: Callable[[], bool] = lambda: True) -> None:
+        self._file: KeyFile | None = None
+        self._may_reach_llm = may_reach_llm
+        self._guards_llm_routes = False
         super().__init__(flag, path)
 
     def load(self, contents: list[bytes]) -> None:
-        """Adopt the keys of the file."""
-        self._tenants = parse_keys(contents[0], self._tenants)
+        """Adopt the keys of the file. Once the gateway runs, an invalid line costs only its own key."""
+        text = decode(contents[0])
+        previous = self._file
+        if previous is not None and is_cut_off(text, previous):
+            raise ValueError("its last line may be truncated")
+        file = parse_keys(text, previous)
+        if not (file.keys or file.problems):
+            file.problems.append(f"it has no keys; expected `{VERSION_LINE}`, and then lines of the form `TENANT KEY`")
+        if file.problems and previous is None:
+            raise ValueError(file.problems[0])
+        self._file = file
+        where = f"{self.flag} {self.paths[0]}"
+        if file.problems:
+            problems = "; ".join(file.problems[:MAX_LOGGED_PROBLEMS])
+            log.warning("%s: %s. Only the keys on valid lines work: %d", where, problems, len(file.keys))
+        if file.keys and not file.has_roles:
+            log.warning("%s: %s", where, _NO_ROLES)
+
+    def reads_to_settle(self, contents: list[bytes] | str) -> int:
+        """Wait longer for an empty file, because a shell empties it before the program that writes it has started."""
+        return EMPTY_FILE_READS if contents == [b""] else super().reads_to_settle(contents)
 
     def publish(self, config: EnvoyConfig) -> object:
         """Write the filter that checks the keys. Replacing it affects only new requests."""
+        keys = self._file.keys if self._file else {}
+        credentials = [{"key": secret, "client": _describe_client(key)} for secret, key in keys.items()]
         http_filter = extension(
             KEYS_FILTER,
             "extensions.filters.http.api_key_auth.v3.ApiKeyAuth",
-            credentials=[{"key": key, "client": tenant} for key, tenant in self._tenants.items()],
+            credentials=credentials or [{"key": token_hex(32), "client": "nobody"}],  # never an empty list
             key_sources=[{"header": KEY_HEADER}],
             forwarding={"header": TENANT_HEADER, "hide_credentials": True},
         )
         return config.write_filter(http_filter)
 
+    def refresh(self, config: EnvoyConfig) -> None:
+        """Follow the file, and the kinds of the servers."""
+        super().refresh(config)
+        if self._must_guard_llm_routes() != self._guards_llm_routes:
+            self._publish_approval(config)
+
+    def _must_guard_llm_routes(self) -> bool:
+        """Return whether an application's key could reach an LLM server without the picker."""
+        return self._file is not None and self._file.has_roles and self._may_reach_llm()
+
+    def _publish_approval(self, config: EnvoyConfig) -> object:
+        """Write the filter for requests that the picker has not seen."""
+        must_guard = self._must_guard_llm_routes()
+        entry = config.write_filter(approval_filter(may_reach_llm=must_guard))
+        self._guards_llm_routes = must_guard
+        return entry
+
     def edit(self, config: EnvoyConfig) -> None:
-        """Add the filters, the exempt routes and the JSON error."""
+        """Add the filters, the exempt routes and the JSON errors."""
+        config.add_http_filter(_script(ACCESS_FILTER))
         config.add_http_filter(self.publish(config))
-        credentials = lua_filter(CREDENTIALS_FILTER)
-        credentials["typed_config"]["clear_route_cache"] = False  # it must see the route that has chosen the filters
-        config.add_http_filter(credentials)
+        config.add_http_filter(_script(CREDENTIALS_FILTER))
         buffer = extension(BUFFER_FILTER, _BUFFER, max_request_bytes=EXEMPT_BUFFER_BYTES)
         config.add_http_filter({**buffer, "disabled": True})
+        config.allow_large_patterns()
+        approval = self._publish_approval(config)
         for host in config.virtual_hosts:
             default_route = host["routes"][-1]
             host["routes"][:0] = [_exempt_route(default_route, match) for match in EXEMPT_MATCHES]
         for manager in config.connection_managers:
-            manager.setdefault("local_reply_config", {}).setdefault("mappers", []).insert(0, _refusal_mapper())
+            filters = manager["http_filters"]
+            filters.insert(filters.index(named(filters, EXT_PROC)) + 1, approval)
+            forward_to_picker(manager, ACCESS_HEADER, MODELS_HEADER)
+            mappers = manager.setdefault("local_reply_config", {}).setdefault("mappers", [])
+            mappers[:0] = [_refusal_mapper(), refusal_mapper()]
 
 
 def protect_status_route(route: Any) -> None:
     """Check keys on a read-only route that skips all filters, and have browsers ask for one as a password."""
-    for name in (CREDENTIALS_FILTER, KEYS_FILTER):
+    for name in (CREDENTIALS_FILTER, KEYS_FILTER, ACCESS_FILTER):
         del route["typed_per_filter_config"][name]
     _mark_route(route, "accepts_password")
+    route["metadata"]["filter_metadata"][ACCESS_FILTER] = {"is_status": True}
     route["response_headers_to_add"] = [_header("www-authenticate", 'Basic realm="Trimtab"')]
+
+
+def _describe_client(key: Key) -> str:
+    """Return a key's tenant, followed by its role unless it is an administrator's. `access.lua` splits this."""
+    if ADMIN in key.grants:
+        return key.tenant
+    models = ",".join(quote(name, safe="") for name in key.models)
+    return f"{key.tenant} {','.join(['application', *sorted(key.grants)])} {models}".rstrip()
+
+
+def _script(name: str) -> dict[str, Any]:
+    """Build a Lua filter that sees the route which has chosen the filters."""
+    http_filter = lua_filter(name)
+    http_filter["typed_config"]["clear_route_cache"] = False
+    return http_filter
 
 
 def _exempt_route(default_route: Any, match: Any) -> Any:

@@ -12,6 +12,8 @@ EXT_PROC = "envoy.filters.http.ext_proc"
 ROUTER = "envoy.filters.http.router"
 DISABLED = {"@type": "type.googleapis.com/envoy.config.route.v3.FilterConfig", "disabled": True}
 """Turns a filter off for a route."""
+MAX_REGEX_PROGRAM_SIZE = 5000
+"""Envoy's default of 100 is too low for lists of routes, and for long names."""
 LUA = "extensions.filters.http.lua.v3.Lua"
 
 
@@ -34,6 +36,16 @@ def lua_filter(file_name: str, prelude: str = "") -> dict[str, Any]:
 def named(entries: Any, name: str) -> Any:
     """Return the listener, cluster or filter with this name. Raise `KeyError` if there is none."""
     return {entry["name"]: entry for entry in entries}[name]
+
+
+def forward_to_picker(manager: Any, *headers: str) -> None:
+    """Have a connection manager show the picker these request headers."""
+    if (
+        rules := named(manager["http_filters"], EXT_PROC)["typed_config"]
+        .get("forward_rules", {})
+        .get("allowed_headers")
+    ):
+        rules["patterns"] += [{"exact": name} for name in headers if {"exact": name} not in rules["patterns"]]
 
 
 class EnvoyConfig:
@@ -82,6 +94,13 @@ class EnvoyConfig:
             filters = manager["http_filters"]
             position = filters.index(named(filters, before)) if before else 0
             filters.insert(position, http_filter)
+
+    def allow_large_patterns(self) -> None:
+        """Raise Envoy's limit on the size of a regular expression."""
+        layer = {"name": "patterns", "static_layer": {"re2.max_program_size.error_level": MAX_REGEX_PROGRAM_SIZE}}
+        layers = self.root.setdefault("layered_runtime", {}).setdefault("layers", [])
+        if layer not in layers:
+            layers.insert(0, layer)
 
     def write_resource(self, file_name: str, resource: Any) -> dict[str, Any]:
         """Write an xDS resource, and return its config source. Envoy reloads it whenever it is written again."""

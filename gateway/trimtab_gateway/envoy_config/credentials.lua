@@ -2,7 +2,9 @@
 -- This script lets nobody in: Envoy skips a script that fails, so the decision is left to api_key_auth.
 
 local KEY_HEADER = 'x-trimtab-key'
-local REMOVED_HEADERS = { 'authorization', 'x-api-key', 'api-key', 'x-trimtab-tenant', KEY_HEADER }
+local REMOVED_HEADERS = {
+  'authorization', 'x-api-key', 'api-key', 'x-trimtab-tenant', 'x-trimtab-access', 'x-trimtab-models', KEY_HEADER,
+}
 local BASE64_DIGITS = 'ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/'
 
 local function decode_base64(text)

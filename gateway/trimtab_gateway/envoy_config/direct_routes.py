@@ -15,6 +15,7 @@ from trimtab_gateway.envoy.eds import CONFIG_VERSION, DIRECT_CLUSTERS
 from trimtab_gateway.envoy.replies import POOL, SERVER_HEADER
 from trimtab_gateway.envoy_config.config import DISABLED, EXT_PROC, EnvoyConfig, message
 from trimtab_gateway.envoy_config.feature import Feature
+from trimtab_gateway.envoy_config.picker_approval import APPROVAL_FILTER
 from trimtab_gateway.request.headers import SERVICE_HEADER
 from trimtab_gateway.services.direct import PICKER_HEADERS, SMALL_BODY_LENGTH, STATELESS_LLM_ROUTES, DirectService
 from trimtab_gateway.services.directory import PATH_PREFIX
@@ -28,11 +29,14 @@ OUTLIER_DETECTION = {
 }
 BUFFER_LIMIT_BYTES = 1 << 20
 """The largest body that is kept for a retry. It is low because the picker does not account for this memory."""
-MAX_REGEX_PROGRAM_SIZE = 5000
-"""Envoy's default of 100 is too low for the routes above, and for long names."""
 
 _UPLOADS_FILTER = "uploads.lua"
 _PICKER_FILTERS = (EXT_PROC, "envoy.filters.http.lua", "prefill.lua")
+_SKIPPED_UNTIL_REMATCHED = {
+    EXT_PROC: message("extensions.filters.http.ext_proc.v3.ExtProcPerRoute", disabled=True),
+    APPROVAL_FILTER: message("extensions.filters.http.rbac.v3.RBACPerRoute"),
+}
+"""Envoy chooses the filters before it checks the key. Unlike `DISABLED`, these let a key's role bring them back."""
 _NOT_FOR_PICKER = [{"name": name, "present_match": False} for name in PICKER_HEADERS]
 _NOT_PICKED = {"filter": "envoy.lb", "path": [{"key": POOL}], "value": {"present_match": True}, "invert": True}
 """Envoy matches the routes again when an upload ends, by which time the picker may have changed the path."""
@@ -57,6 +61,7 @@ class DirectRoutes(Feature):
         self.flag = flag
         self._shared = shared
         self._names_server = names_server
+        self._overrides: dict[str, Any] = {}
         self._tables: list[Any] = []  # the distinct route configurations, without direct routes
 
     def finish(self, config: EnvoyConfig) -> None:
@@ -69,8 +74,8 @@ class DirectRoutes(Feature):
         for cluster in list(config.clusters):
             if name := DIRECT_CLUSTERS.get(cluster["name"]):
                 config.clusters.append({"outlier_detection": OUTLIER_DETECTION, **deepcopy(cluster), "name": name})
-        layer = {"name": "direct", "static_layer": {"re2.max_program_size.error_level": MAX_REGEX_PROGRAM_SIZE}}
-        config.root.setdefault("layered_runtime", {}).setdefault("layers", []).insert(0, layer)
+        config.allow_large_patterns()
+        self._overrides = _SKIPPED_UNTIL_REMATCHED if config.has_api_keys else {}
         for manager in managers:
             table = manager.pop("route_config")
             if table not in self._tables:
@@ -117,7 +122,7 @@ class DirectRoutes(Feature):
                     "cluster": DIRECT_CLUSTERS[route["route"]["cluster"]],
                     "metadata_match": {"filter_metadata": {"envoy.lb": {POOL: service.pool}}},
                 }
-                copy["typed_per_filter_config"] = dict.fromkeys(filters, DISABLED)
+                copy["typed_per_filter_config"] = dict.fromkeys(filters, DISABLED) | self._overrides
                 if self._names_server:
                     header = {"header": {"key": SERVER_HEADER, "value": "%UPSTREAM_METADATA(trimtab:server)%"}}
                     copy["response_headers_to_add"] = [*route.get("response_headers_to_add", ()), header]

@@ -1,7 +1,7 @@
 """The routes to the jobs process, and the listener through which that process runs each job.
 
 The listener is a copy of the clients' one without TLS and keys, on a Unix socket. A job therefore takes the ordinary
-path under its tenant's name, and no key has to be stored.
+path under its tenant's name and role, and no key has to be stored.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-from trimtab_gateway.envoy_config.api_keys import BUFFER_FILTER, CREDENTIALS_FILTER, KEYS_FILTER
-from trimtab_gateway.envoy_config.config import DISABLED, EXT_PROC, EnvoyConfig, extension, named
+from trimtab_gateway.envoy_config.api_keys import ACCESS_FILTER, BUFFER_FILTER, CREDENTIALS_FILTER, KEYS_FILTER
+from trimtab_gateway.envoy_config.config import DISABLED, EnvoyConfig, extension, forward_to_picker
 from trimtab_gateway.envoy_config.feature import Feature
 from trimtab_gateway.request.headers import JOB_HEADER
 
@@ -58,7 +58,7 @@ class JobRoutes(Feature):
         for manager in config.connection_managers:
             manager.setdefault("early_header_mutation_extensions", []).append(removal)
             names = [entry["name"] for entry in manager["http_filters"][:-1]]
-            skipped = {name: DISABLED for name in names if name not in _KEY_FILTERS}
+            skipped = {name: DISABLED for name in names if name not in (*_KEY_FILTERS, ACCESS_FILTER)}
             action = {"cluster": _NAME, "timeout": "0s", "idle_timeout": f"{MAX_WAIT_SECONDS + 60}s"}
             routes = [{"match": match, "route": action, "typed_per_filter_config": skipped} for match in _MATCHES]
             for host in manager["route_config"]["virtual_hosts"]:
@@ -71,8 +71,7 @@ def _forwarder_listener(config: EnvoyConfig, socket: Path) -> dict[str, Any]:
     manager = network_filter["typed_config"]
     filters = manager["http_filters"]
     filters[:] = [entry for entry in filters if entry["name"] not in (*_KEY_FILTERS, BUFFER_FILTER)]
-    if rules := named(filters, EXT_PROC)["typed_config"].get("forward_rules", {}).get("allowed_headers"):
-        rules["patterns"].append({"exact": JOB_HEADER})
+    forward_to_picker(manager, JOB_HEADER)
     table = manager["route_config"]
     for host in table["virtual_hosts"]:  # the routes that skip filters are those of the dashboard and of probes
         host["routes"] = [route for route in host["routes"] if "typed_per_filter_config" not in route]

@@ -1,63 +1,161 @@
-"""Parses the file of tenants and their API keys. No error quotes the file, because any part of it may be a key."""
+"""Parses the file of API keys. No message quotes the file, because any part of it may be a key. This module is pure."""
 
 from __future__ import annotations
 
 import codecs
 import re
 from collections.abc import Collection
+from dataclasses import dataclass, field
+from itertools import pairwise
 
 from trimtab_gateway.request.headers import MAX_TENANT_CHARACTERS
 
 UNGUESSABLE_CHARACTERS = 20
 """A key of this length is hard to guess even if it was cut short, and is no word from a heading."""
+MAX_MODELS_CHARACTERS = 4000
+"""The models of a key travel in a header of each request."""
+ADMIN, METRICS, HIGH_PRIORITY = "admin", "metrics", "high-priority"
+VERSION_LINE = "version: 2"
+_GRANTS = {ADMIN: ADMIN, METRICS: METRICS, "dashboard": METRICS, "highpriority": HIGH_PRIORITY}
 _COMMENT = re.compile(r"(^|\s)#.*")
 _PADDING = " ,;"
+_VERSION = re.compile(r"""["']?version["']?[ ,;:=|]*["']?v?(?P<number>[0-9]{1,3})["']?""", re.IGNORECASE)
 _ENTRY = re.compile(
-    r"""(["']?)(?P<tenant>\w[\w.@/+-]*)\1 (?:\ ?[,;:=|]\ ?|\ ) (["']?)(?P<key>(?:(?![,;"'])[!-~])+)\3""",
+    r"""(["']?)(?P<tenant>\w[\w.@/+-]*)\1 (?:\ ?[,;:=|]\ ?|\ ) (["']?)(?P<key>(?:(?![,;"'])[!-~])+)\3
+        (?P<grants>[\ ,;].*)?""",
     re.VERBOSE | re.ASCII,
 )
-_HEADING = re.compile(r"\W*[a-z_]+[ ,;:=|\"']+((api|access|secret)[ _-]?)?(key|token)s?\W*", re.IGNORECASE)
+_MODELS = re.compile(r"""(?<![\w-])models? ?[=:] ?["']?(?P<names>[^ ,;"']+(?: ?, ?[^ ,;"']+)*)""", re.IGNORECASE)
+_HEADING = re.compile(
+    r"\W*[a-z_]+[ ,;:=|\"']+((api|access|secret)[ _-]?)?(key|token)s?(\W+(grants?|roles?))?\W*", re.IGNORECASE
+)
+_EMAIL_ADDRESS = re.compile(r"[\w.+-]+@[a-z0-9-]+(\.[a-z0-9-]+)*\.[a-z]{2,}", re.IGNORECASE)
 
 
-def parse_keys(data: bytes, keys_in_use: Collection[str] = ()) -> dict[str, str]:
-    """Return the tenant of each key. Raise `ValueError` if a line is invalid, or the file may be incomplete."""
+@dataclass(frozen=True, slots=True)
+class Key:
+    """Whose a key is, and what it may do beyond inference.
+
+    Attributes:
+        models: the only models that it may use; empty for all.
+    """
+
+    tenant: str
+    grants: frozenset[str] = frozenset()
+    models: tuple[str, ...] = ()
+
+
+@dataclass(slots=True)
+class KeyFile:
+    """What is valid in a file.
+
+    Attributes:
+        has_roles: whether it has the version line. Without that, every key is an administrator's.
+        problems: what is wrong with each other line.
+    """
+
+    text: str = ""
+    keys: dict[str, Key] = field(default_factory=dict)
+    has_roles: bool = False
+    problems: list[str] = field(default_factory=list)
+
+
+def decode(data: bytes) -> str:
+    """Return the text of a file in UTF-8 or UTF-16."""
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = data.decode("utf-16" if is_utf16 else "utf-8", errors="replace").replace("\ufeff", "")
-    tenants: dict[str, str] = {}
-    for number, line in enumerate(text.splitlines(keepends=True), start=1):
-        entry = " ".join(_COMMENT.sub("", line).split()).strip(_PADDING)
-        if not entry or _HEADING.fullmatch(entry):
+    return data.decode("utf-16" if is_utf16 else "utf-8", errors="replace").replace("\ufeff", "")
+
+
+def is_cut_off(text: str, previous: KeyFile) -> bool:
+    """Return whether a file ends before the key, or within a word, of a line that it had before."""
+    last_line = text.rpartition("\n")[2]
+    rests = (line.removeprefix(last_line) for line in previous.text.splitlines() if line.startswith(last_line))
+    has_key = _ENTRY.match(" ".join(last_line.split())) is not None
+    ends_word = [has_key and not rest[:1].strip() for rest in rests]
+    return bool(last_line.strip() and ends_word) and not any(ends_word)
+
+
+def parse_keys(text: str, previous: KeyFile | None = None) -> KeyFile:
+    """Return the keys of the valid lines. Roles stay in force once a file has had them, whatever happens to it."""
+    previous = previous or KeyFile()
+    lines = [
+        (line, " ".join(_COMMENT.sub("", line).split()).strip(_PADDING)) for line in text.splitlines(keepends=True)
+    ]
+    versions = {int(match["number"]) for _, entry in lines if (match := _VERSION.fullmatch(entry))}
+    file = KeyFile(text, has_roles=bool(versions) or previous.has_roles)
+    if versions - {2} or (previous.has_roles and not versions):
+        file.problems.append(f"expected the line `{VERSION_LINE}`")
+    ambiguous = set()
+    for number, (line, entry) in enumerate(lines, start=1):
+        if not entry or _HEADING.fullmatch(entry) or _VERSION.fullmatch(entry):
             continue
         try:
-            tenant, key = _parse_entry(entry)
+            secret, key = _parse_entry(entry, has_roles=file.has_roles)
         except ValueError as error:
-            raise ValueError(f"line {number}: {error}") from error
-        if line.endswith(key) and _may_be_truncated(key, {*keys_in_use, *tenants}):
-            raise ValueError(f"line {number}: the key may be truncated; if it is complete, end the line with a newline")
-        if tenants.setdefault(key, tenant) != tenant:
-            raise ValueError(f"line {number}: another tenant has the same key")
-    if not tenants:
-        raise ValueError("it has no keys; expected lines of the form `TENANT KEY`")
-    return tenants
+            file.problems.append(f"line {number}: {error}")
+            continue
+        if line.splitlines() == [line] and _may_be_truncated(line, secret, key, previous, file.keys):
+            file.problems.append(f"line {number}: it may be truncated; if it is complete, end it with a newline")
+        elif file.keys.setdefault(secret, key) != key:
+            file.problems.append(f"line {number}: another line has the same key")
+            ambiguous.add(secret)
+    file.keys = {secret: key for secret, key in file.keys.items() if secret not in ambiguous}
+    return file
 
 
-def _parse_entry(entry: str) -> tuple[str, str]:
-    """Return the tenant and the key of a line without comments or padding."""
+def _parse_entry(entry: str, *, has_roles: bool) -> tuple[str, Key]:
+    """Return the key of a line without comments or padding, and its description."""
     match = _ENTRY.fullmatch(entry)
     if match is None or len(match["tenant"]) > MAX_TENANT_CHARACTERS:
-        raise ValueError("expected `TENANT KEY`: two fields of ASCII text, such as team-a sk-3f9c, or a # comment")
-    tenant, key = match.group("tenant", "key")
-    if len(key) < UNGUESSABLE_CHARACTERS:
-        if tenant.startswith("sk-"):
-            raise ValueError("expected the tenant first, and then its key")
-        if key.isalpha() or not any(map(str.isalpha, key)):
-            raise ValueError("expected `TENANT KEY`, and a word or number is too weak; try `openssl rand -hex 24`")
-    return tenant, key
+        raise ValueError("expected `TENANT KEY` and any grants in ASCII, such as team-a sk-3f9c, or a # comment")
+    tenant, secret = match.group("tenant", "key")
+    if _looks_swapped(tenant, secret):
+        raise ValueError("expected the tenant first, and then its key")
+    if len(secret) < UNGUESSABLE_CHARACTERS and (secret.isalpha() or not any(map(str.isalpha, secret))):
+        raise ValueError("expected `TENANT KEY`, and a word or number is too weak; try `openssl rand -hex 24`")
+    if has_roles:
+        return secret, _parse_grants(tenant, match["grants"] or "")
+    if match["grants"]:
+        raise ValueError(f"expected `TENANT KEY`; for grants after the key, begin the file with `{VERSION_LINE}`")
+    return secret, Key(tenant, frozenset({ADMIN}))
 
 
-def _may_be_truncated(key: str, other_keys: set[str]) -> bool:
-    """Return whether a key at the very end of the file is the start of another, or would be the easiest to guess."""
-    if key in other_keys:
+def _parse_grants(tenant: str, text: str) -> Key:
+    """Parse what follows the key."""
+    names = (name.strip() for match in _MODELS.finditer(text) for name in match["names"].split(","))
+    models = tuple(dict.fromkeys(names))
+    words = re.findall(r"""[^ ,;|"']+""", _MODELS.sub(" ", text).lower())
+    grants = {_GRANTS.get(re.sub("[-_]", "", word), "") for word in words}
+    if "" in grants:
+        raise ValueError(f"expected only {ADMIN}, {METRICS}, {HIGH_PRIORITY} or models=A,B after the key")
+    if models and ADMIN in grants:
+        raise ValueError(f"{ADMIN} can change any server, so it cannot be limited to models")
+    if any("*" in name for name in models) or len("".join(models)) > MAX_MODELS_CHARACTERS:
+        raise ValueError(f"expected whole model names without wildcards, of {MAX_MODELS_CHARACTERS} characters in all")
+    return Key(tenant, frozenset(grants), models)
+
+
+def _looks_swapped(tenant: str, secret: str) -> bool:
+    """Return whether the first field looks more like a key than the second."""
+    if _EMAIL_ADDRESS.fullmatch(secret) or (tenant.startswith("sk-") and len(secret) < UNGUESSABLE_CHARACTERS):
+        return True
+    return _randomness(tenant) >= 2 * _randomness(secret) + 3  # the margin lets a tenant be a UUID
+
+
+def _randomness(text: str) -> int:
+    """Score how much a field looks generated: by changes between digits and letters, long runs, and a key's prefix."""
+    runs = re.findall(r"[A-Za-z0-9]+", text)
+    changes: int = sum(left.isdigit() != right.isdigit() for run in runs for left, right in pairwise(run))
+    has_long_run = max(map(len, runs), default=0) >= UNGUESSABLE_CHARACTERS
+    return changes + 5 * has_long_run + 3 * text.lower().startswith(("sk-", "sk_"))
+
+
+def _may_be_truncated(line: str, secret: str, key: Key, previous: KeyFile, earlier: Collection[str]) -> bool:
+    """Return whether a last line without a newline has lost its limit on models, or the end of its key."""
+    if before := previous.keys.get(secret):
+        return bool(before.models) and not key.models
+    others = {*previous.keys, *earlier}
+    if not line.endswith(secret) or secret in others:
         return False
-    is_weakest = len(key) < min([UNGUESSABLE_CHARACTERS, *map(len, other_keys)])
-    return is_weakest or any(other.startswith(key) for other in other_keys)
+    is_weakest = len(secret) < min([UNGUESSABLE_CHARACTERS, *map(len, others)])
+    return is_weakest or any(other.startswith(secret) for other in others)

@@ -27,6 +27,7 @@ class WatchedFiles(Feature, ABC):
         self.paths = paths
         self._last_read = self.read()
         self._handled: list[bytes] | str | None = self._last_read
+        self._equal_reads = 1
         self._load_last_read()
 
     @abstractmethod
@@ -37,11 +38,16 @@ class WatchedFiles(Feature, ABC):
     def publish(self, config: EnvoyConfig) -> object:
         """Write what has been loaded for Envoy, and return the configuration that refers to it."""
 
+    def reads_to_settle(self, contents: list[bytes] | str) -> int:  # noqa: ARG002 - subclasses use it
+        """Return how many reads in a row must give these contents before they apply."""
+        return 2
+
     def refresh(self, config: EnvoyConfig) -> None:
-        """Apply a change once two reads agree, so that a write in progress is skipped."""
+        """Apply a change once several reads agree, so that a write in progress is skipped."""
         previous = self._last_read
         self._last_read = self.read()
-        if self._last_read != previous or self._last_read == self._handled:
+        self._equal_reads = self._equal_reads + 1 if self._last_read == previous else 1
+        if self._equal_reads < self.reads_to_settle(self._last_read) or self._last_read == self._handled:
             return
         try:
             self._load_last_read()

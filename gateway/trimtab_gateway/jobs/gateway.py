@@ -13,7 +13,7 @@ from trimtab_gateway.envoy_config.job_routes import CAUSE_HEADER
 from trimtab_gateway.jobs.errors import ApiError, invalid, unavailable
 from trimtab_gateway.jobs.formats import RESULT_HEADERS, StoredRequest, StoredResponse
 from trimtab_gateway.jobs.options import JobOptions
-from trimtab_gateway.request.headers import JOB_HEADER, SERVICE_HEADER
+from trimtab_gateway.request.headers import ACCESS_HEADER, JOB_HEADER, SERVICE_HEADER
 
 MAX_RESULT_BYTES = 128 << 20
 _QUERY_TIMEOUT = aiohttp.ClientTimeout(total=40)  # the search for an unknown model takes up to 30 s
@@ -104,7 +104,7 @@ class Gateway:
     async def find_queue(self, request: StoredRequest) -> str:
         """Return the policy in whose queue a request belongs. Raise `ApiError` if it could never run."""
         service = next(iter(self._needs_key), "")
-        if len(self._needs_key) > 1:
+        if len(self._needs_key) > 1 or ACCESS_HEADER in request.headers:
             try:
                 service = await self._find_service(request)
             except ApiError as error:

@@ -15,7 +15,7 @@ from trimtab.integrations.target import SESSION_HEADER
 from trimtab_gateway.jobs.errors import ApiError, full, invalid, too_large
 from trimtab_gateway.jobs.formats import StoredRequest
 from trimtab_gateway.jobs.options import JobOptions
-from trimtab_gateway.request.headers import SERVICE_HEADER, TENANT_HEADER
+from trimtab_gateway.request.headers import ACCESS_HEADER, MODELS_HEADER, SERVICE_HEADER, TENANT_HEADER
 
 MAX_BODY_BYTES = 64 << 20
 """The largest body that Envoy can retry, and in which the picker finds a model."""
@@ -23,10 +23,12 @@ MAX_UPLOADING_BYTES = 256 << 20
 """Bounds the memory for the bodies of all submissions in progress."""
 STALL_SECONDS = 45.0
 """As for other uploads in `envoy.yaml`."""
+CALLER_HEADERS = (SERVICE_HEADER, TENANT_HEADER, ACCESS_HEADER, MODELS_HEADER)
+"""With these, a job has the rights of the key that submitted it."""
 KEPT_HEADERS = (
     *("accept", "accept-language", "content-encoding", "content-type"),
     *("anthropic-beta", "anthropic-version", "inference-header-content-length", "openai-beta"),
-    *(SESSION_HEADER, SERVICE_HEADER, TENANT_HEADER),
+    *(SESSION_HEADER, *CALLER_HEADERS),
 )
 _KEY_PARAMETER = re.compile(r"(x[-_]?)?api[-_]?key|access[-_]?token", re.IGNORECASE)
 _BOUNDARY = re.compile(r"""^\s*multipart/.*?boundary="?([^";]+)""", re.IGNORECASE)

@@ -7,7 +7,7 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from secrets import token_bytes
-from urllib.parse import parse_qs
+from urllib.parse import parse_qs, unquote
 
 from trimtab.balancer.prompt import MAX_BODY_BYTES, carries_prompt
 from trimtab.integrations.responses_api import creates_response, response_id_in_path
@@ -21,6 +21,10 @@ JOB_HEADER = "x-trimtab-job"
 """Set by the process that handles jobs: `run` on a job, and `find` to ask which service would get a request."""
 LEASE_HEADER = "x-trimtab-lease"
 """The percent-encoded lease of the job for which a queue worker sends the request."""
+ACCESS_HEADER = "x-trimtab-access"
+"""Envoy sets this to the grants of a key that is not an administrator's."""
+MODELS_HEADER = "x-trimtab-models"
+"""Envoy sets this to the only models that a key may use, each percent-encoded, with commas between them."""
 KEY_HEADERS = ("x-trimtab-key-digest", "authorization", "x-api-key", "api-key")
 """The bundled Envoy sends only the first, a digest of the others, so that the picker never sees a credential."""
 MAX_TENANT_CHARACTERS = 100
@@ -136,6 +140,17 @@ class Request:
                 digest = blake2b(words[-1].encode(errors="replace"), key=_KEY_SALT, digest_size=6)
                 return f"API key {digest.hexdigest()}"
         return ""
+
+    @property
+    def is_application(self) -> bool:
+        """Whether its API key is not an administrator's."""
+        return ACCESS_HEADER in self.headers
+
+    @property
+    def allowed_models(self) -> list[str] | None:
+        """The only models that its API key may use; None if it may use all."""
+        names = self.headers.get(MODELS_HEADER)
+        return None if names is None else [unquote(name) for name in names.split(",")]
 
     @property
     def is_retry(self) -> bool:

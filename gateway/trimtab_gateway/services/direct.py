@@ -6,14 +6,14 @@ import re
 from dataclasses import dataclass
 
 from trimtab.integrations.target import SESSION_HEADER
-from trimtab_gateway.request.headers import JOB_HEADER, PRIORITY_HEADER, Request
+from trimtab_gateway.request.headers import JOB_HEADER, MODELS_HEADER, PRIORITY_HEADER, Request
 
 STATELESS_LLM_ROUTES = (
     r"(/v[12])?/(chat/completions|completions?|embeddings?|embed|messages|rerank|score|classify|pooling|generate"
     r"|audio/(speech|transcriptions|translations))"
 )
 """What any server of an LLM can answer. Commands and the Responses API, which stores responses, are not among them."""
-PICKER_HEADERS = (PRIORITY_HEADER, SESSION_HEADER, JOB_HEADER)
+PICKER_HEADERS = (PRIORITY_HEADER, SESSION_HEADER, JOB_HEADER, MODELS_HEADER)
 """A request with one of these asks for something that only the picker can do."""
 SMALL_BODY_LENGTH = r"\d{1,6}"
 """The Content-Length of a request that may skip an overloaded picker."""

@@ -14,7 +14,7 @@ from trimtab_gateway.pool.discovery import MIN_REFRESH_SECONDS, REFRESH_SECONDS
 from trimtab_gateway.request.answer import Answer, Answered
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.context import Prompts
-from trimtab_gateway.services import lookup
+from trimtab_gateway.services import access, lookup
 from trimtab_gateway.services.directory import PATH_PREFIX, Directory
 from trimtab_gateway.services.fleet import choose_service
 from trimtab_gateway.services.lookup import Destination
@@ -32,6 +32,7 @@ class RequestBody(Protocol):
 
     is_read: bool
     document: Mapping[str, Any] | None
+    named_models: list[str] | None
 
     @property
     def prompts(self) -> Prompts:
@@ -39,6 +40,9 @@ class RequestBody(Protocol):
 
     async def read_model(self) -> bool:
         """Read the body. Return False if the proxy cannot deliver it."""
+
+    async def read_for(self, destination: Destination) -> None:
+        """Read the body of a request whose service is known."""
 
     def hash_prompts(self, services: Sequence[Service]) -> None:
         """Hash the prompt for these services, and drop the document."""
@@ -64,6 +68,7 @@ class ServiceFinder:
         directory = self._directory
         request = self._request
         request.prompt_api = lookup.find_prompt_api(directory, request)
+        await self._answer_limited_list()
         may_use_alias = directory.aliases and request.target.startswith(PATH_PREFIX)
         only = None if may_use_alias else directory.only()
         found = await (self._among_all() if only is None else self._with_only_service(only))
@@ -73,7 +78,30 @@ class ServiceFinder:
             request.headers = {**request.headers, ":path": found.target}
         if only is None:  # the service's own servers decide what the path means
             request.prompt_api = lookup.find_prompt_api([found.service], request)
+        if request.is_application:
+            await self._check_access(found)
         return found
+
+    async def _answer_limited_list(self) -> None:
+        """Raise `Answered` with the list of models, if the request asks for it with a key that is limited to some."""
+        allowed = self._request.allowed_models
+        if allowed is not None and access.asks_for_list(self._directory, self._request):
+            await self._refresh_model_lists(REFRESH_SECONDS)
+            raise Answered(access.list_models(self._directory, self._request, allowed))
+
+    async def _check_access(self, destination: Destination) -> None:
+        """Raise `Answered` unless an application's key may send the request to its service."""
+        request = self._request
+        service = destination.service
+        access.check_route(service, request)
+        if (allowed := request.allowed_models) is None:
+            return
+        if not service.pool.models.cards():
+            await self._refresh_model_lists(REFRESH_SECONDS)
+        await self._answer_limited_list()  # the path may have lost the service's name
+        if request.may_name_model and service.pool.models.cards():
+            await self._body.read_for(destination)
+        access.check_models(self._directory, service, request, allowed, self._body.named_models)
 
     async def _among_all(self) -> Destination | Answer:
         """Find the service by the request's headers, or else by its body."""

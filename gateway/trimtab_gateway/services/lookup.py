@@ -66,8 +66,8 @@ def for_models(directory: Directory, request: Request) -> Destination | Answer:
         models = service.pool.models
         if not models.servers_differ:
             return Destination(service)
-        return Destination(service, "", _describe_models(directory, models.remembered, name), (HTTPStatus.OK,))
-    answer = _describe_models(directory, directory.cards(), name)
+        return Destination(service, "", describe_models(directory, models.remembered, name), (HTTPStatus.OK,))
+    answer = describe_models(directory, directory.cards(), name)
     if all(map(_has_unreadable_models, directory)) and (service := _first_running(directory)):
         return Destination(service)  # only a server can list them, with the client's key
     if not directory.shared.has_public_model_list and (service := _key_checker(directory)):
@@ -264,7 +264,7 @@ def _unknown_service(directory: Directory, name: str) -> Answer:
     return error(HTTPStatus.NOT_FOUND, message, "service_not_found")
 
 
-def _describe_models(directory: Directory, cards: Mapping[str, ModelCard], name: str) -> Answer:
+def describe_models(directory: Directory, cards: Mapping[str, ModelCard], name: str) -> Answer:
     """Answer with a list of models, or with one of them if `name` is not empty."""
     defaults = {"object": "model", "created": 0, "owned_by": "trimtab"}
     if name:

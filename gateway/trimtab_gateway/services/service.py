@@ -71,6 +71,7 @@ class Shared:
         fallback: the servers to use until any others are known.
         assignments: the requests in flight, by the id under which the proxy reports them.
         has_bypassed: whether Envoy has ever balanced requests by itself, which are not among those.
+        may_have_llm_servers: false once all services are known, and none is an LLM's.
         jobs: the queues of HTTP jobs; None without `--jobs`.
     """
 
@@ -96,6 +97,7 @@ class Shared:
     assignments: dict[str, Assignment] = field(default_factory=dict)
     has_bypassed: bool = False
     jobs: JobQueues | None = None
+    may_have_llm_servers: bool = True
 
 
 class Service:

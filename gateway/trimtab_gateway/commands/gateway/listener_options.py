@@ -21,7 +21,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--api-keys-file",
         metavar="FILE",
-        help="require a key from this file, whose lines are TENANT KEY; reread when it changes",
+        help="require a key from this file of `version: 2` and TENANT KEY [GRANTS] lines; reread when it changes",
     )
     parser.add_argument(
         f"{prefix}-cert",
@@ -53,7 +53,7 @@ def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
         if cert_file:
             features.append(ListenerTls(cert_flag, cert_file, key_file or cert_file))
         if api_keys_file := _parse_path("--api-keys-file", arguments.api_keys_file):
-            features.append(ApiKeys("--api-keys-file", api_keys_file))
+            features.append(ApiKeys("--api-keys-file", api_keys_file, lambda: shared.may_have_llm_servers))
             shared.has_authenticated_tenants = True
     except ValueError as error:
         raise ConfigError(str(error)) from error

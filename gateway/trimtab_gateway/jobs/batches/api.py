@@ -21,8 +21,7 @@ from trimtab_gateway.jobs.errors import STORAGE_ERRORS, ApiError, full, invalid,
 from trimtab_gateway.jobs.formats import to_json
 from trimtab_gateway.jobs.gateway import Gateway
 from trimtab_gateway.jobs.options import JobOptions
-from trimtab_gateway.jobs.submission import STALL_SECONDS, kept_headers, owner_of, stalled
-from trimtab_gateway.request.headers import SERVICE_HEADER, TENANT_HEADER
+from trimtab_gateway.jobs.submission import CALLER_HEADERS, STALL_SECONDS, kept_headers, owner_of, stalled
 
 MAX_FILE_BYTES = 200 << 20
 MAX_LINES = 50_000
@@ -205,7 +204,7 @@ class BatchApi:
             "total": 0,
             "completed": 0,
             "failed": 0,
-            "headers": kept_headers(request, (SERVICE_HEADER, TENANT_HEADER, *self._options.kept_headers)),
+            "headers": kept_headers(request, (*CALLER_HEADERS, *self._options.kept_headers)),
         }
         await self._store.create_batch(batch, file["lines"])
         return web.json_response(describe_batch(batch))

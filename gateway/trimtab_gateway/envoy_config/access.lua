@@ -1,0 +1,106 @@
+-- Applies a key's role: it refuses administrative routes, the status pages and a high priority without their grants.
+-- api_key_auth names an administrator's tenant as TENANT, and any other as "TENANT ACCESS" or "TENANT ACCESS MODELS".
+
+local TENANT_HEADER, ACCESS_HEADER, MODELS_HEADER = 'x-trimtab-tenant', 'x-trimtab-access', 'x-trimtab-models'
+local MAX_DECODINGS = 4
+local REFUSAL =
+  '{"error": {"message": "%s", "type": "invalid_request_error", "param": null, "code": "permission_denied"}}'
+
+-- Patterns for whole paths, each with the routes below it. They apply to every server, whatever its kind.
+local ADMINISTRATIVE = {
+  -- vLLM and SGLang
+  'sleep', 'wake_up', 'pause', 'resume', 'pause_generation', 'continue_generation', 'slow_down', 'freeze_gc',
+  'abort_requests?', 'inference/v1/abort_requests', 'collective_rpc', 'scale_elastic_ep', 'fault_tolerance',
+  'reset_[%w_]*cache', 'flush_cache', '[%w_]*hicache[%w_]*', 'release_[%w_]*memory[%w_]*', 'resume_memory_occupation',
+  'update_[%w_]*weight[%w_]*', 'init_weight[%w_]*', '[%w_]*_weight_update', '[%w_]*_weight_transfer_engine',
+  'destroy_weight[%w_]*', 'send_weights[%w_]*', 'post_process_weights', 'weights?_checker', 'get_weights_by_name',
+  'set_internal_state', 'configure_logging', 'start_profile', 'stop_profile', '%a+_expert_distribution_record',
+  'load_lora_adapter[%w_]*', 'unload_lora_adapter', 'v1/load_lora_adapter', 'v1/unload_lora_adapter', 'adapters',
+  'server_info', 'get_server_info',
+  -- Ollama
+  'api/pull', 'api/push', 'api/create', 'api/copy', 'api/delete', 'api/blobs', 'api/me', 'api/signout', 'api/user',
+  'api/experimental',
+  -- llama.cpp
+  'slots', 'models/load', 'models/unload', 'cors%-proxy',
+  -- Triton, by HTTP and gRPC, and Cog
+  'v2/repository/models', 'v2/%a+sharedmemory', 'shutdown',
+  'inference%.grpcinferenceservice/repositorymodel%a+', 'inference%.grpcinferenceservice/%a+sharedmemory%a*register',
+  'inference%.grpcinferenceservice/tracesetting', 'inference%.grpcinferenceservice/logsettings',
+}
+local ADMINISTRATIVE_UNLESS_READ = {
+  'props', 'lora%-adapters', 'tools', -- llama.cpp
+  'v2/logging', 'v2/trace', 'v2/models/[^/]+/trace', -- Triton
+}
+local STATUS = { 'metrics', 'v1/metrics', 'prometheus/metrics' }
+
+-- Returns the path as the most lenient server would read it, with a slash at its end; nil if that is uncertain.
+local function normalize(target)
+  local path, count = target:match('^[^?]*'), 1
+  for _ = 1, MAX_DECODINGS do
+    path, count = path:gsub('%%(%x%x)', function(digits) return string.char(tonumber(digits, 16)) end)
+    if count == 0 then break end
+  end
+  if count > 0 then return nil end
+  local segments = {}
+  for segment in path:lower():match('^[^?#%z]*'):gmatch('[^/\\]+') do
+    segment = segment:match('^[^;]*'):gsub('[%c%s]', '')
+    if segment == '..' then return nil end
+    if segment ~= '.' and segment ~= '' then segments[#segments + 1] = segment .. '/' end
+  end
+  return table.concat(segments)
+end
+
+-- A path may begin with services/NAME/ or services/NAMESPACE/NAME/, which the picker removes.
+local function is_among(path, patterns)
+  local readings = { path, path:match('^services/[^/]+/(.*)'), path:match('^services/[^/]+/[^/]+/(.*)') }
+  for _, reading in ipairs(readings) do
+    for _, pattern in ipairs(patterns) do
+      if reading:find('^' .. pattern .. '/') then return true end
+    end
+  end
+  return false
+end
+
+local function is_raised(priority)
+  priority = priority:lower():match('^%s*(.-)%s*$')
+  local is_named = priority == '' or priority == 'normal' or priority == 'low'
+  return not (is_named or priority:find('^%-%d+$') or priority:find('^%+?0+$'))
+end
+
+-- Returns the grant that the request lacks, and what it is needed for; nil if the request may pass.
+local function find_missing_grant(request)
+  local headers = request:headers()
+  local tenant, access, models = (headers:get(TENANT_HEADER) or ''):match('^(%S+) (%S+) ?(%S*)$')
+  if tenant then
+    headers:replace(TENANT_HEADER, tenant)
+    headers:replace(ACCESS_HEADER, access)
+    if models ~= '' then
+      headers:replace(MODELS_HEADER, models)
+      request:clearRouteCache() -- a route without the picker may have matched
+    end
+  end
+  access = headers:get(ACCESS_HEADER) -- a job has it from its submission
+  if not access then return nil end
+  local path, method = normalize(headers:get(':path') or ''), headers:get(':method')
+  local is_read = method == 'GET' or method == 'HEAD'
+  if not path or is_among(path, ADMINISTRATIVE) or (not is_read and is_among(path, ADMINISTRATIVE_UNLESS_READ)) then
+    return 'admin', 'This route'
+  end
+  if (request:metadata():get('is_status') or is_among(path, STATUS)) and not access:find('metrics') then
+    return 'metrics', 'This page'
+  end
+  if not access:find('high%-priority') then
+    local priority = headers:get('x-trimtab-priority') or ''
+    if is_raised(priority) then return 'high-priority', 'Any priority but normal or low' end
+    headers:remove('x-vllm-priority')
+  end
+end
+
+function envoy_on_request(request)
+  local has_run, grant, subject = pcall(find_missing_grant, request) -- Envoy would skip a script that fails
+  if not has_run then grant, subject = 'admin', 'This request' end
+  if not grant then return end
+  local message = subject .. ' needs the grant `' .. grant .. '` in the key file, which this API key lacks.'
+  local headers = { [':status'] = '403', ['content-type'] = 'application/json', ['access-control-allow-origin'] = '*' }
+  request:respond(headers, REFUSAL:format(message))
+end
