@@ -40,6 +40,7 @@ SCENARIOS = {
     "fastapi-admission": ("real.fastapi_admission", "the same on a real embedding model behind FastAPI"),
     "vllm-withheld": ("real.withheld", "admission control while real vLLM withholds tool calls"),
     "vllm-nixl": ("real.nixl", "prefill and decode servers on real vLLM: transfers, answers and stranded blocks"),
+    "key-roles": ("real.key_roles", "every route of real vLLM with an application's key, with and without the picker"),
     "clients": ("real.clients", "vllm bench serve, aiperf and OpenAI's SDK with default flags, beside nginx"),
     "recipe": ("real.recipe", "check the command with which the manual has users measure their own GPUs"),
     "polling": ("real.polling", "what reading the servers' load costs real vLLM and the picker"),

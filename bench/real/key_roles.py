@@ -23,7 +23,9 @@ from lab.process import http_ready, wait_until
 from lab.serve import Serve
 
 APPLICATION, LIMITED = "sk-app-5be1c07a9d3f42e68b10", "sk-limited-5be1c07a9d3f42e68b10"
-INFERENCE = re.compile(r".*(completions|messages|responses|tokenize|generat|scor|embed|rerank|pooling|classify|/chat).*")
+INFERENCE = re.compile(
+    r".*(completions|messages|responses|tokenize|generat|scor|embed|rerank|pooling|classify|/chat).*"
+)
 """Written apart from the gateway's own list. Any other route that is not a GET counts as a command."""
 
 
@@ -34,7 +36,10 @@ def main(argv: list[str]) -> int:
     os.environ.update(VLLM_SERVER_DEV_MODE="1", VLLM_ALLOW_RUNTIME_LORA_UPDATING="1")
     host = f"{free_network(PORT, addresses=1, fleets=1)}.0.1"
     url = f"http://{host}:{PORT}"
-    with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as name, start("vllm", programs, host, Path(name, "m")) as vllm:
+    with (
+        tempfile.TemporaryDirectory(prefix="trimtab-bench-") as name,
+        start("vllm", programs, host, Path(name, "m")) as vllm,
+    ):
         vllm.wait_ready(http_ready(f"{url}/health"), START_SECONDS)
         paths = requests.get(f"{url}/openapi.json", timeout=60).json()["paths"]
         routes = [(method.upper(), re.sub(r"\{.*?\}", "a", path)) for path in paths for method in paths[path]]
@@ -45,10 +50,16 @@ def main(argv: list[str]) -> int:
             for picker in ("running", "hung"):
                 with hung_picker(gateway, LIMITED) if picker == "hung" else nullcontext():
                     calls = [f"{method} {target}" for method, path in commands for target in spellings(path, "tiny")]
-                    passed = [each for each in calls if call(gateway, APPLICATION, each, {}).code not in GATEWAY_REFUSALS]
+                    passed = [
+                        each for each in calls if call(gateway, APPLICATION, each, {}).code not in GATEWAY_REFUSALS
+                    ]
                     body = {"model": "tiny", "prompt": [1, 2, 3], "max_tokens": 1}
-                    statuses = [call(gateway, key, "POST /v1/completions", body).status for key in (APPLICATION, LIMITED)]
-                report.row(picker=picker, routes=len(routes), commands=len(commands), calls=len(calls), passed=len(passed))
+                    statuses = [
+                        call(gateway, key, "POST /v1/completions", body).status for key in (APPLICATION, LIMITED)
+                    ]
+                report.row(
+                    picker=picker, routes=len(routes), commands=len(commands), calls=len(calls), passed=len(passed)
+                )
                 report.check(f"picker {picker}: commands that passed", ", ".join(passed) or "none", "none", not passed)
                 is_right = statuses[0] == requests.codes.ok != statuses[1]
                 report.check(f"picker {picker}: inference by both keys", str(statuses), "200, and a refusal", is_right)
