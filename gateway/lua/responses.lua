@@ -15,7 +15,8 @@ local USAGE_FIELDS = { -- of OpenAI's and Anthropic's APIs, Ollama and llama.cpp
   prompt_eval_count = 'input_tokens', tokens_evaluated = 'input_tokens',
   completion_tokens = 'output_tokens', output_tokens = 'output_tokens',
   eval_count = 'output_tokens', tokens_predicted = 'output_tokens',
-  cached_tokens = 'cached_tokens', cache_read_input_tokens = 'cached_tokens',
+  cached_tokens = 'cached_tokens', cache_read_input_tokens = 'cached_tokens', cache_n = 'cached_tokens',
+  cache_creation_input_tokens = 'cache_written_tokens',
 }
 local LONGEST_USAGE_FIELD_BYTES = 64
 local ERROR_EVENTS = {
@@ -110,14 +111,21 @@ end
 
 -- Return a function that scans one chunk for token counts. Generated text cannot match, as JSON escapes its quotes.
 local function usage_scanner(response)
-  local tail = ''
+  local tail, counts = '', {}
   return function(bytes)
     local text = tail .. bytes
     tail = text:sub(-2) == '\n\n' and '' or text:sub(-LONGEST_USAGE_FIELD_BYTES)
     local start = math.min(text:find('tokens', 1, true) or #text, text:find('_count"', 1, true) or #text)
     if start == #text then return end
     for field, count in text:sub(math.max(start - LONGEST_USAGE_FIELD_BYTES, 1)):gmatch('"([%l_]+)"%s*:%s*(%d+)%D') do
-      if USAGE_FIELDS[field] and #count < 10 then set_fact(response, USAGE_FIELDS[field], tonumber(count)) end
+      if USAGE_FIELDS[field] and #count < 10 then
+        counts[field] = tonumber(count)
+        set_fact(response, USAGE_FIELDS[field], counts[field])
+      end
+    end
+    local apart = (counts.cache_read_input_tokens or 0) + (counts.cache_creation_input_tokens or 0)
+    if apart > 0 and counts.input_tokens and not counts.prompt_tokens then -- Anthropic's input leaves those out
+      set_fact(response, 'input_tokens', counts.input_tokens + apart)
     end
   end
 end

@@ -19,6 +19,7 @@ from prometheus_client.core import (
 )
 
 from trimtab_gateway.dashboard.data import DashboardData
+from trimtab_gateway.dashboard.fleet import describe_fleet
 from trimtab_gateway.dashboard.http import HttpServer
 from trimtab_gateway.dashboard.loop_reader import read_on_loop
 from trimtab_gateway.engines.reading import EngineReading
@@ -284,6 +285,11 @@ def serve_metrics(directory: Directory, host: str, port: int) -> Iterator[int]:
     ProcessCollector(registry=registry)
     data = DashboardData(directory)
 
+    def read_dashboard() -> dict[str, Any]:
+        """Return all figures of the dashboard."""
+        (fleet,) = read_on_loop(loop, (describe_fleet(each) for each in [directory]))
+        return {"services": read_on_loop(loop, data.services()), "jobs": data.jobs, **fleet}
+
     def read_jobs() -> dict[str, Any]:
         """Return how many jobs each service can take."""
         return {"services": read_on_loop(loop, describe_services(directory))[0]}
@@ -292,7 +298,7 @@ def serve_metrics(directory: Directory, host: str, port: int) -> Iterator[int]:
         host,
         port,
         registry,
-        lambda: {"services": read_on_loop(loop, data.services()), "jobs": data.jobs},
+        read_dashboard,
         None if directory.shared.jobs is None else read_jobs,
     )
     server.start()

@@ -84,6 +84,26 @@ def test_each_model_stays_on_the_server_that_has_loaded_it(servers, kind):
     url = serve(servers, dict.fromkeys(urls, kind))
     asked = ["llama", "llama", "gemma"] * 5
     assert [server_of(url, CHAT, model=model) for model in asked] == [loaded_on[model] for model in asked]
+    if kind == "ollama":
+        assert [names_at(url, "/api/ps") for _ in range(4)] == [["gemma:latest", "llama:latest"]] * 4
+
+
+@pytest.mark.parametrize("kind", ["ollama", "llama-cpp"])
+def test_a_cached_prompt_counts_the_same_input_tokens_in_each_api(servers, kind):
+    if kind == "ollama":
+        url = servers.start_ollama("tiny")
+    else:
+        url = servers.start_llamacpp("--model", str(servers.write_model("tiny")), "--alias", "tiny")
+    log = servers.folder / "access.log"
+    gateway = servers.enter_context(Serve(servers.folder / "serve.log", url, f"--access-log={log}"))
+    eventually(lambda: "is up" in gateway.output())
+    body = {"model": "tiny", "messages": [{"role": "user", "content": "ab " * 100}], "max_tokens": 2}
+    for path, is_stream in ((CHAT, False), (CHAT, False), ("/v1/messages", False), ("/v1/messages", True)):
+        assert requests.post(gateway.url + path, json={**body, "stream": is_stream}, timeout=PATIENCE_SECONDS).ok
+    eventually(lambda: len(log.read_text().splitlines()) == 4)
+    counts = [json.loads(line)["input_tokens"] for line in log.read_text().splitlines()]
+    assert counts == [counts[0]] * 4
+    assert counts[0] > 100
 
 
 def test_llamacpp_servers_with_different_file_names_share_requests_and_keep_their_prompts(servers):

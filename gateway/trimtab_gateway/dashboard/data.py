@@ -8,6 +8,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
+from itertools import filterfalse
 from math import inf
 from typing import Any
 
@@ -17,6 +18,7 @@ from trimtab_common.queue_summary import QueueMeter
 from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.admission.waiter import Gate, Need, Waiter, YieldReason
 from trimtab_gateway.dashboard.bottleneck import Bottleneck, Diagnosis, EngineLoad, diagnose
+from trimtab_gateway.dashboard.fleet import is_unidentified
 from trimtab_gateway.dashboard.traffic import QUANTILE, EngineWork, Sample, Traffic, measure_traffic, read_work
 from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.pool.health import HealthState
@@ -261,7 +263,7 @@ def _row_order(server: Server) -> tuple[bool, str]:
 
 def _describe_servers(service: Service, counted: Sample, now: float) -> list[dict[str, Any]]:
     """Describe a service's servers and their recent traffic, with the unhealthy ones first."""
-    servers = sorted(service.pool.members.values(), key=_row_order)
+    servers = sorted(filterfalse(is_unidentified, service.pool.members.values()), key=_row_order)
     recent = {server: counted.servers.get(server, NO_REQUESTS) for server in servers}
     total_requests = sum(metrics.requests for metrics in recent.values())
     slowdowns = service.pool.slowdowns(now) if service.pool.settings.prefix_aware else {}

@@ -13,6 +13,7 @@ from typing import Any
 from trimtab_gateway.envoy_config.api_keys import ACCESS_FILTER, BUFFER_FILTER, CREDENTIALS_FILTER, KEYS_FILTER
 from trimtab_gateway.envoy_config.config import DISABLED, EnvoyConfig, extension, forward_to_picker
 from trimtab_gateway.envoy_config.feature import Feature
+from trimtab_gateway.envoy_config.origins import ORIGINS_FILTER
 from trimtab_gateway.request.headers import JOB_HEADER
 
 JOBS_PATH = "/trimtab/jobs"
@@ -58,7 +59,7 @@ class JobRoutes(Feature):
         for manager in config.connection_managers:
             manager.setdefault("early_header_mutation_extensions", []).append(removal)
             names = [entry["name"] for entry in manager["http_filters"][:-1]]
-            skipped = {name: DISABLED for name in names if name not in (*_KEY_FILTERS, ACCESS_FILTER)}
+            skipped = {name: DISABLED for name in names if name not in (*_KEY_FILTERS, ACCESS_FILTER, ORIGINS_FILTER)}
             action = {"cluster": _NAME, "timeout": "0s", "idle_timeout": f"{MAX_WAIT_SECONDS + 60}s"}
             routes = [{"match": match, "route": action, "typed_per_filter_config": skipped} for match in _MATCHES]
             for host in manager["route_config"]["virtual_hosts"]:

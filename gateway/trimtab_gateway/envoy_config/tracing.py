@@ -33,11 +33,12 @@ class Tracing(Feature):
         endpoint = _option(environment, "ENDPOINT")
         if not environment.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"):
             endpoint = f"{endpoint.rstrip('/')}/v1/traces"
+        endpoint, has_grpc_scheme = re.subn(r"^grpc(s?)://", r"http\1://", endpoint, flags=re.IGNORECASE)  # as in vLLM
         self._url = url = urlsplit(endpoint if "://" in endpoint else f"http://{endpoint}")
         if url.scheme not in ("http", "https") or not re.fullmatch(r"[\w.:\[\]-]+", url.netloc) or not url.hostname:
             raise ValueError("the endpoint must be a URL such as http://collector:4318")
         self._port = url.port or (443 if url.scheme == "https" else 80)
-        protocol = _option(environment, "PROTOCOL").lower()
+        protocol = "grpc" if has_grpc_scheme else _option(environment, "PROTOCOL").lower()
         self._is_grpc = protocol == "grpc" if protocol else self._port == GRPC_PORT
         self._headers = _parse_pairs(_option(environment, "HEADERS"))
         self._resource = _parse_pairs(environment.get("OTEL_RESOURCE_ATTRIBUTES", ""))

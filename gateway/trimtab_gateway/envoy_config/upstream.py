@@ -11,7 +11,7 @@ from typing import Any
 from trimtab_gateway.envoy.eds import SERVER_URLS, TLS_MATCH
 from trimtab_gateway.envoy_config.config import ROUTER, EnvoyConfig, extension, lua_filter, message, named
 from trimtab_gateway.envoy_config.feature import Feature
-from trimtab_gateway.pool.upstream import Credentials
+from trimtab_gateway.pool.upstream import TLS_CONNECT_SECONDS, Credentials
 
 CLUSTERS = ("servers", "grpc_servers", "waking")
 _HTTP_OPTIONS = "extensions.upstreams.http.v3.HttpProtocolOptions"
@@ -41,6 +41,7 @@ class ServerUrls(Feature):
             # Responses pass the filters in reverse, so the header is set on both sides of the script.
             options["http_filters"] = [*rewriting, _metadata_to_header("response"), *others]
             if self._credentials.trusted_cas:
+                cluster["connect_timeout"] = f"{TLS_CONNECT_SECONDS:g}s"
                 match = _tls_match(write_cas(config, self._credentials))
                 cluster.setdefault("transport_socket_matches", []).insert(0, match)
 

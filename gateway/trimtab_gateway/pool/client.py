@@ -18,7 +18,7 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from trimtab_gateway.lag import timeout_without_lag
-from trimtab_gateway.pool.upstream import Upstream, tls_context
+from trimtab_gateway.pool.upstream import TLS_CONNECT_SECONDS, Upstream, tls_context
 
 TIMEOUT_SECONDS = 3.0
 """Default time for a whole response. A later one would no longer describe the server's load."""
@@ -67,7 +67,7 @@ class Connection:
 
     async def open(self) -> None:
         """Connect and verify the certificate, without sending a request. May raise `NoAnswer`."""
-        async with _deadline(self._timeout_seconds):
+        async with _deadline(self._allowed_seconds()):
             await self._connect()
 
     async def request(
@@ -75,7 +75,7 @@ class Connection:
     ) -> Response:
         """Send a request for a path and query below the server's base path. May raise `ClientError`."""
         message = _format_head(self._upstream, method, target, len(body), headers or {}) + body
-        async with _deadline(self._timeout_seconds):
+        async with _deadline(self._allowed_seconds()):
             if self._streams is not None and method == "GET":
                 with suppress(ConnectionError, asyncio.IncompleteReadError):  # it was closed while idle
                     return await self._exchange(method, message)
@@ -86,6 +86,11 @@ class Connection:
         if self._streams is not None:
             self._streams[1].close()
             self._streams = None
+
+    def _allowed_seconds(self) -> float:
+        """Return the time for the next call. With a TLS handshake, it has at least as long as Envoy waits for one."""
+        needs_handshake = bool(self._upstream.server_name) and self._streams is None
+        return max(self._timeout_seconds, TLS_CONNECT_SECONDS) if needs_handshake else self._timeout_seconds
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Return the open connection, or a new one."""

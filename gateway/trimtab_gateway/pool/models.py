@@ -226,6 +226,10 @@ class ModelCatalog:
         """Return a server's kind, which is `GENERIC` until it is recognised."""
         return self._kinds.get(endpoint, GENERIC)
 
+    def has_list(self, endpoint: str) -> bool:
+        """Return whether a server's models are known."""
+        return bool(self._lists.get(endpoint))
+
     def native_list(self, path: str) -> dict[str, ModelCard]:
         """Return the models that the servers list at a path of their own API, by name."""
         endpoints = (each for each in sorted(self._native_lists) if self.kind_of(each).listing_path == path)

@@ -23,6 +23,9 @@ IP_SUFFIX = "?ip="
 BASE_PATH = re.compile(r"(/[\w.~%:@+=-]+)*", re.ASCII)
 _BEFORE_API = re.compile(r"(.*)/v1(/.*)?", re.IGNORECASE)
 
+TLS_CONNECT_SECONDS = 6.0
+"""Time to connect to an HTTPS server, whose handshake waits for its event loop. More notices a dead one later."""
+
 
 class ServerUrl(NamedTuple):
     """The parts of an endpoint. `ip` is empty if its host name needs a lookup."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from http import HTTPStatus
 from typing import Any, Protocol
 
 from trimtab_gateway.grpc.stream import UNAVAILABLE, GrpcError
@@ -17,6 +18,7 @@ from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.services import access, lookup
 from trimtab_gateway.services.directory import PATH_PREFIX, Directory
 from trimtab_gateway.services.fleet import choose_service
+from trimtab_gateway.services.loaded_models import list_loaded_models, servers_to_ask
 from trimtab_gateway.services.lookup import Destination
 from trimtab_gateway.services.model_search import ModelSearch
 from trimtab_gateway.services.service import Service
@@ -80,6 +82,9 @@ class ServiceFinder:
             request.prompt_api = lookup.find_prompt_api([found.service], request)
         if request.is_application:
             await self._check_access(found)
+        if len(servers := servers_to_ask(found.service, request)) > 1:  # one of them checks the client's credentials
+            answer = await asyncio.create_task(list_loaded_models(servers, directory.shared.model_client))
+            return Destination(found.service, found.target, answer, (HTTPStatus.OK,))
         return found
 
     async def _answer_limited_list(self) -> None:

@@ -19,6 +19,8 @@ from trimtab_gateway.admission.exchange import PermitExchange
 from trimtab_gateway.admission.hold_queue import WAIT_REQUESTS, WAIT_SECONDS, HoldQueue
 from trimtab_gateway.admission.leases import Leases
 from trimtab_gateway.admission.messages import RefusalSummary
+from trimtab_gateway.engines.kinds import GENERIC
+from trimtab_gateway.engines.kinds.vllm import VLLM
 from trimtab_gateway.grpc.stream import WatchRegistry
 from trimtab_gateway.lag import Lag
 from trimtab_gateway.pool.adapter_loader import AdapterLoader
@@ -238,6 +240,13 @@ class Service:
         """Describe each stated target or limit that has no effect on this service's servers."""
         stated = self.wanted_targets or self.hold_queue.stated_rules
         problems = [] if self.discovery.is_recognising else describe_unenforced(stated, self.pool)
+        kinds = sorted(kind.name for kind in self.pool.models.kinds if kind not in (VLLM, GENERIC))
+        if self.prefill is not None and kinds and not self.pool.settings.prefill_sidecar:
+            problems.append(
+                f"the gateway can split requests only for vLLM, and these decode servers run {' and '.join(kinds)}; "
+                "put llm-d's sidecar before them and pass --prefill-sidecar (routing.prefillSidecar), "
+                "or list no prefill servers"
+            )
         if self.ignores_slots:
             problems.append("--slots does not apply to an LLM engine; use --slo, or a policy's concurrency")
         return problems

@@ -1,6 +1,7 @@
 """HTTPS, host names, base paths and keys of servers, through a real Envoy."""
 
 import ssl
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -200,3 +201,18 @@ def test_an_untrusted_server_is_logged_joins_with_its_ca_and_is_logged_as_idle_a
     await_answers(gateway, other)
     served.urls.write_text(served.server.url)
     eventually(lambda: f"{other.url} is drained and idle" in gateway.output())
+
+
+def test_a_server_with_a_slow_handshake_is_identified_and_gets_requests(tmp_path):
+    class SlowToGreet(Ingress):
+        def setup(self):
+            time.sleep(2.2)  # longer than the gateway waits for a plain connection, or for a model list
+            super().setup()
+
+    with Fleet(tmp_path) as own:
+        Authority.create(tmp_path, "ca").issue("far", "far", hosts=("localhost",))
+        server = start(own, "far", "https://localhost:{}", "far")
+        server.RequestHandlerClass = SlowToGreet
+        gateway = own.enter_context(Serve(tmp_path / "log", server.url, f"--server-ca-file={tmp_path / 'ca.crt'}"))
+        eventually(lambda: "is up: OpenAI" in gateway.output(), describe=gateway.output)
+        assert post(gateway, model="m").json()["server"] == "far"

@@ -14,6 +14,7 @@ from integration.gateway.model_fleet import Fleet, Handler, get, post
 from integration.gateway.test_serve import serve_llms
 from support.eventually import PATIENCE_SECONDS, eventually
 
+from lab.serve import Serve
 from trimtab.contract import GatewaySettings, Keys
 
 TRANSFER = "kv_transfer_params"
@@ -235,3 +236,17 @@ def test_a_decode_policy_brings_its_prefill_service_and_names_it_to_the_sidecar(
     assert get(fresh.front, "/services/p/v1/models").status_code == 404
     assert prefill.calls == []
     eventually(lambda: all(fresh.redis.hget(Keys(f"models/{name}").admission_counters, "admitted") for name in "pd"))
+
+
+@pytest.mark.parametrize(("flags", "warnings"), [((), 1), (("--prefill-sidecar",), 0)], ids=["alone", "with a sidecar"])
+def test_sglang_as_a_decode_server_gets_a_warning(tmp_path, flags, warnings):
+    class Sglang(Handler):
+        def reply(self, status, document):
+            cards = [{**card, "owned_by": "sglang"} for card in document.get("data", ())]
+            super().reply(status, {"data": cards} if cards else document)
+
+    with Fleet(tmp_path) as own:
+        roles = [f"--{role}={own.server(role, ['m'], Sglang).url}" for role in ("prefill", "decode")]
+        gateway = own.enter_context(Serve(tmp_path / "log", *roles, *flags))
+        eventually(lambda: gateway.output().count("is up") == 2 and post(gateway, model="m").ok)
+        eventually(lambda: gateway.output().count("can split requests only for vLLM") == warnings)

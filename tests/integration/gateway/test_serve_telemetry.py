@@ -130,6 +130,23 @@ def test_a_streams_line_says_what_happened_without_the_prompt_or_the_key(fleet):
     [
         pytest.param(list(USAGE), (12, 345), id="byte by byte"),
         pytest.param(['{"input_tokens":7,"output_tokens":1}\n\n', '{"output_tokens":9}\n\n'], (7, 9), id="Messages"),
+        pytest.param(
+            list(
+                '{"input_tokens":96,"cache_creation_input_tokens":20,"cache_read_input_tokens":1900,"output_tokens":4}'
+            ),
+            (2016, 4),
+            id="Messages counts cached tokens apart",
+        ),
+        pytest.param(
+            ['{"input_tokens":2016}\n\n', '{"input_tokens":96,"cache_read_input_tokens":1920,"output_tokens":4}\n\n'],
+            (2016, 4),
+            id="a stream that reports the cache at its end",
+        ),
+        pytest.param(
+            ['{"input_tokens":2016,"input_tokens_details":{"cached_tokens":1920},"output_tokens":4}'],
+            (2016, 4),
+            id="Responses includes them",
+        ),
         pytest.param(['{"prompt_eval_count":5,"eval_count":6}\n'], (5, 6), id="Ollama"),
         pytest.param([json.dumps({"content": USAGE, "max_output_tokens": 3})], (None, None), id="generated text"),
     ],

@@ -1,4 +1,4 @@
-"""The options for TLS and API keys on the port that clients connect to."""
+"""The options for TLS, API keys and CORS on the port that clients connect to."""
 
 from __future__ import annotations
 
@@ -13,6 +13,14 @@ if TYPE_CHECKING:
     from trimtab_gateway.services.service import Shared
 
 
+class _AppendToList(argparse.Action):
+    """Joins the values of a repeated option with commas, which is also how its variable lists them."""
+
+    def __call__(self, _parser: object, namespace: argparse.Namespace, values: object, _option: object = None) -> None:
+        """Add one value."""
+        setattr(namespace, self.dest, f"{getattr(namespace, self.dest) or ''},{values}")
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options to `serve` or `gateway`."""
     # In `gateway`, --tls-cert is for the picker's gRPC port.
@@ -22,6 +30,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--api-keys-file",
         metavar="FILE",
         help="require a key from this file of `version: 2` and TENANT KEY [GRANTS] lines; reread when it changes",
+    )
+    parser.add_argument(
+        "--allow-origin",
+        metavar="ORIGINS",
+        action=_AppendToList,
+        help="let only these web pages call the gateway, such as https://app.example, or * for all; "
+        "default: each server decides",
     )
     parser.add_argument(
         f"{prefix}-cert",
@@ -41,6 +56,7 @@ def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
     """Set the fields of `shared`, and return the features that are turned on. May raise `ConfigError`."""
     from trimtab_gateway.envoy_config.api_keys import ApiKeys
     from trimtab_gateway.envoy_config.listener_tls import ListenerTls
+    from trimtab_gateway.envoy_config.origins import AllowedOrigins
 
     cert_flag = f"{arguments.listener_tls_prefix}-cert"
     key_flag = f"{arguments.listener_tls_prefix}-key"
@@ -55,6 +71,8 @@ def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
         if api_keys_file := _parse_path("--api-keys-file", arguments.api_keys_file):
             features.append(ApiKeys("--api-keys-file", api_keys_file, lambda: shared.may_have_llm_servers))
             shared.has_authenticated_tenants = True
+        if arguments.allow_origin is not None:
+            features.append(AllowedOrigins(arguments.allow_origin))
     except ValueError as error:
         raise ConfigError(str(error)) from error
     return features

@@ -235,11 +235,24 @@ function serviceSection(service) {
 }
 
 // Replace the page's content, and keep the focus and the tables' scroll positions.
-function draw({ services, jobs }) {
+// A single service is its own summary.
+function fleetPanels({ services, unidentified, tenants }) {
+  const sum = (read) => services.reduce((total, service) => total + read(service), 0);
+  const servers = [...services.flatMap((service) => service.servers), ...unidentified.map(() => ({ health: null }))];
+  const summary = h("section", { class: "panel figures", id: "fleet" }, figure("services", count(services.length), ""), serversFigure({ servers }),
+    figure("in flight", count(sum((service) => service.servers.reduce((total, server) => total + server.in_flight, 0))), ""),
+    figure("waiting", count(sum((service) => service.queue.waiting)), ""));
+  const unknown = h("ul", { class: "notes" }, unidentified.map((server) => h("li", { class: "bad" }, `${server.endpoint} has never answered, so its model is unknown: ${server.probe_error}`)));
+  const usage = h("section", { class: "panel" }, h("h2", {}, "Usage by tenant, since this gateway started"),
+    table([["tenant"], ["input tokens", "n"], ["output tokens", "n"], ["responses without a count", "n"]], tenants.map((row) => [row.tenant, count(row.input), count(row.output), count(row.unmetered)]), "tenants"));
+  return [(services.length > 1 || unidentified.length) && summary, unidentified.length && unknown, tenants.length && usage].filter(Boolean);
+}
+function draw(data) {
+  const { services, jobs } = data;
   const focusedId = document.activeElement?.id;
   const scrolled = [...main.querySelectorAll(".scroll")].map((box) => [box.id, box.scrollLeft]);
-  const queues = jobs && queuesPanel(jobs, true);
-  main.replaceChildren(...(queues ? [h("article", { class: "stack" }, queues)] : []), ...(services.length ? services.map(serviceSection) : [h("p", {}, "This gateway has no services.")]));
+  const panels = [...fleetPanels(data), jobs && queuesPanel(jobs, true)].filter(Boolean);
+  main.replaceChildren(...(panels.length ? [h("article", { class: "stack" }, panels)] : []), ...(services.length ? services.map(serviceSection) : [h("p", {}, "This gateway has no services.")]));
   for (const [id, left] of scrolled) document.getElementById(id)?.scrollTo(left, 0);
   if (focusedId) document.getElementById(focusedId)?.focus({ preventScroll: true });
 }
