@@ -41,6 +41,7 @@ SCENARIOS = {
     "vllm-withheld": ("real.withheld", "admission control while real vLLM withholds tool calls"),
     "vllm-nixl": ("real.nixl", "prefill and decode servers on real vLLM: transfers, answers and stranded blocks"),
     "key-roles": ("real.key_roles", "every route of real vLLM with an application's key, with and without the picker"),
+    "litellm": ("real.litellm", "the manual's example of LiteLLM in front of the gateway, with the real proxy"),
     "clients": ("real.clients", "vllm bench serve, aiperf and OpenAI's SDK with default flags, beside nginx"),
     "recipe": ("real.recipe", "check the command with which the manual has users measure their own GPUs"),
     "polling": ("real.polling", "what reading the servers' load costs real vLLM and the picker"),

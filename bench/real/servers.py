@@ -101,7 +101,7 @@ def install_packages(name: str, packages: Sequence[str], pins: Sequence[str] = (
     overrides.write_text("\n".join(pins))
     into = ["--python", folder / "bin/python"]
     subprocess.run([uv, "pip", "install", "--quiet", *into, "--overrides", overrides, *packages], check=True)
-    package = packages[0].partition("==")[0]
+    package = packages[0].partition("==")[0].partition("[")[0]
     shown = subprocess.run([uv, "pip", "show", *into, package], check=True, capture_output=True, text=True)
     version = next(line.split()[1] for line in shown.stdout.splitlines() if line.startswith("Version:"))
     return folder / "bin", f"{package} {version}"
