@@ -6,6 +6,7 @@ from bisect import bisect
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from ipaddress import IPv4Address
 from itertools import pairwise
 from math import inf
 from random import Random
@@ -115,6 +116,7 @@ class Fleet:
     Args:
         announces_ranks: whether the gateways know the servers' ranks.
         has_readings: whether the servers report their load.
+        retries: whether users repeat a refused request, as agents always do.
     """
 
     def __init__(
@@ -125,6 +127,7 @@ class Fleet:
         gateways: int = 1,
         announces_ranks: bool = True,
         has_readings: bool = True,
+        retries: bool = False,
         ttft_slo_seconds: float = PROFILE.ttft_slo_seconds,
         itl_slo_seconds: float = PROFILE.itl_slo_seconds,
     ) -> None:
@@ -135,11 +138,11 @@ class Fleet:
         self._itl_slo_seconds = itl_slo_seconds
         self.timeline = Timeline()
         self.random = Random(run.name)
-        self._main = Sender(retries=run.workload.has_agents)
+        self._main = Sender(retries=retries or run.workload.has_agents)
         workload = run.workload
         profile = workload.engine
         self.engines = {
-            f"127.0.0.{number}:80": [TimedEngine(profile, self.timeline, speed) for _ in range(workload.ranks)]
+            f"{IPv4Address('127.0.0.0') + number}:80": [TimedEngine(profile, self.timeline, speed) for _ in range(workload.ranks)]
             for number, speed in enumerate(workload.speeds, 1)
         }
         engines = workload.ranks if announces_ranks else None

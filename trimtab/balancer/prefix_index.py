@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from bisect import bisect
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from random import Random
 
 from trimtab.balancer.prompt import BLOCK_ENDS
 
@@ -13,8 +14,49 @@ _SIZE_BITS = _BLOCK_BYTES[-1].bit_length()
 _SIZE_MASK = (1 << _SIZE_BITS) - 1
 
 
+class BlockHolders:
+    """The inverse of a fleet's prefix indexes: the servers that have each block."""
+
+    def __init__(self) -> None:
+        self._names: dict[str, tuple[str, ...]] = {}
+
+    def __len__(self) -> int:
+        return len(self._names)
+
+    def add(self, block: str, holder: tuple[str]) -> None:
+        """Note that a server has a block. Most blocks have one holder, and share its tuple to save memory."""
+        self._names[block] = self._names.get(block, ()) + holder
+
+    def remove(self, block: str, name: str) -> None:
+        """Note that a server no longer has a block."""
+        names = self._names.pop(block)
+        if len(names) > 1:
+            position = names.index(name)
+            self._names[block] = names[:position] + names[position + 1 :]
+
+    def find_longest(
+        self, hashes: Sequence[str], count: int, random: Random, among: Collection[str] | None = None
+    ) -> Sequence[str]:
+        """Return the `count` servers that have most of a prompt, or fewer. Chance decides between equal ones."""
+
+        def holders_of(block: str) -> Sequence[str]:
+            names = self._names.get(block, ())
+            return names if among is None else tuple(filter(among.__contains__, names))
+
+        # Each block has at most the holders of the one before it.
+        crowded_blocks = bisect(hashes, -count - 1, key=lambda block: -len(holders_of(block)))
+        longest = holders_of(hashes[crowded_blocks]) if crowded_blocks < len(hashes) else ()
+        if not crowded_blocks:
+            return longest
+        others = random.sample(holders_of(hashes[crowded_blocks - 1]), count)
+        return list(dict.fromkeys([*longest, *others]))[:count]
+
+
 class PrefixIndex:
     """The prompt blocks that a server is expected to have cached. The selector's lock guards it.
+
+    Args:
+        holders: is told of each block that the server called `name` gains or loses.
 
     Attributes:
         capacity_bytes: how much prompt text the server's KV cache holds.
@@ -26,6 +68,8 @@ class PrefixIndex:
     __slots__ = (
         "_blocks",
         "_bytes_by_second",
+        "_holder",
+        "_holders",
         "_size_bytes",
         "capacity_bytes",
         "is_size_known",
@@ -33,7 +77,9 @@ class PrefixIndex:
         "valid_since",
     )
 
-    def __init__(self, valid_since: float = 0.0) -> None:
+    def __init__(self, valid_since: float = 0.0, name: str = "", holders: BlockHolders | None = None) -> None:
+        self._holder = (name,)
+        self._holders = holders
         # Least recently used first. A value packs the second of the last use and the size, to save memory.
         self._blocks: OrderedDict[str, int] = OrderedDict()
         self._bytes_by_second: dict[int, int] = {}
@@ -77,7 +123,11 @@ class PrefixIndex:
         """Mark a prompt's blocks as used at a monotonic time. Its end is evicted first, as in vLLM."""
         if not hashes:
             return
-        self.discard(hashes)
+        for block in dict.fromkeys(hashes):
+            if entry := self._blocks.pop(block, 0):
+                self._subtract(entry)
+            elif self._holders is not None:
+                self._holders.add(block, self._holder)
         second = int(used_at)
         stamp = second << _SIZE_BITS
         size_bytes = 0
@@ -93,18 +143,22 @@ class PrefixIndex:
         """Forget these blocks."""
         for block in hashes:
             if entry := self._blocks.pop(block, 0):
-                self._subtract(entry)
+                self._forget(block, entry)
 
     def evict(self) -> None:
         """Drop the least recently used blocks until the index is within its limits."""
         while self._blocks and (self._size_bytes > self.capacity_bytes or len(self._blocks) > self.max_blocks):
-            self._subtract(self._blocks.popitem(last=False)[1])
+            self._forget(*self._blocks.popitem(last=False))
 
     def clear(self) -> None:
         """Forget all blocks."""
-        self._blocks.clear()
-        self._bytes_by_second.clear()
-        self._size_bytes = 0
+        self.discard(list(self._blocks))
+
+    def _forget(self, block: str, entry: int) -> None:
+        """Take a block that has been removed for good out of the totals and the holders."""
+        self._subtract(entry)
+        if self._holders is not None:
+            self._holders.remove(block, self._holder[0])
 
     def _subtract(self, entry: int) -> None:
         """Take a block that has been removed out of the totals."""

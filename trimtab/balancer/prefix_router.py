@@ -25,7 +25,7 @@ from typing import NamedTuple
 from trimtab import contract
 from trimtab.balancer.affinity import rendezvous_order
 from trimtab.balancer.health import FAILURE_FACTOR, Endpoint
-from trimtab.balancer.prefix_index import PrefixIndex
+from trimtab.balancer.prefix_index import BlockHolders, PrefixIndex
 from trimtab.balancer.prompt import BLOCK_ENDS, Prompt
 from trimtab.balancer.ranks import rank_name
 from trimtab.balancer.weighted_table import WeightedTable
@@ -48,7 +48,7 @@ BYTES_PER_TOKEN = 4
 DEFAULT_CACHE_TOKENS = 500_000
 """The assumed cache size if no server reports one. Being off by a factor of two costs about a tenth of the goodput."""
 MAX_INDEX_BLOCKS = 300_000
-"""Blocks in all servers' indexes together, which take up to about 55 MB."""
+"""Blocks in all servers' indexes together, which take up to about 55 MB, and a fifth more in a gateway."""
 MAX_STORED_RESPONSES = 100_000
 """Stored responses whose server is remembered, which take up to about 18 MB."""
 MAX_UNSENT_RECORDS = 2_000
@@ -99,6 +99,7 @@ class PrefixRouter:
         enabled: whether the ranking asks for cache-aware routing.
         salt: the random part of the hash key, which all clients of a policy agree on through Redis.
         key: the key of all hashes.
+        holders: the servers that have each block. Only a gateway's router fills it.
         unsent: this client's records that other clients have not been told yet.
         memory_share: the part of `MAX_INDEX_BLOCKS` and `MAX_STORED_RESPONSES` that this router may use, in a process
             that serves several policies. It applies from the next ranking.
@@ -109,6 +110,7 @@ class PrefixRouter:
         self._secret = secret
         self._indexes: dict[str, PrefixIndex] = {}
         self._responses: OrderedDict[str, str] = OrderedDict()
+        self.holders = BlockHolders()
         self.enabled = False
         self.memory_share = 1.0
         self.unsent: deque[Record] = deque(maxlen=MAX_UNSENT_RECORDS)
@@ -129,7 +131,7 @@ class PrefixRouter:
         """Size each index by a new ranking, and drop the indexes of servers that have left or restarted.
 
         Args:
-            by_rank: whether each data-parallel rank gets an index of its own.
+            by_rank: whether each data-parallel rank gets an index of its own, as in a gateway.
         """
         self.enabled = settings.prefix_aware
         reported = [row.cache_tokens for row in rows if row.cache_tokens]
@@ -148,12 +150,15 @@ class PrefixRouter:
                 index = self._indexes.get(name)
                 started_at = row.serving_since or 0.0
                 if index is None or started_at > index.valid_since:
-                    index = PrefixIndex(started_at)
+                    index = PrefixIndex(started_at, name, self.holders if by_rank else None)
                 index.capacity_bytes = BYTES_PER_TOKEN * tokens // engines
                 index.is_size_known = bool(row.cache_tokens or settings.offloaded_cache_tokens)
                 index.max_blocks = max_blocks
                 index.evict()
                 indexes[name] = index
+        for name, index in self._indexes.items():
+            if indexes.get(name) is not index:
+                index.clear()
         self._indexes = indexes
 
     def index_of(self, endpoint: Endpoint) -> PrefixIndex | None:

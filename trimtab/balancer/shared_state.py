@@ -6,9 +6,10 @@ ranking, to keep each server's load, failures and cached prefixes, and to share 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from math import inf
+from random import Random
 from typing import Any
 
 from trimtab import contract
@@ -209,6 +210,10 @@ class SharedState(AsyncBalancer):
     def read_prompt(self, source: PromptSource) -> Prompt | None:
         """Hash a request's prompt. Return None if it is unreadable, or if cache-aware routing is off."""
         return self._selector.read_prompt(source)
+
+    def find_holders(self, prompt: Prompt, count: int, random: Random, among: Collection[str] | None) -> Sequence[str]:
+        """Return up to `count` servers or ranks that have most of a prompt, out of all or those named in `among`."""
+        return self._selector.prefixes.holders.find_longest(prompt.hashes, count, random, among)
 
     def index_blocks(self) -> int:
         """Return the number of blocks in the prefix index."""

@@ -10,6 +10,7 @@ from trimtab.contract import Admission
 from trimtab_gateway.admission.order import in_fair_order
 from trimtab_gateway.admission.refusal import StandingQueue, first_token_slo_seconds
 from trimtab_gateway.admission.room_finder import RoomFinder
+from trimtab_gateway.admission.sweep import Sweep
 from trimtab_gateway.admission.tenants import Tenants
 from trimtab_gateway.admission.waiter import Gate, Need, Waiter
 from trimtab_gateway.admission.working_set import WorkingSet
@@ -43,6 +44,7 @@ class Dispatcher:
         self._tenants = tenants
         self._standing_queue = standing_queue
         self.working_set = WorkingSet(self._pool)
+        self.sweep = Sweep(self._pool)
         self.has_foreground = False
 
     def room_finder(self, rules: Admission, now: float) -> RoomFinder:
@@ -51,6 +53,7 @@ class Dispatcher:
             self._pool,
             self._tenants,
             self.working_set,
+            self.sweep,
             rules,
             now,
             is_overloaded=self._standing_queue.is_overloaded,
@@ -114,6 +117,7 @@ class Dispatcher:
             home = self._scheduler.choose(waiter.request, waiter.prompt)
             if home is not None:
                 self.update_work(waiter, home, rules, now)
+                waiter.room = finder.with_home(waiter, home)
             waiter.room = finder.guarded(waiter, waiter.room)
             engine = home if home in waiter.room.engines else self._choose_among(waiter, waiter.room.engines)
             if home is None or (engine and waiter.uncached_bytes_on(engine) <= detour_limit(waiter.uncached_bytes)):
@@ -151,8 +155,7 @@ class Dispatcher:
         """Return the best of the free engines that can answer a request, if there is one."""
         if not free:
             return None
-        full = {engine.name for engine in self._pool.engines}.difference(engine.name for engine in free)
-        engine = self._scheduler.choose(waiter.request, waiter.prompt, full=full)
+        engine = self._scheduler.choose(waiter.request, waiter.prompt, with_room=free)
         return engine if engine in free else None
 
 

@@ -254,6 +254,7 @@ class HoldQueue:
         if waiter.is_stream:
             self._tally.record_response(waiter, self.rules, self._clock.monotonic())
         if self._awaiting_permits:
+            self._dispatcher.sweep.announce(waiter.engine)
             self.on_change(False)
 
     def leave(self, waiter: Waiter, *, succeeded: bool) -> None:
@@ -261,6 +262,8 @@ class HoldQueue:
         now = self._clock.monotonic()
         self._tally.record_end(waiter)
         waiter.tenant.open_requests -= 1
+        if self._awaiting_permits:
+            self._dispatcher.sweep.announce(waiter.engine)
         if not waiter.is_decided:
             self._drop(waiter, Refusal.ABANDONED)
         if waiter.is_job:
@@ -324,6 +327,7 @@ class HoldQueue:
         self._pool.refresh(now)
         self._observe(now)
         dispatcher = self._dispatcher
+        dispatcher.sweep.start_round()
         for waiter, engine in dispatcher.match(self._waiting_for(Need.ROOM), rules, now):
             self._release(waiter, engine)
         if predictions := self._waiting_for(Need.ROOM, predictions=True):
@@ -454,6 +458,7 @@ class HoldQueue:
         self._awaiting_permits.pop(waiter, None)
         waiter.is_decided = True
         waiter.has_slot = has_slot
+        waiter.engine = engine
         self.ledger.held += waiter.holds_limit_slot
         if engine is not None:
             self._dispatcher.record_admission(waiter, engine, now)

@@ -10,6 +10,7 @@ from math import inf
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission.refusal import first_token_slo_seconds
+from trimtab_gateway.admission.sweep import Sweep
 from trimtab_gateway.admission.waiter import Gate, Limits, PredictionLimits
 from trimtab_gateway.engines.decoding import SMALL_BATCH
 from trimtab_gateway.engines.state import EngineState
@@ -94,10 +95,10 @@ def _largest_batch(state: EngineState, limits: Limits, queue_seconds: float, itl
 
 
 class Vacancies:
-    """The engines that have room under each class's limits, computed once for a round."""
+    """The engines in a sweep's window that have room under each class's limits, computed once for a round."""
 
-    def __init__(self, engines: Sequence[Engine], rules: Admission, now: float) -> None:
-        self._engines = engines
+    def __init__(self, sweep: Sweep, rules: Admission, now: float) -> None:
+        self._sweep = sweep
         self._rules = rules
         self._now = now
         self._known: dict[Limits | PredictionLimits, tuple[list[Engine], Gate]] = {}
@@ -105,14 +106,20 @@ class Vacancies:
     def under(self, limits: Limits | PredictionLimits) -> tuple[Sequence[Engine], Gate]:
         """Return the engines with room, and what the first of the others lacks."""
         if limits not in self._known:
-            gates = {engine: find_shortage(engine.state, limits, self._rules, self._now) for engine in self._engines}
+            engines = self._sweep.engines()
+            gates = {engine: find_shortage(engine.state, limits, self._rules, self._now) for engine in engines}
             free = [engine for engine, gate in gates.items() if gate is None]
             default = Gate.PREFILL_TIME if isinstance(limits, Limits) else Gate.BATCH_SLOTS
             self._known[limits] = free, next(filter(None, gates.values()), default)
         return self._known[limits]
 
     def update(self, engine: Engine | None) -> None:
-        """Check an engine again, because it has got a request."""
+        """Check an engine again, because it has got a request. Search further if it was the last with room."""
+        is_exhausted = False
         for limits, (free, _) in self._known.items():
             if engine and engine in free and (gate := find_shortage(engine.state, limits, self._rules, self._now)):
                 self._known[limits] = [each for each in free if each is not engine], gate
+                is_exhausted |= len(free) == 1
+        if is_exhausted and self._sweep.is_partial:
+            self._sweep.advance()
+            self._known.clear()

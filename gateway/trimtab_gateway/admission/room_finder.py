@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import cached_property
 from math import inf
+from operator import attrgetter
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission.refusal import LASTING_SHARE, first_token_slo_seconds
@@ -19,6 +20,7 @@ from trimtab_gateway.admission.room import (
     find_shortage,
 )
 from trimtab_gateway.admission.server_slots import slots_per_server
+from trimtab_gateway.admission.sweep import Sweep
 from trimtab_gateway.admission.tenants import Tenant, Tenants
 from trimtab_gateway.admission.waiter import Gate, Limits, Need, PredictionLimits, Room, Waiter
 from trimtab_gateway.admission.working_set import WorkingSet
@@ -45,6 +47,7 @@ class RoomFinder:
         pool: Pool,
         tenants: Tenants,
         working_set: WorkingSet,
+        sweep: Sweep,
         rules: Admission,
         now: float,
         *,
@@ -52,14 +55,14 @@ class RoomFinder:
         has_foreground: bool,
     ) -> None:
         self._pool = pool
-        self._engines = pool.serving_engines()
+        self._sweep = sweep
         self._tenants = tenants
         self._working_set = working_set
         self._rules = rules
         self._now = now
         self._is_overloaded = is_overloaded
         self._has_foreground = has_foreground
-        self._vacancies = Vacancies(self._engines, rules, now)
+        self._vacancies = Vacancies(sweep, rules, now)
         self._limits_by_tenant: dict[Tenant, Limits] = {}
 
     def for_class(self, waiter: Waiter) -> Room:
@@ -72,6 +75,14 @@ class RoomFinder:
         if waiter.remote_prefill is None:
             return room
         return waiter.remote_prefill.narrow(room, waiter, limits, self._rules, self._now)
+
+    def with_home(self, waiter: Waiter, home: Engine) -> Room:
+        """Return a request's room with the engine that routing prefers, if the search has left it out."""
+        room = waiter.room
+        if not self._sweep.is_partial or home in room.engines:
+            return room
+        has_room = find_shortage(home.state, self._limits_for(waiter), self._rules, self._now) is None
+        return room._replace(engines=[home, *room.engines]) if has_room else room
 
     def on_engine(self, waiter: Waiter, engine: Engine) -> Room:
         """Return this engine if a request may go there now, or else the reason why not."""
@@ -103,9 +114,9 @@ class RoomFinder:
     def _reserved_engine(self, waiter: Waiter, room: Room) -> Engine | None:
         """Return the engine that must stay free of this request's prefill, if there is one."""
         is_background = (waiter.is_low_priority or room.is_flooding) and self._has_foreground
-        if not is_background or waiter.remote_prefill is not None or len(self._engines) <= 1:
+        if not is_background or waiter.remote_prefill is not None or len(engines := self._pool.serving_engines()) <= 1:
             return None
-        reserve = max(self._engines, key=lambda each: each.name)  # the same at all gateways
+        reserve = max(engines, key=attrgetter("name"))  # the same at all gateways
         seconds = reserve.prefill_seconds(waiter.uncached_bytes_on(reserve), self._now, may_guess=not waiter.has_slo)
         return reserve if seconds > LONG_PREFILL_SHARE * first_token_slo_seconds(self._rules) else None
 
@@ -123,9 +134,8 @@ class RoomFinder:
         if has_waited or self._now >= waiter.deadline:
             return False
         finish = turns * own.slowdown
-        full = [
-            each.state.predictions for each in self._engines if not (each.is_failing or each in waiter.room.engines)
-        ]
+        searched = self._sweep.engines()
+        full = [each.state.predictions for each in searched if not (each.is_failing or each in waiter.room.engines)]
         faster = [each for each in full if MIN_SPEEDUP * each.slowdown <= finish]
         if not faster:
             return False

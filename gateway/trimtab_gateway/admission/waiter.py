@@ -173,6 +173,7 @@ class Waiter:
         uncached_bytes: the part of its prompt that its best engine has to process.
         room: the result of its last search for an engine.
         searches_at: when it may search again.
+        engine: the one to which it was admitted, if admission chose it.
     """
 
     held: HeldRequest
@@ -196,6 +197,7 @@ class Waiter:
     session: Session = Session()  # noqa: RUF009 - immutable
     room: Room = Room()  # noqa: RUF009 - immutable
     searches_at: float = -inf
+    engine: Engine | None = None
     permit: Permit | None = None
     remote_prefill: RemotePrefill | None = None
 

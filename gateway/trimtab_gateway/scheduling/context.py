@@ -34,7 +34,7 @@ class Context:
         pools: those whose servers are the candidates.
         is_by_prompt: whether all pools have the request's prompt, so that it is routed by cached prefixes.
         now: the monotonic time.
-        full: the names of the engines at which admission control would hold the request.
+        with_room: the engines at which admission control would not hold the request; None for all.
         waiting: the requests in each pool's hold queue, if the choice is between several services.
         peer_load_draw: a random number from 0 to 1 that decides whether to use other clients' load.
     """
@@ -45,7 +45,7 @@ class Context:
     is_by_prompt: bool
     now: float
     random: Random
-    full: Collection[str]
+    with_room: Collection[Engine] | None
     waiting: Mapping[Pool, int]
     peer_load_draw: float
 

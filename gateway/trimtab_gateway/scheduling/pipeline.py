@@ -19,6 +19,7 @@ from trimtab_gateway.pool.pool import Engine, Pool
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling import equal_hits
 from trimtab_gateway.scheduling.context import Context, Prompts
+from trimtab_gateway.scheduling.filters.shortlist import DRAWS, MAX_FULL_SCAN
 
 REQUIREMENTS = (
     "model",
@@ -31,6 +32,7 @@ REQUIREMENTS = (
 PREFERENCES = (
     "capacity",
     "session",
+    "shortlist",
     "implausibly_fast",
     "earliest_finish",
     "loaded_model",
@@ -66,13 +68,13 @@ def choose_server(
     *,
     now: float,
     random: Random,
-    full: Collection[str] = (),
+    with_room: Collection[Engine] | None = None,
     waiting: Mapping[Pool, int] = _NONE_WAITING,
     among: Sequence[Engine] | None = None,
 ) -> Engine | None:
     """Return the best server of these pools, or of those in `among`, or None if none can answer. See `Context`."""
     is_by_prompt = bool(prompts) and all(map(prompts.__contains__, pools))
-    context = Context(request, pools, prompts, is_by_prompt, now, random, full, waiting, random.random())
+    context = Context(request, pools, prompts, is_by_prompt, now, random, with_room, waiting, random.random())
     engines = _eligible(context, among)
     for keep in _preferences if engines else ():
         engines = keep(engines, context)
@@ -83,7 +85,9 @@ def choose_server(
 
 def choose_fallback(pool: Pool, request: Request, *, now: float, random: Random) -> Engine | None:
     """Return the less loaded of two servers that can answer. This is cheap, for a choice that rarely applies."""
-    engines = _eligible(Context(request, (pool,), {}, False, now, random, (), _NONE_WAITING, 1.0))
+    engines = _eligible(Context(request, (pool,), {}, False, now, random, None, _NONE_WAITING, 1.0))
+    if len(engines) > MAX_FULL_SCAN:
+        engines = random.sample(engines, DRAWS)
     state = HealthState.HEALTHY
     healthy = [engine for engine in engines if engine.health.state is state] or engines
     if not healthy:
@@ -97,7 +101,7 @@ def _eligible(context: Context, among: Sequence[Engine] | None = None) -> Sequen
     engines: Sequence[Engine] = among or ()
     for pool in context.pools if among is None else ():
         pool.refresh(context.now)
-        engines = [*engines, *pool.engines]
+        engines = [*engines, *pool.engines] if engines else pool.engines
     for keep in _requirements:
         engines = engines and keep(engines, context)
     return engines

@@ -22,15 +22,11 @@ TYPICAL_BYTES_PER_TOKEN = 4
 def choose_service(services: Sequence[Service], request: Request, prompts: Prompts, shared: Shared) -> Service:
     """Return the service with the best server for a request. If none can take it, prefer one that can start one."""
     running = {service.pool: service for service in services if not service.hold_queue.cold_start.is_active}
-    full = {
-        engine.name
-        for pool, service in running.items()
-        if service.hold_queue.is_at_limit(request)
-        for engine in pool.engines
-    }
+    open_pools = [pool for pool, service in running.items() if not service.hold_queue.is_at_limit(request)]
+    with_room = [e for pool in open_pools for e in pool.engines] if len(open_pools) < len(running) else None
     waiting = {pool: len(service.hold_queue) for pool, service in running.items()}
     now = shared.clock.monotonic()
-    server = choose_server(list(running), request, prompts, now=now, random=shared.random, full=full, waiting=waiting)
+    server = choose_server(list(running), request, prompts, now=now, random=shared.random, with_room=with_room, waiting=waiting)
     starting = [service for service in services if service.pool not in running]
     if not starting:
         return services[0] if server is None else running[server.pool]

@@ -11,7 +11,7 @@ from trimtab_gateway.scheduling.context import Context
 
 def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     """Drop the servers that are full, unless all others are failing: a wait is better than an error."""
-    if not context.full:
+    if context.with_room is None:
         return engines
-    with_room = [engine for engine in engines if engine.name not in context.full]
+    with_room = list(filter(set(context.with_room).__contains__, engines))
     return engines if all(engine.health.state is HealthState.FAILING for engine in with_room) else with_room
