@@ -9,6 +9,7 @@ from support.admission_desk import SLO, Desk, waiter
 from trimtab.contract import Admission
 from trimtab_gateway.admission.room import BACKGROUND, FLOOD, NORMAL, OVERLOAD, THROUGHPUT, Vacancies, find_shortage
 from trimtab_gateway.admission.room_finder import RoomFinder
+from trimtab_gateway.admission.sweep import Sweep
 from trimtab_gateway.admission.tenants import Tenants
 from trimtab_gateway.admission.waiter import Gate, Room, Session
 from trimtab_gateway.admission.working_set import WorkingSet
@@ -115,7 +116,7 @@ class Engine:
 
 def test_an_engine_that_fills_up_during_a_round_leaves_the_vacancies_with_its_reason():
     full, first, second = Engine(usage=1.5), Engine(slots=3), Engine(slots=3)
-    vacancies = Vacancies([full, first, second], TEN_SECONDS, 0.0)
+    vacancies = Vacancies(SimpleNamespace(engines=lambda: [full, first, second], is_partial=False), TEN_SECONDS, 0.0)
     assert vacancies.under(NORMAL) == ([first, second], Gate.KV_CACHE)
     vacancies.update(second)
     vacancies.update(None)
@@ -128,7 +129,7 @@ def test_an_engine_that_fills_up_during_a_round_leaves_the_vacancies_with_its_re
 def finder_for(desk, tenants=None, *, is_overloaded=False, has_foreground=True):
     pool = desk.service.pool
     options = {"is_overloaded": is_overloaded, "has_foreground": has_foreground}
-    return RoomFinder(pool, tenants or Tenants(), WorkingSet(pool), SLO, desk.now, **options)
+    return RoomFinder(pool, tenants or Tenants(), WorkingSet(pool), Sweep(pool), SLO, desk.now, **options)
 
 
 def busy_tenants(now, **requests):

@@ -1,13 +1,16 @@
 """A running controller whose policies join and leave a GPU pool."""
 
 import json
+from functools import partial
 
 import pytest
 import yaml
 from virtual_fleet import Workload
 from virtual_world import REPLICAS
 
+from trimtab_controller.commands.plan import plan
 from trimtab_controller.commands.replay.from_journal import replay_journal
+from trimtab_controller.commands.status import status
 
 GPUS = 7
 MEMBERSHIP = {"name": "h100", "gpusPerReplica": 1}
@@ -45,6 +48,18 @@ def test_a_former_member_gets_its_own_maximum_back_in_the_next_tick(world, chang
     assert world.hpa_bounds() == (REPLICAS, 10)
 
 
+@pytest.mark.parametrize("command", [plan, partial(status, watch_seconds=None)], ids=["plan", "status"])
+def test_commands_show_what_each_member_has(world, capsys, command):
+    add_member(world)
+    world.start_controller()
+    world.run_ticks(1)
+    command(world.settings(), as_json=False, clock=world.clock)
+    table = capsys.readouterr().out.partition(f"GPU pool {world.namespace}/h100: ")[2].splitlines()
+    assert table[0].startswith(f"{REPLICAS + 2} of {GPUS} GPUs")
+    held = {row.split()[0]: row.split()[-1] for row in table[2:4]}
+    assert held == {world.chat: str(REPLICAS), f"{world.namespace}/embed": "2"}
+
+
 def test_members_with_different_intervals_are_decided_together(world):
     add_member(world, interval="5m")
     controller = world.start_controller()
@@ -73,3 +88,10 @@ def test_the_journal_of_an_unchanged_member_replays_with_the_same_bounds(world, 
     report = json.loads(capsys.readouterr().out)
     assert report["replayed"]
     assert not [name for step in report["differ"] for name in step["numbers"] if name.endswith("Replicas")]
+
+
+def test_a_member_that_is_invalid_at_startup_keeps_its_gpus(world):
+    add_member(world, interval="soon")
+    world.start_controller()
+    world.run_ticks(1)
+    assert world.hpa_bounds() == (REPLICAS, GPUS - 2)

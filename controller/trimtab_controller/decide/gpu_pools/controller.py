@@ -68,12 +68,21 @@ def _share_pool(pool: GpuPool, decisions: Sequence[Decision]) -> list[Decision]:
 def _measure_pool(pool: GpuPool, members: Sequence[Member]) -> tuple[int | None, int]:
     """Return the pool's size, or None if that is unknown, and how much of it other workloads use."""
     if pool.spec.gpus is not None:
-        return pool.spec.gpus, 0
+        return pool.spec.gpus, _inactive_member_gpus(members)
     quota = next(filter(None, (known(member.decision.service.gpu_quota) for member in members)), None)
     if quota is None:
         return None, 0
     under_quota = [m for m in members if m.decision.policy.metadata.namespace == pool.metadata.namespace]
     return quota.hard, max(quota.used - sum(member.claim.held_gpus for member in under_quota), 0)
+
+
+def _inactive_member_gpus(members: Sequence[Member]) -> int:
+    """Return the GPUs of members whose policies are invalid. If they cannot be read, the last answer stands in."""
+    reading = members[0].decision.service.inactive_member_gpus
+    if not isinstance(reading, Unknown):
+        return known(reading) or 0
+    states = (member.decision.state.gpu_pool for member in members)
+    return max((state.other_gpus for state in states if state), default=0)
 
 
 def _find_problem(pool: GpuPool, gpus: int | None, members: Sequence[Member]) -> Reason | None:
