@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
+from math import inf
 
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.protos import (
@@ -40,6 +41,10 @@ TLS_MATCH = {"scheme": "https"}
 """The endpoint metadata that selects that configuration's TLS socket."""
 BUFFER_MIB = "trimtab-buffer-mib"
 """Key in Envoy's node metadata: the memory that request bodies may take."""
+PAUSE_SECONDS_PER_SERVER = 0.002
+"""Every list has all servers, so this pause bounds the lists' share of the CPU while a large fleet changes."""
+MIN_PAUSE_SECONDS = 0.2
+"""A shorter pause is skipped, so that Envoy learns of a small fleet's changes at once."""
 
 
 class ServerList:
@@ -48,6 +53,7 @@ class ServerList:
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
         self._built_from = -1
+        self._paused_until = -inf
         self._version = ""
         self.pools: Mapping[str, Sequence[str]] = {}
         self.weights: Mapping[str, int] = {}
@@ -58,7 +64,8 @@ class ServerList:
         directory.refresh()
         if not directory.is_ready:
             return None
-        if self._built_from != directory.version:
+        now = directory.shared.clock.monotonic()
+        if self._built_from != directory.version and now >= self._paused_until:
             self._built_from = directory.version
             only = directory.only()
             if only is not None and only.pool.is_asleep:
@@ -70,7 +77,13 @@ class ServerList:
                 self.weights = directory.weights()
                 content = json.dumps([self.pools, upstreams, *self.weights.items()])
                 self._version = f"servers: {sha256(content.encode()).hexdigest()[:16]}"
+            if (pause_seconds := PAUSE_SECONDS_PER_SERVER * len(self.pools)) >= MIN_PAUSE_SECONDS:
+                self._paused_until = now + pause_seconds
         return self._version
+
+    def is_current(self, version: str) -> bool:
+        """Return whether a version has the servers as they are now."""
+        return version == self.version() and self._built_from == self._directory.version
 
 
 class EdsStream(WatchStream):
@@ -135,7 +148,7 @@ class EdsStream(WatchStream):
 
     def is_acknowledged(self) -> bool:
         """Return whether Envoy has acknowledged the current endpoint list."""
-        return self._request is not None and self._request.response_nonce == self._servers.version()
+        return self._request is not None and self._servers.is_current(self._request.response_nonce)
 
 
 def _is_in_cluster(pools: Sequence[str], cluster: str) -> bool:

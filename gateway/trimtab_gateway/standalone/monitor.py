@@ -24,6 +24,8 @@ INSPECT_SECONDS = 15.0
 """Interval for reading an LLM server's metrics and models, as Prometheus would. Others are asked until they answer."""
 RETRY_SECONDS = 4.0
 """The same for a server that has not answered. A longer one gives it traffic later, and fills its log less."""
+FULL_RATE_SERVERS = 64
+"""A larger fleet shares as many checks as this one gets. Failed requests and readings still reveal a server's fault."""
 RESOLVE_SECONDS = 0.05
 """Interval for checking whether the first lookup of a host name has ended."""
 
@@ -37,6 +39,7 @@ class ServerMonitor:
         find_server: returns the record of an endpoint in its current pool.
         inspect: returns the identity of a server, given the last one since it came up.
         on_change: called when `identity`, `is_checked` or `member` may have changed.
+        fleet_size: returns the number of listed servers.
 
     Attributes:
         identity: the last one, which stays while the server is down so that its models remain known.
@@ -51,6 +54,7 @@ class ServerMonitor:
         find_server: Callable[[str], Server],
         inspect: Callable[[Upstream, Identity], Awaitable[Identity]],
         on_change: Callable[[], None],
+        fleet_size: Callable[[], int],
     ) -> None:
         self.endpoint = endpoint
         self.identity = Identity()
@@ -59,6 +63,7 @@ class ServerMonitor:
         self._find_server = find_server
         self._inspect = inspect
         self._on_change = on_change
+        self._fleet_size = fleet_size
         self._is_down = False
         self._came_up_at: float | None = None
         self._inspect_at = -inf
@@ -89,7 +94,11 @@ class ServerMonitor:
             self.is_checked = True
             if before != (self.identity, self.is_checked, self.is_identified, self._came_up_at):
                 self._on_change()
-            await asyncio.sleep(CONNECT_SECONDS)
+            await asyncio.sleep(CONNECT_SECONDS * self._interval_factor())
+
+    def _interval_factor(self) -> float:
+        """Return how many times longer the intervals are, for a known server of a large fleet."""
+        return max(self._fleet_size() / FULL_RATE_SERVERS, 1.0) if self.is_identified else 1.0
 
     async def _check(self) -> None:
         """Connect to the server, and inspect it if that is due."""
@@ -125,7 +134,6 @@ class ServerMonitor:
                 identity = replace(identity, llm_kind=last.llm_kind, swaps_models=True)
             if self.is_identified and identity.engines is None:
                 identity = replace(identity, engines=last.engines)
-        self._inspect_at = self._shared.clock.monotonic() + INSPECT_SECONDS if identity.llm_kind else inf
         if not self.is_identified or identity.describe() != last.describe():
             log.info("%s is up: %s", self.endpoint, identity.describe())
         server = self._find_server(self.endpoint)
@@ -133,3 +141,5 @@ class ServerMonitor:
             server.pool.record_sleep(server, is_asleep=identity.is_asleep)
         self.identity = identity
         self.is_identified = True
+        interval_seconds = INSPECT_SECONDS * self._interval_factor() if identity.llm_kind else inf
+        self._inspect_at = self._shared.clock.monotonic() + interval_seconds
