@@ -14,7 +14,10 @@ SCENARIOS = {
     "random-routing": ("random_routing.comparison", "random scenes, beside least-request and the previous release"),
     "disaggregation": ("disaggregation.goodput", "separate prefill and decode servers, beside vllm-router and smg"),
     "router-cpu": ("llm_routing.cpu", "CPU time per request, beside other routers and the previous release"),
-    "large-fleets": ("llm_routing.large_fleets", "a shortlist beside a full scan: CPU time, and goodput on 256 servers"),
+    "large-fleets": (
+        "llm_routing.large_fleets",
+        "a shortlist beside a full scan: CPU time, and goodput on 256 servers",
+    ),
     "gateway-ceiling": ("llm_routing.ceiling", "the chats per second that one gateway routes to 4 and 1,000 servers"),
     "feature-cpu": ("feature_cpu", "CPU time per request of `serve` with TLS, keys, a log and traces, and without"),
     "tick-cost": ("tick_cost.run", "the controller's CPU time and memory for each tick, at 10 to 1,000 policies"),

@@ -142,7 +142,9 @@ class Fleet:
         workload = run.workload
         profile = workload.engine
         self.engines = {
-            f"{IPv4Address('127.0.0.0') + number}:80": [TimedEngine(profile, self.timeline, speed) for _ in range(workload.ranks)]
+            f"{IPv4Address('127.0.0.0') + number}:80": [
+                TimedEngine(profile, self.timeline, speed) for _ in range(workload.ranks)
+            ]
             for number, speed in enumerate(workload.speeds, 1)
         }
         engines = workload.ranks if announces_ranks else None

@@ -273,7 +273,9 @@ def _build_parser() -> argparse.ArgumentParser:
     uninstall.add_argument("namespace", metavar="NAMESPACE", help="the namespace in which Trimtab was installed")
     uninstall.add_argument("--queues", action="store_true", help="also delete request queues and their contents")
     uninstall.add_argument(
-        "--keep-bounds", action="store_true", help="leave minReplicas and maxReplicas as they are, so no replica stops; only a GPU pool's grant is undone"
+        "--keep-bounds",
+        action="store_true",
+        help="leave minReplicas and maxReplicas as they are, so no replica stops; only a GPU pool's grant is undone",
     )
     uninstall.add_argument(
         "--dry-run", action="store_true", help="show what would happen to each autoscaler and workload; write nothing"

@@ -247,7 +247,9 @@ WAITING = frozenset(
     }
 )
 """Holds that end by themselves, such as a cooldown. They are not reported."""
-AS_WANTED = frozenset({Code.Paused, Code.LeftAlone, Code.AtZero, Code.NoUtilization, Code.NotCounted, Code.GpuPoolNoMargin})
+AS_WANTED = frozenset(
+    {Code.Paused, Code.LeftAlone, Code.AtZero, Code.NoUtilization, Code.NotCounted, Code.GpuPoolNoMargin}
+)
 """Holds that a user or another controller intends. They are reported, but the alert TrimtabHeld ignores both sets."""
 
 

@@ -53,9 +53,9 @@ class Dispatcher:
             self._pool,
             self._tenants,
             self.working_set,
-            self.sweep,
             rules,
             now,
+            sweep=self.sweep,
             is_overloaded=self._standing_queue.is_overloaded,
             has_foreground=self.has_foreground,
         )

@@ -47,10 +47,10 @@ class RoomFinder:
         pool: Pool,
         tenants: Tenants,
         working_set: WorkingSet,
-        sweep: Sweep,
         rules: Admission,
         now: float,
         *,
+        sweep: Sweep,
         is_overloaded: bool,
         has_foreground: bool,
     ) -> None:

@@ -55,7 +55,11 @@ class Scheduler:
         return None if server is None else server.address
 
     def choose(
-        self, request: Request, prompt: Prompt | None, among: Sequence[Engine] | None = None, with_room: Collection[Engine] | None = None,
+        self,
+        request: Request,
+        prompt: Prompt | None,
+        among: Sequence[Engine] | None = None,
+        with_room: Collection[Engine] | None = None,
     ) -> Engine | None:
         """Return the best server for a request without counting it there, or None if none can answer.
 
@@ -65,7 +69,9 @@ class Scheduler:
         """
         prompts = {} if prompt is None else {self.pool: prompt}
         now = self._clock.monotonic()
-        return choose_server((self.pool,), request, prompts, now=now, random=self._random, with_room=with_room, among=among)
+        return choose_server(
+            (self.pool,), request, prompts, now=now, random=self._random, with_room=with_room, among=among
+        )
 
     def assign(
         self, request: Request, prompts: Prompts, parse_seconds: float = 0.0, endpoint: str = ""

@@ -26,7 +26,9 @@ def choose_service(services: Sequence[Service], request: Request, prompts: Promp
     with_room = [e for pool in open_pools for e in pool.engines] if len(open_pools) < len(running) else None
     waiting = {pool: len(service.hold_queue) for pool, service in running.items()}
     now = shared.clock.monotonic()
-    server = choose_server(list(running), request, prompts, now=now, random=shared.random, with_room=with_room, waiting=waiting)
+    server = choose_server(
+        list(running), request, prompts, now=now, random=shared.random, with_room=with_room, waiting=waiting
+    )
     starting = [service for service in services if service.pool not in running]
     if not starting:
         return services[0] if server is None else running[server.pool]

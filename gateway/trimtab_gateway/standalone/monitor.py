@@ -54,6 +54,7 @@ class ServerMonitor:
         find_server: Callable[[str], Server],
         inspect: Callable[[Upstream, Identity], Awaitable[Identity]],
         on_change: Callable[[], None],
+        *,
         fleet_size: Callable[[], int],
     ) -> None:
         self.endpoint = endpoint

@@ -144,7 +144,12 @@ class StaticSupervisor:
         for endpoint, url in self._url_of.items():
             if endpoint not in self._monitors:
                 monitor = ServerMonitor(
-                    endpoint, self._directory.shared, self._find_server, listed.inspect, self._on_change, self._monitors.__len__
+                    endpoint,
+                    self._directory.shared,
+                    self._find_server,
+                    listed.inspect,
+                    self._on_change,
+                    fleet_size=lambda: len(self._monitors),
                 )
                 monitor.identity = identities.get(url, monitor.identity)  # so that the name's service goes on
                 self._monitors[endpoint] = monitor

@@ -129,7 +129,7 @@ def test_an_engine_that_fills_up_during_a_round_leaves_the_vacancies_with_its_re
 def finder_for(desk, tenants=None, *, is_overloaded=False, has_foreground=True):
     pool = desk.service.pool
     options = {"is_overloaded": is_overloaded, "has_foreground": has_foreground}
-    return RoomFinder(pool, tenants or Tenants(), WorkingSet(pool), Sweep(pool), SLO, desk.now, **options)
+    return RoomFinder(pool, tenants or Tenants(), WorkingSet(pool), SLO, desk.now, sweep=Sweep(pool), **options)
 
 
 def busy_tenants(now, **requests):
