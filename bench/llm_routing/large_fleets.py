@@ -36,9 +36,9 @@ CHAT_BYTES = 30_000
 SYSTEM_PROMPT_BYTES = 6000
 
 SCENES = {
-    "chats": replace(WORKLOADS["chats"], load=2.3, seconds=240.0),
-    "system-prompts": replace(WORKLOADS["system-prompts"], load=10.0, seconds=150.0, warm_up_share=2 / 3),
-    "agents": replace(WORKLOADS["agents"], load=20, seconds=300.0),
+    "chats": replace(WORKLOADS["chats"], load=3.0, seconds=180.0),
+    "system-prompts": replace(WORKLOADS["system-prompts"], load=12.0, seconds=150.0, warm_up_share=2 / 3),
+    "agents": replace(WORKLOADS["agents"], load=24, seconds=300.0),
 }
 """The traffic for every four servers, near their capacity."""
 
@@ -140,6 +140,7 @@ def report_goodput(report: Report, options: argparse.Namespace) -> None:
                 hit_rate=fmean(each.hit_rate for each in short),
                 full_scan_hit_rate=fmean(each.hit_rate for each in full),
             )
+            print(f"{name}: {ratio:.3f} of the goodput with a full scan", flush=True)
             report.check(f"{name}: relative goodput", ratio, f">= {MIN_GOODPUT_RATIO}", ratio >= MIN_GOODPUT_RATIO)
 
 

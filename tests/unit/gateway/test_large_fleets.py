@@ -15,6 +15,7 @@ from trimtab_gateway.admission import room
 from trimtab_gateway.admission.sweep import WINDOW_ENGINES
 from trimtab_gateway.pool.models import parse_cards
 from trimtab_gateway.scheduling.costs import prefix_cache
+from trimtab_gateway.scheduling.filters.shortlist import IDLE_SEARCH
 
 SERVERS = 200
 SYSTEM_PROMPT = "s" * 8000
@@ -59,8 +60,8 @@ def test_each_conversation_returns_to_its_server_although_many_have_its_system_p
 
 @pytest.mark.parametrize("is_llm", [True, False], ids=["llm", "plain"])
 def test_no_server_gets_a_second_request_while_another_is_idle(is_llm):
-    desk = Desk(SERVERS, admission=None, llm=is_llm, prefix_aware=is_llm)
-    clients = [desk.send(f"{number:>10}" * 500) for number in range(SERVERS)]
+    desk = Desk(IDLE_SEARCH, admission=None, llm=is_llm, prefix_aware=is_llm)
+    clients = [desk.send(f"{number:>10}" * 500) for number in range(IDLE_SEARCH)]
     assert set(Counter(map(server_of, clients)).values()) == {1}
 
 
@@ -148,8 +149,8 @@ def test_a_burst_is_not_limited_to_one_window_in_a_round():
 
 
 def test_a_held_conversation_goes_to_its_server_outside_the_window():
-    desk = Desk(SERVERS, admission=PATIENT)
-    first_turns = [desk.send(f"{number:>10}" * 500) for number in range(SERVERS)]
+    desk = Desk(IDLE_SEARCH, admission=PATIENT)
+    first_turns = [desk.send(f"{number:>10}" * 500) for number in range(IDLE_SEARCH)]
     desk.report(slots=1)
     second_turns = [desk.send(f"{number:>10}" * 510) for number in range(20)]
     assert {client.outcome for client in second_turns} == {"waits"}

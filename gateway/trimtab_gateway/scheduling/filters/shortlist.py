@@ -11,12 +11,14 @@ from trimtab_gateway.scheduling.context import Context
 
 MAX_FULL_SCAN = 16
 """Up to this many engines are all scored, because a shortlist would be as long."""
-HOLDERS = 6
+HOLDERS = 4
 """The engines with the longest cached prefixes. With fewer, a popular prefix is copied while a holder has room."""
 DRAWS = 6
 """The engines that are drawn at random. More balance the load better, and cost CPU time."""
 IDLE_ENGINES = 2
 """The engines without a request. Draws would miss the last ones, which matters if a server runs one at a time."""
+IDLE_SEARCH = 100
+"""The engines among which those are looked for. With fewer, more of a large fleet idles while requests queue."""
 
 _IN_FLIGHT = attrgetter("stats.in_flight")
 _NAME = attrgetter("name")
@@ -32,7 +34,8 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     shortlist = dict.fromkeys(chain(drawn, _find_holders(engines, context)))
     if all(map(_IN_FLIGHT, drawn)):
         start = context.random.randrange(len(engines))
-        idle = filterfalse(_IN_FLIGHT, chain(engines[start:], engines[:start]))
+        searched = islice(chain(engines[start : start + IDLE_SEARCH], engines), IDLE_SEARCH)
+        idle = filterfalse(_IN_FLIGHT, searched)
         shortlist.update(dict.fromkeys(islice(idle, IDLE_ENGINES)))
     return list(shortlist)
 
