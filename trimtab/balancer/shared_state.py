@@ -24,7 +24,14 @@ from trimtab.balancer.base import (
 )
 from trimtab.balancer.health import Endpoint as EndpointStats
 from trimtab.balancer.prefix_index import PrefixIndex
-from trimtab.balancer.prefix_router import BYTES_PER_TOKEN, MIN_FAILURES, Record, prompt_cost, request_bound
+from trimtab.balancer.prefix_router import (
+    BYTES_PER_TOKEN,
+    MIN_FAILURES,
+    MISS_WEIGHT,
+    Record,
+    prompt_cost,
+    request_bound,
+)
 from trimtab.balancer.prompt import Prompt, PromptSource, hash_response_id
 from trimtab.balancer.ranking_cache import State
 from trimtab.balancer.ranks import Rank
@@ -36,6 +43,7 @@ __all__ = [
     "BYTES_PER_TOKEN",
     "DEFAULT_CHOICES",
     "MIN_FAILURES",
+    "MISS_WEIGHT",
     "REFUSAL_STATUSES",
     "RESPONSE_RECORD_POLL_SECONDS",
     "RESPONSE_RECORD_WAIT_SECONDS",

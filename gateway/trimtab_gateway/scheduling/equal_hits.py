@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
-from trimtab.balancer.prefix_router import MISS_WEIGHT
+from trimtab.balancer.shared_state import MISS_WEIGHT
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import NEGLIGIBLE_BYTES, Context
 
