@@ -10,12 +10,13 @@ import requests
 
 from lab.e2e.cluster import CONTROLLER, GATEWAY, READY_TIMEOUT_SECONDS, SERVERS, Cluster
 from lab.e2e.commands import poll, wait_for
-from lab.e2e.install import start_upgrade
+from lab.e2e.install import start_enabling_jobs, start_upgrade
+from lab.e2e.jobs import JobClient, wait_until_jobs_are_accepted
 from lab.e2e.load import Load
 from lab.e2e.pods import Pod
 from lab.e2e.production import check_production_features
 from lab.e2e.server import PORT, READINESS_PATH
-from lab.e2e.verdict import MAX_DELAY_SECONDS, Route, Verdict, judge_addition, judge_losses, judge_removal
+from lab.e2e.verdict import MAX_DELAY_SECONDS, Route, Verdict, judge_addition, judge_jobs, judge_losses, judge_removal
 
 LEAD_IN_SECONDS = 2.0
 """Load before an event, so that every server has running streams."""
@@ -23,6 +24,9 @@ LEAD_OUT_SECONDS = 2.0
 """Load after an event, which shows a gateway that still uses the old pods."""
 OBSERVATION_SECONDS = 2 * MAX_DELAY_SECONDS
 """How long to watch a pod's requests after its readiness has changed."""
+KUBE_PROXY_SECONDS = 1.0
+"""How long kube-proxy may take to replace the endpoints of killed pods."""
+JOBS_BEFORE_KILL = 20
 
 MIXED_STREAMS = (7.5, 0.5, 0.5, 0.5)
 """Durations in seconds. The long streams outlast the servers' preStop sleep, so some are running at SIGTERM."""
@@ -92,10 +96,7 @@ def upgrade(cluster: Cluster) -> Iterator[Verdict]:
 
 def start_gateway(cluster: Cluster) -> Iterator[Verdict]:
     """Kill all gateways, and send load once their replacements are ready."""
-    old_pods = cluster.pods.of(GATEWAY.name)
-    cluster.kill(old_pods)
-    cluster.wait_until_replaced(GATEWAY, old_pods)
-    time.sleep(1)  # for kube-proxy to replace the killed endpoints
+    _kill_gateways(cluster)
     with Load(cluster.addresses(), SHORT_STREAMS) as load:
         time.sleep(OBSERVATION_SECONDS)
     yield judge_losses("gateway-start", load.outcomes)
@@ -124,6 +125,36 @@ def change_readiness(cluster: Cluster) -> Iterator[Verdict]:
         yield judge_removal("pod terminates", pod.changed_at, _arrivals(load, pod))
 
 
+def run_jobs(cluster: Cluster) -> Iterator[Verdict]:
+    """Turn jobs on under load, then replace the gateways while they run jobs: in a rollout, and all at once."""
+    old_pods = cluster.pods.of(GATEWAY.name)
+    with _disruption_load(cluster) as load:
+        start_enabling_jobs()
+        cluster.wait_until_replaced(GATEWAY, old_pods)
+        load.stream_seconds = SHORT_STREAMS
+    cluster.kill(old_pods)
+    yield judge_losses("jobs turned on", load.outcomes)
+
+    for pod in cluster.pods.serving(GATEWAY.name):
+        wait_until_jobs_are_accepted(f"http://{pod.ip}:10000")
+    url = f"http://{cluster.addresses()[Route.GATEWAY]}"
+    jobs = JobClient(url)
+    with jobs.keep_submitting():
+        old_pods = cluster.roll_out(GATEWAY)
+        time.sleep(LEAD_OUT_SECONDS)
+    cluster.kill(old_pods)
+    outcomes = jobs.fetch_outcomes()
+    yield judge_jobs("jobs in a rollout", outcomes, jobs.collect_runs())
+
+    jobs = JobClient(url)
+    for _ in range(JOBS_BEFORE_KILL):
+        jobs.submit()
+    wait_for("a running job", jobs.collect_runs, READY_TIMEOUT_SECONDS)
+    _kill_gateways(cluster)
+    outcomes = jobs.fetch_outcomes()
+    yield judge_jobs("jobs of killed gateways", outcomes, jobs.collect_runs(), must_interrupt=True)
+
+
 EVENTS: dict[str, Callable[[Cluster], Iterator[Verdict]]] = {
     "scale-down": scale_down,
     "eviction": evict_server,
@@ -132,6 +163,7 @@ EVENTS: dict[str, Callable[[Cluster], Iterator[Verdict]]] = {
     "readiness": change_readiness,
     "gateway-start": start_gateway,
     "upgrade": upgrade,
+    "jobs": run_jobs,
     "production": check_production_features,
 }
 
@@ -143,6 +175,14 @@ def _disruption_load(cluster: Cluster) -> Iterator[Load]:
         time.sleep(LEAD_IN_SECONDS)
         yield load
         time.sleep(LEAD_OUT_SECONDS)
+
+
+def _kill_gateways(cluster: Cluster) -> None:
+    """Kill all gateways, and wait until the Service leads to their replacements."""
+    old_pods = cluster.pods.of(GATEWAY.name)
+    cluster.kill(old_pods)
+    cluster.wait_until_replaced(GATEWAY, old_pods)
+    time.sleep(KUBE_PROXY_SECONDS)
 
 
 def _set_readiness(cluster: Cluster, pod: Pod, *, is_ready: bool) -> Pod:

@@ -13,6 +13,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import requests
+import yaml
 
 from lab.e2e.cluster import CONTROLLER, GATEWAY, NAMESPACE, PROMETHEUS, REDIS, SERVERS, Cluster
 from lab.e2e.commands import run, wait_for
@@ -23,6 +24,7 @@ from lab.manual import find_commands, read_section
 PAGE = ROOT / "docs" / "install.md"
 QUICK_START = ("Generate the policies", "Install the controller and the gateway", "Enforce a policy", "Send a request")
 """The page's sections, in order. The commands before them build the image, which the node already has."""
+POLICY_FILE = SOURCE / "fleet" / f"{NAMESPACE}.{SERVERS.name}.yaml"
 SCRAPES_BEFORE_INIT = 3
 """`init` infers the scrape interval from the samples of each server."""
 TIMEOUT_SECONDS = 60.0
@@ -52,6 +54,24 @@ def start_upgrade() -> None:
     new_tag = TRIMTAB_IMAGE.rpartition(":")[2]
     kustomization.write_text(re.sub(r'newTag: "?\w+"?', f"newTag: {new_tag}", kustomization.read_text()))
     run("kubectl", "apply", "-k", "fleet", cwd=SOURCE)
+
+
+def start_enabling_jobs() -> None:
+    """Add the component `gateway-jobs` and the policy's `jobs` to the quick start's `fleet/`, as docs/jobs.md asks."""
+    path = SOURCE / "fleet/kustomization.yaml"
+    kustomization = yaml.safe_load(path.read_text())
+    (gateway,) = kustomization["components"]
+    kustomization["components"].append(f"{gateway}-jobs")
+    path.write_text(yaml.safe_dump(kustomization))
+    add_jobs_to_policy()
+    run("kubectl", "apply", "-k", "fleet", cwd=SOURCE)
+
+
+def add_jobs_to_policy() -> None:
+    """Add `jobs: {}` to the policy that `init` wrote."""
+    policy = yaml.safe_load(POLICY_FILE.read_text())
+    policy["spec"]["jobs"] = {}
+    POLICY_FILE.write_text(yaml.safe_dump(policy))
 
 
 def install_chart(cluster: Cluster) -> None:

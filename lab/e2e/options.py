@@ -17,7 +17,7 @@ OUTAGES = ("none", "controller", "prometheus", "redis", "all")
 """Redis restarts empty, so it goes down after the outages in which its stale ranking matters."""
 DISRUPTIONS = ("scale-down", "eviction", "rollout", "gateway-rollout")
 REPEATABLE_EVENTS = (*DISRUPTIONS, "readiness", "gateway-start")
-EVENTS = (*REPEATABLE_EVENTS, "upgrade", "production")
+EVENTS = (*REPEATABLE_EVENTS, "upgrade", "jobs", "production")
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +30,7 @@ class Scenario:
 
 
 UPGRADE = Scenario("previous", "none", "upgrade")
+JOBS = Scenario("quickstart", "none", "jobs")
 PRODUCTION = Scenario("helm", "none", "production")
 
 
@@ -86,11 +87,13 @@ def parse_options(arguments: Sequence[str]) -> Options:
 
 def select_scenarios(installs: Sequence[str], outages: Sequence[str], events: Sequence[str]) -> list[Scenario]:
     """Return the selected scenarios, ordered so that each installation and outage is set up once."""
-    combinations = [Scenario(*values) for values in product(INSTALLS, OUTAGES, REPEATABLE_EVENTS)]
-    scenarios = [UPGRADE, *combinations, PRODUCTION]  # these two change the installation
+    quick_start, helm = (
+        [Scenario(install, *values) for values in product(OUTAGES, REPEATABLE_EVENTS)] for install in INSTALLS
+    )
+    scenarios = [UPGRADE, *quick_start, JOBS, *helm, PRODUCTION]  # each of the three changes its installation
     if outages or events:
         selection = set(product(installs or INSTALLS[:1], outages or OUTAGES, events or REPEATABLE_EVENTS))
-        selection |= {astuple(scenario) for scenario in (UPGRADE, PRODUCTION) if scenario.event in events}
+        selection |= {astuple(scenario) for scenario in (UPGRADE, JOBS, PRODUCTION) if scenario.event in events}
         return [scenario for scenario in scenarios if astuple(scenario) in selection]
     return [
         scenario for scenario in scenarios if _is_default(scenario) and (not installs or scenario.install in installs)

@@ -1,4 +1,4 @@
-"""Check TLS, API keys, the access log, IPv6 and the image's `serve`, under a user id that no image knows."""
+"""Check TLS, API keys, the access log, jobs, IPv6 and the image's `serve`, under a user id that no image knows."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from lab.cluster.certificates import Authority
 from lab.e2e.cluster import CONTROLLER, GATEWAY, NAMESPACE, SERVERS, Cluster, Deployment
 from lab.e2e.commands import poll, run
 from lab.e2e.images import TRIMTAB_IMAGE
+from lab.e2e.install import POLICY_FILE, add_jobs_to_policy
+from lab.e2e.jobs import wait_until_jobs_are_accepted
 from lab.e2e.load import READ_TIMEOUT_SECONDS, send_chat
 from lab.e2e.paths import SOURCE, STATE
 from lab.e2e.server import PORT
@@ -37,6 +39,7 @@ def check_production_features(cluster: Cluster) -> Iterator[Verdict]:
     served = _chat(ip, key)
     request_id = served.headers.get("x-request-id", "no id")
     poll(lambda: request_id in _read_logs(), LOG_TIMEOUT_SECONDS, interval_seconds=1)
+    wait_until_jobs_are_accepted(f"https://{ip}", key, STATE / "gateway-ca.crt")
     logs = _read_logs()
     _connect_over_ipv6(GATEWAY, "picker", 9002, 9003, 9901, 10000)
     _connect_over_ipv6(CONTROLLER, "trimtab", 8080)
@@ -58,10 +61,11 @@ def _turn_on(cluster: Cluster, ip: str, key: str) -> None:
     old_pods = {deployment: cluster.pods.of(deployment.name) for deployment in (GATEWAY, CONTROLLER)}
     spec = {"template": {"spec": {"securityContext": {"runAsUser": USER_ID}}}}
     values = {
-        "gateway": {"tlsSecret": "certificate", "apiKeysSecret": "keys", "accessLog": True},
+        "gateway": {"tlsSecret": "certificate", "apiKeysSecret": "keys", "accessLog": True, "jobs": True},
         "patches": [{"kind": "Deployment", "metadata": {"name": each.name}, "spec": spec} for each in old_pods],
     }
-    flags = (f"--namespace={NAMESPACE}", "--reuse-values", "--values=-")
+    add_jobs_to_policy()
+    flags = (f"--namespace={NAMESPACE}", "--reuse-values", "--values=-", f"--set-file=policies.llm={POLICY_FILE}")
     run("helm", "upgrade", "trimtab", SOURCE / "charts/trimtab", *flags, stdin=json.dumps(values))
     for deployment, pods in old_pods.items():
         cluster.wait_until_replaced(deployment, pods)

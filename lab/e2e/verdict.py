@@ -113,6 +113,15 @@ def judge_addition(check: str, changed_at: float, arrivals: Mapping[Route, Seque
     return Verdict(check, cells[Route.GATEWAY], cells[Route.SERVICE], failure)
 
 
+def judge_jobs(check: str, outcomes: Counter[str], runs: int, *, must_interrupt: bool = False) -> Verdict:
+    """Require that every job returned its own result. `runs` counts how often the servers received the jobs."""
+    submitted = outcomes.total()
+    failure = _format_errors(outcomes) if submitted else "no jobs were submitted"
+    if must_interrupt and not failure and runs <= submitted:
+        failure = "no job was interrupted"
+    return Verdict(check, f"lost {submitted - outcomes[OK]} of {submitted}, in {runs} runs", failure=failure)
+
+
 def judge_steadiness(check: str, counts: Sequence[int]) -> ScalingVerdict:
     """Require that the replica count never changed."""
     failure = "the fleet moved under steady load" if len(set(counts)) > 1 else ""

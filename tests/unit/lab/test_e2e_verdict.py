@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from lab.e2e.options import Scenario
-from lab.e2e.verdict import OK, Route, Verdict, format_results, judge_addition, judge_losses, judge_removal
+from lab.e2e.verdict import OK, Route, Verdict, format_results, judge_addition, judge_jobs, judge_losses, judge_removal
 
 
 def outcomes(gateway_lost, service_lost, sent=100):
@@ -70,3 +70,17 @@ def test_the_table_ends_with_the_reasons_for_failures_and_the_totals():
         "helm, all down, rollout: stuck",
         "1 passed, 1 failed",
     ]
+
+
+@pytest.mark.parametrize(
+    ("results", "runs", "must_interrupt", "failure"),
+    [
+        pytest.param({OK: 20}, 20, False, "", id="all results"),
+        pytest.param({OK: 20}, 25, True, "", id="all results after an interruption"),
+        pytest.param({OK: 20}, 20, True, "no job was interrupted", id="nothing to survive"),
+        pytest.param({OK: 19, "another job's result": 1}, 25, True, "1 × another job's result", id="wrong result"),
+        pytest.param({}, 0, False, "no jobs were submitted", id="no jobs"),
+    ],
+)
+def test_every_job_must_return_its_own_result(results, runs, must_interrupt, failure):
+    assert judge_jobs("jobs", Counter(results), runs, must_interrupt=must_interrupt).failure == failure
