@@ -28,6 +28,12 @@ _NAMES_NO_MODEL = error(
     "permission_denied",
     "model",
 )
+_OTHER_SERVICE = error(
+    HTTPStatus.FORBIDDEN,
+    "This API key is limited by the grant `models` in the key file, and the request names none of its models. "
+    "For a server that lists no models, the grant must have the name of its service.",
+    "permission_denied",
+)
 
 
 def has_llm_servers(service: Service) -> bool:
@@ -86,7 +92,7 @@ def check_models(
             raise Answered(lookup.unknown_model(directory, name))
     usable = _only_allowed(service, models.cards(), allowed)
     if not usable:
-        raise Answered(lookup.unknown_model(directory, request.model))
+        raise Answered(lookup.unknown_model(directory, request.model) if request.model else _OTHER_SERVICE)
     has_others = len(usable) < len(models.cards()) or any(kind.swaps_models for kind in models.kinds)
     names_model = bool(named) if request.has_body else request.method == "GET" and bool(request.model_in_query)
     if has_others and not (names_model or request.response_id):

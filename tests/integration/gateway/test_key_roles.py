@@ -14,7 +14,13 @@ from lab.key_roles import GATEWAY_REFUSALS, call, hung_picker, spellings
 from lab.serve import Serve
 
 pytestmark = pytest.mark.xdist_group("key-roles")
-KEYS = {"app": "", "admin": "admin", "ops": "metrics high-priority", "limited": "models=base-a,tuned,http"}
+KEYS = {
+    "app": "",
+    "admin": "admin",
+    "ops": "metrics high-priority",
+    "limited": "models=base-a,tuned,http",
+    "elsewhere": "models=base-a",
+}
 CHAT = "POST /v1/chat/completions"
 FORM = {"Content-Type": "multipart/form-data; boundary=b"}
 
@@ -72,6 +78,7 @@ def mixed(tmp_path_factory):
         pytest.param("admin", "POST /services/base-a/sleep", {}, 200, id="an administrator's command"),
         pytest.param("app", "POST /services/base-a/new_command", {}, 403, id="an unknown route of an LLM"),
         pytest.param("app", "POST /services/http/games/1/pause", {}, 200, id="any route of a plain server"),
+        pytest.param("elsewhere", "POST /services/http/predict", {}, 403, id="a plain server outside its models"),
         pytest.param("app", "POST /services/http/v2/repository/models/m/unload", {}, 403, id="but for Triton's"),
     ],
 )
