@@ -14,8 +14,8 @@ from lab.redis import RedisServer
 from lab.serve import TRIMTAB
 
 
-def run_serve(*arguments, **environment):
-    command = [*TRIMTAB, "serve", "http://127.0.0.1:1", "--listen=127.0.0.1:0", *arguments]
+def run_serve(*arguments, url="http://127.0.0.1:1", **environment):
+    command = [*TRIMTAB, "serve", url, "--listen=127.0.0.1:0", *arguments]
     env = os.environ | environment
     done = subprocess.run(command, capture_output=True, text=True, env=env, timeout=PATIENCE_SECONDS, check=False)
     return done.returncode, done.stderr.splitlines()[-1]
@@ -97,3 +97,10 @@ def test_damaged_data_stops_the_start_with_the_message_of_redis(tmp_path):
     (tmp_path / "appendonly.aof").write_text("damaged\n")
     code, message = run_serve("--jobs", f"--state-dir={tmp_path}")
     assert (code, "the private Redis exited" in message, "redis-check-aof" in message) == (1, True, True)
+
+
+def test_a_redis_url_in_the_environment_is_named_when_it_conflicts_with_the_state_dir(server, tmp_path):
+    redis_url = f"unix://{tmp_path}/redis.sock"
+    code, message = run_serve("--jobs", f"--state-dir={tmp_path}", url=server.url, TRIMTAB_REDIS_URL=redis_url)
+    assert code == 2
+    assert "TRIMTAB_REDIS_URL" in message

@@ -124,7 +124,7 @@ def _prepare_jobs(
 
     jobs.options = replace(jobs.options, settings=settings, home=f"{namespace}/jobs", has_one_queue=True)
     if has_redis and arguments.state_dir:
-        raise ConfigError("--state-dir has no effect with --redis-url; leave out one of them")
+        raise ConfigError("--state-dir has no effect with --redis-url or TRIMTAB_REDIS_URL; leave out one of them")
     place = str(settings.redis_url)
     if not has_redis:
         jobs.private_redis = PrivateRedis(Path(arguments.state_dir or default_state_dir()), read_memory_bytes())
