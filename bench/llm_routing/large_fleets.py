@@ -37,7 +37,7 @@ SYSTEM_PROMPT_BYTES = 6000
 
 SCENES = {
     "chats": replace(WORKLOADS["chats"], load=3.0, seconds=180.0),
-    "system-prompts": replace(WORKLOADS["system-prompts"], load=12.0, seconds=150.0, warm_up_share=2 / 3),
+    "system-prompts": replace(WORKLOADS["system-prompts"], load=11.0, seconds=150.0, warm_up_share=2 / 3),
     "agents": replace(WORKLOADS["agents"], load=24, seconds=300.0),
 }
 """The traffic for every four servers, near their capacity."""
