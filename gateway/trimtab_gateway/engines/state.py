@@ -153,6 +153,12 @@ class EngineState:
         """The mean text that a running request has generated so far; 0 if the readings do not show it."""
         return self._usage_per_answer.value * BYTES_PER_TOKEN * (self.cache_tokens or 0)
 
+    def answer_growth(self, answer_bytes: float) -> float:
+        """Return how much the KV cache's usage would change if every request had an answer of this size."""
+        if not self.cache_tokens:
+            return 0.0
+        return self.requests * answer_bytes / (BYTES_PER_TOKEN * self.cache_tokens) - self._answers_usage
+
     @property
     def is_capacity_reported(self) -> bool:
         """Whether the server reports its queue or its slots."""

@@ -114,3 +114,14 @@ def test_prefix_is_forgotten_with_its_last_request(service):
     for _ in range(2):
         answer(sent := send(service, text("document", 8000), to=PREFILLING))
     assert not sent.engine.state.prefixes_in_flight
+
+
+def test_full_caches_are_compared_by_what_their_answers_will_take(clock):
+    service = Pools(clock).add("llm", [1, 2], llm=True, prefix_aware=True)
+    for server, (requests, usage) in {1: (4, 0.8), 2: (8, 0.75)}.items():
+        for number in range(requests):
+            send(service, text(number, 100), to=server).on_first_token()
+        state = service.pool.engine(endpoint(server)).state
+        state.cache_tokens = 100_000
+        state.record_reading(EngineReading(running=requests, waiting=0, kv_usage=usage), clock.monotonic())
+    assert server_for(service, text("new", 100)) == 1

@@ -19,6 +19,11 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     usages = {engine: engine.state.kv_usage(uncached[engine]) for engine in engines}
     if all(usage is None or usage <= FULL_USAGE for usage in usages.values()):
         return engines
+    # New answers take no room yet, so by its present usage one engine would get them all.
+    answer_bytes = sum(engine.state.usual_answer_bytes for engine in engines) / len(engines)
+    for engine, usage in usages.items():
+        if usage is not None:
+            usages[engine] = usage + engine.state.answer_growth(answer_bytes)
     most_bytes = detour_limit(min(uncached.values()))
     alternatives = (usages[engine] for engine in engines if uncached[engine] <= most_bytes and not engine.is_failing)
     emptiest = min((usage for usage in alternatives if usage is not None), default=None)
