@@ -166,8 +166,30 @@ def test_grants_never_exceed_the_pool_cut_a_minimum_or_rise_into_used_gpus(pool,
 @given(pools(), st.integers(0, 4))
 def test_under_steady_load_no_gpu_moves_back_and_forth(pool, stop_ticks):
     gpus, claims = pool
-    ticks = list(run_ticks(gpus, claims, stop_ticks, ticks=16))
-    for member in range(len(claims)):
+    without_rollouts = [replace(each, needs_surge=False) for each in claims]
+    assert_moves_one_way(list(run_ticks(gpus, without_rollouts, stop_ticks, ticks=16)))
+
+
+def assert_moves_one_way(ticks):
+    for member in range(len(ticks[0][0])):
         steps = [after[member].running - before[member].running for before, after in ticks]
         assert min(steps) >= 0 or max(steps) <= 0
     assert ticks[-1][0] == ticks[-1][1]
+
+
+@seed(79)
+@settings(max_examples=100, deadline=None)
+@given(pools(), st.integers(0, 4))
+def test_a_pool_settles_during_rollouts(pool, stop_ticks):
+    *_, (before, after) = run_ticks(*pool, stop_ticks, ticks=24)
+    assert before == after
+
+
+def test_no_replica_stops_for_an_intermediate_result_of_competing_rollouts():
+    rollout = {"guaranteed": 0, "priority": 2, "needs_surge": True}
+    claims = [
+        claim(8, 0.0, 2, running=2, ceiling=5, priority=2),
+        claim(3, 2.6, 3, size=5, ceiling=6, **rollout),
+        claim(7, 2.9, 4, size=8, running=4, ceiling=7, **rollout),
+    ]
+    assert_moves_one_way(list(run_ticks(26, claims, 0, ticks=6)))

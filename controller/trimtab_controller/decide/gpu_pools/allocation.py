@@ -14,6 +14,8 @@ MAX_PEAK_FACTOR = 1.1
 """A giver is judged by its recent peak, up to this multiple of its load. Higher is slower to follow a real fall."""
 HEADROOM_GAIN = 2.0
 """The same for headroom, which starts no pod. Lower rewrites the bounds more often."""
+MAX_PASSES = 10
+"""Bounds the CPU time of a division. Two passes suffice unless several rollouts compete for room."""
 
 
 class Tier(IntEnum):
@@ -123,13 +125,24 @@ def allocate(gpus: int, claims: Sequence[Claim], blocked_gpus: int = 0) -> list[
         blocked_gpus: GPUs that seem to be in use for the moment. No grant rises into them, and none falls for them.
     """
     lowest_priority = min((claim.priority for claim in claims), default=0)
-    division = _Division(gpus, [replace(c, is_preferred=c.priority > lowest_priority) for c in claims])
-    division.shrink_to_fit()
-    division.reserve_surge_room()
-    division.serve_claims()
+    division = _divide(gpus, [replace(c, is_preferred=c.priority > lowest_priority) for c in claims])
     division.withdraw_occupied_headroom(gpus - blocked_gpus)
     replicas = division.grants_within(gpus - blocked_gpus)
     return [Grant(replicas[i], division.targets[i], i in division.surging) for i in range(len(claims))]
+
+
+def _divide(gpus: int, claims: Sequence[Claim]) -> _Division:
+    """Return a division that the next tick will keep, so that no replica stops for an intermediate result."""
+    targets = [max(c.guaranteed, min(c.granted, c.ceiling, gpus // c.gpus_per_replica)) for c in claims]
+    for _ in range(MAX_PASSES):
+        division = _Division(gpus, claims, targets)
+        division.shrink_to_fit()
+        division.reserve_surge_room()
+        division.serve_claims()
+        if division.targets == targets:
+            break
+        targets = division.targets
+    return division
 
 
 def is_worth_moving(taker: Rank, giver: Rank, *, is_scheduled: bool = False) -> bool:
@@ -150,11 +163,11 @@ def is_worth_moving(taker: Rank, giver: Rank, *, is_scheduled: bool = False) -> 
 class _Division:
     """The members' targets while they are worked out. Members are identified by their index in `claims`."""
 
-    def __init__(self, gpus: int, claims: Sequence[Claim]) -> None:
+    def __init__(self, gpus: int, claims: Sequence[Claim], targets: Sequence[int]) -> None:
         self._gpus = gpus
         self._claims = claims
         self._members = range(len(claims))
-        self.targets = [max(c.guaranteed, min(c.granted, c.ceiling, gpus // c.gpus_per_replica)) for c in claims]
+        self.targets = list(targets)
         self.surging: set[int] = set()
 
     def shrink_to_fit(self) -> None:
