@@ -45,7 +45,7 @@ def users():
 
 
 def test_the_manual_describes_each_user_of_the_shipped_file():
-    page = (ROOT / "docs" / "security.md").read_text()
+    page = (ROOT / "docs" / "security.md").read_text().partition("## Redis users")[2]
     names = set(re.findall(r"^user (\w+) on ", users(), flags=re.MULTILINE))
     assert set(re.findall(r"^\| `(\w+)` \|", page, flags=re.MULTILINE)) == names - {"admin"}
 
