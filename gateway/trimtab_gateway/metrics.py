@@ -220,7 +220,7 @@ def _admission_metrics(services: Sequence[Service], buffers: ProxyBuffers) -> It
     admitting = [service for service in services if service.hold_queue.rules is not None]
     text = "Requests, without the retries that clients mark as such. Needs `admission`."
     yield _counter("arrivals", text, admitting, lambda s: s.hold_queue.counters.arrived)
-    text = "Requests that could use only spare capacity: low_priority or flood. The reason burst no longer occurs."
+    text = "Requests that could use only spare capacity: low_priority or flood."
     yield _labelled("yielded", text, "reason", admitting, lambda s: s.hold_queue.counters.yielded)
     text = "Output tokens whose ITL the servers' metrics have reported. While it stays at 0, slo.itl is not enforced."
     yield _counter("timed_tokens", text, admitting, lambda s: s.pool.timed_tokens)

@@ -90,19 +90,21 @@ class Code(Enum):
 
     # GPU pools.
     GpuPoolGrant = "GPU pool {pool} allows up to {replicas} replicas"
-    GpuPoolFull = "GPU pool {pool} grants {granted} of the {needed} replicas needed; its other GPUs are with {holders}"
+    GpuPoolFull = (
+        "GPU pool {pool} grants {granted} of the {needed} replicas needed; its other GPUs are held by {holders}"
+    )
     GpuPoolNoMargin = (
         "GPU pool {pool} grants {granted} replicas, enough for the load but not the {wanted} wanted with margins; "
-        "its other GPUs are with {holders}"
+        "its other GPUs are held by {holders}"
     )
     GpuPoolWaiting = (
         "GPU pool {pool} grants {granted} replicas, and {target} once GPUs have been released; "
-        "its other GPUs are with {holders}"
+        "its other GPUs are held by {holders}"
     )
     GpuPoolKept = "it keeps its {replicas} replicas in GPU pool {pool}"
     GpuPoolBlocksRollout = (
-        "GPU pool {pool} has no room for the extra replica that the rollout needs; its other GPUs are with {holders}; "
-        "set the workload's maxUnavailable to 1, or enlarge the pool"
+        "GPU pool {pool} has no room for the extra replica that the rollout needs; "
+        "its other GPUs are held by {holders}; set the workload's maxUnavailable to 1, or enlarge the pool"
     )
     GpuPoolSizeUnknown = "the size of GPU pool {pool} is not known, so its grants stay as they are: {why}"
     GpuPoolBelowMinimums = (

@@ -26,7 +26,7 @@ class HttpServer(Server):
 
     Args:
         read_services: returns the dashboard's data. Like `registry`, it raises `TimeoutError` if the gateway hangs.
-        read_jobs: likewise returns how many jobs each service can take; None without `--jobs`.
+        read_jobs: returns how many jobs each service can take, and may raise `TimeoutError`. None without `--jobs`.
     """
 
     def __init__(

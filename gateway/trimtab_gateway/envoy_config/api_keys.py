@@ -107,10 +107,12 @@ class ApiKeys(WatchedFiles):
         """Write the filter that checks the keys. Replacing it affects only new requests."""
         keys = self._file.keys if self._file else {}
         credentials = [{"key": secret, "client": _describe_client(key)} for secret, key in keys.items()]
+        if not credentials:  # a random key matches no request, so the filter refuses all of them
+            credentials = [{"key": token_hex(32), "client": "placeholder"}]
         http_filter = extension(
             KEYS_FILTER,
             "extensions.filters.http.api_key_auth.v3.ApiKeyAuth",
-            credentials=credentials or [{"key": token_hex(32), "client": "nobody"}],  # never an empty list
+            credentials=credentials,
             key_sources=[{"header": KEY_HEADER}],
             forwarding={"header": TENANT_HEADER, "hide_credentials": True},
         )

@@ -94,7 +94,7 @@ def edited(folder, before, after, reads=4):
     if not (folder / "api_keys.json").exists():
         return None
     credentials = json.loads((folder / "api_keys.json").read_text())["resources"][0]["typed_config"]["credentials"]
-    return {each["key"]: each["client"] for each in credentials if each["client"] != "nobody"}
+    return {each["key"]: each["client"] for each in credentials if each["client"] != "placeholder"}
 
 
 @pytest.mark.parametrize(

@@ -77,4 +77,4 @@ def _list_holders(member: Member, granted: Granted, other_gpus: int) -> str:
     holders.sort(key=lambda holder: (-holder[0], holder[1]))
     unnamed_gpus = sum(gpus for gpus, _ in holders[MAX_NAMED_HOLDERS:])
     named = [*holders[:MAX_NAMED_HOLDERS], (unnamed_gpus, "other models"), (other_gpus, "workloads outside the pool")]
-    return ", ".join(f"{name} ({gpus})" for gpus, name in named if gpus) or "nobody else"
+    return ", ".join(f"{name} ({gpus})" for gpus, name in named if gpus) or "no other workload"
