@@ -206,6 +206,13 @@ def test_missing_data_may_rise_into_free_gpus_and_paused_raising_may_not():
     assert bounds(plans(5, member("a", 2, 6, hpa=hpa(2, 2, paused="out")))[0]) is None
 
 
+def test_a_lower_maximum_is_explained_by_the_grant_while_data_is_missing():
+    (plan,) = plans(4, member("a", 2, 1, hpa=hpa(2, 10), metrics_problem="down"))
+    (change,) = (change for change in plan.changes if change.field == "maxReplicas")
+    assert (change.before, change.after, str(change.reason)) == (10, 4, "GPU pool models/p allows up to 4 replicas")
+    assert share(plan).reason.code is Code.GpuPoolKept
+
+
 def test_a_pool_of_unknown_size_changes_no_maximum():
     results = plans(QUOTA, member("a", 8, 2, gpu_quota=Unknown("forbidden")), member("b", 2, 6))
     assert [bounds(plan) for plan in results] == [None, None]

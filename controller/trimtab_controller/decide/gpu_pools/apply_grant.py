@@ -23,7 +23,7 @@ def apply_grant(member: Member, allocation: GpuAllocation) -> Plan:
     decision = member.decision
     share = allocation.share_of(decision.policy.key)
     plan = replace(decision.plan, gpu_pool=allocation)
-    reason = share.reason or Code.GpuPoolGrant(pool=allocation.pool, replicas=share.granted)
+    reason = _change_reason(member, share, allocation.pool)
     decision = replace(decision, plan=plan)
     if decision.policy.spec.mode is not Mode.ENFORCE:  # nothing is written, and KEDA reads what it did before
         if decision.hpa is not None:
@@ -42,6 +42,14 @@ def apply_grant(member: Member, allocation: GpuAllocation) -> Plan:
     reasons = (allocation.problem, share.reason if _is_held(member, share) else None)
     holds = (Hold(POOL, why, share.wanted, Actuator.HPA) for why in reasons if why is not None)
     return replace(plan, holds=(*plan.holds, *holds))
+
+
+def _change_reason(member: Member, share: GpuShare, pool: str) -> Reason:
+    """Return why a member's bounds change. That it keeps its replicas does not explain a new grant."""
+    grant = Code.GpuPoolGrant(pool=pool, replicas=share.granted)
+    if share.reason is None or (share.reason.code is Code.GpuPoolKept and member.why_fixed is None):
+        return grant
+    return share.reason
 
 
 def _keep_replicas(decision: Decision, replicas: int, why: Reason, reason: Reason) -> Plan:
