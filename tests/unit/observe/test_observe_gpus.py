@@ -202,6 +202,12 @@ def test_an_outage_makes_the_gpus_and_the_quota_unknown(member):
     assert unknown.gpus == unknown.gpu_quota == Unknown("down")
 
 
+def test_an_outage_does_not_free_the_gpus_of_a_member_with_an_invalid_policy(member):
+    policy = member(inactive=[PoolMember("models/broken", ScaleTarget(name="broken"))])
+    assert unknown_view(policy, "down").inactive_member_gpus == Unknown("down")
+    assert unknown_view(member(), "down").inactive_member_gpus == NotAsked()
+
+
 def test_a_workload_that_does_not_exist_holds_nothing(member):
     assert view(member(), {SCALE: NotFound("Kubernetes", "not found")}).gpus == Known(GpuUsage(None, 0))
 

@@ -106,7 +106,10 @@ def unknown_view(policy: LoadPolicy, reason: str) -> KubeView:
     unknown = Unknown(reason)
     if pool := policy.gpu_pool:
         quota = unknown if pool.spec.resourceQuota else NotAsked()
-        return KubeView(unknown, unknown, unknown, selected=True, gpus=unknown, gpu_quota=quota)
+        inactive = unknown if pool.inactive_members and not pool.spec.resourceQuota else NotAsked()
+        return KubeView(
+            unknown, unknown, unknown, selected=True, gpus=unknown, gpu_quota=quota, inactive_member_gpus=inactive
+        )
     if policy.spec.scaling is not None:
         return KubeView(unknown, unknown, unknown, selected=True)
     return KubeView(pods=unknown) if needs_kubernetes(policy) else KubeView()
