@@ -13,7 +13,8 @@ from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.act.write_batch import HPA, WriteBatch
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.snapshot import Known
-from trimtab_controller.observe.kubernetes.reader import OUTAGE_FAILURES, read_kubernetes
+from trimtab_controller.observe.kubernetes.reader import read_kubernetes
+from trimtab_controller.observe.kubernetes.tick_reader import OUTAGE_FAILURES
 
 TIMEOUT_SECONDS = 2.0
 RUNTIMES = {"resources": [{"name": "runtimes", "kind": "Runtime"}, {"name": "runtimes/scale", "kind": "Scale"}]}
