@@ -95,7 +95,7 @@ class Outcomes:
         return settlement
 
     def failed(self, job: Job, error: BaseException, started_at: float) -> Settlement:
-        """Log a handler's exception in one line, and return the settlement that retries, returns or buries the job."""
+        """Log a handler's exception, and return the settlement that retries, releases or dead-letters the job."""
         verb, _, value = settlement = self._protocol.outcome(job, error)
         if not job.timed_out:
             now = self.clock.monotonic()

@@ -165,9 +165,9 @@ def test_tenants_cannot_see_cancel_or_collide_with_each_other(serve, server, tmp
     keys = {"ann": "sk-ann-0123456789abcdef0123", "bob": "sk-bob-0123456789abcdef0123"}
     (tmp_path / "keys").write_text("".join(f"{tenant} {key}\n" for tenant, key in keys.items()))
     log = tmp_path / "access.log"
-    nobody = serve(server.url, f"--api-keys-file={tmp_path / 'keys'}", f"--access-log={log}")
-    ann = JobClient(nobody.url, {"Authorization": f"Bearer {keys['ann']}"})
-    bob = JobClient(nobody.url, {"X-Api-Key": keys["bob"], "X-Trimtab-Tenant": "ann"})
+    anonymous = serve(server.url, f"--api-keys-file={tmp_path / 'keys'}", f"--access-log={log}")
+    ann = JobClient(anonymous.url, {"Authorization": f"Bearer {keys['ann']}"})
+    bob = JobClient(anonymous.url, {"X-Api-Key": keys["bob"], "X-Trimtab-Tenant": "ann"})
 
     job = ann.submit(data=b"ann's")
     file = ann.call("POST", "/v1/files", files={"file": b'{"custom_id": "a", "body": {}}'}).json()["id"]
@@ -178,8 +178,8 @@ def test_tenants_cannot_see_cancel_or_collide_with_each_other(serve, server, tmp
     calls += [("GET", f"/v1/files/{file}"), ("GET", f"/v1/files/{output}/content"), ("DELETE", f"/v1/files/{file}")]
     calls += [("GET", f"/v1/batches/{batch}"), ("POST", f"/v1/batches/{batch}/cancel")]
     assert {bob.call(*call).status_code for call in calls} == {404}
-    assert {nobody.call(*call).status_code for call in [*calls, ("GET", "/v1/files")]} == {401}
-    assert nobody.post().status_code == 401
+    assert {anonymous.call(*call).status_code for call in [*calls, ("GET", "/v1/files")]} == {401}
+    assert anonymous.post().status_code == 401
     assert bob.call("POST", "/v1/batches", json=batch_fields).status_code == 404
     assert bob.status("/v1/files")["data"] == bob.status("/v1/batches")["data"] == []
     assert ann.result(job).content == b"ann's"

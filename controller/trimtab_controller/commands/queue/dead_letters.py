@@ -22,7 +22,7 @@ MAX_LISTED = 100
 """The dead letters of each queue that a table has without `--all`."""
 PAGE_LETTERS = 10
 """Dead letters per call. Redis sends their payloads too, so a larger page can be very large."""
-MAX_CELL_LETTERS = 300
+MAX_CELL_CHARACTERS = 300
 
 
 def show(queues: Queues, names: Sequence[QueueName], *, show_all: bool, payloads: bool, as_json: bool) -> None:
@@ -76,7 +76,7 @@ def _format_letters(rows: Sequence[dict[str, Any]], with_payloads: bool) -> str:
 
 def _shorten(text: str) -> str:
     """Return the start of a text as one line."""
-    return one_line(text[:MAX_CELL_LETTERS]) + ("..." if len(text) > MAX_CELL_LETTERS else "")
+    return one_line(text[:MAX_CELL_CHARACTERS]) + ("..." if len(text) > MAX_CELL_CHARACTERS else "")
 
 
 def apply(queues: Queues, names: Sequence[QueueName], ids: Sequence[str] | None, *, purge: bool, as_json: bool) -> int:

@@ -15,7 +15,7 @@ MAX_BAR_COLUMNS = 50
 
 def one_line(text: str) -> str:
     """Escape line breaks and all other control characters, so that text cannot pose as another row."""
-    return "".join(letter if letter.isprintable() else json.dumps(letter)[1:-1] for letter in text)
+    return "".join(char if char.isprintable() else json.dumps(char)[1:-1] for char in text)
 
 
 def format_duration(seconds: float) -> str:
