@@ -3,6 +3,7 @@
 It finds those leases in Redis by the prefix of their nonce. Until it is needed it imports only the standard library,
 which keeps it small and quick to start. lease_helper.py is the worker's side.
 """
+# ruff: noqa: PLC0415 - late imports keep an idle helper small
 
 from __future__ import annotations
 
@@ -73,10 +74,11 @@ def _is_stopped(pid: int) -> bool:
         with open(f"/proc/{pid}/stat", "rb") as file:  # noqa: PTH123 - pathlib is slow to import
             state = file.read().rpartition(b")")[2]
     except OSError:
-        import subprocess  # noqa: PLC0415 - macOS has no /proc
+        import subprocess  # macOS has no /proc
 
         command = ["/bin/ps", "-o", "state=", "-p", str(pid)]
-        state = subprocess.run(command, capture_output=True, check=False, timeout=5).stdout  # noqa: S603
+        ps = subprocess.run(command, capture_output=True, check=False, timeout=5)  # noqa: S603 - a fixed command
+        state = ps.stdout
     return state.strip()[:1] in (b"T", b"t")
 
 
@@ -84,14 +86,14 @@ class _Renewer:
     """The helper's connection to the worker's queue."""
 
     def __init__(self, setup: dict[str, Any]) -> None:
-        import hashlib  # noqa: PLC0415
+        import hashlib
 
-        from trimtab.queue import protocol, transport  # noqa: PLC0415
+        from trimtab.queue import protocol, transport
 
         self._wire = protocol
         self._transport = transport
-        self._protocol = protocol.Protocol(*pickle.loads(setup["protocol"]))  # noqa: S301
-        self._client = pickle.loads(setup["redis"])  # noqa: S301
+        self._protocol = protocol.Protocol(*pickle.loads(setup["protocol"]))  # noqa: S301 - from the parent process
+        self._client = pickle.loads(setup["redis"])  # noqa: S301 - from the parent process
         self._owner = setup["owner"]
         self._call_seconds = min(transport.CALL_SECONDS, setup["interval_seconds"])
         sha = hashlib.sha1(LIST_LEASES, usedforsecurity=False).hexdigest().encode()
@@ -113,7 +115,7 @@ class _Renewer:
 
     def _renew(self, timeout_seconds: float) -> None:
         """Make one attempt to renew the leases, or to fail a job that has timed out."""
-        from trimtab.queue.job import Job  # noqa: PLC0415
+        from trimtab.queue.job import Job
 
         wire, protocol = self._wire, self._protocol
         if self._link is None:
@@ -132,14 +134,15 @@ class _Renewer:
 
 def build_client(description: tuple[Any, ...], call_seconds: float) -> Any:
     """Return the URL or a new client for what `lease_helper.describe_client` returned."""
-    from redis import ConnectionPool, Redis, RedisCluster, Sentinel  # noqa: PLC0415
-    from redis.cluster import ClusterNode  # noqa: PLC0415
+    from redis import ConnectionPool, Redis, RedisCluster, Sentinel
+    from redis.cluster import ClusterNode
 
     timeouts = {"socket_timeout": call_seconds, "socket_connect_timeout": call_seconds}
     kind, target, *rest = description
     if kind == "url":
         return target
     options = rest[0] | timeouts
+    # redis-py has no type annotations for ClusterNode and Sentinel.
     if kind == "cluster":
         nodes = [ClusterNode(host, port) for host, port in target]  # type: ignore[no-untyped-call]
         return RedisCluster(startup_nodes=nodes, **options)

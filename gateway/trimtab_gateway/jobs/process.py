@@ -80,7 +80,8 @@ class JobService:
         runner = web.AppRunner(app, access_log=None, auto_decompress=False, max_line_size=65_536, max_field_size=65_536)
         await runner.setup()
         await web.UnixSite(runner, self._options.api_socket, backlog=4096).start()
-        Path(self._options.api_socket).chmod(0o666)  # noqa: ASYNC240 - Envoy may be another user; the folder is private
+        # Envoy may run as another user. The folder is private.
+        Path(self._options.api_socket).chmod(0o666)  # noqa: ASYNC240 - a local folder
         return runner
 
     async def _follow_services(self) -> bool:

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import IO, cast
 
 from redis import RedisError
 
@@ -101,9 +102,9 @@ class JobSupervisor:
         command = [sys.executable, "-P", "-m", "trimtab_gateway.jobs.process"]
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         process = start_child(command, stdin=subprocess.PIPE, env=environment, bufsize=0)
-        assert process.stdin is not None  # noqa: S101 - it is a pipe
-        with suppress(BrokenPipeError):  # its end is reported
-            process.stdin.write(pickle.dumps(self.options))
+        pipe = cast("IO[bytes]", process.stdin)
+        with suppress(BrokenPipeError):  # the caller reports that the process has ended
+            pipe.write(pickle.dumps(self.options))
         return process
 
     async def _is_redis_ready(self) -> bool:

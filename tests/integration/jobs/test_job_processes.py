@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import redis
@@ -89,7 +90,7 @@ def test_a_state_folder_serves_one_gateway_at_a_time(serve, server, tmp_path):
 
 
 def test_without_redis_the_error_says_how_to_install_it(tmp_path):
-    code, message = run_serve("--jobs", f"--state-dir={tmp_path}", PATH=os.path.dirname(sys.executable))  # noqa: PTH120
+    code, message = run_serve("--jobs", f"--state-dir={tmp_path}", PATH=str(Path(sys.executable).parent))
     assert (code, "apt install redis-server" in message) == (2, True)
 
 

@@ -18,7 +18,7 @@ class Scene:
         self.settled = []
         self.forwarder = forwarder.Forwarder("p", self, self, clock)
 
-    async def take(self, count, wait_seconds):  # noqa: ARG002
+    async def take(self, count, **_):
         lease = b"1:n:1:0:1:%d:0:1:0:0:1:0:0:id" % self.attempt
         return [Job(lease, StoredRequest("/", {}, b"").pack()) for _ in range(count)]
 

@@ -82,11 +82,12 @@ class BatchStore:
                 ids = await self._redis.zrevrangebylex(index, f"({after}" if after else "+", "-", 0, 100)
             if not ids:
                 return
-            for after in map(bytes.decode, ids):  # noqa: PLR1704 - the cursor
-                if record := await self.read(kind, after):
+            for object_id in map(bytes.decode, ids):
+                if record := await self.read(kind, object_id):
                     yield record
                 else:
-                    await self._redis.zrem(index, after)
+                    await self._redis.zrem(index, object_id)
+            after = ids[-1].decode()
 
     def _add(self, pipeline: Any, kind: Kind, record: Record) -> None:
         """Add the commands that store a new file or batch, and list it."""
