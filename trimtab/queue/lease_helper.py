@@ -25,6 +25,7 @@ from trimtab.queue.protocol import Protocol
 log = logging.getLogger("trimtab.queue")
 
 EXIT_SECONDS = 5.0
+"""The longest wait for a killed helper to end."""
 _CODE_OPTIONS = ("credential_provider", "redis_connect_func", "ssl_context", "ssl_ocsp_context")
 """Connection options that another process cannot copy, and cannot connect without."""
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 LENGTH = "<I"
+"""The `struct` format of the setup's length in bytes."""
 MESSAGE = "<?d"
 """Whether it is a heartbeat, and the longest timeout of the worker's jobs."""
 PARENT_CHECK_SECONDS = 1.0

@@ -34,6 +34,7 @@ MAX_SCAN_GAP_SECONDS = 30.0
 PROGRESS_CHECKS = 30
 """Readings of the queue's completions within `outage_seconds`. More end an outage more exactly, at a call each."""
 MAX_TRACKED_REQUESTS = 10_000
+"""Bounds the memory for failed requests during a long outage."""
 
 
 @dataclass(slots=True)

@@ -36,16 +36,18 @@ def stopped_by_signals(stop: Callable[[], object], enabled: bool, *, shared: boo
     if not _workers:
         _previous_handlers.update({number: signal.getsignal(number) for number in SIGNALS})
     _workers.append(worker)
-    for number in SIGNALS if len(_workers) == 1 else ():
-        signal.signal(number, _on_signal)
+    if len(_workers) == 1:
+        for number in SIGNALS:
+            signal.signal(number, _on_signal)
     try:
         yield
     finally:
         if worker in _workers:  # not in a forked child
             _workers.remove(worker)
-        for number, previous in _previous_handlers.items() if not _workers else ():
-            if signal.getsignal(number) is _on_signal:
-                signal.signal(number, previous or signal.SIG_DFL)
+        if not _workers:
+            for number, previous in _previous_handlers.items():
+                if signal.getsignal(number) is _on_signal:
+                    signal.signal(number, previous or signal.SIG_DFL)
 
 
 def _on_signal(number: int, frame: FrameType | None) -> None:

@@ -10,6 +10,7 @@ from typing import Any, Self
 VERSION = 1
 """Of jobs, results, files and batches. A reader ignores fields that it does not know, so adding one keeps it."""
 MAX_HEADER_CHARACTERS = 256
+"""A result's header values are cut to this length, so that they fit `RESULT_HEAD_BYTES`."""
 RESULT_HEADERS = ("Content-Type", "Content-Encoding", "Location", "Inference-Header-Content-Length")
 """The response headers without which a client cannot use the body. The last is Triton's."""
 RESULT_HEAD_BYTES = 16_384

@@ -22,6 +22,7 @@ from trimtab_gateway.jobs.retries import Failure, Retries, classify
 from trimtab_gateway.tasks import wait_for_event
 
 FAILURES_BEFORE_BACKOFF = 3
+"""Consecutive failures that count as an outage. With fewer, one bad job would slow the others."""
 BACKOFF_SECONDS = 0.5
 """The pause between jobs during an outage. A longer one delays the recovery."""
 SUSPECT_ATTEMPT = 3

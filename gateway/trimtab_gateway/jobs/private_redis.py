@@ -19,6 +19,7 @@ MEMORY_SHARE = 0.25
 LOCK_WAIT_SECONDS = 3.0
 """Time for the Redis of a gateway that was just killed to end."""
 MAX_SOCKET_BYTES = 100
+"""The path of a Unix socket must fit 104 bytes on macOS, and 108 on Linux."""
 LOG_NAME = "redis.log"
 
 

@@ -28,6 +28,7 @@ from trimtab_gateway.jobs.storage import Storage
 from trimtab_gateway.jobs.webhooks import Webhooks
 
 ENDINGS_PER_STEP = 200
+"""Ended jobs that are read at once. More save round trips, and repeat more work after a crash."""
 SAFE_HEADERS = {
     "Cache-Control": "no-store",
     "Content-Security-Policy": "sandbox; default-src 'none'",

@@ -14,6 +14,7 @@ MIN_DELAY_SECONDS = 0.5
 MAX_DELAY_SECONDS = 30.0
 """A longer delay lets more jobs pass one that is always refused, but holds jobs back for longer after an outage."""
 MAX_REMEMBERED_JOBS = 100_000
+"""Bounds memory, because a job that is cancelled, or that ends at another gateway, is never forgotten otherwise."""
 
 
 class Failure(Enum):

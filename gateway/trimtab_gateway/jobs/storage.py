@@ -14,7 +14,9 @@ MAX_ATTEMPTS = 5
 MAX_RUNNING = 10_000
 """The queue's own limit, which is high because admission control applies the service's."""
 SILENCE_SECONDS = 5.0
+"""The socket timeout. A shorter one reports an outage sooner, and may mistake a slow disk sync for one."""
 MAX_CONNECTIONS = 2000
+"""The size of each client's pool. Concurrent calls beyond it fail, so it is far above redis-py's default of 100."""
 
 
 class Storage:

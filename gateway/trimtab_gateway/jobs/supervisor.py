@@ -29,6 +29,7 @@ SERVICES_PATH = "/trimtab/api/jobs"
 START_SECONDS = 300.0
 """Time for each process to start, which is long only while Redis loads a large file."""
 STOP_SECONDS = 10.0
+"""Time for the private Redis to shut down before it is killed, which loses nothing because it syncs each write."""
 
 
 class JobSupervisor:

@@ -28,6 +28,7 @@ QUEUE_NAME = "webhooks"
 RETRY_DELAYS_SECONDS = (1, 5, 30, 120, 600, 1800, 7200, 18_000, 36_000)
 """They add up to 18 hours, so the result still exists at the last attempt."""
 TIMEOUT_SECONDS = 15
+"""Time for one call. A longer one allows slower receivers, and lets one that hangs hold a slot for longer."""
 CONCURRENCY = 100
 """High, so that a receiver that hangs does not hold up the others at once."""
 SUBSCRIPTION_SECONDS = 366 * 86_400
