@@ -10,6 +10,7 @@ import aiohttp
 
 from trimtab.errors import QueueError
 from trimtab_gateway.jobs.errors import STORAGE_ERRORS, ApiError
+from trimtab_gateway.jobs.formats import UnknownFormat
 from trimtab_gateway.tasks import is_cancelled
 
 POLL_SECONDS = 0.2
@@ -25,7 +26,7 @@ async def repeat(purpose: str, step: Callable[[], Awaitable[bool]]) -> None:
         has_more = False
         try:
             has_more = await step()
-        except (*STORAGE_ERRORS, QueueError, ApiError, aiohttp.ClientError, TimeoutError) as error:
+        except (*STORAGE_ERRORS, QueueError, ApiError, UnknownFormat, aiohttp.ClientError, TimeoutError) as error:
             if not is_failing:
                 log.warning("jobs: cannot %s, and will keep trying: %s", purpose, str(error) or "no answer in time")
             is_failing = True
