@@ -12,7 +12,7 @@ from math import inf
 
 from trimtab.balancer.shared_state import MISS_WEIGHT
 from trimtab_gateway.pool.pool import Engine
-from trimtab_gateway.scheduling.context import NEGLIGIBLE_BYTES, Context
+from trimtab_gateway.scheduling.context import MAX_DETOUR_FACTOR, NEGLIGIBLE_BYTES, Context
 
 PENDING_PREFILL_WEIGHT = MISS_WEIGHT
 """A byte that awaits its prefill delays the first token as much as an uncached byte of the prompt itself."""
@@ -28,7 +28,9 @@ def adjust_costs(engines: Sequence[Engine], costs: Sequence[float], context: Con
     if not context.is_by_prompt:
         return costs
     cheapest = engines[costs.index(min(costs))]
-    most_uncached_bytes = context.uncached_bytes(cheapest) + NEGLIGIBLE_BYTES
+    least_uncached_bytes = context.uncached_bytes(cheapest)
+    # Even a short prefix is worth keeping if it is most of the prompt.
+    most_uncached_bytes = min(least_uncached_bytes + NEGLIGIBLE_BYTES, MAX_DETOUR_FACTOR * least_uncached_bytes)
     # The engines share one size, because their own differ mostly by the age of their answers.
     answer_bytes = sum(engine.state.usual_answer_bytes for engine in engines) / len(engines)
     adjusted = []

@@ -50,6 +50,15 @@ def test_prompt_waits_behind_a_pending_prefill_for_its_cached_prefix(service):
 
 
 @pytest.mark.parametrize(
+    ("question_bytes", "expected"), [(300, PREFILLING), (20_000, DECODING)], ids=["most", "little"]
+)
+def test_short_prefix_is_a_cache_hit_only_if_it_is_much_of_the_prompt(service, question_bytes, expected):
+    answer(send(service, text("system", 3000), to=PREFILLING))
+    send(service, text("long", 40_000), to=PREFILLING)
+    assert server_for(service, text("system", 3000) + text("question", question_bytes)) == expected
+
+
+@pytest.mark.parametrize(
     "end",
     [lambda sent: sent.on_first_token(), lambda sent: sent.skip_prefill(), lambda sent: sent.finish(is_complete=False)],
     ids=["first token", "remote prefill", "client left"],

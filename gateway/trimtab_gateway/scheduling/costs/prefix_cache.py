@@ -13,7 +13,7 @@ from trimtab_gateway.scheduling.context import Context
 MIN_HOT_REQUESTS = 4
 """A prefix is hot if this many of an engine's requests use it. With fewer, a copy may never be used again."""
 MIN_HOT_SHARE = 0.25
-"""They must also be this share of its requests. Less copies so many prefixes that they evict each other."""
+"""The least share of an engine's requests for a hot prefix. With a lower one, the copies evict each other."""
 
 
 def costs(engines: Sequence[Engine], context: Context) -> Sequence[float] | None:
