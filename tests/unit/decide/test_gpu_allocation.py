@@ -166,8 +166,7 @@ def test_grants_never_exceed_the_pool_cut_a_minimum_or_rise_into_used_gpus(pool,
 @given(pools(), st.integers(0, 4))
 def test_under_steady_load_no_gpu_moves_back_and_forth(pool, stop_ticks):
     gpus, claims = pool
-    without_rollouts = [replace(each, needs_surge=False) for each in claims]
-    assert_moves_one_way(list(run_ticks(gpus, without_rollouts, stop_ticks, ticks=16)))
+    assert_moves_one_way(list(run_ticks(gpus, claims, stop_ticks, ticks=16)))
 
 
 def assert_moves_one_way(ticks):
@@ -177,19 +176,11 @@ def assert_moves_one_way(ticks):
     assert ticks[-1][0] == ticks[-1][1]
 
 
-@seed(79)
-@settings(max_examples=100, deadline=None)
-@given(pools(), st.integers(0, 4))
-def test_a_pool_settles_during_rollouts(pool, stop_ticks):
-    *_, (before, after) = run_ticks(*pool, stop_ticks, ticks=24)
-    assert before == after
-
-
-def test_no_replica_stops_for_an_intermediate_result_of_competing_rollouts():
-    rollout = {"guaranteed": 0, "priority": 2, "needs_surge": True}
+def test_no_replica_stops_that_the_next_tick_would_start_again():
     claims = [
-        claim(8, 0.0, 2, running=2, ceiling=5, priority=2),
-        claim(3, 2.6, 3, size=5, ceiling=6, **rollout),
-        claim(7, 2.9, 4, size=8, running=4, ceiling=7, **rollout),
+        claim(5, 0.0, 2, size=8, running=2, priority=1),
+        claim(2, 3.2, 6, size=2),
+        claim(2, 1.0, 4, size=5, priority=2),
+        claim(5, 1.0, 2, size=8, running=2, guaranteed=0, needs_surge=True),
     ]
-    assert_moves_one_way(list(run_ticks(26, claims, 0, ticks=6)))
+    assert_moves_one_way(list(run_ticks(61, claims, stop_ticks=2, ticks=9)))

@@ -13,9 +13,7 @@ MOVE_GAIN = 1.05
 MAX_PEAK_FACTOR = 1.1
 """A giver is judged by its recent peak, up to this multiple of its load. Higher is slower to follow a real fall."""
 HEADROOM_GAIN = 2.0
-"""The same for headroom, which starts no pod. Lower rewrites the bounds more often."""
-MAX_PASSES = 10
-"""Bounds the CPU time of a division. Two passes suffice unless several rollouts compete for room."""
+"""Like `MOVE_GAIN`, for headroom, which starts no pod. Lower rewrites the bounds more often."""
 
 
 class Tier(IntEnum):
@@ -81,6 +79,27 @@ class Claim:
         """Return the replicas for the load, without margins."""
         return max(self.guaranteed, min(ceil(self.load), self.wanted))
 
+    @property
+    def replicas_before_surge(self) -> int:
+        """Return the replicas that it keeps even if its rollout then has no room."""
+        return min(max(self.guaranteed, self.smallest), self.ceiling)
+
+    def with_surge_replica(self) -> Claim:
+        """Return the claim with its rollout's room counted as one more replica, which then competes like any other."""
+        if not self.needs_surge:
+            return self
+        return replace(
+            self,
+            wanted=self.wanted + 1,
+            ceiling=self.ceiling + 1,
+            granted=self.granted + (self.granted >= self.replicas_before_surge),
+            scheduled=max(self.scheduled, self.replicas_before_surge) + 1,
+        )
+
+    def has_surge_room(self, replicas: int) -> bool:
+        """Return whether a number from `with_surge_replica` includes the room for a rollout."""
+        return self.needs_surge and replicas > self.replicas_before_surge
+
     def rank_to_get(self, replica: int) -> Rank:
         """Return how important it is that the member gets its n-th replica, counted from 1."""
         return self._rank(replica, self.load)
@@ -96,7 +115,10 @@ class Claim:
             return Rank(Tier.HEADROOM, 0, self.wanted / others if others else inf)
         # Square-root staffing: bursts even out less in a small fleet, so it misses its SLO at a lower utilisation.
         with_bursts = load + sqrt(load)
-        tier = Tier.NEED if others < (with_bursts if self.is_preferred else load) else Tier.MARGIN
+        need = with_bursts if self.is_preferred else load
+        if self.needs_surge:
+            need = max(need, self.replicas_before_surge) + 1
+        tier = Tier.NEED if others < need else Tier.MARGIN
         if replica <= self.guaranteed:
             tier = Tier.GUARANTEED
         if others <= 0:
@@ -125,24 +147,20 @@ def allocate(gpus: int, claims: Sequence[Claim], blocked_gpus: int = 0) -> list[
         blocked_gpus: GPUs that seem to be in use for the moment. No grant rises into them, and none falls for them.
     """
     lowest_priority = min((claim.priority for claim in claims), default=0)
-    division = _divide(gpus, [replace(c, is_preferred=c.priority > lowest_priority) for c in claims])
+    ranked = [replace(claim, is_preferred=claim.priority > lowest_priority) for claim in claims]
+    division = _Division(gpus, [claim.with_surge_replica() for claim in ranked])
+    division.shrink_to_fit()
+    division.serve_claims()
+    # The next tick starts from the lowered grants. Dividing from there now keeps a replica that it would start again.
+    division.withdraw_rises()
+    division.serve_claims()
     division.withdraw_occupied_headroom(gpus - blocked_gpus)
-    replicas = division.grants_within(gpus - blocked_gpus)
-    return [Grant(replicas[i], division.targets[i], i in division.surging) for i in range(len(claims))]
-
-
-def _divide(gpus: int, claims: Sequence[Claim]) -> _Division:
-    """Return a division that the next tick will keep, so that no replica stops for an intermediate result."""
-    targets = [max(c.guaranteed, min(c.granted, c.ceiling, gpus // c.gpus_per_replica)) for c in claims]
-    for _ in range(MAX_PASSES):
-        division = _Division(gpus, claims, targets)
-        division.shrink_to_fit()
-        division.reserve_surge_room()
-        division.serve_claims()
-        if division.targets == targets:
-            break
-        targets = division.targets
-    return division
+    safe_replicas = division.grants_within(gpus - blocked_gpus)
+    grants = []
+    for claim, replicas, target in zip(claims, safe_replicas, division.targets, strict=True):
+        has_room = claim.has_surge_room(target)
+        grants.append(Grant(replicas - claim.has_surge_room(replicas), target - has_room, has_room))
+    return grants
 
 
 def is_worth_moving(taker: Rank, giver: Rank, *, is_scheduled: bool = False) -> bool:
@@ -163,12 +181,11 @@ def is_worth_moving(taker: Rank, giver: Rank, *, is_scheduled: bool = False) -> 
 class _Division:
     """The members' targets while they are worked out. Members are identified by their index in `claims`."""
 
-    def __init__(self, gpus: int, claims: Sequence[Claim], targets: Sequence[int]) -> None:
+    def __init__(self, gpus: int, claims: Sequence[Claim]) -> None:
         self._gpus = gpus
         self._claims = claims
         self._members = range(len(claims))
-        self.targets = list(targets)
-        self.surging: set[int] = set()
+        self.targets = [max(c.guaranteed, min(c.granted, c.ceiling, gpus // c.gpus_per_replica)) for c in claims]
 
     def shrink_to_fit(self) -> None:
         """Lower the targets until they fit: first those without a pod, and then the least important replicas."""
@@ -178,17 +195,6 @@ class _Division:
                 return
             giver = min(givers, key=lambda i: (self.targets[i] <= self._claims[i].running, self._last_rank(i)))
             self.targets[giver] -= 1
-
-    def reserve_surge_room(self) -> None:
-        """Leave room for one more replica of each rollout: from margins, or else from the member's own replicas."""
-        for member, claim in enumerate(self._claims):
-            if not claim.needs_surge:
-                continue
-            if self._make_room(claim.gpus_per_replica, member, None):
-                self.surging.add(member)
-            elif self.targets[member] > max(claim.guaranteed, claim.smallest) and self._free_gpus() >= 0:
-                self.targets[member] -= 1
-                self.surging.add(member)
 
     def serve_claims(self) -> None:
         """Add the most important replica for which room can be made, until there is none.
@@ -201,8 +207,13 @@ class _Division:
             if not any(self._add_replica(taker) for taker in takers):
                 return
 
+    def withdraw_rises(self) -> None:
+        """Lower each target to at most the member's current grant."""
+        for member, claim in enumerate(self._claims):
+            self.targets[member] = min(self.targets[member], max(claim.granted, claim.guaranteed))
+
     def withdraw_occupied_headroom(self, gpus: int) -> None:
-        """Take back headroom while stopping or surging pods fill the pool, so that it delays nobody's replicas."""
+        """Take back headroom while stopping or surging pods fill the pool, so that it delays no other replica."""
         while sum(self._occupied_gpus(i, self.targets[i]) for i in self._members) > gpus:
             givers = [
                 i
@@ -215,7 +226,7 @@ class _Division:
             self.targets[min(givers, key=self._last_rank)] -= 1
 
     def grants_within(self, gpus: int) -> list[int]:
-        """Return the grants that are safe now: they fall at once, and rise only into GPUs that nobody can be using.
+        """Return the grants that are safe now: they fall at once, and rise only into GPUs that no pod can be using.
 
         They rise in the order of importance, so that a small replica cannot take what is being freed for a large one.
         """
@@ -236,21 +247,17 @@ class _Division:
         """Raise a member's target if room can be made, and return whether it was raised."""
         claim = self._claims[taker]
         added = max(claim.smallest - self.targets[taker], 1)
-        if not self._make_room(added * claim.gpus_per_replica, taker, self._next_rank(taker)):
+        if not self._make_room(added * claim.gpus_per_replica, taker):
             return False
         self.targets[taker] += added
         return True
 
-    def _make_room(self, gpus: int, taker: int, rank: Rank | None) -> bool:
-        """Free this many GPUs from the least important replicas, or change nothing and return False.
-
-        Args:
-            rank: of the replica that gets them; None for a rollout, which may take any margin.
-        """
+    def _make_room(self, gpus: int, taker: int) -> bool:
+        """Free this many GPUs from the least important replicas, or change nothing and return False."""
         missing_gpus = gpus - self._free_gpus()
         taken: list[int] = []
         while missing_gpus > 0:
-            givers = [i for i in self._members if self._may_give(i, taker, rank)]
+            givers = [i for i in self._members if self._may_give(i, taker)]
             if not givers:
                 break
             giver = min(givers, key=self._last_rank)
@@ -265,12 +272,12 @@ class _Division:
                 missing_gpus += size
         return has_room
 
-    def _may_give(self, giver: int, taker: int, rank: Rank | None) -> bool:
-        """Return whether a member's last replica may be given up for a replica of this rank."""
-        if rank is None:
-            return self._last_rank(giver).tier < Tier.NEED
+    def _may_give(self, giver: int, taker: int) -> bool:
+        """Return whether a member's last replica may be given up for another member's next one."""
+        if giver == taker:
+            return False
         is_scheduled = self.targets[taker] < self._claims[taker].scheduled
-        return giver != taker and is_worth_moving(rank, self._last_rank(giver), is_scheduled=is_scheduled)
+        return is_worth_moving(self._next_rank(taker), self._last_rank(giver), is_scheduled=is_scheduled)
 
     def _last_rank(self, member: int) -> Rank:
         """Return the importance of a member's last replica. A member without one has nothing to give."""
@@ -281,13 +288,10 @@ class _Division:
         return self._claims[member].rank_to_get(self.targets[member] + 1)
 
     def _free_gpus(self) -> int:
-        """Return the GPUs that neither a target nor a rollout takes."""
-        return self._gpus - sum(self._planned_gpus(i, self.targets[i]) for i in self._members)
-
-    def _planned_gpus(self, member: int, replicas: int) -> int:
-        """Return the GPUs for this many replicas of a member, and for its rollout."""
-        return (replicas + (member in self.surging)) * self._claims[member].gpus_per_replica
+        """Return the GPUs that no target takes."""
+        return self._gpus - sum(self.targets[i] * self._claims[i].gpus_per_replica for i in self._members)
 
     def _occupied_gpus(self, member: int, replicas: int) -> int:
         """Return the GPUs that a member with this grant may be using, with the pods that it still has."""
-        return max(self._planned_gpus(member, replicas), self._claims[member].held_gpus)
+        claim = self._claims[member]
+        return max(replicas * claim.gpus_per_replica, claim.held_gpus)
