@@ -28,6 +28,7 @@ from bench.scaling.gpu_cluster import (
 from bench.scaling.profiles import PROFILES, WORK_UNITS, batching_server, gpu_web_server, job_server
 from bench.scaling.runner import CONTROLLER_PATH, make_parser, run_all
 from bench.scaling.scene import HOUR, Load, Mix, Scene, tick_times
+from lab.sim.profile import ServerProfile
 
 SCENE_SECONDS = 1.25 * HOUR
 TIGHT, SHORT, AMPLE = 1.15, 0.8, 3.0
@@ -42,12 +43,17 @@ NOISE_STANDARD_ERRORS = 2.0
 NEGLIGIBLE_MISS_RATIO, NEGLIGIBLE_HOURS_SHARE = 0.001, 0.01
 """Smaller mean differences count as equal, also when nearly identical runs leave no noise to compare with."""
 
-_LLM_SLO = {"ttft_slo_seconds": 5.0, "itl_slo_seconds": 0.25, "queue_timeout_seconds": 60.0}
+
+def _llm_server(name: str) -> ServerProfile:
+    """Return an LLM profile with the SLO of these scenes."""
+    return replace(PROFILES[name], ttft_slo_seconds=5.0, itl_slo_seconds=0.25, queue_timeout_seconds=60.0)
+
+
 _ONE_JOB = Mix(0.0, WORK_UNITS)
 SERVERS = (
-    (replace(PROFILES["few"], **_LLM_SLO), Mix(1000.0, 900.0)),  # type: ignore[arg-type]
-    (replace(PROFILES["cache"], **_LLM_SLO), Mix(3000.0, 1200.0)),  # type: ignore[arg-type]
-    (replace(PROFILES["slots"], **_LLM_SLO), Mix(1000.0, 3000.0)),  # type: ignore[arg-type]
+    (_llm_server("few"), Mix(1000.0, 900.0)),
+    (_llm_server("cache"), Mix(3000.0, 1200.0)),
+    (_llm_server("slots"), Mix(1000.0, 3000.0)),
     (replace(job_server(10.0, 40.0), queue_timeout_seconds=120.0), _ONE_JOB),
     (replace(gpu_web_server(6.0, 25.0, 2, 0.1), queue_timeout_seconds=120.0), _ONE_JOB),
     (replace(batching_server(8.0, 50.0, 8, 24.0), queue_timeout_seconds=120.0), _ONE_JOB),
