@@ -195,6 +195,11 @@ def test_a_failed_read_of_a_workload_does_not_free_its_gpus():
     assert share(plans(11, lost, member("b", 2, 6))[1]).granted == 3
 
 
+def test_a_failed_read_of_members_with_invalid_policies_does_not_free_their_gpus():
+    (plan,) = plans(10, member("a", 4, 9, inactive_member_gpus=Unknown("timeout"), state=GpuPoolState(None, 3)))
+    assert (share(plan).granted, plan.gpu_pool.other_gpus) == (7, 3)
+
+
 def test_the_policy_states_the_gpus_if_the_pod_template_does_not():
     stated = {"gpuPool": {"name": "p", "gpusPerReplica": 4}}
     (plan,) = plans(13, member("a", 2, 6, scaling=stated, gpus=Known(GpuUsage(None, 2))))

@@ -1,10 +1,14 @@
 """The backlog of HTTP jobs is demand, like that of a workers' queue."""
 
-import pytest
-from decide_world import change, demand_policy, hpa, instance, policy, queue, scale, snapshot, view
+from dataclasses import replace
 
+import pytest
+from decide_world import change, demand_policy, hpa, instance, policy, published, queue, scale, snapshot, view
+
+from trimtab_controller.decide.concurrency.controller import may_be_set_each_second
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.due_jobs import due_jobs_floor
+from trimtab_controller.decide.replicas.saturation import scale_up_pressure
 from trimtab_controller.model.codec import decode_snapshot, encode_snapshot
 from trimtab_controller.model.snapshot import Callers, DueWork, Known, QueueView, Unknown
 from trimtab_controller.model.state import PolicyState
@@ -68,3 +72,22 @@ def test_without_a_limit_deferred_jobs_are_planned_by_those_that_run_on_a_replic
 def test_the_journal_keeps_the_jobs_and_omits_them_for_other_policies():
     assert decode_snapshot(encode_snapshot(snapshot([], jobs=queue(3, 1)))).jobs == queue(3, 1)
     assert "jobs" not in encode_snapshot(snapshot([]))
+
+
+def test_an_empty_job_queue_does_not_hide_a_violation_on_servers_without_a_load_metric():
+    rules = policy(slo={"latency": "1s"}, **JOBS)
+    seen = view([instance("s", latency=5.0, cpu=None)], rules, jobs=queue())
+    assert scale_up_pressure(seen, is_on_trial=False) is not None
+
+
+def test_a_policy_with_jobs_does_not_use_the_per_second_limiter():
+    assert may_be_set_each_second(policy(concurrency={"adaptive": True}, routing={}))
+    assert not may_be_set_each_second(policy(concurrency={"adaptive": True}, **JOBS))
+
+
+@pytest.mark.parametrize(("spec", "is_amended"), [({"routing": {}}, False), (JOBS, True)], ids=["unchanged", "jobs"])
+def test_turning_jobs_on_amends_a_ranking_that_cannot_be_renewed(spec, is_amended):
+    ranking = Known(replace(published().value, published_at=990.0))
+    seen = snapshot([], published=ranking, jobs=queue(), instances_complete=False, metrics_problem="down")
+    plan, _ = decide(policy(**spec), seen, PolicyState())
+    assert plan.publish.amends_ranking is is_amended
