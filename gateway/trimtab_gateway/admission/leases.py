@@ -81,7 +81,7 @@ class Leases:
         try:
             async with asyncio.timeout(self._exchange.call_seconds):
                 arguments = [self._exchange.id, use, lease, *keys[1:]]
-                return self._script is not None and bool(await self._script(keys=keys[:1], args=arguments))
+                is_accepted = self._script is not None and bool(await self._script(keys=keys[:1], args=arguments))
         except Exception as error:  # noqa: BLE001 - the request goes on whatever the client raises
             if not self._has_warned:
                 log.warning(
@@ -92,6 +92,8 @@ class Leases:
                 )
             self._has_warned = True
             return False
+        self._has_warned = False  # the next failure is a new outage
+        return is_accepted
 
 
 async def is_verified(verification: asyncio.Task[bool] | None) -> bool:

@@ -104,8 +104,7 @@ class BatchStore:
     async def append(self, file_id: str, chunk: bytes) -> None:
         """Store the next chunk of an upload."""
         key = self._key("chunks", file_id)
-        await self._redis.rpush(key, chunk)
-        await self._redis.expire(key, UPLOAD_SECONDS)
+        await self._redis.pipeline().rpush(key, chunk).expire(key, UPLOAD_SECONDS).execute()
 
     def _add_file(self, pipeline: Any, record: Record) -> Record:
         """Add the commands that turn stored chunks into a file, and return its record."""
