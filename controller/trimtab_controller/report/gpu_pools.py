@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple
 
-from trimtab_controller.model.gpu_pool import GpuAllocation
+from trimtab_controller.model.gpu_pool import GpuAllocation, GpuShare
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.tick_record import gpu_pool_report
 
@@ -24,6 +24,11 @@ class _Sample(NamedTuple):
     gpus: int | None
     needed: int
     held: dict[str, int]
+
+
+def _needed_gpus(share: GpuShare) -> int:
+    """Return the GPUs that a member needs. If its replicas' size is unknown, it keeps those that it holds."""
+    return share.held_gpus if share.gpus_per_replica is None else share.needed * share.gpus_per_replica
 
 
 class GpuPoolHistory:
@@ -41,7 +46,7 @@ class GpuPoolHistory:
     def add(self, at: float, plans: Iterable[Plan]) -> None:
         """Record the allocations of a tick, once for each pool."""
         for pool, allocation in {plan.gpu_pool.pool: plan.gpu_pool for plan in plans if plan.gpu_pool}.items():
-            needed = sum(share.needed * (share.gpus_per_replica or 0) for share in allocation.shares)
+            needed = sum(map(_needed_gpus, allocation.shares))
             held = {share.policy: share.held_gpus for share in allocation.shares}
             sample = _Sample(at, allocation.gpus, needed + allocation.other_gpus, held)
             self._past.setdefault(pool, deque(maxlen=MAX_TICKS)).append(sample)
