@@ -43,12 +43,12 @@ class BlockHolders:
             names = self._names.get(block, ())
             return names if among is None else tuple(filter(among.__contains__, names))
 
-        # Each block has at most the holders of the one before it.
-        crowded_blocks = bisect(hashes, -count - 1, key=lambda block: -len(holders_of(block)))
-        longest = holders_of(hashes[crowded_blocks]) if crowded_blocks < len(hashes) else ()
-        if not crowded_blocks:
+        # Each block has at most the holders of the one before it, so a binary search finds the first with few.
+        first_rare = bisect(hashes, False, key=lambda block: len(holders_of(block)) <= count)
+        longest = holders_of(hashes[first_rare]) if first_rare < len(hashes) else ()
+        if not first_rare:
             return longest
-        others = random.sample(holders_of(hashes[crowded_blocks - 1]), count)
+        others = random.sample(holders_of(hashes[first_rare - 1]), count)
         return list(dict.fromkeys([*longest, *others]))[:count]
 
 

@@ -9,6 +9,7 @@ from trimtab_gateway.pool.pool import Server, Tier
 from trimtab_gateway.services.directory import Directory
 
 MAX_TENANT_ROWS = 50
+"""Bounds the size of each refresh of the dashboard."""
 
 
 def is_unidentified(server: Server) -> bool:

@@ -35,6 +35,7 @@ EXEMPT_BUFFER_BYTES = 65536
 EMPTY_FILE_READS = 8
 """With a read every half second, how long a file must stay empty to revoke all keys."""
 MAX_LOGGED_PROBLEMS = 10
+"""Keeps a file in which every line is invalid from flooding the log."""
 _NO_ROLES = (
     f"every key may change the servers, because the file has no roles. Begin it with the line `{VERSION_LINE}`. "
     "`TENANT KEY` is then an application's key, and `TENANT KEY admin` keeps all rights"

@@ -13,6 +13,7 @@ from trimtab.balancer.prefix_index import BlockHolders, PrefixIndex
 from trimtab.contract import Admission
 from trimtab_gateway.admission import room
 from trimtab_gateway.admission.sweep import WINDOW_ENGINES
+from trimtab_gateway.envoy.eds import ServerList
 from trimtab_gateway.pool.models import parse_cards
 from trimtab_gateway.scheduling.costs import prefix_cache
 from trimtab_gateway.scheduling.filters.shortlist import IDLE_SEARCH
@@ -99,6 +100,30 @@ def test_a_server_that_has_left_is_no_longer_a_holder():
     first = desk.send(chat("a"))
     desk.pools.publish(desk.service, set(range(1, SERVERS + 1)) - {server_of(first)}, **desk.ranking)
     assert desk.service.pool.state.find_holders(first.prompt, 6, Random(1), None) == ()
+
+
+def test_the_one_server_that_works_is_found_among_failing_ones():
+    desk = Desk(SERVERS, admission=None)
+    pool = desk.service.pool
+    for engine in desk.engines[1:]:
+        for _ in range(3):
+            pool.state.record(engine.endpoint, 0.0, ok=False)
+    desk.clock.advance(0.3)
+    prompt = desk.service.scheduler.read_prompt(completion(), {"prompt": chat("a")})
+    assert {desk.service.scheduler.choose(completion(), prompt) for _ in range(10)} == {desk.engines[0]}
+
+
+@pytest.mark.parametrize(("servers", "is_delayed"), [(4, False), (SERVERS, True)], ids=["small", "large"])
+def test_only_a_large_fleets_changes_reach_envoy_after_a_pause(servers, is_delayed):
+    desk = Desk(servers)
+    listed = ServerList(desk.pools.directory)
+    before = listed.version()
+    desk.pools.publish(desk.service, range(1, servers + 2), **desk.ranking)
+    assert (listed.version() == before) is is_delayed
+    assert not listed.is_current(before)
+    desk.clock.advance(1.0)
+    assert listed.is_current(listed.version())
+    assert len(listed.pools) == servers + 1
 
 
 def full_fleet():

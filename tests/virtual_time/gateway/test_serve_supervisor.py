@@ -14,7 +14,7 @@ from trimtab_gateway.request.headers import Request
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.standalone.inspection import Identity
-from trimtab_gateway.standalone.monitor import INSPECT_SECONDS
+from trimtab_gateway.standalone.monitor import FULL_RATE_SERVERS, INSPECT_SECONDS
 from trimtab_gateway.standalone.supervisor import ListedServers, ServiceSettings, StaticSupervisor
 from trimtab_gateway.tasks import BackgroundTasks
 
@@ -32,12 +32,14 @@ class World:
     def __init__(self, clock, servers, urls):
         self.servers = servers
         self.inspections = 0
+        self.probes = 0
         self.tasks = BackgroundTasks()
         self.directory = Directory(Shared(clock=clock, send_probe=self.probe, model_client=self, random=Random(1)))
         listed = ListedServers(urls or [f"http://{address}" for address in servers], self.inspect, SETTINGS)
         StaticSupervisor(listed, self.directory, self.tasks).start()
 
     async def probe(self, upstream, _path):
+        self.probes += 1
         return (
             ProbeResult() if self.servers[upstream.address] else ProbeResult("Connection refused", is_connected=False)
         )
@@ -88,6 +90,17 @@ def test_a_server_that_is_down_at_the_start_joins_within_two_seconds_of_coming_u
         assert await world.after(2) == {"llama": [A, B]}
 
     play({A: LLAMA, B: None}, scene)
+
+
+def test_a_large_fleet_is_checked_no_more_often_in_total_than_a_small_one(play):
+    async def scene(world):
+        await world.after(1)
+        world.probes = world.inspections = 0
+        await world.after(4 * INSPECT_SECONDS + 2)
+        assert 0 < world.probes <= FULL_RATE_SERVERS * (4 * INSPECT_SECONDS + 2)
+        assert 0 < world.inspections <= FULL_RATE_SERVERS * 4
+
+    play({f"127.0.0.1:{8000 + number}": LLAMA for number in range(2 * FULL_RATE_SERVERS)}, scene)
 
 
 def test_a_fleet_that_is_down_at_the_start_gets_the_settings_of_its_kind_later(play):

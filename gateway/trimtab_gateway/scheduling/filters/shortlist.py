@@ -29,8 +29,9 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     if len(engines) <= MAX_FULL_SCAN:
         return engines
     drawn = context.random.sample(engines, DRAWS)
-    if all(engine.is_failing for engine in drawn) or any(engine.server.loaded_models is not None for engine in drawn):
-        return engines  # few engines may work, or have the model in memory
+    loads_models_on_demand = any(engine.server.loaded_models is not None for engine in drawn)
+    if loads_models_on_demand or all(engine.is_failing for engine in drawn):
+        return engines  # only a few engines may have the model in memory, or work at all
     shortlist = dict.fromkeys(chain(drawn, _find_holders(engines, context)))
     if all(map(_IN_FLIGHT, drawn)):
         start = context.random.randrange(len(engines))
