@@ -164,13 +164,15 @@ def test_room_that_no_event_announces_is_found_within_one_sweep():
 
 
 def test_a_burst_is_not_limited_to_one_window_in_a_round():
-    desk = Desk(SERVERS, admission=Admission(slots=1), llm=False, prefix_aware=False)
-    clients = [desk.send(path="/predict") for _ in range(WINDOW_ENGINES + 20)]
-    for _ in range(5):
-        desk.run_round()
-        if not desk.queue.needs_another_round:
-            break
-    assert {client.outcome for client in clients} == {"sent"}
+    desk = Desk(IDLE_SEARCH, admission=PATIENT)
+    running = [desk.send(f"{number:>10}" * 500) for number in range(IDLE_SEARCH)]
+    desk.report(slots=1)
+    waiting = [desk.send(f"{number:<10}" * 500) for number in range(IDLE_SEARCH)]
+    assert {client.outcome for client in waiting} == {"waits"}
+    for client in running:
+        client.end()
+    desk.run_round()
+    assert {client.outcome for client in waiting} == {"sent"}
 
 
 def test_a_held_conversation_goes_to_its_server_outside_the_window():

@@ -8,6 +8,7 @@ import yaml
 from virtual_fleet import Workload
 from virtual_world import REPLICAS
 
+from trimtab_controller.act.conflict_backoff import ConflictBackoff
 from trimtab_controller.commands.plan import plan
 from trimtab_controller.commands.replay.from_journal import replay_journal
 from trimtab_controller.commands.status import status
@@ -58,6 +59,14 @@ def test_commands_show_what_each_member_has(world, capsys, command):
     assert table[0].startswith(f"{REPLICAS + 2} of {GPUS} GPUs")
     held = {row.split()[0]: row.split()[-1] for row in table[2:4]}
     assert held == {world.chat: str(REPLICAS), f"{world.namespace}/embed": "2"}
+
+
+def test_a_grant_is_lowered_during_a_backoff_from_another_manager(world, monkeypatch):
+    world.start_controller()
+    monkeypatch.setattr(ConflictBackoff, "backoff_reason", lambda *_: "another manager reverts the bounds")
+    add_member(world)
+    world.run_ticks(2)
+    assert world.hpa_bounds() == (REPLICAS, GPUS - 2)
 
 
 def test_members_with_different_intervals_are_decided_together(world):
