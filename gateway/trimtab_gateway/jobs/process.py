@@ -7,6 +7,7 @@ import os
 import pickle
 import signal
 import sys
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -20,6 +21,7 @@ from trimtab_gateway.jobs.batches.api import BatchApi
 from trimtab_gateway.jobs.batches.runner import BatchRunner
 from trimtab_gateway.jobs.batches.store import BATCH_PREFIX, BatchStore
 from trimtab_gateway.jobs.errors import translate_errors
+from trimtab_gateway.jobs.formats import UnknownFormat
 from trimtab_gateway.jobs.forwarder import Forwarder
 from trimtab_gateway.jobs.gateway import Gateway
 from trimtab_gateway.jobs.loops import repeat
@@ -95,16 +97,37 @@ class JobService:
         return False
 
     async def _pass_on_endings(self, policy: str) -> bool:
-        """Pass ended jobs to their batches and webhooks, and return whether there may be more. It can be repeated."""
+        """Pass ended jobs to their batches and webhooks, and return whether there may be more. It can be repeated.
+
+        What a later release has stored is left for a gateway that can read it, and does not hold up the rest.
+        """
         ids = await self._storage.find_ended(policy, ENDINGS_PER_STEP)
-        if not ids:
-            return False
-        await self._batches.collect(policy, [each for each in ids if each.startswith(BATCH_PREFIX)])
-        for job_id in ids:
-            if not job_id.startswith(BATCH_PREFIX):
-                await self._webhooks.announce(policy, job_id)
-        await self._storage.acknowledge(policy, ids)
+        passed_on = []
+        errors = []
+        for owner_id, job_ids in _group_by_batch(ids).items():
+            try:
+                if owner_id.startswith(BATCH_PREFIX):
+                    await self._batches.collect(policy, owner_id, job_ids)
+                else:
+                    await self._webhooks.announce(policy, owner_id)
+            except UnknownFormat as error:
+                errors.append(error)
+            else:
+                passed_on += job_ids
+        if passed_on:
+            await self._storage.acknowledge(policy, passed_on)
+        if errors:
+            raise errors[0]
         return len(ids) == ENDINGS_PER_STEP
+
+
+def _group_by_batch(job_ids: list[str]) -> dict[str, list[str]]:
+    """Group the lines of a batch under its id. A single job is a group under its own id."""
+    groups = defaultdict(list)
+    for job_id in job_ids:
+        owner_id = job_id.rpartition(".")[0] if job_id.startswith(BATCH_PREFIX) else job_id
+        groups[owner_id].append(job_id)
+    return groups
 
 
 async def _add_safe_headers(_: web.Request, response: web.StreamResponse) -> None:

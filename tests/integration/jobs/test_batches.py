@@ -5,11 +5,17 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import openai
 import pytest
+import redis
+import requests
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.job_server import error_of, jsonl
+
+from lab.redis import RedisServer
+from trimtab.contract import JOBS_QUEUE
 
 pytestmark = pytest.mark.xdist_group("jobs")
 ENDED = ("completed", "failed", "cancelled", "expired")
@@ -106,6 +112,35 @@ def test_a_job_passes_a_batch_and_a_batch_past_the_backlog_is_refused(serve, ser
     server.gate.set()
     client.wait(location)
     assert server.requests[1].body == b"urgent"
+
+
+@pytest.fixture
+def stored(serve, server, connect, stack, tmp_path):
+    """A gateway that has completed a batch, and a client for its Redis."""
+    store = stack.enter_context(RedisServer.start(tmp_path / "redis"))
+    client = serve(server.url, f"--redis-url={store.url}")
+    sdk = connect(client)
+    batch = wait(sdk, create(sdk, jsonl([{}])))
+    admin = stack.enter_context(redis.Redis.from_url(store.url, decode_responses=True))
+    return SimpleNamespace(client=client, sdk=sdk, batch=batch, redis=admin)
+
+
+def test_a_batch_of_a_later_release_is_left_for_it_and_holds_up_no_other(stored):
+    (record,) = stored.redis.keys(f"*:batch:{stored.batch.id}")
+    stored.redis.hset(record, "version", 2)
+    ended = f"{record.partition('}')[0]}}}:queue:{JOBS_QUEUE}:ended"
+    stored.redis.sadd(ended, f"{stored.batch.id}.1")
+    eventually(lambda: "upgrade this gateway" in stored.client.gateway.output())
+    assert wait(stored.sdk, create(stored.sdk, jsonl([{}] * 3))).request_counts.completed == 3
+    eventually(lambda: stored.redis.smembers(ended) == {f"{stored.batch.id}.1"})
+
+
+def test_a_download_that_is_cut_short_fails_and_is_logged(stored):
+    file_id = stored.batch.output_file_id
+    stored.redis.delete(*stored.redis.keys(f"*:chunks:{file_id}"))
+    with pytest.raises(requests.RequestException):
+        stored.client.call("GET", f"/v1/files/{file_id}/content").raise_for_status()
+    eventually(lambda: f"the download of {file_id} was cut short" in stored.client.gateway.output())
 
 
 @pytest.mark.parametrize(

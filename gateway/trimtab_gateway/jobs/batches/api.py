@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 from collections.abc import Callable
 from contextlib import suppress
@@ -37,6 +38,8 @@ _BATCH_FIELDS = (
     *("input_file_id", "output_file_id", "error_file_id", "created_at", "expires_at", "in_progress_at"),
     *("finalizing_at", "completed_at", "failed_at", "expired_at", "cancelling_at", "cancelled_at"),
 )
+
+log = logging.getLogger("gateway")
 
 
 def describe_file(file: Record) -> dict[str, Any]:
@@ -165,7 +168,10 @@ class BatchApi:
         try:
             async for chunk in self._store.read_chunks(file):
                 await response.write(chunk)
-        except (ApiError, ConnectionError, *STORAGE_ERRORS):
+        except (ApiError, *STORAGE_ERRORS) as error:
+            log.warning("jobs: the download of %s was cut short, and must be repeated: %s", file["id"], error)
+            response.force_close()
+        except ConnectionError:  # the client has left
             response.force_close()
         return response
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import AsyncIterator
 from http import HTTPStatus
 from typing import Any
@@ -175,16 +174,12 @@ class BatchRunner:
         numbers = await self._store.scan_pending(batch["id"])
         await self._record(batch["policy"], batch["id"], numbers, error)
 
-    async def collect(self, policy: str, job_ids: list[str]) -> None:
-        """Move the results of ended jobs into their batches' output files."""
-        numbers_of: dict[str, list[int]] = defaultdict(list)
-        for job_id in job_ids:
-            batch_id, _, number = job_id.rpartition(".")
-            numbers_of[batch_id].append(int(number))
-        for batch_id, numbers in numbers_of.items():
-            batch = await self._store.read("batch", batch_id) or {}
-            status = "cancelled" if batch.get("cancelling_at") else "expired"
-            await self._record(policy, batch_id, sorted(numbers), (f"batch_{status}", _STOP_MESSAGES[status]))
+    async def collect(self, policy: str, batch_id: str, job_ids: list[str]) -> None:
+        """Move the results of a batch's ended jobs into its output files."""
+        numbers = sorted(int(job_id.rpartition(".")[2]) for job_id in job_ids)
+        batch = await self._store.read("batch", batch_id) or {}
+        status = "cancelled" if batch.get("cancelling_at") else "expired"
+        await self._record(policy, batch_id, numbers, (f"batch_{status}", _STOP_MESSAGES[status]))
 
     async def _record(self, policy: str, batch_id: str, numbers: list[int], error: tuple[str, str]) -> None:
         """Write the outcomes of these lines, with this error for one that has none, and delete their results."""

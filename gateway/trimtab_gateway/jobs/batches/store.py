@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import secrets
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Literal
 
@@ -96,8 +96,9 @@ class BatchStore:
 
     async def _trim_index(self, kind: Kind, owner: str) -> None:
         """Remove expired entries from the start of an index, which would otherwise grow until it is listed."""
-        async for _ in self.scan(kind, owner, "", is_ascending=True):
-            break
+        with suppress(UnknownFormat):  # that entry has not expired either
+            async for _ in self.scan(kind, owner, "", is_ascending=True):
+                break
 
     # Files
 
