@@ -286,8 +286,8 @@ async function readQueues(policy) {
   try {
     const answer = await fetch(`queues/${policy}`, { signal: AbortSignal.timeout(2500) });
     return answer.status === 404 ? { queues: [] } : await answer.json();
-  } catch {
-    return { queues: [], problem: "no answer in time" };
+  } catch (error) {
+    return { queues: [], problem: error.name === "TimeoutError" ? "no answer in time" : error.message };
   }
 }
 
