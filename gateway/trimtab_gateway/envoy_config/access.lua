@@ -2,6 +2,7 @@
 -- api_key_auth names an administrator's tenant as TENANT, and any other as "TENANT ACCESS" or "TENANT ACCESS MODELS".
 
 local TENANT_HEADER, ACCESS_HEADER, MODELS_HEADER = 'x-trimtab-tenant', 'x-trimtab-access', 'x-trimtab-models'
+-- A path that is percent-encoded more deeply is refused. The bound keeps the work for one request small.
 local MAX_DECODINGS = 4
 local REFUSAL =
   '{"error": {"message": "%s", "type": "invalid_request_error", "param": null, "code": "permission_denied"}}'

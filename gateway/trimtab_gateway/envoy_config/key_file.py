@@ -12,6 +12,10 @@ from trimtab_gateway.request.headers import MAX_TENANT_CHARACTERS
 
 UNGUESSABLE_CHARACTERS = 20
 """A key of this length is hard to guess even if it was cut short, and is no word from a heading."""
+LONG_RUN_SCORE = 5
+KEY_PREFIX_SCORE = 3
+"""These two signs of a generated key count as this many changes between digits and letters. Higher scores catch more
+swapped columns, and refuse more tenants with unusual names."""
 MAX_MODELS_CHARACTERS = 4000
 """The models of a key travel in a header of each request."""
 ADMIN, METRICS, HIGH_PRIORITY = "admin", "metrics", "high-priority"
@@ -147,7 +151,8 @@ def _randomness(text: str) -> int:
     runs = re.findall(r"[A-Za-z0-9]+", text)
     changes: int = sum(left.isdigit() != right.isdigit() for run in runs for left, right in pairwise(run))
     has_long_run = max(map(len, runs), default=0) >= UNGUESSABLE_CHARACTERS
-    return changes + 5 * has_long_run + 3 * text.lower().startswith(("sk-", "sk_"))
+    has_key_prefix = text.lower().startswith(("sk-", "sk_"))
+    return changes + LONG_RUN_SCORE * has_long_run + KEY_PREFIX_SCORE * has_key_prefix
 
 
 def _may_be_truncated(line: str, secret: str, key: Key, previous: KeyFile, earlier: Collection[str]) -> bool:
