@@ -18,6 +18,7 @@ SCENARIOS = {
         "llm_routing.large_fleets",
         "a shortlist beside a full scan: CPU time, and goodput on 256 servers",
     ),
+    "request-cost": ("request_cost", "the CPU time and ceiling for small requests and chats, with each --balancer"),
     "gateway-ceiling": ("llm_routing.ceiling", "the chats per second that one gateway routes to 4 and 1,000 servers"),
     "feature-cpu": ("feature_cpu", "CPU time per request of `serve` with TLS, keys, a log and traces, and without"),
     "tick-cost": ("tick_cost.run", "the controller's CPU time and memory for each tick, at 10 to 1,000 policies"),
