@@ -31,7 +31,8 @@ def spike_and_decay(twin, daemon, until=lambda: True):
     world.backlog(30)
     twin.run(daemon, 6.0, lambda: min(twin.runs()) >= 8 and until())
     world.backlog(0)
-    twin.run(daemon, 1.0, lambda: twin.runs() == (2, 2))
+    # Two replicas alone are no end: the HPA can act on a reverted minimum just before it is restored.
+    twin.run(daemon, 1.0, lambda: twin.runs() == (2, 2) and world.bounds() == (2, 10))
 
 
 def replicas(history):
