@@ -104,12 +104,12 @@ class JobService:
         ids = await self._storage.find_ended(policy, ENDINGS_PER_STEP)
         passed_on = []
         errors = []
-        for owner_id, job_ids in _group_by_batch(ids).items():
+        for group_id, job_ids in _group_by_batch(ids).items():
             try:
-                if owner_id.startswith(BATCH_PREFIX):
-                    await self._batches.collect(policy, owner_id, job_ids)
+                if group_id.startswith(BATCH_PREFIX):
+                    await self._batches.collect(policy, group_id, job_ids)
                 else:
-                    await self._webhooks.announce(policy, owner_id)
+                    await self._webhooks.announce(policy, group_id)
             except UnknownFormat as error:
                 errors.append(error)
             else:
@@ -125,8 +125,8 @@ def _group_by_batch(job_ids: list[str]) -> dict[str, list[str]]:
     """Group the lines of a batch under its id. A single job is a group under its own id."""
     groups = defaultdict(list)
     for job_id in job_ids:
-        owner_id = job_id.rpartition(".")[0] if job_id.startswith(BATCH_PREFIX) else job_id
-        groups[owner_id].append(job_id)
+        group_id = job_id.rpartition(".")[0] if job_id.startswith(BATCH_PREFIX) else job_id
+        groups[group_id].append(job_id)
     return groups
 
 

@@ -2,12 +2,14 @@
 
 import asyncio
 import logging
+from unittest.mock import AsyncMock
 
 import pytest
 
 from trimtab.errors import QueueUnavailable
-from trimtab_gateway.jobs import loops
+from trimtab_gateway.jobs import loops, process
 from trimtab_gateway.jobs.formats import UnknownFormat
+from trimtab_gateway.jobs.options import JobOptions
 
 
 @pytest.mark.parametrize(
@@ -27,3 +29,20 @@ def test_a_failing_step_is_repeated_and_logged_once_until_an_unexpected_error_en
     with caplog.at_level(logging.INFO, "gateway"), pytest.raises(RuntimeError, match="a bug"):
         asyncio.run(loops.repeat("read", step))
     assert caplog.messages == [f"jobs: cannot read, and will keep trying: {error}", "jobs: can read again"]
+
+
+@pytest.mark.parametrize("unreadable", ["batch_a.1", "job_a"], ids=["a batch", "a job with a webhook"])
+def test_an_ending_of_a_later_release_is_kept_and_the_others_are_passed_on(unreadable, monkeypatch):
+    async def pass_on(_policy, group_id, *_):
+        if unreadable.startswith(group_id):
+            raise UnknownFormat("a later release stored it")
+
+    readable = ["batch_b.1", "batch_b.2", "job_b"]
+    storage = AsyncMock(**{"find_ended.return_value": [unreadable, *readable]})
+    monkeypatch.setattr(process, "Storage", lambda *_: storage)
+    for name in ("Gateway", "Webhooks", "BatchStore", "BatchRunner"):
+        monkeypatch.setattr(process, name, lambda *_: AsyncMock(collect=pass_on, announce=pass_on))
+    service = process.JobService(JobOptions(), asyncio.Event())
+    with pytest.raises(UnknownFormat):
+        asyncio.run(service._pass_on_endings("models/a"))
+    storage.acknowledge.assert_awaited_once_with("models/a", readable)
