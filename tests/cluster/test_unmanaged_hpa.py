@@ -31,7 +31,7 @@ def spike_and_decay(twin, daemon, until=lambda: True):
     world.backlog(30)
     twin.run(daemon, 6.0, lambda: min(twin.runs()) >= 8 and until())
     world.backlog(0)
-    # Two replicas alone are no end: the HPA can act on a reverted minimum just before it is restored.
+    # The HPA can reach two replicas on a reverted minimum just before that is restored, so wait for the bounds too.
     twin.run(daemon, 1.0, lambda: twin.runs() == (2, 2) and world.bounds() == (2, 10))
 
 
@@ -77,5 +77,4 @@ def test_hpa_reverted_each_minute_keeps_at_least_the_plain_hpas_pods(twin):
         others = PutBack(daemon, lambda: world.kubectl("apply", body=theirs))
         spike_and_decay(twin, others, lambda: "TrimtabRestored" in dict(world.events()))
         steered = replicas(history)
-    assert world.bounds() == (2, 10)
     assert killed(steered) >= 6
