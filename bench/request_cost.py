@@ -32,13 +32,16 @@ from lab.llm.api import CHAT_PATH
 from lab.process import LabError, Process
 
 CLIENTS = 32
+"""Enough to keep a gateway busy while the responses are on their way."""
 ROUNDS = 5
 CLASSIFIER_SERVERS = 8
 CLASSIFIER_BYTES = 200
 CLASSIFIER_REQUESTS_PER_ROUND = 3000
+"""Rounds of a few seconds let all gateways see about the same load on the machine."""
 CHAT_SERVERS = 4
 CHAT_KB = 30
 CHAT_BATCHES_PER_ROUND = 5
+"""Calls of `make_bodies` for a round of about the same length."""
 BALANCERS = ("picker", "envoy")
 PLAIN_ENVOY = "plain Envoy"
 
@@ -128,8 +131,9 @@ async def measure_traffic(report: Report, traffic: Traffic, urls: Sequence[str])
             bodies = traffic.make_round(round_number)
             for name, gateway in gateways.items():
                 rounds[name].append(await measure_round(gateway, traffic.path, bodies))
-    for name, (_, *costs) in rounds.items():
-        cost = Cost(*map(median, zip(*costs, strict=True)))
+    for name, costs in rounds.items():
+        after_warm_up = costs[1:]
+        cost = Cost(*map(median, zip(*after_warm_up, strict=True)))
         limiting_ms = cost.picker_ms if name == "picker" else cost.envoy_ms
         report.row(request=traffic.name, balancer=name, **cost._asdict(), ceiling_per_s=1000 / limiting_ms)
 

@@ -15,7 +15,7 @@ services:
     image: vllm/vllm-openai
     command: ["${MODEL:-Qwen/Qwen3-0.6B}"]
     shm_size: 4gb
-    volumes: ["models:/root/.cache/huggingface"]
+    volumes: ["models:/root/.cache/huggingface"] # where the vLLM image keeps its downloads
     restart: unless-stopped
     deploy: { resources: { reservations: { devices: [{ driver: nvidia, device_ids: ["0"], capabilities: [gpu] }] } } }
 
