@@ -28,6 +28,7 @@ class PolicySource:
 
     file: str
     document: Document
+    is_standalone: bool = False  # whether it is read for `trimtab serve`
 
     @property
     def key(self) -> str:
@@ -141,7 +142,7 @@ def _claims(source: PolicySource) -> Iterator[tuple[Path, str, tuple[str, ...]]]
         ((*workload, "name"), "workload", (namespace, kind, source.get(*workload, "name"))),
     ]
     spec = source.get("spec")
-    if isinstance(spec, dict) and "concurrency" in spec:
+    if isinstance(spec, dict) and "concurrency" in spec and not source.is_standalone:
         queue = source.get("spec", "concurrency", "queue")
         candidates.append(
             (("spec", "concurrency", "queue"), "queue", (namespace, "model_requests" if queue is None else queue))

@@ -19,6 +19,7 @@ from trimtab_common.policy.scaling import API_VERSION, KIND, NUMBER_TAG, RANGE_T
 from trimtab_common.policy.schema import DNS_LABEL, LoadPolicy
 from trimtab_common.policy.yaml import Path, dotted, one_line_text
 
+_SERVER_LIST_FIELDS = ("url", "urls", "servers", "endpoints")
 FOREIGN_SCHEDULE_FIELDS = {
     "start": "from",
     "end": "to",
@@ -109,6 +110,10 @@ def describe_error(error: ErrorDetails, root: type[BaseModel] = LoadPolicy) -> s
     match kind:
         case "missing":
             return "required"
+        case "extra_forbidden" if error_path(error) == ("spec", "urls"):
+            return "only `trimtab serve` reads this field; the controller finds the servers through `instances`"
+        case "extra_forbidden" if error_path(error)[-1] in _SERVER_LIST_FIELDS and "urls" in fields_at(("spec",), root):
+            return "unknown field; list the servers in spec.urls"
         case "extra_forbidden":
             return f"unknown field{_unknown_field_fix(error_path(error), root)}"
         case "value_error":

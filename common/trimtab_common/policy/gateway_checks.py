@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from trimtab.contract import JOBS_QUEUE
 from trimtab_common.policy.schema import LoadPolicy, Spec
+from trimtab_common.policy.standalone import StandaloneSpec
 from trimtab_common.policy.yaml import Path
 from trimtab_common.signals import Signal
 
@@ -25,7 +26,8 @@ def gateway_errors(policy: LoadPolicy) -> Iterator[tuple[Path, str]]:
         yield PREFILL_FIELD, "only LLM servers have a prefill; use an LLM preset, or set `routing.prefixAware: true`"
     if spec.admission is not None and spec.routing is None:
         yield _ADMISSION, "the gateway applies admission control, and it needs a ranking: add `routing: {}`"
-    if spec.admission is not None and spec.concurrency is None and not (spec.is_llm or spec.slo.sets("latency")):
+    may_be_llm = spec.is_llm or (isinstance(spec, StandaloneSpec) and not spec.has_signals)
+    if spec.admission is not None and spec.concurrency is None and not (may_be_llm or spec.slo.sets("latency")):
         fix = "set `slo.latency`, or add `concurrency: {perInstance: N}` with the requests that one server runs at once"
         yield _ADMISSION, f"a service that is not an LLM is admitted by its latency or its concurrency limit: {fix}"
     if spec.jobs is not None and spec.routing is None:

@@ -61,18 +61,31 @@ _PROMQL_STRING_OR_COMMENT = re.compile(r""" "(?:\\.|[^"\\])*" | '(?:\\.|[^'\\])*
 
 def lint(source: PolicySource, spec: Spec) -> Iterator[Fault]:
     """Yield the warnings for a policy that has passed validation."""
-    checks = (_check_sections, _check_durations, _check_ratios, _check_percentages, _check_selector, _check_queries)
-    findings = [*chain(*(check(source) for check in checks)), *gateway_warnings(spec), *model_name_warnings(spec)]
-    reported = {path for path, _ in findings}
-    findings += [(path, message) for path, message in unused_field_warnings(spec) if path not in reported]
+    findings = [*_check_sections(source), *_check_durations(source)]
+    if source.is_standalone:
+        findings += model_name_warnings(spec)
+    else:
+        checks = (_check_ratios, _check_percentages, _check_selector, _check_queries)
+        findings += [*chain(*(check(source) for check in checks)), *gateway_warnings(spec), *model_name_warnings(spec)]
+        reported = {path for path, _ in findings}
+        findings += [(path, message) for path, message in unused_field_warnings(spec) if path not in reported]
     for path, message in findings:
         yield _warning(source, path, message)
 
 
 def warn_assumed_slo(source: PolicySource, spec: Spec) -> Iterator[Fault]:
     """Yield a warning that names the targets assumed for an LLM, if its policy states none."""
+    if source.is_standalone:
+        return
     for path, message in _check_assumed_slo(spec):
         yield _warning(source, path, message)
+
+
+def warn_standalone(source: PolicySource) -> Iterator[Fault]:
+    """Yield a warning for a policy that only `trimtab serve` accepts, unless its `urls` show that this is intended."""
+    if source.is_standalone and not source.get("spec", "urls"):
+        message = "only `trimtab serve` can use this policy; the controller needs `instances` and `signals`"
+        yield _warning(source, ("spec",), message)
 
 
 def warn_prefill_link(source: PolicySource, policies: Mapping[str, LoadPolicy]) -> Iterator[Fault]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 from pathlib import Path
 
@@ -30,10 +30,13 @@ from trimtab_common.policy.normalize import is_gpu_pool, normalize
 from trimtab_common.policy.prefill_links import assign_roles
 from trimtab_common.policy.roles import Role
 from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.policy.standalone import StandalonePolicy
 from trimtab_common.policy.yaml import Document, one_line_text, read_documents
 
 GPU_POOL = "GpuPool"
 """The `policy` of an error in a GPU pool. The pool's own key would blame a policy of the same name."""
+
+SourceFilter = Callable[[PolicySource], bool]
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,14 +71,14 @@ class LoadResult:
     gpu_pools: tuple[GpuPool, ...] = ()
 
 
-def load_paths(paths: Sequence[Path]) -> LoadResult:
+def load_paths(paths: Sequence[Path], is_standalone: SourceFilter | None = None) -> LoadResult:
     """Load the policies in the given files and folders as one set. Errors are returned, not raised."""
     files: dict[str, PolicyFile] = {}
     for path in paths:
         for file in read_path(path):
             if not file.is_skipped or file.name not in files:  # another argument may name a skipped file
                 files[file.name] = file
-    return load_files(tuple(files.values()))
+    return load_files(tuple(files.values()), is_standalone=is_standalone)
 
 
 def load_strict(files: Sequence[PolicyFile]) -> tuple[LoadedPolicy, ...]:
@@ -90,14 +93,17 @@ def load_strict(files: Sequence[PolicyFile]) -> tuple[LoadedPolicy, ...]:
     return loaded.policies
 
 
-def load_files(files: Sequence[PolicyFile], last: Sequence[LoadedPolicy] = ()) -> LoadResult:
+def load_files(
+    files: Sequence[PolicyFile], last: Sequence[LoadedPolicy] = (), is_standalone: SourceFilter | None = None
+) -> LoadResult:
     """Validate the files' policies and resolve conflicts between them. An error affects only its own policy.
 
     Args:
         last: the policies that were active until now. One that has become invalid keeps its last good version, and each
             keeps its name, workload and queue against newcomers.
+        is_standalone: selects the policies to read as `trimtab serve` does; by default, none.
     """
-    valid, sources, faults, warnings = _validate_files(files)
+    valid, sources, faults, warnings = _validate_files(files, is_standalone)
     pools, pool_faults = load_pools([source for source in sources if is_gpu_pool(source.document)])
     sources = [source for source in sources if not is_gpu_pool(source.document)]
     valid_places = {item.source.place for item in valid}
@@ -209,7 +215,7 @@ def _with_stored_gpu_pool(item: LoadedPolicy) -> LoadedPolicy:
 
 
 def _validate_files(
-    files: Sequence[PolicyFile],
+    files: Sequence[PolicyFile], is_standalone: SourceFilter | None
 ) -> tuple[list[LoadedPolicy], list[PolicySource], list[Fault], list[Fault]]:
     """Validate each policy on its own; return the valid policies, all sources, the errors and the warnings."""
     valid: list[LoadedPolicy] = []
@@ -234,6 +240,7 @@ def _validate_files(
             warnings += [replace(warning, policy=one_line_text(source.key)) for warning in outdated]
             if source.get("kind") == "Budget":
                 continue
+            source = replace(source, is_standalone=bool(is_standalone and is_standalone(source)))
             item, own_faults = _load_source(source)
             faults += own_faults
             if item is not None:
@@ -271,15 +278,18 @@ def _validate(source: PolicySource) -> tuple[list[Fault], LoadPolicy | None]:
             )
         ], None
     faults = [*check_preset_exists(source), *check_empty_targets(source)]
+    model = StandalonePolicy if source.is_standalone else LoadPolicy
     try:
-        policy = LoadPolicy.model_validate(document.value)
+        policy = model.model_validate(document.value)
     except ValidationError as error:
         details = error.errors(include_url=False)
     else:
         return [*faults, *(source.fault(path, message) for path, message in gateway_errors(policy))], policy
     reported = {error_path(detail) for detail in details}
     faults += [
-        source.fault(error_path(one), describe_error(one)) for one in details if error_path(one) not in document.faulty
+        source.fault(error_path(one), describe_error(one, model))
+        for one in details
+        if error_path(one) not in document.faulty
     ]
     faults += check_cross_field_rules(source, reported)
     return faults, None

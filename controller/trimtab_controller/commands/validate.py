@@ -8,14 +8,17 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from trimtab_common.errors import Fault
+from trimtab_common.policy.lint import warn_standalone
 from trimtab_common.policy.load import assumed_slo_warnings, load_paths
+from trimtab_common.policy.standalone import is_only_for_serve
 from trimtab_common.terminal import print_safe
 
 
 def validate(paths: Sequence[Path], *, as_json: bool) -> bool:
     """Print the errors and warnings in the given files and folders, and return whether all policies are valid."""
-    loaded = load_paths(paths)
-    warnings = (*loaded.warnings, *assumed_slo_warnings(loaded.policies))
+    loaded = load_paths(paths, is_only_for_serve)
+    standalone = (warning for item in loaded.policies for warning in warn_standalone(item.source))
+    warnings = (*loaded.warnings, *standalone, *assumed_slo_warnings(loaded.policies))
     faults = (*loaded.faults, *loaded.shortages)
     if as_json:
         print_safe(json.dumps({"faults": _rows(faults), "warnings": _rows(warnings)}, indent=2))
@@ -26,6 +29,8 @@ def validate(paths: Sequence[Path], *, as_json: bool) -> bool:
         print_safe(line, sys.stderr)
     if not faults:
         counts = [f"{len(loaded.policies)} {'policy' if len(loaded.policies) == 1 else 'policies'}"]
+        if for_serve := sum(item.source.is_standalone for item in loaded.policies):
+            counts.append(f"{for_serve} only for `trimtab serve`")
         if pools := len(loaded.gpu_pools):
             counts.append(f"{pools} GPU {'pool' if pools == 1 else 'pools'}")
         print_safe(f"{', '.join(counts)}, no errors")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
@@ -73,6 +73,7 @@ class Directory:
     Attributes:
         version: grows whenever the servers or the models have changed.
         is_complete: whether it is known which services there are. It starts false if they are read from Redis.
+        grpc_services: those whose servers are known to speak only gRPC.
         proxy_buffers: the services' shares of the proxy's memory.
         on_change: called when a service has news, and `refresh` should be called soon.
         on_roles: called when a service has named another prefill service.
@@ -80,7 +81,8 @@ class Directory:
 
     def __init__(self, shared: Shared) -> None:
         self.shared = shared
-        self.aliases: dict[str, Service] = {}  # further names, for a service that has several base models
+        self.aliases: dict[str, Service] = {}  # further names, for a path or a header
+        self.grpc_services: set[Service] = set()
         self.version = 0
         self.is_complete = True
         self.unrouted = Counter(dict.fromkeys(Unrouted, 0))
@@ -96,6 +98,7 @@ class Directory:
         self._sources: dict[Service, object] = {}  # what each listing was built from
         self._changed: set[Service] = set()
         self._by_model: dict[str, list[Service]] = {}
+        self._given_names: dict[Service, tuple[str, ...]] = {}
         self._has_been_ready = False
         self._routes_by_model = shared.routes_by_model  # as of the listings
 
@@ -132,10 +135,25 @@ class Directory:
         service.on_change = lambda: None
         service.hold_queue.refuse_all()
         self._changed.discard(service)
+        self._given_names.pop(service, None)
         self._listings.pop(service, None)
         self._sources.pop(service, None)
         self._rebuild()
         self.on_change()
+
+    def set_given_names(self, service: Service, names: tuple[str, ...]) -> None:
+        """Let the names that the user has given a service select it as a `model`, beside those of its models."""
+        if names != self._given_names.get(service, ()):
+            self._given_names[service] = names
+            self._sources.pop(service, None)
+            service.on_change()
+
+    def is_granted_by_name(self, service: Service, allowed: Collection[str]) -> bool:
+        """Return whether a key's `models` cover a whole service. A name that may be a model's covers only that."""
+        granted = set(self._given_names.get(service, ())).intersection(allowed)
+        models = service.pool.models
+        are_models_known = bool(models.remembered) or not service.pool.settings.llm
+        return bool(granted and are_models_known and granted.difference(models.names(), models.remembered))
 
     def _assign_roles(self) -> None:
         """Link each decode service to the prefill service that it names, and hide that from clients."""
@@ -217,6 +235,11 @@ class Directory:
         self.refresh()
         return self._by_model.get(model, ())
 
+    def by_protocol(self, request: Request) -> list[Service]:
+        """Return the services that speak a request's protocol, gRPC or HTTP, or all if none is known to."""
+        is_grpc = request.headers.get("content-type", "").startswith("application/grpc")
+        return [service for service in self if (service in self.grpc_services) == is_grpc] or list(self)
+
     def by_stored_response(self, response_id: str) -> Service | None:
         """Return the service on one of whose servers a response is stored."""
         return next((service for service in self if service.pool.state.stores_response(response_id)), None)
@@ -254,7 +277,7 @@ class Directory:
             return _Listing({}, [], dict.fromkeys(addresses, (PREFILL_POOL,)), pool.source is not None, pool.is_asleep)
         cards = dict(pool.models.cards())
         serving = {server.endpoint for server in pool.serving()}
-        all_names = pool.models.names()
+        all_names = list(dict.fromkeys((*pool.models.names(), *self._given_names.get(service, ()))))
         names = pool.models.names_by_endpoint(all_names)
         served = {name for endpoint in serving for name in names.get(endpoint, ())}
         whole = [ANY_POOL]

@@ -103,6 +103,8 @@ class ServiceFinder:
             return
         if not service.pool.models.cards():
             await self._refresh_model_lists(REFRESH_SECONDS)
+        if self._directory.is_granted_by_name(service, allowed):
+            return
         await self._answer_limited_list()  # the path may have lost the service's name
         if request.may_name_model and service.pool.models.cards():
             await self._body.read_for(destination)

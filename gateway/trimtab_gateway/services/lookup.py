@@ -167,7 +167,7 @@ def for_no_model(directory: Directory, request: Request) -> list[Service] | Answ
 
     An LLM server uses its own model for such a request. Between other services, a guess could give a wrong prediction.
     """
-    services = sorted(directory, key=attrgetter("policy"))
+    services = sorted(directory.by_protocol(request), key=attrgetter("policy"))
     if request.pool_ips is not None:
         services = [each for each in services if directory.inference_pools.identifies(each.pool.members)] or services
     are_llms = all(service.pool.settings.llm for service in services)
@@ -259,7 +259,8 @@ def _unknown_service(directory: Directory, name: str) -> Answer:
     directory.unrouted[Unrouted.UNKNOWN_SERVICE] += 1
     message = (
         f"The service {_quoted(name)} does not exist. "
-        "Use the name of an enforced policy, or NAMESPACE/NAME if several namespaces have that name."
+        "Use a name given to `serve`, or the name of an enforced policy, "
+        "or NAMESPACE/NAME if several namespaces have that name."
     )
     return error(HTTPStatus.NOT_FOUND, message, "service_not_found")
 

@@ -1,4 +1,4 @@
-"""Groups listed servers into services, one for each base model. This module is pure.
+"""Groups the servers without a given name into services, one for each base model. This module is pure.
 
 Servers of different models differ in speed and in their cache, so they must not share a hold queue or be compared.
 Servers that load models on demand have no base model, and form one service for each kind.
@@ -6,14 +6,13 @@ Servers that load models on demand have no base model, and form one service for 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 
 from trimtab_gateway.standalone.inspection import Identity
+from trimtab_gateway.standalone.names import service_name_of
 
 LLM_GROUP = "llm"
 HTTP_GROUP = "http"
-MAX_NAME_CHARACTERS = 63
 
 
 def group_servers(identities: Mapping[str, Identity], *, is_one_service: bool = False) -> dict[str, list[str]]:
@@ -41,10 +40,4 @@ def _group_name(identity: Identity) -> str:
         return identity.llm_kind
     if not identity.models:
         return LLM_GROUP if identity.llm_kind else HTTP_GROUP
-    return service_name_of(identity.models[0])
-
-
-def service_name_of(model: str) -> str:
-    """Return the name by which a path or a header selects the service of a model."""
-    words = re.findall(r"[a-z0-9]+", model.lower())
-    return "-".join(words)[-MAX_NAME_CHARACTERS:].strip("-") or LLM_GROUP
+    return service_name_of(identity.models[0]) or LLM_GROUP

@@ -9,9 +9,11 @@ from dataclasses import dataclass
 
 from trimtab_gateway.engines.kinds import GENERIC, Kind, recognise_page, signature_paths
 from trimtab_gateway.engines.kinds.kind import METRICS_PATH
+from trimtab_gateway.pool.client import NotHttp
 from trimtab_gateway.pool.model_client import ModelClient, ModelListError, NoModelList
 from trimtab_gateway.pool.models import ModelList
 from trimtab_gateway.pool.upstream import Upstream
+from trimtab_gateway.standalone.apps import GRPC_APP, MODEL_APP, OPENAPI_PATH, App, parse_app
 
 _METRIC_NAME = re.compile(r"^[a-zA-Z_:][\w:]*", re.MULTILINE)
 
@@ -27,6 +29,7 @@ class Identity:
         engines: its data-parallel ranks; None if its metrics could not be read, or do not say.
         swaps_models: whether it loads its models on demand.
         path: the one page to read for as long as it lists these models; empty if the search has not ended.
+        app: its application or protocol; None if that could not be read.
     """
 
     llm_kind: str = ""
@@ -37,9 +40,12 @@ class Identity:
     engines: int | None = None
     swaps_models: bool = False
     path: str = ""
+    app: App | None = None
 
     def describe(self) -> str:
         """Return a few words for the log and the dashboard."""
+        if self.app == GRPC_APP:
+            return "gRPC server"
         if not self.llm_kind:
             return "not identified yet" if self.models is None else "HTTP server"
         parts = [self.llm_kind]
@@ -69,8 +75,9 @@ class Inspector:
         error = ""
         try:
             cards = await self._model_client.fetch(upstream)
-        except NoModelList:
-            pass
+        except NoModelList as failure:
+            if isinstance(failure.__cause__, NotHttp):
+                return Identity(models=(), app=GRPC_APP)
         except ModelListError as failure:
             error = str(failure)
         base_models = tuple(sorted(name for name, card in (cards or {}).items() if not card.get("parent")))
@@ -79,6 +86,9 @@ class Inspector:
         preset = await asyncio.to_thread(self._match_preset, page)
         is_llm = cards is not None or kind is not GENERIC
         setup = kind.parse_setup(page)
+        app = MODEL_APP if preset or is_llm else None
+        if not (app or error):
+            app = await self._read_app(upstream)
         return Identity(
             llm_kind=preset or (kind.name if is_llm else ""),
             models=None if error else base_models,
@@ -88,7 +98,16 @@ class Inspector:
             engines=setup.engines,
             swaps_models=kind.swaps_models,
             path="" if error else path,
+            app=app,
         )
+
+    async def _read_app(self, upstream: Upstream) -> App | None:
+        """Return the application of a plain HTTP server, or None if it does not answer."""
+        try:
+            page = await self._model_client.read_page(upstream, OPENAPI_PATH)
+        except ModelListError:
+            return None
+        return await asyncio.to_thread(parse_app, page)
 
     async def _recognise(self, upstream: Upstream, cards: ModelList | None, known_path: str) -> tuple[Kind, str, bytes]:
         """Return a server's kind, and the path and content of its kind's own page, or else of its metrics."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -18,16 +18,19 @@ from trimtab_gateway.pool.pool import Server
 from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service
-from trimtab_gateway.standalone.grouping import HTTP_GROUP, group_servers, service_name_of
+from trimtab_gateway.standalone.apps import GRPC_APP, describe_mixture
+from trimtab_gateway.standalone.grouping import HTTP_GROUP, LLM_GROUP, group_servers
 from trimtab_gateway.standalone.inspection import Identity
 from trimtab_gateway.standalone.monitor import ServerMonitor
-from trimtab_gateway.standalone.url_file import UrlFile
+from trimtab_gateway.standalone.names import Entry, NamedServices, name_services, service_name_of
+from trimtab_gateway.standalone.url_file import UrlFile, UrlList
 from trimtab_gateway.tasks import BackgroundTasks, is_cancelled
 
 REREAD_SECONDS = 0.5
 """Interval for reading the file of URLs. It is polled, because network file systems do not report changes."""
 FIRST_CHECK_SECONDS = 0.9
 """How long the first requests wait for all servers to be identified. One that is slower joins later."""
+PREFILL_SUFFIX = ".prefill"
 NO_URLS = "no server is listed; add URLs to the file"
 
 log = logging.getLogger("gateway")
@@ -45,6 +48,8 @@ class ServiceSettings:
         has_stated_slo: whether the user chose the admission targets.
         has_slots: whether `--slots` is given. A server of no known LLM engine then counts as another server.
         may_infer_slots: whether to infer each server's slots if none are configured, and hold requests for them.
+        entries: the servers that the command line and the policies list, with the names of their services.
+        by_service: the settings of the services that have a policy of their own.
     """
 
     namespace: str = "serve"
@@ -54,6 +59,17 @@ class ServiceSettings:
     has_stated_slo: bool = True
     has_slots: bool = False
     may_infer_slots: bool = True
+    entries: tuple[Entry, ...] = ()
+    by_service: Mapping[str, ServiceSettings] = field(default_factory=dict)
+
+    def for_service(self, given_names: Sequence[str]) -> ServiceSettings:
+        """Return a service's settings. The `routing.models` of a common policy are those of the unnamed servers."""
+        if not given_names:
+            return self
+        for name in map(service_name_of, given_names):
+            if name in self.by_service:
+                return self.by_service[name]
+        return replace(self, llm=replace(self.llm, models=None), other=replace(self.other, models=None))
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,17 +93,18 @@ class ListedServers:
     prefill_urls: Sequence[str] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Running:
-    """A service, its background task, and its membership source."""
+    """A service, its background task, its membership source, and whether its servers are known to differ."""
 
     service: Service
     task: asyncio.Task[None]
     membership: StaticMembership
+    is_mixed: bool = False
 
 
 class StaticSupervisor:
-    """Keeps one service for each base model among the listed servers."""
+    """Keeps one service for each given name, and one for each base model among the other servers."""
 
     def __init__(self, listed: ListedServers, directory: Directory, tasks: BackgroundTasks) -> None:
         self._listed = listed
@@ -95,6 +112,7 @@ class StaticSupervisor:
         self._tasks = tasks
         self._resolver = Resolver(directory.shared.clock)
         self._url_of: dict[str, str] = {}  # by endpoint
+        self._named = NamedServices()
         self._monitors: dict[str, ServerMonitor] = {}
         self._monitor_tasks: dict[str, asyncio.Task[None]] = {}
         self._running: dict[str, _Running] = {}
@@ -113,7 +131,7 @@ class StaticSupervisor:
     def apply_settings(self, settings: ServiceSettings) -> None:
         """Apply a new version of the policy. The services keep their names."""
         self._listed = replace(self._listed, settings=replace(settings, namespace=self._listed.settings.namespace))
-        self._regroup()
+        self._apply_list()
 
     async def _follow_dns(self) -> None:
         """Apply changes of the listed names' addresses, until cancelled."""
@@ -133,7 +151,9 @@ class StaticSupervisor:
     def _apply_list(self) -> None:
         """Monitor the servers that are listed now, and no others."""
         listed = self._listed
-        urls = dict.fromkeys((*listed.urls, *(listed.file.current.urls if listed.file else ())))
+        in_file = listed.file.current if listed.file else UrlList()
+        self._named = name_services((*listed.settings.entries, *in_file.entries))
+        urls = dict.fromkeys((*listed.urls, *self._named.service_of, *in_file.urls))
         self._resolver.set_endpoints(urls)
         identities = {url: self._monitors[endpoint].identity for endpoint, url in self._url_of.items()}
         self._url_of = {endpoint: url for url in urls for endpoint in self._resolver.expand(url)}
@@ -194,23 +214,21 @@ class StaticSupervisor:
 
     def _regroup(self) -> None:
         """Give each service its servers. One service remains without any, to answer that there are none."""
-        identities = {endpoint: monitor.identity for endpoint, monitor in self._monitors.items()}
-        has_declared_models = self._listed.settings.llm.models is not None
-        groups = group_servers(identities, is_one_service=has_declared_models)
-        groups = groups or {min(self._running, default=HTTP_GROUP): []}
-        self._directory.shared.routes_by_model = len(groups) > 1
+        groups = self._group() or {min(self._running, default=HTTP_GROUP): []}
+        # Otherwise Envoy's direct routes would not remove the path prefix of a single named service.
+        self._directory.shared.routes_by_model = len(groups) > 1 or bool(self._named.given_names)
         self._service_of = {}
+        self._directory.grpc_services.clear()
         prefill_names = self._separate_prefill(groups)
         for name, endpoints in groups.items():
             running = self._running.get(name) or self._add(name)
+            monitors = [self._monitors[endpoint] for endpoint in endpoints]
+            given_names = self._named.given_names.get(name.removesuffix(PREFILL_SUFFIX), ())
             self._service_of.update(dict.fromkeys(endpoints, running.service))
-            self._update(running, [self._monitors[endpoint] for endpoint in endpoints], prefill_names.get(name))
-        self._directory.aliases = {
-            prefix + service_name_of(model): self._service_of[endpoint]
-            for endpoint, identity in identities.items()
-            for model in (identity.swaps_models and identity.models) or ()
-            for prefix in ("", f"{self._listed.settings.namespace}/")
-        }
+            self._directory.set_given_names(running.service, given_names)
+            self._update(running, monitors, self._listed.settings.for_service(given_names), prefill_names.get(name))
+            self._compare_apps(running, monitors)
+        self._directory.aliases = self._find_aliases()
         for name in self._running.keys() - groups.keys():
             running = self._running.pop(name)
             self._directory.remove(running.service)
@@ -218,12 +236,49 @@ class StaticSupervisor:
         if all(monitor.is_checked for monitor in self._monitors.values()) and not self._resolver.unresolved():
             self._mark_complete()
 
+    def _group(self) -> dict[str, list[str]]:
+        """Return the endpoints of each service. A server without a name never joins a named service."""
+        groups: dict[str, list[str]] = {name: [] for name in self._named.given_names}
+        unnamed = {}
+        for endpoint, monitor in self._monitors.items():
+            if name := self._named.service_of.get(self._url_of[endpoint]):
+                groups[name].append(endpoint)
+            else:
+                unnamed[endpoint] = monitor.identity
+        taken = {service_name_of(name) for names in self._named.given_names.values() for name in names}
+        has_declared_models = self._listed.settings.llm.models is not None
+        for name, endpoints in group_servers(unnamed, is_one_service=has_declared_models).items():
+            groups[f"{name}.unnamed" if name in taken else name] = endpoints
+        return groups
+
+    def _find_aliases(self) -> dict[str, Service]:
+        """Return the further names by which a path or a header selects a service."""
+        aliases = {
+            service_name_of(model) or LLM_GROUP: self._service_of[endpoint]
+            for endpoint, monitor in self._monitors.items()
+            for model in (monitor.identity.swaps_models and monitor.identity.models) or ()
+        }
+        for group, names in self._named.given_names.items():
+            for name in names:
+                aliases[name.lower()] = aliases[service_name_of(name)] = self._running[group].service
+        return aliases | {f"{self._listed.settings.namespace}/{name}": service for name, service in aliases.items()}
+
+    def _compare_apps(self, running: _Running, monitors: Sequence[ServerMonitor]) -> None:
+        """Note a service's protocol, and warn when its servers begin to differ in that or in their application."""
+        apps = {monitor.endpoint: monitor.identity.app for monitor in monitors if monitor.identity.app}
+        if set(apps.values()) == {GRPC_APP}:
+            self._directory.grpc_services.add(running.service)
+        mixture = describe_mixture(apps)
+        if mixture and not running.is_mixed:
+            log.warning("%s: %s", running.service.policy, mixture)
+        running.is_mixed = bool(mixture)
+
     def _separate_prefill(self, groups: dict[str, list[str]]) -> dict[str, str]:
         """Move each group's prefill servers into a group of their own, and return its name by that of the rest."""
         names = {}
         for name, endpoints in list(groups.items()):
             if prefill := [each for each in endpoints if self._url_of[each] in self._listed.prefill_urls]:
-                names[name] = f"{name}.prefill"
+                names[name] = name + PREFILL_SUFFIX
                 groups[names[name]] = prefill
                 groups[name] = [each for each in endpoints if each not in prefill]
         return names
@@ -243,27 +298,29 @@ class StaticSupervisor:
         self._directory.add(service)
         return running
 
-    def _update(self, running: _Running, monitors: Sequence[ServerMonitor], prefill: str | None) -> None:
+    def _update(
+        self, running: _Running, monitors: Sequence[ServerMonitor], stated: ServiceSettings, prefill: str | None
+    ) -> None:
         """Give a service its servers, and the settings for their kind."""
         listed = self._listed
         kinds = {monitor.identity.llm_kind for monitor in monitors}
-        is_llm = bool(prefill or kinds - ({"", GENERIC.name} if listed.settings.has_slots else {""}))
+        is_llm = bool(prefill or kinds - ({"", GENERIC.name} if stated.has_slots else {""}))
         has_identified = any(monitor.is_identified for monitor in monitors)
         running.membership.listed = [monitor.member(has_identified_peer=has_identified) for monitor in monitors]
         file_problem = listed.file.current.problem if listed.file else ""
         if_empty = (
             "no decode server has this model; give both roles the same --served-model-name" if prefill else NO_URLS
         )
-        running.membership.problem = file_problem or ("" if monitors else if_empty)
-        settings = listed.settings.llm if is_llm else listed.settings.other
+        running.membership.problem = file_problem or self._named.problem or ("" if monitors else if_empty)
+        settings = stated.llm if is_llm else stated.other
         pool = running.service.pool
         pool.policy_settings = replace(settings, prefill=prefill)
-        pool.limit_for = listed.settings.limit_for
-        pool.has_stated_slo = listed.settings.has_stated_slo or (listed.settings.has_slots and not is_llm)
-        pool.may_infer_slots = listed.settings.may_infer_slots
-        is_known = has_identified and listed.settings.has_stated_slo
-        running.service.wanted_targets = listed.settings.llm.admission if is_known else None
-        running.service.ignores_slots = listed.settings.has_slots and is_llm
+        pool.limit_for = stated.limit_for
+        pool.has_stated_slo = stated.has_stated_slo or (stated.has_slots and not is_llm)
+        pool.may_infer_slots = stated.may_infer_slots
+        is_known = has_identified and stated.has_stated_slo
+        running.service.wanted_targets = stated.llm.admission if is_known else None
+        running.service.ignores_slots = stated.has_slots and is_llm
         pool.update()
 
     def _mark_complete(self) -> None:

@@ -6,7 +6,8 @@ import codecs
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from trimtab_gateway.standalone.urls import MAX_SERVERS, parse_server_url, split_urls, without_credentials
+from trimtab_gateway.standalone.names import Entry, parse_entry, split_entries
+from trimtab_gateway.standalone.urls import MAX_SERVERS
 
 MAX_BYTES = 1 << 20
 """Far more than the largest list. A larger file is something else."""
@@ -16,12 +17,17 @@ MAX_BYTES = 1 << 20
 class UrlList:
     """The valid URLs of a file, and what is wrong with the rest or with the file."""
 
-    urls: tuple[str, ...] = ()
+    entries: tuple[Entry, ...] = ()
     problem: str = ""
+
+    @property
+    def urls(self) -> tuple[str, ...]:
+        """The URLs, without the names of their services."""
+        return tuple(entry.url for entry in self.entries)
 
 
 class UrlFile:
-    """A text file with URLs, in which `#` begins a comment.
+    """A text file with URLs or `NAME=URL,URL`, in which `#` begins a comment.
 
     Args:
         own_url: the gateway's URL, which is no server's.
@@ -64,16 +70,16 @@ class UrlFile:
         entries = [
             (number, entry)
             for number, line in enumerate(text.splitlines(), start=1)
-            for entry in split_urls(line.partition("#")[0])
+            for entry in split_entries(line.partition("#")[0])
         ]
-        if len({entry for _, entry in entries}) > MAX_SERVERS:
+        if len({entry.url for _, entry in entries}) > MAX_SERVERS:
             raise ValueError(f"it lists more than {MAX_SERVERS} servers")
-        urls = []
+        valid = []
         problems = []
         for number, entry in entries:
             try:
-                urls.append(parse_server_url(entry, self._own_url))
+                valid.append(parse_entry(entry, self._own_url))
             except ValueError as error:
-                problems.append(f"{self._path}:{number}: {without_credentials(entry)!r} is left out: {error}")
+                problems.append(f"{self._path}:{number}: {entry.describe()!r} is left out: {error}")
         more = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
-        return UrlList(tuple(dict.fromkeys(urls)), problems[0] + more if problems else "")
+        return UrlList(tuple(dict.fromkeys(valid)), problems[0] + more if problems else "")

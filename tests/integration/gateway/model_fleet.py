@@ -28,7 +28,7 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         if self.path == "/health":
             self.reply(self.server.health_status, {})
-        elif self.path == "/metrics":
+        elif self.path in ("/metrics", "/openapi.json"):
             self.reply(404, {"server": self.server.name})
         elif self.path != "/v1/models":
             self.do_POST()

@@ -1,6 +1,7 @@
 """Servers that come and go under `trimtab serve`, in virtual time. The test plays the servers."""
 
 import asyncio
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -11,10 +12,13 @@ from trimtab_gateway.engines.kinds import GENERIC
 from trimtab_gateway.pool.model_client import NoModelList
 from trimtab_gateway.pool.probe import ProbeResult
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.services import lookup
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Shared
+from trimtab_gateway.standalone.apps import GRPC_APP, App
 from trimtab_gateway.standalone.inspection import Identity
 from trimtab_gateway.standalone.monitor import FULL_RATE_SERVERS, INSPECT_SECONDS
+from trimtab_gateway.standalone.names import parse_entry, split_entries
 from trimtab_gateway.standalone.supervisor import ListedServers, ServiceSettings, StaticSupervisor
 from trimtab_gateway.tasks import BackgroundTasks
 
@@ -22,6 +26,8 @@ A, B, C = (f"127.0.0.{number}:8000" for number in (2, 3, 4))
 LLAMA = Identity("vllm", ("llama",), 16_000)
 QWEN = Identity("vllm", ("qwen",), 16_000)
 PLAIN = Identity("", ())
+WEB = Identity("", (), app=App("web"))
+GRPC = Identity("", (), app=GRPC_APP)
 LOADING = Identity(error="status 503")
 SETTINGS = ServiceSettings(llm=GatewaySettings(llm=True, prefix_aware=True), limit_for=lambda servers: 4 * servers)
 
@@ -36,7 +42,13 @@ class World:
         self.tasks = BackgroundTasks()
         self.directory = Directory(Shared(clock=clock, send_probe=self.probe, model_client=self, random=Random(1)))
         listed = ListedServers(urls or [f"http://{address}" for address in servers], self.inspect, SETTINGS)
-        StaticSupervisor(listed, self.directory, self.tasks).start()
+        self.supervisor = StaticSupervisor(listed, self.directory, self.tasks)
+        self.supervisor.start()
+
+    def name(self, text, **settings):
+        """Name services as on the command line."""
+        entries = tuple(parse_entry(entry, "") for entry in split_entries(text))
+        self.supervisor.apply_settings(replace(SETTINGS, entries=entries, **settings))
 
     async def probe(self, upstream, _path):
         self.probes += 1
@@ -230,3 +242,89 @@ def test_a_removed_server_is_logged_as_idle_only_after_its_last_request(play, dn
 
     caplog.set_level("INFO")
     play(dict.fromkeys((A, B, C), LLAMA), scene, ["http://llm:8000"])
+
+
+@pytest.mark.parametrize(
+    ("names", "third", "services"),
+    [
+        pytest.param(f"a={A},{B} b={C}", PLAIN, {"a": [A, B], "b": [C]}, id="all named"),
+        pytest.param(f"a={A}", LLAMA, {"a": [A], "http": [B], "llama": [C]}, id="beside unnamed"),
+        pytest.param(f"a={A},{B}", LOADING, {"a": [A, B], "http": [C]}, id="unidentified"),
+        pytest.param(f"http={A}", PLAIN, {"http": [A], "http.unnamed": [B, C]}, id="name of the unnamed"),
+        pytest.param(f"a={A},{B},{C}", PLAIN, {"a": [A, B, C]}, id="one service"),
+    ],
+)
+def test_a_named_service_has_only_its_own_servers(play, names, third, services):
+    async def scene(world):
+        world.name(names)
+        assert await world.after(1) == services
+        assert world.directory.only() is None
+
+    play({A: PLAIN, B: PLAIN, C: third}, scene)
+
+
+def test_each_given_name_selects_its_service_until_it_is_removed(play):
+    async def scene(world):
+        world.name(f"whisper-1={A} Org/TTS_1={A}")
+        await world.after(1)
+        (service,) = world.directory.by_model("Org/TTS_1")
+        for name in ("whisper-1", "Org/TTS_1", "org-tts-1", "serve/org-tts-1"):
+            assert world.directory.by_path(f"/services/{name}/run") == (service, "/run")
+        world.name(f"whisper-1={A}")
+        assert not world.directory.by_model("Org/TTS_1")
+        assert world.directory.by_model("whisper-1") == [service]
+
+    play({A: PLAIN, B: LLAMA}, scene)
+
+
+def test_a_service_with_a_policy_has_its_own_limit(play):
+    async def scene(world):
+        world.name(f"a={A} b={B}", by_service={"a": ServiceSettings(limit_for=lambda _: 1)})
+        await world.after(1)
+        assert [world.directory.by_name(name).pool.limit for name in "ab"] == [1, 4]
+
+    play({A: PLAIN, B: PLAIN}, scene)
+
+
+@pytest.mark.parametrize(
+    ("identity", "models", "grant", "is_granted"),
+    [
+        pytest.param(PLAIN, [], "chat", True, id="plain"),
+        pytest.param(PLAIN, [], "other", False, id="another name"),
+        pytest.param(LLAMA, ["llama"], "chat", True, id="lists another model"),
+        pytest.param(LLAMA, ["chat", "adapter"], "chat", False, id="also a model"),
+        pytest.param(LLAMA, [], "chat", False, id="models unknown"),
+    ],
+)
+def test_a_grant_of_a_given_name_covers_the_service_unless_it_is_a_model(play, identity, models, grant, is_granted):
+    async def scene(world):
+        world.name(f"chat={A}")
+        await world.after(1)
+        service = world.directory.by_name("chat")
+        service.pool.models.record(f"http://{A}", {name: {"id": name} for name in models})
+        assert world.directory.is_granted_by_name(service, [grant]) is is_granted
+
+    play({A: identity}, scene)
+
+
+@pytest.mark.parametrize(("content_type", "name"), [("application/grpc+proto", "rpc"), ("application/json", "web")])
+def test_a_request_without_a_name_goes_to_the_only_service_of_its_protocol(play, content_type, name):
+    async def scene(world):
+        world.name(f"web={A} rpc={B}")
+        await world.after(1)
+        request = Request({":method": "POST", ":path": "/infer", "content-type": content_type}, has_body=True)
+        assert lookup.for_no_model(world.directory, request) == [world.directory.by_name(name)]
+
+    play({A: WEB, B: GRPC}, scene)
+
+
+@pytest.mark.parametrize(("names", "warnings"), [("", 1), (f"rpc={B}", 0)], ids=["mixed", "apart"])
+def test_a_mixed_service_is_reported_once(play, caplog, names, warnings):
+    async def scene(world):
+        world.name(names)
+        await world.after(1)
+        world.servers[C] = WEB
+        await world.after(5)
+
+    play({A: WEB, B: GRPC, C: None}, scene)
+    assert caplog.text.count("different protocols") == warnings

@@ -19,6 +19,11 @@ def is_left_to_envoy(arguments: argparse.Namespace, settings: ServiceSettings) -
 
 def check_balancer(arguments: argparse.Namespace, settings: ServiceSettings) -> None:
     """Raise `ConfigError` if the balancing is left to Envoy, and an option or the policy needs the picker."""
+    for name, own in settings.by_service.items():
+        try:
+            check_balancer(arguments, own)
+        except ConfigError as error:
+            raise ConfigError(f"{name}: {error}") from error
     if not is_left_to_envoy(arguments, settings):
         return
     cause = "the policy's routing.balancer: envoy" if settings.llm.balancer else "--balancer=envoy"

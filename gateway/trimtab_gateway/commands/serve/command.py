@@ -34,24 +34,19 @@ from trimtab_gateway.commands.gateway.picker import (
 from trimtab_gateway.commands.serve import balancer
 from trimtab_gateway.commands.serve.arguments import DEFAULT_PORT
 from trimtab_gateway.commands.serve.memory import raise_memory_limits, read_memory_bytes
-from trimtab_gateway.commands.serve.policy import describe_admission, reread_settings, service_settings
+from trimtab_gateway.commands.serve.policy import Listing, describe_admission, reread_settings, service_settings
 from trimtab_gateway.commands.serve.workers import default_workers
 from trimtab_gateway.server import ListenError
+from trimtab_gateway.services.directory import PATH_PREFIX
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.standalone.envoy_config import DASHBOARD_PATH, METRICS_PATH
 from trimtab_gateway.standalone.envoy_process import EnvoyError
 from trimtab_gateway.standalone.inspection import Inspector
+from trimtab_gateway.standalone.names import Entry, name_services, parse_entry, split_entries
 from trimtab_gateway.standalone.server import Options, check_address, serve
 from trimtab_gateway.standalone.supervisor import ListedServers, ServiceSettings
 from trimtab_gateway.standalone.url_file import UrlFile
-from trimtab_gateway.standalone.urls import (
-    MAX_SERVERS,
-    Address,
-    parse_listen_address,
-    parse_server_url,
-    split_urls,
-    without_credentials,
-)
+from trimtab_gateway.standalone.urls import Address, parse_listen_address
 
 ENVOY_VERSION = "1.40"
 MAX_WORKERS = 1024
@@ -73,12 +68,21 @@ def run(arguments: argparse.Namespace) -> None:
         listen = parse_listen_address(arguments.gateway_listen, DEFAULT_PORT)
     except ValueError as error:
         raise ConfigError(f"--listen {arguments.gateway_listen!r}: {error}") from error
-    urls, prefill_urls = _parse_roles(arguments, listen.url)
-    arguments.urls = urls  # the features depend on the servers of all roles
+    entries, prefill_urls = _parse_roles(arguments, listen.url)
+    file = UrlFile(Path(arguments.url_file), listen.url) if arguments.url_file else None
+    listing = Listing(tuple(entries), file.current.entries if file else (), listen.url)
+    stated = service_settings(arguments, listing)
+    if not (stated.entries or file):
+        raise ConfigError(
+            "name the servers, as in `trimtab serve http://gpu1:8000 http://gpu2:8000`, "
+            "or use --url-file or a policy's `urls`"
+        )
+    arguments.urls = urls = [entry.url for entry in entries]  # the features depend on the servers of all roles
+    arguments.server_urls = bool(stated.by_service)  # a reloaded policy may list any URL
     shared = build_shared(arguments, settings, routes_by_model=False)
     features = build_features(arguments, shared)
     inspector = Inspector(shared.model_client, _llm_kinds())
-    listed = ListedServers(urls, inspector.inspect, service_settings(arguments), prefix_key=read_prefix_key(arguments))
+    listed = ListedServers(urls, inspector.inspect, stated, file, prefix_key=read_prefix_key(arguments))
     balancer.check_balancer(arguments, listed.settings)
     listed = replace(listed, prefill_urls=prefill_urls)
     has_redis = bool(arguments.redis_url or os.environ.get(env_var_name("redis_url")))
@@ -89,8 +93,6 @@ def run(arguments: argparse.Namespace) -> None:
         listen = check_address(listen)
     except ListenError as error:
         raise TrimtabError(f"--listen {error.address}: {error}; choose another address with --listen") from error
-    if arguments.url_file:
-        listed = replace(listed, file=UrlFile(Path(arguments.url_file), listen.url))
     jobs_line = _prepare_jobs(arguments, shared, settings, listed.settings.namespace, has_redis=has_redis)
     _warn_if_exposed(arguments, listen)
     options = Options(
@@ -98,14 +100,14 @@ def run(arguments: argparse.Namespace) -> None:
         envoy_workers=_count_workers(arguments.envoy_workers),
         envoy_config=_read_envoy_config(),
         features=features,
-        reread_settings=partial(reread_settings, arguments, listed.settings.namespace),
+        reread_settings=partial(reread_settings, arguments, listing, listed.settings.namespace),
         listen=listen,
         metrics_listen=arguments.metrics_listen,
         names_server=arguments.server_header,
     )
     scheme = "https" if arguments.listener_tls_cert else "http"
-    describe_mode = partial(_describe_mode, arguments, listed.settings)
-    on_ready = partial(_print_ready, options, scheme, describe_mode, jobs_line=jobs_line)
+    describe_services = partial(_describe_services, arguments, stated, listing)
+    on_ready = partial(_print_ready, options, scheme, describe_services, jobs_line=jobs_line)
     try:
         uvloop.run(serve(listed, shared, options, on_ready))
     except ListenError as error:
@@ -132,41 +134,35 @@ def _prepare_jobs(
     return f"POST with the header Prefer: respond-async, or /v1/batches; stored in {place}"
 
 
-def _parse_roles(arguments: argparse.Namespace, own_url: str) -> tuple[list[str], list[str]]:
-    """Return all URLs on the command line, and those of prefill servers. Raise `ConfigError` if a role is missing."""
-    urls = _parse_urls([*arguments.urls, *arguments.decode], own_url)
-    prefill_urls = _parse_urls(arguments.prefill, own_url)
-    if not (urls or arguments.url_file):
-        if prefill_urls:
-            raise ConfigError("--prefill needs servers that generate the answers; name them with --decode URL")
-        raise ConfigError(
-            "name the servers, as in `trimtab serve http://gpu1:8000 http://gpu2:8000`, or use --url-file"
-        )
+def _parse_roles(arguments: argparse.Namespace, own_url: str) -> tuple[list[Entry], list[str]]:
+    """Return the command line's servers, and the URLs of those that prefill. Raise `ConfigError` for a missing role."""
+    entries = _parse_entries([*arguments.urls, *arguments.decode], own_url)
+    prefill_entries = _parse_entries(arguments.prefill, own_url)
+    prefill_urls = [entry.url for entry in prefill_entries]
+    if prefill_urls and not (entries or arguments.url_file):
+        raise ConfigError("--prefill needs servers that generate the answers; name them with --decode URL")
     if not prefill_urls and (arguments.decode or arguments.prefill_sidecar or arguments.prefill_min_bytes is not None):
         raise ConfigError("--decode, --prefill-min-bytes and --prefill-sidecar need --prefill URL")
-    if in_both := set(urls).intersection(prefill_urls):
+    if in_both := {entry.url for entry in entries}.intersection(prefill_urls):
         raise ConfigError(f"{min(in_both)} is listed as a prefill and as a decode server; give it one role")
-    return [*urls, *prefill_urls], prefill_urls
+    return [*entries, *prefill_entries], prefill_urls
 
 
-def _parse_urls(values: list[str], own_url: str) -> list[str]:
-    """Return the distinct URLs in these arguments. Raise `ConfigError` for an invalid one."""
-    entries = [entry for value in values for entry in split_urls(value)]
-    if len(entries) > MAX_SERVERS:
-        raise ConfigError(f"{len(entries)} servers are listed, and the limit is {MAX_SERVERS}")
-    urls = []
-    for entry in entries:
-        if os.path.isfile(entry):  # noqa: PTH113 - unlike pathlib, it accepts any text
-            raise ConfigError(f"{entry} is a file; to read URLs from it, write --url-file {entry}")
+def _parse_entries(values: list[str], own_url: str) -> list[Entry]:
+    """Return the distinct servers in these arguments. Raise `ConfigError` for an invalid one."""
+    lines = "\n".join(values).replace(",\n", ",").splitlines()  # the shell splits `NAME=URL, URL`
+    entries: dict[Entry, None] = {}
+    for written in (entry for line in lines for entry in split_entries(line)):
+        if os.path.isfile(written.url):  # noqa: PTH113 - unlike pathlib, it accepts any text
+            raise ConfigError(f"{written.url} is a file; to read URLs from it, write --url-file {written.url}")
         try:
-            url = parse_server_url(entry, own_url)
+            entry = parse_entry(written, own_url)
         except ValueError as error:
-            raise ConfigError(f"server {without_credentials(entry)!r}: {error}") from error
-        if url in urls:
-            log.warning("%s is listed more than once, and counts as one server", url)
-        else:
-            urls.append(url)
-    return urls
+            raise ConfigError(f"server {written.describe()!r}: {error}") from error
+        if entry in entries:
+            log.warning("%s is listed more than once, and counts as one server", entry.url)
+        entries[entry] = None
+    return list(entries)
 
 
 def _warn_if_exposed(arguments: argparse.Namespace, listen: Address) -> None:
@@ -224,8 +220,24 @@ def _read_envoy_config() -> Any:
     return config
 
 
+def _describe_services(
+    arguments: argparse.Namespace, settings: ServiceSettings, listing: Listing, is_enforced: bool
+) -> list[str]:
+    """Return the banner's last lines: the named services, and what happens to a request."""
+    entries = (*settings.entries, *listing.in_file)
+    named = name_services(entries)
+    lines = []
+    for name, given_names in named.given_names.items():
+        lines.append(f"service    {PATH_PREFIX}{name}, or the model {' or '.join(given_names)}")
+        if settings.by_service:
+            lines.append(f"  {_describe_mode(arguments, settings.for_service(given_names), is_enforced)}")
+    if not settings.by_service or any(entry.url not in named.service_of for entry in entries):
+        lines.append(_describe_mode(arguments, settings, is_enforced))
+    return lines
+
+
 def _describe_mode(arguments: argparse.Namespace, settings: ServiceSettings, is_enforced: bool) -> str:
-    """Return the banner's last line, which says what happens to a request."""
+    """Return the banner's line that says what happens to a request."""
     if balancer.is_left_to_envoy(arguments, settings):
         return f"balancer   {balancer.DESCRIPTION}"
     return f"admission  {describe_admission(settings, is_enforced=is_enforced)}"
@@ -234,7 +246,7 @@ def _describe_mode(arguments: argparse.Namespace, settings: ServiceSettings, is_
 def _print_ready(
     options: Options,
     scheme: str,
-    describe_mode: Callable[[bool], str],
+    describe_services: Callable[[bool], list[str]],
     dashboard_port: int,
     is_enforced: bool,
     *,
@@ -251,5 +263,6 @@ def _print_ready(
     print_safe(f"  metrics    {status_url}{METRICS_PATH}", sys.stdout)
     if jobs_line:
         print_safe(f"  jobs       {jobs_line}", sys.stdout)
-    print_safe(f"  {describe_mode(is_enforced)}", sys.stdout)
+    for line in describe_services(is_enforced):
+        print_safe(f"  {line}", sys.stdout)
     sys.stdout.flush()

@@ -4,53 +4,102 @@ from __future__ import annotations
 
 import argparse
 import logging
-from dataclasses import replace
-from functools import partial
+from collections.abc import Collection
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from trimtab.contract import Admission
-from trimtab_common.errors import ConfigError, PolicyError
+from trimtab.contract import Admission, GatewaySettings
+from trimtab_common.errors import ConfigError
 from trimtab_gateway.admission.hold_queue import PACING
 from trimtab_gateway.admission.messages import describe_slo
 from trimtab_gateway.admission.refusal import PATIENT_WAIT_SECONDS
 from trimtab_gateway.commands.serve.balancer import check_balancer, is_left_to_envoy
+from trimtab_gateway.standalone.names import Entry, name_services, service_name_of
 from trimtab_gateway.standalone.supervisor import ServiceSettings
+from trimtab_gateway.standalone.urls import MAX_SERVERS
 
-USED_FIELDS = {
-    "instances": None,
-    "signals": None,
-    "admission": None,
-    "slo": ("ttft", "itl", "latency"),
-    "routing": ("prefixAware", "models", "dataParallelSize", "offloadedCacheTokens", "balancer"),
-    "concurrency": ("perInstance", "min", "max", "queue"),
-    "jobs": None,
-}
-"""The sections of a policy that `serve` uses, or that every policy needs, with their fields; None stands for all."""
+_WITHOUT_POLICY = ServiceSettings(llm=GatewaySettings(prefix_aware=True), has_stated_slo=False)
 
 log = logging.getLogger("gateway")
 
 
-def service_settings(arguments: argparse.Namespace) -> ServiceSettings:
-    """Return the settings for LLM servers and for others. Raise `ConfigError` for an invalid SLO or policy."""
+@dataclass(frozen=True, slots=True)
+class Listing:
+    """The servers that are listed outside the policies at the start, and the gateway's own URL."""
+
+    in_arguments: tuple[Entry, ...] = ()
+    in_file: tuple[Entry, ...] = ()
+    own_url: str = ""
+
+
+def service_settings(arguments: argparse.Namespace, listing: Listing | None = None) -> ServiceSettings:
+    """Return the settings of all services. Raise `ConfigError` for an invalid SLO or policy."""
     if arguments.no_admission and (arguments.slo or arguments.slots):
         flag = "--slo" if arguments.slo else "--slots"
         raise ConfigError(f"{flag} has no effect with --no-admission; leave out one of them")
-    settings = _read_policy(Path(arguments.policy)) if arguments.policy else ServiceSettings(has_stated_slo=False)
-    if arguments.slo:
+    listing = listing or Listing()
+    policies = {}
+    if arguments.policy:
+        from trimtab_gateway.commands.serve.policy_files import read_policies
+
+        policies = read_policies(Path(arguments.policy), listing.own_url)
+    entries = (*(entry for policy in policies.values() for entry in policy.entries), *listing.in_arguments)
+    names = {service_name_of(entry.name) for entry in (*entries, *listing.in_file) if entry.name}
+    common = _WITHOUT_POLICY
+    if len(policies) == 1 and names.isdisjoint(policies):
+        _, common = policies.popitem()
+    for name in sorted(policies.keys() - names):
+        problem = f"the policy {name} has no servers; give it `urls`, or list them as {name}=URL"
+        if not arguments.url_file:
+            raise ConfigError(problem)
+        log.warning("%s", problem)
+    _check_entries(entries, policies)
+    by_service = {name: _fill_from_flags(policy, arguments) for name, policy in policies.items()}
+    settings = _apply_flags(common, arguments, arguments.slo, arguments.slots)
+    return replace(settings, entries=entries, by_service=by_service)
+
+
+def _check_entries(entries: Collection[Entry], policies: Collection[str]) -> None:
+    """Raise `ConfigError` if there are too many servers, or one has two services or policies."""
+    if (count := len({entry.url for entry in entries})) > MAX_SERVERS:
+        raise ConfigError(f"{count} servers are listed, and the limit is {MAX_SERVERS}")
+    named = name_services(entries)
+    if named.problem:
+        raise ConfigError(named.problem)
+    for names in named.given_names.values():
+        owners = sorted(set(map(service_name_of, names)).intersection(policies))
+        if len(owners) > 1:
+            raise ConfigError(
+                f"the policies {' and '.join(owners)} have the same servers; keep one, with the names in routing.models"
+            )
+
+
+def _fill_from_flags(policy: ServiceSettings, arguments: argparse.Namespace) -> ServiceSettings:
+    """Return one service's settings, with `--slo` and `--slots` where its own policy states nothing."""
+    rules = policy.llm.admission or Admission()
+    slo = [] if rules.latency_target_seconds or rules.inter_token_seconds else arguments.slo
+    slots = None if rules.queue or policy.other.llm else arguments.slots
+    return _apply_flags(policy, arguments, slo, slots)
+
+
+def _apply_flags(
+    settings: ServiceSettings, arguments: argparse.Namespace, slo: list[str], slots: int | None
+) -> ServiceSettings:
+    """Return the settings for LLM servers and for others, from those of a policy."""
+    if slo:
         settings = replace(settings, has_stated_slo=True)
-    targets = _read_slo(arguments.slo) if arguments.slo else {}
+    targets = _read_slo(slo) if slo else {}
     llm_admission = replace(settings.llm.admission or Admission(), **targets) if settings.has_stated_slo else PACING
-    is_prefix_aware = settings.llm.prefix_aware or not arguments.policy
-    llm = replace(settings.llm, llm=True, prefix_aware=is_prefix_aware, admission=llm_admission)
+    llm = replace(settings.llm, llm=True, admission=llm_admission)
     if (arguments.prefill_min_bytes or 0) < 0:
         raise ConfigError("--prefill-min-bytes cannot be negative")
     llm = replace(llm, prefill_min_bytes=arguments.prefill_min_bytes, prefill_sidecar=arguments.prefill_sidecar)
     # A policy for an LLM applies whatever the servers do.
     other = llm if settings.other.llm else replace(settings.other, admission=_admission_for_others(llm_admission))
     settings = replace(settings, llm=llm, other=other)
-    if arguments.slots:
-        return _with_slots(settings, arguments.slots)
+    if slots:
+        return _with_slots(settings, slots)
     if arguments.no_admission:
         other = replace(other, admission=None)
         return replace(settings, llm=replace(llm, admission=None), other=other, may_infer_slots=False)
@@ -76,20 +125,21 @@ def _with_slots(settings: ServiceSettings, slots: int) -> ServiceSettings:
     return replace(settings, other=replace(settings.other, admission=replace(rules, slots=slots)), has_slots=True)
 
 
-def reread_settings(arguments: argparse.Namespace, namespace: str) -> ServiceSettings | None:
+def reread_settings(arguments: argparse.Namespace, listing: Listing, namespace: str) -> ServiceSettings | None:
     """Return the settings for the current `--policy`, or None if there is none or it is invalid."""
     if not arguments.policy:
         return None
     try:
-        settings = service_settings(arguments)
+        settings = service_settings(arguments, listing)
         check_balancer(arguments, settings)
     except ConfigError as error:
         log.warning("the last valid policy stays in use: %s", error)
         return None
     if settings.namespace != namespace:
         log.warning("%s: the policy's new name applies after a restart", arguments.policy)
-    admission = "off, as Envoy balances" if is_left_to_envoy(arguments, settings) else describe_admission(settings)
-    log.info("reloaded --policy %s; admission: %s", arguments.policy, admission)
+    for name, own in (settings.by_service or {"": settings}).items():
+        admission = "off, as Envoy balances" if is_left_to_envoy(arguments, own) else describe_admission(own)
+        log.info("reloaded --policy %s; admission%s: %s", arguments.policy, name and f" of {name}", admission)
     return replace(settings, namespace=namespace)
 
 
@@ -128,39 +178,3 @@ def _read_slo(values: list[str]) -> dict[str, Any]:
         raise ConfigError(f"--slo: {min(unused)} has no effect on admission control; use ttft, itl or latency")
     slo = Slo.model_validate(objectives)
     return {fields[name]: getattr(slo, name) for name in objectives}
-
-
-def _read_policy(path: Path) -> ServiceSettings:
-    """Return the settings of the only policy in a file, and warn about the fields that `serve` does not use."""
-    from trimtab_common.policy.concurrency_limit import base_limit
-    from trimtab_common.policy.gateway_settings import gateway_settings
-    from trimtab_common.policy.load import load_paths
-    from trimtab_common.policy.schema import Admission as AdmissionSection
-
-    loaded = load_paths([path])
-    # Only the controller needs the GPU pool, which may be stated in another file.
-    faults = tuple(fault for fault in loaded.faults if not (loaded.policies and fault.field == "spec.scaling.gpuPool"))
-    if faults:
-        raise PolicyError(faults)
-    if len(loaded.policies) != 1:
-        raise ConfigError(f"--policy {path}: expected one policy, found {len(loaded.policies)}")
-    (item,) = loaded.policies
-    if unused := _unused_fields(item.source.get("spec")):
-        log.warning("%s: these fields need the controller, and have no effect here: %s", path, ", ".join(unused))
-    spec = item.policy.spec
-    stated = gateway_settings(spec.model_copy(update={"admission": spec.admission or AdmissionSection()}))
-    is_prefix_aware = spec.routing is None or spec.routing.prefixAware is not False
-    llm = replace(stated, prefix_aware=is_prefix_aware)
-    has_stated_slo = spec.slo.sets_latency_target or bool(spec.admission or spec.concurrency)
-    settings = ServiceSettings(item.policy.metadata.name, llm, stated, has_stated_slo=has_stated_slo)
-    return replace(settings, limit_for=partial(base_limit, spec.concurrency)) if spec.concurrency else settings
-
-
-def _unused_fields(spec: dict[str, object]) -> list[str]:
-    """Return the dotted names of the fields of a policy's `spec` that have no effect."""
-    unused = [name for name in spec if name not in USED_FIELDS and (name, spec[name]) != ("mode", "enforce")]
-    for section, used in USED_FIELDS.items():
-        written = spec.get(section)
-        if used is not None and isinstance(written, dict):
-            unused += [f"{section}.{name}" for name in written if name not in used]
-    return unused
