@@ -65,8 +65,10 @@ test-cluster: PARALLEL ?= -n 2 --dist loadgroup
 test-cluster: test-tools cluster  ## a real Kubernetes control plane
 	@$(PYTEST) --tier cluster $(PARALLEL)
 
-test-servers: env  ## real Ollama and llama.cpp, installed from conda-forge
+test-servers: env  ## real Ollama, llama.cpp, FastAPI, Gradio, BentoML, Cog and MLServer
+	@hack/tools.sh integration
 	@hack/servers.sh
+	@hack/python-servers.sh $(BIN)/python
 	@$(PYTEST) --tier servers tests/servers
 
 test-realtime: test-tools cluster  ## kills, hangs, failovers, the demo and packaging: serially, on an otherwise idle machine
@@ -155,6 +157,8 @@ lock:  ## compile the constraints files anew (needs uv)
 	printf 'cosmic-ray\n' | $(LOCK) - --output-file hack/constraints/mutation.txt
 	printf '%s\n' hypothesis pytest pytest-randomly pytest-timeout redis requests structlog \
 		| $(COMPILE) --python-version 3.10 - --output-file hack/constraints/client.txt
+	printf '%s\n' bentoml cog fastapi gradio | $(LOCK) --only-binary :all: - --output-file hack/constraints/servers-web.txt
+	printf '%s\n' mlserver 'tritonclient[grpc,http]' | $(LOCK) --only-binary :all: - --output-file hack/constraints/servers-kserve.txt
 	$(LOCK) $(EXAMPLE)/requirements.in --output-file $(EXAMPLE)/requirements.txt
 	$(LOCK) lab/e2e/model/requirements.in --constraint $(EXAMPLE)/requirements.txt --output-file lab/e2e/model/requirements.txt
 
