@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import signal
 import socket
@@ -13,7 +14,7 @@ import pytest
 import requests
 from integration.gateway.model_fleet import Fleet, get, post
 from support.eventually import PATIENCE_SECONDS, eventually
-from support.pages import PAGES, shown
+from support.pages import PAGES, ROOT, shown
 
 from lab.ports import free_port
 from lab.serve import TRIMTAB, Serve
@@ -58,15 +59,21 @@ def server_of(gateway, **body):
     sorted({c for page in PAGES for c in shown(page) if c.startswith("trimtab serve ") and "--tls-cert" not in c}),
 )
 def test_each_documented_command_serves(fleet, command, monkeypatch):
-    urls = {f"http://gpu{number}:8000": fleet.server(f"gpu{number}", ["m"]).url for number in (1, 2)}
+    address = re.compile(r"(?:http://)?gpu\d:\d+")
+
+    def with_stand_ins(text):
+        return address.sub(lambda _: fleet.server("gpu", ["m"]).url, text)
+
+    policy = re.search(r"```yaml\n(apiVersion.*?)```", (ROOT / "docs/serve.md").read_text(), re.DOTALL)[1]
     monkeypatch.chdir(fleet.folder)
-    Path("servers.txt").write_text("\n".join(urls.values()))
+    Path("servers.txt").write_text(with_stand_ins("gpu1:8000\ngpu2:8000"))
+    Path("services").mkdir()
+    Path("services/images.yaml").write_text(with_stand_ins(policy))
     Path("webhook-secret").write_text(f"whsec_{'A' * 44}")
     monkeypatch.setenv("XDG_STATE_HOME", str(fleet.folder))
-    words = shlex.split(command, comments=True)[2:]
-    count = len(urls.keys() & words) or len(urls)  # without URLs, it reads servers.txt
-    gateway = serve_llms(fleet, *(urls.get(word, word) for word in words), count=count)
-    assert server_of(gateway, model="m") in {"gpu1", "gpu2"}
+    words = shlex.split(with_stand_ins(command), comments=True)[2:]
+    count = len(address.findall(command)) or 2  # without URLs, it reads one of the files
+    assert server_of(serve_llms(fleet, *words, count=count), model="m") == "gpu"
 
 
 def test_the_first_example_of_the_manual_ends_with_the_list_of_models(fleet):
