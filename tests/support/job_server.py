@@ -18,16 +18,18 @@ class JobServer:
     returns a page. `statuses` are used up first, one for each request.
     """
 
-    def __init__(self, key=None, port=0):
+    def __init__(self, key=None, port=0, model=None):
         self.requests = []
         self.statuses = []
         self.gate = threading.Event()
         server = self
+        pages = {"/health": b""}
+        pages |= {"/v1/models": json.dumps({"data": [{"id": model}]}).encode()} if model else {}
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self):
                 is_refused = key and self.headers["Authorization"] != f"Bearer {key}"
-                self.answer(401 if is_refused else 200 if self.path == "/health" else 404, b"")
+                self.answer(401 if is_refused else 200 if self.path in pages else 404, pages.get(self.path, b""))
 
             def do_POST(self):
                 body = self.rfile.read(int(self.headers["Content-Length"] or 0))

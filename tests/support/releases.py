@@ -19,8 +19,8 @@ from pathlib import Path
 from support.eventually import PATIENCE_SECONDS
 
 FOLDER = Path(__file__).parent / "releases"
-EARLIER = ("c0f410a", "95a846f", "864f028", "8760708", "2843da6", "0ed1141a")
-SAME_FORMAT = ("864f028", "8760708", "2843da6", "0ed1141a")
+EARLIER = ("c0f410a", "95a846f", "864f028", "8760708", "2843da6", "0ed1141a", "7c6d0f69")
+SAME_FORMAT = ("864f028", "8760708", "2843da6", "0ed1141a", "7c6d0f69")
 """The earlier releases that store requests as today's does, and know cancelled requests."""
 TODAY = "today"
 

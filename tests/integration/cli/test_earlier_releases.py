@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
+from support import stored_data
 
 pytestmark = pytest.mark.integration
 
@@ -66,3 +67,10 @@ def test_suspicious_values_and_skipped_files_are_reported_by_validate_plan_and_r
     assert log.count('"policy warning"') == 2
     for output in (command("validate", str(folder)).stdout, command("plan", *flags).stderr, log):
         assert (output.count("500m means 500 minutes"), output.count("not loaded")) == (1, 1)
+
+
+@pytest.mark.parametrize(("gpus", "is_valid"), [(16, True), (5, True), (4, False)], ids=["stored", "full", "too small"])
+def test_the_minimums_in_a_released_gpu_pool_still_take_five_gpus(command, tmp_path, gpus, is_valid):
+    text = (stored_data.FOLDER / "7c6d0f69/pools/pool.yaml").read_text()
+    (tmp_path / "pool.yaml").write_text(text.replace("gpus: 16", f"gpus: {gpus}"))
+    assert (command("validate", str(tmp_path / "pool.yaml")).returncode == 0) is is_valid

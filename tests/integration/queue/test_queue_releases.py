@@ -140,8 +140,8 @@ def test_old_and_new_clients_see_the_same_outcome(start, earlier):
     assert sorted(job["payload"] for job in new.take(9)) == ["new dead", "old dead"]
 
 
-@pytest.mark.parametrize("earlier", SAME_FORMAT[-1:])
-def test_status_and_deletion_cover_the_requests_of_the_last_release(start, earlier):
+@pytest.mark.parametrize(("earlier", "stores_finish_time"), [("0ed1141a", False), ("7c6d0f69", True)])
+def test_status_and_deletion_cover_the_requests_of_earlier_releases(start, earlier, stores_finish_time):
     old, new = start(earlier), start(TODAY)
     name = old.enqueue("x")
     assert (new.status(name)["state"], new.status(name)["position"]) == ("queued", 1)
@@ -150,14 +150,14 @@ def test_status_and_deletion_cover_the_requests_of_the_last_release(start, earli
     old.complete(name, "well")
     (done,) = new.statuses([name], result_bytes=None)
     assert (running["state"], done["state"], done["result"]) == ("running", "succeeded", "well")
-    assert (done["started_at"], done["finished_at"]) == (running["started_at"], None)
+    assert (done["started_at"], done["finished_at"] is not None) == (running["started_at"], stores_finish_time)
     assert new.delete(name) is True
     with pytest.raises(Raised, match="UnknownRequest"):
         old.wait(name)
 
 
-@pytest.mark.parametrize("earlier", SAME_FORMAT[-1:])
-def test_the_last_release_finds_a_deferred_result_when_it_is_due(earlier, clock, tmp_path):
+@pytest.mark.parametrize("earlier", ["0ed1141a", "7c6d0f69"])
+def test_an_earlier_release_finds_a_deferred_result_when_it_is_due(earlier, clock, tmp_path):
     with (
         VirtualRedis(tmp_path, program=oldest_redis()) as server,
         Program(earlier, server.url, "a/b", **PATIENT) as old,

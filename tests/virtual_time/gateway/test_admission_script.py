@@ -16,9 +16,10 @@ QUEUE = KEYS.queue("jobs")
 SLOT = ""
 SERVER = "http://10.0.0.1:8000"
 OLD_SCRIPT = (stored_data.FOLDER / "2843da6" / "permits.lua").read_text()
-PREVIOUS_SCRIPT = (stored_data.FOLDER / "0ed1141a" / "permits.lua").read_text()
+RELEASED_SCRIPTS = {name: (stored_data.FOLDER / name / "permits.lua").read_text() for name in ("0ed1141a", "7c6d0f69")}
 EACH_PAIR = pytest.mark.parametrize(
-    ("first", "second"), [("a", "b"), ("old", "new"), ("new", "old"), ("previous", "new"), ("new", "previous")]
+    ("first", "second"),
+    [("a", "b"), *(pair for name in ("old", *RELEASED_SCRIPTS) for pair in ((name, "new"), ("new", name)))],
 )
 
 
@@ -32,10 +33,10 @@ def client(virtual_redis):
 def ask(client, gateway, *waited_ms, held=0, fallback_limit=0):
     """Run a round with one claim for each wait, and return the reply.
 
-    The gateway "old" is of release 2843da6, and "previous" of 0ed1141a.
+    The gateway "old" is of release 2843da6. One that is named after a later release runs that release's script.
     """
     row = {"held": {SLOT: held}, "waiting": len(waited_ms), "in_flight": held, "counts": {}, "protects": True}
-    script = PREVIOUS_SCRIPT if gateway == "previous" else SCRIPT
+    script = RELEASED_SCRIPTS.get(gateway, SCRIPT)
     row["claims"] = [(-ms, False) for ms in waited_ms]
     if gateway == "old":  # it also holds a server's whole window, and claims more of it
         script = OLD_SCRIPT

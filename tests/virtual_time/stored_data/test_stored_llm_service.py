@@ -1,4 +1,4 @@
-"""A controller continues from what the releases 2843da6 and 0ed1141a stored for an LLM service.
+"""A controller continues from what the releases 2843da6, 0ed1141a and 7c6d0f69 stored for an LLM service.
 
 The files in each release's folder were written by that release and must never be regenerated.
 
@@ -54,6 +54,7 @@ class Release:
 RELEASES = (
     Release("2843da6", ranking_seq=24, ports=(15759, 15760), replicas=9),
     Release("0ed1141a", ranking_seq=80, ports=(15968, 15969), replicas=8),
+    Release("7c6d0f69", ranking_seq=54, ports=(18525, 18526), replicas=8),
 )
 
 
@@ -153,9 +154,13 @@ def match_stored_pods(pods, stored):
         pod.scrapes = deque(replace(scrape, finished=scrape.finished + earlier_requests) for scrape in pod.scrapes)
 
 
-def test_a_measured_capacity_and_every_other_field_of_the_last_releases_state_are_kept():
-    text = (stored_data.FOLDER / "0ed1141a" / "state.json").read_text()
-    removed = {".memory.replicas.capacity.proven", ".memory.replicas.load.utilisation"}
+@pytest.mark.parametrize(
+    ("commit", "removed"),
+    [("0ed1141a", {".memory.replicas.capacity.proven", ".memory.replicas.load.utilisation"}), ("7c6d0f69", set())],
+    ids=["0ed1141a", "7c6d0f69"],
+)
+def test_a_measured_capacity_and_every_other_field_of_a_stored_state_are_kept(commit, removed):
+    text = (stored_data.FOLDER / commit / "state.json").read_text()
     assert stored_data.changed_paths(text) == removed
 
 
