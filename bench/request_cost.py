@@ -3,6 +3,7 @@
 32 clients send requests in a closed loop to servers that answer at once: those of a classifier to eight plain servers,
 and chats to four LLM servers. The gateways take turns in short rounds. The clients and the servers share the machine,
 so the ceiling is derived: it is the rate at which the picker, or else one worker of Envoy, would take a whole core.
+A second classifier puts a fresh random id into each response, which no later request names.
 """
 
 from __future__ import annotations
@@ -10,10 +11,13 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import subprocess
+import sys
 import tempfile
 import time
+import uuid
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack, ExitStack, closing, suppress
 from http import HTTPStatus
 from pathlib import Path
 from statistics import median
@@ -24,12 +28,14 @@ import uvloop
 from bench.llm_routing.cpu import answer_at_once, cpu_seconds, make_bodies
 from bench.llm_routing.routers import Site, start_envoys
 from bench.llm_routing.servers import HttpServer
+from bench.plain_fleets.http1 import CONNECTION_ERRORS, encode_message, read_message
 from bench.plain_fleets.servers import JOB_PATH, QueueingServer
-from bench.real.clients import own_cpu_seconds, run_serve
+from bench.real.clients import own_cpu_seconds
 from bench.report import Report
 from lab.connections import Client
 from lab.llm.api import CHAT_PATH
-from lab.process import LabError, Process
+from lab.process import LabError, Process, wait_until
+from lab.serve import Serve
 
 CLIENTS = 32
 """Enough to keep a gateway busy while the responses are on their way."""
@@ -44,6 +50,10 @@ CHAT_BATCHES_PER_ROUND = 5
 """Calls of `make_bodies` for a round of about the same length."""
 BALANCERS = ("picker", "envoy")
 PLAIN_ENVOY = "plain Envoy"
+ROOT = Path(__file__).parents[1]
+MAX_COST_RATIO = 1.1
+"""The CPU time that a request may take, relative to the revision of `--beside`."""
+TIMEOUT_SECONDS = 60.0
 
 
 class Traffic(NamedTuple):
@@ -74,6 +84,23 @@ class Cost(NamedTuple):
     envoy_ms: float
     reached_per_s: float
 
+    @property
+    def total_ms(self) -> float:
+        """The CPU time of both processes."""
+        return self.picker_ms + self.envoy_ms
+
+
+class IdIssuingServer(QueueingServer):
+    """Puts a fresh random id into each response."""
+
+    async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(*CONNECTION_ERRORS):
+            while True:
+                head, body = await read_message(reader)
+                status = await self._handle(head.split(maxsplit=2)[1].decode(), body)
+                result = json.dumps({"id": str(uuid.uuid4()), "label": "positive", "score": 0.98})
+                writer.write(encode_message(f"HTTP/1.1 {status.value} {status.phrase}", result))
+
 
 def make_classifier_round(_: int) -> list[bytes]:
     """Build requests that take their server no time."""
@@ -88,6 +115,7 @@ def make_chat_round(round_number: int) -> list[bytes]:
 
 
 CLASSIFIER = Traffic(f"classifier, {CLASSIFIER_BYTES} bytes", JOB_PATH, make_classifier_round)
+CLASSIFIER_WITH_IDS = CLASSIFIER._replace(name="classifier, fresh ids")
 CHAT = Traffic(f"chat, {CHAT_KB} kB", CHAT_PATH, make_chat_round)
 
 
@@ -111,47 +139,89 @@ async def measure_round(gateway: Gateway, path: str, bodies: Sequence[bytes]) ->
     return Cost(picker_ms, envoy_ms, len(bodies) / seconds)
 
 
-def start_gateways(site: Site) -> dict[str, Gateway]:
-    """Start `serve` with each balancer, and a plain Envoy."""
+def extract_revision(revision: str, folder: Path) -> Path:
+    """Write a revision's source tree into a new folder, and return that. Raise `LabError` if Git lacks it."""
+    command = ["git", "archive", "--end-of-options", revision]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True, timeout=TIMEOUT_SECONDS, check=False)
+    if archive.returncode:
+        raise LabError(f"cannot read the revision {revision}: {archive.stderr.decode().strip()}")
+    folder.mkdir()
+    subprocess.run(["tar", "--extract"], cwd=folder, input=archive.stdout, timeout=TIMEOUT_SECONDS, check=True)
+    return folder
+
+
+def start_serve(site: Site, balancer: str, source: Path) -> Gateway:
+    """Start `serve` from a source tree, and wait until it has identified all servers."""
+    packages = ":".join(str(source / name) for name in ("", "common", "controller", "gateway"))
+    trimtab = ["env", f"--chdir={source}", f"PYTHONPATH={packages}", sys.executable, "-m", "controller"]
+    log = site.folder / f"{source.name}-{balancer}.log"
+    serve = site.stack.enter_context(Serve(log, *site.servers, f"--balancer={balancer}", trimtab=trimtab))
+    wait_until(lambda: serve.output().count("is up") >= len(site.servers), TIMEOUT_SECONDS, "all servers to be up")
+    return Gateway(serve.url, serve.process, has_picker=True)
+
+
+def start_gateways(site: Site, revision: str | None) -> dict[str, Gateway]:
+    """Start `serve` with each balancer, also from another revision if there is one, and a plain Envoy."""
+    other_source = extract_revision(revision, site.folder / "other-revision") if revision else None
     gateways = {}
     for balancer in BALANCERS:
-        serve = site.stack.enter_context(run_serve(site.folder, site.servers, f"--balancer={balancer}"))
-        gateways[balancer] = Gateway(serve.url, serve.process, has_picker=True)
+        gateways[balancer] = start_serve(site, balancer, ROOT)
+        if other_source:
+            gateways[f"{balancer} at {revision}"] = start_serve(site, balancer, other_source)
     (envoy,) = start_envoys(site, 1)
     gateways[PLAIN_ENVOY] = Gateway(envoy.url, envoy.processes[0], has_picker=False)
     return gateways
 
 
-async def measure_traffic(report: Report, traffic: Traffic, urls: Sequence[str]) -> None:
-    """Add a row for each gateway, with the medians of the rounds after a warm-up."""
+async def measure_traffic(report: Report, traffic: Traffic, urls: Sequence[str], options: argparse.Namespace) -> None:
+    """Add a row for each gateway, with the medians of the rounds after a warm-up, and compare the revisions."""
     with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder, ExitStack() as stack:
-        gateways = await asyncio.to_thread(start_gateways, Site(urls, Path(folder), stack))
+        gateways = await asyncio.to_thread(start_gateways, Site(urls, Path(folder), stack), options.beside)
         rounds: dict[str, list[Cost]] = {name: [] for name in gateways}
-        for round_number in range(ROUNDS + 1):
+        for round_number in range(options.rounds + 1):
             bodies = traffic.make_round(round_number)
-            for name, gateway in gateways.items():
-                rounds[name].append(await measure_round(gateway, traffic.path, bodies))
+            for name in sorted(gateways, reverse=round_number % 2 == 0):
+                cost = await measure_round(gateways[name], traffic.path, bodies)
+                if round_number:
+                    rounds[name].append(cost)
     for name, costs in rounds.items():
-        after_warm_up = costs[1:]
-        cost = Cost(*map(median, zip(*after_warm_up, strict=True)))
-        limiting_ms = cost.picker_ms if name == "picker" else cost.envoy_ms
+        cost = Cost(*map(median, zip(*costs, strict=True)))
+        limiting_ms = cost.picker_ms if name.startswith("picker") else cost.envoy_ms
         report.row(request=traffic.name, balancer=name, **cost._asdict(), ceiling_per_s=1000 / limiting_ms)
+        if others := rounds.get(f"{name} at {options.beside}"):
+            ratio = median(ours.total_ms / theirs.total_ms for ours, theirs in zip(costs, others, strict=True))
+            title = f"{traffic.name}, {name}: CPU time relative to {options.beside}"
+            report.check(title, ratio, f"<= {MAX_COST_RATIO}", ratio <= MAX_COST_RATIO)
 
 
-async def measure(report: Report) -> None:
+async def measure(report: Report, options: argparse.Namespace) -> None:
     """Start the servers for each kind of request, and measure it."""
-    async with AsyncExitStack() as stack:
-        classifiers = [QueueingServer(speed=1.0, slots=CLIENTS) for _ in range(CLASSIFIER_SERVERS)]
-        urls = [f"http://{await stack.enter_async_context(server.listen())}" for server in classifiers]
-        await measure_traffic(report, CLASSIFIER, urls)
-    engines = [HttpServer(answer_at_once) for _ in range(CHAT_SERVERS)]
-    for engine in engines:
-        await engine.listen()
-    await measure_traffic(report, CHAT, [engine.url for engine in engines])
+    for name, traffic, server_class in (
+        ("classifier", CLASSIFIER, QueueingServer),
+        ("ids", CLASSIFIER_WITH_IDS, IdIssuingServer),
+    ):
+        if name not in options.requests:
+            continue
+        async with AsyncExitStack() as stack:
+            classifiers = [server_class(speed=1.0, slots=CLIENTS) for _ in range(CLASSIFIER_SERVERS)]
+            urls = [f"http://{await stack.enter_async_context(server.listen())}" for server in classifiers]
+            await measure_traffic(report, traffic, urls, options)
+    if "chat" in options.requests:
+        engines = [HttpServer(answer_at_once) for _ in range(CHAT_SERVERS)]
+        for engine in engines:
+            await engine.listen()
+        await measure_traffic(report, CHAT, [engine.url for engine in engines], options)
 
 
 def main(argv: list[str]) -> int:
-    argparse.ArgumentParser("python -m bench request-cost", description=__doc__).parse_args(argv)
+    parser = argparse.ArgumentParser("python -m bench request-cost", description=__doc__)
+    parser.add_argument("--beside", metavar="REVISION", help="also run this Git revision, and compare the CPU times")
+    requests = ("classifier", "ids", "chat")
+    parser.add_argument("--requests", nargs="+", choices=requests, default=requests)
+    parser.add_argument("--rounds", type=int, default=ROUNDS, help=f"default: {ROUNDS}")
+    options = parser.parse_args(argv)
+    if options.rounds < 1:
+        parser.error("--rounds must be at least 1")
     report = Report(f"CPU time per request with {CLIENTS} clients, median of the rounds")
-    uvloop.run(measure(report))
+    uvloop.run(measure(report, options))
     return report.finish()
