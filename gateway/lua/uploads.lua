@@ -1,7 +1,8 @@
 -- Applies the short idle timeout while a request's body arrives, and reports the size of a body without a length.
--- It also gives the picker a digest of the API key, which tells tenants apart, and the time, which shows its backlog.
+-- It also gives the picker the client's address, a digest of the API key, which tells tenants apart, and the time,
+-- which shows its backlog.
 
-local BUFFER_LIMIT_BYTES = 67108864 -- request_body_buffer_limit, at which Envoy stops reading a request that waits
+local BUFFER_LIMIT_BYTES = 67108864 -- request_body_buffer_limit, up to which Envoy reads a request that waits
 local FIRST_REPORT_BYTES = 65536 -- smaller bodies are not worth a call
 local REPORT_GROWTH = 1.25 -- each report covers the bytes until the next one
 local worker, upload_count = tostring(_G), 0
@@ -15,12 +16,11 @@ end
 local function set_timer(request, name)
   request:streamInfo():dynamicMetadata():set('trimtab', 'timer', name)
   request:clearRouteCache()
-  request:metadata() -- selects the route again, and with it the idle timeout
+  return request:metadata() -- selects the route again, and with it the idle timeout
 end
 
-local function set_uploading(request, is_uploading)
+local function stop_upload_timer(request)
   if request:streamInfo():dynamicMetadata():get('trimtab.response') then return end -- Envoy has fixed the route
-  if is_uploading then return set_timer(request, 'upload') end
   set_timer(request, 'stopped') -- a longer timeout alone would leave the short timer running
   set_timer(request, 'response')
 end
@@ -47,9 +47,15 @@ local function set_key_digest(headers)
   headers:replace('x-trimtab-key-digest', string.format('%.0f', digest))
 end
 
+local function set_client(info)
+  local address = info:downstreamRemoteAddress():match('^%[?(.-)%]?:%d+$') -- a Unix socket has none
+  if address then info:dynamicMetadata():set('trimtab.upload', 'client', address) end
+end
+
 function envoy_on_request(request)
   local headers = request:headers()
   set_key_digest(headers)
+  set_client(request:streamInfo())
   request:streamInfo():dynamicMetadata():set('trimtab.upload', 'sent_ms', request:timestamp())
   local length = headers:get('content-length')
   local is_empty = length == '0' or (not length and headers:get(':method') == 'GET')
@@ -61,21 +67,19 @@ function envoy_on_request(request)
     request:streamInfo():dynamicMetadata():set('trimtab.upload', 'id', id)
   end
   local size, reported, is_timed = 0, FIRST_REPORT_BYTES, true
-  set_uploading(request, true)
+  local timed_bytes = set_timer(request, 'upload'):get('buffer_limit_bytes') or BUFFER_LIMIT_BYTES
   for chunk in request:bodyChunks() do
     size = size + chunk:length()
     if id and size > reported and reported < BUFFER_LIMIT_BYTES then
       reported = math.min(size * REPORT_GROWTH, BUFFER_LIMIT_BYTES)
       report_size(request, id, reported)
     end
-    if size >= BUFFER_LIMIT_BYTES then
-      local route = request:streamInfo():dynamicMetadata():get('envoy.lb')
-      local is_routed = route ~= nil and route['trimtab-request'] ~= nil
-      if is_timed ~= is_routed then set_uploading(request, is_routed) end
-      is_timed = is_routed
+    if is_timed and size >= timed_bytes then -- from here on, a pause may be the server's or the queue's
+      is_timed = false
+      stop_upload_timer(request)
     end
   end
-  set_uploading(request, false)
+  if is_timed then stop_upload_timer(request) end
 end
 
 function envoy_on_response(response)

@@ -7,6 +7,8 @@ reports the tokens of all LLM responses, in batches.
 
 from __future__ import annotations
 
+from http import HTTPStatus
+
 from trimtab_gateway.envoy.protos import (
     HttpAccessLogEntry,
     StreamAccessLogsMessage,
@@ -62,6 +64,8 @@ class AccessLogStream(WatchStream):
             for service in self._directory if response_id or error_event == "500" else ():
                 service.scheduler.record_late_report(server, failed=error_event == "500", response_id=response_id)
             return
+        if assignment.status == HTTPStatus.SWITCHING_PROTOCOLS:
+            return  # a WebSocket normally ends with the server closing the connection
         if response_id:
             assignment.on_response_id(response_id)
         if error_event.isdecimal() and len(error_event) == 3:

@@ -32,6 +32,8 @@ BUFFER_LIMIT_BYTES = 1 << 20
 
 _UPLOADS_FILTER = "uploads.lua"
 _PICKER_FILTERS = (EXT_PROC, "envoy.filters.http.lua", "prefill.lua")
+_CONNECTION_FILTERS = ("connections.lua", "connection_pool")
+"""These need the picker's choice. Without it, each concurrent request would keep a connection to every server."""
 _SKIPPED_UNTIL_REMATCHED = {
     EXT_PROC: message("extensions.filters.http.ext_proc.v3.ExtProcPerRoute", disabled=True),
     APPROVAL_FILTER: message("extensions.filters.http.rbac.v3.RBACPerRoute"),
@@ -73,7 +75,9 @@ class DirectRoutes(Feature):
             return
         for cluster in list(config.clusters):
             if name := DIRECT_CLUSTERS.get(cluster["name"]):
-                config.clusters.append({"outlier_detection": OUTLIER_DETECTION, **deepcopy(cluster), "name": name})
+                copy = {"outlier_detection": OUTLIER_DETECTION, **deepcopy(cluster), "name": name}
+                copy["per_connection_buffer_limit_bytes"] = 2 * BUFFER_LIMIT_BYTES  # holds the timed part of an upload
+                config.clusters.append(copy)
         config.allow_large_patterns()
         self._overrides = _SKIPPED_UNTIL_REMATCHED if config.has_api_keys else {}
         for manager in managers:
@@ -111,6 +115,7 @@ class DirectRoutes(Feature):
             for body, filters in _bodies(service, is_default_route=route["match"] == {"prefix": "/"}):
                 match = route["match"]
                 copy = {**route, "request_body_buffer_limit": BUFFER_LIMIT_BYTES}
+                copy["metadata"] = {"filter_metadata": {_UPLOADS_FILTER: {"buffer_limit_bytes": BUFFER_LIMIT_BYTES}}}
                 copy["match"] = {
                     **match,
                     "headers": [*match.get("headers", ()), *body, *_NOT_FOR_PICKER, *selector],
@@ -122,7 +127,8 @@ class DirectRoutes(Feature):
                     "cluster": DIRECT_CLUSTERS[route["route"]["cluster"]],
                     "metadata_match": {"filter_metadata": {"envoy.lb": {POOL: service.pool}}},
                 }
-                copy["typed_per_filter_config"] = dict.fromkeys(filters, DISABLED) | self._overrides
+                skipped = (*filters, *_CONNECTION_FILTERS)
+                copy["typed_per_filter_config"] = dict.fromkeys(skipped, DISABLED) | self._overrides
                 if self._names_server:
                     header = {"header": {"key": SERVER_HEADER, "value": "%UPSTREAM_METADATA(trimtab:server)%"}}
                     copy["response_headers_to_add"] = [*route.get("response_headers_to_add", ()), header]

@@ -14,6 +14,7 @@ from trimtab_gateway.envoy_config.api_keys import ACCESS_FILTER, BUFFER_FILTER, 
 from trimtab_gateway.envoy_config.config import DISABLED, EnvoyConfig, extension, forward_to_picker
 from trimtab_gateway.envoy_config.feature import Feature
 from trimtab_gateway.envoy_config.origins import ORIGINS_FILTER
+from trimtab_gateway.envoy_config.trusted_proxies import keep_forwarded_for
 from trimtab_gateway.request.headers import JOB_HEADER
 
 JOBS_PATH = "/trimtab/jobs"
@@ -73,6 +74,7 @@ def _forwarder_listener(config: EnvoyConfig, socket: Path) -> dict[str, Any]:
     filters = manager["http_filters"]
     filters[:] = [entry for entry in filters if entry["name"] not in (*_KEY_FILTERS, BUFFER_FILTER)]
     forward_to_picker(manager, JOB_HEADER)
+    keep_forwarded_for(manager)
     table = manager["route_config"]
     for host in table["virtual_hosts"]:  # the routes that skip filters are those of the dashboard and of probes
         host["routes"] = [route for route in host["routes"] if "typed_per_filter_config" not in route]

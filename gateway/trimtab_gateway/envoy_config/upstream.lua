@@ -2,13 +2,13 @@
 -- It runs for each attempt, on headers that all attempts share, so it always starts from the client's values.
 -- luacheck: read globals KEYS HAS_API_KEYS
 
-local SERVER_HEADER = 'x-trimtab-upstream' -- "=HOST|BASE_PATH|KEY_OWNER|...", from the endpoint's metadata
+local SERVER_HEADER = 'x-trimtab-upstream' -- "TLS_VERSION=HOST|BASE_PATH|KEY_OWNER|...", from the endpoint's metadata
 
 local function read_server(headers)
   local text = headers:get(SERVER_HEADER) or ''
   headers:remove(SERVER_HEADER)
-  local host, base_path, owners = text:match('^=([^|]*)|([^|]*)|(.*)$')
-  return host or '', base_path or '', owners
+  local host, base_path, owners = text:match('=([^|]*)|([^|]*)|(.*)$')
+  return host or '', base_path or '', owners, text:find('^TLS')
 end
 
 -- Filter state holds the client's values, because dynamic metadata would take its key to the access log service.
@@ -58,7 +58,8 @@ end
 
 function envoy_on_response(response)
   local headers = response:headers()
-  local host, base_path = read_server(headers)
+  local host, base_path, _, is_https = read_server(headers)
+  if is_https then response:streamInfo():filterState():set('trimtab.https', 'envoy.string', 'yes') end
   local location = headers:get('location')
   if not location then return end
   local scheme, authority = read_original(response:streamInfo():filterState())

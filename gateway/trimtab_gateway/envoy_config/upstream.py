@@ -48,7 +48,7 @@ class ServerUrls(Feature):
 
 def _metadata_to_header(direction: str = "request") -> dict[str, Any]:
     """Build the filter that shows Lua the endpoint's metadata. The value is never empty, so it replaces a client's."""
-    header = {"key": "x-trimtab-upstream", "value": "=%UPSTREAM_METADATA(trimtab:upstream)%"}
+    header = {"key": "x-trimtab-upstream", "value": "%UPSTREAM_TLS_VERSION%=%UPSTREAM_METADATA(trimtab:upstream)%"}
     mutations = {
         f"{direction}_mutations": [{"append": {"append_action": "OVERWRITE_IF_EXISTS_OR_ADD", "header": header}}]
     }

@@ -8,6 +8,7 @@ from trimtab.balancer.shared_state import REFUSAL_STATUSES
 from trimtab_gateway import http_status
 from trimtab_gateway.engines.slot_inference import Position
 from trimtab_gateway.engines.state import SentRequest
+from trimtab_gateway.pool.host_check import warn_of_refused_host
 from trimtab_gateway.pool.pool import Engine, Pool, Server, Tier
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.routes import is_inference, is_prediction
@@ -118,6 +119,7 @@ class Assignment:
                 chosen.pool.state.retry_budget.withdraw()
         if status >= http_status.BAD_REQUEST:
             self._metrics.failures[failure_of(status)] += 1
+            warn_of_refused_host(chosen, status)
         if attempts > 1 or not status or status >= http_status.INTERNAL_SERVER_ERROR:
             chosen.pool.suspect(chosen)
         if served_by in ("", self.address):

@@ -4,17 +4,25 @@ import socket
 import time
 
 import pytest
-from integration.gateway.model_fleet import Fleet, be_patient, post
+from integration.gateway.model_fleet import Fleet, Handler, be_patient, post
 from support.eventually import PATIENCE_SECONDS, eventually
 
 MIB = 1 << 20
 UPLOAD_IDLE_SECONDS = 1.0
 
 
+class Busy(Handler):
+    """Reads no body for longer than a client may be silent."""
+
+    def do_POST(self):  # noqa: N802
+        time.sleep(float(self.headers.get("X-Busy-Seconds", 0)))
+        super().do_POST()
+
+
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory):
     with Fleet(tmp_path_factory.mktemp("uploads")) as fleet:
-        fleet.publish("audio", [fleet.server("audio", ["whisper"])])
+        fleet.publish("audio", [fleet.server("audio", ["whisper"], Busy)])
         fleet.publish("chat", [fleet.server("chat", ["m"])], llm=True, prefix_aware=True)
         yield fleet
 
@@ -98,3 +106,18 @@ def test_a_streaming_call_may_pause_between_its_messages(impatient_gateway, head
         time.sleep(1.5 * UPLOAD_IDLE_SECONDS)
         client.sendall(b"x")
         assert status_of(client) == 200
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize(
+    ("sent_mib", "length_mib", "status"),
+    [(25, 25, 200), (100, 100, 200), (25, 26, 408)],
+    ids=["within the buffer", "beyond the buffer", "silent client"],
+)
+def test_an_upload_to_a_busy_server_times_out_only_if_its_client_stalls(
+    impatient_gateway, sent_mib, length_mib, status
+):
+    headers = f"Content-Length: {length_mib * MIB}", f"X-Busy-Seconds: {3 * UPLOAD_IDLE_SECONDS}"
+    with begin(impatient_gateway, "/services/audio/a", *headers) as client:
+        client.sendall(bytes(sent_mib * MIB))
+        assert status_of(client) == status

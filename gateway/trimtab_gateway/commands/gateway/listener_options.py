@@ -1,4 +1,4 @@
-"""The options for TLS, API keys and CORS on the port that clients connect to."""
+"""The options for TLS, API keys, CORS and proxies on the port that clients connect to."""
 
 from __future__ import annotations
 
@@ -39,6 +39,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "default: each server decides",
     )
     parser.add_argument(
+        "--trusted-proxies",
+        metavar="RANGES",
+        action=_AppendToList,
+        help="take the client's address from the X-Forwarded-For of these proxies, such as 10.0.0.0/8; default: none",
+    )
+    parser.add_argument(
         f"{prefix}-cert",
         dest="listener_tls_cert",
         metavar="FILE",
@@ -57,6 +63,7 @@ def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
     from trimtab_gateway.envoy_config.api_keys import ApiKeys
     from trimtab_gateway.envoy_config.listener_tls import ListenerTls
     from trimtab_gateway.envoy_config.origins import AllowedOrigins
+    from trimtab_gateway.envoy_config.trusted_proxies import TrustedProxies
 
     cert_flag = f"{arguments.listener_tls_prefix}-cert"
     key_flag = f"{arguments.listener_tls_prefix}-key"
@@ -73,6 +80,8 @@ def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
             shared.has_authenticated_tenants = True
         if arguments.allow_origin is not None:
             features.append(AllowedOrigins(arguments.allow_origin))
+        if arguments.trusted_proxies is not None:
+            features.append(TrustedProxies(arguments.trusted_proxies))
     except ValueError as error:
         raise ConfigError(str(error)) from error
     return features
