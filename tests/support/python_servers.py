@@ -19,7 +19,7 @@ from lab.process import READY_WITHIN_SECONDS, Process
 ENVIRONMENTS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "trimtab/python-servers"
 APPS = Path(__file__).parents[1] / "servers" / "apps"
 REPLICAS = ("a", "b", "c")
-KSERVE_MODELS = {"a": ("detect", "shared"), "b": ("classify", "shared"), "c": ("embed", "spare")}
+KSERVE_MODELS = {"a": ("detect", "shared"), "b": ("classify", "shared"), "c": ("embed", "spare-http", "spare-grpc")}
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,8 @@ def start_replicas(server, folder):
         replicas = []
         for name in REPLICAS:
             replicas.append(_start(server, folder / name))
-            stack.callback(replicas[-1].process.kill)
+            # BentoML's workers have process groups of their own, so only an orderly shutdown ends them.
+            stack.callback(replicas[-1].process.stop, PATIENCE_SECONDS if server == "bentoml" else 0)
         for replica in replicas:
             replica.process.wait_ready(lambda replica=replica: _is_ready(server, replica), READY_WITHIN_SECONDS)
         yield replicas
@@ -75,6 +76,11 @@ def run_clients(server, flow, targets, folder, key=""):
     )
     assert done.returncode == 0, done.stderr
     return set(json.loads(done.stdout.splitlines()[-1]))
+
+
+def grpc_url(home):
+    """Return the URL of the gRPC port of the MLServer that runs in this folder."""
+    return f"http://127.0.0.1:{json.loads((home / 'settings.json').read_text())['grpc_port']}"
 
 
 def _start(server, home):
