@@ -123,6 +123,11 @@ class Keys:
         return self._key("models")
 
     @property
+    def bindings(self) -> str:
+        """Key of the servers that hold the gateways' sessions, tasks and files (hash). Older ones are at `KEY:old`."""
+        return self._key("bindings")
+
+    @property
     def admission(self) -> str:
         """Key of the hash in which each gateway stores the permits that it holds and those that it waits for."""
         return self._key("admission")

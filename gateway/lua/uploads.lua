@@ -1,6 +1,6 @@
 -- Applies the short idle timeout while a request's body arrives, and reports the size of a body without a length.
--- It also gives the picker the client's address, a digest of the API key, which tells tenants apart, and the time,
--- which shows its backlog.
+-- It also gives the picker the client's address, the gateway's own cookies, a digest of the API key, which tells
+-- tenants apart, and the time, which shows its backlog.
 
 local BUFFER_LIMIT_BYTES = 67108864 -- request_body_buffer_limit, up to which Envoy reads a request that waits
 local FIRST_REPORT_BYTES = 65536 -- smaller bodies are not worth a call
@@ -47,6 +47,12 @@ local function set_key_digest(headers)
   headers:replace('x-trimtab-key-digest', string.format('%.0f', digest))
 end
 
+local function set_cookies(request, header)
+  local own = {}
+  for cookie in header:gmatch('trimtab%-%x+=%x+') do own[#own + 1] = cookie end
+  if own[1] then request:streamInfo():dynamicMetadata():set('trimtab.upload', 'cookies', table.concat(own, ';')) end
+end
+
 local function set_client(info)
   local address = info:downstreamRemoteAddress():match('^%[?(.-)%]?:%d+$') -- a Unix socket has none
   if address then info:dynamicMetadata():set('trimtab.upload', 'client', address) end
@@ -56,6 +62,8 @@ function envoy_on_request(request)
   local headers = request:headers()
   set_key_digest(headers)
   set_client(request:streamInfo())
+  local cookies = headers:get('cookie')
+  if cookies then set_cookies(request, cookies) end
   request:streamInfo():dynamicMetadata():set('trimtab.upload', 'sent_ms', request:timestamp())
   local length = headers:get('content-length')
   local is_empty = length == '0' or (not length and headers:get(':method') == 'GET')

@@ -12,7 +12,9 @@ It runs as a separate process and imports nothing from the controller.
     request/      parses a request's headers and body, and makes the gateway's own answers
     services/     starts a service for each policy, and finds the one for a request
     pool/         the servers of a service: membership, the ranking's advice, health and models
-    engines/      the kinds of server, and the state of each engine
+    profiles/     what differs between the kinds of server, as data
+    engines/      the state of each engine
+    state/        sends a follow-up to the server that has its session, task or file
     admission/    holds requests during a cold start and while the servers are full
     scheduling/   filters and scores the servers, picks one, and tracks the outcome
     prefill/      splits requests between prefill and decode servers

@@ -19,7 +19,7 @@ from trimtab_gateway.grpc.listener import Listener
 from trimtab_gateway.grpc.stream import GrpcStream
 from trimtab_gateway.grpc.tls import Certificate
 from trimtab_gateway.hangup import handle_hangups
-from trimtab_gateway.services.access import may_have_llm_servers
+from trimtab_gateway.services.access import find_guarded_routes
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.services.supervisor import Sources, Supervisor
@@ -138,7 +138,7 @@ class PickerServer:
                 self.tasks.check()
                 logged = _log_changes(self.picker, logged)
                 self.grpc.check_timeouts()
-                self.directory.shared.may_have_llm_servers = may_have_llm_servers(self.directory)
+                self.directory.shared.guarded_routes = find_guarded_routes(self.directory)
             await self._wait_for_news()
 
     async def _wait_for_news(self) -> None:

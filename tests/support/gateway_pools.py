@@ -52,7 +52,7 @@ class Pools:
             self.publish(service, weights, **fields)
         return service
 
-    def publish(self, service, weights, limit=None, **fields):
+    def publish(self, service, weights, limit=None, lists_models=True, **fields):
         """Publish a ranking, given weights by server number, or only the numbers."""
         weights = weights if isinstance(weights, dict) else dict.fromkeys(weights, 1.0)
         rows = [Endpoint(endpoint(n), f"pod-{n}", n, weight, "serving") for n, weight in weights.items()]
@@ -61,7 +61,7 @@ class Pools:
         text = ranking_document(policy=service.policy, endpoints=rows, limit=limit, panic=False, **timing, **fields)
         assert service.pool.state._ranking_cache.offer(text, self.clock.time())
         for name in service.pool.members:
-            service.pool.models.record(name, parse_cards([{"id": MODEL}]))
+            service.pool.models.record(name, parse_cards([{"id": MODEL}]) if lists_models else None)
         service.on_change()
 
     def route(self, headers=None, **body):

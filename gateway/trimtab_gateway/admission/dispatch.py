@@ -84,6 +84,8 @@ class Dispatcher:
             waiter.room = finder.for_class(waiter)
             if not waiter.room.engines or passed_over >= SEARCHES_PER_ROUND:
                 continue
+            if self._waits_for_holder(waiter):  # this needs no search, so one busy server keeps no other idle
+                continue
             engine = self._choose_among(waiter, waiter.room.engines)
             if engine is None and self._scheduler.choose(waiter.request, waiter.prompt) is None:
                 yield waiter, None
@@ -92,6 +94,12 @@ class Dispatcher:
             else:
                 yield waiter, engine
                 finder.record_admission(engine)
+
+    def _waits_for_holder(self, waiter: Waiter) -> bool:
+        """Return whether a follow-up's server is full."""
+        holder = waiter.request.holder
+        engine = None if holder is None else self._scheduler.pool.engine(holder.name)
+        return engine is not None and engine not in waiter.room.engines
 
     def in_order(self, waiters: Collection[Waiter], rules: Admission, now: float) -> Iterator[Waiter]:
         """Yield the requests for whose class there is room, best first."""

@@ -16,12 +16,12 @@ def describe_unenforced(stated: Admission | None, pool: Pool) -> list[str]:
             return ["ttft and itl are not enforced, because its servers are not LLMs; state a latency target"]
         return []
     problems = []
-    for kind in sorted(pool.models.kinds, key=lambda each: each.name):
-        if stated.inter_token_seconds and not kind.reports_itl:
-            problems.append(f"itl is not enforced, because {kind.name} servers do not report it")
-        if stated.latency_target_seconds and not (kind.reports_queue or stated.queue):
+    for profile in sorted(pool.models.profiles, key=lambda each: each.name):
+        if stated.inter_token_seconds and not profile.reader.reports_itl:
+            problems.append(f"itl is not enforced, because {profile.title} servers do not report it")
+        if stated.latency_target_seconds and not (profile.reader.reports_queue or stated.queue):
             problems.append(
-                f"the SLO is not enforced for generations that are not streamed, because {kind.name} servers do not "
-                "report their queue; state a concurrency limit in a policy"
+                f"the SLO is not enforced for generations that are not streamed, because {profile.title} servers do "
+                "not report their queue; state a concurrency limit in a policy"
             )
     return problems

@@ -29,7 +29,6 @@ from trimtab_gateway.admission.waiter import Gate, HeldRequest, Need, Permit, Ro
 from trimtab_gateway.averages import DecayingRatio
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.request.headers import Request
-from trimtab_gateway.request.routes import is_inference, is_prediction
 from trimtab_gateway.scheduling.scheduler import Scheduler
 
 WAIT_REQUESTS = 1000
@@ -168,7 +167,8 @@ class HoldQueue:
         """Register a new request. The caller must call `leave` when it ends."""
         is_llm = self._pool.settings.llm
         has_rules = self._rules_for(request) is not None
-        runs_model = (has_rules or self.jobs.were_seen) and is_inference(request, is_llm=is_llm)
+        classification = self._pool.routes.classify(request)
+        runs_model = (has_rules or self.jobs.were_seen) and classification.is_inference
         is_counted = has_rules and runs_model
         now = self._clock.monotonic()
         priority = _JOB_PRIORITY if request.is_job else request.priority or 0
@@ -178,7 +178,7 @@ class HoldQueue:
         tenant.open_requests += 1
         has_slo = self._has_stated_slo and not is_low_priority
         waiter = Waiter(held, request, now, tenant, priority, is_counted, is_low_priority, has_slo)
-        waiter.is_prediction = is_counted and is_prediction(request, is_llm=is_llm)
+        waiter.is_prediction = is_counted and classification.is_prediction
         self.jobs.were_seen |= waiter.is_job
         if runs_model and not is_low_priority:
             self._protected_at = now

@@ -68,7 +68,8 @@ def _find_slot_shortage(state: EngineState, limits: PredictionLimits) -> Gate | 
         capacity = job_capacity(state, limits.slots, is_prediction=True)
         if max(state.occupied_slots, others) + predictions.claimed >= capacity:
             return Gate.BATCH_SLOTS
-    if predictions.granted + predictions.granted_elsewhere + predictions.claimed >= limits.slots:
+    taken = predictions.granted + predictions.granted_elsewhere + state.tasks.blocking
+    if taken + predictions.claimed >= limits.slots:
         return Gate.BATCH_SLOTS
     requests = predictions.in_flight + predictions.claimed
     if limits.has_target and requests >= predictions.limit:

@@ -127,6 +127,8 @@ class RoomFinder:
         """
         if waiter.is_job:  # more are waiting, so no server should idle
             return False
+        if waiter.request.holder is not None:
+            return False
         own = engine.state.predictions
         turns = 1.0 if waiter.need is Need.SLOT else max((own.in_flight + 1) / own.inference.parallel, 1.0)
         # A wait that has outlasted a free server's work disproves the estimate.

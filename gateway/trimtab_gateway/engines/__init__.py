@@ -1,1 +1,1 @@
-"""What differs between the kinds of server, and the state of each engine."""
+"""The state of each engine, and the parsers of what servers report about it."""

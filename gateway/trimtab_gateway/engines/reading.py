@@ -46,6 +46,20 @@ class Reading(NamedTuple):
     is_asleep: bool | None = None
 
 
+class Setup(NamedTuple):
+    """What rarely changes about a server. On Kubernetes, the presets define the same values in PromQL.
+
+    Attributes:
+        cache_tokens: the size of its prefix cache over all engines; None if it is unknown.
+        engines: its data-parallel ranks, which is 1 if it has none; None if that is unknown.
+        is_asleep: whether it has been put to sleep, so that a request would not wake it.
+    """
+
+    cache_tokens: int | None = None
+    engines: int | None = None
+    is_asleep: bool = False
+
+
 def combine(readings: Sequence[EngineReading]) -> EngineReading:
     """Return the reading of several ranks that the gateway treats as one engine."""
     total = EngineReading(*map(_total, zip(*readings, strict=True)))

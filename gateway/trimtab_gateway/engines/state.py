@@ -18,6 +18,7 @@ from trimtab_gateway.engines.job_window import JobWindow
 from trimtab_gateway.engines.predictions import Predictions
 from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.engines.slots import Slots
+from trimtab_gateway.engines.tasks import Tasks
 
 VALID_SECONDS = 10.0
 """A reading applies for this long, unless it changes. With less, a long engine step would look like frozen metrics."""
@@ -95,6 +96,7 @@ class EngineState:
         self.backlog = PrefillBacklog()
         self.decoding = DecodeSpeed()
         self.predictions = Predictions()
+        self.tasks = Tasks()
         self.job_window = JobWindow()
         self.cache_tokens: int | None = None
         self.reading = NO_READING
@@ -294,6 +296,7 @@ class EngineState:
             unstarted = len(self._unstarted)
             self.backlog.record_queue(max(unstarted - 1, 0), unstarted, now, is_batch_full=False)
         self.slots.expire(now)
+        self.tasks.refresh(now)
         self.predictions.inference.update()
         # Behind a standing queue, the batch is as large as the slots, the KV cache and the prefill speed allow.
         self.batch_limit = (self.reading.running or 1.0) if self._has_standing_queue else self.slots.count

@@ -15,11 +15,14 @@ from trimtab_gateway.envoy.prefill import PrefillPlan
 from trimtab_gateway.envoy.proxy import Proxy
 from trimtab_gateway.grpc.call import OutOfMemory
 from trimtab_gateway.pool.pool import Pool
-from trimtab_gateway.request.access import models_in_body
 from trimtab_gateway.request.answer import NO_ROOM_FOR_BODY, Answered
-from trimtab_gateway.request.document import ModelScanner, read_body
+from trimtab_gateway.request.document import Excerpt, ModelScanner, read_body, take_excerpt
+from trimtab_gateway.request.models import models_in_body
 from trimtab_gateway.services.lookup import Destination
 from trimtab_gateway.services.service import Service
+from trimtab_gateway.state.follow_up import FollowUp
+
+_NO_EXCERPT = Excerpt()
 
 
 class Body:
@@ -44,6 +47,7 @@ class Body:
         self.document: Mapping[str, Any] | None = None
         self.prompts: dict[Pool, Prompt] = {}
         self.named_models: list[str] | None = None
+        self.excerpt = _NO_EXCERPT
         self.parse_seconds = 0.0
 
     def reserve_memory(self, service: Service) -> None:
@@ -64,6 +68,21 @@ class Body:
         if not self.is_read and self._check_proxy():
             await self._read(self._proxy.route_to(destination, ""), may_be_skipped=False)
             self.hash_prompts([destination.service])
+
+    async def find_holder(self, destination: Destination, follow_up: FollowUp) -> None:
+        """Bind the request to the server that has its state, after reading a body that may name that."""
+        service = destination.service
+        if not self.is_read and follow_up.needs_body and self._transfer.is_possible:
+            model = self._request.model
+            fallback = service.scheduler.suggest(self._request) or ""
+            await self._read(self._proxy.route_to(destination, fallback), may_be_skipped=False)
+            self._transfer.reserve(is_copied=False)
+            self._request.model = model or self._request.model
+            self.hash_prompts([service])
+        try:
+            await follow_up.find_holder(self.excerpt)
+        except OutOfMemory:  # a failed call would let the proxy choose any server
+            raise Answered(NO_ROOM_FOR_BODY) from None
 
     async def read_prompt(self, destination: Destination, *, may_be_skipped: bool) -> None:
         """Read the body if its service needs it and the proxy can deliver it, and hash the prompt.
@@ -101,6 +120,9 @@ class Body:
         started_at = self._clock.monotonic()
         self.is_read = True
         self.document = None if data is None else read_body(self._request, data, scanner)
+        if data is not None and self.document is not None:
+            names = self._proxy.picker.directory.shared.profiles.state_names
+            self.excerpt = take_excerpt(self._request, data, self.document, names)
         if data is not None and self._request.allowed_models is not None:
             self.named_models = models_in_body(self._request, data)
         if self.document is None and scanner.candidates:
@@ -148,6 +170,8 @@ class Body:
 
     async def wait_for_previous_response(self) -> None:
         """Wait briefly if Envoy or another gateway may be about to report where the previous response is stored."""
+        if self._request.holder is not None:
+            return
         while self._expects_response_record() and self._response_wait_seconds > 0.0:
             self._response_wait_seconds -= RESPONSE_RECORD_POLL_SECONDS
             try:

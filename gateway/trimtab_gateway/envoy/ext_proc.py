@@ -18,6 +18,7 @@ from trimtab_gateway.envoy.routing import route
 from trimtab_gateway.grpc.call import Call
 from trimtab_gateway.request.answer import Answered
 from trimtab_gateway.request.headers import JOB_HEADER, LEASE_HEADER
+from trimtab_gateway.services.access import check_route
 from trimtab_gateway.services.finder import ServiceFinder
 from trimtab_gateway.services.fleet_commands import check_command
 from trimtab_gateway.services.jobs import name_service
@@ -44,6 +45,8 @@ async def handle(picker: Picker, call: Call) -> None:
                     raise Answered(name_service(service))  # noqa: TRY301 - as any stage ends a request
                 reset = check_command(picker.directory, destination, request)
                 body.reserve_memory(service)
+                follow_up = service.follow_up(request)
+                await body.find_holder(destination, follow_up)
                 if LEASE_HEADER in request.headers:
                     request.is_leased = await is_verified(held.enter_context(service.leases.use(request)))
 
@@ -51,7 +54,13 @@ async def handle(picker: Picker, call: Call) -> None:
                     proxy.facts.arrived_at = passage.waiter.arrived_at
                     service.refresh_models_if_old()
                     await passage.wait_for_cold_start()
+                    if passage.waiter.had_cold_start:  # its servers may have been recognised only now
+                        request.classification = None
+                        check_route(service, request)
+                        follow_up = service.follow_up(request)
                     await body.read_prompt(destination, may_be_skipped=passage.is_exempt)
+                    await body.find_holder(destination, follow_up)
+                    await follow_up.join_session()
                     prefill = body.take_prefill_plan(service, passage)
                     await body.wait_for_previous_response()
                     prompt = body.prompts.get(service.pool)
@@ -59,7 +68,7 @@ async def handle(picker: Picker, call: Call) -> None:
 
                     with route(proxy, destination, body, passage, engine, prefill) as response:
                         transfer.return_to_proxy()
-                        await response.track(reset)
+                        await response.track(reset, follow_up)
         except Answered as answered:
             proxy.answer(answered.answer)
         await proxy.pass_on_all()

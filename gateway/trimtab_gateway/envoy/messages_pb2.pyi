@@ -240,18 +240,21 @@ class ProcessingMode(google.protobuf.message.Message):
 
     RESPONSE_HEADER_MODE_FIELD_NUMBER: builtins.int
     REQUEST_BODY_MODE_FIELD_NUMBER: builtins.int
+    RESPONSE_BODY_MODE_FIELD_NUMBER: builtins.int
     RESPONSE_TRAILER_MODE_FIELD_NUMBER: builtins.int
     response_header_mode: builtins.int
     request_body_mode: builtins.int
+    response_body_mode: builtins.int
     response_trailer_mode: builtins.int
     def __init__(
         self,
         *,
         response_header_mode: builtins.int = ...,
         request_body_mode: builtins.int = ...,
+        response_body_mode: builtins.int = ...,
         response_trailer_mode: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["request_body_mode", b"request_body_mode", "response_header_mode", b"response_header_mode", "response_trailer_mode", b"response_trailer_mode"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["request_body_mode", b"request_body_mode", "response_body_mode", b"response_body_mode", "response_header_mode", b"response_header_mode", "response_trailer_mode", b"response_trailer_mode"]) -> None: ...
 
 global___ProcessingMode = ProcessingMode
 
@@ -345,17 +348,36 @@ class HeaderValueOption(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     HEADER_FIELD_NUMBER: builtins.int
+    APPEND_FIELD_NUMBER: builtins.int
     @property
     def header(self) -> global___HeaderValue: ...
+    @property
+    def append(self) -> global___BoolValue: ...
     def __init__(
         self,
         *,
         header: global___HeaderValue | None = ...,
+        append: global___BoolValue | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["append", b"append", "header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["append", b"append", "header", b"header"]) -> None: ...
 
 global___HeaderValueOption = HeaderValueOption
+
+@typing.final
+class BoolValue(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    VALUE_FIELD_NUMBER: builtins.int
+    value: builtins.bool
+    def __init__(
+        self,
+        *,
+        value: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["value", b"value"]) -> None: ...
+
+global___BoolValue = BoolValue
 
 @typing.final
 class BodyMutation(google.protobuf.message.Message):

@@ -33,7 +33,7 @@ MAX_TOTAL_WAIT_SECONDS = PROXY_TIMEOUT_SECONDS - 30
 SERVED = "x-gateway-destination-endpoint-served"
 SUBSET = "x-gateway-destination-endpoint-subset"
 UPLOAD_NAMESPACE = "trimtab.upload"
-"""Metadata in which the bundled Envoy notes a request's arrival, and names a body that has no length."""
+"""Metadata in which the bundled Envoy notes a request's arrival, client and cookies, and names an unsized body."""
 _BODIES: Final = ("request_body", "response_body")
 _LATER_PARTS: Final = ("request_body", "response_body", "request_trailers", "response_trailers", "response_headers")
 _ASSUMED_MODES = BodyModes()
@@ -120,6 +120,10 @@ class Proxy:
         upload = namespace_of(message.metadata_context, UPLOAD_NAMESPACE)
         if "id" in upload and not request.content_length:
             self.upload_id = upload["id"].string_value
+        request.client_address = upload["client"].string_value if "client" in upload else _forwarded_for(headers)
+        request.cookies = upload["cookies"].string_value if "cookies" in upload else headers.get("cookie", "")
+        if self.picker.directory.shared.has_authenticated_tenants:
+            request.owner = request.tenant
         if "sent_ms" in upload:
             now = self.picker.directory.shared.clock.time()
             self.picker.bypass.record_wait(now - upload["sent_ms"].number_value / 1000)
@@ -221,6 +225,11 @@ class Proxy:
         """Interrupt the request if it still waits. Each stage has a shorter limit, but their sum may be longer."""
         if self.call.paused:
             self.call.interrupt(WaitExpired())
+
+
+def _forwarded_for(headers: Mapping[str, str]) -> str:
+    """Return the client's address as another gateway has seen it."""
+    return headers.get("x-forwarded-for", "").rpartition(",")[2].strip()
 
 
 def _subset_hint(message: ProcessingRequest) -> frozenset[str] | None:

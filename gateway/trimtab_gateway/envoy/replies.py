@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Literal, NamedTuple
 
+from trimtab_gateway.envoy.body_modes import STREAMED
 from trimtab_gateway.envoy.protos import HeadersResponse, HttpStatus, ImmediateResponse, ProcessingResponse
 from trimtab_gateway.http_status import BAD_REQUEST
 from trimtab_gateway.request.answer import Answer
@@ -30,6 +31,8 @@ FACTS = "trimtab.facts"
 """The metadata namespace that describes a request. `responses.lua` adds the TTFT and the tokens."""
 MAX_FACT_CHARACTERS = 400
 """Bounds what a client can write into the log as a model's name."""
+BUFFERED = 2
+"""The body mode in which the proxy sends the whole body in one message, and keeps its Content-Length."""
 BUFFERED_PARTIAL = 3
 """The body mode in which the proxy sends the body in one message. Unlike BUFFERED, it never answers 413."""
 ECHO_CHUNK_BYTES = 1 << 16
@@ -200,4 +203,23 @@ def name_server(address: str) -> bytes:
     header = response.response_headers.response.header_mutation.set_headers.add().header
     header.key = SERVER_HEADER
     header.raw_value = address.encode()
+    return response.SerializeToString()
+
+
+def set_cookie(cookie: str) -> bytes:
+    """Serialize a cookie beside the server's own. Appended to the answer to a response's headers, it merges."""
+    response = ProcessingResponse()
+    option = response.response_headers.response.header_mutation.set_headers.add()
+    option.header.key = "set-cookie"
+    option.header.raw_value = cookie.encode()
+    option.append.value = True
+    return response.SerializeToString()
+
+
+@lru_cache(maxsize=2)
+def response_body(*, has_length: bool) -> bytes:
+    """Serialize a request for the response's body, to append likewise. One without a length may never end."""
+    response = ProcessingResponse()
+    response.mode_override.response_body_mode = BUFFERED if has_length else STREAMED
+    response.mode_override.response_trailer_mode = _SEND
     return response.SerializeToString()

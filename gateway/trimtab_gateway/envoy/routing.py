@@ -18,7 +18,6 @@ from trimtab_gateway.grpc.stream import UNAVAILABLE, GrpcError
 from trimtab_gateway.request.answer import ALL_SERVERS_ASLEEP, JOB_NOT_TAKEN, NO_SERVER, Answered, still_starting
 from trimtab_gateway.request.cors import ALLOW_ORIGIN
 from trimtab_gateway.request.headers import Request, as_integer
-from trimtab_gateway.request.routes import is_inference
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.scheduling.filters.context_length import estimate_tokens
@@ -27,6 +26,9 @@ from trimtab_gateway.services import lookup
 from trimtab_gateway.services.fleet_commands import FleetCommand
 from trimtab_gateway.services.lookup import Destination
 from trimtab_gateway.services.service import Service, Shared
+from trimtab_gateway.state.follow_up import FollowUp
+from trimtab_gateway.state.holders import HOLDER_DOWN, HOLDER_GONE
+from trimtab_gateway.state.issued import IssuedNames
 
 SMALL_RESPONSE_BYTES = 1 << 16
 """A response of this size fits into a socket's buffer, so its server has finished when the headers arrive."""
@@ -63,6 +65,8 @@ def _assign(service: Service, request: Request, body: Body, engine: str, shared:
     except UnknownServers as error:
         if not shared.routes_by_model:
             raise GrpcError(UNAVAILABLE, str(error)) from error
+    if request.holder is not None and request.holder.is_required:
+        raise Answered(HOLDER_GONE)
     if service.pool.is_asleep:  # since the request arrived
         raise Answered(still_starting(service.hold_queue.cold_start.retry_after(shared.clock.monotonic())))
     raise Answered(ALL_SERVERS_ASLEEP if service.pool.are_all_servers_asleep else NO_SERVER)
@@ -87,6 +91,7 @@ class RoutedRequest:
         self._passage = passage
         self._assignment = proxy.facts.assignment = assignment
         self._prefill = prefill
+        self._issued: IssuedNames | None = None  # while the response's body is searched
         settings = self._service.pool.settings
         self._tracks_id = settings.prefix_aware and request.creates_response
         self._response = ResponseTracker(
@@ -100,9 +105,11 @@ class RoutedRequest:
         service = self._service
         assignment = self._assignment
         is_llm = service.pool.settings.llm
-        runs_llm = is_llm and is_inference(request, is_llm=True)
-        if runs_llm:
+        is_inference = service.pool.routes.classify(request).is_inference
+        runs_llm = is_llm and is_inference
+        if is_inference:
             service.poller.on_request()
+            self._warn_about_limits()
         marker = ""
         if request.is_streaming:
             marker = marker_for(request.path)
@@ -120,6 +127,21 @@ class RoutedRequest:
         if service.pool.models.servers_differ:
             service.spread_adapter(request.model)
 
+    def _warn_about_limits(self) -> None:
+        """Say once what the client could do for a better choice of its server."""
+        request = self._request
+        pool = self._service.pool
+        if pool.routes.state.files_collide and not request.session and len(pool.servers) > 1:
+            self._picker.warn_once(
+                f"{pool.policy}: its servers give different files the same name, so each client address keeps to one "
+                "server. To use all, send an X-Session-Id header that is the same for all requests of one flow"
+            )
+        if request.prompt_api is not None and request.prompt_api.ignores_rank and self._assignment.rank is not None:
+            self._picker.warn_once(
+                f"{pool.policy}: its servers choose the data-parallel rank themselves on their own route for "
+                "generation, so cached prefixes may be missed; use /v1/completions or /v1/chat/completions"
+            )
+
     def _fits_other_servers(self, prompts: Prompts) -> bool:
         """Return whether a retry is safe from a shorter context, which would turn a 429 or 503 into a final 400."""
         pool = self._service.pool
@@ -130,20 +152,24 @@ class RoutedRequest:
         is_shortest = server is None or pool.models.context_tokens(server.endpoint, self._request.model) <= shortest
         return is_shortest or estimate_tokens(self._request, prompts) <= shortest
 
-    async def track(self, reset: FleetCommand | None) -> None:
+    async def track(self, reset: FleetCommand | None, follow_up: FollowUp) -> None:
         """Follow the response until its server is free. A cache reset is repeated on the other servers first."""
         proxy = self._proxy
-        while True:
+        has_left_server = False
+        while self._issued is not None or not has_left_server:
             message = proxy.parse(await proxy.call.receive())
             if message.HasField("response_headers"):
                 head = proxy.read_response_headers(message)
-                await self._on_headers(head, reset)
-                if self._has_left_server(head):
-                    return
+                await self._on_headers(head, reset, follow_up)
+                has_left_server = self._has_left_server(head)
                 continue
             is_response = message.HasField("response_body") or message.HasField("response_trailers")
             if is_response and self._response.on_body_or_trailers(message):
                 self._on_first_token()
+            if is_response and self._issued is not None:
+                is_last = message.response_body.end_of_stream or message.HasField("response_trailers")
+                await self._issued.scan(message.response_body.body, is_last=is_last)
+                self._issued = self._issued if self._issued.awaits_body else None
             proxy.pass_on(message)
             del message  # a large chunk must not stay in memory until the next one
 
@@ -153,7 +179,7 @@ class RoutedRequest:
             return False
         return not head.has_body or 0 < as_integer(head.headers.get("content-length", "")) <= SMALL_RESPONSE_BYTES
 
-    async def _on_headers(self, head: ResponseHeaders, reset: FleetCommand | None) -> None:
+    async def _on_headers(self, head: ResponseHeaders, reset: FleetCommand | None, follow_up: FollowUp) -> None:
         """Report the response's status and server, and let the response continue or replace it."""
         proxy = self._proxy
         assignment = self._assignment
@@ -171,6 +197,8 @@ class RoutedRequest:
         replacement = self._destination.answer if head.status in self._destination.replaced_statuses else None
         if self._service.hold_queue.jobs.record_status(self._passage.waiter, server_status):
             replacement = JOB_NOT_TAKEN  # the gateway has asked too much, which must not become the job's result
+        if has_moved and self._request.holder is not None and self._request.holder.is_required:
+            replacement = HOLDER_DOWN  # Envoy has retried elsewhere, where the same name may be another caller's
         if reset is not None and response.is_success and replacement is None:
             replacement = await asyncio.create_task(reset.complete_reset(assignment.address))
         if replacement is not None:
@@ -179,7 +207,28 @@ class RoutedRequest:
         reply = replies.CONTINUE_RESPONSE_HEADERS
         if self._picker.names_server and head.is_from_server:
             reply = replies.name_server(self._picker.directory.shared.upstreams.name_of(assignment.address))
+        if head.is_from_server and (follow_up.has_session or IssuedNames.are_possible(follow_up)):
+            reply += await self._record_state(head, follow_up, has_moved=has_moved)
         proxy.call.send(reply + proxy.describe() if has_moved else reply)
+
+    async def _record_state(self, head: ResponseHeaders, follow_up: FollowUp, *, has_moved: bool) -> bytes:
+        """Bind what the response's headers issue. Serialize any cookie, and any request for the body."""
+        assignment = self._assignment
+        if has_moved:
+            await follow_up.move_session(assignment.engine.endpoint)
+        cookie = follow_up.cookie_to_set(assignment.engine.endpoint)
+        reply = replies.set_cookie(cookie) if cookie else b""
+        if not http_status.OK <= head.status < http_status.BAD_REQUEST:
+            return reply
+        issued = IssuedNames(follow_up, assignment, head.headers, head.has_body)
+        await issued.record_headers()
+        if not issued.awaits_body:
+            assignment.on_stored = issued.record_streamed_id
+            return reply
+        self._issued = issued
+        if self._proxy.modes.response:  # the proxy sends it anyway
+            return reply
+        return reply + replies.response_body(has_length=issued.is_body_small)
 
     def _on_first_token(self) -> None:
         """Measure the server's TTFT, and tell admission control."""

@@ -7,32 +7,9 @@ local MAX_DECODINGS = 4
 local REFUSAL =
   '{"error": {"message": "%s", "type": "invalid_request_error", "param": null, "code": "permission_denied"}}'
 
--- Patterns for whole paths, each with the routes below it. They apply to every server, whatever its kind.
-local ADMINISTRATIVE = {
-  -- vLLM and SGLang
-  'sleep', 'wake_up', 'pause', 'resume', 'pause_generation', 'continue_generation', 'slow_down', 'freeze_gc',
-  'abort_requests?', 'inference/v1/abort_requests', 'collective_rpc', 'scale_elastic_ep', 'fault_tolerance',
-  'reset_[%w_]*cache', 'flush_cache', '[%w_]*hicache[%w_]*', 'release_[%w_]*memory[%w_]*', 'resume_memory_occupation',
-  'update_[%w_]*weight[%w_]*', 'init_weight[%w_]*', '[%w_]*_weight_update', '[%w_]*_weight_transfer_engine',
-  'destroy_weight[%w_]*', 'send_weights[%w_]*', 'post_process_weights', 'weights?_checker', 'get_weights_by_name',
-  'set_internal_state', 'configure_logging', 'start_profile', 'stop_profile', '%a+_expert_distribution_record',
-  'load_lora_adapter[%w_]*', 'unload_lora_adapter', 'v1/load_lora_adapter', 'v1/unload_lora_adapter', 'adapters',
-  'server_info', 'get_server_info',
-  -- Ollama
-  'api/pull', 'api/push', 'api/create', 'api/copy', 'api/delete', 'api/blobs', 'api/me', 'api/signout', 'api/user',
-  'api/experimental',
-  -- llama.cpp
-  'slots', 'models/load', 'models/unload', 'cors%-proxy',
-  -- Triton, by HTTP and gRPC, and Cog
-  'v2/repository/models', 'v2/%a+sharedmemory', 'shutdown',
-  'inference%.grpcinferenceservice/repositorymodel%a+', 'inference%.grpcinferenceservice/%a+sharedmemory%a*register',
-  'inference%.grpcinferenceservice/tracesetting', 'inference%.grpcinferenceservice/logsettings',
-}
-local ADMINISTRATIVE_UNLESS_READ = {
-  'props', 'lora%-adapters', 'tools', -- llama.cpp
-  'v2/logging', 'v2/trace', 'v2/models/[^/]+/trace', -- Triton
-}
-local STATUS = { 'metrics', 'v1/metrics', 'prometheus/metrics' }
+-- api_keys.py prepends COMMANDS, from the profiles: by method, the patterns of the paths that need `admin`.
+-- luacheck: read globals COMMANDS
+local STATUS = { '^/metrics/', '^/v1/metrics/', '^/prometheus/metrics/' }
 
 -- Returns the path as the most lenient server would read it, with a slash at its end; nil if that is uncertain.
 local function normalize(target)
@@ -48,15 +25,15 @@ local function normalize(target)
     if segment == '..' then return nil end
     if segment ~= '.' and segment ~= '' then segments[#segments + 1] = segment .. '/' end
   end
-  return table.concat(segments)
+  return '/' .. table.concat(segments)
 end
 
 -- A path may begin with services/NAME/ or services/NAMESPACE/NAME/, which the picker removes.
 local function is_among(path, patterns)
-  local readings = { path, path:match('^services/[^/]+/(.*)'), path:match('^services/[^/]+/[^/]+/(.*)') }
+  local readings = { path, path:match('^/services/[^/]+(/.*)'), path:match('^/services/[^/]+/[^/]+(/.*)') }
   for _, reading in ipairs(readings) do
     for _, pattern in ipairs(patterns) do
-      if reading:find('^' .. pattern .. '/') then return true end
+      if reading:find(pattern) then return true end
     end
   end
   return false
@@ -83,8 +60,7 @@ local function find_missing_grant(request)
   access = headers:get(ACCESS_HEADER) -- a job has it from its submission
   if not access then return nil end
   local path, method = normalize(headers:get(':path') or ''), headers:get(':method')
-  local is_read = method == 'GET' or method == 'HEAD'
-  if not path or is_among(path, ADMINISTRATIVE) or (not is_read and is_among(path, ADMINISTRATIVE_UNLESS_READ)) then
+  if not path or is_among(path, COMMANDS['*']) or is_among(path, COMMANDS[method] or {}) then
     return 'admin', 'This route'
   end
   if (request:metadata():get('is_status') or is_among(path, STATUS)) and not access:find('metrics') then

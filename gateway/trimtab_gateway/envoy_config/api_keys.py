@@ -23,6 +23,9 @@ from trimtab_gateway.envoy_config.config import (
 from trimtab_gateway.envoy_config.key_file import ADMIN, VERSION_LINE, Key, KeyFile, decode, is_cut_off, parse_keys
 from trimtab_gateway.envoy_config.picker_approval import approval_filter, refusal_mapper
 from trimtab_gateway.envoy_config.watched_files import WatchedFiles
+from trimtab_gateway.profiles.catalog import Profiles, shipped_profiles
+from trimtab_gateway.profiles.patterns import METHODS
+from trimtab_gateway.profiles.routes import Route
 from trimtab_gateway.request.headers import ACCESS_HEADER, MODELS_HEADER, TENANT_HEADER
 
 CREDENTIALS_FILTER = "credentials.lua"
@@ -70,15 +73,22 @@ class ApiKeys(WatchedFiles):
     """Requires a key from a file, names its tenant in `x-trimtab-tenant`, and applies its role.
 
     Args:
-        may_reach_llm: returns whether any server may be an LLM's.
+        guarded_routes: returns `Shared.guarded_routes`.
     """
 
     checks_api_keys = True
 
-    def __init__(self, flag: str, path: Path, may_reach_llm: Callable[[], bool] = lambda: True) -> None:
+    def __init__(
+        self,
+        flag: str,
+        path: Path,
+        guarded_routes: Callable[[], tuple[Route, ...] | None] = lambda: None,
+        profiles: Profiles | None = None,
+    ) -> None:
         self._file: KeyFile | None = None
-        self._may_reach_llm = may_reach_llm
-        self._guards_llm_routes = False
+        self._guarded_routes = guarded_routes
+        self._profiles = profiles or shipped_profiles()
+        self._published_routes: tuple[Route, ...] = ()
         super().__init__(flag, path)
 
     def load(self, contents: list[bytes]) -> None:
@@ -120,25 +130,30 @@ class ApiKeys(WatchedFiles):
         return config.write_filter(http_filter)
 
     def refresh(self, config: EnvoyConfig) -> None:
-        """Follow the file, and the kinds of the servers."""
+        """Follow the file, and the profiles of the servers."""
         super().refresh(config)
-        if self._must_guard_llm_routes() != self._guards_llm_routes:
+        if self._routes_to_guard() != self._published_routes:
             self._publish_approval(config)
 
-    def _must_guard_llm_routes(self) -> bool:
-        """Return whether an application's key could reach an LLM server without the picker."""
-        return self._file is not None and self._file.has_roles and self._may_reach_llm()
+    def _routes_to_guard(self) -> tuple[Route, ...]:
+        """Return the routes by which Envoy applies the roles without the picker. Unknown servers may be LLMs."""
+        if self._file is None or not self._file.has_roles:
+            return ()
+        if (routes := self._guarded_routes()) is not None:
+            return routes
+        llm_routes = self._profiles.routes_for(frozenset({self._profiles.openai})).routes
+        return tuple(route for route in llm_routes if route.is_listed)
 
     def _publish_approval(self, config: EnvoyConfig) -> object:
         """Write the filter for requests that the picker has not seen."""
-        must_guard = self._must_guard_llm_routes()
-        entry = config.write_filter(approval_filter(may_reach_llm=must_guard))
-        self._guards_llm_routes = must_guard
+        routes = self._routes_to_guard()
+        entry = config.write_filter(approval_filter(routes))
+        self._published_routes = routes
         return entry
 
     def edit(self, config: EnvoyConfig) -> None:
         """Add the filters, the exempt routes and the JSON errors."""
-        config.add_http_filter(_script(ACCESS_FILTER))
+        config.add_http_filter(_script(ACCESS_FILTER, _describe_commands(self._profiles)))
         config.add_http_filter(self.publish(config))
         config.add_http_filter(_script(CREDENTIALS_FILTER))
         buffer = extension(BUFFER_FILTER, _BUFFER, max_request_bytes=EXEMPT_BUFFER_BYTES)
@@ -173,9 +188,20 @@ def _describe_client(key: Key) -> str:
     return f"{key.tenant} {','.join(['application', *sorted(key.grants)])} {models}".rstrip()
 
 
-def _script(name: str) -> dict[str, Any]:
+def _describe_commands(profiles: Profiles) -> str:
+    """Return the Lua table of the commands that `access.lua` refuses, by method. `*` stands for all methods."""
+    by_method: dict[str, list[str]] = {"*": []}
+    for route in profiles.commands_of_any_server():
+        for pattern in route.patterns:
+            for method in ["*"] if set(METHODS) <= set(pattern.methods) else pattern.methods:
+                by_method.setdefault(method, []).extend(f"'^{path}/'" for path in pattern.lua_patterns())
+    rows = (f"['{method}'] = {{ {', '.join(paths)} }}" for method, paths in by_method.items())
+    return f"local COMMANDS = {{ {', '.join(rows)} }}\n"
+
+
+def _script(name: str, prelude: str = "") -> dict[str, Any]:
     """Build a Lua filter that sees the route which has chosen the filters."""
-    http_filter = lua_filter(name)
+    http_filter = lua_filter(name, prelude)
     http_filter["typed_config"]["clear_route_cache"] = False
     return http_filter
 

@@ -17,7 +17,7 @@ from trimtab_gateway.envoy_config.config import DISABLED, EXT_PROC, EnvoyConfig,
 from trimtab_gateway.envoy_config.feature import Feature
 from trimtab_gateway.envoy_config.picker_approval import APPROVAL_FILTER
 from trimtab_gateway.request.headers import SERVICE_HEADER
-from trimtab_gateway.services.direct import PICKER_HEADERS, SMALL_BODY_LENGTH, STATELESS_LLM_ROUTES, DirectService
+from trimtab_gateway.services.direct import PICKER_HEADERS, SMALL_BODY_LENGTH, DirectService
 from trimtab_gateway.services.directory import PATH_PREFIX
 from trimtab_gateway.services.service import Shared
 
@@ -137,12 +137,12 @@ class DirectRoutes(Feature):
 
 def _selectors(service: DirectService) -> Iterator[tuple[list[Any], dict[str, Any]]]:
     """Yield the header matchers of each way to select a service, and the change of the path that it needs."""
-    path = rf"{STATELESS_LLM_ROUTES}(\?.*)?" if service.is_llm else "/.*"
+    path = rf"({service.paths})(\?.*)?" if service.paths else "/.*"
     unprefixed = [{"name": ":path", "string_match": {"prefix": PATH_PREFIX}, "invert_match": True}]
-    if service.is_llm:
+    if service.paths:
         unprefixed = [_header(":path", path)]
     if not service.names:
-        yield (unprefixed if service.is_llm else []), {}
+        yield (unprefixed if service.paths else []), {}
         return
     names = f"(?i:{'|'.join(map(re.escape, service.names))})"
     yield [_header(SERVICE_HEADER, names), *unprefixed], {}
@@ -158,5 +158,5 @@ def _bodies(service: DirectService, *, is_default_route: bool) -> Iterator[tuple
         yield [], _PICKER_FILTERS
         return
     yield [_UNDER_1_MB], _PICKER_FILTERS  # larger uploads keep their retries and their share of the memory
-    if is_default_route and not service.is_llm:
+    if is_default_route and not service.paths:
         yield _GET_WITHOUT_BODY, _PICKER_FILTERS

@@ -1,19 +1,22 @@
 """The filter that stops a request which only the picker can allow, if the picker has not seen it.
 
-Envoy otherwise routes by itself while the picker is down, and it knows neither a server's kind nor a body's model.
+Envoy otherwise routes by itself while the picker is down, and it knows neither a server's profile nor a body's model.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from trimtab_gateway.envoy.replies import REQUEST_ID
 from trimtab_gateway.envoy_config.config import extension
-from trimtab_gateway.request.access import APPLICATION_REQUESTS
+from trimtab_gateway.profiles.routes import Route
 from trimtab_gateway.request.headers import ACCESS_HEADER, MODELS_HEADER
 from trimtab_gateway.services.directory import PATH_PREFIX
 
 APPROVAL_FILTER = "picker_approval"
+_ODD_SPELLING = r"[^?]*(%|;|\\|//|/\./).*"
+"""A path that a server may read as another route than the one that it matches here."""
 _ERROR = {
     "message": "The gateway cannot check this request against the API key's role now. Try again.",
     "type": "server_error",
@@ -22,15 +25,14 @@ _ERROR = {
 }
 
 
-def approval_filter(*, may_reach_llm: bool) -> dict[str, Any]:
-    """Build the filter, which goes after the picker's."""
+def approval_filter(guarded_routes: Sequence[Route]) -> dict[str, Any]:
+    """Build the filter, which goes after the picker's. Given any routes, an application gets only the open ones."""
     needs_approval: list[dict[str, Any]] = [_has_header(MODELS_HEADER)]
-    if may_reach_llm:
-        listed = [
-            _all(_matches(":method", methods), _matches(":path", rf"({PATH_PREFIX}[\w.-]+)?({paths})/?(\?.*)?"))
-            for methods, paths in APPLICATION_REQUESTS
-        ]
-        needs_approval.append(_all(_has_header(ACCESS_HEADER), {"not_rule": {"or_rules": {"rules": listed}}}))
+    if guarded_routes:
+        is_open = _any_of(route for route in guarded_routes if not route.needs_admin)
+        is_closed = _any_of(route for route in guarded_routes if route.needs_admin and not route.on_any_server)
+        is_unsafe = {"or_rules": {"rules": [{"not_rule": is_open}, is_closed, _matches(":path", _ODD_SPELLING)]}}
+        needs_approval.append(_all(_has_header(ACCESS_HEADER), is_unsafe))
     routed = {"filter": "envoy.lb", "path": [{"key": REQUEST_ID}], "value": {"present_match": True}}
     is_approved = {"sourced_metadata": {"metadata_matcher": routed}}
     denied = _all({"not_rule": is_approved}, {"or_rules": {"rules": needs_approval}})
@@ -47,6 +49,21 @@ def refusal_mapper() -> dict[str, Any]:
     )
     body = {"json_format": {"error": _ERROR}}
     return {"filter": {"extension_filter": is_refusal}, "status_code": 503, "body_format_override": body}
+
+
+def _any_of(routes: Iterable[Route]) -> dict[str, Any]:
+    """Build a rule that holds if a request has one of these routes. A catch-all would also match other services."""
+    patterns = (
+        pattern for route in routes for pattern in route.patterns if route.needs_admin or "/**" not in pattern.paths
+    )
+    rules = [
+        _all(
+            _matches(":method", "|".join(pattern.methods)),
+            _matches(":path", rf"(?i)({PATH_PREFIX}[\w.-]+)?{pattern.regex}(\?.*)?"),
+        )
+        for pattern in patterns
+    ]
+    return {"or_rules": {"rules": rules}} if rules else {"not_rule": {"any": True}}
 
 
 def _all(*rules: dict[str, Any]) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The task that finds out about one service's servers: the addresses of their host names, their models and kinds.
+"""The task that finds out about one service's servers: the addresses of their host names, their models and profiles.
 
 A server is asked for its models when it appears. After that it is asked only while requests arrive, because some
 servers count the call as a request, which would keep an idle service from scaling to zero.
@@ -8,15 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_gateway.engines.kinds import GENERIC, signature_paths
-from trimtab_gateway.engines.kinds.parsing import read_entries
 from trimtab_gateway.pool.model_client import KeyRefused, ModelClient, ModelListError, NoModelList
-from trimtab_gateway.pool.models import ModelList
 from trimtab_gateway.pool.pool import Pool
 from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
@@ -39,12 +35,18 @@ class _ServerState:
 
     asked_at: float = -inf
     has_list: bool = True
+    is_list_wanted: bool = False
     error: str = ""
     failures: int = 0
     has_answered: bool = False
     signature_attempts_left: int = SIGNATURE_ATTEMPTS
     signature_error: str = ""
     api_key: str | None = ""  # None: it needs one that the gateway does not have
+
+    def record_attempt(self, now: float, *, has_failed: bool) -> None:
+        """Note the end of a round of calls."""
+        self.asked_at = now
+        self.failures = min(self.failures + 1, 10) if has_failed else 0
 
     @property
     def retry_at(self) -> float:
@@ -75,14 +77,25 @@ class Discovery:
         self._may_be_due = asyncio.Event()
         self._first_calls = asyncio.Semaphore(CALLS_PER_SERVICE)
         self._repeated_calls = asyncio.Semaphore(CALLS_PER_SERVICE)
-        self._is_refresh_wanted = False
+        self._is_refresh_wanted = self._is_running = self._has_looked = False
         self.refreshed_at = -inf
 
     def on_members(self) -> None:
         """Forget the servers that have left, and look at any new ones."""
-        members = self._pool.members if self._pool.models.is_enabled else {}
+        members = self._pool.members
         self._servers = {endpoint: server for endpoint, server in self._servers.items() if endpoint in members}
         self._has_new_members.set()
+
+    def on_availability(self) -> None:
+        """Look again at the servers that could not be recognised, or whose models were still loading."""
+        self.on_members()
+        for endpoint, server in self._servers.items():
+            if server.signature_error and not self._pool.members[endpoint].health.probe_error:
+                server.signature_attempts_left = SIGNATURE_ATTEMPTS
+                server.failures = 1
+                self._may_be_due.set()
+        if any(profile.listing and profile.ready for profile in self._pool.models.profiles):
+            self.refresh()
 
     def refresh(self, max_age_seconds: float = 0.0) -> None:
         """Read the servers' models again soon, unless that was done within `max_age_seconds`."""
@@ -100,10 +113,18 @@ class Discovery:
 
     @property
     def is_recognising(self) -> bool:
-        """Whether a server that counts as generic may still turn out to be of a known kind."""
-        kind_of = self._pool.models.kind_of
+        """Whether a server that counts as generic may still turn out to be a known engine."""
+        profile_of = self._pool.models.profile_of
         pending = (name for name, each in self._servers.items() if each.has_answered and each.signature_attempts_left)
-        return self._pool.settings.llm and any(kind_of(name) is GENERIC for name in pending)
+        return self._pool.settings.llm and any(profile_of(name).is_generic for name in pending)
+
+    @property
+    def awaits_first_look(self) -> bool:
+        """Whether it is not known yet what the servers of a service that is not an LLM are."""
+        pool = self._pool
+        if pool.settings.llm or not (self._is_running and pool.servers) or pool.servers[0].is_inspected:
+            return False
+        return not (self._has_looked or pool.routes.profiles)
 
     def api_keys(self) -> set[str | None]:
         """Return the keys that the servers need: empty text for none, and None for one that the gateway lacks."""
@@ -122,27 +143,32 @@ class Discovery:
             problems.append(f"cannot read the models of {endpoint}{more}: {error}")
         for endpoint, server in servers.items():
             if server.signature_error:
-                problems.append(f"cannot identify {endpoint}, so its load is not read: {server.signature_error}")
+                problems.append(f"cannot identify {endpoint}, so its profile does not apply: {server.signature_error}")
                 break
         return problems
 
     async def run(self) -> None:
         """Discover servers until cancelled. A new one never waits for a call to a known one that hangs."""
+        self._is_running = True
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._ask_known_servers())
             while not is_cancelled():
                 await self._pool.resolver.resolve_due(self._pool.down_endpoints(), self._pool.update)
-                is_resolving = self._pool.addresses.resolver.is_resolving
-                new = {
-                    endpoint: _ServerState() for endpoint in self._pool.models.unasked() if not is_resolving(endpoint)
-                }
-                new = {endpoint: server for endpoint, server in new.items() if endpoint not in self._servers}
-                if new:
+                if new := self._find_new_servers():
                     self._servers |= new
                     tasks.create_task(self._ask_new_servers(new))
                 self._on_change()
                 lookup_at = min(self._pool.resolver.due_times(self._pool.down_endpoints()).values(), default=inf)
                 await wait_for_event(self._has_new_members, self._seconds_until(lookup_at))
+
+    def _find_new_servers(self) -> dict[str, _ServerState]:
+        """Return the servers that have not been looked at, or whose models were not needed at that time."""
+        pool = self._pool
+        is_list_wanted = pool.models.is_enabled
+        seen = {endpoint for endpoint, server in self._servers.items() if server.is_list_wanted or not is_list_wanted}
+        unseen = (each for each in (pool.models.unasked() if is_list_wanted else pool.members) if each not in seen)
+        is_resolving = pool.addresses.resolver.is_resolving
+        return {each: _ServerState(is_list_wanted=is_list_wanted) for each in unseen if not is_resolving(each)}
 
     def _seconds_until(self, due_at: float) -> float | None:
         """Return how long to wait for an event at most; None if nothing is due."""
@@ -166,7 +192,7 @@ class Discovery:
             calls = [
                 self._ask(endpoint, server, self._repeated_calls)
                 for endpoint, server in self._servers.items()
-                if now >= server.retry_at or (is_refresh and server.has_list)
+                if now >= server.retry_at or (is_refresh and self._has_list(endpoint, server))
             ]
             await asyncio.gather(*calls)
             if is_refresh:
@@ -177,8 +203,32 @@ class Discovery:
                 due_times.append(self.refreshed_at + MIN_REFRESH_SECONDS)
             await wait_for_event(self._may_be_due, self._seconds_until(min(due_times, default=inf)))
 
+    def _has_list(self, endpoint: str, server: _ServerState) -> bool:
+        """Return whether a server may list its models, in any API."""
+        return server.has_list or self._pool.models.profile_of(endpoint).listing is not None
+
     async def _ask(self, endpoint: str, server: _ServerState, calls: asyncio.Semaphore) -> None:
-        """Read one server's models into the catalog."""
+        """Find out what one server is, and read its models into the catalog if routing needs them."""
+        pool = self._pool
+        member = pool.members.get(endpoint)
+        if member is not None and member.address and not (pool.settings.llm or member.is_inspected):
+            async with calls:
+                await self._recognise(endpoint, member.upstream, server, self._client.profiles.app_paths())
+        profile = pool.models.profile_of(endpoint)
+        if pool.models.is_enabled and (profile.lists_models or profile.listing is None):
+            await self._ask_for_models(endpoint, server, calls)
+            return
+        server.error = ""
+        if profile.listing is not None:
+            server.has_answered = True
+            async with calls:
+                await self._read_native_list(endpoint, pool.addresses.upstream(endpoint), server)
+            pool.models.record(endpoint, None)
+        server.record_attempt(self._clock.monotonic(), has_failed=bool(server.error or server.signature_error))
+        self._on_change()
+
+    async def _ask_for_models(self, endpoint: str, server: _ServerState, calls: asyncio.Semaphore) -> None:
+        """Read `GET /v1/models`, and recognise an LLM server whose models do not identify it."""
         cards = None
         error = ""
         is_reachable = True
@@ -200,44 +250,39 @@ class Discovery:
             else:
                 is_reachable = False
                 server.signature_attempts_left = SIGNATURE_ATTEMPTS  # another program may take over the port
-        server.asked_at = self._clock.monotonic()
         server.error = error
-        server.failures = min(server.failures + 1, 10) if error or not upstream.address else 0
+        server.record_attempt(self._clock.monotonic(), has_failed=bool(error or not upstream.address))
         self._pool.models.record(endpoint, cards)
         self._on_change()
         if upstream.address and is_reachable:
             async with calls:
-                await self._recognise(endpoint, upstream, server, cards)
+                if self._pool.settings.llm and (cards is None or cards.profile.is_generic):
+                    await self._recognise(endpoint, upstream, server, self._client.profiles.engine_paths(cards))
                 await self._read_native_list(endpoint, upstream, server)
 
-    async def _recognise(
-        self, endpoint: str, upstream: Upstream, server: _ServerState, cards: ModelList | None
-    ) -> None:
-        """Look once for the signature of a kind, on an LLM server whose models do not identify it."""
-        is_identified = cards is not None and cards.kind is not GENERIC
-        if is_identified or not (self._pool.settings.llm and server.signature_attempts_left):
+    async def _recognise(self, endpoint: str, upstream: Upstream, server: _ServerState, paths: list[str]) -> None:
+        """Look once for a profile's signature in these pages."""
+        if not server.signature_attempts_left:
             return
         server.signature_attempts_left -= 1
-        paths = signature_paths(cards)
         try:
-            kind = await self._client.recognise(upstream, paths)
+            profile = await self._client.recognise(upstream, paths)
         except ModelListError as failure:
             server.signature_error = f"GET {' or '.join(paths)}: {failure}"
         else:
             server.signature_error = ""
             server.signature_attempts_left = 0
-            self._pool.models.record_kind(endpoint, kind)
+            profiles = self._client.profiles
+            unrecognised = profiles.openai if self._pool.models.has_list(endpoint) else profiles.http
+            self._pool.record_profile(endpoint, profile or unrecognised)
+        self._has_looked = True
         self._on_change()
 
     async def _read_native_list(self, endpoint: str, upstream: Upstream, server: _ServerState) -> None:
-        """Read a server's models from its own API, if its kind has one. After a failure, the last list stays."""
-        path = self._pool.models.kind_of(endpoint).listing_path
-        if not path:
+        """Read a server's models from its own API, if its profile has one. After a failure, the last list stays."""
+        if (listing := self._pool.models.profile_of(endpoint).listing) is None:
             return
-        entries = None
-        with suppress(ModelListError):
-            entries = read_entries(await self._client.read_page(upstream, path), "models", "name")
-        if entries is None:
-            server.error = server.error or f"GET {path} returned no list"
-        else:
-            self._pool.models.record_native_list(endpoint, entries)
+        try:
+            self._pool.models.record_native_list(endpoint, await self._client.read_listing(upstream, listing))
+        except ModelListError as failure:
+            server.error = server.error or str(failure)

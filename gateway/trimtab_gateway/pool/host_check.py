@@ -16,7 +16,7 @@ def warn_of_refused_host(server: Server, status: int) -> None:
     """Log the remedy once for each service. It weakens the server's protection, so the user must choose it."""
     if status != HTTPStatus.FORBIDDEN or server.upstream.rewrites_host or server.pool in _warned:
         return
-    if server.pool.models.kind_of(server.endpoint).name == "ollama":
+    if server.profile.name == "ollama":
         _warned.add(server.pool)
         log.warning(
             "Ollama at %s answered 403. If clients call the gateway by a DNS name, pass --host-header=server, "

@@ -8,6 +8,7 @@ from operator import attrgetter
 from typing import Protocol
 
 from trimtab.contract import Ranking
+from trimtab_gateway.profiles.profile import Profile
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +24,7 @@ class Member:
         description: what else the source knows about it, for the dashboard.
         engines: the number of its data-parallel ranks, if the source knows that it has several.
         is_asleep: whether it sleeps when it joins the pool.
+        profile: what it is, if the source recognises servers that list no models; `http` if it has no such profile.
     """
 
     endpoint: str
@@ -33,6 +35,7 @@ class Member:
     description: str = ""
     engines: int | None = None
     is_asleep: bool = False
+    profile: Profile | None = None
 
 
 class MembershipSource(Protocol):

@@ -1,4 +1,4 @@
-"""Asks a model server for its list of models and its kind, and to load an adapter."""
+"""Asks a model server for its list of models and its profile, and to load an adapter."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from hashlib import sha256
 from http import HTTPStatus
 from weakref import WeakValueDictionary
 
-from trimtab_gateway.engines.kinds import GENERIC, Kind, recognise_page
-from trimtab_gateway.engines.kinds.parsing import read_object
+from trimtab_gateway.engines.readers.parsing import read_entries, read_object
 from trimtab_gateway.pool.client import ClientError, Connection, NotHttp, Page, bearer, request
 from trimtab_gateway.pool.models import MAX_MODELS, ModelList, parse_cards
 from trimtab_gateway.pool.upstream import Upstream
+from trimtab_gateway.profiles.catalog import shipped_profiles
+from trimtab_gateway.profiles.profile import ModelCard, ModelListing, Profile
 
 TIMEOUT_SECONDS = 2.0
 """Time for a server to answer. Requests for an unknown model, and the end of a cold start, wait this long at most."""
@@ -50,10 +51,12 @@ class ModelClient:
 
     Attributes:
         api_keys: tried in turn on each server that has no key of its own, and refuses to list its models without one.
+        profiles: those by which servers are recognised.
     """
 
     def __init__(self, api_keys: Sequence[str] = ()) -> None:
         self.api_keys = api_keys
+        self.profiles = shipped_profiles()
         self._accepted_keys: dict[str, str] = {}  # by address; empty if the server has refused all keys
         self._parser = ThreadPoolExecutor(1, thread_name_prefix="models")  # a list may have megabytes
         self._parsed: WeakValueDictionary[bytes, ModelList] = WeakValueDictionary()  # by the digest of the reply
@@ -98,13 +101,28 @@ class ModelClient:
                 return response.body
         return b""
 
-    async def recognise(self, upstream: Upstream, paths: Iterable[str]) -> Kind:
-        """Return the kind that one of these pages identifies. Raise `ModelListError` if the server does not answer."""
+    async def recognise(self, upstream: Upstream, paths: Iterable[str]) -> Profile | None:
+        """Return the profile that one of these pages identifies. Raise `ModelListError` if there is no answer."""
         for path in paths:
-            kind = recognise_page(path, await self.read_page(upstream, path))
-            if kind is not GENERIC:
-                return kind
-        return GENERIC
+            if profile := self.profiles.recognise_page(path, await self.read_page(upstream, path)):
+                return profile
+        return None
+
+    async def read_listing(self, upstream: Upstream, listing: ModelListing) -> dict[str, ModelCard]:
+        """Return the entries of a server's own list of models. Raise `ModelListError` if it gives none."""
+        body = b"" if listing.method == "GET" else b"{}"
+        headers = {"Content-Type": "application/json", **bearer(self.key_of(upstream))}
+        route = f"{listing.method} {listing.path}"
+        try:
+            response = await request(
+                upstream, listing.method, listing.path, body=body, headers=headers, timeout_seconds=TIMEOUT_SECONDS
+            )
+        except ClientError as error:
+            raise ModelListError(f"{route}: {error}") from error
+        entries = read_entries(response.body, listing.field, "name") if response.status == HTTPStatus.OK else None
+        if entries is None:
+            raise ModelListError(f"{route} returned no list (status {response.status})")
+        return entries
 
     async def request_adapter(self, upstream: Upstream, model: str) -> bool:
         """Name a model in a request that runs no inference, and return whether the server has accepted it.
@@ -151,7 +169,7 @@ class ModelClient:
         digest = sha256(_CHANGING_FIELDS.sub(b"", body)).digest()
         cards = self._parsed.get(digest)
         if cards is None:
-            cards = self._parsed[digest] = parse_cards(_entries_of(body))
+            cards = self._parsed[digest] = parse_cards(_entries_of(body), self.profiles)
         return cards
 
 

@@ -7,9 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from math import inf
 
-from trimtab_gateway.engines.kinds import GENERIC, Kind, recognise_models
-from trimtab_gateway.engines.kinds.kind import ModelCard
-from trimtab_gateway.engines.kinds.vllm import VLLM
+from trimtab_gateway.profiles.catalog import Profiles, shipped_profiles
+from trimtab_gateway.profiles.profile import ModelCard, Profile
 
 MAX_MODELS = 10_000
 """Models that are read from one list. This bounds the memory that a faulty server can take."""
@@ -27,18 +26,18 @@ class ModelList(dict[str, ModelCard]):
     """One server's models by name.
 
     Attributes:
-        kind: the kind of server that its complete entries identify.
+        profile: the one that its complete entries identify.
     """
 
-    kind = GENERIC
+    profile: Profile
 
 
-def parse_cards(entries: object) -> ModelList:
+def parse_cards(entries: object, profiles: Profiles | None = None) -> ModelList:
     """Return the valid entries of a list of models by name, reduced to the fields that clients use."""
     entries = entries[:MAX_MODELS] if isinstance(entries, list) else []
     valid = [entry for entry in entries if isinstance(entry, dict) and is_valid_name(entry.get("id"))]
     cards = ModelList({entry["id"]: _reduce(entry) for entry in valid})
-    cards.kind = recognise_models(valid)
+    cards.profile = (profiles or shipped_profiles()).recognise_models(valid)
     return cards
 
 
@@ -80,15 +79,16 @@ class ModelCatalog:
         version: grows whenever the servers or their lists have changed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, profiles: Profiles | None = None) -> None:
+        self.all_profiles = profiles or shipped_profiles()
         self.is_enabled = False
         self.version = 0
         self._remembered: dict[str, ModelCard] | None = {}  # None: to be merged from the lists
         self._endpoints: tuple[str, ...] = ()
         self._declared: tuple[str, ...] | None = None
         self._lists: dict[str, Mapping[str, ModelCard] | None] = {}  # None: asked, but it gave no list
-        self._kinds: dict[str, Kind] = {}
-        self._native_lists: dict[str, Mapping[str, ModelCard]] = {}  # from each kind's `listing_path`
+        self._profiles: dict[str, Profile] = {}
+        self._native_lists: dict[str, Mapping[str, ModelCard]] = {}  # from each profile's `listing`
         self._listing_counts: Counter[str] = Counter()  # by model, the servers that list it
         self._list_count = 0
         self._has_had_reply = False
@@ -105,25 +105,31 @@ class ModelCatalog:
         self._declared = declared
         for endpoint in self._lists.keys() - set(endpoints):
             self._count_list(self._lists.pop(endpoint), -1)
-            self._kinds.pop(endpoint, None)
             self._native_lists.pop(endpoint, None)
+        self._profiles = {endpoint: self._profiles[endpoint] for endpoint in endpoints if endpoint in self._profiles}
         self._mark_changed(None if self._list_count else last_models)
 
     def record(self, endpoint: str, cards: Mapping[str, ModelCard] | None) -> None:
         """Store a server's list. None stands for a failed attempt, after which any earlier list stays in force."""
         self._record_list(endpoint, cards)
-        kind = cards.kind if isinstance(cards, ModelList) else recognise_models((cards or {}).values())
-        if kind is not GENERIC:
-            self.record_kind(endpoint, kind)
+        if cards is None:
+            return
+        profile = cards.profile if isinstance(cards, ModelList) else self.all_profiles.recognise_models(cards.values())
+        if not profile.is_generic or self.profile_of(endpoint).is_generic:
+            self.record_profile(endpoint, profile)
 
-    def record_kind(self, endpoint: str, kind: Kind) -> None:
-        """Store the kind of a server that has been asked for its models."""
-        if endpoint in self._lists and kind is not self.kind_of(endpoint):
-            self._kinds[endpoint] = kind
+    def record_profile(self, endpoint: str, profile: Profile) -> None:
+        """Store what a server has been recognised as."""
+        if profile is not self._profiles.get(endpoint) and endpoint in self._endpoints:
+            self._profiles[endpoint] = profile
             self._mark_changed(self._remembered)
 
     def record_native_list(self, endpoint: str, entries: Mapping[str, ModelCard]) -> None:
-        """Store a server's models as its own API lists them."""
+        """Store a server's models as its own API lists them. They stand in for a missing `GET /v1/models`."""
+        profile = self.profile_of(endpoint)
+        if profile.listing is not None and not profile.lists_models:
+            usable = [{"id": name} for name, entry in entries.items() if profile.listing.is_usable(entry)]
+            self._record_list(endpoint, parse_cards(usable))
         if endpoint in self._lists:
             self._native_lists[endpoint] = entries
 
@@ -174,7 +180,7 @@ class ModelCatalog:
         self.version += 1
         self._lacking = {}
         self._remembered = remembered
-        for name in ("kinds", "servers_differ", "shortest_context_tokens", "_aliases", "_vllm_endpoints"):
+        for name in ("profiles", "servers_differ", "shortest_context_tokens", "_aliases", "_vllm_endpoints"):
             vars(self).pop(name, None)
 
     @property
@@ -201,30 +207,31 @@ class ModelCatalog:
         return min((context_tokens_of(card) for cards in distinct.values() for card in cards.values()), default=inf)
 
     @cached_property
-    def kinds(self) -> set[Kind]:
-        """The kinds of the servers that have listed their models, or have been recognised otherwise."""
-        return {self.kind_of(each) for each, cards in self._lists.items() if cards is not None or each in self._kinds}
+    def profiles(self) -> set[Profile]:
+        """The profiles of the servers that have listed their models, or have been recognised otherwise."""
+        return set(self._profiles.values()) - {self.all_profiles.http}
 
     @cached_property
     def _aliases(self) -> dict[str, str]:
         """The listed name for each other name by which the servers know a model."""
         known = self.remembered
-        lists = {(self.kind_of(endpoint), id(cards)): cards for endpoint, cards in self._lists.items() if cards}
-        lists = lists or {(recognise_models(known.values()), id(known)): known}
+        lists = {(self.profile_of(endpoint), id(cards)): cards for endpoint, cards in self._lists.items() if cards}
+        lists = lists or {(self.all_profiles.recognise_models(known.values()), id(known)): known}
         aliases: dict[str, str] = {}
-        for (kind, _), cards in lists.items():
-            aliases |= {alias: name for name, card in cards.items() for alias in kind.aliases(card)}
+        for (profile, _), cards in lists.items():
+            aliases |= {alias: name for name, card in cards.items() for alias in profile.aliases(card)}
         return {alias: name for alias, name in aliases.items() if alias not in known}
 
     @cached_property
     def _vllm_endpoints(self) -> set[str]:
         """The servers that have listed their models, and do not say that they are something other than vLLM."""
         first_cards = {endpoint: next(iter(cards.values())) for endpoint, cards in self._lists.items() if cards}
-        return {endpoint for endpoint, card in first_cards.items() if "owned_by" not in card or VLLM.owns(card)}
+        vllm = self.all_profiles["vllm"]
+        return {endpoint for endpoint, card in first_cards.items() if "owned_by" not in card or vllm.owns(card)}
 
-    def kind_of(self, endpoint: str) -> Kind:
-        """Return a server's kind, which is `GENERIC` until it is recognised."""
-        return self._kinds.get(endpoint, GENERIC)
+    def profile_of(self, endpoint: str) -> Profile:
+        """Return a server's profile, which is `http` until it is recognised."""
+        return self._profiles.get(endpoint, self.all_profiles.http)
 
     def has_list(self, endpoint: str) -> bool:
         """Return whether a server's models are known."""
@@ -232,8 +239,14 @@ class ModelCatalog:
 
     def native_list(self, path: str) -> dict[str, ModelCard]:
         """Return the models that the servers list at a path of their own API, by name."""
-        endpoints = (each for each in sorted(self._native_lists) if self.kind_of(each).listing_path == path)
-        return {name: entry for endpoint in endpoints for name, entry in self._native_lists[endpoint].items()}
+        merged: dict[str, ModelCard] = {}
+        for endpoint, entries in sorted(self._native_lists.items()):
+            listing = self.profile_of(endpoint).listing
+            if listing is not None and listing.path == path:
+                merged |= {
+                    name: each for name, each in entries.items() if name not in merged or listing.is_usable(each)
+                }
+        return merged
 
     def cards(self) -> Mapping[str, ModelCard]:
         """Return the models that clients may ask this service for, by name."""
@@ -285,7 +298,7 @@ class ModelCatalog:
         card = self.remembered.get(model)
         if card is None:
             return self._vllm_endpoints
-        may_be_adapter = model in self._added or ("parent" in card and VLLM.owns(card))
+        may_be_adapter = model in self._added or ("parent" in card and self.all_profiles["vllm"].owns(card))
         return self.endpoints_without(model) & self._vllm_endpoints if may_be_adapter else set()
 
     def _find_lacking(self, model: str) -> set[str]:

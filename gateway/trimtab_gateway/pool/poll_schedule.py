@@ -34,7 +34,9 @@ def sleep_check_at(server: Server, last_read_at: float) -> float:
 
 def is_in_use(pool: Pool, last_request_at: float, now: float) -> bool:
     """Return whether a service has had requests recently. If not, only `sleep_check_at` applies."""
-    return now - last_request_at < ACTIVE_SECONDS or any(engine.state.models_in_flight for engine in pool.engines)
+    if now - last_request_at < ACTIVE_SECONDS:
+        return True
+    return any(engine.state.models_in_flight or engine.state.tasks.count for engine in pool.engines)
 
 
 def is_due(server: Server, last_read_at: float, now: float) -> bool:
@@ -46,6 +48,8 @@ def is_due(server: Server, last_read_at: float, now: float) -> bool:
 def _interval_seconds(server: Server, last_read_at: float) -> float:
     """Return the time between this gateway's readings at a server's present load."""
     states = [engine.state for engine in server.engines]
+    if any(state.tasks.count for state in states):
+        return BUSY_SECONDS * server.pool.state.client_count
     requests = sum(state.requests for state in states)
     # Short requests fall between ticks, and direct traffic counts only once a second reading has confirmed it.
     was_busy = any(state.progressed_at > last_read_at or state.reading.running for state in states)

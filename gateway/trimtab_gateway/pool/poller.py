@@ -1,4 +1,4 @@
-"""Reads the load of a service's LLM servers when `poll_schedule` says so, and corrects their engines' states.
+"""Reads the load of a service's servers when `poll_schedule` says so, and corrects their engines' states.
 
 A failed reading says nothing about a server's health. The last good one expires, which leaves the gateways' own counts.
 """
@@ -13,14 +13,14 @@ from enum import Enum
 from math import ceil, inf
 
 from trimtab._clock import Clock
-from trimtab_gateway.engines.kinds.kind import Kind
-from trimtab_gateway.engines.reading import Reading, combine
+from trimtab_gateway.engines.reading import EngineReading, Reading, combine
 from trimtab_gateway.engines.state import VALID_SECONDS
 from trimtab_gateway.pool.client import ClientError, NoAnswer, Page, TooLarge
 from trimtab_gateway.pool.model_client import ModelClient
 from trimtab_gateway.pool.poll_schedule import BUSY_SECONDS, TICK_SECONDS, is_due, is_in_use, sleep_check_at
 from trimtab_gateway.pool.pool import Pool, Server, Tier
 from trimtab_gateway.pool.upstream import Upstream
+from trimtab_gateway.profiles.profile import Profile
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
 
 FIRST_BACKOFF_SECONDS = 1.0
@@ -51,7 +51,7 @@ class Fault(Enum):
 
 @dataclass(slots=True, eq=False)
 class _Target:
-    """The polling of one server, for as long as its address and kind stay the same.
+    """The polling of one server, for as long as its address and profile stay the same.
 
     Attributes:
         read_at: when the last reading began.
@@ -63,7 +63,7 @@ class _Target:
 
     server: Server
     upstream: Upstream
-    kind: Kind
+    profile: Profile
     client: Page
     read_at: float = -inf
     paused_until: float = -inf
@@ -101,7 +101,7 @@ class Poller:
             self._wake.set()
 
     def on_servers(self) -> None:
-        """Note that the servers, their kinds or their availability may have changed."""
+        """Note that the servers, their profiles or their availability may have changed."""
         self._have_servers_changed = True
         self._wake.set()
 
@@ -153,18 +153,20 @@ class Poller:
         return is_used or any(target.paused_until == inf for target in self._targets.values())
 
     def _update_targets(self) -> None:
-        """Keep one target for each server whose kind reports its load."""
+        """Keep one target for each server whose profile reports its load."""
         self._have_servers_changed = False
         previous = self._targets
         self._targets = {}
-        for server in self._pool.servers if self._pool.settings.llm else ():
-            kind = self._pool.models.kind_of(server.endpoint)
+        for server in self._pool.servers:
+            profile = server.profile
+            if profile.is_llm and not self._pool.settings.llm:
+                continue
             target = previous.get(server)
-            if target is not None and target.kind is kind and target.upstream == server.upstream:
+            if target is not None and target.profile is profile and target.upstream == server.upstream:
                 self._targets[server] = previous.pop(server)
-            elif kind.poll_path:
-                client = self._page_client(server.upstream, kind.poll_path)
-                self._targets[server] = _Target(server, server.upstream, kind, client)
+            elif profile.poll_path:
+                client = self._page_client(server.upstream, profile.poll_path)
+                self._targets[server] = _Target(server, server.upstream, profile, client)
         for target in previous.values():
             if target.paused_until < inf:  # otherwise `_poll` closes it
                 target.client.close()
@@ -181,11 +183,14 @@ class Poller:
             target.client.close()
             return
         now = self._clock.monotonic()
-        reading = target.kind.parse(page)  # even an empty page gives the kind's defaults
+        reading = target.profile.reader.parse(page)  # even an empty page gives the profile's defaults
         failure = failure or _find_fault(target, reading)
         if reading.engines:
             target.itl_count = combine(reading.engines).itl_count
-        target.server.record_reading(reading._replace(engines=()) if failure else reading, now)
+        if self._pool.settings.llm:
+            target.server.record_reading(reading._replace(engines=()) if failure else reading, now)
+        elif reading.engines and not failure:
+            _record_tasks(target, combine(reading.engines))
         # An unreadable server counts as awake. A reading that began before a command may not show its effect.
         if target.read_at > target.server.commanded_at:
             self._pool.record_sleep(target.server, is_asleep=bool(reading.is_asleep))
@@ -217,11 +222,20 @@ class Poller:
         """Note a server's problem, and log it unless the service has had that fault recently."""
         if fault in (Fault.UNANSWERED, Fault.MISSING) and not target.backoff_seconds:
             return  # a single one is normal in a burst, and while a server starts or stops
-        target.problem = f"GET {target.kind.poll_path}: {cause}; {fault.value}"
+        remedy = fault.value if target.profile.is_llm else f"check `load` in the profile {target.profile.name}"
+        target.problem = f"GET {target.profile.poll_path}: {cause}; {remedy}"
         if now - self._fault_seen_at.get(fault, -inf) > QUIET_SECONDS:
             message = "%s: cannot read the load of %s, so routing uses the gateway's own counts: %s"
             log.warning(message, self._pool.policy, target.server.endpoint, target.problem)
         self._fault_seen_at[fault] = now
+
+
+def _record_tasks(target: _Target, reading: EngineReading) -> None:
+    """Count the work that a server reports beyond the requests in flight."""
+    engine = target.server.engines[0]
+    reported = (reading.running or 0.0) + (reading.waiting or 0.0)
+    in_flight = 0 if target.profile.reader.refuses_when_busy else engine.state.predictions.in_flight
+    engine.state.tasks.record_report(max(reported - in_flight, 0.0), target.read_at)
 
 
 def _find_fault(target: _Target, reading: Reading) -> tuple[Fault, str] | None:

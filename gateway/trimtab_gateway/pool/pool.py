@@ -24,7 +24,10 @@ from trimtab_gateway.pool.dns import Resolver
 from trimtab_gateway.pool.health import NOT_PROBED, STALL_MEMORY_SECONDS, Health, HealthState
 from trimtab_gateway.pool.membership import Member, MembershipSource
 from trimtab_gateway.pool.models import ModelCatalog
+from trimtab_gateway.pool.routes import ServiceRoutes
 from trimtab_gateway.pool.upstream import Upstream, Upstreams
+from trimtab_gateway.profiles.catalog import Profiles
+from trimtab_gateway.profiles.profile import Profile
 
 SLEEP_SECONDS = 60.0
 """How long the pods that were running at a scale to zero get no requests.
@@ -65,6 +68,8 @@ class Server:
         loaded_models: the models in memory; None unless it loads them on demand.
         reports_sleep: whether its readings say if it has been put to sleep.
         commanded_at: when it last confirmed a command to sleep or wake up.
+        is_inspected: whether its membership source recognises it.
+        awaits_inspection: whether that source has seen it down, and so has to say when it is back.
     """
 
     pool: Pool
@@ -82,6 +87,13 @@ class Server:
     is_asleep: bool = False
     has_slept: bool = False
     commanded_at: float = -inf
+    is_inspected: bool = False
+    awaits_inspection: bool = False
+
+    @property
+    def profile(self) -> Profile:
+        """What it has been recognised as."""
+        return self.pool.models.profile_of(self.endpoint)
 
     def record_reading(self, reading: Reading, now: float) -> None:
         """Correct the engines' states. The load of another number of ranks cannot be assigned to them."""
@@ -179,7 +191,13 @@ class Pool:
         on_suspicion: called when a server needs a probe.
     """
 
-    def __init__(self, state: SharedState, clock: Clock = SYSTEM_CLOCK, upstreams: Upstreams | None = None) -> None:
+    def __init__(
+        self,
+        state: SharedState,
+        clock: Clock = SYSTEM_CLOCK,
+        upstreams: Upstreams | None = None,
+        profiles: Profiles | None = None,
+    ) -> None:
         self._clock = clock
         self._by_address: dict[str, Server] = {}
         self._serving: list[Server] | None = None  # caches `serving`
@@ -206,7 +224,9 @@ class Pool:
         self.neighbours: Sequence[Pool] = ()
         self.resolver = Resolver(clock)
         self.addresses = AddressBook(self.resolver, upstreams or Upstreams())
-        self.models = ModelCatalog()
+        self.models = ModelCatalog(profiles)
+        self._routes = ServiceRoutes(self.models.all_profiles)
+        self._routes_basis = (-1, False)
         self.is_asleep = False
         self.lag = Lag()
         self.on_update: Callable[[], None] = lambda: None
@@ -248,8 +268,28 @@ class Pool:
         self._slowdowns_by_weight = beyond_tolerance({r.endpoint: top_weight / r.weight for r in rows if r.weight})
         self.addresses.set_endpoints(self.members)
         self.models.set_endpoints(list(self.members), self.settings.models)
+        for member in members:
+            is_engine = self.models.profile_of(member.endpoint).lists_models  # discovery recognises those
+            if member.profile is not None and not (is_engine and member.profile.is_generic):
+                self.record_profile(member.endpoint, member.profile)
         self._apply_addresses()
         self.on_update()
+
+    def record_profile(self, endpoint: str, profile: Profile) -> None:
+        """Store what a server has been recognised as, and have it asked whether it is ready."""
+        server = self.members.get(endpoint)
+        if server is not None and server.profile is not profile:
+            self.models.record_profile(endpoint, profile)
+            if profile.ready is not None:
+                self.suspect(server)
+
+    @property
+    def routes(self) -> ServiceRoutes:
+        """The routes that the servers' profiles describe."""
+        if (basis := (self.models.version, self.settings.llm)) != self._routes_basis:
+            self._routes_basis = basis
+            self._routes.set_profiles(self.models.profiles, is_llm=self.settings.llm)
+        return self._routes
 
     def _expand_names(self, members: Sequence[Member], rows: list[Endpoint]) -> tuple[list[Member], list[Endpoint]]:
         """Repeat each member and its row for every server behind its host name."""
@@ -318,6 +358,7 @@ class Pool:
             server.is_asleep = server.has_slept = member.is_asleep
             self.speeds.forget(member.endpoint)
         server.description = member.description
+        server.is_inspected = member.profile is not None
         rank_stats = self.state.ranks_of(stats)
         if max(len(rank_stats), 1) != len(server.engines):
             ranks = [Engine(server, each, number) for number, each in enumerate(rank_stats)]

@@ -12,10 +12,11 @@ from contextlib import closing
 from http import HTTPStatus
 from typing import NamedTuple
 
-from trimtab_gateway.pool.client import ClientError, Connection, NoAnswer
+from trimtab_gateway.pool.client import ClientError, Connection, NoAnswer, request
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.pool import Pool, Server
 from trimtab_gateway.pool.upstream import Upstream
+from trimtab_gateway.profiles.profile import PageTest
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
 
 PATH = "/health"
@@ -51,6 +52,19 @@ async def probe(upstream: Upstream, path: str | None) -> ProbeResult:
     # 501 only says that the server has no GET routes.
     is_server_error = status >= HTTPStatus.INTERNAL_SERVER_ERROR and status != HTTPStatus.NOT_IMPLEMENTED
     return ProbeResult(f"GET {path} answers {status}" if is_server_error else "")
+
+
+async def ask_readiness(upstream: Upstream, page: PageTest) -> str:
+    """Return why a server is not ready, or "" if it is, or if it does not show the gateway this page."""
+    try:
+        response = await request(upstream, "GET", page.path, timeout_seconds=TIMEOUT_SECONDS)
+    except ClientError as error:
+        return str(error)
+    if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
+        return ""
+    if response.status >= HTTPStatus.BAD_REQUEST:
+        return f"not ready: GET {page.path} answers {response.status}"
+    return "" if page.pattern.search(response.body) else f"not ready, according to GET {page.path}"
 
 
 class Prober:
@@ -91,6 +105,10 @@ class Prober:
 
     async def _find_fault(self, server: Server) -> str:
         """Return why a server is down, or "" if it is not. A new pod only has to accept a connection."""
+        if server.awaits_inspection:  # its port may open long before it is ready, which only its profile can show
+            return server.health.probe_error
+        if (page := server.profile.ready) is not None:
+            return await ask_readiness(server.upstream, page)
         result = await self._send_probe(server.upstream, PATH if server.health.is_proven else None)
         if not (result.error and result.is_connected) or self._is_route_trusted:
             return result.error

@@ -12,7 +12,7 @@ class Answer:
     """A JSON response."""
 
     status: int
-    document: dict[str, Any]
+    document: Any
     retry_after_seconds: int | None = None
 
 

@@ -5,19 +5,43 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from itertools import chain
-from typing import Any
+from types import MappingProxyType
+from typing import Any, NamedTuple
 
 from trimtab.balancer.prompt import as_request
-from trimtab_gateway.engines.kinds.kind import PromptApi
+from trimtab_gateway.profiles.routes import PromptApi
 from trimtab_gateway.request.headers import Request
 
 MAX_CANDIDATES = 8
 """Fields named `model` that a scan keeps. Besides the request's own, there may be some in its metadata or tools."""
+MAX_EXCERPT_BYTES = 1 << 16
+"""A JSON body of up to this size is searched for ids. A larger limit costs CPU time for bodies that are data."""
+
 _OUTPUT_LIMIT_FIELDS = ("max_completion_tokens", "max_tokens", "max_output_tokens")
 _SEARCHED_ITEMS = 100
 _LONGEST_FIELD_BYTES = 2048
 _JSON_MODEL = re.compile(rb'"model"\s{0,100}:\s{0,100}"((?:[^"\\]|\\/){1,1000})"')
 _FORM_MODEL = re.compile(rb'name="?model"?\r\n(?:[^\r\n]{1,200}\r\n){0,4}\r\n([^\r\n]{1,1000})\r\n')
+
+
+class Excerpt(NamedTuple):
+    """The parts of a JSON body that may name state.
+
+    Attributes:
+        fields: those that any profile names.
+        text: the whole body if it is small, and is not a prompt.
+    """
+
+    fields: Mapping[str, str] = MappingProxyType({})
+    text: str = ""
+
+
+def take_excerpt(request: Request, body: bytes, document: Mapping[str, Any], names: frozenset[str]) -> Excerpt:
+    """Return what is kept of a parsed body for finding its state, given the names of the profiles' fields."""
+    present = (name for name in names.intersection(document) if type(document[name]) in (str, int))
+    fields = {name: text for name in sorted(present) if (text := str(document[name])[:_LONGEST_FIELD_BYTES])}
+    is_searched = len(body) <= MAX_EXCERPT_BYTES and not request.calls_generation_api
+    return Excerpt(fields, body.decode(errors="replace") if is_searched else "")
 
 
 def read_body(request: Request, body: bytes, scanner: ModelScanner) -> Mapping[str, Any] | None:

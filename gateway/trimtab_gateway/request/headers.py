@@ -7,12 +7,14 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from secrets import token_bytes
+from typing import NamedTuple
 from urllib.parse import parse_qs, unquote
 
 from trimtab.balancer.prompt import MAX_BODY_BYTES, carries_prompt
 from trimtab.integrations.responses_api import creates_response, response_id_in_path
 from trimtab.integrations.target import SESSION_HEADER
-from trimtab_gateway.engines.kinds.kind import PromptApi
+from trimtab_gateway.profiles.routes import PromptApi, Route
+from trimtab_gateway.request.route_history import RouteHistory
 
 SERVICE_HEADER = "x-trimtab-service"
 PRIORITY_HEADER = "x-trimtab-priority"
@@ -38,6 +40,30 @@ _CONTENT_LENGTH = re.compile(r"[0-9]{1,18}")
 _INTEGER = re.compile(r"[+-]?[0-9]{1,9}")
 
 
+class Classification(NamedTuple):
+    """What a request is to its service.
+
+    Attributes:
+        values: those of the placeholders in its path.
+        history: what is known about its route; None if a profile lists that.
+        is_inference: whether it may run the model, and so takes a slot and counts as demand.
+        is_prediction: whether that is anything but an LLM's generation, such as an embedding or an image.
+    """
+
+    route: Route
+    values: Mapping[str, str]
+    history: RouteHistory | None
+    is_inference: bool
+    is_prediction: bool
+
+
+class Holder(NamedTuple):
+    """The engine or server that has a request's state, and whether another's answer could be a wrong one."""
+
+    name: str
+    is_required: bool = False
+
+
 @dataclass(slots=True)
 class Request:
     """An HTTP request, and what has been learned from its body so far.
@@ -59,6 +85,9 @@ class Request:
         prompt_api: the servers' own inference API that it calls, if any.
         is_job: whether it comes from the queue of jobs, and so goes after all other requests.
         is_leased: whether a queue worker's verified lease covers its slot of the concurrency limit.
+        client_address: the client's IP address; empty if the proxy does not say.
+        cookies: at least those that the gateway has set.
+        owner: the tenant that its API key names; empty if the gateway checks no keys.
         content_length: the announced size of the body; 0 if there is none.
         is_body_readable: whether the body is uncompressed, and not announced to be over the size limit.
     """
@@ -79,6 +108,11 @@ class Request:
     prompt_api: PromptApi | None = None
     is_job: bool = False
     is_leased: bool = False
+    client_address: str = ""
+    cookies: str = ""
+    owner: str = ""
+    classification: Classification | None = None
+    holder: Holder | None = None
     content_length: int = field(init=False)
     is_body_readable: bool = field(init=False)
 
@@ -92,6 +126,11 @@ class Request:
     def method(self) -> str:
         """The HTTP method."""
         return self.headers.get(":method", "")
+
+    @property
+    def is_read(self) -> bool:
+        """Whether its method changes nothing."""
+        return self.method in ("GET", "HEAD", "OPTIONS")
 
     @property
     def target(self) -> str:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from trimtab._clock import Clock
 from trimtab.balancer.prompt import least_uncached_bytes
 from trimtab.balancer.shared_state import REFUSAL_STATUSES
@@ -11,7 +13,6 @@ from trimtab_gateway.engines.state import SentRequest
 from trimtab_gateway.pool.host_check import warn_of_refused_host
 from trimtab_gateway.pool.pool import Engine, Pool, Server, Tier
 from trimtab_gateway.request.headers import Request
-from trimtab_gateway.request.routes import is_inference, is_prediction
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.scheduling.costs.prefix_cache import prefix_key
 from trimtab_gateway.scheduling.filters.context_length import is_last_resort
@@ -29,13 +30,16 @@ class Assignment:
         rank: the data-parallel rank that was chosen; None if the server has a single engine.
         may_retry: whether the proxy may send the request elsewhere if this server refuses it.
         status: of the server's response; 0 before it arrives, or if the proxy made the response itself.
+        on_stored: called with the id under which the server has stored the response.
     """
 
     __slots__ = (
         "_assignments",
+        "_classification",
         "_clock",
         "_engine",
         "_is_timed",
+        "_measures_speed",
         "_metrics",
         "_position",
         "_prefills",
@@ -47,6 +51,7 @@ class Assignment:
         "address",
         "id",
         "may_retry",
+        "on_stored",
         "rank",
         "status",
         "ticket",
@@ -69,12 +74,15 @@ class Assignment:
         self._metrics = metrics
         self._request = request
         self._prompts = prompts
+        self._classification = engine.pool.routes.classify(request)
         self._start_on(engine)
         self._is_timed = self._prefills = True
         self.status = 0
+        self.on_stored: Callable[[str], None] | None = None
         budget = engine.pool.state.retry_budget
         budget.deposit()
-        is_pinned = self.ticket.placement is not None and self.ticket.placement.is_pinned
+        placement = self.ticket.placement
+        is_pinned = request.holder is not None or (placement is not None and placement.is_pinned)
         self.may_retry = has_alternative and budget.allows_retry() and not is_pinned and _has_rank_everywhere(engine)
         self.rank = engine.rank
         self.id = request_id
@@ -90,8 +98,11 @@ class Assignment:
         model = server.pool.models.listed_name(self._request.model)
         self._sent: SentRequest | None = None
         self._position: Position | None = None
-        # A request without a body may be a WebSocket or a poll, whose time says nothing about the model.
-        if self._request.has_body and is_prediction(self._request, is_llm=server.pool.settings.llm):
+        route, _, history, is_inference, is_prediction = self._classification
+        is_minor = history is not None and server.pool.routes.histories.is_minor(history)
+        self._measures_speed = is_inference and not (is_minor or route.starts_task)
+        # A request without a body may be a WebSocket, whose time says nothing about the model.
+        if self._request.has_body and is_prediction and self._measures_speed:
             self._position = engine.state.predictions.record_sent(now)
         if self._request.calls_generation_api:
             size_bytes = self._request.body_bytes if prompt is None else prompt.size_bytes
@@ -120,7 +131,8 @@ class Assignment:
         if status >= http_status.BAD_REQUEST:
             self._metrics.failures[failure_of(status)] += 1
             warn_of_refused_host(chosen, status)
-        if attempts > 1 or not status or status >= http_status.INTERNAL_SERVER_ERROR:
+        may_be_loading = status >= http_status.BAD_REQUEST and chosen.profile.ready is not None
+        if attempts > 1 or not status or may_be_loading or status >= http_status.INTERNAL_SERVER_ERROR:
             chosen.pool.suspect(chosen)
         if served_by in ("", self.address):
             if self._sent is not None:
@@ -128,7 +140,8 @@ class Assignment:
             elif status == http_status.OK:
                 chosen.pool.record_command(chosen, self._request.path)
             if chosen.tier is Tier.DOWN and http_status.OK <= status < http_status.BAD_REQUEST:
-                chosen.pool.record_probe(chosen, "")  # a response proves more than a probe
+                self._record_recovery()
+            self._release_if_cheap()
             return
         # The chosen server refused or was unreachable, or the proxy does not know it yet.
         self._leave_engine(succeeded=False)
@@ -139,6 +152,19 @@ class Assignment:
         if server := _find_server(chosen.pool, served_by):
             rank = self.rank or 0
             self._start_on(server.engines[rank if rank < len(server.engines) else 0])
+            self._release_if_cheap()
+
+    def _record_recovery(self) -> None:
+        """Take a successful response for more proof than a probe. A server that is loading answers cheap ones too."""
+        server = self._server
+        if self._classification.is_inference or not (server.profile.ready or server.awaits_inspection):
+            server.pool.record_probe(server, "")
+
+    def _release_if_cheap(self) -> None:
+        """Stop counting a poll, a heartbeat or an event socket as load once it is answered."""
+        is_load = self._classification.is_inference or self._classification.route.awaits_task
+        if not is_load and 0 < self.status < http_status.BAD_REQUEST:
+            self.ticket.release(None, seconds=0.0)
 
     @property
     def engine(self) -> Engine:
@@ -192,20 +218,28 @@ class Assignment:
     def on_response_id(self, response_id: str) -> None:
         """Record that the server has stored this response."""
         self.ticket.record_response(response_id)
+        if self.on_stored is not None:
+            self.on_stored(response_id)
 
     def finish(self, *, is_complete: bool = True) -> None:
         """Stop counting the request as in flight, and report its outcome unless that has been done."""
         self._assignments.pop(self.id, None)
         is_success = http_status.OK <= self.status < http_status.MULTIPLE_CHOICES
         self._leave_engine(succeeded=is_complete and self.ticket.open and is_success)
+        history = self._classification.history
+        if history is not None and is_complete and is_success:
+            seconds = self._clock.monotonic() - self.ticket.started
+            self._server.pool.routes.histories.record_response(history, seconds)
         if not is_complete:
             self.ticket.release_with_status(ABORTED_STATUS)
         elif self.status == http_status.BAD_REQUEST and is_last_resort(self._engine, self._request, self._prompts):
             # The largest server gets all prompts that are too long, which would make it an outlier.
             self._server.pool.state.release_invalid(self.ticket)
         elif self.status:
-            if is_inference(self._request, is_llm=self._server.pool.settings.llm):
+            if self._classification.is_inference:
                 self._record_elapsed(self._server_metrics.latency_seconds)
+            if is_success and not self._measures_speed:
+                self.ticket.release(None, seconds=0.0)
             self.ticket.release_with_status(self.status)
         else:
             self.ticket.release(None)

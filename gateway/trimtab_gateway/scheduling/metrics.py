@@ -155,13 +155,13 @@ class PickerMetrics:
         self.failures = Counter(dict.fromkeys(Failure, 0))
         self.unread_prompts = 0
 
-    def count_pick(self, ticket: Ticket, seconds: float) -> None:
+    def count_pick(self, ticket: Ticket, seconds: float, *, is_follow_up: bool = False) -> None:
         """Count one choice of a server, which took this long."""
         self.pick_seconds.observe(seconds)
         placement = ticket.placement
         if placement is None:
-            self.picks["load"] += 1
+            self.picks["pinned" if is_follow_up else "load"] += 1
             return
-        self.picks["pinned" if placement.is_pinned else "prefix"] += 1
+        self.picks["pinned" if is_follow_up or placement.is_pinned else "prefix"] += 1
         self.prompt_bytes += placement.prompt_bytes
         self.cached_bytes += placement.cached_bytes

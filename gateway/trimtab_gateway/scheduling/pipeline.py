@@ -24,7 +24,7 @@ from trimtab_gateway.scheduling.filters.shortlist import DRAWS, MAX_FULL_SCAN
 REQUIREMENTS = (
     "model",
     "subset",
-    "stored_response",
+    "holder",
     "context_length",
     "health",
 )

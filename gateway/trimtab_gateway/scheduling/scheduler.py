@@ -106,7 +106,8 @@ class Scheduler:
             clock=self._clock,
         )
         self.metrics.unread_prompts += prompt is None and pool.settings.prefix_aware and request.calls_generation_api
-        self.metrics.count_pick(assignment.ticket, parse_seconds + self._clock.monotonic() - started_at)
+        seconds = parse_seconds + self._clock.monotonic() - started_at
+        self.metrics.count_pick(assignment.ticket, seconds, is_follow_up=request.holder is not None)
         return assignment
 
     def record_late_report(self, address: str, *, failed: bool, response_id: str) -> None:

@@ -6,11 +6,11 @@ from collections.abc import Collection, Mapping, Sequence
 from http import HTTPStatus
 from urllib.parse import unquote
 
-from trimtab_gateway.engines.kinds import GENERIC
-from trimtab_gateway.engines.kinds.kind import ModelCard
-from trimtab_gateway.request import access
+from trimtab_gateway.profiles.profile import ModelCard
+from trimtab_gateway.profiles.routes import Route
 from trimtab_gateway.request.answer import Answer, Answered, error
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.models import models_in_query
 from trimtab_gateway.services import lookup
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service
@@ -18,7 +18,7 @@ from trimtab_gateway.services.service import Service
 _MODEL_LISTS = (lookup.MODELS_PATH, "/models")
 _NEEDS_ADMIN = error(
     HTTPStatus.FORBIDDEN,
-    "On an LLM server, this route needs the grant `admin` in the key file, which this API key lacks.",
+    "On this kind of server, the route needs the grant `admin` in the key file, which this API key lacks.",
     "permission_denied",
 )
 _NAMES_NO_MODEL = error(
@@ -36,19 +36,19 @@ _OTHER_SERVICE = error(
 )
 
 
-def has_llm_servers(service: Service) -> bool:
-    """Return whether a service's servers are LLM engines, by its policy or by what they report."""
-    return service.pool.settings.llm or any(kind is not GENERIC for kind in service.pool.models.kinds)
-
-
-def may_have_llm_servers(directory: Directory) -> bool:
-    """Return whether a request that Envoy routes by itself could reach an LLM server."""
-    return not directory.is_ready or any(map(has_llm_servers, directory.all_services))
+def find_guarded_routes(directory: Directory) -> tuple[Route, ...] | None:
+    """Return the routes of the services on which only the picker can apply a role; None until those are known."""
+    if not directory.is_ready:
+        return None
+    tables = {each.pool.routes.table: None for each in directory.all_services if each.pool.routes.is_guarded}
+    return tuple(dict.fromkeys(route for table in tables for route in table.routes if route.is_listed))
 
 
 def check_route(service: Service, request: Request) -> None:
-    """Raise `Answered` if an application's key asks an LLM server for anything but inference."""
-    if has_llm_servers(service) and not access.is_for_applications(request):
+    """Raise `Answered` if a request has an application's key, and its route needs the grant `admin`."""
+    routes = service.pool.routes
+    route = routes.classify(request).route
+    if request.is_application and (route.needs_admin or (routes.has_allowlist and not route.is_listed)):
         raise Answered(_NEEDS_ADMIN)
 
 
@@ -63,8 +63,10 @@ def list_models(directory: Directory, request: Request, allowed: Collection[str]
     if services := lookup.with_native_list(directory, request):
         entries: dict[str, ModelCard] = {}
         for service in services:
-            entries |= _only_allowed(service, service.pool.models.native_list(request.path), allowed)
-        return Answer(HTTPStatus.OK, {"models": [entries[name] for name in sorted(entries)]})
+            listed = service.pool.models.native_list(request.path)
+            has_all = service.names_model_in_path and _names_service(service, allowed)
+            entries |= listed if has_all else _only_allowed(service, listed, allowed)
+        return lookup.describe_native_list(services[0], request, entries)
     cards: dict[str, ModelCard] = {}
     for service in directory:
         cards |= _only_allowed(service, service.pool.models.cards(), allowed)
@@ -80,23 +82,41 @@ def check_models(
     Args:
         named: every model in its body; None if that could not be read for certain.
     """
-    is_allowed_by_name = not {service.policy, service.policy.partition("/")[2]}.isdisjoint(allowed)
+    is_allowed_by_name = _names_service(service, allowed)
     models = service.pool.models
-    if is_allowed_by_name and not (has_llm_servers(service) or models.cards()):
-        return  # a plain server has no model names, so its service stands for its model
-    if access.needs_no_model(request) and not request.response_id:
+    routes = service.pool.routes
+    if is_allowed_by_name and not (routes.has_allowlist or (models.cards() and not service.names_model_in_path)):
+        return  # without OpenAI's list of models, the service stands for its models
+    route, values, *_ = routes.classify(request)
+    if not route.uses_model:
+        return
+    if "model" in values or service.names_model_in_path:
+        _check_model_in_path(directory, values.get("model"), allowed)
         return
     permitted = set(map(models.listed_name, allowed))
-    for name in (*access.models_in_query(request), *(named or ())):
+    for name in (*models_in_query(request), *(named or ())):
         if models.listed_name(name) not in permitted:
             raise Answered(lookup.unknown_model(directory, name))
     usable = _only_allowed(service, models.cards(), allowed)
     if not usable:
         raise Answered(lookup.unknown_model(directory, request.model) if request.model else _OTHER_SERVICE)
-    has_others = len(usable) < len(models.cards()) or any(kind.swaps_models for kind in models.kinds)
+    has_others = len(usable) < len(models.cards()) or any(profile.swaps_models for profile in models.profiles)
     names_model = bool(named) if request.has_body else request.method == "GET" and bool(request.model_in_query)
-    if has_others and not (names_model or request.response_id):
+    names_id = any(name in routes.state.ids for name in values)
+    if has_others and not (names_model or names_id):
         raise Answered(_NAMES_NO_MODEL)
+
+
+def _check_model_in_path(directory: Directory, model: str | None, allowed: Collection[str]) -> None:
+    """Raise `Answered` unless a path names an allowed model. Such a server ignores a name anywhere else."""
+    if model is None:
+        raise Answered(_OTHER_SERVICE)
+    if model not in allowed:
+        raise Answered(lookup.unknown_model(directory, model))
+
+
+def _names_service(service: Service, allowed: Collection[str]) -> bool:
+    return not {service.policy, service.policy.partition("/")[2]}.isdisjoint(allowed)
 
 
 def _only_allowed(service: Service, cards: Mapping[str, ModelCard], allowed: Collection[str]) -> dict[str, ModelCard]:

@@ -8,7 +8,7 @@ from math import inf
 
 from trimtab.contract import Balancing
 from trimtab_gateway.request.headers import Request
-from trimtab_gateway.services.direct import DirectService
+from trimtab_gateway.services.direct import DirectService, find_direct_paths
 from trimtab_gateway.services.directory import ANY_POOL, Directory
 from trimtab_gateway.services.overload import Overload
 from trimtab_gateway.services.service import Service
@@ -79,7 +79,7 @@ class Bypass:
             service.refresh_models_if_old()  # requests no longer prompt this, and a server may load an adapter
         self._log_obstacles({s.policy: text for s, text in obstacles.items() if s.balancer is Balancing.ENVOY})
 
-    def _find_obstacle(self, service: Service) -> str:
+    def _find_obstacle(self, service: Service) -> str:  # noqa: PLR0911 - one return for each reason
         """Return why a service needs the picker; empty if any of its servers gives a right answer."""
         pool = service.pool
         if self._shared.publish_direct_routes is None:
@@ -88,7 +88,9 @@ class Bypass:
             return "it has an SLO or a limit"
         if pool.settings.prefill:
             return "it has prefill servers"
-        if pool.models.servers_differ or any(kind.swaps_models for kind in pool.models.kinds):
+        if service.has_state or find_direct_paths(pool.routes) is None:
+            return "its servers hold sessions or tasks"
+        if pool.models.servers_differ or any(profile.swaps_models for profile in pool.models.profiles):
             return "its servers have different models or adapters"
         if not (self._directory.is_ready and service.is_running) or pool.are_all_servers_asleep:
             return _NOT_RUNNING
@@ -97,12 +99,11 @@ class Bypass:
 
     def _route_to(self, service: Service) -> DirectService:
         """Describe how Envoy recognizes a service's requests, and finds its servers."""
-        settings = service.pool.settings
-        is_llm = settings.llm or settings.prefix_aware
+        paths = find_direct_paths(service.pool.routes) or ""
         is_permanent = service.balancer is Balancing.ENVOY
         if not self._shared.routes_by_model:
-            return DirectService((), ANY_POOL, is_llm, is_permanent)
-        return DirectService(self._directory.names_of(service), f"service:{service.policy}", is_llm, is_permanent)
+            return DirectService((), ANY_POOL, paths, is_permanent)
+        return DirectService(self._directory.names_of(service), f"service:{service.policy}", paths, is_permanent)
 
     def _publish(self, routes: list[DirectService]) -> bool:
         """Give Envoy these routes unless it has them, and return whether that has worked."""

@@ -8,10 +8,11 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from trimtab.contract import Balancing
-from trimtab_gateway.engines.kinds.kind import ModelCard
 from trimtab_gateway.pool.inference_pool import InferencePools
 from trimtab_gateway.pool.models import merge_cards
+from trimtab_gateway.pool.pool import Tier
 from trimtab_gateway.prefill.link import PrefillLink
+from trimtab_gateway.profiles.profile import ModelCard
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.proxy_buffers import ProxyBuffers
 from trimtab_gateway.services.service import Service, Shared
@@ -22,6 +23,8 @@ ANY_POOL = "*"
 """The pool of a gateway with one service. Envoy falls back to it if a request has no other."""
 PREFILL_POOL = "prefill"
 """The only pool of a prefill server, and the name of Envoy's cluster for it."""
+FOLLOW_UP_POOL = "follow-ups"
+"""Keeps an ejected server known to Envoy, for the sessions and tasks that it has. No request names this pool."""
 WEIGHT_STEPS = 10
 """The weight in Envoy of a service's best server. With more steps, noise would keep changing Envoy's endpoints."""
 
@@ -59,12 +62,18 @@ def _weights_of(service: Service) -> dict[str, int]:
     return {server.address: max(round(WEIGHT_STEPS * server.stats.weight / top_weight), 1) for server in servers}
 
 
+def _needs_picker(service: Service) -> bool:
+    """Return whether Envoy must refuse a service's requests without the picker, as it could return another's file."""
+    return service.pool.routes.state.files_collide and len(service.pool.members) > 1
+
+
 def _sources_of(service: Service) -> object:
     """Return all that a service's listing depends on, at a cost that does not grow with its models."""
     pool = service.pool
     addresses = {endpoint: pool.addresses.address(endpoint) for endpoint in pool.members}
     serving = {server.endpoint for server in pool.serving()}
-    return pool.models.version, addresses, serving, pool.source is not None, pool.is_asleep, _weights_of(service)
+    flags = (pool.source is not None, pool.is_asleep, service.has_state)
+    return pool.models.version, addresses, serving, flags, _weights_of(service)
 
 
 class Directory:
@@ -265,6 +274,8 @@ class Directory:
 
     def pool_for(self, service: Service, request: Request) -> str:
         """Return the group of servers to which Envoy must keep a request, if it retries or the picker fails."""
+        if _needs_picker(service):
+            return f"state:{service.policy}"
         if request.has_several_services or (request.model and service.pool.models.is_partial(request.model)):
             return f"model:{request.model}"
         return f"service:{service.policy}" if self.shared.routes_by_model else ANY_POOL
@@ -283,12 +294,16 @@ class Directory:
         whole = [ANY_POOL]
         if self.shared.routes_by_model:
             whole = [f"service:{service.policy}", f"service:{service.policy.partition('/')[2]}"]
+        if _needs_picker(service):
+            whole = [f"state:{service.policy}"]
         pools = {}
         for endpoint, own_names in names.items():
             # An ejected server stays a last resort for a model that no other server has.
             is_serving = endpoint in serving
             own_pools = [f"model:{name}" for name in own_names if is_serving or name not in served]
             own_pools += whole if is_serving else ()
+            if service.has_state and pool.members[endpoint].tier is Tier.UNWEIGHTED:
+                own_pools.append(FOLLOW_UP_POOL)
             if own_pools and (address := pool.addresses.address(endpoint)):
                 pools[address] = tuple(sorted(own_pools))
         return _Listing(cards, all_names, pools, pool.source is not None, pool.is_asleep, _weights_of(service))

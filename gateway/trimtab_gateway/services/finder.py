@@ -1,4 +1,4 @@
-"""Finds a request's service: by its name, its model or a stored response.
+"""Finds a request's service: by its name, its model or its state.
 
 The lookups are in `lookup`. This module orders them, and waits for a body, a model list or a report where needed.
 """
@@ -13,9 +13,11 @@ from typing import Any, Protocol
 from trimtab_gateway.grpc.stream import UNAVAILABLE, GrpcError
 from trimtab_gateway.pool.discovery import MIN_REFRESH_SECONDS, REFRESH_SECONDS
 from trimtab_gateway.request.answer import Answer, Answered
+from trimtab_gateway.request.document import Excerpt
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.services import access, lookup
+from trimtab_gateway.services.by_state import find_by_state
 from trimtab_gateway.services.directory import PATH_PREFIX, Directory
 from trimtab_gateway.services.fleet import choose_service
 from trimtab_gateway.services.loaded_models import list_loaded_models, servers_to_ask
@@ -35,6 +37,7 @@ class RequestBody(Protocol):
     is_read: bool
     document: Mapping[str, Any] | None
     named_models: list[str] | None
+    excerpt: Excerpt
 
     @property
     def prompts(self) -> Prompts:
@@ -69,7 +72,7 @@ class ServiceFinder:
         """Return the request's service, or raise `Answered` if the gateway answers it itself."""
         directory = self._directory
         request = self._request
-        request.prompt_api = lookup.find_prompt_api(directory, request)
+        request.prompt_api = lookup.find_prompt_api(directory, directory, request)
         await self._answer_limited_list()
         may_use_alias = directory.aliases and request.target.startswith(PATH_PREFIX)
         only = None if may_use_alias else directory.only()
@@ -79,9 +82,11 @@ class ServiceFinder:
         if found.target:
             request.headers = {**request.headers, ":path": found.target}
         if only is None:  # the service's own servers decide what the path means
-            request.prompt_api = lookup.find_prompt_api([found.service], request)
+            request.prompt_api = lookup.find_prompt_api(directory, [found.service], request)
+        request.classification = None  # a choice between services may have classified it for another
         if request.is_application:
             await self._check_access(found)
+        request.model = found.service.pool.routes.classify(request).values.get("model", request.model)
         if len(servers := servers_to_ask(found.service, request)) > 1:  # one of them checks the client's credentials
             answer = await asyncio.create_task(list_loaded_models(servers, directory.shared.model_client))
             return Destination(found.service, found.target, answer, (HTTPStatus.OK,))
@@ -106,7 +111,7 @@ class ServiceFinder:
         if self._directory.is_granted_by_name(service, allowed):
             return
         await self._answer_limited_list()  # the path may have lost the service's name
-        if request.may_name_model and service.pool.models.cards():
+        if request.may_name_model and service.pool.models.cards() and not service.names_model_in_path:
             await self._body.read_for(destination)
         access.check_models(self._directory, service, request, allowed, self._body.named_models)
 
@@ -126,7 +131,7 @@ class ServiceFinder:
             return lookup.for_native_list(directory, request)
         if request.method != "OPTIONS" and (response_id := request.response_id):
             return await self._by_stored_response(response_id)
-        request.model = request.model_in_query
+        request.model = lookup.model_in_path(directory, request) or request.model_in_query
         if not request.model and request.may_name_model:
             await self._body.read_model()
         return await (self._by_model() if request.model else self._without_model())
@@ -160,6 +165,9 @@ class ServiceFinder:
         """Find the service that has stored a response, after a short wait if none is known to."""
         body = self._body
         holder = self._directory.by_stored_response(response_id)
+        if holder is None and (holder := await find_by_state(self._directory, self._request, body.excerpt)):
+            body.hash_prompts([holder])
+            return Destination(holder)
         if holder is None and body.document is not None:
             body.document = {"previous_response_id": response_id}  # spares hashing the prompt for every service
         body.hash_prompts(list(self._directory) if holder is None else [holder])
@@ -187,6 +195,8 @@ class ServiceFinder:
         previous_id = (self._body.document or {}).get("previous_response_id")
         if previous_id and isinstance(previous_id, str):
             return await self._by_stored_response(previous_id)
+        if holder := await find_by_state(self._directory, self._request, self._body.excerpt):
+            return self._best_of([holder])
         found = lookup.for_no_model(self._directory, self._request)
         return found if isinstance(found, Answer) else self._best_of(found)
 
@@ -203,6 +213,8 @@ class ServiceFinder:
             self._body.hash_prompts(services)
         if len(services) == 1:
             return Destination(services[0])
+        if (holder := await find_by_state(directory, request, self._body.excerpt)) and holder in services:
+            return Destination(holder)
         request.has_several_services = True
         await self._body.wait_for_previous_response()
         if remaining := directory.by_model(request.model):  # policies may be removed during the wait

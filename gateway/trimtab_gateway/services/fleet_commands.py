@@ -1,4 +1,4 @@
-"""Requests that change an LLM server, and so must not succeed on only a part of the fleet.
+"""Requests that change a server, and so must not succeed on only a part of the fleet.
 
 A cache reset first goes to one server through the proxy, where that server checks the client's credentials. The
 gateway then repeats it on the others. Other commands cannot be repeated safely, because they may carry one server's
@@ -16,6 +16,7 @@ from urllib.parse import unquote
 from trimtab_gateway.pool import client
 from trimtab_gateway.pool.model_client import KEY_REFUSALS, ModelClient
 from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.profiles.routes import Route
 from trimtab_gateway.request.answer import Answer, Answered, error
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.services.directory import Directory
@@ -27,19 +28,6 @@ RESET_SECONDS = 30.0
 MAX_NAMED_FAILURES = 10
 """Bounds the length of the error message in a large fleet."""
 
-_PREFIX_RESETS = frozenset({"/reset_prefix_cache", "/flush_cache"})
-_RESETS = _PREFIX_RESETS | {"/reset_mm_cache", "/reset_encoder_cache", "/clear_hicache_storage_backend"}
-_OTHER_COMMANDS = re.compile(
-    r"""/(
-        (update|init|start|finish|shutdown|destroy|send|post_process)_(draft_)?weight\w*
-        | sleep | wake_up | (release|resume)_memory_occupation | release_kv_cache_memory
-        | pause | resume | (pause|continue)_generation | abort_requests?
-        | collective_rpc | scale_elastic_ep | set_internal_state | (start|stop)_profile
-        | api/(pull|create|copy|delete)
-    )""",
-    re.VERBOSE,
-)
-"""Routes of vLLM, SGLang and Ollama. They apply to any LLM server, because its kind may not be recognized."""
 _REPORTED_FAILURE = re.compile(rb'"success"\s*:\s*false')
 """vLLM answers this with status 200 while requests still hold blocks."""
 
@@ -47,37 +35,34 @@ _REPORTED_FAILURE = re.compile(rb'"success"\s*:\s*false')
 def check_command(directory: Directory, destination: Destination, request: Request) -> FleetCommand | None:
     """Return a cache reset, which the caller must complete. Raise `Answered` for a command that cannot be forwarded.
 
-    A command that names neither a service nor a model is meant for all LLM services.
+    An LLM's command that names neither a service nor a model is meant for all LLM services.
     """
-    if not (destination.service.pool.settings.llm and is_command(request)):
+    pool = destination.service.pool
+    route = pool.routes.classify(request).route
+    if route.fleet == "one" or request.method == "HEAD":
         return None
-    if destination.target or request.service_name or request.model:
+    if destination.target or request.service_name or request.model or not pool.settings.llm:
         services = directory.by_model(request.model) or [destination.service]
     else:
         services = [each for each in directory if each.pool.settings.llm]
     prefill_policies = {each.prefill_policy for each in services}
     services = [*services, *(each for each in directory.all_services if each.policy in prefill_policies)]
-    command = FleetCommand(request, services, directory.shared.model_client)
+    command = FleetCommand(request, route, services, directory.shared.model_client)
     if not directory.shared.forwards_fleet_commands and (refusal := command.refusal()):
         raise Answered(refusal)
     return command if command.is_reset else None
 
 
-def is_command(request: Request) -> bool:
-    """Return whether a request would change the LLM server that gets it. SGLang accepts some of these by GET."""
-    route = unquote(request.path)
-    return (route in _RESETS or bool(_OTHER_COMMANDS.fullmatch(route))) and request.method not in ("OPTIONS", "HEAD")
-
-
 class FleetCommand:
     """One such request, for the servers of some services."""
 
-    def __init__(self, request: Request, services: Sequence[Service], model_client: ModelClient) -> None:
+    def __init__(self, request: Request, route: Route, services: Sequence[Service], model_client: ModelClient) -> None:
         self._model_client = model_client
         self._request = request
         self._route = unquote(request.path)
         self._servers = [server for service in services for server in service.pool.members.values()]
-        self.is_reset = self._route in _RESETS
+        self.is_reset = route.fleet == "repeat"
+        self._clears_prefix_cache = route.clears_prefix_cache
 
     def refusal(self) -> Answer | None:
         """Return the error for a command that would reach only one of several servers."""
@@ -104,7 +89,7 @@ class FleetCommand:
     async def _reset(self, server: Server, served_by: str) -> str:
         """Reset one server's cache and its prefix index, and return what went wrong, if anything."""
         problem = "" if server.address == served_by else await self._send(server)
-        if not problem and self._route in _PREFIX_RESETS:
+        if not problem and self._clears_prefix_cache:
             for engine in server.engines:
                 server.pool.state.clear_index(engine.stats)
         return problem

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from http import HTTPStatus
 
-from trimtab_gateway.engines.kinds.kind import ModelCard
-from trimtab_gateway.engines.kinds.parsing import read_entries
+from trimtab_gateway.engines.readers.parsing import read_entries
 from trimtab_gateway.pool.model_client import ModelClient, ModelListError
 from trimtab_gateway.pool.pool import Server, Tier
+from trimtab_gateway.profiles.profile import ModelCard
 from trimtab_gateway.request.answer import Answer
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.services.service import Service
@@ -22,7 +22,7 @@ def servers_to_ask(service: Service, request: Request) -> list[Server]:
         return []
     pool = service.pool
     up = (server for server in pool.servers if server.tier < Tier.DOWN)
-    return [server for server in up if pool.models.kind_of(server.endpoint).poll_path == LOADED_MODELS_PATH]
+    return [server for server in up if pool.models.profile_of(server.endpoint).poll_path == LOADED_MODELS_PATH]
 
 
 async def list_loaded_models(servers: list[Server], client: ModelClient) -> Answer:

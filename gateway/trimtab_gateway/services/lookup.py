@@ -8,13 +8,12 @@ from http import HTTPStatus
 from operator import attrgetter
 from urllib.parse import unquote
 
-from trimtab_gateway.engines.kinds import NATIVE_PATHS
-from trimtab_gateway.engines.kinds.kind import ModelCard, PromptApi
-from trimtab_gateway.engines.kinds.sglang import SGLANG
 from trimtab_gateway.pool.model_client import KEY_REFUSALS
+from trimtab_gateway.pool.routes import may_run_model
+from trimtab_gateway.profiles.profile import ModelCard, ModelListing
+from trimtab_gateway.profiles.routes import UNKNOWN_ROUTE, PromptApi
 from trimtab_gateway.request.answer import Answer, error
 from trimtab_gateway.request.headers import SERVICE_HEADER, Request
-from trimtab_gateway.request.routes import is_inference
 from trimtab_gateway.services.directory import PATH_PREFIX, Directory, Unrouted
 from trimtab_gateway.services.service import Service
 
@@ -77,21 +76,40 @@ def for_models(directory: Directory, request: Request) -> Destination | Answer:
     return answer
 
 
-def find_prompt_api(services: Iterable[Service], request: Request) -> PromptApi | None:
+def find_prompt_api(directory: Directory, services: Iterable[Service], request: Request) -> PromptApi | None:
     """Return the native inference API that a request calls, if these services have LLM servers with that API."""
+    method = request.method
     path = request.path
-    if path not in NATIVE_PATHS or request.method != "POST":
+    if directory.shared.profiles.prompt_routes.find(method, path).route is UNKNOWN_ROUTE:
         return None
     pools = (service.pool for service in services if service.pool.settings.llm or service.pool.settings.prefix_aware)
-    kinds = (kind for pool in pools for kind in pool.models.kinds)
-    return next((kind.prompt_apis[path] for kind in kinds if path in kind.prompt_apis), None)
+    profiles = (profile for pool in pools for profile in pool.models.profiles)
+    return next(filter(None, (profile.own_routes.find(method, path).route.prompt for profile in profiles)), None)
+
+
+def model_in_path(directory: Directory, request: Request) -> str:
+    """Return the model that a request's path names, if a service has that model; empty otherwise."""
+    model = directory.shared.profiles.model_routes.find(request.method, request.path).values.get("model", "")
+    return model if model and directory.by_model(model) else ""
 
 
 def with_native_list(directory: Directory, request: Request) -> list[Service]:
     """Return the services whose servers answer a request with their own list of models."""
-    if request.method != "GET" or request.path not in NATIVE_PATHS:
+    if request.path not in directory.shared.profiles.listing_paths:
         return []
-    return [each for each in directory if any(kind.listing_path == request.path for kind in each.pool.models.kinds)]
+    return [service for service in directory if _find_listing(service, request)]
+
+
+def _find_listing(service: Service, request: Request) -> ModelListing | None:
+    listings = filter(None, (profile.listing for profile in service.pool.models.profiles))
+    return next((each for each in listings if (each.method, each.path) == (request.method, request.path)), None)
+
+
+def describe_native_list(service: Service, request: Request, entries: Mapping[str, ModelCard]) -> Answer:
+    """Answer with these entries, in the form in which a service's servers list them."""
+    listing = _find_listing(service, request)
+    listed = [entries[name] for name in sorted(entries)]
+    return Answer(HTTPStatus.OK, {listing.field: listed} if listing and listing.field else listed)
 
 
 def for_native_list(directory: Directory, request: Request) -> Destination | Answer:
@@ -99,19 +117,21 @@ def for_native_list(directory: Directory, request: Request) -> Destination | Ans
     services = with_native_list(directory, request)
     if not services:  # they were removed while the lists were read
         return no_model(directory, request)
+    if len(services) == 1 and services[0].names_model_in_path and not services[0].pool.models.servers_differ:
+        return Destination(services[0])  # a server also lists versions, and the models that it has not loaded
     entries: dict[str, ModelCard] = {}
     for service in services:
         models = service.pool.models
         offered = set(map(models.listed_name, models.cards())) if directory.only() is None else models.remembered
         entries |= {name: entry for name, entry in models.native_list(request.path).items() if name in offered}
-    answer = Answer(HTTPStatus.OK, {"models": [entries[name] for name in sorted(entries)]})
+    answer = describe_native_list(services[0], request, entries)
     return Destination(_first_running(services) or services[0], "", answer, (HTTPStatus.OK, HTTPStatus.NOT_FOUND))
 
 
 def may_name_new_model(service: Service, request: Request) -> bool:
     """Return whether a request may name a model that only one of a service's servers has just downloaded."""
     pool = service.pool
-    swaps_models = len(pool.members) > 1 and any(kind.swaps_models for kind in pool.models.kinds)
+    swaps_models = len(pool.members) > 1 and any(profile.swaps_models for profile in pool.models.profiles)
     return swaps_models and _may_have_more_models(service) and request.calls_generation_api and request.is_body_readable
 
 
@@ -129,7 +149,7 @@ def for_any_model(directory: Directory, request: Request) -> list[Service]:
 def for_native_route(directory: Directory, request: Request) -> Destination | None:
     """Return the service that can judge an unlisted model: the only one, or one whose own API the request calls."""
     owners = filter(_may_have_more_models, _route_owners(directory, request))
-    libraries = [service for service in owners if any(kind.swaps_models for kind in service.pool.models.kinds)]
+    libraries = [service for service in owners if any(profile.swaps_models for profile in service.pool.models.profiles)]
     service = directory.only() or _first_running(libraries)
     return None if service is None else Destination(service)
 
@@ -148,7 +168,7 @@ def for_unlisted_model(directory: Directory, model: str) -> Destination | Answer
     """Return the service that may have a model which no server lists, or 404. `routing.models` rules a service out."""
     base = model.partition(":")[0]
     for owner in filter(_may_have_more_models, directory.by_model(base)):
-        if SGLANG.owns(owner.pool.models.cards().get(base, {})):
+        if directory.shared.profiles["sglang"].owns(owner.pool.models.cards().get(base, {})):
             return Destination(owner)
     unreadable = list(filter(_has_unreadable_models, directory))
     if len(unreadable) == 1:
@@ -172,7 +192,9 @@ def for_no_model(directory: Directory, request: Request) -> list[Service] | Answ
         services = [each for each in services if directory.inference_pools.identifies(each.pool.members)] or services
     are_llms = all(service.pool.settings.llm for service in services)
     owners = _route_owners(services, request)
-    if not is_inference(request, is_llm=are_llms):
+    profiles = directory.shared.profiles
+    table = profiles.routes_for(frozenset({profiles.openai if are_llms else profiles.http}))
+    if not may_run_model(table.find(request.method, request.path).route, request.method, is_llm=are_llms):
         if service := _first_running(owners) or _first_running(services):
             return [service]
         if request.path == HEALTH_PATH:  # a health check must not start a service
@@ -202,12 +224,17 @@ def _interchangeable(services: list[Service], request: Request) -> list[Service]
 
 def _route_owners(services: Iterable[Service], request: Request) -> list[Service]:
     """Return the services that have a server whose own API a request calls."""
-    return [each for each in services if any(kind.has_route(request.path) for kind in each.pool.models.kinds)]
+    return [service for service in services if _has_own_route(service, request)]
+
+
+def _has_own_route(service: Service, request: Request) -> bool:
+    engines = (profile for profile in service.pool.models.profiles if profile.is_llm or profile.listing)
+    return any(each.own_routes.find(request.method, request.path).route is not UNKNOWN_ROUTE for each in engines)
 
 
 def _accepts_any_model(service: Service) -> bool:
     """Return whether a service's servers are known to ignore the model's name."""
-    return {kind.accepts_any_model for kind in service.pool.models.kinds} == {True}
+    return {profile.accepts_any_model for profile in service.pool.models.profiles} == {True}
 
 
 def _first_running(services: Iterable[Service]) -> Service | None:

@@ -19,8 +19,6 @@ from trimtab_gateway.admission.exchange import PermitExchange
 from trimtab_gateway.admission.hold_queue import WAIT_REQUESTS, WAIT_SECONDS, HoldQueue
 from trimtab_gateway.admission.leases import Leases
 from trimtab_gateway.admission.messages import RefusalSummary
-from trimtab_gateway.engines.kinds import GENERIC
-from trimtab_gateway.engines.kinds.vllm import VLLM
 from trimtab_gateway.grpc.stream import WatchRegistry
 from trimtab_gateway.lag import Lag
 from trimtab_gateway.pool.adapter_loader import AdapterLoader
@@ -34,10 +32,14 @@ from trimtab_gateway.pool.pool import Pool, Tier
 from trimtab_gateway.pool.probe import Probe, Prober, probe
 from trimtab_gateway.pool.upstream import Upstream, Upstreams
 from trimtab_gateway.prefill.link import PrefillLink
+from trimtab_gateway.profiles.catalog import Profiles
+from trimtab_gateway.profiles.routes import Route
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.scheduler import Scheduler
 from trimtab_gateway.services.direct import DirectService
+from trimtab_gateway.state.bindings import Bindings, Memory
+from trimtab_gateway.state.follow_up import FollowUp
 from trimtab_gateway.tasks import BackgroundTasks
 
 
@@ -73,7 +75,9 @@ class Shared:
         fallback: the servers to use until any others are known.
         assignments: the requests in flight, by the id under which the proxy reports them.
         has_bypassed: whether Envoy has ever balanced requests by itself, which are not among those.
-        may_have_llm_servers: false once all services are known, and none is an LLM's.
+        guarded_routes: see `access.find_guarded_routes`; None until the services are known.
+        follows_ids: whether a random id binds requests to the server that has issued it, also without a profile.
+        bindings: which server holds which name, for all services.
         jobs: the queues of HTTP jobs; None without `--jobs`.
     """
 
@@ -99,7 +103,14 @@ class Shared:
     assignments: dict[str, Assignment] = field(default_factory=dict)
     has_bypassed: bool = False
     jobs: JobQueues | None = None
-    may_have_llm_servers: bool = True
+    guarded_routes: tuple[Route, ...] | None = None
+    follows_ids: bool = True
+    bindings: Memory = field(default_factory=Memory)
+
+    @property
+    def profiles(self) -> Profiles:
+        """The kinds of server that the gateway knows."""
+        return self.model_client.profiles
 
 
 class Service:
@@ -127,7 +138,8 @@ class Service:
         self.ignores_slots = False
         self.is_bypassed = False
         self.overloads = 0
-        self.pool = pool = Pool(state, clock, shared.upstreams)
+        self.pool = pool = Pool(state, clock, shared.upstreams, shared.profiles)
+        self.bindings = Bindings(self.policy, shared.bindings, redis, shared.redis_timeout_seconds, clock)
         self.scheduler = Scheduler(pool, shared.assignments, shared.random, clock)
         cold_start = ColdStart(pool, self._are_servers_usable)
         self.hold_queue = HoldQueue(self.scheduler, cold_start, shared.wait_seconds, shared.wait_requests, clock=clock)
@@ -149,8 +161,24 @@ class Service:
     def is_discovered(self) -> bool:
         """Whether every server has been looked up, and asked for its models if routing depends on them."""
         pool = self.pool
-        lacks_models = self._shared.routes_by_model and (pool.models.unasked() or not self._model_store.has_loaded)
-        return not (lacks_models or pool.resolver.unresolved())
+        needs_models = self._shared.routes_by_model or (pool.models.is_enabled and self.names_model_in_path)
+        lacks_models = needs_models and (pool.models.unasked() or not self._model_store.has_loaded)
+        return not (lacks_models or pool.resolver.unresolved() or self.discovery.awaits_first_look)
+
+    @property
+    def names_model_in_path(self) -> bool:
+        """Whether its servers have models, but not OpenAI's API."""
+        return any(profile.listing and not profile.lists_models for profile in self.pool.routes.profiles)
+
+    @property
+    def has_state(self) -> bool:
+        """Whether any of its routes may get follow-ups."""
+        return self.pool.routes.state.has_sessions or self.bindings.has_shown_state
+
+    def follow_up(self, request: Request) -> FollowUp:
+        """Return the stages that find the server with a request's state."""
+        shared = self._shared
+        return FollowUp(request, self.scheduler, self.bindings, shared.clock, follows_ids=shared.follows_ids)
 
     @property
     def balancer(self) -> Balancing:
@@ -213,8 +241,7 @@ class Service:
         problems = [status.fault] if status.fault else []
         problems += pool.problems()
         problems += self.discovery.problems()
-        if self._model_store.error:
-            problems.append(f"cannot keep the model names in Redis: {self._model_store.error}")
+        problems += self._find_redis_problems()
         routing = f"requests go to {_count(len(pool.serving()), 'server')}"
         if pool.is_asleep:
             routing = "the service sleeps, and requests wait"
@@ -236,11 +263,25 @@ class Service:
             summary += f", servers from {pool.source.name}"
         return summary, problems
 
+    def _find_redis_problems(self) -> list[str]:
+        """Describe what could not be stored."""
+        problems = []
+        if self._model_store.error:
+            problems.append(f"cannot keep the model names in Redis: {self._model_store.error}")
+        if self.bindings.error:
+            problems.append(
+                f"cannot share sessions and ids through Redis, so other gateways lack them: {self.bindings.error}; "
+                "if Redis has an ACL, see the user `gateway` in manifests/redis/users.acl"
+            )
+        return problems
+
     def find_unenforced(self) -> list[str]:
         """Describe each stated target or limit that has no effect on this service's servers."""
         stated = self.wanted_targets or self.hold_queue.stated_rules
         problems = [] if self.discovery.is_recognising else describe_unenforced(stated, self.pool)
-        kinds = sorted(kind.name for kind in self.pool.models.kinds if kind not in (VLLM, GENERIC))
+        kinds = sorted(
+            profile.name for profile in self.pool.models.profiles if profile.is_llm and profile.name != "vllm"
+        )
         if self.prefill is not None and kinds and not self.pool.settings.prefill_sidecar:
             problems.append(
                 f"the gateway can split requests only for vLLM, and these decode servers run {' and '.join(kinds)}; "
@@ -259,18 +300,24 @@ class Service:
 
     def _on_pool_update(self) -> None:
         """Have any new servers discovered."""
-        settings = self.pool.settings
-        self.pool.models.is_enabled = self._shared.routes_by_model or settings.llm or settings.prefix_aware
+        self.pool.models.is_enabled = self._needs_models()
         self.discovery.on_members()
         self._report_change()
 
+    def _needs_models(self) -> bool:
+        """Return whether routing depends on the servers' models."""
+        settings = self.pool.settings
+        return self._shared.routes_by_model or settings.llm or settings.prefix_aware or self.names_model_in_path
+
     def _on_availability(self) -> None:
         """Have the name of a server that is down looked up again."""
-        self.discovery.on_members()
+        self.discovery.on_availability()
         self._report_change()
 
     def _on_discovery(self) -> None:
         """Pass on what discovery has found, and spread an adapter that one server has just loaded."""
+        if not self.pool.models.is_enabled and self._needs_models():
+            self._on_pool_update()
         for model in self.pool.models.take_new_names():
             self.spread_adapter(model)
         self._model_store.sync_soon()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from trimtab_gateway.engines.kinds.parsing import read_object
+from trimtab_gateway.engines.readers.parsing import read_object
 
 OPENAPI_PATH = "/openapi.json"
 MAX_QUOTED_CHARACTERS = 80

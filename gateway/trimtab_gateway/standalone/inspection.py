@@ -7,12 +7,11 @@ import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from trimtab_gateway.engines.kinds import GENERIC, Kind, recognise_page, signature_paths
-from trimtab_gateway.engines.kinds.kind import METRICS_PATH
 from trimtab_gateway.pool.client import NotHttp
 from trimtab_gateway.pool.model_client import ModelClient, ModelListError, NoModelList
 from trimtab_gateway.pool.models import ModelList
 from trimtab_gateway.pool.upstream import Upstream
+from trimtab_gateway.profiles.profile import METRICS_PATH, Profile
 from trimtab_gateway.standalone.apps import GRPC_APP, MODEL_APP, OPENAPI_PATH, App, parse_app
 
 _METRIC_NAME = re.compile(r"^[a-zA-Z_:][\w:]*", re.MULTILINE)
@@ -23,13 +22,14 @@ class Identity:
     """What a server has said about itself.
 
     Attributes:
-        llm_kind: the name of its preset or kind; empty if it is not an LLM server.
+        llm_kind: the name of its preset or profile; empty if it is not an LLM server.
         models: its base models, without adapters; None if they could not be read.
         error: why not.
         engines: its data-parallel ranks; None if its metrics could not be read, or do not say.
         swaps_models: whether it loads its models on demand.
         path: the one page to read for as long as it lists these models; empty if the search has not ended.
         app: its application or protocol; None if that could not be read.
+        profile: what it has been recognised as, unless that is an LLM engine or nothing.
     """
 
     llm_kind: str = ""
@@ -41,11 +41,14 @@ class Identity:
     swaps_models: bool = False
     path: str = ""
     app: App | None = None
+    profile: Profile | None = None
 
     def describe(self) -> str:
         """Return a few words for the log and the dashboard."""
         if self.app == GRPC_APP:
             return "gRPC server"
+        if self.profile is not None and not self.llm_kind:
+            return self.profile.title
         if not self.llm_kind:
             return "not identified yet" if self.models is None else "HTTP server"
         parts = [self.llm_kind]
@@ -59,7 +62,7 @@ class Identity:
 
 
 class Inspector:
-    """Reads a server's models, and then only pages that are safe for its kind.
+    """Reads a server's models, and then only pages that are safe for its profile.
 
     Args:
         llm_kinds: the metrics that identify each LLM preset.
@@ -82,23 +85,30 @@ class Inspector:
             error = str(failure)
         base_models = tuple(sorted(name for name, card in (cards or {}).items() if not card.get("parent")))
         known_path = last.path if base_models == last.models else ""
-        kind, path, page = await self._recognise(upstream, cards, known_path)
+        profile, path, page = await self._recognise(upstream, cards, known_path)
         preset = await asyncio.to_thread(self._match_preset, page)
-        is_llm = cards is not None or kind is not GENERIC
-        setup = kind.parse_setup(page)
+        is_llm = cards is not None or not profile.is_generic
+        setup = profile.reader.parse_setup(page)
         app = MODEL_APP if preset or is_llm else None
         if not (app or error):
             app = await self._read_app(upstream)
+            try:
+                profile = (
+                    await self._model_client.recognise(upstream, self._model_client.profiles.app_paths()) or profile
+                )
+            except ModelListError as failure:
+                error = str(failure)
         return Identity(
-            llm_kind=preset or (kind.name if is_llm else ""),
+            llm_kind=preset or (profile.title if is_llm else ""),
             models=None if error else base_models,
             cache_tokens=setup.cache_tokens,
             is_asleep=setup.is_asleep,
             error=error,
             engines=setup.engines,
-            swaps_models=kind.swaps_models,
+            swaps_models=profile.swaps_models,
             path="" if error else path,
             app=app,
+            profile=None if profile.is_generic or profile.is_llm else profile,
         )
 
     async def _read_app(self, upstream: Upstream) -> App | None:
@@ -109,20 +119,23 @@ class Inspector:
             return None
         return await asyncio.to_thread(parse_app, page)
 
-    async def _recognise(self, upstream: Upstream, cards: ModelList | None, known_path: str) -> tuple[Kind, str, bytes]:
-        """Return a server's kind, and the path and content of its kind's own page, or else of its metrics."""
-        kind = GENERIC if cards is None else cards.kind
-        own_path = kind.poll_path or known_path
+    async def _recognise(
+        self, upstream: Upstream, cards: ModelList | None, known_path: str
+    ) -> tuple[Profile, str, bytes]:
+        """Return a server's profile, and the path and content of its profile's own page, or else of its metrics."""
+        profiles = self._model_client.profiles
+        profile = profiles.http if cards is None else cards.profile
+        own_path = profile.poll_path or known_path or ("" if profile.is_generic else METRICS_PATH)
         pages = {}
         try:
-            for path in [own_path] if own_path else signature_paths(cards):
+            for path in [own_path] if own_path else profiles.engine_paths(cards):
                 pages[path] = page = await self._model_client.read_page(upstream, path)
-                if (signed := recognise_page(path, page)) is not GENERIC:
+                if (profile.is_generic or profile.is_llm) and (signed := profiles.recognise_page(path, page)):
                     return signed, path, page
         except ModelListError:  # the monitor keeps what it knows, and asks again
-            return kind, own_path, pages.get(METRICS_PATH, b"")
+            return profile, own_path, pages.get(METRICS_PATH, b"")
         path = own_path or METRICS_PATH
-        return kind, path, pages[path]
+        return profile, path, pages[path]
 
     def _match_preset(self, page: bytes) -> str:
         """Return the LLM preset whose metrics a page has; empty if there is none."""

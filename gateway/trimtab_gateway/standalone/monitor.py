@@ -82,6 +82,7 @@ class ServerMonitor:
             cache_tokens=self.identity.cache_tokens,
             description=self.identity.describe(),
             engines=self.identity.engines if has_ranks else None,
+            profile=self.identity.profile or self._shared.profiles.http,
         )
 
     async def run(self) -> None:
@@ -110,15 +111,14 @@ class ServerMonitor:
             self.is_identified = False
             server = self._find_server(self.endpoint)  # it may have moved to another pool in the meantime
             server.pool.record_probe(server, error)
-            server.pool.suspect(server)
+            server.awaits_inspection = True
             return
-        if self._is_down:
-            self._is_down = False
-            self._came_up_at = self._shared.clock.time()  # with an empty cache
-            self._inspect_at = -inf
-        if self._shared.clock.monotonic() >= self._inspect_at:
+        if self._is_down or self._shared.clock.monotonic() >= self._inspect_at:
             last = self.identity if self.is_identified else Identity()
             self._record(await self._inspect(upstream, last))
+        if self._is_down:
+            self._is_down = False
+            self._came_up_at = self._shared.clock.time()  # which gives it a new record, with an empty cache
 
     def _record(self, identity: Identity) -> None:
         """Take in the result of an inspection, and schedule the next one."""

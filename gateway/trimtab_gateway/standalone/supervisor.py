@@ -11,7 +11,6 @@ from typing import Any
 
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import GatewaySettings, Keys
-from trimtab_gateway.engines.kinds import GENERIC
 from trimtab_gateway.pool.dns import Resolver
 from trimtab_gateway.pool.membership import StaticMembership
 from trimtab_gateway.pool.pool import Server
@@ -303,8 +302,9 @@ class StaticSupervisor:
     ) -> None:
         """Give a service its servers, and the settings for their kind."""
         listed = self._listed
-        kinds = {monitor.identity.llm_kind for monitor in monitors}
-        is_llm = bool(prefill or kinds - ({"", GENERIC.name} if stated.has_slots else {""}))
+        kinds = {monitor.identity.llm_kind for monitor in monitors if monitor.identity.profile is None}
+        unrecognised = self._directory.shared.profiles.openai.title
+        is_llm = bool(prefill or kinds - ({"", unrecognised} if stated.has_slots else {""}))
         has_identified = any(monitor.is_identified for monitor in monitors)
         running.membership.listed = [monitor.member(has_identified_peer=has_identified) for monitor in monitors]
         file_problem = listed.file.current.problem if listed.file else ""

@@ -6,7 +6,7 @@ from support.admission_desk import SLO, Desk
 from trimtab.contract import Admission
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.waiter import Gate, Room
-from trimtab_gateway.engines.kinds import vllm
+from trimtab_gateway.engines.readers import vllm
 from trimtab_gateway.pool.models import parse_cards
 
 LONG = "x" * 200_000
@@ -74,7 +74,7 @@ vllm:request_prefill_kv_computed_tokens_sum{engine="0"} 900
     ("owner", "ranking", "problems"),
     [
         pytest.param("vllm", {}, [], id="vLLM"),
-        pytest.param("sglang", {}, ["itl is not enforced"], id="SGLang"),
+        pytest.param("sglang", {}, [], id="SGLang"),
         pytest.param("other", {"admission": Admission(2.0)}, ["the SLO is not enforced for"], id="no metrics"),
         pytest.param("other", {"admission": Admission(2.0, queue="jobs")}, [], id="that, with a limit"),
         pytest.param("other", {"admission": None}, [], id="no admission control"),

@@ -4,9 +4,9 @@ import pytest
 from support.gateway_pools import MODEL, Pools, endpoint
 
 from trimtab.contract import Admission, Balancing
-from trimtab_gateway.engines.kinds.ollama import OLLAMA
 from trimtab_gateway.lag import Lag
 from trimtab_gateway.pool.models import parse_cards
+from trimtab_gateway.profiles.catalog import shipped_profiles
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.services.bypass import Bypass
 
@@ -106,7 +106,7 @@ def add_unknown_server(pool):
 
 
 def swap_models(pool):
-    vars(pool.models)["kinds"] = [OLLAMA]
+    vars(pool.models)["profiles"] = [shipped_profiles()["ollama"]]
 
 
 @pytest.mark.parametrize("change", [load_adapter, put_to_sleep, add_unknown_server, swap_models])

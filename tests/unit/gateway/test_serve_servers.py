@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_gateway.engines.kinds import recognise_page
+from trimtab_gateway.profiles.catalog import shipped_profiles
 from trimtab_gateway.standalone.grouping import group_servers
 from trimtab_gateway.standalone.inspection import Identity
 from trimtab_gateway.standalone.url_file import MAX_BYTES, UrlFile
@@ -149,7 +149,8 @@ def test_a_file_that_cannot_be_read_keeps_its_servers(tmp_path, spoil, cause):
 
 
 def read_setup(metrics):
-    return recognise_page("/metrics", metrics.encode()).parse_setup(metrics.encode())
+    profile = shipped_profiles().recognise_page("/metrics", metrics.encode()) or shipped_profiles().http
+    return profile.reader.parse_setup(metrics.encode())
 
 
 def vllm(*engines):

@@ -13,8 +13,9 @@ from trimtab_gateway.commands.serve.arguments import add_serve_arguments
 from trimtab_gateway.commands.serve.balancer import check_balancer
 from trimtab_gateway.commands.serve.policy import Listing, service_settings
 from trimtab_gateway.pool.client import NotHttp
-from trimtab_gateway.pool.model_client import ModelListError, NoModelList
+from trimtab_gateway.pool.model_client import ModelClient, ModelListError, NoModelList
 from trimtab_gateway.pool.upstream import Upstream
+from trimtab_gateway.profiles.catalog import shipped_profiles
 from trimtab_gateway.standalone.apps import GRPC_APP, describe_mixture, parse_app
 from trimtab_gateway.standalone.inspection import Identity, Inspector
 from trimtab_gateway.standalone.names import split_entries
@@ -166,6 +167,9 @@ def test_apps_differ_by_title_or_routes(page, difference):
 )
 def test_an_inspection_finds_a_servers_app(cause, page, app):
     class Client:
+        profiles = shipped_profiles()
+        recognise = ModelClient.recognise
+
         async def fetch(self, _upstream):
             raise NoModelList from cause
 

@@ -10,22 +10,21 @@ from hypothesis import strategies as st
 from support.gateway_pools import Pools, endpoint
 
 from trimtab.balancer.prompt import MEDIA_BYTES
-from trimtab_gateway.engines.kinds import GENERIC, KINDS, recognise_page, signature_paths
-from trimtab_gateway.engines.kinds.llamacpp import LLAMACPP, LLAMACPP_ROUTER
-from trimtab_gateway.engines.kinds.ollama import OLLAMA
-from trimtab_gateway.engines.kinds.sglang import SGLANG
-from trimtab_gateway.engines.kinds.vllm import VLLM
 from trimtab_gateway.engines.reading import EngineReading, Reading
 from trimtab_gateway.pool.model_client import ModelListError
 from trimtab_gateway.pool.models import parse_cards
 from trimtab_gateway.pool.upstream import Upstream
+from trimtab_gateway.profiles.catalog import shipped_profiles
 from trimtab_gateway.request.document import ModelScanner, read_body
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.services import lookup
 from trimtab_gateway.standalone.grouping import group_servers
 from trimtab_gateway.standalone.inspection import Identity, Inspector
 
-LMDEPLOY, NIM, TRTLLM = ({kind.name: kind for kind in KINDS}[name] for name in ("lmdeploy", "nim", "trtllm-serve"))
+PROFILES = shipped_profiles()
+VLLM, SGLANG, OLLAMA, GENERIC = (PROFILES[name] for name in ("vllm", "sglang", "ollama", "openai"))
+LLAMACPP, LLAMACPP_ROUTER = PROFILES["llama-cpp"], PROFILES["llama-cpp-router"]
+LMDEPLOY, NIM, TRTLLM = (PROFILES[name] for name in ("lmdeploy", "nim", "trtllm-serve"))
 VLLM_RANKS = b"""# TYPE vllm:num_requests_running gauge
 vllm:num_requests_running{engine="10",model_name="a} #b"} 5.0
 vllm:num_requests_running{engine="9",model_name="a} #b"} 3.0 1700000000
@@ -73,16 +72,18 @@ PAGES = {
 
 @pytest.mark.parametrize(("kind", "page", "reading"), PAGES.values(), ids=PAGES)
 def test_a_page_gives_its_valid_values(kind, page, reading):
-    assert kind.parse(page) == reading
+    assert kind.reader.parse(page) == reading
 
 
 @given(st.sampled_from([page for _, page, _ in PAGES.values()]), st.integers(0, 600), st.binary(max_size=4))
 def test_a_damaged_page_never_raises_or_gives_an_invalid_value(page, position, damage):
     position %= len(page) + 1
-    for kind in KINDS:
+    for kind in PROFILES:
         for damaged in (page[:position], page[:position] + damage + page[position + 1 :]):
-            kind.parse_setup(damaged)
-            assert all(value is None or 0 <= value < inf for engine in kind.parse(damaged).engines for value in engine)
+            kind.reader.parse_setup(damaged)
+            assert all(
+                value is None or 0 <= value < inf for engine in kind.reader.parse(damaged).engines for value in engine
+            )
 
 
 @pytest.mark.parametrize(
@@ -90,6 +91,7 @@ def test_a_damaged_page_never_raises_or_gives_an_invalid_value(page, position, d
     [
         ({"owned_by": "vllm"}, VLLM),
         ({"owned_by": "sglang"}, SGLANG),
+        ({"owned_by": "sglang", "task_type": "T2I"}, PROFILES["sglang-diffusion"]),
         ({"owned_by": "library"}, OLLAMA),
         ({"owned_by": "llamacpp"}, LLAMACPP),
         ({"owned_by": "llamacpp", "status": {}}, LLAMACPP_ROUTER),
@@ -101,14 +103,16 @@ def test_a_damaged_page_never_raises_or_gives_an_invalid_value(page, position, d
     ids=lambda value: getattr(value, "name", ""),
 )
 def test_a_list_of_models_identifies_its_server(fields, kind):
-    assert parse_cards([{"id": "m", **fields}]).kind is kind
+    assert parse_cards([{"id": "m", **fields}]).profile is kind
 
 
 def test_only_a_server_that_could_be_ollama_or_nim_is_asked_for_more_than_its_metrics():
-    assert signature_paths(None) == signature_paths(parse_cards([{"id": "m"}])) == ["/metrics"]
-    assert signature_paths({}) == signature_paths(parse_cards([{"id": "team/m:1"}])) == ["/metrics", "/api/ps"]
-    assert recognise_page("/api/ps", b'{"models":[]}') is OLLAMA
-    assert signature_paths(parse_cards([{"id": "m", "owned_by": "system"}])) == ["/metrics", "/v1/metrics"]
+    assert PROFILES.engine_paths(None) == PROFILES.engine_paths(parse_cards([{"id": "m"}])) == ["/metrics"]
+    assert (
+        PROFILES.engine_paths({}) == PROFILES.engine_paths(parse_cards([{"id": "team/m:1"}])) == ["/metrics", "/api/ps"]
+    )
+    assert PROFILES.recognise_page("/api/ps", b'{"models":[]}') is OLLAMA
+    assert PROFILES.engine_paths(parse_cards([{"id": "m", "owned_by": "system"}])) == ["/metrics", "/v1/metrics"]
 
 
 @pytest.mark.parametrize(
@@ -117,12 +121,12 @@ def test_only_a_server_that_could_be_ollama_or_nim_is_asked_for_more_than_its_me
         pytest.param("/metrics", LMDEPLOY_RANKS, LMDEPLOY, id="lmdeploy"),
         pytest.param("/v1/metrics", NIM_GAUGES, NIM, id="nim"),
         pytest.param("/v1/metrics", b"# TYPE num_requests_running gauge\n", NIM, id="unused nim"),
-        pytest.param("/metrics", NIM_GAUGES, GENERIC, id="the names of nim on another page"),
-        pytest.param("/v1/metrics", b"app_num_requests_running 1\nnum_requests_running_max 1", GENERIC, id="similar"),
+        pytest.param("/metrics", NIM_GAUGES, None, id="the names of nim on another page"),
+        pytest.param("/v1/metrics", b"app_num_requests_running 1\nnum_requests_running_max 1", None, id="similar"),
     ],
 )
 def test_a_page_identifies_only_its_own_server(path, page, kind):
-    assert recognise_page(path, page) is kind
+    assert PROFILES.recognise_page(path, page) is kind
 
 
 class Pages:
@@ -132,6 +136,8 @@ class Pages:
         self.card = {"id": "m", "owned_by": owner}
         self.pages = pages
         self.paths = []
+
+    profiles = shipped_profiles()
 
     async def fetch(self, _upstream):
         return parse_cards([self.card])
@@ -160,7 +166,7 @@ class Pages:
 def test_serve_reads_only_one_page_of_a_server_that_it_has_inspected(owner, pages, kind, path):
     server = Pages(owner, pages)
     first = server.inspect(Identity())
-    assert first.llm_kind == kind.name
+    assert first.llm_kind == kind.title
     assert server.inspect(first) == first
     assert server.paths == [path]
 
@@ -197,7 +203,7 @@ def add(pools, owner, libraries, *, llm=True):
 
 def request_for(services, path, method="POST"):
     request = Request({":method": method, ":path": path}, has_body=method == "POST")
-    request.prompt_api = lookup.find_prompt_api(services, request)
+    request.prompt_api = lookup.find_prompt_api(services, services, request)
     return request
 
 

@@ -8,9 +8,9 @@ import pytest
 
 from lab.clock import VirtualEventLoop
 from trimtab.contract import GatewaySettings
-from trimtab_gateway.engines.kinds import GENERIC
 from trimtab_gateway.pool.model_client import NoModelList
 from trimtab_gateway.pool.probe import ProbeResult
+from trimtab_gateway.profiles.catalog import shipped_profiles
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.services import lookup
 from trimtab_gateway.services.directory import Directory
@@ -60,11 +60,13 @@ class World:
         self.inspections += 1
         return self.servers[upstream.address]
 
+    profiles = shipped_profiles()
+
     async def fetch(self, _upstream):
         raise NoModelList
 
     async def recognise(self, _upstream, _paths):
-        return GENERIC
+        return None
 
     async def after(self, seconds):
         """Return the addresses that get each service's requests after this time."""

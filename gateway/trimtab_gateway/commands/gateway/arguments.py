@@ -13,11 +13,13 @@ from trimtab_gateway.commands.gateway import (
     job_options,
     listener_options,
     prefill_options,
+    profile_options,
     telemetry_options,
     upstream_options,
 )
 
 FEATURE_OPTIONS = (
+    profile_options,
     upstream_options,
     prefill_options,
     fleet_options,

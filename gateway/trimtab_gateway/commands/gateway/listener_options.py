@@ -76,7 +76,7 @@ def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
         if cert_file:
             features.append(ListenerTls(cert_flag, cert_file, key_file or cert_file))
         if api_keys_file := _parse_path("--api-keys-file", arguments.api_keys_file):
-            features.append(ApiKeys("--api-keys-file", api_keys_file, lambda: shared.may_have_llm_servers))
+            features.append(ApiKeys("--api-keys-file", api_keys_file, lambda: shared.guarded_routes, shared.profiles))
             shared.has_authenticated_tenants = True
         if arguments.allow_origin is not None:
             features.append(AllowedOrigins(arguments.allow_origin))

@@ -20,6 +20,7 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
         if not engine.is_failing:
             predictions = engine.state.predictions
             requests = engine.stats.fleet_requests() if uses_peer_load else engine.stats.in_flight
+            requests += engine.state.tasks.count
             # A low weight, as for a pod that is warming up, counts only once the server has a request.
             slowdown = max(predictions.slowdown, slowdowns_by_weight.get(engine.endpoint, 0.0))
             finishes[engine] = (requests + predictions.claimed) * slowdown + predictions.slowdown

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from operator import attrgetter
 
-from trimtab_gateway.pool.pool import Engine, Tier
+from trimtab_gateway.pool.pool import Engine, Pool, Tier
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.context import Context
 
 _TIER = attrgetter("tier")
-_MODEL_ROUTES = re.compile(
-    r"/(completions|batch|embeddings|embed|pooling|classify|score|rerank|generate|invocations|transcriptions|translations)$"
-)
-"""vLLM's routes that run the model. Any other may be needed to update or wake a sleeping server."""
 
 
 def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
@@ -22,11 +17,15 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     if not any(map(_TIER, engines)):
         return engines
     best_tier = min(map(_TIER, engines))
-    if best_tier is Tier.ASLEEP and _runs_model(context.request):
+    if best_tier is Tier.ASLEEP and _runs_model(context.request, context.pools[0]):
         return ()
+    if best_tier is Tier.DOWN and context.request.is_job:  # a server that is loading would fail it for good
+        engines = [engine for engine in engines if not (engine.server.profile.ready or engine.server.awaits_inspection)]
     return [engine for engine in engines if engine.tier == best_tier]
 
 
-def _runs_model(request: Request) -> bool:
-    """Return whether a request would hang on a sleeping server."""
-    return request.calls_generation_api or (request.method == "POST" and bool(_MODEL_ROUTES.search(request.path)))
+def _runs_model(request: Request, pool: Pool) -> bool:
+    """Return whether a request would hang on a sleeping server. An unlisted route may be needed to wake it."""
+    classification = pool.routes.classify(request)
+    is_listed = classification.route.is_listed or request.path.endswith("/invocations")
+    return request.calls_generation_api or (classification.is_inference and is_listed)

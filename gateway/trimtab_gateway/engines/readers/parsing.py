@@ -100,18 +100,22 @@ def to_size(value: object) -> int:
     return int(to_number(value, MAX_CACHE_TOKENS) or 0)
 
 
+def _read_json(page: bytes) -> object:
+    try:
+        return json.loads(page)
+    except (ValueError, RecursionError):
+        return None
+
+
 def read_object(page: bytes) -> Mapping[str, Any]:
     """Return a JSON object; an empty one if the page is anything else."""
-    try:
-        document = json.loads(page)
-    except (ValueError, RecursionError):
-        return {}
+    document = _read_json(page)
     return document if isinstance(document, dict) else {}
 
 
 def read_entries(page: bytes, field: str, key: str) -> dict[str, Mapping[str, Any]] | None:
     """Return the objects in a JSON list by their text field `key`; None if the page has no such list."""
-    entries = read_object(page).get(field)
+    entries = read_object(page).get(field) if field else _read_json(page)
     if not isinstance(entries, list):
         return None
     return {entry[key]: entry for entry in entries if isinstance(entry, dict) and isinstance(entry.get(key), str)}

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import re
-
-from trimtab_gateway.engines.kinds.generic import adapter_aliases
-from trimtab_gateway.engines.kinds.kind import METRICS_PATH, Kind, PromptApi, Setup
-from trimtab_gateway.engines.kinds.parsing import MAX_REQUESTS, count_ranks, read_samples, sort_ranks, sum_by, to_size
-from trimtab_gateway.engines.reading import EngineReading, Reading
+from trimtab_gateway.engines.readers.parsing import MAX_REQUESTS, count_ranks, read_samples, sort_ranks, sum_by, to_size
+from trimtab_gateway.engines.reading import EngineReading, Reading, Setup
 
 
 def parse(page: bytes) -> Reading:
@@ -39,16 +35,3 @@ def parse_setup(page: bytes) -> Setup:
     # With DP attention, only the first rank has a tp_rank of 0. The others may be on nodes that are not shown.
     first_schedulers = [(labels, value) for labels, value in samples if labels.get("tp_rank", "0") == "0"]
     return Setup(cache_tokens=sum(size_by_rank.values()) or None, engines=count_ranks("dp_rank", first_schedulers))
-
-
-SGLANG = Kind(
-    name="sglang",
-    owns=lambda card: card.get("owned_by") == "sglang",
-    signature=re.compile(rb"^sglang:", re.MULTILINE),
-    poll_path=METRICS_PATH,
-    parse=parse,
-    reports_queue=True,
-    parse_setup=parse_setup,
-    aliases=adapter_aliases,
-    prompt_apis={"/generate": PromptApi(("lora_path", "text", "input_ids"), ("sampling_params", "max_new_tokens"))},
-)

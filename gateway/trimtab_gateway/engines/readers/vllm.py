@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import re
-
-from trimtab_gateway.engines.kinds.kind import METRICS_PATH, Kind, Setup
-from trimtab_gateway.engines.kinds.parsing import (
+from trimtab_gateway.engines.readers.parsing import (
     MAX_COUNTER,
     MAX_REQUESTS,
     count_ranks,
@@ -14,7 +11,7 @@ from trimtab_gateway.engines.kinds.parsing import (
     sum_by,
     to_size,
 )
-from trimtab_gateway.engines.reading import EngineReading, Reading
+from trimtab_gateway.engines.reading import EngineReading, Reading, Setup
 
 _RUNNING = b"vllm:num_requests_running"
 
@@ -85,15 +82,3 @@ def parse_setup(page: bytes) -> Setup:
         engines=count_ranks("engine", read_samples(page, _RUNNING)),
         is_asleep=bool(_read_sleep(page)),
     )
-
-
-VLLM = Kind(
-    name="vllm",
-    owns=lambda card: card.get("owned_by") == "vllm",
-    signature=re.compile(rb"^vllm:", re.MULTILINE),
-    poll_path=METRICS_PATH,
-    parse=parse,
-    parse_setup=parse_setup,
-    reports_queue=True,
-    reports_itl=True,
-)

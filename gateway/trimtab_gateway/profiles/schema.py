@@ -1,0 +1,193 @@
+"""The schema of a profile's file. The descriptions become the reference page and the JSON Schema."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Literal, Self
+
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+
+from trimtab_common.policy.base import DNS_NAME, Section
+from trimtab_gateway.profiles.patterns import RoutePattern
+
+
+def _check_route(text: str) -> str:
+    RoutePattern(text)
+    return text
+
+
+def _check_path(text: str) -> str:
+    if not re.fullmatch(r"/[!-~]*", text):
+        raise ValueError("expected a path that begins with / and has no spaces, such as /health")
+    return text
+
+
+def _check_regex(text: str) -> str:
+    try:
+        re.compile(text)
+        re.compile(text.encode())
+    except (re.error, OverflowError, RecursionError) as error:
+        raise ValueError(f"invalid regular expression: {error}") from error
+    return text
+
+
+def _check_one_group(text: str) -> str:
+    if re.compile(text).groups != 1:
+        raise ValueError("expected exactly one group in parentheses, around the file's name")
+    return text
+
+
+_ANY_CASE = BeforeValidator(lambda value: value.strip().lower() if isinstance(value, str) else value)
+_ONE_OR_MORE = BeforeValidator(lambda value: value if isinstance(value, list) else [value])
+
+Name = Annotated[str, Field(pattern=DNS_NAME, max_length=63), _ANY_CASE]
+Names = Annotated[list[str], _ONE_OR_MORE]
+PagePath = Annotated[str, AfterValidator(_check_path)]
+Regex = Annotated[str, Field(max_length=500), AfterValidator(_check_regex)]
+RouteText = Annotated[str, Field(max_length=300), AfterValidator(_check_route)]
+
+
+class ModelTest(Section):
+    """A test for an entry of `GET /v1/models`."""
+
+    owner: str | None = Field(None, description="Its `owned_by`.")
+    has: str | None = Field(None, description="A field that it has.")
+    nameContains: str | None = Field(None, description="A part of its name.")
+
+
+class Page(Section):
+    """A page that answers a GET with status 200."""
+
+    path: PagePath = Field(description="The page's path.")
+    matches: Regex | None = Field(None, description="A regular expression that is found in the page.")
+
+
+class Signature(Page):
+    """A page that only this kind of server has."""
+
+    ifModels: ModelTest | None = Field(None, description="Read the page only if all listed models pass this test.")
+
+
+class Recognise(Section):
+    """How the gateway recognises the server."""
+
+    model: ModelTest | None = Field(None, description="By one of its models. This needs `extends: openai`.")
+    pages: Annotated[list[Signature], _ONE_OR_MORE] = Field([], description="By any of these pages.")
+
+
+class Load(Section):
+    """A page that reports the server's load, and does not wake it."""
+
+    path: PagePath = Field(description="The page's path.")
+    format: Annotated[Literal["json", "prometheus", "vllm", "sglang", "ollama", "llama-cpp-router"], _ANY_CASE] = Field(
+        "json", description="With `json`, the next fields are keys such as `queue.size`. With `prometheus`, gauges."
+    )
+    running: str | None = Field(None, description="The requests or tasks that run.")
+    waiting: str | None = Field(None, description="Those that wait.")
+    slots: str | None = Field(None, description="The most that run at once.")
+    kvCacheUsage: str | None = Field(None, description="The used part of the KV cache, from 0 to 1.")
+    busy: Regex | None = Field(
+        None, description="For a server without a queue: found in the page while it refuses work."
+    )
+
+    @model_validator(mode="after")
+    def _check_values(self) -> Self:
+        if self.format in ("json", "prometheus") and not (self.running or self.waiting or self.slots or self.busy):
+            raise ValueError("name a value to read: running, waiting, slots or busy")
+        return self
+
+
+class Listing(Section):
+    """The server's own list of models, whose entries have a `name`."""
+
+    route: RouteText = Field(description="Its method and path.")
+    field: str | None = Field(None, description="The field that holds the entries, unless the response is the list.")
+    where: dict[str, str] = Field({}, description="The values with which an entry can answer requests.")
+
+
+class Models(Section):
+    """The server's models. A request names one in `model`, or where its route has `{model}`."""
+
+    listing: Listing | None = Field(None, description="Its own list of models, which the gateway merges.")
+    aliases: Annotated[Literal["none", "adapter", "listed", "tag"], _ANY_CASE] = Field(
+        "none", description="Other names of a model: `BASE:adapter`, its listed `aliases`, or one without `:latest`."
+    )
+    acceptsAnyName: bool = Field(False, description="Whether it answers a request with any model name, or none.")
+    swaps: bool = Field(False, description="Whether it lists a library of models, and loads them on demand.")
+
+
+class State(Section):
+    """What one server holds between requests. A name is a placeholder, a query parameter or a top-level JSON field."""
+
+    ids: Names = Field([], description="The names under which a request has an id that a server has issued.")
+    clientIds: Names = Field([], description="The names of session ids that the client chooses.")
+    cookie: bool = Field(False, description="Whether the gateway sets a cookie that keeps a client on its server.")
+    files: Annotated[Regex, AfterValidator(_check_one_group)] | None = Field(
+        None, description="A regular expression whose group is a file's name, in a URL or a body."
+    )
+    filesCollide: bool = Field(False, description="Whether two servers may give different files the same name.")
+    mayBeShared: bool = Field(False, description="Whether another server may know an id whose holder is gone.")
+
+
+class Prompt(Section):
+    """Where an LLM's own route has its prompt, for cache-aware routing."""
+
+    fields: Names = Field(description="The fields that make up the prompt, in the order in which the model reads them.")
+    outputLimit: str = Field("max_tokens", description="The key of the limit of output tokens.")
+    streamsByDefault: bool = Field(False, description="Whether a request without `stream` is streamed.")
+    ignoresRank: bool = Field(False, description="Whether the route ignores `X-Data-Parallel-Rank`.")
+
+
+class RouteGroup(Section):
+    """Routes that the gateway treats alike."""
+
+    route_class: Annotated[Literal["inference", "cheap", "listing", "command"], _ANY_CASE] = Field(
+        alias="class", description="Only `inference` takes a slot. A `listing` or `command` needs the grant `admin`."
+    )
+    match: Annotated[list[RouteText], Field(min_length=1), _ONE_OR_MORE] = Field(
+        description="Methods and paths. A command also covers the paths below it."
+    )
+    issues: Names = Field([], description="The top-level fields of the JSON response that hold a new id.")
+    issuesFiles: bool = Field(False, description="Whether the response names files of the server.")
+    startsTask: bool = Field(False, description="Whether the work goes on after the response. Status 202 implies it.")
+    awaitsTask: bool = Field(False, description="Whether a cheap response stays open while a task runs, so is load.")
+    session: bool = Field(True, description="If false, a request that names no session is balanced, and gets none.")
+    byAddress: bool = Field(False, description="Whether a client without a session gets the server of its address.")
+    usesModel: bool = Field(True, description="If false, a key that is limited to models need not name one.")
+    prompt: Prompt | None = Field(None, description="Where the body has its prompt.")
+    fleet: Annotated[Literal["one", "refuse", "repeat"], _ANY_CASE] = Field(
+        "one",
+        description="With several servers, a command goes to one, is refused, or is repeated on all without body.",
+    )
+    clearsPrefixCache: bool = Field(False, description="Whether a repeated command empties the prefix cache.")
+    onAnyServer: bool = Field(False, description="Whether the routes are cheap, or need `admin`, on all other servers.")
+
+    @model_validator(mode="after")
+    def _check_class(self) -> Self:
+        if self.fleet != "one" and self.route_class != "command":
+            raise ValueError("fleet applies only to the class command")
+        if self.onAnyServer and self.route_class not in ("cheap", "command"):
+            raise ValueError("onAnyServer applies only to the classes cheap and command")
+        return self
+
+
+class ServerProfile(Section):
+    """The description of one kind of model server."""
+
+    apiVersion: Literal["trimtab/v1"] = Field(description="The version of this format.")
+    kind: Literal["ServerProfile"] = Field(description="The type of document.")
+    name: Name = Field(description="A new name adds a profile, and that of a shipped one extends it.")
+    title: str | None = Field(None, description="Its name in the log and the dashboard.")
+    extends: Name | None = Field(
+        None, description="The profile to start from. A server with `/v1/models` needs `openai` or an engine's."
+    )
+    llm: bool = Field(False, description="Whether it is an LLM engine, to which `--slots` does not apply.")
+    unlistedRoutes: Annotated[Literal["open", "admin"], _ANY_CASE] = Field(
+        "open", description="Whether other routes need the grant `admin`. They always do on an LLM engine."
+    )
+    recognise: Recognise | None = Field(None, description="How the gateway recognises the server.")
+    ready: Page | None = Field(None, description="The page that shows that its model has loaded.")
+    load: Load | None = Field(None, description="The page that reports its load.")
+    models: Models | None = Field(None, description="Its models.")
+    state: State | None = Field(None, description="What it holds between requests.")
+    routes: list[RouteGroup] = Field([], description="Its routes. The first match applies, before inherited ones.")

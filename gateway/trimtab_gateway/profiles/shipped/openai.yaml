@@ -1,0 +1,44 @@
+# Any server that lists its models at /v1/models. The routes are OpenAI's, and the usual additions to them.
+apiVersion: trimtab/v1
+kind: ServerProfile
+name: openai
+title: OpenAI-compatible
+models: { aliases: adapter }
+state:
+  ids: [id, previous_response_id]
+  mayBeShared: true
+routes:
+  - class: inference
+    match:
+      - POST (/v1|/v2)?/(chat/completions(/batch)?|completions|messages|moderations)
+      - POST (/v1|/v2)?/(embedding(s)?|embed|rerank(ing)?|score|classify|pooling|generative_scoring|encode)
+      - POST (/v1|/v2)?/audio/(transcriptions|translations|generate|speech/batch)
+      - GET|POST (/v1|/v2)?/(generate|realtime|tts|audio/speech(/stream)?)
+      - POST /v1/(videos/sync|video/generations)
+  - class: inference
+    issues: [id]
+    match:
+      - GET|POST (/v1|/v2)?/responses
+      - POST (/v1|/v2)?/images/(generations|edits|variations)
+  - class: inference
+    issues: [id]
+    startsTask: true
+    match:
+      - POST (/v1|/v2)?/(videos|meshes)
+      - POST /v1/videos/{id}/remix
+  - class: cheap
+    usesModel: false
+    match:
+      - GET /
+      - GET /((v1/)?health|ping|ready|version)
+  - class: cheap
+    match:
+      - POST (/v1|/v2)?/(tokenize|detokenize|messages/count_tokens|responses/input_tokens)
+      - GET /(models|metrics|v1/audio/voices)
+      - GET /v1/models/**
+      - GET|POST|DELETE /v1/responses/{id}(/cancel|/input_items)?
+      - GET|DELETE /v1/(videos|meshes)/{id}
+      - GET /v1/(videos|meshes|images)/{id}/content
+  - class: listing
+    match:
+      - GET (/v1|/v2)?/(videos|meshes)

@@ -1,0 +1,110 @@
+"""What the responses have shown about the routes that no profile lists. This module is pure."""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from functools import lru_cache
+
+from trimtab_gateway.request.ids import is_random
+
+MAX_ROUTES = 256
+"""The routes that are remembered for one service. The oldest is forgotten, and then counts as inference again."""
+MAX_ROUTE_CHARACTERS = 200
+"""The part of a path that names its route."""
+QUICK_SECONDS = 0.1
+"""A response within this time has run no model worth a slot. Less mistakes polls on a busy machine for inference."""
+QUICK_SHARE = 0.25
+"""A quick route also takes at most this part of a slower one's time, or two fast models would be told apart."""
+SAMPLES = 8
+"""The response times that are kept. A quarter of them may be slow, as when a poll meets a blocked event loop."""
+SEARCH_BURST = 1000.0
+"""The requests of a route that are searched for ids before one has returned. A larger backlog of tasks loses ids."""
+SEARCHES_PER_SECOND = 10.0
+"""The rate at which that budget refills. More costs CPU time on routes whose ids never return."""
+
+_VARIABLE_SEGMENT = re.compile(r"\d+|.*\.\w{1,5}")
+
+
+class RouteHistory:
+    """One method and path. Times are monotonic.
+
+    Attributes:
+        seconds: the upper quartile of its response times; None before the first response.
+        has_state: whether an id that it issued has returned, or it has had such an id.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._samples: deque[float] = deque(maxlen=SAMPLES)
+        self._searches_left = SEARCH_BURST
+        self._searched_at = 0.0
+        self.name = name
+        self.seconds: float | None = None
+        self.has_state = False
+
+    @property
+    def is_quick(self) -> bool:
+        """Whether it is known to answer at once."""
+        return self.seconds is not None and self.seconds < QUICK_SECONDS
+
+    def record_response(self, seconds: float) -> None:
+        """Learn from a successful response."""
+        self._samples.append(seconds)
+        self.seconds = sorted(self._samples)[-1 - len(self._samples) // 4]
+
+    def take_search(self, now: float) -> bool:
+        """Spend a part of the budget, and return whether a request and its response should be searched for ids."""
+        self._searches_left = min(self._searches_left + SEARCHES_PER_SECOND * (now - self._searched_at), SEARCH_BURST)
+        self._searched_at = now
+        if self._searches_left < 1.0:
+            return self.has_state
+        self._searches_left -= 1.0
+        return True
+
+
+class RouteHistories:
+    """One service's unlisted routes.
+
+    Attributes:
+        has_other_work: whether there is inference besides quick GETs. If not, those are what runs the model.
+    """
+
+    def __init__(self) -> None:
+        self._by_name: dict[str, RouteHistory] = {}
+        self._slowest: RouteHistory | None = None
+        self.has_other_work = False
+
+    def of_request(self, method: str, path: str) -> RouteHistory:
+        """Return the history of a request's route."""
+        return self.named(_route_name(method, path[:MAX_ROUTE_CHARACTERS]))
+
+    def named(self, name: str) -> RouteHistory:
+        """Return a route's history, which is blank if the route is new."""
+        history = self._by_name.get(name)
+        if history is None:
+            history = self._by_name[name] = RouteHistory(name)
+            if len(self._by_name) > MAX_ROUTES:
+                del self._by_name[min(self._by_name, key=lambda each: self._by_name[each].has_state)]
+        return history
+
+    def record_response(self, history: RouteHistory, seconds: float) -> None:
+        """Learn from a successful response."""
+        history.record_response(seconds)
+        if not history.is_quick:
+            self._slowest = history
+
+    def is_minor(self, history: RouteHistory) -> bool:
+        """Return whether a route is so much quicker than another that its time says nothing about the model."""
+        slow_seconds = (self._slowest and self._slowest.seconds) or 0.0
+        return history.is_quick and (history.seconds or 0.0) < QUICK_SHARE * slow_seconds
+
+    def is_poll(self, history: RouteHistory) -> bool:
+        """Return whether a GET route only reads."""
+        return history.is_quick and (self.has_other_work or self.is_minor(history))
+
+
+@lru_cache(maxsize=1024)
+def _route_name(method: str, path: str) -> str:
+    """Return a method and a path, with `*` for each id, number and file name."""
+    segments = ("*" if _VARIABLE_SEGMENT.fullmatch(each) or is_random(each) else each for each in path.split("/"))
+    return f"{method} {'/'.join(segments) or '/'}"

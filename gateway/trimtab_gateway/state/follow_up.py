@@ -1,0 +1,184 @@
+"""The stages in which a request finds the server that has its state, and starts a session if it needs one."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+from trimtab._clock import Clock
+from trimtab.balancer.shared_state import rendezvous_order
+from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.request.document import MAX_EXCERPT_BYTES, Excerpt
+from trimtab_gateway.request.headers import Holder, Request
+from trimtab_gateway.scheduling.scheduler import Scheduler
+from trimtab_gateway.state.bindings import Binding, Bindings
+from trimtab_gateway.state.holders import check_owner, holder_of_files, holder_of_ids, is_up
+from trimtab_gateway.state.names import Names, cookie_for, find_cookie, find_names
+
+_NO_NAMES = Names()
+
+log = logging.getLogger("gateway")
+
+
+class FollowUp:
+    """One request's state.
+
+    Args:
+        follows_ids: whether random ids bind on the routes that no profile lists.
+
+    Attributes:
+        is_searched: whether the request and its response are searched for random ids.
+        has_session: whether its client must stay on one server.
+        known: the bindings of its names.
+    """
+
+    def __init__(
+        self, request: Request, scheduler: Scheduler, bindings: Bindings, clock: Clock, *, follows_ids: bool
+    ) -> None:
+        self._scheduler = scheduler
+        self._pool = pool = scheduler.pool
+        self.request = request
+        self.bindings = bindings
+        self.clock = clock
+        self.rules = pool.routes.state
+        self.classification = pool.routes.classify(request)
+        route = self.classification.route
+        history = self.classification.history
+        self.has_session = self.rules.has_sessions
+        self._starts_session = route.starts_session and (route.is_listed or self.rules.files_collide)
+        may_search = follows_ids and not route.is_listed
+        self.is_searched = may_search and (history is None or history.take_search(clock.monotonic()))
+        self._searched_body: Excerpt | None = None
+        self.names = _NO_NAMES
+        self.known: dict[str, Binding] = {}
+
+    @property
+    def needs_body(self) -> bool:
+        """Whether the request has a JSON body that may name state."""
+        request = self.request
+        if self.has_session:  # ComfyUI's own examples send JSON as a URL-encoded form
+            is_upload = request.headers.get("content-type", "").startswith("multipart/")
+            return request.may_name_model and request.is_body_readable and not is_upload
+        has_named_ids = self.rules.ids and not self.rules.may_be_shared  # an LLM's body is read for its prompt
+        if not (self.is_searched or has_named_ids):
+            return False
+        is_json = "json" in request.headers.get("content-type", "").lower()
+        return is_json and request.may_name_model and 0 < request.content_length <= MAX_EXCERPT_BYTES
+
+    async def find_holder(self, body: Excerpt) -> None:
+        """Bind the request to the server that has its state. Raise `Answered` if that is lost, unclear or another's."""
+        if body is self._searched_body:
+            return
+        self._searched_body = body
+        request = self.request
+        values = self.classification.values
+        may_have_named_id = self.rules.ids and (values or body.fields or "?" in request.target)
+        if not (self.is_searched or self.has_session or may_have_named_id):
+            return
+        names = find_names(request, values, body, self.rules, has_random_ids=self.is_searched)
+        if names == self.names:
+            return
+        self.names = names
+        self.known = await self.bindings.read(names.all_keys)
+        ids = self._bindings_of(names.ids)
+        check_owner(request, ids)
+        session = self._server_of_session()
+        request.holder = holder_of_ids(self._pool, request, ids, session)
+        if request.holder is not None:
+            self._record_return(request.holder)
+        elif names.files and self._starts_session and (request.is_read or not (session or self.rules.files_collide)):
+            request.holder = holder_of_files(self._pool, self._bindings_of(names.files), session)
+
+    async def join_session(self) -> None:
+        """Bind the request to its session's server. A new session, or one whose server is lost, gets one now."""
+        if not self.has_session:
+            return
+        request = self.request
+        if request.holder is not None:  # a task or a file moves no session
+            await self._bind_sessions(request.holder.name, may_move=False)
+            return
+        server = self._server_of_session()
+        if not (server or self._starts_session or self.names.sessions):
+            return
+        if not is_up(self._pool, server):
+            if (engine := self._choose_server()) is None:
+                return
+            server = engine.endpoint
+        request.holder = Holder(await self._bind_sessions(server, may_move=True))
+
+    async def move_session(self, server: str) -> None:
+        """Continue the session on the server that has answered in place of an unreachable one."""
+        await self._bind_sessions(server, may_move=True)
+
+    def cookie_to_set(self, server: str) -> str:
+        """Return the `Set-Cookie` header for a client that has no cookie of a running server; empty for any other."""
+        if not (self._starts_session and self.rules.has_cookie):
+            return ""
+        holder = self.request.holder
+        has_moved = holder is not None and holder.name != server
+        if is_up(self._pool, self._server_of_cookie()) and not has_moved:
+            return ""
+        return f"{cookie_for(self._pool.policy, server)}; Path=/; HttpOnly; SameSite=Lax"
+
+    def _bindings_of(self, keys: Iterable[str]) -> list[Binding]:
+        return [self.known[key] for key in keys if key in self.known]
+
+    def _server_of_session(self) -> str:
+        """Return the server of the first of the request's sessions that has one; empty if none has."""
+        bound = self._bindings_of(self.names.sessions)
+        return bound[0].holders[0] if bound else self._server_of_cookie()
+
+    def _server_of_cookie(self) -> str:
+        policy = self._pool.policy
+        cookie = self.rules.has_cookie and find_cookie(self.request, policy)
+        return next((each for each in self._pool.members if cookie_for(policy, each) == cookie), "") if cookie else ""
+
+    def _choose_server(self) -> Engine | None:
+        """Choose a new session's server: by load, or by its client's address if nothing else will identify it."""
+        request = self.request
+        if is_up(self._pool, server := self._server_of_cookie()):
+            return self._pool.members[server].engines[0]
+        if not request.session and (self.rules.files_collide or self.classification.route.by_address):
+            engines = {engine.stats: engine for engine in self._pool.serving_engines()}
+            order = rendezvous_order(f"{request.owner} {request.client_address}", list(engines))
+            return engines[order[0]] if order else None
+        engine = self._scheduler.choose(request, None)
+        if engine is not None:
+            engine.state.tasks.record_session(self.clock.monotonic())
+        return engine
+
+    async def _bind_sessions(self, server: str, *, may_move: bool) -> str:
+        """Bind the request's sessions, and return their server. That differs if a concurrent request was first."""
+        request = self.request
+        # Only work binds an address, or its files would be looked for on a server that has made none of them.
+        skipped = self.names.file_scope if request.is_read and not request.session else ""
+        for position, key in enumerate(key for key in self.names.sessions if key != skipped):
+            known = self.known.get(key)
+            if known is None or (may_move and known.holders != (server,)):
+                self.known |= await self.bindings.replace({key: (known, Binding((server,)))})
+            if may_move and not position:
+                server = self.known[key].holders[0]
+        return server
+
+    def _record_return(self, holder: Holder) -> None:
+        """Count a polled task as load, and note which routes have state."""
+        engine = self._pool.engine(holder.name)
+        for key in filter(self.known.__contains__, self.names.ids):
+            binding = self.known[key]
+            if binding.is_task and engine is not None:
+                engine.state.tasks.record_poll(key, self.clock.monotonic())
+            if binding.route and binding.holders == (holder.name,):
+                self._record_state(binding.route)
+
+    def _record_state(self, issuing_route: str) -> None:
+        self._pool.routes.histories.named(issuing_route).has_state = True
+        if (history := self.classification.history) is not None:
+            history.has_state = True
+        if not self.bindings.has_shown_state:
+            self.bindings.has_shown_state = True
+            log.info(
+                "%s has state: an id from %s has returned, so such requests go to the server that issued their id. "
+                "If the servers share their state, --no-id-affinity turns this off",
+                self._pool.policy,
+                issuing_route,
+            )

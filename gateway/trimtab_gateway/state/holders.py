@@ -1,0 +1,97 @@
+"""Decides which server a request's names bind it to. It never guesses between two. This module is pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from http import HTTPStatus
+
+from trimtab_gateway.pool.pool import Pool, Tier
+from trimtab_gateway.request.answer import Answered, error
+from trimtab_gateway.request.headers import Holder, Request
+from trimtab_gateway.state.bindings import Binding
+
+HOLDER_GONE = error(
+    HTTPStatus.GONE, "The server that had this request's task or file is gone. Submit the work again.", "state_lost"
+)
+HOLDER_DOWN = error(
+    HTTPStatus.SERVICE_UNAVAILABLE,
+    "The server that has this request's task or file is down. Try again, or submit the work again.",
+    "state_unavailable",
+    retry_after_seconds=1,
+)
+_AMBIGUOUS = error(
+    HTTPStatus.CONFLICT,
+    "The gateway cannot tell which server has this request's task or files. "
+    "Send the same X-Session-Id header with all requests that belong together.",
+    "ambiguous_state",
+)
+_NOT_FOUND = error(HTTPStatus.NOT_FOUND, "Nothing with this id exists for this API key.", "not_found")
+
+
+def is_up(pool: Pool, holder: str) -> bool:
+    """Return whether an engine or a server can be reached."""
+    found = pool.engine(holder) or pool.members.get(holder)
+    return found is not None and bool(found.address) and found.tier is not Tier.DOWN
+
+
+def check_owner(request: Request, ids: Sequence[Binding]) -> None:
+    """Raise `Answered` if an application's key uses another tenant's id."""
+    if request.is_application and any(binding.owner not in ("", request.owner) for binding in ids):
+        raise Answered(_NOT_FOUND)
+
+
+def holder_of_ids(pool: Pool, request: Request, ids: Sequence[Binding], session: str) -> Holder | None:
+    """Return the server that has issued a request's ids, or None if any may answer. Raise `Answered` if none may.
+
+    Args:
+        session: the server of the request's session; empty if it has none.
+    """
+    if described := [binding for binding in ids if not binding.route]:
+        holder = _common_holder(described, session)
+        if not pool.routes.state.may_be_shared:
+            return _require(pool, holder)
+        return Holder(holder) if is_up(pool, holder) else None
+    # What several servers have issued is a constant or in a shared database, so it binds nothing.
+    unique = [binding for binding in ids if len(binding.holders) == 1]
+    is_work = pool.routes.classify(request).is_inference
+    binding_ids = [binding for binding in unique if binding.binds_work] or ([] if is_work else unique)
+    holders = {binding.holders[0] for binding in binding_ids}
+    if len(holders) == 1 and is_up(pool, holder := holders.pop()):
+        return Holder(holder)
+    return None
+
+
+def holder_of_files(pool: Pool, files: Sequence[Binding], session: str) -> Holder | None:
+    """Return the server that has a request's files, or None if any may answer. Raise `Answered` if none may."""
+    if not pool.routes.state.files_collide:  # equal names are equal files, so any holder is right
+        common = _common_holders(files)
+        if files and not common:
+            raise Answered(_AMBIGUOUS)
+        return _require(pool, max(common, key=lambda each: (is_up(pool, each), each == session))) if files else None
+    if files or session:
+        return _require(pool, _common_holder(files, session) if files else session)
+    if len(pool.members) > 1:
+        raise Answered(_AMBIGUOUS)
+    return None
+
+
+def _common_holders(bindings: Sequence[Binding]) -> list[str]:
+    """Return the servers that have issued all of these names."""
+    return [each for first in bindings[:1] for each in first.holders if all(each in b.holders for b in bindings)]
+
+
+def _common_holder(bindings: Sequence[Binding], session: str) -> str:
+    """Return the one server that has issued all of these names. Only a session decides between several."""
+    common = _common_holders(bindings)
+    if session in common:
+        return session
+    if len(common) != 1:
+        raise Answered(_AMBIGUOUS)
+    return common[0]
+
+
+def _require(pool: Pool, holder: str) -> Holder:
+    """Return the only server that may answer, or raise `Answered` if it is lost."""
+    if is_up(pool, holder):
+        return Holder(holder, is_required=True)
+    raise Answered(HOLDER_DOWN if pool.engine(holder) or holder in pool.members else HOLDER_GONE)
