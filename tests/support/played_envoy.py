@@ -15,8 +15,8 @@ class PlayedEnvoy(ProxyPeer):
     def __init__(self, clock, *, routes_by_model=False, **options):
         self.clock = clock
         self.pools = Pools(clock, has_authenticated_tenants=True, **options)
-        self.pools.shared.routes_by_model = routes_by_model
         super().__init__(clock, self.pools.shared)
+        self.pools.shared.routes_by_model = routes_by_model
         self.pools.directory = self.directory
         self._last_stream = -1
         self.grant_window(1 << 30)

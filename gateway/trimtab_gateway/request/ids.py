@@ -21,7 +21,9 @@ _RANDOM_PART = re.compile(
 _UPPER_CASE = re.compile(r"[A-Z]")
 _LOWER_CASE = re.compile(r"[a-z]")
 _DATE_OR_COUNTER = re.compile(r"(?<![^_-])(?:19|20|00)[0-9]{6}(?:[0-9]{6})?(?![^_-])(?!-\w{4}-\w{4}-)")
-_NAME_PART = re.compile(r"(?:[A-Z]{2,4})?(?:[A-Z]?(?=[a-z]{0,2}[aeiouy])[a-z]{2,}+)++[A-Z]{0,2}[0-9]*|\w{0,4}")
+_NAME_PART = re.compile(
+    r"(?:[A-Z]{2,4})?(?:(?=[AEIOU]|.?[a-z]{0,2}[aeiouy])[A-Z]?[a-z]{2,}+)++[A-Z]{0,2}[0-9]*|\w{0,4}"
+)
 """Words that can be pronounced, or an abbreviation."""
 
 

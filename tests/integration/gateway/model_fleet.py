@@ -14,6 +14,7 @@ from lab.gateway import Gateway, set_picker_timeouts
 from lab.ports import free_port
 from lab.redis import RedisServer
 from trimtab.contract import Endpoint, Keys, policy_index_key, ranking_document
+from trimtab_gateway.profiles.catalog import shipped_profiles
 
 NAMESPACE = "models"
 
@@ -28,7 +29,7 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         if self.path == "/health":
             self.reply(self.server.health_status, {})
-        elif self.path in ("/metrics", "/openapi.json"):
+        elif self.path in ("/metrics", "/openapi.json", *shipped_profiles().app_paths()):
             self.reply(404, {"server": self.server.name})
         elif self.path != "/v1/models":
             self.do_POST()

@@ -106,7 +106,7 @@ def test_a_route_is_searched_within_a_budget_until_one_of_its_ids_returns(envoy)
     for _ in range(int(SEARCH_BURST)):
         service.pool.routes.histories.named("POST /submit").take_search(envoy.clock.monotonic())
     skipped = envoy.call("POST /submit", {}, {"id": OTHER_ID})
-    assert not (skipped.was_request_read or skipped.was_response_read)
+    assert (skipped.was_request_read, skipped.was_response_read) == (False, False)
     envoy.call(f"GET /tasks/{ID}")
     assert envoy.call("POST /submit", {}, {"id": OTHER_ID}).was_response_read
 
