@@ -3,14 +3,14 @@ site_name: Trimtab
 site_description: Balance, queue and scale AI model servers.
 site_dir: build/site
 use_directory_urls: false
-hooks: [hack/site/repository_links.py, hack/site/table_labels.py]
+hooks: [hack/site/copy_commands.py, hack/site/repository_links.py, hack/site/table_labels.py]
 validation: {omitted_files: warn, absolute_links: warn, unrecognized_links: warn, anchors: warn}
 
 theme:
   name: material
   custom_dir: hack/site/theme
   font: false # the site loads nothing from other hosts
-  features: [navigation.footer, navigation.sections, navigation.tabs, search.highlight]
+  features: [content.code.copy, navigation.footer, navigation.sections, navigation.tabs, search.highlight]
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default}
     - {media: "(prefers-color-scheme: dark)", scheme: slate}
@@ -18,7 +18,7 @@ extra_css: [site.css]
 extra: {generator: false}
 
 markdown_extensions:
-  - pymdownx.highlight
+  - pymdownx.highlight: {pygments_lang_class: true}
   - pymdownx.superfences
   - toc: {permalink: true, toc_depth: 3}
 

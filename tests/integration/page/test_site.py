@@ -8,7 +8,7 @@ import sys
 import pytest
 import requests
 from support.eventually import PATIENCE_SECONDS
-from support.pages import RELEASED_LINKS, ROOT
+from support.pages import RELEASED_LINKS, ROOT, shown
 
 from hack.browser import DESKTOP_WIDTH, PHONE_WIDTH, start_browser
 from lab.ports import free_port
@@ -91,3 +91,16 @@ def test_a_link_out_of_the_manual_leads_to_a_copy_of_the_file(site, browser):
     browser.evaluate("document.querySelector('article a[href*=service]').click()")
     browser.wait_for("document.body.innerText.includes('app = FastAPI()')")
     assert browser.evaluate("location.origin") == site
+
+
+@pytest.mark.parametrize("page", ["README", "tutorial", "security"])
+def test_commands_are_shown_whole_and_copied_without_prompts_or_output(site, browser, page):
+    browser.open(f"{site}/{page.replace('README', 'index')}.html", DESKTOP_WIDTH)
+    blocks = "[...document.querySelectorAll('code[data-copy]')]"
+    assert browser.evaluate(f"{blocks}.every(code => code.scrollWidth <= code.clientWidth)")
+    buttons = f"{blocks}.map(code => code.parentNode.querySelector('[data-clipboard-target]'))"
+    browser.wait_for(f"{buttons}.every(Boolean)")
+    # A script's click may not write to the clipboard, so record what is selected for copying.
+    browser.evaluate("window.copied = []; document.execCommand = () => copied.push(document.activeElement.value); 0")
+    copied = browser.evaluate(f"{buttons}.forEach(button => button.click()), copied")
+    assert "\n".join(copied).splitlines() == shown(f"docs/{page}.md")

@@ -76,7 +76,7 @@ def _render_routing(service: DiscoveredService) -> str:
             routing = (
                 f"{{prefill: {scalar(service.prefill)}, prefillSidecar: true}}  # llm-d's sidecar calls those servers"
             )
-    admission_needs = "" if service.target.preset.llm else "; needs concurrency: {perInstance: N}"
+    admission_needs = "" if service.target.preset.llm else "; without slo.latency, needs concurrency: {perInstance: N}"
     return (
         f"  routing: {routing}\n{_render_models_hint(service)}"
         f"  # admission: {{}}  # queue requests at the gateway while the servers are full{admission_needs}\n"
