@@ -29,6 +29,8 @@ gateway:
   serverKeysSecret: "" # `keys`: the servers' own API keys (docs/servers.md)
   # Allow https://, host names and base paths in the policies' endpoints. The two Secrets for servers imply it.
   serverUrls: false
+  # Server profiles by name (docs/profiles.md): `--set-file gateway.profiles.renderer=renderer.yaml`. A change replaces the pods.
+  profiles: {}
   # Log each request as a line of JSON, in the container `envoy`.
   accessLog: false
   # Send spans to this OpenTelemetry collector, such as http://otel-collector.monitoring:4318.

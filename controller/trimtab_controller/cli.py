@@ -200,10 +200,15 @@ def _serve(arguments: argparse.Namespace) -> int:
 
 
 def _validate(arguments: argparse.Namespace) -> int:
-    """Handle `trimtab validate`: check policy files, and return exit code 2 if any is invalid."""
+    """Handle `trimtab validate`: check policy files and profiles, and return exit code 2 if any is invalid."""
     from trimtab_controller.commands.validate import validate
+    from trimtab_gateway.commands.validate.command import check_profiles, count_profiles
 
-    valid = validate([Path(path) for path in arguments.paths], as_json=arguments.output == "json")
+    profile_counts = {path: count_profiles(path) for path in map(Path, arguments.paths)}
+    policy_paths = [path for path, count in profile_counts.items() if not count]
+    faults = [fault for path, count in profile_counts.items() if count for fault in check_profiles(path)]
+    as_json = arguments.output == "json"
+    valid = validate(policy_paths, as_json=as_json, profile_count=sum(profile_counts.values()), profile_faults=faults)
     return EXIT_OK if valid else EXIT_USAGE
 
 
@@ -285,8 +290,12 @@ def _build_parser() -> argparse.ArgumentParser:
         _add_settings(commands.choices[name], shown)
     _add_gateway(commands)
 
-    validate = commands.add_parser("validate", help="check policy files; exit with 2 on errors, but not on warnings")
-    validate.add_argument("paths", nargs="+", metavar="PATH", help="policy files or folders")
+    validate = commands.add_parser(
+        "validate", help="check policy files and profiles; exit with 2 on errors, but not on warnings"
+    )
+    validate.add_argument(
+        "paths", nargs="+", metavar="PATH", help="files or folders of policies, or of server profiles"
+    )
     validate.set_defaults(run=_validate)
     for command in (init, plan, status, explain, queue, replay, validate):
         command.add_argument("-o", "--output", choices=("text", "json"), default="text", help="default: text")

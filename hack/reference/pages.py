@@ -8,6 +8,7 @@ from hack.reference.commands import commands_page
 from hack.reference.metrics import metrics_page
 from hack.reference.policies import policies_page
 from hack.reference.presets import presets_page
+from hack.reference.profiles import profiles_page
 from hack.reference.python_api import python_api_page
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -17,6 +18,7 @@ GENERATORS = {
     "metrics.md": metrics_page,
     "policy-reference.md": policies_page,
     "presets.md": presets_page,
+    "profile-reference.md": profiles_page,
     "python-api.md": python_api_page,
 }
 

@@ -23,7 +23,11 @@ Schema = dict[str, Any]
 
 def policies_page() -> str:
     """Return a section for each kind of document, and within it a table for each object."""
-    return paragraphs(_HEAD, *(section for kind in _kinds() for section in _document(kind)))
+    sections: list[str] = []
+    for kind in _kinds():
+        prefix = "" if kind is LoadPolicy else f"{kind.__name__} "
+        sections += describe_kind(kind, prefix)
+    return paragraphs(_HEAD, *sections)
 
 
 def _kinds() -> list[type[Section]]:
@@ -34,11 +38,10 @@ def _kinds() -> list[type[Section]]:
     return sorted(kinds, key=lambda kind: (kind is not LoadPolicy, kind.__name__))
 
 
-def _document(kind: type[Section]) -> Iterator[str]:
-    """Yield the sections of one kind. An object that several fields share is described once."""
+def describe_kind(kind: type[Section], prefix: str) -> Iterator[str]:
+    """Yield the sections of one kind, with prefixed headings. An object that several fields share is described once."""
     schema = kind.model_json_schema()
     definitions = schema["$defs"]
-    prefix = "" if kind is LoadPolicy else f"{kind.__name__} "
     headings: dict[str, str] = {}
 
     def describe(node: Schema, path: str) -> Iterator[str]:

@@ -14,6 +14,7 @@ from support.pages import shown
 
 CHART = ROOT / "charts" / "trimtab"
 COMPONENTS = sorted(folder.name for folder in (ROOT / "manifests" / "components").iterdir())
+PROFILE = "apiVersion: trimtab/v1\nkind: ServerProfile\nname: http\nroutes: [{class: command, match: /admin}]\n"
 FEATURES = {
     "gateway-tls": {"tlsSecret": "trimtab-tls"},
     "gateway-api-keys": {"apiKeysSecret": "trimtab-api-keys"},
@@ -46,7 +47,7 @@ RENDERED = {
     **{
         name: ({"components": [f"../components/{name}"]}, {"components": [name]})
         for name in COMPONENTS
-        if name not in FEATURES
+        if name not in {*FEATURES, "gateway-profiles"}
     },
     **{
         name: (
@@ -55,6 +56,13 @@ RENDERED = {
         )
         for name, values in FEATURES.items()
     },
+    "gateway-profiles": (
+        {
+            "components": ["../components/gateway", "../components/gateway-profiles"],
+            "configMapGenerator": [{"name": "trimtab-profiles", "literals": [f"mine.yaml={PROFILE}"]}],
+        },
+        {"components": ["gateway"], "gateway": {"profiles": {"mine": PROFILE}}},
+    ),
     "all components": ({"components": [f"../components/{name}" for name in COMPONENTS]}, {"components": COMPONENTS}),
     "a setting": (
         {"patches": [in_container(env=[{"name": "TRIMTAB_REDIS_URL", "value": "redis://other:1/0"}])]},
@@ -191,6 +199,20 @@ def test_the_values_replace_the_components_secret_names_and_collector(helm):
     assert {"name": "tls", "secret": {"secretName": "mine"}} in volumes
     env = {each["name"]: each.get("value") for each in picker_of(chart)["env"]}
     assert (env["OTEL_EXPORTER_OTLP_ENDPOINT"], env["OTEL_SERVICE_NAME"]) == ("http://mine:1", "1")
+
+
+def test_the_picker_reads_its_profiles_from_a_config_map_whose_name_follows_them(helm):
+    def config_map_for(profile):
+        chart = objects(helm("template", "trimtab", CHART, gateway={"enabled": True, "profiles": {"mine": profile}}))
+        picker = picker_of(chart)
+        (folder,) = (each["value"] for each in picker["env"] if each["name"] == "TRIMTAB_PROFILES")
+        (mount,) = (each["name"] for each in picker["volumeMounts"] if each["mountPath"] == folder)
+        volumes = chart["Deployment", None, "trimtab-gateway"]["spec"]["template"]["spec"]["volumes"]
+        (name,) = (each["configMap"]["name"] for each in volumes if each["name"] == mount)
+        assert chart["ConfigMap", None, name]["data"] == {"mine.yaml": profile}
+        return name
+
+    assert config_map_for(PROFILE) != config_map_for(PROFILE.replace("/admin", "/reload"))
 
 
 def test_keys_listed_before_the_gateway_are_an_error_and_not_an_open_gateway(kustomize):

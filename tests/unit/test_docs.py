@@ -9,7 +9,8 @@ import pytest
 from hack.reference.pages import GENERATORS, render
 from trimtab_common.policy.base import Section
 from trimtab_common.policy.files import PolicyFile
-from trimtab_common.policy.load import load_strict
+from trimtab_common.policy.load import load_files
+from trimtab_common.policy.standalone import is_only_for_serve
 from trimtab_common.settings import Settings, env_var_name, flag_name
 
 ROOT = Path(__file__).parents[2]
@@ -45,9 +46,12 @@ def test_a_reference_states_names_types_and_defaults(name, expected):
     assert expected in (ROOT / "docs" / name).read_text()
 
 
-def test_the_policy_reference_describes_every_field():
-    page = (ROOT / "docs" / "policy-reference.md").read_text()
-    names = {field.alias or name for model in Section.__subclasses__() for name, field in model.model_fields.items()}
+@pytest.mark.parametrize(("kind", "package"), [("policy", "trimtab_common"), ("profile", "trimtab_gateway")])
+def test_a_reference_describes_every_field(kind, package):
+    page = (ROOT / "docs" / f"{kind}-reference.md").read_text()
+    models = [model for model in Section.__subclasses__() if model.__module__.startswith(package)]
+    names = {field.alias or name for model in models for name, field in model.model_fields.items()}
+    assert "apiVersion" in names
     assert names <= set(re.findall(r"^\| `(\w+)` \|.*[^ ] \|$", page, re.MULTILINE))
 
 
@@ -104,7 +108,9 @@ POLICIES = [
 
 @pytest.mark.parametrize("text", POLICIES)
 def test_the_policies_on_the_pages_are_valid(text):
-    assert len(load_strict([PolicyFile("page.yaml", text.encode())])) == text.count("kind: LoadPolicy")
+    loaded = load_files([PolicyFile("page.yaml", text.encode())], is_standalone=is_only_for_serve)
+    assert loaded.faults == ()
+    assert len(loaded.policies) == text.count("kind: LoadPolicy")
 
 
 @pytest.mark.parametrize("page", [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")], ids=lambda page: page.name)

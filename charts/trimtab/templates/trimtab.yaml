@@ -10,7 +10,7 @@
 {{- if and $gateway.maxReplicas (has "gateway" $components) }}{{ $components = append $components "gateway-autoscaling" | uniq }}{{ end }}
 {{- /* Each of these values turns on the component gateway-NAME, whose volume is NAME. */}}
 {{- $secrets := dict "tlsSecret" "tls" "apiKeysSecret" "api-keys" "serverCaSecret" "server-ca" "serverKeysSecret" "server-keys" "jobsWebhookSecret" "jobs-webhooks" }}
-{{- $switches := dict "serverUrls" "server-urls" "accessLog" "access-log" "otlpEndpoint" "tracing" "forwardFleetCommands" "fleet-commands" "jobs" "jobs" }}
+{{- $switches := dict "serverUrls" "server-urls" "accessLog" "access-log" "otlpEndpoint" "tracing" "forwardFleetCommands" "fleet-commands" "jobs" "jobs" "profiles" "profiles" }}
 {{- range $value, $name := merge dict $secrets $switches }}
   {{- if and (get $gateway $value) (has "gateway" $components) }}{{ $components = printf "gateway-%s" $name | append $components | uniq }}{{ end }}
 {{- end }}
@@ -43,6 +43,13 @@
     {{- range $object.subjects }}{{ $_ := set . "namespace" $.Release.Namespace }}{{ end }}
     {{- $objects = append $objects $object }}
   {{- end }}
+{{- end }}
+
+{{- if and $gateway.profiles (has "gateway" $components) }}
+  {{- $data := dict }}
+  {{- range $name, $text := $gateway.profiles }}{{ $_ := set $data (printf "%s.yaml" $name) $text }}{{ end }}
+  {{- $objects = append $objects (dict "apiVersion" "v1" "kind" "ConfigMap" "metadata" (dict "name" "trimtab-profiles") "data" $data) }}
+  {{- $hashed = append $hashed (last $objects) }}
 {{- end }}
 
 {{- with .Values.policies }}

@@ -64,11 +64,14 @@ def test_each_documented_command_serves(fleet, command, monkeypatch):
     def with_stand_ins(text):
         return address.sub(lambda _: fleet.server("gpu", ["m"]).url, text)
 
-    policy = re.search(r"```yaml\n(apiVersion.*?)```", (ROOT / "docs/serve.md").read_text(), re.DOTALL)[1]
+    def first_document(page):
+        return re.search(r"```yaml\n(apiVersion.*?)```", (ROOT / page).read_text(), re.DOTALL)[1]
+
     monkeypatch.chdir(fleet.folder)
     Path("servers.txt").write_text(with_stand_ins("gpu1:8000\ngpu2:8000"))
     Path("services").mkdir()
-    Path("services/images.yaml").write_text(with_stand_ins(policy))
+    Path("services/images.yaml").write_text(with_stand_ins(first_document("docs/serve.md")))
+    Path("renderer.yaml").write_text(first_document("docs/profiles.md"))
     Path("webhook-secret").write_text(f"whsec_{'A' * 44}")
     monkeypatch.setenv("XDG_STATE_HOME", str(fleet.folder))
     words = shlex.split(with_stand_ins(command), comments=True)[2:]

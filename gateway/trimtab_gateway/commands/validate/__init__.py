@@ -1,0 +1,1 @@
+"""The part of `trimtab validate` that checks server profiles."""

@@ -1,0 +1,31 @@
+"""Checks a file or folder of profiles as `--profiles` would read it."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from trimtab_common.errors import ConfigError, Fault
+from trimtab_common.policy.files import read_path
+from trimtab_gateway.profiles.files import load_profiles
+
+_KIND = re.compile(
+    rb"""^[^#\n]*\bkind["']?\s*:\s*["']?(ServerProfile|LoadPolicy|GpuPool)""", re.IGNORECASE | re.MULTILINE
+)
+_FAULT = re.compile(r"^(.*?)(?::(\d+))?: (?:(\S+): )?(.*)", re.MULTILINE)
+
+
+def count_profiles(path: Path) -> int:
+    """Count the profiles at a path, even in broken YAML. One with a policy has none, as they cannot share a folder."""
+    kinds = [kind.lower() for file in read_path(path) for kind in _KIND.findall(file.data)]
+    return len(kinds) if set(kinds) == {b"serverprofile"} else 0
+
+
+def check_profiles(path: Path) -> list[Fault]:
+    """Return the faults that would keep a gateway from starting."""
+    try:
+        load_profiles(path)
+    except ConfigError as error:
+        faults = [Fault(file, int(line or 0), field, cause) for file, line, field, cause in _FAULT.findall(str(error))]
+        return faults or [Fault(str(path), 0, "", str(error))]
+    return []
