@@ -11,8 +11,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import subprocess
-import sys
 import tempfile
 import time
 import uuid
@@ -32,6 +30,7 @@ from bench.plain_fleets.http1 import CONNECTION_ERRORS, encode_message, read_mes
 from bench.plain_fleets.servers import JOB_PATH, QueueingServer
 from bench.real.clients import own_cpu_seconds
 from bench.report import Report
+from bench.revisions import ROOT, extract_revision, trimtab_command
 from lab.connections import Client
 from lab.llm.api import CHAT_PATH
 from lab.process import LabError, Process, wait_until
@@ -50,7 +49,6 @@ CHAT_BATCHES_PER_ROUND = 5
 """Calls of `make_bodies` for a round of about the same length."""
 BALANCERS = ("picker", "envoy")
 PLAIN_ENVOY = "plain Envoy"
-ROOT = Path(__file__).parents[1]
 MAX_COST_RATIO = 1.1
 """The CPU time that a request may take, relative to the revision of `--beside`."""
 TIMEOUT_SECONDS = 60.0
@@ -139,21 +137,9 @@ async def measure_round(gateway: Gateway, path: str, bodies: Sequence[bytes]) ->
     return Cost(picker_ms, envoy_ms, len(bodies) / seconds)
 
 
-def extract_revision(revision: str, folder: Path) -> Path:
-    """Write a revision's source tree into a new folder, and return that. Raise `LabError` if Git lacks it."""
-    command = ["git", "archive", "--end-of-options", revision]
-    archive = subprocess.run(command, cwd=ROOT, capture_output=True, timeout=TIMEOUT_SECONDS, check=False)
-    if archive.returncode:
-        raise LabError(f"cannot read the revision {revision}: {archive.stderr.decode().strip()}")
-    folder.mkdir()
-    subprocess.run(["tar", "--extract"], cwd=folder, input=archive.stdout, timeout=TIMEOUT_SECONDS, check=True)
-    return folder
-
-
 def start_serve(site: Site, balancer: str, source: Path) -> Gateway:
     """Start `serve` from a source tree, and wait until it has identified all servers."""
-    packages = ":".join(str(source / name) for name in ("", "common", "controller", "gateway"))
-    trimtab = ["env", f"--chdir={source}", f"PYTHONPATH={packages}", sys.executable, "-m", "controller"]
+    trimtab = trimtab_command(source)
     log = site.folder / f"{source.name}-{balancer}.log"
     serve = site.stack.enter_context(Serve(log, *site.servers, f"--balancer={balancer}", trimtab=trimtab))
     wait_until(lambda: serve.output().count("is up") >= len(site.servers), TIMEOUT_SECONDS, "all servers to be up")

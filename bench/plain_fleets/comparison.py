@@ -1,6 +1,7 @@
 """Compare `trimtab serve` with HAProxy and nginx on random fleets of plain HTTP servers.
 
 HAProxy and Trimtab each run twice: with the servers' slots stated (`-slots`), and without. The servers only sleep.
+Some answer 409 while busy or hang, and some clients give up early; `--basic` leaves those out.
 30 seeds take about 8 minutes in real time, and need an otherwise idle machine. haproxy and nginx must be on the PATH.
 """
 
@@ -20,7 +21,7 @@ import uvloop
 
 from bench.arguments import positive
 from bench.plain_fleets.proxies import CONTENDERS, HAPROXY, HAPROXY_SLOTS, NGINX, TRIMTAB, TRIMTAB_SLOTS, require_peers
-from bench.plain_fleets.scenes import Scene, draw_scene
+from bench.plain_fleets.scenes import Scene, draw_hard_scene, draw_scene
 from bench.plain_fleets.testbed import Disturbance, Outcome, run_scenes
 from bench.report import Report, text
 from lab.latency import percentile
@@ -34,6 +35,9 @@ COMPARISONS = (
     (TRIMTAB, (HAPROXY_SLOTS,), 1.1),
 )
 """A contender, its peers, and the target for the geometric mean of its latency relative to each scene's best peer."""
+MAX_MEAN_RATIO = 1.05
+MAX_EXTRA_LOST_POINTS = 2.0
+"""The mean latency and the percentage of lost requests, relative to HAProxy with slots or to another revision."""
 WORSE_RATIO = 1.1
 MAX_WORSE_SHARE = 0.1
 """The share of the scenes in which the mean without stated slots may exceed `WORSE_RATIO` times the better peer's."""
@@ -60,7 +64,8 @@ def add_scene(report: Report, scene: Scene, outcomes: Outcomes) -> None:
     cells = {}
     for name, outcome in outcomes.items():
         failures = f" ({outcome.failures})" if outcome.failures else ""
-        cells[name] = f"{text(fmean(outcome.latencies))}/{text(p95(outcome.latencies))}{failures}"
+        lost = f" -{outcome.lost}" if outcome.lost else ""
+        cells[name] = f"{text(fmean(outcome.latencies))}/{text(p95(outcome.latencies))}{failures}{lost}"
     requests = len(next(iter(outcomes.values())).latencies)
     report.row(scene=f"{scene.seed}: {scene.describe()}", requests=requests, **cells)
 
@@ -80,6 +85,21 @@ def check_latencies(report: Report, results: Sequence[Outcomes]) -> None:
         allowed = int(MAX_WORSE_SHARE * len(results))
         label = f"scenes with a mean of {TRIMTAB} above {WORSE_RATIO} times the better of {HAPROXY} and {NGINX}"
         report.check(label, worse, f"<= {allowed}", worse <= allowed)
+
+
+def lost_percent(results: Sequence[Outcomes], name: str) -> float:
+    """Return the percentage of a contender's requests that were lost. All scenes have the same weight."""
+    return 100.0 * fmean(outcomes[name].lost / len(outcomes[name].latencies) for outcomes in results)
+
+
+def check_parity(report: Report, results: Sequence[Outcomes], name: str, peer: str) -> None:
+    """Check that a contender loses no more requests than a peer and is no slower, within the margins."""
+    lost = lost_percent(results, name)
+    peer_lost = lost_percent(results, peer)
+    target = f"<= {peer_lost:.2f} of {peer} + {MAX_EXTRA_LOST_POINTS:g}"
+    report.check(f"% lost by {name}", f"{lost:.2f}", target, lost <= peer_lost + MAX_EXTRA_LOST_POINTS)
+    ratio = geometric_mean(ratio_to_best(outcomes, name, (peer,), fmean) for outcomes in results)
+    report.check(f"mean of {name} / {peer}", f"{ratio:.3f}", f"<= {MAX_MEAN_RATIO}", ratio <= MAX_MEAN_RATIO)
 
 
 def check_machine(report: Report, disturbances: Sequence[Disturbance]) -> None:
@@ -120,6 +140,8 @@ def parse_options(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--parallel", type=positive(int), default=6, metavar="N", help="scenes at once; default: 6")
     parser.add_argument("--seconds", type=positive(float), default=60.0, help="of arrivals in a scene; default: 60")
     parser.add_argument("--contenders", nargs="+", choices=CONTENDERS, default=CONTENDERS, help="default: all")
+    parser.add_argument("--basic", action="store_true", help="only patient clients, and servers that queue or batch")
+    parser.add_argument("--beside", metavar="REVISION", help="also run this Git revision of Trimtab, and compare")
     options = parser.parse_args(argv)
     if options.seeds[0] >= options.seeds[1]:
         parser.error("--seeds: END must be above FIRST")
@@ -131,9 +153,12 @@ def main(argv: list[str]) -> int:
     require_peers()
     _, max_open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_open_files, max_open_files))
-    report = Report("mean/p95 latency in seconds (failed attempts), on servers x slots")
-    scenes = [draw_scene(seed) for seed in sorted(set(options.only or range(*options.seeds)))]
+    report = Report("mean/p95 latency in seconds (failed attempts) -lost requests, on servers x slots")
+    draw = draw_scene if options.basic else draw_hard_scene
+    scenes = [draw(seed) for seed in sorted(set(options.only or range(*options.seeds)))]
     names = [name for name in CONTENDERS if name in options.contenders]
+    revisions = {name: f"{name}@{options.beside}" for name in names if options.beside and name.startswith(TRIMTAB)}
+    names += revisions.values()
     results: dict[Scene, Outcomes] = {}
     disturbances = []
     for round_scenes in split_into_rounds(scenes, options.parallel):
@@ -142,6 +167,12 @@ def main(argv: list[str]) -> int:
         disturbances.append(disturbance)
     for scene in scenes:
         add_scene(report, scene, results[scene])
-    check_latencies(report, list(results.values()))
+    outcomes = list(results.values())
+    if options.basic:
+        check_latencies(report, outcomes)
+    elif {TRIMTAB_SLOTS, HAPROXY_SLOTS} <= set(names):
+        check_parity(report, outcomes, TRIMTAB_SLOTS, HAPROXY_SLOTS)
+    for name, revision in revisions.items():
+        check_parity(report, outcomes, name, revision)
     check_machine(report, disturbances)
     return report.finish()

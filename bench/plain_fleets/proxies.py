@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from bench.plain_fleets.servers import HEALTH_PATH
+from bench.revisions import ROOT, extract_revision, trimtab_command
 from lab.ports import free_port
 from lab.process import LabError, Process, tcp_ready
 from lab.serve import Serve
@@ -68,15 +69,21 @@ def require_peers() -> None:
 
 
 def run_contender(name: str, addresses: Sequence[str], slots: int, folder: Path) -> AbstractContextManager[str]:
-    """Return a context manager that runs a contender in front of these servers, and yields its URL."""
+    """Return a context manager that runs a contender in front of these servers, and yields its URL.
+
+    Args:
+        name: one of `CONTENDERS`. Trimtab's may end in `@REVISION`.
+    """
     folder.mkdir(parents=True)
+    name, _, revision = name.partition("@")
     if name == NGINX:
         return run_nginx(addresses, folder)
     if name in (HAPROXY, HAPROXY_SLOTS):
         maxconn = slots if name == HAPROXY_SLOTS else 0
         return run_haproxy(addresses, folder, maxconn)
     flags = [f"--slots={slots}"] if name == TRIMTAB_SLOTS else []
-    return run_trimtab(addresses, folder, flags)
+    source = extract_revision(revision, folder / "source") if revision else ROOT
+    return run_trimtab(addresses, folder, flags, source)
 
 
 @contextmanager
@@ -103,7 +110,8 @@ def run_nginx(addresses: Sequence[str], folder: Path) -> Iterator[str]:
 
 
 @contextmanager
-def run_trimtab(addresses: Sequence[str], folder: Path, flags: Sequence[str]) -> Iterator[str]:
+def run_trimtab(addresses: Sequence[str], folder: Path, flags: Sequence[str], source: Path = ROOT) -> Iterator[str]:
     """Run `trimtab serve`, and yield its URL."""
-    with Serve(folder / "serve.log", *flags, *(f"http://{address}" for address in addresses)) as serve:
+    urls = [f"http://{address}" for address in addresses]
+    with Serve(folder / "serve.log", *flags, *urls, trimtab=trimtab_command(source)) as serve:
         yield serve.url

@@ -26,8 +26,14 @@ MIN_BATCH_WINDOW_SECONDS = 0.01
 SLOW_SERVER_SLOWDOWN = 4.0
 CAPACITY_SAMPLES = 500
 """Batches that are drawn to estimate a batching server's capacity."""
+PATIENT_SECONDS = 120.0
+"""When a patient client gives up. A longer timeout distinguishes more among bad results, and prolongs their runs."""
+IMPATIENT_JOBS = (2.0, 10.0)
+"""The range of an impatient client's timeout, in mean job lengths on the slowest server."""
+MAX_IMPATIENT_SECONDS = 20.0
+"""With a longer timeout, few clients would leave during a run."""
 
-Fault = Literal["none", "slow", "failing"]
+Fault = Literal["none", "slow", "failing", "hanging"]
 FAULTS: tuple[Fault, ...] = ("none", "none", "slow", "failing")
 
 
@@ -50,6 +56,10 @@ class Scene:
         load: the request rate as a share of the fleet's capacity after the fault.
         max_burst_size: requests arrive in groups of 1 to this many; 1 means Poisson arrivals.
         fault_at_share: when the fault starts, as a share of the run. It lasts until the end.
+        has_batch_window: whether a batch may wait to fill. If not, the server runs whatever waits in one pass.
+        is_refusing: whether a server answers 409 while its slots are busy.
+        stops_on_disconnect: whether a server drops a job whose client has left.
+        patience_seconds: when a client gives up.
     """
 
     seed: int
@@ -63,10 +73,16 @@ class Scene:
     fault: Fault = "none"
     faulty_server: int = 0
     fault_at_share: float = 0.0
+    has_batch_window: bool = True
+    is_refusing: bool = False
+    stops_on_disconnect: bool = False
+    patience_seconds: float = PATIENT_SECONDS
 
     @property
     def batch_window_seconds(self) -> float:
         """How long a batching server waits for a batch to fill."""
+        if not self.has_batch_window:
+            return 0.0
         return max(BATCH_WINDOW_SHARE * self.job_seconds, MIN_BATCH_WINDOW_SECONDS)
 
     def batch_seconds(self, jobs_seconds: Sequence[float]) -> float:
@@ -75,7 +91,7 @@ class Scene:
         return max(jobs_seconds) * (1.0 + (FULL_BATCH_SLOWDOWN - 1.0) * fullness)
 
     def speed_after_fault(self, server: int) -> float:
-        """Return a server's speed once the fault has started, which is 0 if it fails every request."""
+        """Return a server's speed once the fault has started, which is 0 if it fails or hangs."""
         if server != self.faulty_server or self.fault == "none":
             return self.speeds[server]
         return self.speeds[server] / SLOW_SERVER_SLOWDOWN if self.fault == "slow" else 0.0
@@ -105,7 +121,10 @@ class Scene:
         """Summarize the scene in one line."""
         traits = [f"{len(self.speeds)}x{self.slots}", f"{self.job_seconds:.2g}s", f"{self.load:.0%}"]
         optional = {
-            "batching": self.is_batching,
+            "batching" if self.has_batch_window else "one-pass": self.is_batching,
+            "409": self.is_refusing,
+            "impatient": self.patience_seconds < PATIENT_SECONDS,
+            "stopping": self.stops_on_disconnect,
             "unequal": len(set(self.speeds)) > 1,
             "varying": self.job_sigma > 0.0,
             "bursts": self.max_burst_size > 1,
@@ -136,6 +155,24 @@ def draw_scene(seed: int) -> Scene:
     largest_frequent_burst = round(2.0 * scene.rate_rps() / MIN_BURSTS_PER_SECOND)
     burst_size = min(4 * len(scene.speeds) * scene.slots, largest_frequent_burst, MAX_BURST_SIZE)
     return replace(scene, max_burst_size=max(burst_size, 2))
+
+
+def draw_hard_scene(seed: int) -> Scene:
+    """Draw the scene of `draw_scene`, and add further kinds of servers, hangs and impatient clients."""
+    random = Random(f"hard scene {seed}")
+    scene = draw_scene(seed)
+    if scene.is_batching:
+        scene = replace(scene, has_batch_window=random.random() < 0.5)
+    else:
+        scene = replace(scene, is_refusing=random.random() < 0.3)
+    if random.random() < 0.25:
+        scene = replace(scene, fault="hanging")
+    elif random.random() < 0.4:
+        return scene
+    patience_seconds = min(
+        random.uniform(*IMPATIENT_JOBS) * scene.job_seconds / min(scene.speeds), MAX_IMPATIENT_SECONDS
+    )
+    return replace(scene, patience_seconds=patience_seconds, stops_on_disconnect=random.random() < 0.4)
 
 
 def _draw_fleet(traffic: Scene, random: Random) -> Scene:

@@ -14,13 +14,11 @@ from pathlib import Path
 from bench.plain_fleets.http1 import Client
 from bench.plain_fleets.proxies import run_contender
 from bench.plain_fleets.scenes import Job, Scene
-from bench.plain_fleets.servers import JOB_PATH, Server, build_servers
+from bench.plain_fleets.servers import JOB_PATH, Server, apply_fault, build_servers
 from lab.latency import percentile
 
 RETRY_PAUSE_SECONDS = 0.5
 """How long a client waits after a failure, which is the first backoff of OpenAI's SDK."""
-TIMEOUT_SECONDS = 120.0
-"""When a client gives up. A longer timeout distinguishes more among bad results, and prolongs their runs."""
 SETTLE_SECONDS = 2.0
 """The pause between the last proxy's start and the first request, in which the CPU becomes idle."""
 LAG_INTERVAL_SECONDS = 0.02
@@ -28,10 +26,17 @@ LAG_INTERVAL_SECONDS = 0.02
 
 @dataclass(slots=True)
 class Outcome:
-    """One contender's results in one scene: every request's latency, and the number of failed attempts."""
+    """One contender's results in one scene.
+
+    Attributes:
+        latencies: of all requests. A lost one counts with the time for which its client waited.
+        failures: the attempts that got an error.
+        lost: the requests whose client gave up.
+    """
 
     latencies: list[float] = field(default_factory=list)
     failures: int = 0
+    lost: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,15 +57,15 @@ class Contender:
     servers: Sequence[Server]
     outcome: Outcome = field(default_factory=Outcome)
 
-    async def complete(self, job: Job, due_at: float) -> None:
+    async def complete(self, job: Job, due_at: float, patience_seconds: float) -> None:
         """Send a job until it succeeds or times out, and record the time since it was due."""
         try:
-            async with asyncio.timeout(TIMEOUT_SECONDS):
+            async with asyncio.timeout(patience_seconds):
                 while await post_job(self.client, job.seconds) != HTTPStatus.OK:
                     self.outcome.failures += 1
                     await asyncio.sleep(RETRY_PAUSE_SECONDS)
         except TimeoutError:
-            self.outcome.failures += 1
+            self.outcome.lost += 1
         self.outcome.latencies.append(time.monotonic() - due_at)
 
 
@@ -125,14 +130,14 @@ async def play(scene: Scene, contenders: Sequence[Contender], seconds: float) ->
             await asyncio.sleep(max(due_at - time.monotonic(), 0.0))
             first = index % len(contenders)  # they take turns, because the first is sent slightly earlier
             for contender in (*contenders[first:], *contenders[:first]):
-                group.create_task(contender.complete(job, due_at))
+                group.create_task(contender.complete(job, due_at, scene.patience_seconds))
 
 
 async def start_fault(scene: Scene, contenders: Sequence[Contender], delay_seconds: float) -> None:
     """Slow down or break the same server of every contender after a delay."""
     await asyncio.sleep(delay_seconds)
     for contender in contenders:
-        contender.servers[scene.faulty_server].speed = scene.speed_after_fault(scene.faulty_server)
+        apply_fault(scene, contender.servers)
 
 
 async def measure_disturbance(seconds: float) -> Disturbance:

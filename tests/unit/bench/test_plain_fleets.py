@@ -8,9 +8,9 @@ from statistics import fmean
 
 import pytest
 
-from bench.plain_fleets.comparison import check_latencies
+from bench.plain_fleets.comparison import check_latencies, check_parity
 from bench.plain_fleets.proxies import HAPROXY, NGINX, TRIMTAB
-from bench.plain_fleets.scenes import MAX_RPS, Scene, draw_scene
+from bench.plain_fleets.scenes import MAX_RPS, Scene, draw_hard_scene, draw_scene
 from bench.plain_fleets.servers import RefusingServer
 from bench.plain_fleets.testbed import Outcome
 from bench.report import Report
@@ -47,3 +47,24 @@ def test_each_scene_is_compared_with_its_own_better_peer() -> None:
     report = Report("test")
     check_latencies(report, results)
     assert [(check["value"], check["ok"]) for check in report.checks] == [("2.000", False)] * 2 + [(2, False)]
+
+
+def test_only_the_hard_scenes_have_the_hard_traits() -> None:
+    basic, hard = (
+        {word for seed in range(30) for word in draw(seed).describe().split()} for draw in (draw_scene, draw_hard_scene)
+    )
+    assert hard - basic == {"409", "one-pass", "hanging", "impatient", "stopping"}
+
+
+@pytest.mark.parametrize(
+    ("seconds", "lost", "verdicts"),
+    [(1.04, 3, [True, True]), (1.04, 4, [False, True]), (1.06, 3, [True, False])],
+    ids=["within both margins", "loses more", "slower"],
+)
+def test_parity_allows_two_points_of_losses_and_five_percent_of_latency(
+    seconds: float, lost: int, verdicts: list[bool]
+) -> None:
+    report = Report("test")
+    outcomes = {TRIMTAB: Outcome([seconds] * 100, lost=lost), HAPROXY: Outcome([1.0] * 100, lost=1)}
+    check_parity(report, [outcomes], TRIMTAB, HAPROXY)
+    assert [check["ok"] for check in report.checks] == verdicts
