@@ -146,7 +146,7 @@ class Peer:
             "assignments": self.directory.shared.assignments,
             "on engines": sum(engine.stats.in_flight + engine.state.models_in_flight.total() for engine in engines),
             "predictions": sum(each.in_flight + each.granted + each.claimed for each in predictions),
-            "low priority": sum(sum(service.hold_queue.low_priority_requests) for service in services),
+            "low priority": sum(sum(service.hold_queue.tally.low_priority_requests) for service in services),
             "reserved bytes": self.peers.budget.reserved_bytes,
             "response ids": self.picker.awaiting_response_id,
             "prefills": self.picker.awaiting_prefill,

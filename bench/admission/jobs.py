@@ -17,7 +17,7 @@ from bench.report import Report
 from lab.llm.prompts import BLOCK_TOKENS, chain_blocks
 from lab.process import LabError
 from lab.sim.engine_profile import EngineProfile
-from trimtab_gateway.admission.hold_queue import PACING
+from trimtab_gateway.admission.terms import PACING
 
 H100_8B = EngineProfile(
     overhead_seconds=0.001,

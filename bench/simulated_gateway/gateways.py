@@ -145,6 +145,6 @@ class Gateways:
             if now < self.redis_fails_at:
                 queue.ledger.protects_elsewhere = is_protected
             claims = queue.start_round()
-            queue.settle(claims, queue.ledger.grant_locally(len(claims), queue.limit), now)
+            queue.settle(claims, queue.ledger.grant_locally(len(claims), queue.terms.limit), now)
         if any(queue.waiters for queue in queues):
             self._schedule_round(RECHECK_SECONDS)

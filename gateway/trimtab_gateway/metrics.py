@@ -217,7 +217,7 @@ def _admission_metrics(services: Sequence[Service], buffers: ProxyBuffers) -> It
         jobs.add_metric([service.policy, "waiting"], len(service.hold_queue.jobs.waiting))
         jobs.add_metric([service.policy, "running"], len(service.hold_queue.jobs.running))
     yield jobs
-    admitting = [service for service in services if service.hold_queue.rules is not None]
+    admitting = [service for service in services if service.hold_queue.terms.rules is not None]
     text = "Requests, without the retries that clients mark as such. Needs `admission`."
     yield _counter("arrivals", text, admitting, lambda s: s.hold_queue.counters.arrived)
     text = "Requests that could use only spare capacity: low_priority or flood."

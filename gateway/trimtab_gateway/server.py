@@ -210,7 +210,7 @@ def _log_changes(picker: Picker, logged: dict[str, str]) -> dict[str, str]:
             picker.warn_once(f"{service.policy}: {problem}")
         if refusals := service.summarize_refusals():
             log.warning("%s: %s", service.policy, refusals)
-        if picker.has_outdated_envoy and service.hold_queue.has_priorities:
+        if picker.has_outdated_envoy and service.hold_queue.terms.has_priorities:
             picker.warn_about_proxy("Envoy reports no priorities or first tokens, so admission uses only the limit")
     if picker.has_outdated_envoy and picker.directory.shared.routes_by_model:
         picker.warn_about_proxy("Envoy may send a request to a server of another model when it retries")

@@ -8,6 +8,7 @@ from trimtab_gateway.admission.tenants import Tenant
 from trimtab_gateway.admission.waiter import Need, Waiter
 from trimtab_gateway.engines.reading import EngineReading, Reading
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.traffic import INTERACTIVE, LOW_PRIORITY
 
 SLO = Admission(first_token_seconds=2.0, inter_token_seconds=0.1)
 
@@ -27,7 +28,7 @@ def waiter(tenant=None, *, arrived_at=0.0, body_bytes=0, is_retry=False, is_low_
         tenant=tenant or Tenant(""),
         priority=-1 if is_low_priority else 0,
         is_counted=True,
-        is_low_priority=is_low_priority,
+        traffic=LOW_PRIORITY if is_low_priority else INTERACTIVE,
         **{"has_slo": not is_low_priority, "need": Need.ROOM, "uncached_bytes": body_bytes, **fields},
     )
 

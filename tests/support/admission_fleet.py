@@ -11,6 +11,7 @@ from lab.sim.engine_profile import QWEN_32B
 from trimtab.contract import Admission
 from trimtab_gateway.engines.reading import EngineReading, Reading
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.traffic import INTERACTIVE
 
 ROUND_SECONDS = 1 / 16
 ROUNDS_PER_READING = 8
@@ -21,11 +22,11 @@ PROFILE = replace(QWEN_32B, slots=64)
 class Call:
     """One request, which takes the same steps as in ext_proc."""
 
-    def __init__(self, fleet, input_tokens, output_tokens, *, stream, tenant, priority, is_job):
+    def __init__(self, fleet, input_tokens, output_tokens, *, stream, tenant, priority, traffic):
         self._fleet = fleet
         headers = {":method": "POST", ":path": "/v1/completions"}
         headers |= {"x-trimtab-tenant": tenant, "x-trimtab-priority": priority}
-        self._request = Request(headers, has_body=True, model=MODEL, is_streaming=stream, is_job=is_job)
+        self._request = Request(headers, has_body=True, model=MODEL, is_streaming=stream, traffic=traffic)
         text = f"{len(fleet.calls)} ".ljust(4 * input_tokens, "x")
         self.prompt = fleet.service.scheduler.read_prompt(self._request, {"prompt": text})
         self._work = simulated.Request(fleet.now, input_tokens, output_tokens, on_tokens=self._on_tokens)
@@ -99,8 +100,8 @@ class Fleet:
             engine.speed = speed
             engine.profile = replace(PROFILE, **profile)
 
-    def send(self, input_tokens=2000, output_tokens=50, *, stream=True, tenant="", priority="", is_job=False):
-        call = Call(self, input_tokens, output_tokens, stream=stream, tenant=tenant, priority=priority, is_job=is_job)
+    def send(self, input_tokens=2000, output_tokens=50, *, stream=True, tenant="", priority="", traffic=INTERACTIVE):
+        call = Call(self, input_tokens, output_tokens, stream=stream, tenant=tenant, priority=priority, traffic=traffic)
         self.calls.append(call)
         self.queue.admit(call.waiter, self.queue.need_of(call.waiter, sees_first_token=True), call.prompt)
         return call
@@ -135,4 +136,4 @@ class Fleet:
                 server.record_reading(Reading([reading]), self.now)
         self._rounds += 1
         claims = self.queue.start_round()
-        self.queue.settle(claims, self.queue.ledger.grant_locally(len(claims), self.queue.limit), self.now)
+        self.queue.settle(claims, self.queue.ledger.grant_locally(len(claims), self.queue.terms.limit), self.now)

@@ -11,6 +11,7 @@ from trimtab.contract import GatewaySettings
 from trimtab_gateway.admission.exchange import RECHECK_SECONDS
 from trimtab_gateway.pool.membership import Member, StaticMembership
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.traffic import INTERACTIVE, JOB
 from trimtab_gateway.services.service import Service, Shared
 
 FAILURE_SECONDS = 0.002
@@ -186,7 +187,9 @@ class _Call:
         self._record = (forwarder or gateway).record
         self._job = job
         self._queue = queue = gateway.service.hold_queue
-        self._request = Request({":method": "POST", ":path": "/predict"}, has_body=True, is_job=forwarder is not None)
+        self._request = Request(
+            {":method": "POST", ":path": "/predict"}, has_body=True, traffic=JOB if forwarder else INTERACTIVE
+        )
         self._waiter = queue.arrive(self, self._request)
         queue.admit(self._waiter, queue.need_of(self._waiter, sees_first_token=True), None)
 

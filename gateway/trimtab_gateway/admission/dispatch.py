@@ -63,7 +63,7 @@ class Dispatcher:
     def update_work(self, waiter: Waiter, home: Engine, rules: Admission, now: float) -> None:
         """Record what a request would cost on the engine that routing prefers for it."""
         waiter.uncached_bytes = waiter.uncached_bytes_on(home)
-        if (waiter.has_slo or waiter.is_low_priority) and not waiter.is_prediction:
+        if (waiter.has_slo or waiter.traffic.yields) and not waiter.is_prediction:
             waiter.session = self.working_set.classify(waiter, home, first_token_slo_seconds(rules), now)
 
     def update_room(self, waiters: Collection[Waiter], rules: Admission, now: float) -> list[Waiter]:
@@ -146,7 +146,7 @@ class Dispatcher:
     def record_admission(self, waiter: Waiter, engine: Engine, now: float) -> None:
         """Note a request that is about to be sent."""
         waiter.uncached_bytes = waiter.uncached_bytes_on(engine)
-        if waiter.prompt is not None and not waiter.is_low_priority:
+        if waiter.prompt is not None and not waiter.traffic.yields:
             self.working_set.record(engine, waiter.prompt, now, is_later_turn=waiter.request.is_later_turn)
 
     def share_prefix(self, sent: Waiter, engine: Engine, waiters: Collection[Waiter]) -> None:

@@ -128,17 +128,17 @@ class PermitExchange:
         if self._queue.jobs.running or self._queue.jobs.running_elsewhere:
             return RENEW_SECONDS
         is_in_use = len(self._queue) or self._queue.ledger.held or self._state.own_in_flight
-        return RENEW_SECONDS if is_in_use and (self._queue.rules or self._queue.decode_queues) else None
+        return RENEW_SECONDS if is_in_use and (self._queue.terms.rules or self._queue.decode_queues) else None
 
     async def _call(self, claims: Sequence[Waiter], *, is_leaving: bool = False) -> list[bool] | None:
         """Report to Redis, and return which claims it grants; None if it cannot be used."""
         if self._script is None:
             return None
         queue = self._queue
-        rules = queue.round_rules
+        rules = queue.terms.round_rules
         queue_prefix = "" if rules.queue is None else self._keys.queue(rules.queue).prefix
         row = "" if is_leaving else self._row(claims)
-        arguments = [self.id, row, int(self._has_freed_permit), queue.limit or 0, queue_prefix]
+        arguments = [self.id, row, int(self._has_freed_permit), queue.terms.limit or 0, queue_prefix]
         self._has_freed_permit = False
         ledger = queue.ledger
         try:
@@ -170,13 +170,15 @@ class PermitExchange:
         totals = queue.counters.totals()
         counts = {name: total - self._reported[name] for name, total in totals.items() if total > self._reported[name]}
         self._reported = totals
-        low_priority_waiting, low_priority_in_flight = queue.low_priority_requests
+        low_priority_waiting, low_priority_in_flight = queue.tally.low_priority_requests
         row = {
             "held": {SLOTS: queue.ledger.held},
-            "servers": queue.server_slots.granted if queue.ledger.held or queue.requests_from_queues else {},
+            "servers": queue.server_slots.granted if queue.ledger.held or queue.tally.requests_from_queues else {},
             "claims": [self._describe_claim(waiter, now) for waiter in claims],
             "waiting": queue.waiting_for_servers,
-            "in_flight": max(round(self._state.own_in_flight) - low_priority_in_flight - queue.requests_from_queues, 0),
+            "in_flight": max(
+                round(self._state.own_in_flight) - low_priority_in_flight - queue.tally.requests_from_queues, 0
+            ),
             "jobs": len(queue.jobs.running),
             "low_priority": (low_priority_waiting, low_priority_in_flight),
             "protects": queue.protects_requests(now),
@@ -186,7 +188,8 @@ class PermitExchange:
 
     def _describe_claim(self, waiter: Waiter, now: float) -> list[object]:
         """Return a claim's rank and kind, and for a prediction its engine and limits. See `permits.lua`."""
-        kind = "job" if waiter.is_job else waiter.is_low_priority or waiter.is_from_queue
+        traffic = waiter.traffic
+        kind = (traffic.yields or not traffic.is_demand) if traffic.has_caller else "job"
         claim: list[object] = [round(1000 * (waiter.slot_rank - now)), kind]
         if waiter.is_prediction:
             engine = self._queue.server_slots.claims.get(waiter)
@@ -194,7 +197,7 @@ class PermitExchange:
             claim += [
                 "" if engine is None else engine.name,
                 on_engine,
-                LEASED if waiter.request.is_leased else in_total,
+                in_total if traffic.takes_limit else LEASED,
             ]
         return claim
 

@@ -6,7 +6,6 @@ This module does no I/O. `exchange` runs its rounds, and gets the slots of the c
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import replace
 from itertools import compress, islice
 from math import inf
 from operator import attrgetter
@@ -18,12 +17,12 @@ from trimtab_gateway.admission.cold_start import ColdStart, as_retry_after
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.dispatch import SEARCHES_PER_ROUND, Dispatcher
 from trimtab_gateway.admission.jobs import Jobs
-from trimtab_gateway.admission.needs import find_need
 from trimtab_gateway.admission.permits import CLAIMS_PER_ROUND, PermitLedger
 from trimtab_gateway.admission.refusal import StandingQueue, longest_wait_seconds
 from trimtab_gateway.admission.server_slots import ServerSlots, slots_per_server
 from trimtab_gateway.admission.tally import Tally, count_waiting_for_prefill
 from trimtab_gateway.admission.tenants import FLOOD_FACTOR, Tenant, Tenants
+from trimtab_gateway.admission.terms import Terms
 from trimtab_gateway.admission.wait_plan import expected_server_seconds, plan_wait
 from trimtab_gateway.admission.waiter import Gate, HeldRequest, Need, Permit, Room, Waiter
 from trimtab_gateway.averages import DecayingRatio
@@ -38,10 +37,7 @@ WAIT_SECONDS = 600.0
 MEMORY_SECONDS = 30.0
 """How long a request of normal priority makes others yield, and the time constant of the mean response time."""
 
-PACING = Admission(first_token_seconds=2.0, inter_token_seconds=0.1)
-"""The targets of an interactive chat. They pace requests if no SLO is configured."""
 
-_JOB_PRIORITY = -(10**9)  # below any that a header can give
 _BY_SLOT_RANK = attrgetter("slot_rank")
 
 
@@ -82,9 +78,10 @@ class HoldQueue:
         self.decode_queues: list[HoldQueue] = []
         self.ledger = PermitLedger()
         self.server_slots = ServerSlots(self._pool)
-        self.jobs = Jobs(self._pool)
-        self._tally = Tally()
-        self.counters = self._tally.counters
+        self.terms = Terms(self._pool)
+        self.tally = Tally()
+        self.jobs = Jobs(self._pool, self.tally)
+        self.counters = self.tally.counters
         self.is_backed_up = self.needs_another_round = False
         self.on_change: Callable[[bool], None] = lambda _: None
 
@@ -92,50 +89,12 @@ class HoldQueue:
         return len(self._awaiting_servers) + len(self._awaiting_permits) - len(self.jobs.waiting)
 
     @property
-    def rules(self) -> Admission | None:
-        """The admission settings; None if no request waits. Prefill servers and inferred slots need no policy."""
-        pool = self._pool
-        is_paced = pool.has_inferred_slots or (pool.settings.prefill and pool.state.expects_ranking)
-        return pool.settings.admission or (PACING if is_paced else None)
-
-    @property
-    def round_rules(self) -> Admission:
-        """The settings of a round. Jobs wait even where nothing else does, and keep to the policy's limits."""
-        settings = self._pool.settings
-        if settings.admission is None and settings.jobs is not None:
-            return replace(PACING, queue=settings.jobs.queue, slots=settings.jobs.slots)
-        return settings.admission or PACING
-
-    @property
-    def has_priorities(self) -> bool:
-        """Whether the user has turned on anything that orders requests."""
-        return self.rules is not None and (self._pool.settings.admission is not None or self._pool.settings.llm)
-
-    @property
-    def _has_stated_slo(self) -> bool:
-        """Whether requests of normal priority may be refused."""
-        return self._pool.has_stated_slo and (self._pool.settings.admission is not None or self.rules is None)
-
-    @property
     def waiting_for_servers(self) -> int:
         """The requests above low priority that lack room on this service's servers, in whichever queue they wait."""
-        own = len(self) - len(self._tally.low_priority_waiting) - len(self._tally.leased_waiting)
+        own = self.tally.waiting_demand
         if self._pool.settings.prefill:
             own -= count_waiting_for_prefill(self.waiters)
         return own + sum(count_waiting_for_prefill(queue.waiters) for queue in self.decode_queues)
-
-    @property
-    def stated_rules(self) -> Admission | None:
-        """Those settings, unless they are defaults that only pace requests of low priority."""
-        return self.rules if self._has_stated_slo else None
-
-    @property
-    def limit(self) -> int | None:
-        """The last known concurrency limit; None if there is none."""
-        rules = self.round_rules
-        if rules.queue is None and rules.slots:
-            return rules.slots * len(self._pool.serving_engines())
-        return self._pool.limit
 
     @property
     def waiters(self) -> Collection[Waiter]:
@@ -143,19 +102,9 @@ class HoldQueue:
         return self._awaiting_permits.keys()
 
     @property
-    def low_priority_requests(self) -> tuple[int, int]:
-        """The numbers of LLM requests of low priority that wait, and that are in flight."""
-        return len(self._tally.low_priority_waiting), len(self._tally.low_priority_in_flight)
-
-    @property
-    def requests_from_queues(self) -> int:
-        """The jobs and the requests with a lease that are in flight. Their queues count them."""
-        return len(self.jobs.running) + len(self._tally.leased_in_flight)
-
-    @property
     def job_slots(self) -> int:
         """How many jobs this gateway should have open so that no server idles."""
-        return self.jobs.slots(self.round_rules, self.limit)
+        return self.jobs.slots(self.terms.round_rules, self.terms.limit)
 
     def protects_requests(self, now: float) -> bool:
         """Return whether this gateway has recently had a request that is not of low priority."""
@@ -165,31 +114,29 @@ class HoldQueue:
 
     def arrive(self, held: HeldRequest, request: Request) -> Waiter:
         """Register a new request. The caller must call `leave` when it ends."""
-        is_llm = self._pool.settings.llm
-        has_rules = self._rules_for(request) is not None
+        has_rules = self.terms.rules_for(request) is not None
         classification = self._pool.routes.classify(request)
         runs_model = (has_rules or self.jobs.were_seen) and classification.is_inference
         is_counted = has_rules and runs_model
         now = self._clock.monotonic()
-        priority = _JOB_PRIORITY if request.is_job else request.priority or 0
-        is_low_priority = is_counted and (is_llm or request.is_job) and priority < 0
-        tenants = self._low_priority_tenants if is_low_priority else self._tenants
+        traffic, priority = self.terms.rank(request, is_counted=is_counted)
+        tenants = self._low_priority_tenants if traffic.yields else self._tenants
         tenant = tenants.find(request.tenant, now) if is_counted else Tenant("")
         tenant.open_requests += 1
-        has_slo = self._has_stated_slo and not is_low_priority
-        waiter = Waiter(held, request, now, tenant, priority, is_counted, is_low_priority, has_slo)
+        has_slo = self.terms.has_stated_slo and not traffic.yields
+        waiter = Waiter(held, request, now, tenant, priority, is_counted, traffic, has_slo)
         waiter.is_prediction = is_counted and classification.is_prediction
-        self.jobs.were_seen |= waiter.is_job
-        if runs_model and not is_low_priority:
+        self.jobs.were_seen |= not traffic.has_caller
+        if runs_model and not traffic.yields:
             self._protected_at = now
         if is_counted:
-            self._tally.record_arrival(waiter)
+            self.tally.record_arrival(waiter)
         return waiter
 
     def await_cold_start(self, waiter: Waiter) -> None:
         """Hold a request until the service has a server, and ask for one. Refuse it if the queue is full."""
         self.cold_start.request(self._clock.monotonic())
-        is_full = len(self) >= self._max_requests and not (self.is_exempt(waiter) or waiter.is_job)
+        is_full = len(self) >= self._max_requests and waiter.traffic.has_caller and not self.terms.is_exempt(waiter)
         if is_full or not self.cold_start_seconds:
             self.refuse(waiter, Refusal.COLD_START)
             return
@@ -199,30 +146,21 @@ class HoldQueue:
 
     def need_of(self, waiter: Waiter, *, sees_first_token: bool) -> Need:
         """Return what a request has to wait for, given whether the proxy will report its first token."""
-        return self._need_of(waiter.request, sees_first_token=sees_first_token) if waiter.is_counted else Need.NOTHING
-
-    def is_exempt(self, waiter: Waiter) -> bool:
-        """Return whether a request may not be refused for load, because no SLO is configured."""
-        return not (self._has_stated_slo or waiter.is_low_priority)
+        return (
+            self.terms.need_of(waiter.request, sees_first_token=sees_first_token) if waiter.is_counted else Need.NOTHING
+        )
 
     def is_at_limit(self, request: Request) -> bool:
         """Return whether a request that arrived now would have to wait for a slot of the concurrency limit."""
-        limit = self.limit
-        if limit is None or self._need_of(request, sees_first_token=True) in (Need.NOTHING, Need.ROOM):
+        limit = self.terms.limit
+        if limit is None or self.terms.need_of(request, sees_first_token=True) in (Need.NOTHING, Need.ROOM):
             return False
         in_flight = sum(server.stats.fleet_requests() for server in self._pool.servers)
         return in_flight + len(self) >= limit or (self.is_backed_up and bool(self._awaiting_permits))
 
-    def _need_of(self, request: Request, *, sees_first_token: bool) -> Need:
-        """Return what a request that is subject to admission control has to wait for."""
-        rules = self._rules_for(request)
-        if rules is None:
-            return Need.NOTHING
-        return find_need(request, self._pool, rules, has_slo=self._has_stated_slo, sees_first_token=sees_first_token)
-
     def admit(self, waiter: Waiter, need: Need, prompt: Prompt | None) -> None:
         """Let a request go on once it has what it needs, or refuse it when it has waited too long."""
-        rules = self._rules_for(waiter.request)
+        rules = self.terms.rules_for(waiter.request)
         if rules is None or need is Need.NOTHING:
             self._release(waiter)
             return
@@ -241,7 +179,7 @@ class HoldQueue:
             waiter.room = self._dispatcher.room_finder(rules, now).on_engine(waiter, home)
         elif waiter.is_prediction:
             waiter.room = Room(gate=Gate.BATCH_SLOTS)
-        self._tally.record_yield(waiter)
+        self.tally.record_yield(waiter)
         if waiter.room.engines and need is Need.ROOM and all(each.priority < waiter.priority for each in self.waiters):
             self._release(waiter, home)
             return
@@ -252,7 +190,7 @@ class HoldQueue:
     def on_first_token(self, waiter: Waiter) -> None:
         """Note that a stream's prefill has ended, which may make room for another."""
         if waiter.is_stream:
-            self._tally.record_response(waiter, self.rules, self._clock.monotonic())
+            self.tally.record_response(waiter, self.terms.rules, self._clock.monotonic())
         if self._awaiting_permits:
             self._dispatcher.sweep.announce(waiter.engine)
             self.on_change(False)
@@ -260,22 +198,21 @@ class HoldQueue:
     def leave(self, waiter: Waiter, *, succeeded: bool) -> None:
         """Remove a request whose response has ended or whose client has hung up, and free its slot."""
         now = self._clock.monotonic()
-        self._tally.record_end(waiter)
+        self.tally.record_end(waiter)
         waiter.tenant.open_requests -= 1
         if self._awaiting_permits:
             self._dispatcher.sweep.announce(waiter.engine)
         if not waiter.is_decided:
             self._drop(waiter, Refusal.ABANDONED)
-        if waiter.is_job:
-            self.jobs.record_end(waiter, now, succeeded=succeeded, has_foreground=self._dispatcher.has_foreground)
+        self.jobs.record_end(waiter, now, succeeded=succeeded, has_foreground=self._dispatcher.has_foreground)
         if waiter.permit is None:
             if self.jobs.waiting:  # they wait for every request on a server, even one that needed no permit
                 self.on_change(False)
             return
         self._tenants_of(waiter).record_end(waiter.tenant, waiter.permit.work)
-        if succeeded and not (waiter.is_stream or waiter.is_job):
+        if succeeded and waiter.traffic.has_caller and not waiter.is_stream:
             self._response_seconds.add(now - waiter.permit.granted_at, 1.0, now)
-            self._tally.record_response(waiter, self.rules, now)
+            self.tally.record_response(waiter, self.terms.rules, now)
         if waiter.permit.engine is not None:
             waiter.permit.engine.state.predictions.granted -= 1
         self.ledger.held -= waiter.holds_limit_slot
@@ -285,7 +222,7 @@ class HoldQueue:
         """End a request's wait with an error and a time to retry, or by forwarding it if it may not be refused."""
         if waiter.is_decided:
             return
-        if reason is not Refusal.COLD_START and (self.is_exempt(waiter) or self._is_held_by_guess(waiter, reason)):
+        if self.terms.must_forward(waiter, reason, self._clock.monotonic()):
             self._release(waiter)
             return
         self._drop(waiter, reason)
@@ -302,7 +239,7 @@ class HoldQueue:
         for waiter in list(self._awaiting_servers):
             if not self.cold_start.is_active:
                 self._awaiting_servers.pop(waiter, None)
-                self.jobs.waiting.discard(waiter)
+                self.tally.record_end_of_wait(waiter)
                 waiter.held.on_cold_start_over()
             elif now >= waiter.deadline:
                 self.refuse(waiter, Refusal.COLD_START)
@@ -317,12 +254,12 @@ class HoldQueue:
     def start_round(self) -> list[Waiter]:
         """Send the requests that have room and need nothing else. Return those that claim a slot, best first."""
         has_servers = self._pool.engines and not self._pool.are_all_servers_asleep
-        if self.rules is None or not has_servers:
-            for waiter in [each for each in self.waiters if not (each.is_job and has_servers)]:
+        if self.terms.rules is None or not has_servers:
+            for waiter in [each for each in self.waiters if each.traffic.has_caller or not has_servers]:
                 self._release(waiter)
         if not self._awaiting_permits:
             return []
-        rules = self.round_rules
+        rules = self.terms.round_rules
         now = self._clock.monotonic()
         self._pool.refresh(now)
         self._observe(now)
@@ -344,8 +281,8 @@ class HoldQueue:
 
     def grant_locally(self, claims: Sequence[Waiter]) -> list[bool]:
         """Decide on a round's claims without Redis. A request with a lease needs no slot of the limit."""
-        granted = iter(self.ledger.grant_locally(len(claims), self.limit))
-        return [waiter.request.is_leased or next(granted) for waiter in claims]
+        granted = iter(self.ledger.grant_locally(len(claims), self.terms.limit))
+        return [not waiter.traffic.takes_limit or next(granted) for waiter in claims]
 
     def _waiting_for(self, need: Need, *, predictions: bool = False) -> list[Waiter]:
         """Return the predictions or the other requests that have a need."""
@@ -372,7 +309,7 @@ class HoldQueue:
             started_at: when the claims were made. A request that was within its deadline then gets another round.
         """
         now = self._clock.monotonic()
-        rules = self.round_rules
+        rules = self.terms.round_rules
         engines = self.server_slots.end_round()
         granted_to = [each for each in compress(claims, granted) if each in engines or not each.is_prediction]
         winners = [waiter for waiter in granted_to if not waiter.is_decided]
@@ -389,26 +326,15 @@ class HoldQueue:
         if self.needs_another_round:
             return
         self._standing_queue.update(self.waiters, now)
-        self.is_backed_up = any(not waiter.is_low_priority for waiter in self.waiters)
+        self.is_backed_up = any(not waiter.traffic.yields for waiter in self.waiters)
         for waiter in [each for each in self.waiters if each.deadline <= started_at]:
             if reason := self._standing_queue.refusal_of(waiter, rules, started_at):
                 self.refuse(waiter, reason)
-        for waiter in self.jobs.find_surplus(rules, self.limit, now):
+        for waiter in self.jobs.find_surplus(rules, self.terms.limit, now):
             self.refuse(waiter, Refusal.YIELDED)
         self._shed_excess()
 
     # Helpers
-
-    def _is_held_by_guess(self, waiter: Waiter, reason: Refusal) -> bool:
-        """Return whether a request waits only by an estimate that no server has confirmed. Sending it tests that."""
-        if waiter.gate is Gate.INFERRED_SLOTS:
-            return not waiter.is_job
-        # A request that yields waits for the other tenants' sake, whatever the speed.
-        if waiter.yield_reason or waiter.remote_prefill is not None or reason is Refusal.QUEUE_FULL:
-            return False
-        now = self._clock.monotonic()
-        is_confirmed = any(engine.state.backlog.has_seen_queue(now) for engine in self._pool.serving_engines())
-        return waiter.gate is Gate.PREFILL_TIME and not is_confirmed
 
     def _observe(self, now: float) -> None:
         """Bring what the limits depend on up to date."""
@@ -418,11 +344,7 @@ class HoldQueue:
 
     def _tenants_of(self, waiter: Waiter) -> Tenants:
         """Return the tenants with which a request competes. Batch jobs share what the others leave."""
-        return self._low_priority_tenants if waiter.is_low_priority else self._tenants
-
-    def _rules_for(self, request: Request) -> Admission | None:
-        """Return the settings by which a request waits; None if it does not."""
-        return self.round_rules if request.is_job else self.rules
+        return self._low_priority_tenants if waiter.traffic.yields else self._tenants
 
     def _plan_wait(self, waiter: Waiter, home: Engine | None, rules: Admission, now: float) -> None:
         """Set a request's deadline, and its rank among the claims for slots."""
@@ -434,18 +356,16 @@ class HoldQueue:
     def _hold(self, waiter: Waiter, stage: dict[Waiter, None]) -> None:
         """Put a request into one of the two stages of the queue."""
         stage[waiter] = None
-        self._tally.record_hold(waiter)
-        if waiter.is_job:
-            self.jobs.waiting.add(waiter)
+        self.tally.record_hold(waiter)
         self._notify(waiter)
 
     def _shed_excess(self) -> None:
         """End the wait of the lowest-ranked requests while the queue is over its capacity."""
         # Every claim passes through the queue, so until one has been denied, a round's worth does not count.
         capacity = self._max_requests if self.is_backed_up else self._max_requests + CLAIMS_PER_ROUND
-        while len(self) > capacity and (requests := [each for each in self.waiters if not each.is_job]):
+        while len(self) > capacity and (requests := [each for each in self.waiters if each.traffic.has_caller]):
             last = max(reversed(requests), key=_BY_SLOT_RANK)
-            is_forwarded = self.is_exempt(last) or self._is_held_by_guess(last, Refusal.QUEUE_FULL)
+            is_forwarded = self.terms.must_forward(last, Refusal.QUEUE_FULL, self._clock.monotonic())
             # Forwarding the newest request would let it overtake the whole queue.
             self.refuse(requests[0] if is_forwarded else last, Refusal.QUEUE_FULL)
 
@@ -462,8 +382,8 @@ class HoldQueue:
         self.ledger.held += waiter.holds_limit_slot
         if engine is not None:
             self._dispatcher.record_admission(waiter, engine, now)
-        if waiter.is_job:
-            self.jobs.record_sent(waiter, engine, self.round_rules, now)
+        if not waiter.traffic.may_queue:
+            self.jobs.record_sent(waiter, engine, self.terms.round_rules, now)
         if waiter.need is not Need.NOTHING:
             slot_engine = engine if has_slot and waiter.is_prediction else None
             waiter.permit = Permit(now, waiter.work, slot_engine)
@@ -471,7 +391,7 @@ class HoldQueue:
                 slot_engine.state.predictions.granted += 1
             waiter.request.awaits_first_token = waiter.is_stream
             self._tenants_of(waiter).record_admission(waiter.tenant, waiter.work, now)
-        self._tally.record_admission(waiter, now)
+        self.tally.record_admission(waiter, now)
         if not was_waiting:  # otherwise a round is under way
             self._notify(waiter)
         waiter.held.on_admitted("" if engine is None else engine.name)
@@ -484,8 +404,7 @@ class HoldQueue:
         self._awaiting_servers.pop(waiter, None)
         self._awaiting_permits.pop(waiter, None)
         waiter.is_decided = True
-        self._tally.record_refusal(waiter, reason, was_waiting=was_waiting)
-        self.jobs.waiting.discard(waiter)
+        self.tally.record_refusal(waiter, reason, was_waiting=was_waiting)
         self._notify(waiter)
 
     def _notify(self, waiter: Waiter) -> None:
@@ -495,7 +414,7 @@ class HoldQueue:
 
     def _retry_after(self, waiter: Waiter, reason: Refusal) -> int:
         """Return the seconds after which a refused request has a better chance."""
-        rules = self.rules
+        rules = self.terms.rules
         if reason is Refusal.COLD_START or rules is None:
             return self.cold_start.retry_after(self._clock.monotonic())
         if reason is Refusal.CACHE_FULL:

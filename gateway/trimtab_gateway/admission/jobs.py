@@ -13,9 +13,13 @@ from operator import attrgetter
 from trimtab.contract import Admission
 from trimtab_gateway.admission.room import job_capacity
 from trimtab_gateway.admission.server_slots import slots_per_server
+from trimtab_gateway.admission.tally import Tally
 from trimtab_gateway.admission.waiter import Need, Waiter
 from trimtab_gateway.engines.job_window import JobWindow, Sample
 from trimtab_gateway.pool.pool import Engine, Pool, Tier
+from trimtab_gateway.request.traffic import (
+    JOB,
+)
 
 SURPLUS_SECONDS = 5.0
 """A job whose slot another gateway's jobs keep goes back to the queue after this long. Less returns more by chance."""
@@ -36,12 +40,12 @@ class Jobs:
         were_seen: whether this gateway has ever had one for the service.
     """
 
-    def __init__(self, pool: Pool) -> None:
+    def __init__(self, pool: Pool, tally: Tally) -> None:
         self._pool = pool
         self._samples: dict[Waiter, tuple[JobWindow, Sample]] = {}
         self._are_predictions = False  # whether the last one was a prediction, which even an LLM server can answer
-        self.waiting: set[Waiter] = set()
-        self.running: set[Waiter] = set()
+        self.waiting = tally.waiting[JOB]
+        self.running = tally.in_flight[JOB]
         self.running_elsewhere = 0
         self.were_seen = False
 
@@ -67,9 +71,7 @@ class Jobs:
         return sorted(overdue, key=attrgetter("arrived_at"))[free_slots:]
 
     def record_sent(self, waiter: Waiter, engine: Engine | None, rules: Admission, now: float) -> None:
-        """Count a job that is about to be routed, and follow it if the server's window is what limits it."""
-        self.waiting.discard(waiter)
-        self.running.add(waiter)
+        """Follow a job that is about to be routed, if the server's window is what limits it."""
         self._are_predictions = waiter.is_prediction
         if engine is None:
             return
@@ -92,9 +94,7 @@ class Jobs:
         return sample.is_risky
 
     def record_end(self, waiter: Waiter, now: float, *, succeeded: bool, has_foreground: bool) -> None:
-        """Stop counting a job, and learn from it."""
-        self.waiting.discard(waiter)
-        self.running.discard(waiter)
+        """Learn from a request that has ended, if it is a job that was followed."""
         if waiter in self._samples:
             window, sample = self._samples.pop(waiter)
             window.record_end(sample, now, succeeded=succeeded, has_foreground=has_foreground)

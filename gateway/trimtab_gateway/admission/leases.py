@@ -53,8 +53,9 @@ class Leases:
         """Use a request's lease during the block. Yield its verification, or None if there is nothing to verify."""
         header = request.headers.get(LEASE_HEADER, "").strip()
         lease = unquote_to_bytes(header.encode("latin-1", "replace")) if len(header) <= MAX_HEADER_CHARACTERS else b""
-        rules = self._queue.rules
-        is_usable = self._script is not None and not (self._exchange.error or request.is_job or lease in self._in_use)
+        rules = self._queue.terms.rules
+        can_verify = self._script is not None and not self._exchange.error
+        is_usable = can_verify and request.traffic.has_caller and lease not in self._in_use
         if rules is None or rules.queue is None or not (lease and is_usable):
             yield None
             return

@@ -11,13 +11,13 @@ from trimtab_gateway.request.headers import Request
 def find_need(request: Request, pool: Pool, rules: Admission, *, has_slo: bool, sees_first_token: bool) -> Need:
     """Return a request's need, given whether the user has stated an SLO and the proxy will report its first token."""
     is_generation = pool.settings.llm and request.calls_generation_api
-    needs_slot = rules.queue is not None and not request.is_leased
-    if is_generation and (sees_first_token or request.is_job):
+    needs_slot = rules.queue is not None and request.traffic.takes_limit
+    if is_generation and (sees_first_token or not request.traffic.may_queue):
         return Need.ROOM_AND_SLOT if needs_slot and not request.is_streaming else Need.ROOM
     if is_generation:
         return Need.SLOT if needs_slot else Need.NOTHING
     # Redis counts the jobs on each server even without stated slots, so that gateways share its window.
-    if rules.queue is not None or rules.slots or request.is_job:
+    if rules.queue is not None or rules.slots or not request.traffic.may_queue:
         return Need.SLOT
     has_target = has_slo and rules.latency_target_seconds
     return Need.ROOM if (has_target or pool.has_inferred_slots) and request.has_body else Need.NOTHING

@@ -30,7 +30,7 @@ class HeldBody(Protocol):
 
 def check_priority(queue: HoldQueue, request: Request) -> None:
     """Raise `Answered` if admission control would need a priority that it cannot read."""
-    if queue.has_priorities and request.priority is None and not request.is_job:
+    if queue.terms.has_priorities and request.priority is None and request.traffic.has_caller:
         message = f"Invalid {PRIORITY_HEADER}; expected high, normal, low or an integer."
         raise Answered(error(http_status.BAD_REQUEST, message, "invalid_priority"))
 
@@ -62,7 +62,7 @@ class Passage:
     @property
     def is_exempt(self) -> bool:
         """Whether the request may not be refused for load."""
-        return self._queue.is_exempt(self.waiter)
+        return self._queue.terms.is_exempt(self.waiter)
 
     @property
     def holds_server_slot(self) -> bool:
@@ -112,7 +112,7 @@ class Passage:
         """Return whether the request's body can stay in memory while it waits for admission."""
         if self.is_exempt and self._body.is_arriving:
             return False  # a memory shortage would drop its further chunks, and it could no longer be forwarded
-        is_likely_to_wait = self._queue.is_backed_up or self.waiter.is_low_priority
+        is_likely_to_wait = self._queue.is_backed_up or self.waiter.traffic.yields
         return not (is_likely_to_wait and self._body.takes_scarce_memory)
 
     async def _take_decision(self) -> str:
@@ -137,7 +137,7 @@ class Passage:
         if reason is Refusal.COLD_START:
             answer = still_starting(retry_after_seconds)
         else:
-            tenant = None if self.waiter.is_low_priority else self.waiter.tenant.name
-            message = describe_refusal(reason, self._queue.stated_rules, tenant, retry_after_seconds)
+            tenant = None if self.waiter.traffic.yields else self.waiter.tenant.name
+            message = describe_refusal(reason, self._queue.terms.stated_rules, tenant, retry_after_seconds)
             answer = error(http_status.TOO_MANY_REQUESTS, message, str(reason), retry_after_seconds=retry_after_seconds)
         self._decision.set_result(answer)

@@ -26,9 +26,9 @@ BACKGROUND = Limits(queue=0.05, itl=0.55, slots=0.7, kv_cache=0.8, growth=1.25, 
 """Leaves room for the other requests that arrive before this one ends."""
 THROUGHPUT = Limits(queue=1.0, itl=inf, slots=1.25, kv_cache=inf, burst_bytes=1 << 20)
 """Without a latency to protect, an engine gets enough of a queue never to run dry."""
-JOBS = Limits(queue=0.3, itl=inf, slots=1.0, kv_cache=inf, growth=1.25, is_for_jobs=True)
+JOBS = Limits(queue=0.3, itl=inf, slots=1.0, kv_cache=inf, growth=1.25, forbids_queue=True)
 """Jobs fill an engine's batch but not its queue, in which the next interactive request would wait behind them."""
-BACKGROUND_JOBS = BACKGROUND._replace(is_for_jobs=True)
+BACKGROUND_JOBS = BACKGROUND._replace(forbids_queue=True)
 """The same beside interactive traffic."""
 
 
@@ -62,7 +62,7 @@ def job_capacity(state: EngineState, stated_slots: float, *, is_prediction: bool
 def _find_slot_shortage(state: EngineState, limits: PredictionLimits) -> Gate | None:
     """Return why an engine cannot take one more prediction, or None if it can."""
     predictions = state.predictions
-    if limits.is_for_jobs:
+    if limits.forbids_queue:
         # The other gateways' counts lag, and an LLM's batch has slots of its own.
         others = state.requests if limits.has_requests_without_slot and not state.reports_batch else 0.0
         capacity = job_capacity(state, limits.slots, is_prediction=True)
@@ -79,13 +79,13 @@ def _find_slot_shortage(state: EngineState, limits: PredictionLimits) -> Gate | 
 
 def _largest_batch(state: EngineState, limits: Limits, queue_seconds: float, itl_seconds: float) -> float:
     """Return the requests from which an engine takes no more."""
-    if limits.is_for_jobs and not state.reports_batch:
+    if limits.forbids_queue and not state.reports_batch:
         return state.job_window.size
     if not state.is_capacity_reported:
         # Assumed slots may be too few, so they hold back only the traffic that should leave room anyway.
         return inf if limits.blind_batch == inf else min(limits.blind_batch, state.batch_limit)
     # By Little's law, the engine starts one batch in each service time.
-    queued_batches = 0.0 if limits.is_for_jobs else queue_seconds / (state.service_seconds or inf)
+    queued_batches = 0.0 if limits.forbids_queue else queue_seconds / (state.service_seconds or inf)
     by_slots = state.batch_limit * (limits.slots + queued_batches) - 0.5  # rounds to the nearest request
     if state.reading.running is None:
         return by_slots

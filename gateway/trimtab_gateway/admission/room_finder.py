@@ -113,7 +113,7 @@ class RoomFinder:
 
     def _reserved_engine(self, waiter: Waiter, room: Room) -> Engine | None:
         """Return the engine that must stay free of this request's prefill, if there is one."""
-        is_background = (waiter.is_low_priority or room.is_flooding) and self._has_foreground
+        is_background = (waiter.traffic.yields or room.is_flooding) and self._has_foreground
         if not is_background or waiter.remote_prefill is not None or len(engines := self._pool.serving_engines()) <= 1:
             return None
         reserve = max(engines, key=attrgetter("name"))  # the same at all gateways
@@ -125,7 +125,7 @@ class RoomFinder:
 
         Times are multiples of the pool's median service time.
         """
-        if waiter.is_job:  # more are waiting, so no server should idle
+        if not waiter.traffic.has_caller:  # more are waiting, so no server should idle
             return False
         if waiter.request.holder is not None:
             return False
@@ -150,7 +150,7 @@ class RoomFinder:
 
     def _prediction_limits(self, waiter: Waiter) -> PredictionLimits:
         """Return a prediction's limits. Inferred slots hold it only while that cannot make it late."""
-        if waiter.is_job:
+        if not waiter.traffic.may_queue:
             return self._job_limits
         has_target = waiter.has_slo and self._rules.latency_target_seconds is not None
         if waiter.need is Need.SLOT:
@@ -167,7 +167,7 @@ class RoomFinder:
             self._slots,
             has_target=self._has_foreground,
             uses_inferred_slots=has_others and self._pool.has_inferred_slots,
-            is_for_jobs=True,
+            forbids_queue=True,
             has_requests_without_slot=has_others,
         )
 
@@ -178,10 +178,10 @@ class RoomFinder:
 
     def _limits_for(self, waiter: Waiter) -> Limits:
         """Return how far a request may fill an engine."""
-        if waiter.is_job:
+        if not waiter.traffic.may_queue:
             return BACKGROUND_JOBS if self._has_foreground else JOBS
         if not waiter.has_slo:
-            return BACKGROUND if waiter.is_low_priority and self._has_foreground else THROUGHPUT
+            return BACKGROUND if waiter.traffic.yields and self._has_foreground else THROUGHPUT
         if not self._is_overloaded or waiter.session.is_running:
             return NORMAL
         if waiter.tenant not in self._limits_by_tenant:

@@ -45,7 +45,7 @@ class ServerSlots:
 
         The second number keeps a job from taking a slot for which a request waits at another gateway.
         """
-        if not waiter.is_job:
+        if waiter.traffic.may_queue:
             return self.slots, inf
         engine = self.claims.get(waiter)
         on_engine = self.slots if engine is None else job_capacity(engine.state, self.slots, is_prediction=True)

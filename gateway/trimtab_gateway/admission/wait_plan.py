@@ -12,8 +12,6 @@ from trimtab_gateway.pool.pool import Engine, Pool
 
 MAX_WAIT_SECONDS = 3500.0
 """Upper limit of the hold time, because Envoy's message timeout cannot exceed one hour."""
-JOB_DELAY_SECONDS = 3 * MAX_WAIT_SECONDS
-"""Ranks a job that has waited for as long as it may behind a new request of the lowest priority."""
 
 
 def expected_server_seconds(
@@ -34,9 +32,9 @@ def plan_wait(
     waiter: Waiter, rules: Admission, server_seconds: float, cold_start_seconds: float, *, is_flooding: bool
 ) -> None:
     """Set a request's slack, its deadline and its rank."""
-    if waiter.is_job:  # no client waits for it, and a refusal would only bring it back
+    waiter.slot_rank = waiter.arrived_at + MAX_WAIT_SECONDS * waiter.traffic.order
+    if not waiter.traffic.has_caller:  # a refusal would only bring it back
         waiter.deadline = waiter.arrived_at + MAX_WAIT_SECONDS
-        waiter.slot_rank = waiter.arrived_at + JOB_DELAY_SECONDS
         return
     waiter.slack_seconds = slack_seconds(waiter, rules, server_seconds)
     wait_seconds = allowed_wait_seconds(waiter, rules)
@@ -46,4 +44,4 @@ def plan_wait(
     # The head start is bounded, so every request eventually outranks all new ones.
     priority = waiter.priority - is_flooding
     head_start_seconds = longest_wait_seconds(waiter, rules) / 2 * priority / (abs(priority) + 1)
-    waiter.slot_rank = waiter.arrived_at - head_start_seconds + MAX_WAIT_SECONDS * waiter.is_low_priority
+    waiter.slot_rank -= head_start_seconds

@@ -15,6 +15,9 @@ from trimtab_gateway.admission.tenants import WORK_PER_REQUEST_BYTES, Tenant
 from trimtab_gateway.engines.decoding import SMALL_BATCH
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.traffic import (
+    TrafficClass,
+)
 
 
 class YieldReason(StrEnum):
@@ -68,7 +71,7 @@ class Limits(NamedTuple):
         blind_batch: the batch on a server that reports neither its queue nor its slots.
         burst_bytes: the backlog that is allowed until requests queue for prefills, which shows the real rate.
         min_batch: the batch that is allowed while the ITL is met, so that the engine can show a higher throughput.
-        is_for_jobs: whether no request may wait in the engine for a slot.
+        forbids_queue: whether no request may wait in the engine for a slot.
     """
 
     queue: float
@@ -79,7 +82,7 @@ class Limits(NamedTuple):
     blind_batch: float = inf
     burst_bytes: int = 0
     min_batch: int = SMALL_BATCH
-    is_for_jobs: bool = False
+    forbids_queue: bool = False
 
 
 class PredictionLimits(NamedTuple):
@@ -89,14 +92,14 @@ class PredictionLimits(NamedTuple):
         slots: the stated slots, for all gateways together; infinity if there are none.
         has_target: whether it is limited to the requests that can meet the latency target.
         uses_inferred_slots: whether the request would rather wait in the gateway than in a server's queue.
-        is_for_jobs: whether all requests on the engine count, and its window stands in for stated slots.
+        forbids_queue: whether all requests on the engine count, and its window stands in for stated slots.
         has_requests_without_slot: whether other gateways may have requests there that Redis does not count.
     """
 
     slots: float
     has_target: bool
     uses_inferred_slots: bool
-    is_for_jobs: bool = False
+    forbids_queue: bool = False
     has_requests_without_slot: bool = False
 
 
@@ -163,7 +166,7 @@ class Waiter:
 
     Attributes:
         is_counted: whether it is an inference request, and the policy had admission control when it arrived.
-        is_low_priority: whether it is a job, or an LLM request with a negative priority.
+        traffic: its class, by its origin and its priority.
         has_slo: whether the user has stated an SLO that applies to it.
         is_prediction: whether it is inference other than an LLM's generation.
         is_decided: whether it has been admitted or refused, or has left.
@@ -182,7 +185,7 @@ class Waiter:
     tenant: Tenant
     priority: int
     is_counted: bool
-    is_low_priority: bool
+    traffic: TrafficClass
     has_slo: bool
     is_prediction: bool = False
     is_decided: bool = False
@@ -202,19 +205,9 @@ class Waiter:
     remote_prefill: RemotePrefill | None = None
 
     @property
-    def is_job(self) -> bool:
-        """Whether it is a job that runs the model."""
-        return self.request.is_job and self.is_counted
-
-    @property
-    def is_from_queue(self) -> bool:
-        """Whether a queue in Redis counts it as demand."""
-        return self.request.is_job or self.request.is_leased
-
-    @property
     def holds_limit_slot(self) -> bool:
         """Whether the gateway holds a slot of the concurrency limit for it. With a lease, its worker does."""
-        return self.has_slot and not self.request.is_leased
+        return self.has_slot and self.traffic.takes_limit
 
     @property
     def gate(self) -> Gate | None:
@@ -224,7 +217,7 @@ class Waiter:
     @property
     def yield_reason(self) -> YieldReason | None:
         """Why it may use only spare capacity; None if it may use all."""
-        if self.is_low_priority:
+        if self.traffic.yields:
             return YieldReason.LOW_PRIORITY
         return YieldReason.FLOOD if self.room.is_flooding else None
 

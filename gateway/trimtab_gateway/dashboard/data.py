@@ -141,7 +141,7 @@ class DashboardData:
                 "asleep": pool.is_asleep,
                 "models": models[:MAX_MODELS],
                 "model_count": len(models),
-                "slo": _describe_slo(service.hold_queue.stated_rules),
+                "slo": _describe_slo(service.hold_queue.terms.stated_rules),
                 "problems": service.describe()[1],
                 "queue": _describe_queue(service.hold_queue, counted),
                 "failures": counted.failures,
@@ -150,7 +150,7 @@ class DashboardData:
                 "prefill_policy": service.prefill.pool.policy if service.prefill else None,
                 "bottleneck": _diagnose(service, latest, latest_seconds)._asdict() if pool.settings.llm else None,
                 "traffic": traffic._asdict(),
-                "violated": _find_violations(service.hold_queue.stated_rules, latest, traffic),
+                "violated": _find_violations(service.hold_queue.terms.stated_rules, latest, traffic),
                 "engines_reporting_tokens": len(latest.reported_work()),
                 "history": _describe_history(self._history.get(service, ())),
             }
@@ -174,7 +174,7 @@ def _diagnose(service: Service, counted: Sample, seconds: float) -> Diagnosis:
     loads = [_measure_load(engine, counted.engines.get(engine, EngineWork()), seconds) for engine in engines]
     if queue.decode_queues:
         loads = [load._replace(prefill_tokens_per_step=inf) for load in loads]
-    rules = queue.stated_rules
+    rules = queue.terms.stated_rules
     diagnosis = diagnose(loads, held, rules.inter_token_seconds if rules else None)
     if engines and waiters and diagnosis.kind in (Bottleneck.NONE, Bottleneck.UNKNOWN):
         return Diagnosis(Bottleneck.PREFILL, "Prefill is the bottleneck: requests wait for the prefill servers.")
@@ -225,12 +225,12 @@ def _describe_queue(queue: HoldQueue, counted: Sample) -> dict[str, Any]:
 def _describe_yielding(queue: HoldQueue) -> list[dict[str, Any]]:
     """Describe who may use only spare capacity, why, and what most of their waiting requests wait for."""
     gates: dict[tuple[str, str | None], Counter[Gate | None]] = defaultdict(Counter)
-    if any(queue.low_priority_requests):
+    if any(queue.tally.low_priority_requests):
         gates[YieldReason.LOW_PRIORITY, None] = Counter()
     for waiter in queue.waiters:
         if waiter.yield_reason is YieldReason.FLOOD:
             gates[YieldReason.FLOOD, waiter.tenant.name][waiter.gate] += 1
-        elif waiter.is_low_priority or waiter.session.cache_share is not None:
+        elif waiter.traffic.yields or waiter.session.cache_share is not None:
             session = "evicted_session" if waiter.session.is_running else "new_session"
             gates[waiter.yield_reason or session, None][waiter.gate] += 1
     rows = [

@@ -79,7 +79,7 @@ class Predictions:
         return self.inference.position(self.in_flight - 1, now)
 
     def record_end(
-        self, position: Position, now: float, *, succeeded: bool, slo_seconds: float | None, is_job: bool = False
+        self, position: Position, now: float, *, succeeded: bool, slo_seconds: float | None, has_caller: bool = True
     ) -> None:
         """Stop counting a request, and learn from it if it has succeeded. A job's latency is not judged by the SLO."""
         self.in_flight -= 1
@@ -87,7 +87,7 @@ class Predictions:
         if not succeeded:
             return
         seconds = now - position.sent_at
-        if not is_job:
+        if has_caller:
             self._responses += 1
             self._latency_seconds += max(LATENCY_WEIGHT, 1 / self._responses) * (seconds - self._latency_seconds)
             self._gap_seconds += max(GAP_WEIGHT, 1 / self._responses) * (now - self._busy_since - self._gap_seconds)
@@ -95,7 +95,7 @@ class Predictions:
         if position.ahead < self.inference.parallel and seconds > 0.0:
             self._log_seconds.append(log(seconds))
             self._sampled_at = now
-        if slo_seconds is not None and not is_job:
+        if slo_seconds is not None and has_caller:
             self._update_limit(slo_seconds)
 
     def _update_limit(self, slo_seconds: float) -> None:

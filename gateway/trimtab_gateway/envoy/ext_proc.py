@@ -18,6 +18,10 @@ from trimtab_gateway.envoy.routing import route
 from trimtab_gateway.grpc.call import Call
 from trimtab_gateway.request.answer import Answered
 from trimtab_gateway.request.headers import JOB_HEADER, LEASE_HEADER
+from trimtab_gateway.request.traffic import (
+    JOB,
+    LEASED,
+)
 from trimtab_gateway.services.access import check_route
 from trimtab_gateway.services.finder import ServiceFinder
 from trimtab_gateway.services.fleet_commands import check_command
@@ -31,7 +35,8 @@ async def handle(picker: Picker, call: Call) -> None:
     with Proxy(picker, call) as proxy:
         request = await proxy.receive_request()
         job_step = None if picker.directory.shared.jobs is None else request.headers.get(JOB_HEADER)
-        request.is_job = job_step == "run"
+        if job_step == "run":
+            request.traffic = JOB
         if proxy.may_route_alone and not request.is_application:
             return
         try:
@@ -47,8 +52,10 @@ async def handle(picker: Picker, call: Call) -> None:
                 body.reserve_memory(service)
                 follow_up = service.follow_up(request)
                 await body.find_holder(destination, follow_up)
-                if LEASE_HEADER in request.headers:
-                    request.is_leased = await is_verified(held.enter_context(service.leases.use(request)))
+                if LEASE_HEADER in request.headers and await is_verified(
+                    held.enter_context(service.leases.use(request))
+                ):
+                    request.traffic = LEASED
 
                 with Passage(service.hold_queue, request, transfer) as passage:
                     proxy.facts.arrived_at = passage.waiter.arrived_at

@@ -113,8 +113,8 @@ class Split:
         self._transfer = Transfer(self.assignment.engine, decode.engine, uncached_bytes)
         link.add(self._transfer)
         decode.skip_prefill()
-        self.counters.arrived += not (waiter.is_low_priority or waiter.request.is_retry)
-        self.counters.count_admission(now - waiter.arrived_at, uncached_bytes, is_low_priority=waiter.is_low_priority)
+        self.counters.arrived += not (waiter.traffic.yields or waiter.request.is_retry)
+        self.counters.count_admission(now - waiter.arrived_at, uncached_bytes, is_low_priority=waiter.traffic.yields)
         link.hold_queue.on_change(False)
         link.on_request()
         return self.assignment

@@ -15,6 +15,10 @@ from trimtab.integrations.responses_api import creates_response, response_id_in_
 from trimtab.integrations.target import SESSION_HEADER
 from trimtab_gateway.profiles.routes import PromptApi, Route
 from trimtab_gateway.request.route_history import RouteHistory
+from trimtab_gateway.request.traffic import (
+    INTERACTIVE,
+    TrafficClass,
+)
 
 SERVICE_HEADER = "x-trimtab-service"
 PRIORITY_HEADER = "x-trimtab-priority"
@@ -83,8 +87,7 @@ class Request:
         has_unlisted_model: whether no server has listed its model, even after a search.
         pool_ips: the pods of the InferencePool through which it came, if any.
         prompt_api: the servers' own inference API that it calls, if any.
-        is_job: whether it comes from the queue of jobs, and so goes after all other requests.
-        is_leased: whether a queue worker's verified lease covers its slot of the concurrency limit.
+        traffic: its class by its origin: a client, the queue of jobs, or a queue worker with a verified lease.
         client_address: the client's IP address; empty if the proxy does not say.
         cookies: at least those that the gateway has set.
         owner: the tenant that its API key names; empty if the gateway checks no keys.
@@ -106,8 +109,7 @@ class Request:
     has_unlisted_model: bool = False
     pool_ips: Container[str] | None = None
     prompt_api: PromptApi | None = None
-    is_job: bool = False
-    is_leased: bool = False
+    traffic: TrafficClass = INTERACTIVE
     client_address: str = ""
     cookies: str = ""
     owner: str = ""

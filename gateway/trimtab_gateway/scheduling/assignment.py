@@ -253,7 +253,11 @@ class Assignment:
             slo_seconds = None if rules is None else rules.latency_target_seconds
             now = self._clock.monotonic()
             self._engine.state.predictions.record_end(
-                self._position, now, succeeded=succeeded, slo_seconds=slo_seconds, is_job=self._request.is_job
+                self._position,
+                now,
+                succeeded=succeeded,
+                slo_seconds=slo_seconds,
+                has_caller=self._request.traffic.has_caller,
             )
             self._position = None
         if self._sent is None:

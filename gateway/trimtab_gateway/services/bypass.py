@@ -84,7 +84,7 @@ class Bypass:
         pool = service.pool
         if self._shared.publish_direct_routes is None:
             return "Envoy must run with the current envoy.yaml from --envoy-dir"
-        if service.hold_queue.stated_rules is not None:
+        if service.hold_queue.terms.stated_rules is not None:
             return "it has an SLO or a limit"
         if pool.settings.prefill:
             return "it has prefill servers"

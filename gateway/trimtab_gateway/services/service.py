@@ -251,7 +251,7 @@ class Service:
             routing += ", chosen by Envoy"
         elif pool.settings.prefix_aware:
             routing += " by prompt prefix"
-        elif pool.has_inferred_slots and not self.hold_queue.limit:
+        elif pool.has_inferred_slots and not self.hold_queue.terms.limit:
             routing += ", and wait in the gateway because those have queued them"
         summary = f"ranking {status.state}, {routing}" if pool.state.expects_ranking else routing
         if self._shared.routes_by_model and self.is_discovered:
@@ -277,7 +277,7 @@ class Service:
 
     def find_unenforced(self) -> list[str]:
         """Describe each stated target or limit that has no effect on this service's servers."""
-        stated = self.wanted_targets or self.hold_queue.stated_rules
+        stated = self.wanted_targets or self.hold_queue.terms.stated_rules
         problems = [] if self.discovery.is_recognising else describe_unenforced(stated, self.pool)
         kinds = sorted(
             profile.name for profile in self.pool.models.profiles if profile.is_llm and profile.name != "vllm"
@@ -295,7 +295,7 @@ class Service:
     def summarize_refusals(self) -> str:
         """Return a line for the log on the latest refusals; empty if none is due."""
         queue = self.hold_queue
-        rules = next(iter(queue.decode_queues), queue).stated_rules
+        rules = next(iter(queue.decode_queues), queue).terms.stated_rules
         return self._refusals.take(queue.counters.refused, rules, self._shared.clock.monotonic())
 
     def _on_pool_update(self) -> None:

@@ -85,7 +85,7 @@ def test_low_priority_and_retries_are_not_counted_as_demand():
         desk.send(**fields)
     counters = desk.queue.counters
     assert (counters.arrived, counters.yielded) == (4, {"low_priority": 2})
-    assert (len(desk.queue), desk.queue.waiting_for_servers, desk.queue.low_priority_requests) == (6, 4, (2, 0))
+    assert (len(desk.queue), desk.queue.waiting_for_servers, desk.queue.tally.low_priority_requests) == (6, 4, (2, 0))
 
 
 def test_a_request_of_low_priority_counts_as_waiting_and_then_as_in_flight_until_it_ends():
@@ -95,9 +95,9 @@ def test_a_request_of_low_priority_counts_as_waiting_and_then_as_in_flight_until
     assert not desk.queue.is_backed_up
     first.end()
     desk.run_round()
-    assert desk.queue.low_priority_requests == (0, 1)
+    assert desk.queue.tally.low_priority_requests == (0, 1)
     low.end()
-    assert desk.queue.low_priority_requests == (0, 0)
+    assert desk.queue.tally.low_priority_requests == (0, 0)
 
 
 @pytest.mark.parametrize(

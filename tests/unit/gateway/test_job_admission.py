@@ -5,6 +5,7 @@ from support.admission_desk import Desk
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission.jobs import SURPLUS_SECONDS
+from trimtab_gateway.request.traffic import JOB, LEASED
 from trimtab_gateway.services.jobs import describe_services
 
 ONE_SLOT = Admission(slots=1, response_seconds=2.0)
@@ -25,7 +26,7 @@ def send(desk, **fields):
 def test_a_job_goes_after_a_later_request_whatever_their_priorities(is_llm):
     desk = Desk(llm=is_llm, admission=Admission(queue="q", max_wait_seconds=3000.0), limit=1)
     running = send(desk)
-    job = send(desk, is_job=True, priority="high")
+    job = send(desk, traffic=JOB, priority="high")
     desk.run_round(3000.0)
     request = send(desk, priority="-999999999")
     running.end()
@@ -38,18 +39,18 @@ def test_a_job_goes_after_a_later_request_whatever_their_priorities(is_llm):
 
 def test_waiting_jobs_take_no_place_in_the_queue_and_are_in_no_counter():
     desk = plain(wait_requests=1)
-    jobs = [send(desk, is_job=True) for _ in range(50)]
+    jobs = [send(desk, traffic=JOB) for _ in range(50)]
     desk.run_round(600.0)
-    assert (len(desk.queue), desk.queue.waiting_for_servers, desk.queue.low_priority_requests) == (0, 0, (0, 0))
+    assert (len(desk.queue), desk.queue.waiting_for_servers, desk.queue.tally.low_priority_requests) == (0, 0, (0, 0))
     assert not any(desk.queue.counters.totals().values())
-    assert desk.queue.requests_from_queues == 1
+    assert desk.queue.tally.requests_from_queues == 1
     assert send(desk).outcome == "waits"
     assert [job.outcome for job in jobs] == ["sent"] + ["waits"] * 49
 
 
 def test_a_long_job_does_not_count_against_the_servers_latency_target():
     desk = plain(admission=Admission(response_seconds=2.0))
-    job = send(desk, is_job=True)
+    job = send(desk, traffic=JOB)
     desk.run_round(300.0)
     job.end()
     assert [send(desk).outcome for _ in range(5)] == ["sent"] * 5
@@ -58,13 +59,13 @@ def test_a_long_job_does_not_count_against_the_servers_latency_target():
 def test_without_admission_control_a_job_waits_for_a_request_that_is_on_the_server():
     desk = plain(admission=None)
     request = send(desk)
-    job = send(desk, is_job=True)
+    job = send(desk, traffic=JOB)
     assert (request.outcome, job.outcome, send(desk).outcome) == ("sent", "waits", "sent")
 
 
 def test_jobs_keep_to_the_limit_of_a_policy_without_admission_control():
     desk = plain(admission=None, jobs=Admission(queue="q", slots=3), limit=3)
-    assert [send(desk, is_job=True).outcome for _ in range(4)] == ["sent"] * 3 + ["waits"]
+    assert [send(desk, traffic=JOB).outcome for _ in range(4)] == ["sent"] * 3 + ["waits"]
 
 
 @pytest.mark.parametrize(
@@ -98,7 +99,7 @@ def test_a_job_returns_to_its_queue_if_other_gateways_keep_the_slots():
     desk = plain()
     desk.queue.jobs.running_elsewhere = 1
     desk.queue.server_slots.record_other_gateways({desk.engines[0].name: 1})
-    job = send(desk, is_job=True)
+    job = send(desk, traffic=JOB)
     desk.run_round(SURPLUS_SECONDS - 0.1)
     assert job.outcome == "waits"
     desk.run_round(0.2)
@@ -109,10 +110,10 @@ def test_a_job_returns_to_its_queue_if_other_gateways_keep_the_slots():
 def test_a_job_that_a_trial_may_have_failed_is_retried_and_ends_the_trial(status, is_retried, slots):
     desk = plain(admission=None)
     for _ in range(3):
-        job = send(desk, is_job=True)
+        job = send(desk, traffic=JOB)
         desk.run_round(1.0)
         job.end()
-    first, second = send(desk, is_job=True), send(desk, is_job=True)
+    first, second = send(desk, traffic=JOB), send(desk, traffic=JOB)
     assert not desk.queue.jobs.record_status(first.waiter, status)
     assert desk.queue.jobs.record_status(second.waiter, status) is is_retried
     assert desk.queue.job_slots == slots
@@ -121,7 +122,7 @@ def test_a_job_that_a_trial_may_have_failed_is_retried_and_ends_the_trial(status
 def test_a_request_with_a_lease_takes_a_servers_slot_but_none_of_the_limit_and_is_no_demand():
     desk = plain(2, LIMITED, limit=2)
     desk.queue.ledger.own_slots = 1
-    outcomes = [send(desk, is_leased=True).outcome, send(desk).outcome, send(desk, is_leased=True).outcome]
+    outcomes = [send(desk, traffic=LEASED).outcome, send(desk).outcome, send(desk, traffic=LEASED).outcome]
     assert outcomes == ["sent", "sent", "waits"]
     totals = desk.queue.counters.totals()
     assert (desk.queue.ledger.held, desk.queue.waiting_for_servers, totals["arrived"], totals["admitted"]) == (

@@ -183,5 +183,5 @@ def test_hang_ups_leak_no_slot_or_tenant_count_whatever_happens_during_an_admiss
         fleet.wait(random.random())
         assert fleet.queue.ledger.held <= 3
     fleet.hang_up()
-    assert (len(fleet.queue), fleet.queue.ledger.held, fleet.queue.low_priority_requests) == (0, 0, (0, 0))
+    assert (len(fleet.queue), fleet.queue.ledger.held, fleet.queue.tally.low_priority_requests) == (0, 0, (0, 0))
     assert {(call.waiter.tenant.open_requests, call.waiter.tenant.work_in_flight) for call in fleet.calls} == {(0, 0)}

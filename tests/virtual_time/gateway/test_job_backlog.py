@@ -9,7 +9,8 @@ from support.plain_fleet import Forwarder, Gateway
 
 from bench.plain_fleets.scenes import Job, Scene
 from trimtab.contract import Admission
-from trimtab_gateway.admission.hold_queue import PACING
+from trimtab_gateway.admission.terms import PACING
+from trimtab_gateway.request.traffic import INTERACTIVE, JOB
 
 
 def forward(gateway, until, sigma=0.0):
@@ -78,7 +79,7 @@ def keep_jobs_open(fleet, seconds, count=None):
     queued = []
     for _ in range(16 * seconds):
         for _ in range((count or fleet.queue.job_slots) - sum(call.is_open for call in calls)):
-            fleet.send(200, random.randint(50, 150), stream=False, is_job=count is None)
+            fleet.send(200, random.randint(50, 150), stream=False, traffic=INTERACTIVE if count else JOB)
         fleet.run_round()
         queued += [engine.gauges[1] for engine in fleet.engines.values()]
     return sum(not call.is_open for call in calls) - ended_before, sum(queued) / len(queued)

@@ -11,9 +11,9 @@ from typing import Any
 
 from trimtab.contract import Admission, GatewaySettings
 from trimtab_common.errors import ConfigError
-from trimtab_gateway.admission.hold_queue import PACING
 from trimtab_gateway.admission.messages import describe_slo
 from trimtab_gateway.admission.refusal import PATIENT_WAIT_SECONDS
+from trimtab_gateway.admission.terms import PACING
 from trimtab_gateway.commands.serve.balancer import check_balancer, is_left_to_envoy
 from trimtab_gateway.standalone.names import Entry, name_services, service_name_of
 from trimtab_gateway.standalone.supervisor import ServiceSettings

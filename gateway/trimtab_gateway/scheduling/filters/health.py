@@ -19,7 +19,7 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     best_tier = min(map(_TIER, engines))
     if best_tier is Tier.ASLEEP and _runs_model(context.request, context.pools[0]):
         return ()
-    if best_tier is Tier.DOWN and context.request.is_job:  # a server that is loading would fail it for good
+    if best_tier is Tier.DOWN and not context.request.traffic.has_caller:  # a loading server would fail it for good
         engines = [engine for engine in engines if not (engine.server.profile.ready or engine.server.awaits_inspection)]
     return [engine for engine in engines if engine.tier == best_tier]
 

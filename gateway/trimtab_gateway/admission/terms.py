@@ -1,0 +1,107 @@
+"""The terms on which a service admits a request: its rules, class and need. This module is pure."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from trimtab.contract import Admission
+from trimtab_gateway.admission.counters import Refusal
+from trimtab_gateway.admission.needs import find_need
+from trimtab_gateway.admission.waiter import Gate, Need, Waiter
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.traffic import (
+    INTERACTIVE,
+    LOWERED,
+    TrafficClass,
+)
+
+PACING = Admission(first_token_seconds=2.0, inter_token_seconds=0.1)
+"""The targets of an interactive chat. They pace requests if no SLO is configured."""
+
+_JOB_PRIORITY = -(10**9)  # below any that a header can give
+
+
+class Terms:
+    """What one service's settings mean for its requests."""
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+
+    @property
+    def rules(self) -> Admission | None:
+        """The admission settings; None if no request waits. Prefill servers and inferred slots need no policy."""
+        pool = self._pool
+        is_paced = pool.has_inferred_slots or (pool.settings.prefill and pool.state.expects_ranking)
+        return pool.settings.admission or (PACING if is_paced else None)
+
+    @property
+    def round_rules(self) -> Admission:
+        """The settings of a round. Jobs wait even where nothing else does, and keep to the policy's limits."""
+        settings = self._pool.settings
+        if settings.admission is None and settings.jobs is not None:
+            return replace(PACING, queue=settings.jobs.queue, slots=settings.jobs.slots)
+        return settings.admission or PACING
+
+    @property
+    def has_priorities(self) -> bool:
+        """Whether the user has turned on anything that orders requests."""
+        return self.rules is not None and (self._pool.settings.admission is not None or self._pool.settings.llm)
+
+    @property
+    def has_stated_slo(self) -> bool:
+        """Whether requests of normal priority may be refused."""
+        return self._pool.has_stated_slo and (self._pool.settings.admission is not None or self.rules is None)
+
+    @property
+    def stated_rules(self) -> Admission | None:
+        """Those settings, unless they are defaults that only pace requests of low priority."""
+        return self.rules if self.has_stated_slo else None
+
+    @property
+    def limit(self) -> int | None:
+        """The last known concurrency limit; None if there is none."""
+        rules = self.round_rules
+        if rules.queue is None and rules.slots:
+            return rules.slots * len(self._pool.serving_engines())
+        return self._pool.limit
+
+    def rules_for(self, request: Request) -> Admission | None:
+        """Return the settings by which a request waits; None if it does not."""
+        return self.rules if request.traffic.has_caller else self.round_rules
+
+    def need_of(self, request: Request, *, sees_first_token: bool) -> Need:
+        """Return what a request that is subject to admission control has to wait for."""
+        rules = self.rules_for(request)
+        if rules is None:
+            return Need.NOTHING
+        return find_need(request, self._pool, rules, has_slo=self.has_stated_slo, sees_first_token=sees_first_token)
+
+    def is_exempt(self, waiter: Waiter) -> bool:
+        """Return whether a request may not be refused for load, because no SLO is configured."""
+        return not (self.has_stated_slo or waiter.traffic.yields)
+
+    def must_forward(self, waiter: Waiter, reason: Refusal, now: float) -> bool:
+        """Return whether a request goes to a server instead of being refused for this reason."""
+        return reason is not Refusal.COLD_START and (
+            self.is_exempt(waiter) or self._is_held_by_guess(waiter, reason, now)
+        )
+
+    def _is_held_by_guess(self, waiter: Waiter, reason: Refusal, now: float) -> bool:
+        """Return whether a request waits only by an estimate that no server has confirmed. Sending it tests that."""
+        if waiter.gate is Gate.INFERRED_SLOTS:
+            return waiter.traffic.may_queue
+        # A request that yields waits for the other tenants' sake, whatever the speed.
+        if waiter.yield_reason or waiter.remote_prefill is not None or reason is Refusal.QUEUE_FULL:
+            return False
+        is_confirmed = any(engine.state.backlog.has_seen_queue(now) for engine in self._pool.serving_engines())
+        return waiter.gate is Gate.PREFILL_TIME and not is_confirmed
+
+    def rank(self, request: Request, *, is_counted: bool) -> tuple[TrafficClass, int]:
+        """Return a request's class and priority. One that runs no model waits for nothing but a cold start."""
+        traffic = request.traffic
+        if not traffic.has_caller:
+            return (traffic if is_counted else INTERACTIVE), _JOB_PRIORITY
+        priority = request.priority or 0
+        is_lowered = is_counted and priority < 0 and self._pool.settings.llm
+        return (LOWERED[traffic] if is_lowered else traffic), priority
