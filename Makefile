@@ -75,8 +75,8 @@ test-realtime: test-tools cluster  ## kills, hangs, failovers, the demo and pack
 	@hack/tools.sh integration
 	@$(PYTEST) --tier realtime
 
-test-all:  ## all tiers, one after the other
-	@for tier in test test-slow test-integration test-cluster test-servers test-realtime; do $(MAKE) --no-print-directory $$tier || exit; done
+test-all:  ## all tiers, also after one fails, with a summary; FIRST="check docs" runs those before
+	@hack/run-targets.sh $(FIRST) test test-slow test-integration test-cluster test-servers test-realtime
 
 # The client library also supports Python 3.10, on which the controller and most of lab/ cannot be imported.
 CLIENT_VENV := build/client-tests

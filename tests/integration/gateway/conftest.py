@@ -1,4 +1,6 @@
 import json
+import os
+from pathlib import Path
 
 import grpc
 import pytest
@@ -98,8 +100,8 @@ def stage(running):
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _picker_never_steps_aside():
+def _picker_is_patient():
     """Keep a slow machine from counting as an overload, after which requests would skip the picker."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("TRIMTAB_BALANCER", "picker")
+        patch.setenv("PYTHONPATH", str(Path(__file__).parents[2] / "support" / "patient"), prepend=os.pathsep)
         yield

@@ -122,7 +122,7 @@ def test_serve_checks_keys_logs_requests_and_ejects_a_server_that_fails_quickly(
 
 @pytest.mark.realtime
 def test_an_overloaded_picker_steps_aside_and_keeps_limits_cold_starts_and_large_uploads(tmp_path, monkeypatch):
-    monkeypatch.delenv("TRIMTAB_BALANCER")
+    monkeypatch.delenv("PYTHONPATH")
     with Fleet(tmp_path) as fleet, ExitStack() as clients:
         fleet.publish("web", [fleet.server("web", handler=Telling)])
         admission = Admission(max_wait_seconds=PATIENCE_SECONDS, queue="jobs")

@@ -59,7 +59,7 @@ def task_fleet(tmp_path):
 def test_a_task_is_found_at_another_gateway_and_after_a_restart(task_fleet, tmp_path):
     fleet, servers = task_fleet
     redis = [f"--redis-url={fleet.redis_server.url}", f"--redis-timeout-seconds={PATIENCE_SECONDS}"]
-    arguments = [*(server.url for server in servers), *redis, "--balancer=picker"]
+    arguments = [*(server.url for server in servers), *redis]
     tasks = []
     with Serve(tmp_path / "first", *arguments) as first, Serve(tmp_path / "second", *arguments) as second:
         for body in ("whole", "chunked") * 10:
