@@ -48,8 +48,8 @@ def admission_settings(spec: Spec) -> Admission | None:
 
 
 def _slots_per_server(spec: Spec) -> int | None:
-    """Return `perInstance` for servers that are not LLMs, unless the limit may give each server more than that."""
+    """Return the most predictions on one server. The default of `perInstance` is too low for an LLM engine."""
     rules = spec.concurrency
-    if rules is None or spec.is_llm or rules.adaptive or rules.min > rules.perInstance:
+    if rules is None or rules.adaptive or rules.min > rules.perInstance:
         return None
-    return rules.perInstance
+    return rules.perInstance if not spec.is_llm or "perInstance" in rules.model_fields_set else None

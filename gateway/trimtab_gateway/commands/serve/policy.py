@@ -152,7 +152,7 @@ def describe_admission(settings: ServiceSettings, *, is_enforced: bool = True) -
     if settings.llm.admission is None:
         return "off"
     slots = settings.other.admission.slots if settings.other.admission else None
-    waiting = f"requests wait for a free server, with {slots} at a time on each" if slots else ""
+    waiting = f"requests wait for a free server, with {slots} at a time on each but an LLM engine" if slots else ""
     slo = describe_slo(settings.llm.admission) if settings.has_stated_slo else ""
     if not slo and settings.has_stated_slo:
         rules = settings.llm.admission
