@@ -87,7 +87,7 @@ spec:
             timeoutSeconds: 3
           resources:
             requests: { cpu: 100m, memory: 128Mi }
-            limits: { memory: 1Gi } # request bodies are buffered for retries
+            limits: { memory: 1280Mi } # request bodies are buffered for retries, and twice while a server does not read them
           securityContext: *restricted
           volumeMounts:
             - { name: rendered, mountPath: /etc/envoy, readOnly: true }

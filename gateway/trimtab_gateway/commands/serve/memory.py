@@ -1,4 +1,4 @@
-"""Sizes Envoy's memory for the machine on which `serve` runs. The shipped limits are those of a 1 GiB container."""
+"""Sizes Envoy's memory for the machine on which `serve` runs. The shipped limits are those of the pod's container."""
 
 from __future__ import annotations
 
