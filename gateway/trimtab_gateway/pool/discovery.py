@@ -36,6 +36,7 @@ class _ServerState:
     asked_at: float = -inf
     has_list: bool = True
     is_list_wanted: bool = False
+    lists_only_natively: bool = False
     error: str = ""
     failures: int = 0
     has_answered: bool = False
@@ -166,9 +167,19 @@ class Discovery:
         pool = self._pool
         is_list_wanted = pool.models.is_enabled
         seen = {endpoint for endpoint, server in self._servers.items() if server.is_list_wanted or not is_list_wanted}
+        if is_list_wanted:  # `serve` may recognise a server only after it has been asked
+            seen -= {each for each in pool.models.unasked() if each in seen and self._has_new_api(each)}
         unseen = (each for each in (pool.models.unasked() if is_list_wanted else pool.members) if each not in seen)
         is_resolving = pool.addresses.resolver.is_resolving
-        return {each: _ServerState(is_list_wanted=is_list_wanted) for each in unseen if not is_resolving(each)}
+        profiles = {each: pool.models.profile_of(each) for each in unseen if not is_resolving(each)}
+        return {
+            endpoint: _ServerState(is_list_wanted=is_list_wanted, lists_only_natively=profile.lists_only_natively)
+            for endpoint, profile in profiles.items()
+        }
+
+    def _has_new_api(self, endpoint: str) -> bool:
+        """Return whether a server lists its models elsewhere than where it was last asked."""
+        return self._pool.models.profile_of(endpoint).lists_only_natively != self._servers[endpoint].lists_only_natively
 
     def _seconds_until(self, due_at: float) -> float | None:
         """Return how long to wait for an event at most; None if nothing is due."""
@@ -215,7 +226,8 @@ class Discovery:
             async with calls:
                 await self._recognise(endpoint, member.upstream, server, self._client.profiles.app_paths())
         profile = pool.models.profile_of(endpoint)
-        if pool.models.is_enabled and (profile.lists_models or profile.listing is None):
+        server.lists_only_natively = profile.lists_only_natively
+        if pool.models.is_enabled and not profile.lists_only_natively:
             await self._ask_for_models(endpoint, server, calls)
             return
         server.error = ""

@@ -122,6 +122,8 @@ class ModelCatalog:
         """Store what a server has been recognised as."""
         if profile is not self._profiles.get(endpoint) and endpoint in self._endpoints:
             self._profiles[endpoint] = profile
+            if profile.lists_only_natively and self._lists.get(endpoint) is None:
+                self._lists.pop(endpoint, None)  # it has been asked in the wrong API
             self._mark_changed(self._remembered)
 
     def record_native_list(self, endpoint: str, entries: Mapping[str, ModelCard]) -> None:

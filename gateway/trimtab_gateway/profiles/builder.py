@@ -29,10 +29,13 @@ ALIASES: Mapping[str, Callable[[ModelCard], Collection[str]]] = {
 
 
 def merge(base: Document, extension: Document) -> Document:
-    """Return a document with an extension's routes before its own, and the extension's other fields in their place."""
-    merged = {**base, **extension, "routes": [*extension.get("routes", ()), *base.get("routes", ())]}
-    for section in ("models", "state"):
-        merged[section] = {**base.get(section, {}), **extension.get(section, {})}
+    """Return a document with an extension's lists before its own, and the extension's other values in their place."""
+    merged = {**base, **extension}
+    for name in base.keys() & extension.keys():
+        if isinstance(base[name], list):
+            merged[name] = [*extension[name], *base[name]]
+        elif name in ("recognise", "models", "state"):
+            merged[name] = merge(base[name], extension[name])
     return merged
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from pydantic import ValidationError
 
-from trimtab_common.errors import ConfigError, Fault
+from trimtab_common.errors import Fault, PolicyError
 from trimtab_common.policy import yaml
 from trimtab_common.policy.error_messages import describe_error, error_path
 from trimtab_common.policy.files import read_path
@@ -16,9 +17,11 @@ from trimtab_gateway.profiles.catalog import Profiles, shipped_documents
 from trimtab_gateway.profiles.profile import OPENAI
 from trimtab_gateway.profiles.schema import ServerProfile
 
+log = logging.getLogger("gateway")
+
 
 def load_profiles(path: Path) -> Profiles:
-    """Return the shipped profiles with those of a file or folder. Raise `ConfigError` with each fault's position."""
+    """Return the shipped profiles with those of a file or folder. Raise `PolicyError` with each fault's position."""
     faults: list[Fault] = []
     valid: list[tuple[str, yaml.Document, Document]] = []
     for file, source in _read_sources(path, faults):
@@ -35,16 +38,19 @@ def load_profiles(path: Path) -> Profiles:
     by_name = {**{each["name"]: each for each in reversed(documents)}, **shipped_documents()}
     for file, source, document in () if faults else valid:
         faults += [Fault(file, source.line_of((name,)), name, cause) for name, cause in _check_links(document, by_name)]
+    if not (documents or faults):
+        faults.append(Fault(str(path), 0, "", "it has no profile; expected *.yaml files with `kind: ServerProfile`"))
     if faults:
-        raise ConfigError("\n".join(map(str, faults)))
-    if not documents:
-        raise ConfigError(f"{path}: it has no profile; expected *.yaml files with `kind: ServerProfile`")
+        raise PolicyError(tuple(faults))
     return Profiles(documents)
 
 
 def _read_sources(path: Path, faults: list[Fault]) -> Iterator[tuple[str, yaml.Document]]:
     """Yield each document with its file's name, and collect the faults of the files that cannot be parsed."""
     for file in read_path(path):
+        if file.is_skipped:
+            log.warning("%s is not read as a profile; only *.yaml and *.yml files in the folder itself are", file.name)
+            continue
         sources, own_faults = ((), (file.fault,)) if file.fault else yaml.read_documents(file.data, file.name)
         faults += own_faults
         for source in () if own_faults else sources:

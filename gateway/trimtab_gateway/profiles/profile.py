@@ -110,6 +110,11 @@ class Profile:
         """Whether it stands for the servers that no other profile recognises."""
         return self.name in (HTTP, OPENAI)
 
+    @property
+    def lists_only_natively(self) -> bool:
+        """Whether its own list of models stands in for `GET /v1/models`."""
+        return self.listing is not None and not self.lists_models
+
     def owns(self, card: ModelCard) -> bool:
         """Return whether an entry of `GET /v1/models` identifies this kind of server."""
         return self.model_test is not None and self.model_test.passes(card)

@@ -50,9 +50,9 @@ RouteText = Annotated[str, Field(max_length=300), AfterValidator(_check_route)]
 class ModelTest(Section):
     """A test for an entry of `GET /v1/models`."""
 
-    owner: str | None = Field(None, description="Its `owned_by`.")
-    has: str | None = Field(None, description="A field that it has.")
-    nameContains: str | None = Field(None, description="A part of its name.")
+    owner: str | None = Field(None, min_length=1, description="Its `owned_by`.")
+    has: str | None = Field(None, min_length=1, description="A field that it has.")
+    nameContains: str | None = Field(None, min_length=1, description="A part of its name.")
 
 
 class Page(Section):

@@ -168,7 +168,7 @@ class Service:
     @property
     def names_model_in_path(self) -> bool:
         """Whether its servers have models, but not OpenAI's API."""
-        return any(profile.listing and not profile.lists_models for profile in self.pool.routes.profiles)
+        return any(profile.lists_only_natively for profile in self.pool.routes.profiles)
 
     @property
     def has_state(self) -> bool:
@@ -289,7 +289,10 @@ class Service:
                 "or list no prefill servers"
             )
         if self.ignores_slots:
-            problems.append("--slots does not apply to an LLM engine; use --slo, or a policy's concurrency")
+            problems.append(
+                "--slots does not apply to an LLM engine, which batches; state its slots as concurrency.perInstance "
+                "in a policy, or use --slo"
+            )
         return problems
 
     def summarize_refusals(self) -> str:

@@ -29,6 +29,8 @@ REREAD_SECONDS = 0.5
 """Interval for reading the file of URLs. It is polled, because network file systems do not report changes."""
 FIRST_CHECK_SECONDS = 0.9
 """How long the first requests wait for all servers to be identified. One that is slower joins later."""
+FIRST_APP_CHECK_SECONDS = 5.0
+"""The same if the servers may be apps, whose requests can fail until all of them are recognised."""
 PREFILL_SUFFIX = ".prefill"
 NO_URLS = "no server is listed; add URLs to the file"
 
@@ -122,7 +124,8 @@ class StaticSupervisor:
         """Start following the servers. The gateway is not ready until they have been checked, or that takes long."""
         self._directory.is_complete = False
         self._apply_list()
-        asyncio.get_running_loop().call_later(FIRST_CHECK_SECONDS, self._mark_complete)
+        asyncio.get_running_loop().call_later(FIRST_CHECK_SECONDS, self._mark_complete_unless_apps)
+        asyncio.get_running_loop().call_later(FIRST_APP_CHECK_SECONDS, self._mark_complete)
         self._tasks.start(self._follow_dns)
         if self._listed.file is not None:
             self._tasks.start(self._follow_file)
@@ -322,6 +325,12 @@ class StaticSupervisor:
         running.service.wanted_targets = stated.llm.admission if is_known else None
         running.service.ignores_slots = stated.has_slots and is_llm
         pool.update()
+
+    def _mark_complete_unless_apps(self) -> None:
+        """Stop waiting for the slow servers if others can take their requests."""
+        known = [monitor.identity for monitor in self._monitors.values() if monitor.is_identified]
+        if known and not any(identity.profile for identity in known):
+            self._mark_complete()
 
     def _mark_complete(self) -> None:
         """Let the gateway become ready."""

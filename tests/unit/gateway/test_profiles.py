@@ -69,6 +69,11 @@ def test_an_extension_goes_before_the_shipped_routes_and_keeps_them(load, name, 
     assert [table.find("POST", each).route.route_class for each in ("/interrupt", path)] == ["cheap", "command"]
 
 
+def test_an_extension_keeps_the_shipped_ids_and_a_backup_file_is_ignored(load, tmp_path):
+    (tmp_path / "mine.yaml.bak").write_text(HEAD)
+    assert load("name: vllm\nstate: {ids: voice}")["vllm"].state.ids == ("voice", "id", "previous_response_id")
+
+
 FAULTS = {
     "a misspelled field": (NEW + "rotes: []", 5, "routes"),
     "a misspelled field of a route": (ROUTE + "/a\n    issue: id", 9, "issues"),

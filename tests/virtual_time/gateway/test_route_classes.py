@@ -40,6 +40,7 @@ ROUTES = [
     ("comfyui", "GET /history", "listing"),
     ("comfyui", "GET //api/./%68istory/;a", "listing"),
     ("comfyui", "POST /api/interrupt", "command"),
+    ("comfyui", "GET /api/manager/reboot", "command"),
     ("cog", "PUT /predictions/a", "inference"),
     ("cog", "POST /predictions/a/cancel", "cheap"),
     ("cog", "POST /shutdown", "command"),

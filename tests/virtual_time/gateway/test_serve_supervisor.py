@@ -330,3 +330,52 @@ def test_a_mixed_service_is_reported_once(play, caplog, names, warnings):
 
     play({A: WEB, B: GRPC, C: None}, scene)
     assert caplog.text.count("different protocols") == warnings
+
+
+KSERVE = Identity("", (), profile=shipped_profiles()["kserve"])
+
+
+@pytest.fixture
+def readiness(monkeypatch):
+    """Let KServe servers list one model each, and return the errors of their readiness checks by address."""
+    errors = {}
+
+    async def ask_readiness(upstream, _page):
+        return errors.get(upstream.address, "")
+
+    async def read_listing(_self, upstream, _listing):
+        return {f"of {upstream.address}": {"state": "LOADING" if upstream.address in errors else "READY"}}
+
+    monkeypatch.setattr("trimtab_gateway.pool.probe.ask_readiness", ask_readiness)
+    monkeypatch.setattr(World, "read_listing", read_listing, raising=False)
+    return errors
+
+
+def test_a_server_whose_port_opens_early_is_down_until_its_profile_shows_it_ready(play, readiness):
+    async def scene(world):
+        await world.after(2.5)
+        world.servers[B] = KSERVE
+        readiness[B] = "not ready"
+        for _ in range(40):
+            assert await world.after(0.1) == {"http": [A]}
+        readiness.clear()
+        assert await world.after(3) == {"http": [A, B]}
+        assert world.directory.by_model(f"of {B}")
+
+    play({A: KSERVE, B: None}, scene)
+
+
+@pytest.mark.usefixtures("readiness")
+def test_the_gateway_is_ready_only_once_a_slow_app_is_recognised_with_its_models(play, monkeypatch):
+    async def inspect(_self, upstream, _last):
+        await asyncio.sleep(2.0 if upstream.address == B else 0.0)
+        return KSERVE
+
+    async def scene(world):
+        await world.after(1.9)
+        assert not world.directory.is_ready
+        await world.after(0.2)
+        assert (world.directory.is_ready, len(world.directory.cards())) == (True, 2)
+
+    monkeypatch.setattr(World, "inspect", inspect)
+    play({A: KSERVE, B: KSERVE}, scene)

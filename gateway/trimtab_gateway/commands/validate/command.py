@@ -5,14 +5,13 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from trimtab_common.errors import ConfigError, Fault
+from trimtab_common.errors import Fault, PolicyError
 from trimtab_common.policy.files import read_path
 from trimtab_gateway.profiles.files import load_profiles
 
 _KIND = re.compile(
     rb"""^[^#\n]*\bkind["']?\s*:\s*["']?(ServerProfile|LoadPolicy|GpuPool)""", re.IGNORECASE | re.MULTILINE
 )
-_FAULT = re.compile(r"^(.*?)(?::(\d+))?: (?:(\S+): )?(.*)", re.MULTILINE)
 
 
 def count_profiles(path: Path) -> int:
@@ -25,7 +24,6 @@ def check_profiles(path: Path) -> list[Fault]:
     """Return the faults that would keep a gateway from starting."""
     try:
         load_profiles(path)
-    except ConfigError as error:
-        faults = [Fault(file, int(line or 0), field, cause) for file, line, field, cause in _FAULT.findall(str(error))]
-        return faults or [Fault(str(path), 0, "", str(error))]
+    except PolicyError as error:
+        return list(error.faults)
     return []

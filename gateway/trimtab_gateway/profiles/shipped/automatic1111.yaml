@@ -7,7 +7,7 @@ extends: gradio
 recognise:
   pages: [{ path: "/sdapi/v1/progress?skip_current_image=true", matches: '"eta_relative"' }]
 load: { path: /internal/pending-tasks, waiting: size }
-state: { clientIds: [session_hash, force_task_id, id_task] }
+state: { clientIds: [force_task_id, id_task] }
 routes:
   - class: inference
     session: false

@@ -21,11 +21,12 @@ routes:
   - class: command
     match:
       - POST|PUT|PATCH|DELETE (/api)?/(queue|history|interrupt|free|users|settings|userdata|internal)
+      - (/api)?(/v2)?/(manager|comfyui_manager|customnode|snapshot) # ComfyUI-Manager, which also takes commands by GET
   - class: cheap
     session: false
     match:
       - GET (/api)?/(system_stats|features|view_metadata/*)
   - class: cheap
     match:
-      - POST (/api)?/upload/(image|mask)
+      - POST (/api)?/(upload/(image|mask)|jobs/{prompt_id}/cancel)
       - GET /**
