@@ -201,7 +201,7 @@ class Assignment:
 
     def on_stream_failure(self, status: int, failure: Failure) -> None:
         """Record `status` as the outcome of a response that failed after its headers reported success."""
-        if self.status and self.ticket.open:
+        if self.status and (self.ticket.open or not self._classification.is_inference):
             self._metrics.failures[failure] += 1
             self.ticket.release_with_status(status)
             if status >= http_status.INTERNAL_SERVER_ERROR:

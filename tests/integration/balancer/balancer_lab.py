@@ -154,7 +154,7 @@ class Model(BaseHTTPRequestHandler):
 
     def _answer(self):
         body = self._read_body()
-        if self.path != "/health":  # the gateway's probe
+        if self.path != "/health" and self.headers["User-Agent"] != "trimtab":  # the gateway's own calls
             self.server.seen.append((self.command, self.path, self.headers["Host"], body))
         path = self.path.partition("?")[0]
         if path.endswith("/break") or self.server.broken:
