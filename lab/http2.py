@@ -134,7 +134,7 @@ class Peer:
         """Return the resources that the server still holds, by name; empty if none leaked."""
         services = self.directory.all_services
         engines = [engine for service in services for engine in service.pool.engines]
-        predictions = [engine.state.predictions for engine in engines]
+        states = [engine.state for engine in engines]
         resources = {
             "collected bytes": self.picker.body_budget.used_bytes,
             "in flight": self.balancer.status().in_flight,
@@ -145,7 +145,8 @@ class Peer:
             "work": sum(server.stats.work for service in self.directory for server in service.pool.servers),
             "assignments": self.directory.shared.assignments,
             "on engines": sum(engine.stats.in_flight + engine.state.models_in_flight.total() for engine in engines),
-            "predictions": sum(each.in_flight + each.granted + each.claimed for each in predictions),
+            "predictions": sum(each.predictions.in_flight for each in states),
+            "claims": sum(each.capacity.claims.granted + each.capacity.claims.pending for each in states),
             "low priority": sum(sum(service.hold_queue.tally.low_priority_requests) for service in services),
             "reserved bytes": self.peers.budget.reserved_bytes,
             "response ids": self.picker.awaiting_response_id,

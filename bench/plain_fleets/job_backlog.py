@@ -1,6 +1,7 @@
 """Measure how busy a backlog of HTTP jobs keeps plain servers, and how long interactive requests wait beside it.
 
-The reference is a closed loop that calls identical servers directly, at the same time, with one caller for each slot.
+The reference is a closed loop that calls identical servers directly, at the same time, with one caller for each slot,
+or two on a server that batches.
 An interactive request's wait is the time until a server starts it, in job durations: 1 is a job that has just begun.
 """
 
@@ -12,21 +13,31 @@ import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, closing
+from dataclasses import replace
 from http import HTTPStatus
+from itertools import product
+from math import inf
 from pathlib import Path
 from random import Random
 
 from bench.arguments import positive
 from bench.plain_fleets.http1 import Client
 from bench.plain_fleets.proxies import run_trimtab
-from bench.plain_fleets.servers import JOB_PATH, QueueingServer
+from bench.plain_fleets.scenes import Scene
+from bench.plain_fleets.servers import JOB_PATH, Server, build_servers
 from bench.plain_fleets.testbed import post_job, start_proxy
 from bench.report import Report
 from lab.process import LabError
 from lab.redis import RedisServer
 
 SERVERS = 4
-SLOTS = 2
+KINDS = {
+    "queueing": Scene(0, slots=2),
+    "refusing": Scene(0, slots=2, is_refusing=True),
+    "batching": Scene(0, slots=8, is_batching=True),
+    "one-pass": Scene(0, slots=8, is_batching=True, has_batch_window=False),
+    "parallel": Scene(0, slots=16),
+}
 SUBMITTERS = 16
 WARM_UP_JOBS = 40
 """The job durations in which the gateway may find the servers' slots, before anything is measured."""
@@ -35,34 +46,45 @@ INTERACTIVE_SECONDS = 0.001
 MIN_THROUGHPUT_RATIO = 0.95
 MAX_WAIT_JOBS = 1.25
 """One running job, and a margin for the gateway's own latency."""
-POLICY = f"""apiVersion: trimtab/v1
+POLICY = """apiVersion: trimtab/v1
 kind: LoadPolicy
 metadata: {{name: images}}
 spec:
   instances: {{selector: {{job: images}}}}
   signals: {{preset: fastapi}}
   routing: {{}}
-  concurrency: {{perInstance: {SLOTS}}}
+  concurrency: {{perInstance: {slots}}}
 """
 SETUPS = {
     "default": (1, []),
-    "slots": (1, [f"--slots={SLOTS}"]),
+    "slots": (1, ["--slots={slots}"]),
     "limit": (1, ["--policy={folder}/policy.yaml"]),
     "no-admission": (1, ["--no-admission"]),
     "two-default": (2, []),
-    "two-slots": (2, [f"--slots={SLOTS}"]),
+    "two-slots": (2, ["--slots={slots}"]),
 }
 """The gateways and their flags."""
 
 
-class CountingServer(QueueingServer):
-    """Counts the jobs that it has finished."""
+class CountingServer(Server):
+    """Draws each job's length, and adds up those that a server has finished."""
 
-    finished = 0
+    def __init__(self, server: Server, sigma: float, seed: int) -> None:
+        super().__init__(server.speed)
+        self._server = server
+        self._sigma = sigma
+        self._random = Random(seed)
+        self.finished = 0
+        self.work_seconds = 0.0
 
     async def run(self, seconds: float) -> HTTPStatus:
-        status = await super().run(seconds)
-        self.finished += seconds != INTERACTIVE_SECONDS
+        if seconds == INTERACTIVE_SECONDS:
+            return await self._server.run(seconds)
+        seconds *= self._random.lognormvariate(-(self._sigma**2) / 2.0, self._sigma)
+        status = await self._server.run(seconds)
+        if status == HTTPStatus.OK:
+            self.finished += 1
+            self.work_seconds += seconds
         return status
 
 
@@ -87,7 +109,7 @@ async def call_directly(client: Client, job_seconds: float) -> None:
 
 
 async def measure_waits(clients: Sequence[Client], job_seconds: float, seconds: float) -> list[float]:
-    """Send interactive requests one after the other, and return their waits in job durations."""
+    """Send interactive requests one after the other, and return their waits in job durations; infinity for a 409."""
     random = Random(0)
     waits = []
     ends_at = time.monotonic() + seconds
@@ -95,22 +117,32 @@ async def measure_waits(clients: Sequence[Client], job_seconds: float, seconds: 
         await asyncio.sleep(random.uniform(0.0, job_seconds))
         sent_at = time.monotonic()
         status = await post_job(random.choice(clients), INTERACTIVE_SECONDS)
+        if status == HTTPStatus.CONFLICT:
+            waits.append(inf)
+            continue
         if status != HTTPStatus.OK:
             raise LabError(f"an interactive request got status {status}")
         waits.append((time.monotonic() - sent_at - INTERACTIVE_SECONDS) / job_seconds)
     return waits
 
 
-async def run_setup(name: str, options: argparse.Namespace, folder: Path) -> tuple[float, float, list[float]]:
+async def run_setup(
+    name: str, kind: str, options: argparse.Namespace, folder: Path
+) -> tuple[float, float, list[float]]:
     """Return the backlog's throughput ratio alone and beside interactive requests, and their waits."""
     gateways, flags = SETUPS[name]
-    (folder / "policy.yaml").write_text(POLICY, encoding="utf-8")
-    behind, direct = ([CountingServer(1.0, SLOTS) for _ in range(SERVERS)] for _ in range(2))
+    scene = replace(KINDS[kind], speeds=(1.0,) * options.servers, job_seconds=options.job_seconds)
+    callers = 2 * scene.slots if scene.is_batching else scene.slots
+    (folder / "policy.yaml").write_text(POLICY.format(slots=callers), encoding="utf-8")
+    behind, direct = (
+        [CountingServer(server, options.job_sigma, seed) for seed, server in enumerate(build_servers(scene))]
+        for _ in range(2)
+    )
 
-    def count() -> tuple[int, int]:
-        return sum(each.finished for each in behind), sum(each.finished for each in direct)
+    def count() -> tuple[float, float]:
+        return sum(each.work_seconds for each in behind), sum(each.work_seconds for each in direct)
 
-    def ratio_since(start: tuple[int, int]) -> float:
+    def ratio_since(start: tuple[float, float]) -> float:
         now = count()
         return (now[0] - start[0]) / (now[1] - start[1])
 
@@ -119,12 +151,12 @@ async def run_setup(name: str, options: argparse.Namespace, folder: Path) -> tup
         storage = f"--state-dir={folder}/state"
         if gateways > 1:
             storage = f"--redis-url={stack.enter_context(RedisServer.start(folder / 'redis')).url}"
-        flags = ["--jobs", storage, *(flag.format(folder=folder) for flag in flags)]
+        flags = ["--jobs", storage, *(flag.format(folder=folder, slots=callers) for flag in flags)]
         urls = [await start_proxy(run_trimtab(addresses, folder / str(n), flags), stack) for n in range(gateways)]
         clients = [stack.enter_context(closing(Client(url))) for url in urls]
         for server in direct:
             client = stack.enter_context(closing(Client(f"http://{await stack.enter_async_context(server.listen())}")))
-            for _ in range(SLOTS):
+            for _ in range(callers):
                 stack.callback(asyncio.create_task(call_directly(client, options.job_seconds)).cancel)
         await asyncio.gather(
             submit(clients, options.jobs, options.job_seconds), asyncio.sleep(WARM_UP_JOBS * options.job_seconds)
@@ -134,7 +166,7 @@ async def run_setup(name: str, options: argparse.Namespace, folder: Path) -> tup
         alone = ratio_since(start)
         start = count()
         waits = await measure_waits(clients, options.job_seconds, options.seconds)
-        if count()[0] + SERVERS * SLOTS >= options.jobs:
+        if sum(each.finished + callers for each in behind) >= options.jobs:
             raise LabError("the backlog ran out; raise --jobs")
         return alone, ratio_since(start), waits
 
@@ -142,23 +174,38 @@ async def run_setup(name: str, options: argparse.Namespace, folder: Path) -> tup
 def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser("python -m bench job-backlog", description=__doc__)
     parser.add_argument("--setups", nargs="+", choices=SETUPS, default=list(SETUPS), help="default: all")
+    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=["queueing"], help="default: queueing")
+    parser.add_argument("--servers", type=positive(int), default=SERVERS, help=f"default: {SERVERS}")
+    parser.add_argument("--job-sigma", type=positive(float), default=0.0, help="of log-normal lengths; default: equal")
     parser.add_argument("--jobs", type=positive(int), default=10_000, help="the backlog; default: 10000")
     parser.add_argument("--job-seconds", type=positive(float), default=0.2, help="default: 0.2")
     parser.add_argument("--seconds", type=positive(float), default=10.0, help="of each measurement; default: 10")
     options = parser.parse_args(argv)
-    report = Report(f"{options.jobs:,} jobs of {options.job_seconds:g} s on {SERVERS} servers with {SLOTS} slots")
+    report = Report(f"{options.jobs:,} jobs of {options.job_seconds:g} s on {options.servers} servers")
     ratios = []
     longest_waits = []
-    for name in options.setups:
+    for name, kind in product(options.setups, options.kinds):
         with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder:
-            alone, beside, waits = asyncio.run(run_setup(name, options, Path(folder)))
+            alone, beside, waits = asyncio.run(run_setup(name, kind, options, Path(folder)))
         ratios.append(alone)
-        longest_waits.append(max(waits))
-        report.row(setup=name, throughput=alone, beside_requests=beside, requests=len(waits), longest_wait=max(waits))
+        served = [wait for wait in waits if wait < inf]
+        longest = max(served, default=inf)
+        if not (KINDS[kind].is_batching or options.job_sigma):  # otherwise a running job can take longer than the mean
+            longest_waits.append(longest)
+        report.row(
+            setup=name,
+            kind=kind,
+            throughput=alone,
+            beside_requests=beside,
+            requests=len(waits),
+            refused=len(waits) - len(served),
+            longest_wait=longest,
+        )
     lowest = min(ratios)
-    longest = max(longest_waits)
     report.check(
         "the lowest throughput ratio", lowest, f"{MIN_THROUGHPUT_RATIO} or more", lowest >= MIN_THROUGHPUT_RATIO
     )
-    report.check("the longest wait in job durations", longest, f"at most {MAX_WAIT_JOBS}", longest <= MAX_WAIT_JOBS)
+    if longest_waits:
+        longest = max(longest_waits)
+        report.check("the longest wait in job durations", longest, f"at most {MAX_WAIT_JOBS}", longest <= MAX_WAIT_JOBS)
     return report.finish()

@@ -14,6 +14,7 @@ It runs as a separate process and imports nothing from the controller.
     pool/         the servers of a service: membership, the ranking's advice, health and models
     profiles/     what differs between the kinds of server, as data
     engines/      the state of each engine
+    capacity/     the slots of each engine, and the claims on them
     state/        sends a follow-up to the server that has its session, task or file
     admission/    holds requests during a cold start and while the servers are full
     scheduling/   filters and scores the servers, picks one, and tracks the outcome

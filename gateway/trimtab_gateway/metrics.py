@@ -18,13 +18,14 @@ from prometheus_client.core import (
     SummaryMetricFamily,
 )
 
+from trimtab_gateway.capacity.record import SlotUsage
 from trimtab_gateway.dashboard.data import DashboardData
 from trimtab_gateway.dashboard.fleet import describe_fleet
 from trimtab_gateway.dashboard.http import HttpServer
 from trimtab_gateway.dashboard.loop_reader import read_on_loop
 from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.pool.health import HealthState
-from trimtab_gateway.pool.load import load_of
+from trimtab_gateway.pool.load import load_of, slots_of
 from trimtab_gateway.request.proxy_buffers import UNKNOWN_SERVICE, ProxyBuffers
 from trimtab_gateway.scheduling.metrics import Histogram, ServerMetrics, metrics_of
 from trimtab_gateway.services.directory import Directory
@@ -33,7 +34,7 @@ from trimtab_gateway.services.service import Service
 
 PREFIX = "trimtab_gateway_"
 MAX_SERVERS = 200
-"""The servers of a service that get series of their own, up to 13 each. This bounds the load on Prometheus."""
+"""The servers of a service that get series of their own, up to 15 each. This bounds the load on Prometheus."""
 
 
 class _ServerReading(NamedTuple):
@@ -44,6 +45,7 @@ class _ServerReading(NamedTuple):
     in_flight: float
     totals: ServerMetrics
     load: EngineReading
+    usage: SlotUsage
 
 
 class Collector:
@@ -94,7 +96,12 @@ def _read_servers(directory: Directory) -> Iterator[list[_ServerReading]]:
         now = directory.shared.clock.monotonic()
         yield [
             _ServerReading(
-                (service.policy, s.endpoint), s.health.state, s.stats.in_flight, metrics_of(s).copy(), load_of(s, now)
+                (service.policy, s.endpoint),
+                s.health.state,
+                s.stats.in_flight,
+                metrics_of(s).copy(),
+                load_of(s, now),
+                slots_of(s, now),
             )
             for s in servers
         ]
@@ -131,7 +138,24 @@ def _server_metrics(servers: Sequence[_ServerReading]) -> Iterator[Metric]:
     yield _load_gauge("waiting_requests", "Requests in the server's own queue.", servers, lambda load: load.waiting)
     text = "The part of the server's KV cache that requests hold."
     yield _load_gauge("kv_cache_usage_ratio", text, servers, lambda load: load.kv_usage)
-    yield _load_gauge("slots", "The most requests that the server runs at once.", servers, lambda load: load.slots)
+    yield from _slot_metrics(servers)
+
+
+def _slot_metrics(servers: Sequence[_ServerReading]) -> Iterator[Metric]:
+    """Yield each server's slots, their source and their use."""
+    name = f"{PREFIX}server_slots"
+    labels = ["policy", "server"]
+    slots = GaugeMetricFamily(name, "The most requests that the server runs at once.", labels=labels)
+    text = "1 for how those slots are known: stated, reported or learned."
+    source = GaugeMetricFamily(f"{name}_source", text, labels=[*labels, "source"])
+    in_use = GaugeMetricFamily(f"{name}_in_use", "The slots that requests and tasks hold.", labels=labels)
+    for server in servers:
+        usage = server.usage
+        in_use.add_metric(server.labels, usage.in_use)
+        if usage.slots is not None and usage.source is not None:
+            slots.add_metric(server.labels, usage.slots)
+            source.add_metric([*server.labels, usage.source], 1)
+    yield from (slots, source, in_use)
 
 
 def _load_gauge(

@@ -20,6 +20,8 @@ GATEWAY_SERIES = {
     "trimtab_gateway_server_running_requests": {"policy", "server"},
     "trimtab_gateway_server_waiting_requests": {"policy", "server"},
     "trimtab_gateway_server_slots": {"policy", "server"},
+    "trimtab_gateway_server_slots_in_use": {"policy", "server"},
+    "trimtab_gateway_server_slots_source": {"policy", "server", "source"},
     "trimtab_gateway_server_kv_cache_usage_ratio": {"policy", "server"},
     "trimtab_gateway_prefills_total": {"policy", "outcome"},
     "trimtab_gateway_tokens_total": {"policy", "tenant", "type"},

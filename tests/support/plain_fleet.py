@@ -27,6 +27,8 @@ class Server:
         self.scene = scene
         self.speed = speed
         self.requests = self.most_requests = 0
+        self.has_conflict = lambda: False
+        self.starts = []  # when each job started, and its length
 
     def submit(self, seconds, on_end):
         self.requests += 1
@@ -34,13 +36,16 @@ class Server:
         if not self.speed:
             self._timeline.call_later(FAILURE_SECONDS, partial(self._answer, on_end, 500))
             return
+        if self.has_conflict() or (self.scene.is_refusing and self._running >= self.scene.slots):
+            self._timeline.call_later(FAILURE_SECONDS, partial(self._answer, on_end, 409))
+            return
         self._waiting.append((seconds, on_end))
         self._start()
 
     def _start(self, *, has_waited=False):
         scene = self.scene
         if scene.is_batching and self._waiting and not self._running:
-            if len(self._waiting) < scene.slots and not has_waited:
+            if len(self._waiting) < scene.slots and scene.has_batch_window and not has_waited:
                 self._timeline.call_later(scene.batch_window_seconds, partial(self._start, has_waited=True))
                 return
             batch = [self._waiting.popleft() for _ in range(min(len(self._waiting), scene.slots))]
@@ -51,6 +56,7 @@ class Server:
 
     def _run(self, seconds, jobs):
         self._running += 1
+        self.starts += [(self._timeline.monotonic(), length) for length, _ in jobs]
         self._timeline.call_later(seconds / (self.speed or 1.0), partial(self._end, jobs))
 
     def _end(self, jobs):
@@ -203,7 +209,7 @@ class _Call:
     def _on_response(self, status):
         self._assignment.on_response(status, "", 1)
         self._assignment.finish()
-        self._end(status)
+        self._end(503 if self._assignment.was_excess else status)
 
     def _end(self, status):
         self._queue.leave(self._waiter, succeeded=status == 200)

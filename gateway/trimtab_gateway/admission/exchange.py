@@ -22,8 +22,8 @@ from trimtab._subscription import PROBE_AFTER_SECONDS, AsyncSubscription
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Keys
 from trimtab_gateway.admission.hold_queue import HoldQueue
-from trimtab_gateway.admission.permits import SLOTS
 from trimtab_gateway.admission.waiter import Waiter
+from trimtab_gateway.capacity.ledger import SLOTS
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
 
 SCRIPT = files("trimtab_gateway.admission").joinpath("permits.lua").read_text(encoding="utf-8")
@@ -156,7 +156,7 @@ class PermitExchange:
         ledger.own_slots = None if own_slots < 0 else own_slots
         ledger.protects_elsewhere = bool(protects)
         queue.jobs.running_elsewhere = jobs
-        if queue.server_slots.record_other_gateways(granted_elsewhere) and queue.waiters:
+        if queue.ledger.record_other_gateways(granted_elsewhere) and queue.waiters:
             self._wake.set()
         return [flag == "1" for flag in flags]
 
@@ -173,7 +173,7 @@ class PermitExchange:
         low_priority_waiting, low_priority_in_flight = queue.tally.low_priority_requests
         row = {
             "held": {SLOTS: queue.ledger.held},
-            "servers": queue.server_slots.granted if queue.ledger.held or queue.tally.requests_from_queues else {},
+            "servers": queue.ledger.granted if queue.ledger.held or queue.tally.requests_from_queues else {},
             "claims": [self._describe_claim(waiter, now) for waiter in claims],
             "waiting": queue.waiting_for_servers,
             "in_flight": max(
@@ -192,8 +192,9 @@ class PermitExchange:
         kind = (traffic.yields or not traffic.is_demand) if traffic.has_caller else "job"
         claim: list[object] = [round(1000 * (waiter.slot_rank - now)), kind]
         if waiter.is_prediction:
-            engine = self._queue.server_slots.claims.get(waiter)
-            on_engine, in_total = (min(slots, MAX_SLOTS) for slots in self._queue.server_slots.limits_for(waiter))
+            engine = self._queue.ledger.claims.get(waiter)
+            limits = self._queue.ledger.limits_for(waiter, has_foreground=self._queue.jobs.has_foreground)
+            on_engine, in_total = (min(slots, MAX_SLOTS) for slots in limits)
             claim += [
                 "" if engine is None else engine.name,
                 on_engine,
@@ -203,7 +204,7 @@ class PermitExchange:
 
     def _on_failure(self, error: Exception) -> None:
         """Switch to local decisions, and say so once."""
-        self._queue.server_slots.record_other_gateways({})
+        self._queue.ledger.record_other_gateways({})
         self._queue.jobs.running_elsewhere = 0
         cause = f"no reply within {self.call_seconds:g} s" if isinstance(error, TimeoutError) else describe_error(error)
         if not self.error:

@@ -17,15 +17,14 @@ from trimtab_gateway.admission.cold_start import ColdStart, as_retry_after
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.dispatch import SEARCHES_PER_ROUND, Dispatcher
 from trimtab_gateway.admission.jobs import Jobs
-from trimtab_gateway.admission.permits import CLAIMS_PER_ROUND, PermitLedger
 from trimtab_gateway.admission.refusal import StandingQueue, longest_wait_seconds
-from trimtab_gateway.admission.server_slots import ServerSlots, slots_per_server
 from trimtab_gateway.admission.tally import Tally, count_waiting_for_prefill
 from trimtab_gateway.admission.tenants import FLOOD_FACTOR, Tenant, Tenants
 from trimtab_gateway.admission.terms import Terms
 from trimtab_gateway.admission.wait_plan import expected_server_seconds, plan_wait
 from trimtab_gateway.admission.waiter import Gate, HeldRequest, Need, Permit, Room, Waiter
 from trimtab_gateway.averages import DecayingRatio
+from trimtab_gateway.capacity.ledger import CLAIMS_PER_ROUND, Ledger
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.scheduler import Scheduler
@@ -76,8 +75,7 @@ class HoldQueue:
         self.cold_start = cold_start
         self.cold_start_seconds = seconds
         self.decode_queues: list[HoldQueue] = []
-        self.ledger = PermitLedger()
-        self.server_slots = ServerSlots(self._pool)
+        self.ledger = Ledger(self._pool)
         self.terms = Terms(self._pool)
         self.tally = Tally()
         self.jobs = Jobs(self._pool, self.tally)
@@ -204,7 +202,6 @@ class HoldQueue:
             self._dispatcher.sweep.announce(waiter.engine)
         if not waiter.is_decided:
             self._drop(waiter, Refusal.ABANDONED)
-        self.jobs.record_end(waiter, now, succeeded=succeeded, has_foreground=self._dispatcher.has_foreground)
         if waiter.permit is None:
             if self.jobs.waiting:  # they wait for every request on a server, even one that needed no permit
                 self.on_change(False)
@@ -213,9 +210,7 @@ class HoldQueue:
         if succeeded and waiter.traffic.has_caller and not waiter.is_stream:
             self._response_seconds.add(now - waiter.permit.granted_at, 1.0, now)
             self.tally.record_response(waiter, self.terms.rules, now)
-        if waiter.permit.engine is not None:
-            waiter.permit.engine.state.predictions.granted -= 1
-        self.ledger.held -= waiter.holds_limit_slot
+        self.ledger.free(waiter)
         self.on_change(waiter.has_slot)
 
     def refuse(self, waiter: Waiter, reason: Refusal) -> None:
@@ -275,7 +270,7 @@ class HoldQueue:
         for waiter in with_room:
             waiter.room = waiter.room._replace(gate=None)
         unplaced = self._claim_servers(rules, now)
-        claims = sorted([*with_room, *self._waiting_for(Need.SLOT), *self.server_slots.claims], key=_BY_SLOT_RANK)
+        claims = sorted([*with_room, *self._waiting_for(Need.SLOT), *self.ledger.claims], key=_BY_SLOT_RANK)
         # A prediction without a server gets no slot, but its claim keeps its place among the gateways.
         return [*claims, *unplaced][:CLAIMS_PER_ROUND]
 
@@ -294,13 +289,13 @@ class HoldQueue:
         del waiters[CLAIMS_PER_ROUND + SEARCHES_PER_ROUND :]  # a round can neither place nor pass over more
         if not waiters:
             return []
-        self.server_slots.slots = slots_per_server(self._pool, rules)
+        self.ledger.slots = self._pool.stated_slots(rules)
         for waiter, engine in islice(self._dispatcher.match_predictions(waiters, rules, now), CLAIMS_PER_ROUND):
             if engine is None:
                 self._release(waiter)
             else:
-                self.server_slots.claim(waiter, engine)
-        return [each for each in waiters if not (each.is_decided or each in self.server_slots.claims)]
+                self.ledger.claim(waiter, engine)
+        return [each for each in waiters if not (each.is_decided or each in self.ledger.claims)]
 
     def settle(self, claims: Sequence[Waiter], granted: Sequence[bool], started_at: float) -> None:
         """Send the requests whose claims were granted, and refuse those that have waited too long.
@@ -310,7 +305,7 @@ class HoldQueue:
         """
         now = self._clock.monotonic()
         rules = self.terms.round_rules
-        engines = self.server_slots.end_round()
+        engines = self.ledger.end_round()
         granted_to = [each for each in compress(claims, granted) if each in engines or not each.is_prediction]
         winners = [waiter for waiter in granted_to if not waiter.is_decided]
         for waiter in winners:
@@ -338,7 +333,8 @@ class HoldQueue:
 
     def _observe(self, now: float) -> None:
         """Bring what the limits depend on up to date."""
-        self._dispatcher.has_foreground = self.protects_requests(now) or self.ledger.protects_elsewhere
+        has_foreground = self.protects_requests(now) or self.ledger.protects_elsewhere
+        self._dispatcher.has_foreground = self.jobs.has_foreground = has_foreground
         if not self._awaiting_permits:
             self._standing_queue.update((), now)
 
@@ -379,16 +375,14 @@ class HoldQueue:
         waiter.is_decided = True
         waiter.has_slot = has_slot
         waiter.engine = engine
-        self.ledger.held += waiter.holds_limit_slot
         if engine is not None:
             self._dispatcher.record_admission(waiter, engine, now)
         if not waiter.traffic.may_queue:
-            self.jobs.record_sent(waiter, engine, self.terms.round_rules, now)
+            self.jobs.are_predictions = waiter.is_prediction
         if waiter.need is not Need.NOTHING:
             slot_engine = engine if has_slot and waiter.is_prediction else None
             waiter.permit = Permit(now, waiter.work, slot_engine)
-            if slot_engine is not None:
-                slot_engine.state.predictions.granted += 1
+            self.ledger.take(waiter)
             waiter.request.awaits_first_token = waiter.is_stream
             self._tenants_of(waiter).record_admission(waiter.tenant, waiter.work, now)
         self.tally.record_admission(waiter, now)

@@ -40,7 +40,7 @@ def find_shortage(state: EngineState, limits: Limits | PredictionLimits, rules: 
     if requests < 1.0 or (limits is THROUGHPUT and not state.is_capacity_reported):
         return None
     queue_seconds = limits.queue * first_token_slo_seconds(rules)
-    is_prefill_bound = state.reading.waiting and requests < state.slots.count
+    is_prefill_bound = state.reading.waiting and requests < state.capacity.batch.count
     unconfirmed_seconds = 0.0 if is_prefill_bound else limits.burst_bytes / state.backlog.bytes_per_second
     if state.backlog.seconds(now) > max(queue_seconds, unconfirmed_seconds):
         return Gate.PREFILL_TIME
@@ -52,35 +52,36 @@ def find_shortage(state: EngineState, limits: Limits | PredictionLimits, rules: 
     return None
 
 
-def job_capacity(state: EngineState, stated_slots: float, *, is_prediction: bool) -> float:
+def job_capacity(state: EngineState, stated_slots: float, *, is_prediction: bool, has_foreground: bool) -> float:
     """Return how many jobs an engine can have at present, if it has no other requests."""
-    if is_prediction:
-        return state.job_window.size if stated_slots == inf else stated_slots
+    if is_prediction or not state.reports_batch:
+        return state.capacity.backlog_slots(stated_slots, has_foreground=has_foreground)
     return _largest_batch(state, JOBS, 0.0, inf)
 
 
 def _find_slot_shortage(state: EngineState, limits: PredictionLimits) -> Gate | None:
     """Return why an engine cannot take one more prediction, or None if it can."""
     predictions = state.predictions
+    claims = state.capacity.claims
     if limits.forbids_queue:
         # The other gateways' counts lag, and an LLM's batch has slots of its own.
         others = state.requests if limits.has_requests_without_slot and not state.reports_batch else 0.0
-        capacity = job_capacity(state, limits.slots, is_prediction=True)
-        if max(state.occupied_slots, others) + predictions.claimed >= capacity:
+        capacity = state.capacity.backlog_slots(limits.slots, has_foreground=limits.has_foreground)
+        if max(state.occupied_slots, others) + claims.pending >= capacity:
             return Gate.BATCH_SLOTS
-    taken = predictions.granted + predictions.granted_elsewhere + state.tasks.blocking
-    if taken + predictions.claimed >= limits.slots:
+    if claims.held + claims.pending >= limits.slots:
         return Gate.BATCH_SLOTS
-    requests = predictions.in_flight + predictions.claimed
+    requests = predictions.in_flight + claims.pending
     if limits.has_target and requests >= predictions.limit:
         return Gate.BATCH_SLOTS
-    return Gate.INFERRED_SLOTS if limits.uses_inferred_slots and requests >= predictions.inference.bound else None
+    is_full = limits.uses_inferred_slots and requests + claims.tasks >= state.capacity.learner.request_bound
+    return Gate.INFERRED_SLOTS if is_full else None
 
 
 def _largest_batch(state: EngineState, limits: Limits, queue_seconds: float, itl_seconds: float) -> float:
     """Return the requests from which an engine takes no more."""
     if limits.forbids_queue and not state.reports_batch:
-        return state.job_window.size
+        return state.capacity.backlog_slots(inf, has_foreground=limits is BACKGROUND_JOBS)
     if not state.is_capacity_reported:
         # Assumed slots may be too few, so they hold back only the traffic that should leave room anyway.
         return inf if limits.blind_batch == inf else min(limits.blind_batch, state.batch_limit)

@@ -19,7 +19,6 @@ from trimtab_gateway.admission.room import (
     Vacancies,
     find_shortage,
 )
-from trimtab_gateway.admission.server_slots import slots_per_server
 from trimtab_gateway.admission.sweep import Sweep
 from trimtab_gateway.admission.tenants import Tenant, Tenants
 from trimtab_gateway.admission.waiter import Gate, Limits, Need, PredictionLimits, Room, Waiter
@@ -130,7 +129,7 @@ class RoomFinder:
         if waiter.request.holder is not None:
             return False
         own = engine.state.predictions
-        turns = 1.0 if waiter.need is Need.SLOT else max((own.in_flight + 1) / own.inference.parallel, 1.0)
+        turns = 1.0 if waiter.need is Need.SLOT else max((own.in_flight + 1) / own.parallel, 1.0)
         # A wait that has outlasted a free server's work disproves the estimate.
         has_waited = turns == 1.0 and self._now >= waiter.arrived_at + own.service_seconds
         if has_waited or self._now >= waiter.deadline:
@@ -146,7 +145,7 @@ class RoomFinder:
 
     def _running(self, predictions: Predictions, waiter: Waiter) -> float:
         """Return how many requests a full server runs at once."""
-        return self._slots if waiter.need is Need.SLOT else predictions.inference.parallel
+        return self._slots if waiter.need is Need.SLOT else predictions.parallel
 
     def _prediction_limits(self, waiter: Waiter) -> PredictionLimits:
         """Return a prediction's limits. Inferred slots hold it only while that cannot make it late."""
@@ -169,12 +168,13 @@ class RoomFinder:
             uses_inferred_slots=has_others and self._pool.has_inferred_slots,
             forbids_queue=True,
             has_requests_without_slot=has_others,
+            has_foreground=self._has_foreground,
         )
 
     @cached_property
     def _slots(self) -> float:
         """The stated slots of each engine."""
-        return slots_per_server(self._pool, self._rules)
+        return self._pool.stated_slots(self._rules)
 
     def _limits_for(self, waiter: Waiter) -> Limits:
         """Return how far a request may fill an engine."""

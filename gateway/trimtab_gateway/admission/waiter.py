@@ -94,6 +94,7 @@ class PredictionLimits(NamedTuple):
         uses_inferred_slots: whether the request would rather wait in the gateway than in a server's queue.
         forbids_queue: whether all requests on the engine count, and its window stands in for stated slots.
         has_requests_without_slot: whether other gateways may have requests there that Redis does not count.
+        has_foreground: whether a backlog shares the engine with interactive requests.
     """
 
     slots: float
@@ -101,6 +102,7 @@ class PredictionLimits(NamedTuple):
     uses_inferred_slots: bool
     forbids_queue: bool = False
     has_requests_without_slot: bool = False
+    has_foreground: bool = False
 
 
 class Room(NamedTuple):

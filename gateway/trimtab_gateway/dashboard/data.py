@@ -266,6 +266,7 @@ def _describe_servers(service: Service, counted: Sample, now: float) -> list[dic
     servers = sorted(filterfalse(is_unidentified, service.pool.members.values()), key=_row_order)
     recent = {server: counted.servers.get(server, NO_REQUESTS) for server in servers}
     total_requests = sum(metrics.requests for metrics in recent.values())
+    service.pool.refresh(now)
     slowdowns = service.pool.slowdowns(now) if service.pool.settings.prefix_aware else {}
     return [
         {
@@ -279,6 +280,7 @@ def _describe_servers(service: Service, counted: Sample, now: float) -> list[dic
             "in_flight": server.stats.in_flight,
             "load": _describe_load(load_of(server, now)),
             "engines": [_describe_load(load_of_engine(e.state)) for e in server.engines if service.pool.settings.llm],
+            "capacity": [engine.state.slot_usage._asdict() for engine in server.engines],
             "load_problem": service.poller.problem_of(server),
             "requests": metrics.requests,
             "share": metrics.requests / total_requests if total_requests else None,

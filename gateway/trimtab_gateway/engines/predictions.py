@@ -1,7 +1,7 @@
 """What an engine's response times show about its predictions. This module is pure.
 
 A prediction is any inference request but an LLM's generation: an embedding, an image, a transcription. It has no
-tokens to count, so only its latency shows the engine's speed, its slots and its throughput.
+tokens to count, so only its latency shows the engine's speed and its throughput.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from math import exp, inf, log
 from statistics import fmean, median_low
 
-from trimtab_gateway.engines.slot_inference import Position, SlotInference
+from trimtab_gateway.capacity.estimate import PRIOR_VARIANCE, STANDARD_ERRORS, Sample
+from trimtab_gateway.capacity.learner import Learner
 
 SPEED_SAMPLES = 16
 """The service times that are kept. More tell speeds apart more finely, and notice a change later."""
@@ -19,10 +20,6 @@ FORGET_SECONDS = 30.0
 """How long a measured speed stays valid without a new sample. Less sends more requests to a slow server."""
 FORGET_RESPONSES = 20.0
 """The minimum of that period in service times, so that a server of long jobs is not retried after each one."""
-PRIOR_VARIANCE = 0.25
-"""The variance of the logarithm of the service time, until the samples show it. Less trusts a first response more."""
-STANDARD_ERRORS = 2.5
-"""A difference in speed of this many standard errors counts. Less leaves equal servers idle by chance."""
 TOLERATED_SLOWDOWN = 1.25
 """Servers whose speeds differ by less count as equal, so that their weights decide."""
 OVERDUE_WEIGHT = 0.5
@@ -44,21 +41,18 @@ class Predictions:
 
     Attributes:
         in_flight: those that have been sent.
-        granted: those that hold one of the engine's stated slots.
-        claimed: those that are asking Redis for one.
-        granted_elsewhere: the stated slots that other gateways held in the last round.
         slowdown: its service time relative to the pool's median; 1 unless the difference is clear.
         limit: the requests in flight with which it meets the SLO; infinity unless it is saturated.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, learner: Learner) -> None:
         self._log_seconds: deque[float] = deque(maxlen=SPEED_SAMPLES)
         self._sampled_at = -inf
         self._busy_since = 0.0
         self._responses = 0
         self._latency_seconds = self._gap_seconds = 0.0
-        self.inference = SlotInference()
-        self.in_flight = self.granted = self.claimed = self.granted_elsewhere = 0
+        self._learner = learner
+        self.in_flight = 0
         self.slowdown = 1.0
         self.limit = inf
 
@@ -67,32 +61,35 @@ class Predictions:
         """The typical time of a request that does not wait; 0 if it is unknown."""
         return exp(fmean(self._log_seconds)) if self._log_seconds else 0.0
 
+    @property
+    def parallel(self) -> int:
+        """The most requests that the engine has recently run at once for certain."""
+        return self._learner.parallel
+
     def silent_seconds(self, now: float) -> float:
         """Return how long the engine has had requests without finishing one."""
         return now - self._busy_since if self.in_flight else 0.0
 
-    def record_sent(self, now: float) -> Position:
+    def record_sent(self, now: float) -> None:
         """Count a request. The caller must call `record_end`."""
         if not self.in_flight:
             self._busy_since = now
         self.in_flight += 1
-        return self.inference.position(self.in_flight - 1, now)
 
     def record_end(
-        self, position: Position, now: float, *, succeeded: bool, slo_seconds: float | None, has_caller: bool = True
+        self, sample: Sample, now: float, *, succeeded: bool, slo_seconds: float | None, has_caller: bool = True
     ) -> None:
         """Stop counting a request, and learn from it if it has succeeded. A job's latency is not judged by the SLO."""
         self.in_flight -= 1
-        self.inference.record_end(position, now, succeeded=succeeded)
         if not succeeded:
             return
-        seconds = now - position.sent_at
+        seconds = now - sample.sent_at
         if has_caller:
             self._responses += 1
             self._latency_seconds += max(LATENCY_WEIGHT, 1 / self._responses) * (seconds - self._latency_seconds)
             self._gap_seconds += max(GAP_WEIGHT, 1 / self._responses) * (now - self._busy_since - self._gap_seconds)
         self._busy_since = now
-        if position.ahead < self.inference.parallel and seconds > 0.0:
+        if sample.load <= self.parallel and seconds > 0.0:
             self._log_seconds.append(log(seconds))
             self._sampled_at = now
         if slo_seconds is not None and has_caller:
@@ -100,7 +97,7 @@ class Predictions:
 
     def _update_limit(self, slo_seconds: float) -> None:
         """Limit a saturated engine by Little's law. Any other may have a low throughput only for lack of requests."""
-        target_seconds = max(TARGET_SHARE * slo_seconds, MIN_SLOWDOWN * self.inference.idle_seconds)
+        target_seconds = max(TARGET_SHARE * slo_seconds, MIN_SLOWDOWN * self._learner.idle_seconds)
         saturated_seconds = target_seconds if self.limit == inf else RELEASE_SHARE * target_seconds
         is_saturated = self._latency_seconds > saturated_seconds and self._gap_seconds > 0.0
         self.limit = target_seconds / self._gap_seconds if is_saturated else inf

@@ -12,12 +12,12 @@ from math import inf
 
 from trimtab.balancer.shared_state import BYTES_PER_TOKEN, EndpointStats
 from trimtab_gateway.averages import DecayingRatio
+from trimtab_gateway.capacity.estimate import Sample
+from trimtab_gateway.capacity.record import Capacity, SlotUsage
 from trimtab_gateway.engines.backlog import PrefillBacklog
 from trimtab_gateway.engines.decoding import DecodeSpeed
-from trimtab_gateway.engines.job_window import JobWindow
 from trimtab_gateway.engines.predictions import Predictions
 from trimtab_gateway.engines.reading import EngineReading
-from trimtab_gateway.engines.slots import Slots
 from trimtab_gateway.engines.tasks import Tasks
 
 VALID_SECONDS = 10.0
@@ -92,12 +92,11 @@ class EngineState:
         self._unstarted: dict[SentRequest, None] = {}  # streams without a first token that none has overtaken
         self._prefilling: set[SentRequest] = set()
         self.pending_prefill_bytes = 0
-        self.slots = Slots()
+        self.capacity = Capacity()
         self.backlog = PrefillBacklog()
         self.decoding = DecodeSpeed()
-        self.predictions = Predictions()
-        self.tasks = Tasks()
-        self.job_window = JobWindow()
+        self.predictions = Predictions(self.capacity.learner)
+        self.tasks = Tasks(self.capacity.claims)
         self.cache_tokens: int | None = None
         self.reading = NO_READING
         self.is_frozen = False
@@ -164,18 +163,23 @@ class EngineState:
     @property
     def is_capacity_reported(self) -> bool:
         """Whether the server reports its queue or its slots."""
-        return self.reading.waiting is not None or self.slots.reported is not None
+        return self.reading.waiting is not None or self.capacity.batch.reported is not None
 
     @property
     def reports_batch(self) -> bool:
         """Whether the server's readings show how far its batch may grow."""
-        return self.slots.reported is not None or None not in (self.reading.running, self.reading.waiting)
+        return self.capacity.batch.reported is not None or None not in (self.reading.running, self.reading.waiting)
 
     @property
     def occupied_slots(self) -> int:
         """This gateway's predictions on the engine, and those that hold a slot at other gateways."""
-        predictions = self.predictions
-        return max(predictions.granted, predictions.in_flight) + predictions.granted_elsewhere
+        claims = self.capacity.claims
+        return max(claims.granted, self.predictions.in_flight) + claims.elsewhere
+
+    @property
+    def slot_usage(self) -> SlotUsage:
+        """Its slots, their source, and those in use."""
+        return self.capacity.usage(self.running + self.tasks.count)
 
     @property
     def oldest_unstarted(self) -> SentRequest | None:
@@ -188,6 +192,15 @@ class EngineState:
         return self._stats.work + self._stats.shared_work
 
     # The gateway's own requests
+
+    def start_sample(self, now: float, *, is_prediction: bool, is_backlog: bool) -> Sample | None:
+        """Have the learner follow an inference request, unless the engine's readings already show its batch."""
+        capacity = self.capacity
+        capacity.runs_predictions = is_prediction
+        if not is_prediction and self.reports_batch:
+            return None
+        elsewhere = capacity.claims.elsewhere if is_prediction else round(self.requests - self._stats.in_flight)
+        return capacity.learner.record_sent(now, elsewhere=max(elsewhere, 0), is_backlog=is_backlog)
 
     def record_sent(self, sent: SentRequest, *, shows_start: bool) -> None:
         """Follow a request. The caller must call `record_end`, and `record_first_token` if `shows_start` is set."""
@@ -231,8 +244,8 @@ class EngineState:
         seconds = (now - sent.sent_at) / (1.0 + sent.batches_ahead)
         mean_seconds = self.service_seconds or seconds
         self.service_seconds = mean_seconds + DURATION_WEIGHT * (seconds - mean_seconds)
-        if self.slots.assumed:
-            self.slots.record_batch(1 + sum(_ran_beside(other, sent, now) for other in self._sent), now)
+        if self.capacity.batch.assumed:
+            self.capacity.batch.record_batch(1 + sum(_ran_beside(other, sent, now) for other in self._sent), now)
             self.refresh(now)
 
     def _end_prefill(self, sent: SentRequest) -> None:
@@ -264,7 +277,7 @@ class EngineState:
         self.direct_requests = min(self._unexplained)
         is_growing = (reading.running or 0.0) > STEADY_BATCH_FACTOR * (last.running or 0.0)
         self._has_standing_queue = bool(reading.waiting and last.waiting) and not is_growing
-        self.slots.record_reading(reading, last, now)
+        self.capacity.batch.record_reading(reading, last, now)
         self._measure_answers(reading.running or 0.0, reading.kv_usage or 0.0, now)
         if reading.waiting is not None:
             self._correct_backlog(reading.waiting, max(known - reported, 0.0), now)
@@ -283,7 +296,9 @@ class EngineState:
         """Bound the backlog by this gateway's part of the queue. Requests that the gauges lack may have started."""
         own_share = self._stats.in_flight / max(self.requests, 1.0)
         most = own_share * (waiting + unseen)
-        is_full = (self.reading.running or 0.0) >= self.slots.count or (self.reading.kv_usage or 0.0) > FULL_KV_USAGE
+        is_full = (self.reading.running or 0.0) >= self.capacity.batch.count or (
+            self.reading.kv_usage or 0.0
+        ) > FULL_KV_USAGE
         self.backlog.record_queue(most if waiting else 0.0, most + 1.0, now, is_batch_full=is_full)
 
     def refresh(self, now: float) -> None:
@@ -295,11 +310,11 @@ class EngineState:
         if self.reading.waiting is None:  # first tokens stand in for the gauge
             unstarted = len(self._unstarted)
             self.backlog.record_queue(max(unstarted - 1, 0), unstarted, now, is_batch_full=False)
-        self.slots.expire(now)
+        self.capacity.batch.expire(now)
         self.tasks.refresh(now)
-        self.predictions.inference.update()
+        self.capacity.learner.update()
         # Behind a standing queue, the batch is as large as the slots, the KV cache and the prefill speed allow.
-        self.batch_limit = (self.reading.running or 1.0) if self._has_standing_queue else self.slots.count
+        self.batch_limit = (self.reading.running or 1.0) if self._has_standing_queue else self.capacity.batch.count
 
 
 def _count_down(counts: Counter[str], key: str) -> None:

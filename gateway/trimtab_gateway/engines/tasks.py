@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Hashable
 from math import inf
 
+from trimtab_gateway.capacity.record import Claims
+
 TASK_SECONDS = 3.0
 """How long a task counts after its submission or a poll, at least. More also counts tasks that have long ended."""
 SESSION_SECONDS = 10.0
@@ -20,16 +22,16 @@ MAX_TASKS = 1000
 class Tasks:
     """One engine's tasks, by its own report and by the polls of their clients. Times are monotonic.
 
-    Attributes:
-        blocking: the tasks that take slots, because the server refuses other work beside them.
+    Args:
+        claims: where to count the tasks that take slots, because the server refuses other work beside them.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, claims: Claims) -> None:
         self._seen: dict[Hashable, tuple[float, float]] = {}  # when each was last seen, and until when it counts
         self._followed = 0
         self._reported = 0.0
         self._reported_at = self._submitted_at = -inf
-        self.blocking = 0
+        self._claims = claims
 
     @property
     def count(self) -> float:
@@ -39,7 +41,7 @@ class Tasks:
     def record_submission(self, key: Hashable, now: float, *, is_blocking: bool = False) -> None:
         """Count a task that the server has accepted."""
         self._submitted_at = now
-        self.blocking += is_blocking
+        self._claims.tasks += is_blocking
         self._add(key, now, TASK_SECONDS)
 
     def record_session(self, now: float) -> None:
@@ -56,12 +58,12 @@ class Tasks:
         self._reported_at = asked_at
         self._reported = count + (asked_at <= self._submitted_at)
         if not self._reported:
-            self.blocking = 0
+            self._claims.tasks = 0
 
     def refresh(self, now: float) -> None:
         """Drop what has expired. Call this regularly."""
         if now - max(self._reported_at, self._submitted_at) > REPORT_SECONDS:
-            self.blocking = 0
+            self._claims.tasks = 0
         if now - self._reported_at > REPORT_SECONDS:
             self._reported = 0.0
         if self._seen:

@@ -195,7 +195,7 @@ class RoutedRequest:
             self._learn_cors(head.headers)
 
         replacement = self._destination.answer if head.status in self._destination.replaced_statuses else None
-        if self._service.hold_queue.jobs.record_status(self._passage.waiter, server_status):
+        if assignment.was_excess:
             replacement = JOB_NOT_TAKEN  # the gateway has asked too much, which must not become the job's result
         if has_moved and self._request.holder is not None and self._request.holder.is_required:
             replacement = HOLDER_DOWN  # Envoy has retried elsewhere, where the same name may be another caller's

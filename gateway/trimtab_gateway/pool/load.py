@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
+from trimtab_gateway.capacity.record import SlotUsage, Source
 from trimtab_gateway.engines.reading import EngineReading, combine
 from trimtab_gateway.engines.state import NO_READING, EngineState
 from trimtab_gateway.pool.pool import Server
@@ -17,9 +18,20 @@ def load_of(server: Server, now: float) -> EngineReading:
     return combine([load_of_engine(engine.state) for engine in server.engines])
 
 
+def slots_of(server: Server, now: float) -> SlotUsage:
+    """Return the slots of any server, with the least certain source among its ranks."""
+    server.pool.refresh(now)
+    ranks = [engine.state.slot_usage for engine in server.engines]
+    in_use = sum(rank.in_use for rank in ranks)
+    sources = [rank.source for rank in ranks if rank.source is not None]
+    if not sources or len(sources) < len(ranks):
+        return SlotUsage(None, None, in_use)
+    return SlotUsage(sum(rank.slots or 0.0 for rank in ranks), max(sources, key=list(Source).index), in_use)
+
+
 def load_of_engine(state: EngineState) -> EngineReading:
     """Return one engine's state. Without its slots or a report of its queue, the waiting requests are unknown."""
-    slots = state.slots.count if state.slots.count < inf else None
+    slots = state.capacity.batch.count if state.capacity.batch.count < inf else None
     knows_queue = slots is not None or state.reading.waiting is not None or not state.requests
     kv_usage = state.kv_usage()
     return EngineReading(

@@ -235,6 +235,7 @@ def _record_tasks(target: _Target, reading: EngineReading) -> None:
     engine = target.server.engines[0]
     reported = (reading.running or 0.0) + (reading.waiting or 0.0)
     in_flight = 0 if target.profile.reader.refuses_when_busy else engine.state.predictions.in_flight
+    engine.state.capacity.reported = reading.slots
     engine.state.tasks.record_report(max(reported - in_flight, 0.0), target.read_at)
 
 

@@ -12,7 +12,8 @@ from math import inf
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.shared_state import EndpointStats, SharedState
-from trimtab.contract import Endpoint, GatewaySettings
+from trimtab.contract import Admission, Endpoint, GatewaySettings
+from trimtab_gateway.capacity.record import stated_slots
 from trimtab_gateway.engines.predictions import compare_speeds
 from trimtab_gateway.engines.reading import Reading, combine
 from trimtab_gateway.engines.speed import DEFAULT_SECONDS_PER_BYTE, Speeds, beyond_tolerance
@@ -100,7 +101,7 @@ class Server:
         self.loaded_models = reading.loaded_models
         by_rank = [combine(reading.engines)] if len(self.engines) == 1 < len(reading.engines) else reading.engines
         for number, engine in enumerate(self.engines):
-            engine.state.slots.assumed = reading.assumed_slots
+            engine.state.capacity.batch.assumed = reading.assumed_slots
             if len(by_rank) == len(self.engines):
                 self.pool.speeds.record_counters(by_rank[number], engine.state.last_reading)
                 self.pool.timed_tokens += engine.state.record_reading(by_rank[number], now)
@@ -176,7 +177,7 @@ class Pool:
         policy_settings: the settings in the policy's file.
         has_stated_slo: whether the user chose the admission targets. If not, they only pace requests of low priority.
         may_infer_slots: whether to infer each server's slots if none are configured, and hold requests for them.
-        has_inferred_slots: whether they do, because a server has been seen to queue.
+        has_inferred_slots: whether they do, because a server has been seen to queue or to refuse.
         limit_for: returns the policy's concurrency limit for a number of servers, in place of a ranking's.
         members: all servers by endpoint.
         servers: those that have an address, and so can get requests.
@@ -380,14 +381,29 @@ class Pool:
             for engine in self.engines:
                 engine.state.refresh(now)
             self._record_stalls(now)
-            self._compare_predictions(now)
+            compare_speeds([] if self.settings.llm else [engine.state.predictions for engine in self.engines], now)
+            self._update_capacities()
 
-    def _compare_predictions(self, now: float) -> None:
-        """Update the speeds of servers that are not LLMs. Inferred slots matter only if a request has a choice."""
-        predictions = [] if self.settings.llm else [engine.state.predictions for engine in self.engines]
-        compare_speeds(predictions, now)
-        has_choice = self.may_infer_slots and len(predictions) > 1
-        self.has_inferred_slots = has_choice and any(each.inference.slots for each in predictions)
+    def stated_slots(self, rules: Admission) -> float:
+        """Return the most predictions that one engine may have by these rules."""
+        return stated_slots(rules, self.limit, len(self.serving_engines()))
+
+    def _update_capacities(self) -> None:
+        """Record the stated slots, and whether learned ones matter: a wait must offer a choice, or avoid a refusal."""
+        settings = self.settings
+        rules = settings.admission or settings.jobs
+        stated = inf if rules is None else self.stated_slots(rules)
+        has_choice = not settings.llm and len(self.engines) > 1
+        is_worth_waiting = False
+        for engine in self.engines:
+            capacity = engine.state.capacity
+            runs_predictions = capacity.runs_predictions or not settings.llm
+            capacity.stated = stated if runs_predictions else inf
+            learner = capacity.learner
+            is_worth_waiting |= (
+                learner.bounds_requests and runs_predictions and (has_choice or learner.refuses_when_busy)
+            )
+        self.has_inferred_slots = self.may_infer_slots and is_worth_waiting
 
     def update_health(self, server: Server, now: float) -> None:
         """Derive a server's health state and tier from the latest evidence."""

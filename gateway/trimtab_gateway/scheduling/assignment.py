@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 
 from trimtab._clock import Clock
 from trimtab.balancer.prompt import least_uncached_bytes
 from trimtab.balancer.shared_state import REFUSAL_STATUSES
 from trimtab_gateway import http_status
-from trimtab_gateway.engines.slot_inference import Position
+from trimtab_gateway.capacity.estimate import Sample
 from trimtab_gateway.engines.state import SentRequest
 from trimtab_gateway.pool.host_check import warn_of_refused_host
 from trimtab_gateway.pool.pool import Engine, Pool, Server, Tier
@@ -30,6 +31,7 @@ class Assignment:
         rank: the data-parallel rank that was chosen; None if the server has a single engine.
         may_retry: whether the proxy may send the request elsewhere if this server refuses it.
         status: of the server's response; 0 before it arrives, or if the proxy made the response itself.
+        was_excess: whether it is a job that the server refused while the gateway was searching for its slots.
         on_stored: called with the id under which the server has stored the response.
     """
 
@@ -41,13 +43,14 @@ class Assignment:
         "_is_timed",
         "_measures_speed",
         "_metrics",
-        "_position",
         "_prefills",
         "_prompts",
         "_request",
+        "_sample",
         "_sent",
         "_server",
         "_server_metrics",
+        "_times_prediction",
         "address",
         "id",
         "may_retry",
@@ -55,6 +58,7 @@ class Assignment:
         "rank",
         "status",
         "ticket",
+        "was_excess",
     )
 
     def __init__(
@@ -78,6 +82,7 @@ class Assignment:
         self._start_on(engine)
         self._is_timed = self._prefills = True
         self.status = 0
+        self.was_excess = False
         self.on_stored: Callable[[str], None] | None = None
         budget = engine.pool.state.retry_budget
         budget.deposit()
@@ -97,13 +102,18 @@ class Assignment:
         now = self._clock.monotonic()
         model = server.pool.models.listed_name(self._request.model)
         self._sent: SentRequest | None = None
-        self._position: Position | None = None
+        self._sample: Sample | None = None
         route, _, history, is_inference, is_prediction = self._classification
         is_minor = history is not None and server.pool.routes.histories.is_minor(history)
         self._measures_speed = is_inference and not (is_minor or route.starts_task)
         # A request without a body may be a WebSocket, whose time says nothing about the model.
-        if self._request.has_body and is_prediction and self._measures_speed:
-            self._position = engine.state.predictions.record_sent(now)
+        is_measured = self._request.has_body and self._measures_speed
+        self._times_prediction = is_measured and is_prediction
+        is_backlog = is_inference and not self._request.traffic.may_queue
+        if is_measured or is_backlog:
+            self._sample = engine.state.start_sample(now, is_prediction=is_prediction, is_backlog=is_backlog)
+        if self._times_prediction:
+            engine.state.predictions.record_sent(now)
         if self._request.calls_generation_api:
             size_bytes = self._request.body_bytes if prompt is None else prompt.size_bytes
             cached_bytes = 0 if prompt is None else server.pool.state.cached_bytes(engine.stats, prompt)
@@ -134,6 +144,7 @@ class Assignment:
         may_be_loading = status >= http_status.BAD_REQUEST and chosen.profile.ready is not None
         if attempts > 1 or not status or may_be_loading or status >= http_status.INTERNAL_SERVER_ERROR:
             chosen.pool.suspect(chosen)
+        self._record_status(status, was_retried=attempts > 1 and served_by not in ("", self.address))
         if served_by in ("", self.address):
             if self._sent is not None:
                 self._sent.answered_at = self._clock.monotonic()
@@ -153,6 +164,13 @@ class Assignment:
             rank = self.rank or 0
             self._start_on(server.engines[rank if rank < len(server.engines) else 0])
             self._release_if_cheap()
+
+    def _record_status(self, status: int, *, was_retried: bool) -> None:
+        """Let the chosen engine's capacity learn from a refusal, which the proxy hides if it retries elsewhere."""
+        capacity = self._engine.state.capacity
+        own_status = http_status.TOO_MANY_REQUESTS if was_retried else status
+        if self._sample is not None and capacity.learner.record_status(self._sample, own_status):
+            self.was_excess = self._sample.is_backlog and capacity.stated == inf and not was_retried
 
     def _record_recovery(self) -> None:
         """Take a successful response for more proof than a probe. A server that is loading answers cheap ones too."""
@@ -248,18 +266,21 @@ class Assignment:
 
     def _leave_engine(self, *, succeeded: bool) -> None:
         """Take the request out of its engine's state. A model that has answered is loaded until a reading differs."""
-        if self._position is not None:
+        sample, self._sample = self._sample, None
+        if sample is not None:
+            learner = self._engine.state.capacity.learner
+            learner.record_end(sample, self._clock.monotonic(), succeeded=succeeded and self._is_timed)
+        if sample is not None and self._times_prediction:
             rules = self._server.pool.settings.admission
             slo_seconds = None if rules is None else rules.latency_target_seconds
             now = self._clock.monotonic()
             self._engine.state.predictions.record_end(
-                self._position,
+                sample,
                 now,
                 succeeded=succeeded,
                 slo_seconds=slo_seconds,
                 has_caller=self._request.traffic.has_caller,
             )
-            self._position = None
         if self._sent is None:
             return
         self._engine.state.record_end(self._sent, self._clock.monotonic(), succeeded=succeeded)

@@ -252,7 +252,7 @@ class Service:
         elif pool.settings.prefix_aware:
             routing += " by prompt prefix"
         elif pool.has_inferred_slots and not self.hold_queue.terms.limit:
-            routing += ", and wait in the gateway because those have queued them"
+            routing += ", and wait in the gateway because those have queued or refused them"
         summary = f"ranking {status.state}, {routing}" if pool.state.expects_ranking else routing
         if self._shared.routes_by_model and self.is_discovered:
             model_count = len(pool.models.cards())

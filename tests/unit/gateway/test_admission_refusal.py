@@ -9,9 +9,9 @@ from support.admission_desk import SLO, waiter
 from trimtab.contract import Admission
 from trimtab_gateway.admission.cold_start import as_retry_after
 from trimtab_gateway.admission.counters import AdmissionCounters, Refusal
-from trimtab_gateway.admission.permits import PermitLedger
 from trimtab_gateway.admission.refusal import StandingQueue, allowed_wait_seconds, longest_wait_seconds, slack_seconds
 from trimtab_gateway.admission.waiter import Gate, Room, Session
+from trimtab_gateway.capacity.ledger import Ledger
 
 BOTH = Admission(first_token_seconds=2.0, response_seconds=20.0)
 LATENCY = Admission(response_seconds=20.0)
@@ -125,16 +125,19 @@ def test_retry_after_is_a_whole_number_of_seconds_that_clients_accept(seconds, h
 
 
 @pytest.mark.parametrize(
-    ("ledger", "limit", "granted"),
+    ("held", "own_slots", "limit", "granted"),
     [
-        pytest.param(PermitLedger(), 3, 3, id="the whole limit"),
-        pytest.param(PermitLedger(held=1), 3, 2, id="less what is held"),
-        pytest.param(PermitLedger(held=5), 3, 0, id="a limit that has fallen"),
-        pytest.param(PermitLedger(held=1, own_slots=2), 9, 1, id="its last share"),
-        pytest.param(PermitLedger(held=9), None, 5, id="no limit"),
+        pytest.param(0, None, 3, 3, id="the whole limit"),
+        pytest.param(1, None, 3, 2, id="less what is held"),
+        pytest.param(5, None, 3, 0, id="a limit that has fallen"),
+        pytest.param(1, 2, 9, 1, id="its last share"),
+        pytest.param(9, None, None, 5, id="no limit"),
     ],
 )
-def test_without_redis_a_gateway_grants_its_own_share_of_the_limit(ledger, limit, granted):
+def test_without_redis_a_gateway_grants_its_own_share_of_the_limit(held, own_slots, limit, granted):
+    ledger = Ledger(pool=None)
+    ledger.held = held
+    ledger.own_slots = own_slots
     assert ledger.grant_locally(5, limit) == [True] * granted + [False] * (5 - granted)
 
 

@@ -24,7 +24,7 @@ def state(requests=2.0, *, backlog_seconds=0.0, slots=inf, usage=None, running=N
     return SimpleNamespace(
         requests=requests,
         reading=EngineReading(running, waiting),
-        slots=SimpleNamespace(count=slots),
+        capacity=SimpleNamespace(batch=SimpleNamespace(count=slots)),
         batch_limit=slots,
         backlog=SimpleNamespace(seconds=lambda _: backlog_seconds, bytes_per_second=100_000.0),
         decoding=SimpleNamespace(batch_size_for=lambda seconds: values["batch_at_itl"] * seconds / 0.1),

@@ -80,12 +80,12 @@ def test_assumed_slots_grow_with_overlapping_responses(overlaps, slots):
         second.on_response(200, second.address, 1)
     fleet.clock.advance(1.0)
     answer(first)
-    assert fleet.state(1).slots.count == slots
+    assert fleet.state(1).capacity.batch.count == slots
 
 
 def test_slots_are_learned_from_a_queue_and_overruled_by_a_larger_batch_or_after_a_minute():
     fleet = Fleet(1)
-    slots = fleet.state(1).slots
+    slots = fleet.state(1).capacity.batch
     fleet.report_load(1, 4, 3)
     fleet.report_load(1, 2, 0)
     assert slots.count == 4

@@ -98,7 +98,7 @@ def test_a_service_whose_servers_are_down_is_listed_with_one_slot(jobs):
 def test_a_job_returns_to_its_queue_if_other_gateways_keep_the_slots():
     desk = plain()
     desk.queue.jobs.running_elsewhere = 1
-    desk.queue.server_slots.record_other_gateways({desk.engines[0].name: 1})
+    desk.queue.ledger.record_other_gateways({desk.engines[0].name: 1})
     job = send(desk, traffic=JOB)
     desk.run_round(SURPLUS_SECONDS - 0.1)
     assert job.outcome == "waits"
@@ -106,17 +106,27 @@ def test_a_job_returns_to_its_queue_if_other_gateways_keep_the_slots():
     assert job.outcome == "yielded"
 
 
-@pytest.mark.parametrize(("status", "is_retried", "slots"), [(409, True, 1), (500, True, 1), (400, False, 2)])
+@pytest.mark.parametrize(("status", "is_retried", "slots"), [(409, True, 1), (500, True, 1), (400, False, 4)])
 def test_a_job_that_a_trial_may_have_failed_is_retried_and_ends_the_trial(status, is_retried, slots):
     desk = plain(admission=None)
     for _ in range(3):
         job = send(desk, traffic=JOB)
         desk.run_round(1.0)
         job.end()
-    first, second = send(desk, traffic=JOB), send(desk, traffic=JOB)
-    assert not desk.queue.jobs.record_status(first.waiter, status)
-    assert desk.queue.jobs.record_status(second.waiter, status) is is_retried
+    send(desk, traffic=JOB)
+    second = send(desk, traffic=JOB).assignment
+    second.on_response(status, "", 1)
+    assert second.was_excess is is_retried
     assert desk.queue.job_slots == slots
+
+
+@pytest.mark.parametrize(("admission", "jobs"), [(None, 1), (Admission(slots=2), 2)], ids=["alone", "stated slots"])
+def test_a_conflict_that_no_trial_has_caused_is_the_jobs_result(admission, jobs):
+    desk = plain(admission=admission)
+    desk.run_round(1.0)
+    *_, last = (send(desk, traffic=JOB).assignment for _ in range(jobs))
+    last.on_response(409, "", 1)
+    assert not last.was_excess
 
 
 def test_a_request_with_a_lease_takes_a_servers_slot_but_none_of_the_limit_and_is_no_demand():

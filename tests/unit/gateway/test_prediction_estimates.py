@@ -4,29 +4,32 @@ from math import inf
 
 import pytest
 
+from trimtab_gateway.capacity.learner import Learner
 from trimtab_gateway.engines.predictions import Predictions, compare_speeds
-from trimtab_gateway.engines.slot_inference import SlotInference
 
 
 def serve_in_turn(latencies, slo_seconds=None):
     """Return a server that has answered one request at a time, with these latencies."""
-    server = Predictions()
+    learner = Learner()
+    server = Predictions(learner)
     now = 0.0
     for seconds in latencies:
-        position = server.record_sent(now)
+        sample = learner.record_sent(now)
+        server.record_sent(now)
         now += seconds
-        server.record_end(position, now, succeeded=True, slo_seconds=slo_seconds)
+        learner.record_end(sample, now, succeeded=True)
+        server.record_end(sample, now, succeeded=True, slo_seconds=slo_seconds)
     return server
 
 
 def serve_burst(end_times):
-    """Return the inference after requests that all arrive at time 0, and end at these times."""
-    inference = SlotInference()
-    positions = [inference.position(ahead, 0.0) for ahead in range(len(end_times))]
-    for position, now in zip(positions, end_times, strict=True):
-        inference.record_end(position, now, succeeded=True)
-    inference.update()
-    return inference
+    """Return the learner after requests that all arrive at time 0, and end at these times."""
+    learner = Learner()
+    samples = [learner.record_sent(0.0) for _ in end_times]
+    for sample, now in zip(samples, end_times, strict=True):
+        learner.record_end(sample, now, succeeded=True)
+    learner.update()
+    return learner
 
 
 @pytest.mark.parametrize(
@@ -50,7 +53,7 @@ def test_a_server_that_needs_most_of_the_slo_when_idle_is_not_limited():
 @pytest.mark.parametrize(
     ("end_times", "slots"),
     [
-        pytest.param([1.0, 2.0, 3.0, 4.0], None, id="two requests found twice the slots taken"),
+        pytest.param([1.0, 2.0, 3.0, 4.0], inf, id="two requests found twice the slots taken"),
         pytest.param([1.0, 2.0, 3.0, 4.0, 5.0], 1, id="three did"),
     ],
 )

@@ -46,6 +46,8 @@ def test_the_engine_state_is_exported_until_its_reading_expires(gateway, clock):
     assert gateway.series("running_requests") == {endpoint(1): 4, endpoint(2): 0}
     assert gateway.series("waiting_requests") == {endpoint(1): 3, endpoint(2): 0}
     assert gateway.series("slots") == {endpoint(1): 4}
+    assert gateway.series("slots_in_use")[endpoint(1)] == 4
+    assert gateway.column("capacity")[0] == [{"slots": 4, "source": "reported", "in_use": 4}]
     assert gateway.series("kv_cache_usage_ratio") == {endpoint(1): 0.5}
     gateway.pass_time(11)
     assert gateway.series("kv_cache_usage_ratio") == {}

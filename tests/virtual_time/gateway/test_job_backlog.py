@@ -17,8 +17,8 @@ def forward(gateway, until, sigma=0.0):
     return Forwarder(gateway, partial(Random(0).lognormvariate, -(sigma**2) / 2, sigma), until)
 
 
-def windows(gateway):
-    return [engine.state.job_window.size for engine in gateway.service.pool.engines]
+def learned_slots(gateway):
+    return [engine.state.slot_usage.slots for engine in gateway.service.pool.engines]
 
 
 @pytest.mark.parametrize(
@@ -37,18 +37,18 @@ def test_jobs_find_the_slots_that_nobody_has_stated(scene, seconds):
     forwarder = forward(gateway, seconds, scene.job_sigma)
     sizes = []
     for at in range(30, seconds):
-        gateway.timeline.call_later(at, lambda: sizes.extend(windows(gateway)))
+        gateway.timeline.call_later(at, lambda: sizes.extend(learned_slots(gateway)))
     gateway.timeline.run()
-    assert sizes.count(scene.slots) >= 0.8 * len(sizes)  # the rest is trials
+    assert sizes.count(scene.slots) >= 0.8 * len(sizes)
     assert {status for _, status, _ in forwarder.results} == {200}
 
 
-def test_a_window_shrinks_when_its_server_loses_slots():
+def test_learned_slots_shrink_when_the_server_loses_some():
     gateway = Gateway(Scene(1, speeds=(1.0,), slots=2))
     gateway.timeline.call_later(30.0, partial(setattr, gateway.servers[0], "scene", Scene(1)))
     forward(gateway, 200.0)
     gateway.timeline.run()
-    assert windows(gateway) == [1]
+    assert learned_slots(gateway) == [1]
 
 
 @pytest.mark.parametrize(

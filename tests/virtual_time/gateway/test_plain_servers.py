@@ -21,7 +21,7 @@ def play(proxy, scene, seconds=60.0, burst=0):
 
 
 def inferred_slots(gateway):
-    return [engine.state.predictions.inference.slots for engine in gateway.service.pool.engines]
+    return [engine.state.slot_usage.slots for engine in gateway.service.pool.engines]
 
 
 @pytest.mark.parametrize(
@@ -77,14 +77,14 @@ def test_a_server_that_has_been_silent_for_long_gets_no_more_requests_than_its_s
     assert sum(seconds > 100.0 for seconds in gateway.latencies()) == 1
 
 
-@pytest.mark.parametrize(("job_seconds", "bounds"), [(0.2, {2, 3}), (0.3, {1, 3})], ids=["short jobs", "long jobs"])
+@pytest.mark.parametrize(("job_seconds", "bounds"), [(0.1, {2, 3}), (0.3, {1, 3})], ids=["short jobs", "long jobs"])
 def test_a_server_with_short_jobs_keeps_one_in_its_queue_and_every_bound_is_tested(job_seconds, bounds):
     scene = Scene(1, job_seconds=job_seconds, load=0.95, max_burst_size=6)
     gateway = Gateway(scene)
-    inference = gateway.service.pool.engines[0].state.predictions.inference
+    learner = gateway.service.pool.engines[0].state.capacity.learner
     seen = set()
     for step in range(50, 100):
-        gateway.timeline.call_later(step * job_seconds, lambda: seen.add(inference.bound))
+        gateway.timeline.call_later(step * job_seconds, lambda: seen.add(learner.request_bound))
     play(gateway, scene, 100 * job_seconds)
     assert seen == bounds
 
@@ -108,12 +108,11 @@ def test_a_server_that_fails_quickly_does_not_drain_the_queue():
     [
         pytest.param(Scene(1, load=0.95), [1, 1], id="one at a time"),
         pytest.param(
-            Scene(1, slots=3, job_sigma=0.2, load=1.3), [4, 3], id="three, or one more after ends that coincide"
+            Scene(1, slots=3, job_sigma=0.2, load=1.3), [3, 3], id="three"
         ),
         pytest.param(Scene(1, slots=8, is_batching=True, load=1.5), [8, 8], id="a batch"),
         pytest.param(Scene(1, slots=500, load=0.01), [None, None], id="in parallel, with equal jobs"),
         pytest.param(Scene(1, slots=500, job_sigma=0.8, load=0.01), [None, None], id="in parallel, with varying jobs"),
-        pytest.param(Scene(1, job_seconds=0.03, load=0.95), [None, None], id="too fast to wait for the gateway"),
     ],
 )
 def test_slots_are_inferred_only_where_more_requests_have_raised_the_latency_and_not_the_throughput(scene, slots):
@@ -121,6 +120,12 @@ def test_slots_are_inferred_only_where_more_requests_have_raised_the_latency_and
     gateway = play(Gateway(scene), scene, 30.0 * scene.job_seconds)
     assert inferred_slots(gateway) == slots
     assert gateway.service.pool.has_inferred_slots is any(slots)
+
+
+def test_no_request_waits_for_a_server_that_is_too_fast_to_wait_for_the_gateway():
+    scene = Scene(1, job_seconds=0.03, load=0.95, max_burst_size=6)
+    gateway = play(Gateway(scene), scene, 0.9)
+    assert (inferred_slots(gateway), gateway.service.pool.has_inferred_slots) == ([1, 1], False)
 
 
 @pytest.mark.parametrize(("speeds", "may_infer"), [((1.0,), True), ((1.0, 1.0), False)], ids=["one", "--no-admission"])

@@ -106,12 +106,15 @@ function engineLabels({ ranks, slowdown }) {
 }
 
 // Return a function that renders a server's cell with one line for each of its engines.
-const perEngine = (render) => ({ engines, health }) => {
+const perEngine = (render, field = "engines") => ({ [field]: engines, health }) => {
   if (health === "down" || !known(health)) return MISSING;
   return engines.map((engine) => h("span", { class: engines.length > 1 && "rank" }, render(engine)));
 };
+const SLOT_COLUMNS = [
+  ["slots in use", "n", perEngine(({ in_use: used, slots }) => (known(slots) ? `${count(used)} of ${count(slots)}` : count(used)), "capacity")],
+  ["source", "", perEngine(({ source }) => source ?? MISSING, "capacity")],
+];
 const ENGINE_COLUMNS = [
-  ["slots in use", "n", perEngine(({ running, slots }) => (known(slots) ? `${count(running)} of ${count(slots)}` : count(running)))],
   ["queue", "n", perEngine((engine) => count(engine.waiting))],
   ["KV cache", "", perEngine((engine) => bar(engine.kv_usage))],
 ];
@@ -175,6 +178,7 @@ function serverColumns(service) {
     ["health", "long", healthCell],
     ["share of requests", "", (server) => bar(server.share)],
     ["in flight", "n", (server) => count(server.in_flight)],
+    ...SLOT_COLUMNS,
     ...(service.llm ? ENGINE_COLUMNS : []),
     ...(service.prefix_aware ? [["est. cache hits", "n", (server) => percent(server.cache_hit_rate)]] : []),
     ...(service.llm ? durationColumns("TTFT", "ttft_seconds") : []),

@@ -23,6 +23,6 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
             requests += engine.state.tasks.count
             # A low weight, as for a pod that is warming up, counts only once the server has a request.
             slowdown = max(predictions.slowdown, slowdowns_by_weight.get(engine.endpoint, 0.0))
-            finishes[engine] = (requests + predictions.claimed) * slowdown + predictions.slowdown
+            finishes[engine] = (requests + engine.state.capacity.claims.pending) * slowdown + predictions.slowdown
     earliest = min(finishes.values(), default=0.0)
     return [engine for engine in engines if finishes.get(engine, earliest) == earliest]

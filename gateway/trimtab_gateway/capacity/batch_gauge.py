@@ -1,4 +1,7 @@
-"""How many requests an engine runs at once. This module is pure."""
+"""The largest batch of an LLM engine, as its gauges or its overlapping streams show it. This module is pure.
+
+These count the running requests directly. The learner would have to wait for answers, whose lengths vary widely.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ MEMORY_SECONDS = 60.0
 """How long an observed batch size applies. One more request then tests it again, and may have to wait."""
 
 
-class Slots:
+class BatchGauge:
     """The slots of one engine: as reported, or else the largest recent batch. Times are monotonic.
 
     Attributes:

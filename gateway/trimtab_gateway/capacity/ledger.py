@@ -1,4 +1,4 @@
-"""The stated slots of each server, which all gateways share. This module does no I/O.
+"""All claims on a service's concurrency limit and on its servers' slots. This module does no I/O.
 
 In a round, a prediction claims a slot on the server that this gateway believes to be free. Redis grants the claim only
 if that is true, and returns what the other gateways hold, so that a denied request can choose again at once.
@@ -7,24 +7,24 @@ if that is true, and returns what the other gateways hold, so that a denied requ
 from __future__ import annotations
 
 from collections.abc import Mapping
-from math import ceil, inf
+from math import inf
 
-from trimtab.contract import Admission
-from trimtab_gateway.admission.room import job_capacity
 from trimtab_gateway.admission.waiter import Waiter
 from trimtab_gateway.pool.pool import Engine, Pool
 
+SLOTS = ""
+"""The name of the concurrency limit in the gateways' rows in Redis."""
+CLAIMS_PER_ROUND = 32
+"""Bounds the work of one call of the script in Redis."""
 
-def slots_per_server(pool: Pool, rules: Admission) -> float:
-    """Return the most predictions that one engine may have: its share of the limit, and no more than its slots."""
-    share = ceil(pool.limit / max(len(pool.serving_engines()), 1)) if rules.queue and pool.limit else inf
-    return min(share, rules.slots or inf)
 
-
-class ServerSlots:
+class Ledger:
     """One service's claims, and the slots that are held.
 
     Attributes:
+        held: this gateway's slots of the concurrency limit.
+        own_slots: those that it may use while it cannot reach Redis; None if that is not known.
+        protects_elsewhere: whether another gateway has recently had a request that is not of low priority.
         claims: the engine on which each prediction of the current round asks for a slot.
         slots: those of each engine in that round; infinity if there is no limit at present.
     """
@@ -34,13 +34,16 @@ class ServerSlots:
         self._granted_elsewhere: Mapping[str, int] = {}
         self.claims: dict[Waiter, Engine] = {}
         self.slots = inf
+        self.held = 0
+        self.own_slots: int | None = None
+        self.protects_elsewhere = False
 
     @property
     def granted(self) -> dict[str, int]:
         """The slots that this gateway holds, by the engine's name."""
-        return {engine.name: count for engine in self._pool.engines if (count := engine.state.predictions.granted)}
+        return {engine.name: count for engine in self._pool.engines if (count := engine.state.capacity.claims.granted)}
 
-    def limits_for(self, waiter: Waiter) -> tuple[float, float]:
+    def limits_for(self, waiter: Waiter, *, has_foreground: bool) -> tuple[float, float]:
         """Return the slots that may be held with a claim: on its engine, and on all engines together.
 
         The second number keeps a job from taking a slot for which a request waits at another gateway.
@@ -48,27 +51,47 @@ class ServerSlots:
         if waiter.traffic.may_queue:
             return self.slots, inf
         engine = self.claims.get(waiter)
-        on_engine = self.slots if engine is None else job_capacity(engine.state, self.slots, is_prediction=True)
+        on_engine = self.slots
+        if engine is not None:
+            on_engine = engine.state.capacity.backlog_slots(self.slots, has_foreground=has_foreground)
         return on_engine, self.slots * max(len(self._pool.serving_engines()), 1)
 
     def claim(self, waiter: Waiter, engine: Engine) -> None:
         """Keep a slot for a request until the round ends."""
         self.claims[waiter] = engine
-        engine.state.predictions.claimed += 1
+        engine.state.capacity.claims.pending += 1
 
     def end_round(self) -> Mapping[Waiter, Engine]:
         """Withdraw all claims, and return them."""
         claims, self.claims = self.claims, {}
         for engine in claims.values():
-            engine.state.predictions.claimed -= 1
+            engine.state.capacity.claims.pending -= 1
         return claims
+
+    def grant_locally(self, claims: int, limit: int | None) -> list[bool]:
+        """Decide on a number of claims without Redis, from this gateway's last share of the limit."""
+        slots = limit if self.own_slots is None else self.own_slots
+        return [not slots or self.held + position < slots for position in range(claims)]
+
+    def take(self, waiter: Waiter) -> None:
+        """Count the slots of a request that has just got its permit. The caller must call `free`."""
+        self._count(waiter, 1)
+
+    def free(self, waiter: Waiter) -> None:
+        """Give a request's slots back."""
+        self._count(waiter, -1)
+
+    def _count(self, waiter: Waiter, change: int) -> None:
+        self.held += change * waiter.holds_limit_slot
+        if waiter.permit is not None and waiter.permit.engine is not None:
+            waiter.permit.engine.state.capacity.claims.granted += change
 
     def record_other_gateways(self, granted: Mapping[str, int]) -> bool:
         """Note the slots that the other gateways hold, by the engine's name, and return whether they have changed."""
         if not (granted or self._granted_elsewhere):
             return False
         for engine in self._pool.engines:
-            engine.state.predictions.granted_elsewhere = granted.get(engine.name, 0)
+            engine.state.capacity.claims.elsewhere = granted.get(engine.name, 0)
         has_changed = granted != self._granted_elsewhere
         self._granted_elsewhere = granted
         return has_changed

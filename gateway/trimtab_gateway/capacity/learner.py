@@ -1,0 +1,289 @@
+"""Learns how many requests a server runs at once, from all its responses and refusals. This module is pure.
+
+Slots show only when a server has more requests than it can run: it then queues them, or refuses them. Direct requests
+cause that by themselves. A backlog is sent at the gateway's pace, so it goes through a cycle: single requests that show
+the latency without a queue, a trial that shows the throughput with one, and a long rest at the result.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from enum import Enum, auto
+from http import HTTPStatus
+from itertools import chain, takewhile
+from math import ceil, inf
+from statistics import fmean, median_low
+
+from trimtab.balancer.retries import REFUSAL_STATUSES
+from trimtab_gateway.capacity.estimate import (
+    CONCLUSIVE_SAMPLES,
+    MIN_QUEUED,
+    Estimate,
+    Sample,
+    estimate_slots,
+    measure_throughput,
+)
+
+SAMPLES = 64
+"""The responses that are kept. More give a steadier estimate, which follows a change later."""
+MAX_WINDOW = 512
+"""Bounds a backlog's requests on a server that scales without limit, such as a hosted API."""
+GROWTH = 4
+"""The factor by which trials and rests grow. With 2, requests take turns on a server that runs whatever is waiting."""
+JITTER_SECONDS = 0.01
+"""Events this close together count as simultaneous, because the proxy may reorder them."""
+RELEASE_SECONDS = 0.02
+"""How long a server such as Cog may keep a slot after its response. More idles it for longer."""
+MIN_WORK_SECONDS = 0.16
+"""A server may always have this much work, so that it does not idle while the next request passes the gateway."""
+MAX_REST_TURNS = 1024
+"""The most responses for each slot between a backlog's trials. Fewer find a change sooner, and delay more requests."""
+CHANGE_FACTOR = 1.6
+"""A backlog whose throughput changes by this factor is measured again. Less does that more often by chance."""
+
+
+class _Phase(Enum):
+    BASELINE = auto()
+    TRIAL = auto()
+    REST = auto()
+
+
+class Learner:
+    """One engine's learned slots. Times are monotonic.
+
+    Attributes:
+        parallel: the most requests that have recently run at once for certain.
+    """
+
+    def __init__(self) -> None:
+        self._in_flight: dict[Sample, None] = {}
+        self._recent: deque[Sample] = deque(maxlen=SAMPLES)
+        self._unqueued: deque[Sample] = deque(maxlen=SAMPLES)
+        self._idle_seconds: deque[float] = deque(maxlen=SAMPLES)
+        self._solo_seconds: deque[float] = deque(maxlen=SAMPLES)
+        self._responses = self._ended = 0
+        self._answered_at = -inf
+        self._has_news = self._has_queued = False
+        self._estimate = Estimate()
+        self.parallel = 1
+
+        self._phase = _Phase.BASELINE
+        self._phase_responses = 0
+        self._rest_turns = MAX_REST_TURNS // GROWTH
+
+        self._refused_beside: deque[int] = deque(maxlen=SAMPLES)  # the other requests at each unjudged refusal
+        self._refusal_limit = inf
+        self._confirmations = 0
+        self._responses_at_limit = 0
+
+    @property
+    def slots(self) -> float:
+        """The requests that the server runs at once; infinity until it has queued or refused some."""
+        by_queue = self._estimate.slots if self._has_queued else inf
+        return min(by_queue, self._refusal_limit) if self.refuses_when_busy else by_queue
+
+    @property
+    def refuses_when_busy(self) -> bool:
+        """Whether the server has repeatedly refused exactly the requests beyond some number."""
+        return self._confirmations > 1
+
+    @property
+    def bounds_requests(self) -> bool:
+        """Whether any direct request is better off waiting in the gateway."""
+        return self.request_bound < inf
+
+    @property
+    def idle_seconds(self) -> float:
+        """The mean time of the requests that found the server idle; 0 if there were none."""
+        return fmean(self._idle_seconds) if self._idle_seconds else 0.0
+
+    @property
+    def request_bound(self) -> float:
+        """The load from which a direct request is better off waiting in the gateway."""
+        accepted = self._accepted_load(inf) if self.refuses_when_busy else inf
+        slots = self._estimate.slots
+        is_too_fast = self._min_load > GROWTH * slots  # holding its requests would cost more than it saves
+        if not self._has_queued or is_too_fast:
+            return accepted
+        is_testing = self._responses % (SAMPLES // 2) < 2 * MIN_QUEUED or not self._estimate.throughput_rps
+        bound = self._trial_load if is_testing else 2 * slots - 1
+        return min(max(bound, self._min_load), accepted)
+
+    def backlog_window(self, *, has_foreground: bool) -> int:
+        """Return the load from which the server gets no more of a backlog, given whether direct requests use it too."""
+        slots = self._estimate.slots
+        if self._refusal_limit < inf and not self._has_queued:
+            window = MAX_WINDOW
+        elif self._phase is _Phase.TRIAL:
+            window = max(self._trial_load, self._min_load)
+        elif has_foreground:
+            window = slots
+        elif self._phase is _Phase.BASELINE:
+            window = 1
+        else:
+            window = max(self._estimate.saturating_load, self._min_load)
+        return int(max(min(window, MAX_WINDOW, self._accepted_load(MAX_REST_TURNS), *self._refused_beside), 1))
+
+    @property
+    def _min_load(self) -> int:
+        return ceil(MIN_WORK_SECONDS * self._estimate.throughput_rps)
+
+    @property
+    def _trial_load(self) -> int:
+        """The load that confirms an estimate, or that raises a lower bound quickly."""
+        slots = self._estimate.slots
+        return 2 * slots + 1 if self._estimate.throughput_rps else GROWTH * slots
+
+    def _accepted_load(self, longest_rest: float) -> float:
+        """Return the limit that refusals have shown, plus one if a trial is due. Those become rare very quickly."""
+        rest = min(GROWTH ** (2 * self._confirmations - 2), longest_rest)
+        is_trial_due: bool = self._responses_at_limit >= rest and not self._refused_beside
+        return self._refusal_limit + is_trial_due
+
+    # Observations
+
+    def record_sent(self, now: float, *, elsewhere: int = 0, is_backlog: bool = False) -> Sample:
+        """Follow a request, given those of other gateways on the server. The caller must call `record_end`."""
+        load = len(self._in_flight) + elsewhere + 1
+        sample = Sample(now, load, load, is_backlog, served=elsewhere - self._ended)
+        self._in_flight[sample] = None
+        return sample
+
+    def record_status(self, sample: Sample, status: int) -> bool:
+        """Note a response's status, and return whether the server may have refused it as one request too many.
+
+        Cog answers 409 to that. A model that runs out of memory answers 500, which counts if a backlog caused the load.
+        """
+        has_crashed = status == HTTPStatus.INTERNAL_SERVER_ERROR and sample.is_backlog
+        if sample not in self._in_flight or not (
+            status in REFUSAL_STATUSES or status == HTTPStatus.CONFLICT or has_crashed
+        ):
+            return False
+        for later in takewhile(lambda each: each is not sample, reversed(self._in_flight)):
+            later.load -= 1
+            later.held -= 1
+        others = max(sample.load, len(self._in_flight)) - 1
+        del self._in_flight[sample]
+        accepted = max([1, *(each.held for each in self._recent)])
+        is_excess = others >= accepted
+        may_be_releasing = others + 1 >= accepted and sample.sent_at < self._answered_at + RELEASE_SECONDS
+        if is_excess:
+            self._refused_beside.append(others)
+        elif not (self.refuses_when_busy or may_be_releasing):  # it has taken as many, so the request was at fault
+            self._forget_refusals()
+        return is_excess
+
+    def record_end(self, sample: Sample, now: float, *, succeeded: bool) -> None:
+        """Stop following a request, and learn from it if it has succeeded."""
+        if sample not in self._in_flight:  # it was refused
+            return
+        del self._in_flight[sample]
+        self._ended += 1
+        sample.served += self._ended
+        if not succeeded or now <= sample.sent_at:
+            return
+        sample.seconds = now - sample.sent_at
+        self._record_order(sample, now)
+        self._responses += 1
+        self._recent.append(sample)
+        slots = self._estimate.slots
+        if sample.load == 1:
+            self._idle_seconds.append(sample.seconds)
+        if sample.load <= slots:
+            self._unqueued.append(sample)
+        self._has_news |= sample.load > (2 * slots if sample.is_backlog else 1) or sample.parallel > slots
+        self._judge_refusals(sample)
+        if sample.is_backlog:
+            self._advance_cycle(sample)
+        elif self._phase is _Phase.REST:
+            self._rest_turns = MAX_REST_TURNS
+
+    def update(self) -> None:
+        """Revise the estimate by the new responses. Call this regularly."""
+        if not (self._has_news and self._unqueued):
+            return
+        self._has_news = False
+        self.parallel = max(each.parallel for each in self._recent)
+        estimate = estimate_slots(self._recent, self._unqueued, self._solo_seconds)
+        slots = self._estimate.slots
+        self._unqueued.extend(
+            [each for each in self._recent if slots < each.load <= estimate.slots and each not in self._unqueued]
+        )
+        if estimate.throughput_rps:
+            self._has_queued = True
+            self._estimate = estimate
+        elif estimate.slots > slots:
+            self._estimate = estimate
+            if self._phase is not _Phase.BASELINE:
+                self._start(_Phase.TRIAL)
+
+    def _record_order(self, sample: Sample, now: float) -> None:
+        """Note which requests have run beside one that has just ended."""
+        for other in self._in_flight:
+            if other.sent_at >= sample.sent_at - JITTER_SECONDS:
+                break
+            sample.overtaken += 1
+        jitter_seconds = min(JITTER_SECONDS, sample.seconds / sample.load / 2)  # less than the usual gap between ends
+        for other in reversed(self._in_flight):
+            if other.sent_at <= now - jitter_seconds:
+                break
+            other.held -= 1
+        if self._recent and now - self._answered_at < jitter_seconds:
+            sample.batch = self._recent[-1].batch + 1
+        self._answered_at = now
+
+    def _judge_refusals(self, success: Sample) -> None:
+        """Take the refusals since the last success for a limit, unless the server has accepted as much at any time."""
+        self._responses_at_limit += success.load >= self._refusal_limit
+        if success.held > self._refusal_limit:
+            self._forget_refusals()
+        if not self._refused_beside:
+            return
+        # A refusal comes quickly, so a request that has been there for a while was accepted.
+        accepted_until = self._answered_at - JITTER_SECONDS
+        running = (each for each in self._in_flight if each.sent_at < accepted_until)
+        accepted = max(1, *(each.held for each in chain(self._recent, running)))
+        if median_low(self._refused_beside) >= accepted:
+            was_tested = not self.refuses_when_busy or self._responses_at_limit > GROWTH
+            self._confirmations += was_tested
+            self._refusal_limit = accepted
+            self._responses_at_limit = 0
+        self._refused_beside.clear()
+
+    def _forget_refusals(self) -> None:
+        """Lift the limit. A server whose refusals had another cause needs more of them for the next one."""
+        self._refusal_limit = inf
+        self._confirmations = -2
+
+    def _advance_cycle(self, sample: Sample) -> None:
+        """Count a backlog's response, and start the next phase once this one has enough."""
+        slots = self._estimate.slots
+        self._phase_responses += self._phase is not _Phase.TRIAL or sample.load > min(slots, MAX_WINDOW - 1)
+        saturating_load = self._estimate.saturating_load
+        if self._phase is _Phase.BASELINE:
+            if sample.load == 1 and not self._in_flight:
+                self._solo_seconds.append(sample.seconds)
+            if self._phase_responses >= max(saturating_load, self._min_load) - 1 + MIN_QUEUED:
+                self._start(_Phase.TRIAL)
+        elif self._phase is _Phase.TRIAL:
+            is_exact = saturating_load == slots and self._estimate.throughput_rps
+            if self._phase_responses >= GROWTH * slots + (CONCLUSIVE_SAMPLES if is_exact else SAMPLES):
+                self._start(_Phase.REST)
+        elif self._phase_responses >= self._rest_turns * max(slots, self._min_load):
+            self._rest_turns = MAX_REST_TURNS
+            self._start(_Phase.BASELINE)
+        elif self._phase_responses % SAMPLES == 0 and self._has_changed():
+            self._solo_seconds.clear()
+            self._unqueued.clear()
+            self._start(_Phase.BASELINE)
+
+    def _has_changed(self) -> bool:
+        """Return whether the throughput at full load differs from the estimate's, by the server or by its requests."""
+        full = [each for each in self._recent if 2 * each.load > self._estimate.saturating_load and each.is_backlog]
+        if len(full) < SAMPLES or not self._estimate.throughput_rps:
+            return False
+        return not 1.0 / CHANGE_FACTOR < measure_throughput(full) / self._estimate.throughput_rps < CHANGE_FACTOR
+
+    def _start(self, phase: _Phase) -> None:
+        self._phase = phase
+        self._phase_responses = 0
