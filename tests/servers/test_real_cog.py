@@ -1,6 +1,6 @@
 """Real Cog, which runs one prediction at a time and refuses others with 409.
 
-Cog frees its slot only after it has answered, so even a sequential caller can be refused. These tests therefore send
+Cog frees its slot only after it has answered, so even a sequential caller can be refused. Most tests therefore send
 one prediction for each replica, and then wait until all are idle.
 """
 
@@ -12,7 +12,7 @@ import requests
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.job_server import ASYNC, JobClient
 from support.python_servers import REPLICAS
-from support.replicated import SETUPS, client_urls, headers_of
+from support.replicated import ONE_SLOT, SETUPS, client_urls, headers_of
 
 SERVER = "cog"
 
@@ -56,6 +56,12 @@ def test_synchronous_predictions_succeed_and_every_replica_works(replicas, clien
             worked.update(threads.map(predict, clients))
             wait_until_idle(replicas)
     assert worked == set(REPLICAS)
+
+
+def test_back_to_back_predictions_succeed_with_one_stated_slot(replicas, tmp_path):
+    wait_until_idle(replicas)
+    with client_urls(ONE_SLOT, replicas, tmp_path) as urls, ThreadPoolExecutor(len(urls)) as threads:
+        assert set(threads.map(predict, map(JobClient, urls * 20))) == set(REPLICAS)
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT"], ids=["servers-id", "clients-id"])

@@ -35,7 +35,7 @@ BACKGROUND_JOBS = BACKGROUND._replace(forbids_queue=True)
 def find_shortage(state: EngineState, limits: Limits | PredictionLimits, rules: Admission, now: float) -> Gate | None:
     """Return what an engine lacks for one more request, or None if it has room. An idle engine always has."""
     if isinstance(limits, PredictionLimits):
-        return _find_slot_shortage(state, limits)
+        return _find_slot_shortage(state, limits, now)
     requests = state.requests
     if requests < 1.0 or (limits is THROUGHPUT and not state.is_capacity_reported):
         return None
@@ -59,19 +59,20 @@ def job_capacity(state: EngineState, stated_slots: float, *, is_prediction: bool
     return _largest_batch(state, JOBS, 0.0, inf)
 
 
-def _find_slot_shortage(state: EngineState, limits: PredictionLimits) -> Gate | None:
+def _find_slot_shortage(state: EngineState, limits: PredictionLimits, now: float) -> Gate | None:
     """Return why an engine cannot take one more prediction, or None if it can."""
     predictions = state.predictions
     claims = state.capacity.claims
+    reserved = state.capacity.reserved(now)
     if limits.forbids_queue:
         # The other gateways' counts lag, and an LLM's batch has slots of its own.
         others = state.requests if limits.has_requests_without_slot and not state.reports_batch else 0.0
         capacity = state.capacity.backlog_slots(limits.slots, has_foreground=limits.has_foreground)
-        if max(state.occupied_slots, others) + claims.pending >= capacity:
+        if max(state.occupied_slots, others) + reserved >= capacity:
             return Gate.BATCH_SLOTS
-    if claims.held + claims.pending >= limits.slots:
+    if claims.held + reserved >= limits.slots:
         return Gate.BATCH_SLOTS
-    requests = predictions.in_flight + claims.pending
+    requests = predictions.in_flight + reserved
     if limits.has_target and requests >= predictions.limit:
         return Gate.BATCH_SLOTS
     is_full = limits.uses_inferred_slots and requests + claims.tasks >= state.capacity.learner.request_bound

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from enum import Enum, auto
 from http import HTTPStatus
-from itertools import chain, takewhile
+from itertools import chain, islice, takewhile
 from math import ceil, inf
 from statistics import fmean, median_low
 
@@ -100,7 +100,7 @@ class Learner:
     @property
     def request_bound(self) -> float:
         """The load from which a direct request is better off waiting in the gateway."""
-        accepted = self._accepted_load(inf) if self.refuses_when_busy else inf
+        accepted = self._accepted_load(is_backlog=False) if self.refuses_when_busy else inf
         slots = self._estimate.slots
         is_too_fast = self._min_load > GROWTH * slots  # holding its requests would cost more than it saves
         if not self._has_queued or is_too_fast:
@@ -108,6 +108,10 @@ class Learner:
         is_testing = self._responses % (SAMPLES // 2) < 2 * MIN_QUEUED or not self._estimate.throughput_rps
         bound = self._trial_load if is_testing else 2 * slots - 1
         return min(max(bound, self._min_load), accepted)
+
+    def has_just_answered(self, now: float) -> bool:
+        """Return whether the server may still be releasing the slot of its last response."""
+        return now < self._answered_at + RELEASE_SECONDS
 
     def backlog_window(self, *, has_foreground: bool) -> int:
         """Return the load from which the server gets no more of a backlog, given whether direct requests use it too."""
@@ -122,7 +126,7 @@ class Learner:
             window = 1
         else:
             window = max(self._estimate.saturating_load, self._min_load)
-        return int(max(min(window, MAX_WINDOW, self._accepted_load(MAX_REST_TURNS), *self._refused_beside), 1))
+        return int(max(min(window, MAX_WINDOW, self._accepted_load(is_backlog=True), *self._refused_beside), 1))
 
     @property
     def _min_load(self) -> int:
@@ -134,9 +138,11 @@ class Learner:
         slots = self._estimate.slots
         return 2 * slots + 1 if self._estimate.throughput_rps else GROWTH * slots
 
-    def _accepted_load(self, longest_rest: float) -> float:
+    def _accepted_load(self, *, is_backlog: bool) -> float:
         """Return the limit that refusals have shown, plus one if a trial is due. Those become rare very quickly."""
-        rest = min(GROWTH ** (2 * self._confirmations - 2), longest_rest)
+        rest = GROWTH ** (2 * self._confirmations - 2)
+        if is_backlog:  # a refused job is only run again, so jobs take the trials before any caller does
+            rest = min(rest / 2, MAX_REST_TURNS)
         is_trial_due: bool = self._responses_at_limit >= rest and not self._refused_beside
         return self._refusal_limit + is_trial_due
 
@@ -166,7 +172,7 @@ class Learner:
         del self._in_flight[sample]
         accepted = max([1, *(each.held for each in self._recent)])
         is_excess = others >= accepted
-        may_be_releasing = others + 1 >= accepted and sample.sent_at < self._answered_at + RELEASE_SECONDS
+        may_be_releasing = others + 1 >= accepted and self.has_just_answered(sample.sent_at)
         if is_excess:
             self._refused_beside.append(others)
         elif not (self.refuses_when_busy or may_be_releasing):  # it has taken as many, so the request was at fault
@@ -230,6 +236,8 @@ class Learner:
             other.held -= 1
         if self._recent and now - self._answered_at < jitter_seconds:
             sample.batch = self._recent[-1].batch + 1
+            for other in islice(reversed(self._recent), sample.batch - 1):
+                other.served += 1
         self._answered_at = now
 
     def _judge_refusals(self, success: Sample) -> None:

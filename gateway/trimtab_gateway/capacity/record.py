@@ -57,6 +57,7 @@ class Capacity:
         stated: the slots that the user has given it; infinity if there are none.
         reported: those on the page of a server that is not an LLM engine.
         batch: what an LLM engine's readings show about its generations.
+        has_no_queue: whether its profile says that it refuses work while it is busy.
         runs_predictions: whether its last inference request was a prediction, which even an LLM server can answer.
     """
 
@@ -66,10 +67,11 @@ class Capacity:
         self.batch = BatchGauge()
         self.learner = Learner()
         self.claims = Claims()
-        self.runs_predictions = False
+        self.has_no_queue = self.runs_predictions = False
 
-    def usage(self, running: float) -> SlotUsage:
+    def usage(self, requests: float, tasks: float) -> SlotUsage:
         """Return the slots by the most certain source, given the requests and tasks that may be running."""
+        running = max(requests, tasks) if self.has_no_queue else requests + tasks  # "busy" includes the requests
         in_use = max(running, self.claims.held)
         candidates = (
             (self.stated, Source.STATED),
@@ -79,6 +81,10 @@ class Capacity:
         )
         known = (SlotUsage(slots, source, min(in_use, slots)) for slots, source in candidates if slots < inf)
         return next(known, SlotUsage(None, None, in_use))
+
+    def reserved(self, now: float) -> int:
+        """Return the slots that no request holds, but that are being claimed, or released after a response."""
+        return self.claims.pending + (self.has_no_queue and self.learner.has_just_answered(now))
 
     def backlog_slots(self, stated: float, *, has_foreground: bool) -> float:
         """Return the load from which the engine gets no more jobs, given the stated slots that apply to them."""

@@ -179,7 +179,7 @@ class EngineState:
     @property
     def slot_usage(self) -> SlotUsage:
         """Its slots, their source, and those in use."""
-        return self.capacity.usage(self.running + self.tasks.count)
+        return self.capacity.usage(self.running, self.tasks.count)
 
     @property
     def oldest_unstarted(self) -> SentRequest | None:

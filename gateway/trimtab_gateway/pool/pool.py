@@ -399,6 +399,7 @@ class Pool:
             capacity = engine.state.capacity
             runs_predictions = capacity.runs_predictions or not settings.llm
             capacity.stated = stated if runs_predictions else inf
+            capacity.has_no_queue = engine.server.profile.reader.refuses_when_busy
             learner = capacity.learner
             is_worth_waiting |= (
                 learner.bounds_requests and runs_predictions and (has_choice or learner.refuses_when_busy)

@@ -129,6 +129,20 @@ def test_a_conflict_that_no_trial_has_caused_is_the_jobs_result(admission, jobs)
     assert not last.was_excess
 
 
+@pytest.mark.parametrize(("has_no_queue", "at_once"), [(True, "waits"), (False, "sent")], ids=["Cog", "others"])
+def test_a_server_without_a_queue_gets_time_to_release_its_slot(has_no_queue, at_once):
+    desk = plain()
+    first = send(desk)
+    desk.clock.advance(1.0)
+    desk.service.pool.refresh(desk.now)
+    desk.engines[0].state.capacity.has_no_queue = has_no_queue
+    first.end()
+    second = send(desk)
+    assert second.outcome == at_once
+    desk.run_round(0.03)
+    assert second.outcome == "sent"
+
+
 def test_a_request_with_a_lease_takes_a_servers_slot_but_none_of_the_limit_and_is_no_demand():
     desk = plain(2, LIMITED, limit=2)
     desk.queue.ledger.own_slots = 1
