@@ -1,5 +1,7 @@
 """Jobs and workers' leases in the hold queue."""
 
+from dataclasses import replace
+
 import pytest
 from support.admission_desk import Desk
 
@@ -130,12 +132,13 @@ def test_a_conflict_that_no_trial_has_caused_is_the_jobs_result(admission, jobs)
 
 
 @pytest.mark.parametrize(("has_no_queue", "at_once"), [(True, "waits"), (False, "sent")], ids=["Cog", "others"])
-def test_a_server_without_a_queue_gets_time_to_release_its_slot(has_no_queue, at_once):
+def test_a_server_without_a_queue_gets_time_to_release_its_slot(has_no_queue, at_once, monkeypatch):
     desk = plain()
+    server = desk.engines[0].server
+    profile = replace(server.profile, reader=server.profile.reader._replace(refuses_when_busy=has_no_queue))
+    monkeypatch.setattr(type(server), "profile", profile)
     first = send(desk)
     desk.clock.advance(1.0)
-    desk.service.pool.refresh(desk.now)
-    desk.engines[0].state.capacity.has_no_queue = has_no_queue
     first.end()
     second = send(desk)
     assert second.outcome == at_once

@@ -1,5 +1,6 @@
 """With nothing stated, jobs and direct requests learn a server's slots from its responses and refusals."""
 
+from bisect import bisect_left
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -33,15 +34,16 @@ def backlog_share(scene):
     until = SEARCH_SECONDS + 60 * scene.job_seconds
     Forwarder(gateway, partial(scene._draw_job_seconds, Random(scene.seed)), until)
     gateway.timeline.run()
-    started = [(at, seconds) for at, seconds in server.starts if at < until]
-    first = next(number for number, (at, _) in enumerate(started) if at >= SEARCH_SECONDS)
+    started = [at for at, _ in server.starts]
+    first = bisect_left(started, SEARCH_SECONDS)
+    last = bisect_left(started, max(at for at in started if at < until))  # both begin a batch
 
     direct = Proxy(replace(scene, is_refusing=False))
     for _, seconds in server.starts:
         direct.servers[0].submit(seconds, lambda _: None)
     direct.timeline.run()
     reference = direct.servers[0].starts
-    return (reference[len(started) - 1][0] - reference[first][0]) / (started[-1][0] - started[first][0])
+    return (reference[last][0] - reference[first][0]) / (started[last] - started[first])
 
 
 @pytest.mark.parametrize("seed", [0, 2], ids=["equal", "varying"])
