@@ -11,17 +11,17 @@ from textwrap import indent
 ROOT = Path(__file__).parents[1]
 CONFIG = Path("manifests/components/gateway/envoy.yaml")
 _BLOCK = re.compile(
-    r"^(?P<head>(?P<margin> +)inline_string: \| # `make format` copies this from (?P<source>\S+)\n)"
+    r"^(?P<head>(?P<margin> +)inline_string: \| # `make format` copies this from (?P<source>.+)\n)"
     r"(?:\n*(?P=margin) .*\n)*",
     re.MULTILINE,
 )
 
 
 def embed(config: str) -> str:
-    """Return the configuration with the current text of its file in each block that names one."""
+    """Return the configuration with the current text of its files in each block that names some."""
 
     def fill(block: re.Match[str]) -> str:
-        source = (ROOT / block["source"]).read_text(encoding="utf-8")
+        source = "\n".join((ROOT / name).read_text(encoding="utf-8") for name in block["source"].split())
         return block["head"] + indent(source.rstrip() + "\n", block["margin"] + "  ")
 
     return _BLOCK.sub(fill, config)
@@ -33,7 +33,7 @@ def main() -> None:
     parser.add_argument("--check", action="store_true")
     is_check = parser.parse_args().check
     config = (ROOT / CONFIG).read_text(encoding="utf-8")
-    if len(_BLOCK.findall(config)) != config.count("inline_string:"):
+    if len(_BLOCK.findall(config)) != config.count("default_source_code:"):
         sys.exit(f"{CONFIG} has an inline_string that names no source file; move its Lua to gateway/lua")
     expected = embed(config)
     if expected == config:

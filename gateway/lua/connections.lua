@@ -1,6 +1,8 @@
 -- Keeps requests off a connection that has carried an error or an event stream, after which servers such as uvicorn
 -- and llama.cpp close it without notice. A filter cannot close a connection, but it can choose the connection pool.
 -- Each request therefore borrows a pool for itself. One that is not given back ends with the cluster's idle timeout.
+-- responses.lua calls this, because a filter of its own would cost more CPU time than its work.
+-- luacheck: globals borrow_pool return_pool
 
 -- A closed connection blocks one of 28,000 ports for a minute. This budget for each server keeps 16 workers below that.
 local DROPS_PER_SECOND = 25
@@ -29,12 +31,10 @@ local function may_close_unannounced(headers, state)
   return is_stream and not state:get('trimtab.https') -- a handshake would delay every first token
 end
 
-function envoy_on_request(request)
-  local headers = request:headers()
+function borrow_pool(headers, info, route)
   local is_grpc = ((headers:get('content-type') or '') .. ';'):find('^application/grpc[+;]')
   if is_grpc then return end -- HTTP/2 announces a close
-  local info = request:streamInfo()
-  local address = (info:dynamicMetadata():get('envoy.lb') or {})['x-gateway-destination-endpoint'] or ''
+  local address = route and route['x-gateway-destination-endpoint'] or ''
   local pool = table.remove(find_server(address).free_pools)
   if not pool then
     pool_count = pool_count + 1
@@ -43,12 +43,12 @@ function envoy_on_request(request)
   info:filterState():set('trimtab.pool', 'envoy.string', pool)
 end
 
-function envoy_on_response(response)
-  local state = response:streamInfo():filterState()
+function return_pool(headers, info)
+  local state = info:filterState()
   local pool = state:get('trimtab.pool')
   if not pool then return end
   local server = find_server(pool:match('^%S*'))
-  if server.drops_left > 0 and may_close_unannounced(response:headers(), state) then
+  if server.drops_left > 0 and may_close_unannounced(headers, state) then
     server.drops_left = server.drops_left - 1
   else
     table.insert(server.free_pools, pool)

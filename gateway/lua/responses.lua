@@ -1,6 +1,7 @@
 -- Finds first tokens, error events and the ids of stored responses, by the same rules as token_events.py and
 -- trimtab/integrations/. It also routes by service or model while the picker is down, and on request notes the TTFT
 -- and the tokens for the access log.
+-- luacheck: read globals borrow_pool return_pool
 
 local LONGEST_ID_BYTES = 205
 local LONGEST_EVENT_BYTES = 16384
@@ -132,9 +133,11 @@ end
 
 -- Without an answer from the picker, keep the request to the servers of its service or model.
 function envoy_on_request(request)
-  local metadata = request:streamInfo():dynamicMetadata()
-  if metadata:get('envoy.lb') then return end
   local headers = request:headers()
+  local metadata = request:streamInfo():dynamicMetadata()
+  local route = metadata:get('envoy.lb')
+  borrow_pool(headers, request:streamInfo(), route)
+  if route then return end
   local service = headers:get('x-trimtab-service')
   if service then return metadata:set('envoy.lb', 'trimtab-pool', 'service:' .. service:lower()) end
   local length = tonumber(headers:get('content-length') or '0') or 0
@@ -149,6 +152,7 @@ function envoy_on_request(request)
 end
 
 function envoy_on_response(response)
+  return_pool(response:headers(), response:streamInfo())
   local content_type = response:headers():get('content-type') or ''
   local has_events = content_type:lower():find('text/event-stream', 1, true)
   local picked = response:streamInfo():dynamicMetadata():get('trimtab')

@@ -16,13 +16,11 @@ from trimtab_gateway.envoy.proxy import Proxy
 from trimtab_gateway.grpc.call import OutOfMemory
 from trimtab_gateway.pool.pool import Pool
 from trimtab_gateway.request.answer import NO_ROOM_FOR_BODY, Answered
-from trimtab_gateway.request.document import Excerpt, ModelScanner, read_body, take_excerpt
+from trimtab_gateway.request.document import NO_EXCERPT, ModelScanner, read_body, take_excerpt
 from trimtab_gateway.request.models import models_in_body
 from trimtab_gateway.services.lookup import Destination
 from trimtab_gateway.services.service import Service
 from trimtab_gateway.state.follow_up import FollowUp
-
-_NO_EXCERPT = Excerpt()
 
 
 class Body:
@@ -47,7 +45,7 @@ class Body:
         self.document: Mapping[str, Any] | None = None
         self.prompts: dict[Pool, Prompt] = {}
         self.named_models: list[str] | None = None
-        self.excerpt = _NO_EXCERPT
+        self.excerpt = NO_EXCERPT
         self.parse_seconds = 0.0
 
     def reserve_memory(self, service: Service) -> None:
@@ -71,6 +69,8 @@ class Body:
 
     async def find_holder(self, destination: Destination, follow_up: FollowUp) -> None:
         """Bind the request to the server that has its state, after reading a body that may name that."""
+        if not (follow_up.is_searched or follow_up.has_session or follow_up.rules.ids):
+            return
         service = destination.service
         if not self.is_read and follow_up.needs_body and self._transfer.is_possible:
             model = self._request.model

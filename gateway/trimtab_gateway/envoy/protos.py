@@ -63,21 +63,25 @@ MessageT = TypeVar("MessageT", bound=Message)
 
 def namespace_of(metadata: Metadata, namespace: str) -> dict[str, Value]:
     """Return the values in one namespace of a request's dynamic metadata."""
-    for entry in metadata.filter_metadata:
+    for entry in metadata.filter_metadata[:]:
         if entry.key == namespace:
-            return {field.key: field.value for field in entry.value.fields}
+            return {field.key: field.value for field in entry.value.fields[:]}
     return {}
 
 
 def metadata_string(metadata: Metadata, namespace: str, key: str) -> str:
     """Return a string from a namespace of a request's dynamic metadata, or "" if it is absent."""
-    value = namespace_of(metadata, namespace).get(key)
-    return "" if value is None else str(value.string_value)
+    for entry in metadata.filter_metadata[:]:
+        if entry.key == namespace:
+            for field in entry.value.fields[:]:
+                if field.key == key:
+                    return field.value.string_value
+    return ""
 
 
 def header_map(headers: HeaderMap) -> dict[str, str]:
     """Return the first value of each HTTP header or trailer, by its lower-case name."""
-    pairs = reversed(headers.headers)
+    pairs = headers.headers[::-1]  # a slice is built in C, and iterating protobuf's container ends with an exception
     return {header.key.lower(): header.raw_value.decode("latin-1") or header.value for header in pairs}
 
 

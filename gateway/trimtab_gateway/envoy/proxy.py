@@ -115,9 +115,11 @@ class Proxy:
             self.modes = BodyModes(config.request_body_mode, config.response_body_mode, are_announced=True)
             self.call.must_drain = bool(self.modes.request or self.modes.response)  # bodies pass through this call
         headers = header_map(message.request_headers.headers)
-        self.request = request = Request(headers, not message.request_headers.end_of_stream, _subset_hint(message))
-        request.pool_ips = self.picker.directory.inference_pools.ips_for(self.call.authority)
         upload = namespace_of(message.metadata_context, UPLOAD_NAMESPACE)
+        may_have_hint = len(message.metadata_context.filter_metadata) > bool(upload)
+        subset = _subset_hint(message) if may_have_hint else None
+        self.request = request = Request(headers, not message.request_headers.end_of_stream, subset)
+        request.pool_ips = self.picker.directory.inference_pools.ips_for(self.call.authority)
         if "id" in upload and not request.content_length:
             self.upload_id = upload["id"].string_value
         request.client_address = upload["client"].string_value if "client" in upload else _forwarded_for(headers)

@@ -36,8 +36,13 @@ class Excerpt(NamedTuple):
     text: str = ""
 
 
+NO_EXCERPT = Excerpt()
+
+
 def take_excerpt(request: Request, body: bytes, document: Mapping[str, Any], names: frozenset[str]) -> Excerpt:
     """Return what is kept of a parsed body for finding its state, given the names of the profiles' fields."""
+    if request.calls_generation_api and names.isdisjoint(document):
+        return NO_EXCERPT
     present = (name for name in names.intersection(document) if type(document[name]) in (str, int))
     fields = {name: text for name in sorted(present) if (text := str(document[name])[:_LONGEST_FIELD_BYTES])}
     is_searched = len(body) <= MAX_EXCERPT_BYTES and not request.calls_generation_api

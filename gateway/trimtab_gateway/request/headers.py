@@ -93,6 +93,8 @@ class Request:
         owner: the tenant that its API key names; empty if the gateway checks no keys.
         content_length: the announced size of the body; 0 if there is none.
         is_body_readable: whether the body is uncompressed, and not announced to be over the size limit.
+        target: the path and the query, as its server gets them.
+        path: the same without the query and a trailing slash.
     """
 
     headers: Mapping[str, str]
@@ -117,32 +119,29 @@ class Request:
     holder: Holder | None = None
     content_length: int = field(init=False)
     is_body_readable: bool = field(init=False)
+    method: str = field(init=False)
+    target: str = field(init=False)
+    path: str = field(init=False)
+    _has_prompt_route: bool = field(init=False)
 
     def __post_init__(self) -> None:
         length = self.headers.get("content-length")
         is_valid = length is None or bool(_CONTENT_LENGTH.fullmatch(length))
         self.content_length = int(length) if length and is_valid else 0
         self.is_body_readable = is_valid and self.content_length <= MAX_BODY_BYTES and not self._is_compressed
+        self.method = self.headers.get(":method", "")
+        self.set_target(self.headers.get(":path", ""))
 
-    @property
-    def method(self) -> str:
-        """The HTTP method."""
-        return self.headers.get(":method", "")
+    def set_target(self, target: str) -> None:
+        """Replace the path and the query."""
+        self.target = target
+        self.path = target.partition("?")[0].rstrip("/")
+        self._has_prompt_route = carries_prompt(self.method, target)
 
     @property
     def is_read(self) -> bool:
         """Whether its method changes nothing."""
         return self.method in ("GET", "HEAD", "OPTIONS")
-
-    @property
-    def target(self) -> str:
-        """The path and the query."""
-        return self.headers.get(":path", "")
-
-    @property
-    def path(self) -> str:
-        """The path, without the query and a trailing slash."""
-        return self.target.partition("?")[0].rstrip("/")
 
     @property
     def session(self) -> str | None:
@@ -207,7 +206,7 @@ class Request:
     @property
     def calls_generation_api(self) -> bool:
         """Whether the body holds a prompt."""
-        return self.has_body and (self.prompt_api is not None or carries_prompt(self.method, self.target))
+        return self.has_body and (self.prompt_api is not None or self._has_prompt_route)
 
     @property
     def may_name_model(self) -> bool:

@@ -20,7 +20,7 @@ SAMPLES = 8
 """The response times that are kept. A quarter of them may be slow, as when a poll meets a blocked event loop."""
 SEARCH_BURST = 1000.0
 """The requests of a route that are searched for ids before one has returned. A larger backlog of tasks loses ids."""
-SEARCHES_PER_SECOND = 10.0
+SEARCHES_PER_SECOND = 2.0
 """The rate at which that budget refills. More costs CPU time on routes whose ids never return."""
 
 _VARIABLE_SEGMENT = re.compile(r"\d+|.*\.\w{1,5}")

@@ -43,6 +43,8 @@ PREFERENCES = (
     "sample",
 )
 """The filters that run after those, and never drop all servers."""
+ONLY_FOR_LLMS = ("loaded_model", "free_slots", "kv_cache", "slow_servers", "imbalance")
+"""Those of them that need an engine's readings or a prompt. Skipping them for other servers only saves CPU time."""
 COST_TERMS = (
     "load",
     "prefix_cache",
@@ -57,6 +59,7 @@ CostTerm = Callable[[Sequence[Engine], Context], Sequence[float] | None]
 
 _requirements: list[Filter] = [import_module(f"{__package__}.filters.{name}").keep for name in REQUIREMENTS]
 _preferences: list[Filter] = [import_module(f"{__package__}.filters.{name}").keep for name in PREFERENCES]
+_plain_preferences = [keep for name, keep in zip(PREFERENCES, _preferences, strict=True) if name not in ONLY_FOR_LLMS]
 _cost_terms: list[CostTerm] = [import_module(f"{__package__}.costs.{name}").costs for name in COST_TERMS]
 _NONE_WAITING: Mapping[Pool, int] = MappingProxyType({})
 
@@ -76,7 +79,10 @@ def choose_server(
     is_by_prompt = bool(prompts) and all(map(prompts.__contains__, pools))
     context = Context(request, pools, prompts, is_by_prompt, now, random, with_room, waiting, random.random())
     engines = _eligible(context, among)
-    for keep in _preferences if engines else ():
+    is_plain = len(pools) == 1 and not (is_by_prompt or pools[0].settings.llm)
+    for keep in _plain_preferences if is_plain else _preferences:
+        if len(engines) <= 1:
+            break
         engines = keep(engines, context)
     if len(engines) <= 1:
         return engines[0] if engines else None

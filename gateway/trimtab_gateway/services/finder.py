@@ -80,7 +80,7 @@ class ServiceFinder:
         if isinstance(found, Answer):
             raise Answered(found)
         if found.target:
-            request.headers = {**request.headers, ":path": found.target}
+            request.set_target(found.target)
         if only is None:  # the service's own servers decide what the path means
             request.prompt_api = lookup.find_prompt_api(directory, [found.service], request)
         request.classification = None  # a choice between services may have classified it for another

@@ -36,12 +36,13 @@ class FollowUp:
         self, request: Request, scheduler: Scheduler, bindings: Bindings, clock: Clock, *, follows_ids: bool
     ) -> None:
         self._scheduler = scheduler
-        self._pool = pool = scheduler.pool
+        self._pool = scheduler.pool
         self.request = request
         self.bindings = bindings
         self.clock = clock
-        self.rules = pool.routes.state
-        self.classification = pool.routes.classify(request)
+        routes = self._pool.routes
+        self.rules = routes.state
+        self.classification = routes.classify(request)
         route = self.classification.route
         history = self.classification.history
         self.has_session = self.rules.has_sessions

@@ -15,8 +15,9 @@ def costs(engines: Sequence[Engine], context: Context) -> Sequence[float] | None
     """Return each server's cost. The first draw wins if it is idle, so that shares at low load equal the weights."""
     if context.is_by_prompt:
         return None
-    loads = [e.pool.state.load_cost(e.stats, context.now, context.uses_peer_load(e.pool)) for e in engines]
     first = engines[0]
-    if first.pool.state.needs_no_comparison(first.stats, context.now, context.uses_peer_load(first.pool)):
+    uses_peer_load = {pool: context.uses_peer_load(pool) for pool in context.pools}
+    loads = [engine.pool.state.load_cost(engine.stats, context.now, uses_peer_load[engine.pool]) for engine in engines]
+    if first.pool.state.needs_no_comparison(first.stats, context.now, uses_peer_load[first.pool]):
         loads[0] = IDLE_DISCOUNT * min(loads)
     return loads
