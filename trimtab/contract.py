@@ -413,6 +413,7 @@ class GatewaySettings:
     prefill_sidecar: bool = False
     balancer: str | None = None
     jobs: Admission | None = None
+    timeout_seconds: float | None = None
 
     def as_document(self) -> dict[str, Any]:
         """Return the fields of a ranking document. Those that are off or unset are left out."""
@@ -463,6 +464,8 @@ class Ranking:
     """A value of `Balancing`; None for the gateway's default."""
     jobs: Admission | None = None
     """None unless gateways should accept jobs. Its `queue` and `slots` limit them if `admission` is None."""
+    timeout_seconds: float | None = None
+    """How long a server may take to begin its response; None for the gateway's default."""
 
     @property
     def gateway_settings(self) -> GatewaySettings:
@@ -602,6 +605,7 @@ def parse_ranking(text: str | bytes) -> Ranking:
         prefill_sidecar=document.get("prefill_sidecar") is True,
         balancer=document.get("balancer") if document.get("balancer") in tuple(Balancing) else None,
         jobs=_parse_admission(document.get("jobs"), "jobs"),
+        timeout_seconds=_number_field(document, "timeout_seconds", optional=True),
     )
 
 

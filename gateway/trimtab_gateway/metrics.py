@@ -180,7 +180,7 @@ def _routing_metrics(services: Sequence[Service]) -> Iterator[Metric]:
     )
     text = (
         "Failed requests and attempts: no_server, retried (the first server refused or was unreachable), "
-        "refused (429, 503), server_error, client_error, error_event, cut_stream, "
+        "refused (429, 503), server_error, client_error, error_event, cut_stream, timeout, "
         "or unanswered (an LLM client left before the first byte)."
     )
     yield _labelled("failures", text, "class", services, lambda s: s.scheduler.metrics.failures)

@@ -59,3 +59,15 @@ async def wait_for_event(event: asyncio.Event, seconds: float | None) -> None:
         async with asyncio.timeout(seconds):
             await event.wait()
     event.clear()
+
+
+def release_later(seconds: float, release: Callable[[], None]) -> None:
+    """Call `release` after a delay; at once without a delay, or if a handler is closed after its event loop."""
+    try:
+        loop = asyncio.get_running_loop() if seconds else None
+    except RuntimeError:
+        loop = None
+    if loop is None:
+        release()
+    else:
+        loop.call_later(seconds, release)

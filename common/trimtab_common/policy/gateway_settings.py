@@ -21,6 +21,7 @@ def gateway_settings(spec: Spec) -> GatewaySettings:
         prefill_sidecar=spec.routing is not None and spec.routing.prefillSidecar,
         balancer=None if spec.routing is None else spec.routing.balancer,
         jobs=_job_settings(spec),
+        timeout_seconds=None if spec.routing is None else spec.routing.timeout,
     )
 
 

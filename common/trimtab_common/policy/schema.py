@@ -145,6 +145,11 @@ class Routing(Section):
         description="Who chooses the servers in the gateway. `envoy` costs less, but has no cache-aware routing or "
         "admission control. `auto` uses Envoy while the picker is overloaded. Default: the gateway's --balancer.",
     )
+    timeout: PositiveDuration | None = Field(
+        None,
+        description="How long a server may take to begin its response to an inference request or a job's attempt, "
+        "before the gateway answers 504. Default: the gateway's --timeout.",
+    )
 
 
 MAX_WAIT_SECONDS = 3500.0

@@ -309,6 +309,7 @@ class Published:
     prefill_sidecar: bool = False
     balancer: str | None = None
     jobs: Admission | None = None
+    timeout_seconds: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

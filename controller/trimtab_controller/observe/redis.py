@@ -225,6 +225,7 @@ def _parse_published(
             prefill_sidecar=for_gateways is not None and for_gateways.prefill_sidecar,
             balancer=None if for_gateways is None else for_gateways.balancer,
             jobs=None if for_gateways is None else for_gateways.jobs,
+            timeout_seconds=None if for_gateways is None else for_gateways.timeout_seconds,
         )
     )
 

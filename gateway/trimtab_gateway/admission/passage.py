@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import NoReturn, Protocol, Self
 
 from trimtab.balancer.prompt import Prompt
@@ -14,6 +15,7 @@ from trimtab_gateway.grpc.call import OutOfMemory
 from trimtab_gateway.promise import Promise
 from trimtab_gateway.request.answer import NO_ROOM_FOR_BODY, Answer, Answered, WaitExpired, error, still_starting
 from trimtab_gateway.request.headers import PRIORITY_HEADER, Request
+from trimtab_gateway.tasks import release_later
 
 
 class HeldBody(Protocol):
@@ -40,6 +42,7 @@ class Passage:
 
     Attributes:
         has_succeeded: whether the server has answered with a 2xx status.
+        busy_seconds: how long the permit outlasts the block, because the server goes on without its client.
     """
 
     waiter: Waiter
@@ -50,13 +53,14 @@ class Passage:
         self._body = body
         self._decision: Promise[str | Answer] = Promise()  # ends the current wait
         self.has_succeeded = False
+        self.busy_seconds = 0.0
 
     def __enter__(self) -> Self:
         self.waiter = self._queue.arrive(self, self._request)
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._queue.leave(self.waiter, succeeded=self.has_succeeded)
+        release_later(self.busy_seconds, partial(self._queue.leave, self.waiter, succeeded=self.has_succeeded))
         del self.waiter  # it refers back to this object, which would otherwise wait for the garbage collector
 
     @property

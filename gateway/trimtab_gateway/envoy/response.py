@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
 
 from trimtab.integrations.responses_api import ResponseIdScanner
@@ -14,6 +13,7 @@ from trimtab_gateway.envoy.token_events import FirstTokenScanner
 from trimtab_gateway.request.headers import as_integer
 from trimtab_gateway.scheduling.assignment import Assignment, failure_of
 from trimtab_gateway.scheduling.metrics import Failure
+from trimtab_gateway.tasks import release_later
 
 LOG_GRACE_SECONDS = 0.02
 """Time for which a finished request stays in flight if its access log entry may arrive just after."""
@@ -87,7 +87,7 @@ class ResponseTracker:
     def on_closed(self) -> None:
         """Stop counting the request, after a short grace period for its access log entry."""
         if self._may_be_logged:
-            asyncio.get_running_loop().call_later(LOG_GRACE_SECONDS, self.assignment.finish)
+            release_later(LOG_GRACE_SECONDS, self.assignment.finish)
             return
         if not self._has_bytes and self._is_llm:
             self.assignment.on_unanswered()

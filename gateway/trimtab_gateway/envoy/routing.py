@@ -15,12 +15,20 @@ from trimtab_gateway.envoy.proxy import Proxy, ResponseHeaders
 from trimtab_gateway.envoy.response import ResponseTracker
 from trimtab_gateway.envoy.token_events import marker_for
 from trimtab_gateway.grpc.stream import UNAVAILABLE, GrpcError
-from trimtab_gateway.request.answer import ALL_SERVERS_ASLEEP, JOB_NOT_TAKEN, NO_SERVER, Answered, still_starting
+from trimtab_gateway.request.answer import (
+    ALL_SERVERS_ASLEEP,
+    JOB_NOT_TAKEN,
+    NO_SERVER,
+    Answered,
+    still_starting,
+    timed_out,
+)
 from trimtab_gateway.request.cors import ALLOW_ORIGIN
 from trimtab_gateway.request.headers import Request, as_integer
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.scheduling.filters.context_length import estimate_tokens
+from trimtab_gateway.scheduling.metrics import Failure
 from trimtab_gateway.scheduling.scheduler import UnknownServers
 from trimtab_gateway.services import lookup
 from trimtab_gateway.services.fleet_commands import FleetCommand
@@ -29,6 +37,7 @@ from trimtab_gateway.services.service import Service, Shared
 from trimtab_gateway.state.follow_up import FollowUp
 from trimtab_gateway.state.holders import HOLDER_DOWN, HOLDER_GONE
 from trimtab_gateway.state.issued import IssuedNames
+from trimtab_gateway.tasks import release_later
 
 SMALL_RESPONSE_BYTES = 1 << 16
 """A response of this size fits into a socket's buffer, so its server has finished when the headers arrive."""
@@ -92,6 +101,7 @@ class RoutedRequest:
         self._assignment = proxy.facts.assignment = assignment
         self._prefill = prefill
         self._issued: IssuedNames | None = None  # while the response's body is searched
+        self._timeout: asyncio.TimerHandle | None = None
         settings = self._service.pool.settings
         self._tracks_id = settings.prefix_aware and request.creates_response
         self._response = ResponseTracker(
@@ -110,6 +120,8 @@ class RoutedRequest:
         if is_inference:
             service.poller.on_request()
             self._warn_about_limits()
+            if seconds := service.timeout_seconds:
+                self._timeout = asyncio.get_running_loop().call_later(seconds, self._time_out, seconds)
         marker = ""
         if request.is_streaming:
             marker = marker_for(request.path)
@@ -126,6 +138,15 @@ class RoutedRequest:
         proxy.restart_timeout()
         if service.pool.models.servers_differ:
             service.spread_adapter(request.model)
+
+    def _time_out(self, seconds: float) -> None:
+        """End the request with 504. Envoy accepts an immediate response at any time."""
+        self._service.scheduler.metrics.failures[Failure.TIMEOUT] += 1
+        self._proxy.call.interrupt(Answered(timed_out(seconds)))
+
+    def _cancel_timeout(self) -> None:
+        if self._timeout is not None:
+            self._timeout.cancel()
 
     def _warn_about_limits(self) -> None:
         """Say once what the client could do for a better choice of its server."""
@@ -159,6 +180,7 @@ class RoutedRequest:
         while self._issued is not None or not has_left_server:
             message = proxy.parse(await proxy.call.receive())
             if message.HasField("response_headers"):
+                self._cancel_timeout()
                 head = proxy.read_response_headers(message)
                 await self._on_headers(head, reset, follow_up)
                 has_left_server = self._has_left_server(head)
@@ -260,9 +282,11 @@ class RoutedRequest:
             self._picker.allowed_origins.forget(request.origin)
 
     def close(self) -> None:
-        """Stop counting the request on its servers, and expect no more reports about it."""
+        """Stop counting the request once its server is done, and expect no more reports about it."""
+        self._cancel_timeout()
         self._picker.awaiting_first_token.pop(self._assignment.id, None)
         self._picker.awaiting_response_id.discard(self._assignment.id)
         if self._prefill is not None:
             self._prefill.close(self._assignment)
-        self._response.on_closed()
+        self._passage.busy_seconds = self._assignment.abandon()
+        release_later(self._passage.busy_seconds, self._response.on_closed)

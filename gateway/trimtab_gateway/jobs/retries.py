@@ -6,6 +6,7 @@ from enum import Enum, auto
 from http import HTTPStatus
 
 from trimtab_gateway.jobs.gateway import Capacity, Reply
+from trimtab_gateway.request.answer import RESPONSE_TIMEOUT
 
 RETRIED_STATUSES = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE)
 OUTAGE_SECONDS = 300.0
@@ -26,6 +27,8 @@ class Failure(Enum):
     """A server refused it, which uses an attempt after `OUTAGE_SECONDS`."""
     CRASHED = auto()
     """A server broke the connection, which always uses an attempt, because the job may be the cause."""
+    TIMED_OUT = auto()
+    """A server exceeded the timeout, which uses an attempt for the same reason."""
 
 
 def classify(reply: Reply, capacity: Capacity) -> Failure | None:
@@ -35,6 +38,8 @@ def classify(reply: Reply, capacity: Capacity) -> Failure | None:
         return Failure.REFUSED  # a server that is still starting may have the model
     if reply.is_from_server:
         return Failure.REFUSED if status in RETRIED_STATUSES else None
+    if status == HTTPStatus.GATEWAY_TIMEOUT and RESPONSE_TIMEOUT.encode() in reply.response.body:
+        return Failure.TIMED_OUT
     if reply.was_reset:
         return Failure.CRASHED
     return Failure.NO_SERVER if status in RETRIED_STATUSES else None
@@ -57,6 +62,8 @@ class Retries:
             self.forget(next(iter(self._failing_since)))
         failing_seconds = now - self._failing_since.setdefault(job_id, now)
         delay_seconds = min(max(failing_seconds / 2, MIN_DELAY_SECONDS), MAX_DELAY_SECONDS)
+        if failure is Failure.TIMED_OUT:
+            return True, delay_seconds
         if failure is Failure.NO_SERVER or not capacity.healthy_servers:
             return False, MIN_DELAY_SECONDS
         if failure is Failure.CRASHED:

@@ -11,6 +11,7 @@ from enum import StrEnum
 from math import inf
 
 from trimtab.balancer.shared_state import MIN_FAILURES, EndpointStats
+from trimtab_gateway.pool.progress import Progress
 
 STALL_MEMORY_SECONDS = 2.0
 """How long a report of an overdue first token applies. Admission repeats it every second while it holds."""
@@ -26,7 +27,7 @@ class HealthState(StrEnum):
     FAILING = "failing"
     """Its requests have failed recently, which multiplies its cost."""
     STALLED = "stalled"
-    """A first token is overdue, so it gets requests only if all servers are stalled."""
+    """A first token is overdue, or only its peers answer. It gets only trials, unless all servers are stalled."""
     DOWN = "down"
     """It fails the probe, so it gets requests only if all servers do."""
 
@@ -42,11 +43,12 @@ class Health:
         needs_probe: whether something has happened that the next probe should look into.
     """
 
-    __slots__ = ("_stalled_until", "_stats", "is_proven", "needs_probe", "probe_error", "state")
+    __slots__ = ("_stalled_until", "_stats", "is_proven", "needs_probe", "probe_error", "progress", "state")
 
     def __init__(self, stats: EndpointStats, *, is_proven: bool) -> None:
         self._stats = stats
         self._stalled_until = -inf
+        self.progress = Progress()
         self.is_proven = is_proven
         self.needs_probe = not is_proven
         self.probe_error = "" if is_proven else NOT_PROBED
@@ -56,6 +58,7 @@ class Health:
         """Apply a probe's result. A server that comes back starts without its earlier failures."""
         if self.probe_error and not error:
             self._stats.forgive_failures()
+            self.progress.record_restart()
         self.probe_error = error
         self.is_proven = self.is_proven or not error
 
@@ -67,7 +70,7 @@ class Health:
         """Derive the state from all evidence."""
         if self.probe_error:
             self.state = HealthState.DOWN
-        elif now < self._stalled_until:
+        elif now < self._stalled_until or self.progress.is_stalled:
             self.state = HealthState.STALLED
         elif self._stats.fleet_failures(now) >= MIN_FAILURES:
             self.state = HealthState.FAILING

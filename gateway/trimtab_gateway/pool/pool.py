@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
+from itertools import islice
 from math import inf
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
@@ -25,6 +26,7 @@ from trimtab_gateway.pool.dns import Resolver
 from trimtab_gateway.pool.health import NOT_PROBED, STALL_MEMORY_SECONDS, Health, HealthState
 from trimtab_gateway.pool.membership import Member, MembershipSource
 from trimtab_gateway.pool.models import ModelCatalog
+from trimtab_gateway.pool.progress import MIN_OVERDUE_SECONDS, Progress
 from trimtab_gateway.pool.routes import ServiceRoutes
 from trimtab_gateway.pool.upstream import Upstream, Upstreams
 from trimtab_gateway.profiles.catalog import Profiles
@@ -41,6 +43,8 @@ MIN_STALL_SECONDS = 0.6
 """The margin by which a first token must be overdue. More sends more requests to an engine that hangs."""
 MAX_STALL_SECONDS = 60.0
 """A stalled engine is tried again after this long, so that one request that hangs cannot close it for good."""
+MAX_PEERS = 8
+"""The servers with which a silent one is compared. More cost CPU time whenever a client leaves."""
 
 
 class Tier(IntEnum):
@@ -141,6 +145,11 @@ class Engine:
         """Whether its requests fail. It then looks empty, but is no alternative to a full engine."""
         return self.health.state is HealthState.FAILING
 
+    @property
+    def has_claimed_trial(self) -> bool:
+        """Whether its server is stalled, and admission is about to send it a request."""
+        return self.health.progress.is_stalled and self.state.capacity.claims.pending > 0
+
     def prefill_seconds(self, uncached_bytes: float, now: float, *, may_guess: bool = True) -> float:
         """Estimate how long it takes to process this much prompt text. Without a measured speed or a guess, it is 0."""
         slowdown = self.pool.slowdowns(now).get(self.endpoint, 1.0)
@@ -178,6 +187,7 @@ class Pool:
         has_stated_slo: whether the user chose the admission targets. If not, they only pace requests of low priority.
         may_infer_slots: whether to infer each server's slots if none are configured, and hold requests for them.
         has_inferred_slots: whether they do, because a server has been seen to queue or to refuse.
+        has_had_trials: whether a stalled server has ever been due for a trial. Until then, routing skips that check.
         limit_for: returns the policy's concurrency limit for a number of servers, in place of a ranking's.
         members: all servers by endpoint.
         servers: those that have an address, and so can get requests.
@@ -214,6 +224,7 @@ class Pool:
         self.source: MembershipSource | None = None
         self.settings = self.policy_settings = GatewaySettings()
         self.has_stated_slo = True
+        self.has_had_trials = False
         self.may_infer_slots = True
         self.has_inferred_slots = False
         self.limit_for: Callable[[int], int | None] = lambda _: None
@@ -377,6 +388,9 @@ class Pool:
         """Bring the statistics and the health of all servers up to date, if that is due."""
         if self.state.refresh_if_due(now):
             for server in self.servers:
+                progress = server.health.progress
+                if not progress.is_stalled and progress.silent_seconds(now) > MIN_OVERDUE_SECONDS:
+                    progress.check_overdue(self.peers_of(server), now)
                 self.update_health(server, now)
             for engine in self.engines:
                 engine.state.refresh(now)
@@ -416,14 +430,22 @@ class Pool:
             tier = Tier.ASLEEP
         elif not server.stats.weight:
             tier = Tier.UNWEIGHTED
+        elif health.state is HealthState.STALLED and not health.progress.is_trial_due(now):
+            tier = Tier.STALLED
         else:
-            tier = Tier.STALLED if health.state is HealthState.STALLED else Tier.NORMAL
+            tier = Tier.NORMAL
+            self.has_had_trials |= health.progress.is_stalled
         if tier is not server.tier:
             server.tier = tier
             self._serving = None
         for engine in server.engines:
             is_stalled = engine.name in self._stalled and now < self._stalled_at + STALL_MEMORY_SECONDS
             engine.tier = max(tier, Tier.STALLED) if is_stalled else tier
+
+    def peers_of(self, server: Server) -> list[Progress]:
+        """Return the progress of some other servers that work."""
+        others = (each.health.progress for each in self.serving() if each is not server)
+        return list(islice((progress for progress in others if not progress.is_stalled), MAX_PEERS))
 
     def suspect(self, server: Server) -> None:
         """Have a server probed, because a request has failed in a way that a dead server would cause."""
@@ -476,6 +498,8 @@ class Pool:
                 by_state.setdefault(f"down ({server.health.probe_error})", []).append(server.endpoint)
             elif server.is_asleep:
                 by_state.setdefault("asleep", []).append(server.endpoint)
+            elif server.health.progress.is_stalled:
+                by_state.setdefault("stalled (it finishes no requests while others do)", []).append(server.endpoint)
         for state, (first, *others) in by_state.items():
             more = f", and so are {len(others)} more" if others else ""
             problems.append(f"{first} is {state}{more}")

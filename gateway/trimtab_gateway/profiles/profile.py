@@ -88,6 +88,7 @@ class Profile:
     name: str
     title: str
     is_llm: bool
+    stops_on_disconnect: bool
     lists_models: bool
     has_allowlist: bool
     model_test: ModelTest | None

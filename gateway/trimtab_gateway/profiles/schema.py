@@ -182,6 +182,9 @@ class ServerProfile(Section):
         None, description="The profile to start from. A server with `/v1/models` needs `openai` or an engine's."
     )
     llm: bool = Field(False, description="Whether it is an LLM engine, to which `--slots` does not apply.")
+    stopsOnDisconnect: bool | None = Field(
+        None, description="Whether it stops a request whose client has left, which frees the slot. Default: `llm`."
+    )
     unlistedRoutes: Annotated[Literal["open", "admin"], _ANY_CASE] = Field(
         "open", description="Whether other routes need the grant `admin`. They always do on an LLM engine."
     )

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any
 
+RESPONSE_TIMEOUT = "response_timeout"
+
 
 @dataclass(frozen=True, slots=True)
 class Answer:
@@ -46,6 +48,13 @@ def still_starting(retry_after_seconds: int) -> Answer:
     """Build the 503 for a request that cannot wait for a cold start."""
     message = f"the model is starting; try again in {retry_after_seconds} s"
     return error(HTTPStatus.SERVICE_UNAVAILABLE, message, "cold_start", retry_after_seconds=retry_after_seconds)
+
+
+def timed_out(seconds: float) -> Answer:
+    """Build the 504 for a request whose server has exceeded the service's timeout."""
+    return error(
+        HTTPStatus.GATEWAY_TIMEOUT, f"The model server did not respond within {seconds:g} s.", RESPONSE_TIMEOUT
+    )
 
 
 NO_SERVER = error(HTTPStatus.SERVICE_UNAVAILABLE, "no model server is ready; the gateway's log says why", "no_server")

@@ -13,6 +13,7 @@ from trimtab_gateway.capacity.estimate import Sample
 from trimtab_gateway.engines.state import SentRequest
 from trimtab_gateway.pool.host_check import warn_of_refused_host
 from trimtab_gateway.pool.pool import Engine, Pool, Server, Tier
+from trimtab_gateway.pool.progress import Attempt
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.scheduling.costs.prefix_cache import prefix_key
@@ -37,6 +38,7 @@ class Assignment:
 
     __slots__ = (
         "_assignments",
+        "_attempt",
         "_classification",
         "_clock",
         "_engine",
@@ -106,6 +108,12 @@ class Assignment:
         route, _, history, is_inference, is_prediction = self._classification
         is_minor = history is not None and server.pool.routes.histories.is_minor(history)
         self._measures_speed = is_inference and not (is_minor or route.starts_task)
+        self._attempt: Attempt | None = None
+        if self._measures_speed:
+            progress = server.health.progress
+            self._attempt = progress.record_sent((history or route) if is_prediction else None, now)
+            if progress.is_stalled:
+                self._update_health()
         # A request without a body may be a WebSocket, whose time says nothing about the model.
         is_measured = self._request.has_body and self._measures_speed
         self._times_prediction = is_measured and is_prediction
@@ -146,6 +154,7 @@ class Assignment:
             chosen.pool.suspect(chosen)
         self._record_status(status, was_retried=attempts > 1 and served_by not in ("", self.address))
         if served_by in ("", self.address):
+            self._end_attempt()
             if self._sent is not None:
                 self._sent.answered_at = self._clock.monotonic()
             elif status == http_status.OK:
@@ -163,6 +172,7 @@ class Assignment:
         if server := _find_server(chosen.pool, served_by):
             rank = self.rank or 0
             self._start_on(server.engines[rank if rank < len(server.engines) else 0])
+            self._end_attempt()
             self._release_if_cheap()
 
     def _record_status(self, status: int, *, was_retried: bool) -> None:
@@ -171,6 +181,38 @@ class Assignment:
         own_status = http_status.TOO_MANY_REQUESTS if was_retried else status
         if self._sample is not None and capacity.learner.record_status(self._sample, own_status):
             self.was_excess = self._sample.is_backlog and capacity.stated == inf and not was_retried
+
+    def _end_attempt(self, *, has_response: bool = True) -> None:
+        """Tell the server's health that the wait for its response is over."""
+        attempt, self._attempt = self._attempt, None
+        if attempt is None:
+            return
+        progress = self._server.health.progress
+        was_stalled = progress.is_stalled
+        if not self._is_timed:
+            attempt.route = None
+        if has_response and 0 < self.status < http_status.BAD_REQUEST:
+            progress.record_answer(attempt, self._clock.monotonic())
+        else:
+            progress.record_failure(attempt, self._clock.monotonic())
+        if was_stalled:
+            self._update_health()
+
+    def abandon(self) -> float:
+        """Note that nobody waits for the response any more, and return the seconds until the server should be done.
+
+        That is 0 once the response has begun, because a server notices a closed connection when it next writes.
+        """
+        attempt, self._attempt = self._attempt, None
+        if attempt is None:
+            return 0.0
+        server = self._server
+        peers = server.pool.peers_of(server)
+        server.health.progress.record_abandoned(attempt, peers, self._clock.monotonic())
+        self._update_health()
+        if server.profile.stops_on_disconnect or not self._classification.is_prediction:
+            return 0.0
+        return server.health.progress.remaining_seconds(attempt, peers)
 
     def _record_recovery(self) -> None:
         """Take a successful response for more proof than a probe. A server that is loading answers cheap ones too."""
@@ -266,6 +308,7 @@ class Assignment:
 
     def _leave_engine(self, *, succeeded: bool) -> None:
         """Take the request out of its engine's state. A model that has answered is loaded until a reading differs."""
+        self._end_attempt(has_response=False)
         sample, self._sample = self._sample, None
         if sample is not None:
             learner = self._engine.state.capacity.learner

@@ -28,6 +28,7 @@ class Failure(StrEnum):
     CLIENT_ERROR = "client_error"
     ERROR_EVENT = "error_event"
     CUT_STREAM = "cut_stream"
+    TIMEOUT = "timeout"
     UNANSWERED = "unanswered"
 
 

@@ -86,6 +86,8 @@ class Bypass:
             return "Envoy must run with the current envoy.yaml from --envoy-dir"
         if service.hold_queue.terms.stated_rules is not None:
             return "it has an SLO or a limit"
+        if service.timeout_seconds:
+            return "it has a timeout"
         if pool.settings.prefill:
             return "it has prefill servers"
         if service.has_state or find_direct_paths(pool.routes) is None:

@@ -70,6 +70,7 @@ class Shared:
         has_authenticated_tenants: whether the proxy derives the tenant from an API key.
         balancer: who chooses the servers of a service whose policy does not say.
         publish_direct_routes: has Envoy balance these services, and no others, by itself; None if it cannot be told.
+        timeout_seconds: how long a server may take to respond, if its policy does not say; None for no limit.
         wait_seconds: how long a request is held during a cold start.
         wait_requests: the capacity of each service's hold queue.
         fallback: the servers to use until any others are known.
@@ -89,6 +90,7 @@ class Shared:
     balancer: Balancing = Balancing.AUTO
     publish_direct_routes: Callable[[Sequence[DirectService]], None] | None = None
     lag: Lag = field(default_factory=Lag)
+    timeout_seconds: float | None = None
     wait_seconds: float = WAIT_SECONDS
     wait_requests: int = WAIT_REQUESTS
     model_client: ModelClient = field(default_factory=ModelClient)
@@ -184,6 +186,11 @@ class Service:
     def balancer(self) -> Balancing:
         """Who should choose its servers."""
         return Balancing(self.pool.settings.balancer or self._shared.balancer)
+
+    @property
+    def timeout_seconds(self) -> float | None:
+        """How long a server may take to begin its response; None if there is no limit."""
+        return self.pool.settings.timeout_seconds or self._shared.timeout_seconds
 
     @property
     def reads_prompts(self) -> bool:

@@ -44,3 +44,11 @@ def test_a_target_that_cannot_be_enforced_is_logged_once(fleet):
     eventually(lambda: "ttft and itl are not enforced" in gateway.output())
     assert post(gateway, "/predict").status_code == 200
     assert gateway.output().count("are not enforced") == 1
+
+
+def test_envoy_answers_504_when_a_server_exceeds_the_timeout(fleet):
+    gateway = serve(fleet, [fleet.server("a")], "--timeout=200ms")
+    fleet.gate.clear()
+    response = post(gateway, "/predict")
+    fleet.gate.set()
+    assert (response.status_code, response.json()["error"]["code"]) == (504, "response_timeout")

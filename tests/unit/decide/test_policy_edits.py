@@ -304,6 +304,7 @@ EDITS = [
         Edit("prefillMinBytes", 0),
         Edit("prefillSidecar", value=True),
         Edit("balancer", "envoy"),
+        Edit("timeout", "90s"),
         Edit("serverName", "llm.default.svc"),
         Edit("offloadedCacheTokens", 1_000_000),
     ),

@@ -22,6 +22,7 @@ SCALING = "scaling: {scaleTargetRef: {name: llm}, minReplicas: 0, maxReplicas: 2
     ("flag", "error"),
     [
         ("--slo=ttft=2s", "--slo needs the picker"),
+        ("--timeout=90", "--timeout needs the picker"),
         ("--slots=2", "--slots needs the picker"),
         ("--prefill=127.0.0.1:8001", "--prefill needs the picker"),
         ("--policy=limit.yaml", "concurrency limit needs the picker"),
@@ -48,6 +49,7 @@ def test_gateway_needs_a_folder_through_which_to_tell_envoy(capsys):
         ("prefixAware: true", "", "routing.prefixAware"),
         ("dataParallelSize: 2", "", "routing.dataParallelSize"),
         ("offloadedCacheTokens: 1M", "", "routing.offloadedCacheTokens"),
+        ("timeout: 90s", "", "routing.timeout"),
         ("", SCALING, "scaling.idleAfter"),
     ],
 )

@@ -1,11 +1,14 @@
 """The pure rules of jobs: what is retried, which webhooks are allowed, and what is stored."""
 
+import json
+
 import pytest
 
 from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, RESULT_HEADERS, StoredRequest, StoredResponse, UnknownFormat
 from trimtab_gateway.jobs.gateway import Capacity, Reply
 from trimtab_gateway.jobs.retries import Failure, Retries, classify
 from trimtab_gateway.jobs.webhook_urls import is_allowed, parse_url
+from trimtab_gateway.request.answer import timed_out
 
 HEALTHY = Capacity(servers=2, healthy_servers=2)
 DEGRADED = Capacity(servers=2, healthy_servers=1)
@@ -47,6 +50,7 @@ def test_a_404_is_retried_only_for_a_model_that_may_come_back(body, capacity, ex
     ("failure", "capacity", "expected"),
     [
         pytest.param(Failure.CRASHED, HEALTHY, [True, True, True], id="a crash always"),
+        pytest.param(Failure.TIMED_OUT, DOWN, [True, True, True], id="a timeout always"),
         pytest.param(Failure.CRASHED, DOWN, [False, False, False], id="not a crash of a server that was down"),
         pytest.param(Failure.REFUSED, DEGRADED, [False, False, True], id="a refusal after five minutes"),
         pytest.param(Failure.REFUSED, DOWN, [False, False, False], id="not a refusal while all servers are down"),
@@ -114,3 +118,11 @@ def test_an_unknown_format_is_reported_with_the_next_step(data, advice):
 def test_the_head_of_any_result_fits_what_a_poll_reads():
     result = StoredResponse(200, dict.fromkeys(RESULT_HEADERS, "\U0001f600" * 5000), b"body").pack()
     assert StoredResponse.unpack(result[:RESULT_HEAD_BYTES]).status == 200
+
+
+@pytest.mark.parametrize(
+    ("is_from_server", "expected"), [(False, Failure.TIMED_OUT), (True, None)], ids=["gateway", "server"]
+)
+def test_only_the_gateways_own_timeout_is_retried(is_from_server, expected):
+    response = StoredResponse(504, {}, json.dumps(timed_out(5.0).document).encode())
+    assert classify(Reply(response, is_from_server, was_reset=False), HEALTHY) is expected

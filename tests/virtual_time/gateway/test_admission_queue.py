@@ -23,6 +23,7 @@ from trimtab_gateway.envoy.replies import DESTINATION
 from trimtab_gateway.grpc import writer
 from trimtab_gateway.grpc.frames import FrameKind, frame
 from trimtab_gateway.pool.pool import MAX_STALL_SECONDS
+from trimtab_gateway.pool.progress import MAX_GUESS_SECONDS
 from trimtab_gateway.request import body as request_body
 
 INSTANT = 2**-10
@@ -151,6 +152,7 @@ def run(scenario, **ranking):
         exchange = asyncio.create_task(proxy.service.exchange.run())
         await scenario(proxy)
         proxy.disconnect()
+        clock.advance(MAX_GUESS_SECONDS)  # for which a plain server may go on
         await proxy.advance(1.0)
         assert not exchange.done()
         exchange.cancel()
@@ -193,6 +195,7 @@ def test_a_low_priority_request_outranks_high_ones_that_arrive_much_later(gap_se
         held = {"low": await proxy.request(priority="low")}
         await proxy.advance(gap_seconds)
         held["high"] = await proxy.request(priority="high")
+        await proxy.respond(running)
         await proxy.close_stream(running)
         assert [name for name, number in held.items() if proxy.state(number) == ["sent"]] == [first]
 
@@ -413,6 +416,7 @@ def test_after_a_cold_start_the_held_requests_are_released_within_the_limit_and_
         proxy.publish(**WEB)
         await proxy.advance(10.0)
         assert proxy.state(*numbers) == ["sent", "waits", "waits"]
+        await proxy.respond(numbers[0])
         await proxy.close_stream(numbers[0])
         assert proxy.state(*numbers) == ["sent", "sent", "waits"]
 

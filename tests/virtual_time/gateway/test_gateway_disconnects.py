@@ -19,6 +19,7 @@ from trimtab_gateway.envoy.protos import ProcessingRequest, UploadSize
 from trimtab_gateway.envoy.proxy import MAX_TOTAL_WAIT_SECONDS, UPLOAD_NAMESPACE
 from trimtab_gateway.grpc.call import Call
 from trimtab_gateway.grpc.frames import Flag, FrameKind, frame
+from trimtab_gateway.pool.progress import MAX_GUESS_SECONDS
 
 INSTANT = 2**-10
 PROXY_MEMORY_BYTES = 32 << 20
@@ -200,6 +201,7 @@ def run(scenario):
         await scenario(gateway)
         for stream in gateway.occupants:
             gateway.reset(stream)
+        clock.advance(MAX_GUESS_SECONDS)  # for which a plain server may go on
         await loop.advance(1.0)
         assert gateway.held() == {}
         assert not any(tenant.open_requests or tenant.work_in_flight for tenant in gateway.tenants)
@@ -233,7 +235,7 @@ def test_a_disconnect_releases_what_each_stage_holds_at_once(stage, is_streamed)
 def test_the_headers_of_a_small_response_free_a_predictions_slot(length, is_streamed, is_free):
     async def scenario(gateway):
         service = gateway.services["limited"]
-        gateway.reset(gateway.occupants[1])
+        gateway.reset(gateway.respond(gateway.occupants[1]))
         first, second = (gateway.start("limited", each) for each in (is_streamed, False))
         await asyncio.get_running_loop().advance(INSTANT)
         gateway.send(
@@ -249,18 +251,24 @@ def test_the_headers_of_a_small_response_free_a_predictions_slot(length, is_stre
     run(scenario)
 
 
-@given(
-    st.lists(st.tuples(st.sampled_from(list(STAGES)), st.booleans(), st.sampled_from(ENDINGS)), min_size=1, max_size=6),
-    st.randoms(use_true_random=False),
+REQUESTS = st.tuples(
+    st.sampled_from(list(STAGES)),
+    st.booleans(),
+    st.sampled_from(ENDINGS),
+    st.sampled_from([0.0, INSTANT, 0.5]),
+    st.integers(0, 5),
 )
-def test_requests_that_end_at_any_stage_in_any_way_leave_no_buffer_permit_waiter_or_count(requests, random):
+"""All is drawn in advance. Hypothesis may abort an example at any draw, which would leave its handlers open."""
+
+
+@given(st.lists(REQUESTS, min_size=1, max_size=6))
+def test_requests_that_end_at_any_stage_in_any_way_leave_no_buffer_permit_waiter_or_count(requests):
     async def scenario(gateway):
         open_requests = []
-        for stage, is_streamed, end in requests:
-            open_requests.append((end, STAGES[stage][0](gateway, is_streamed)))
+        for stage, is_streamed, end, pause_seconds, position in requests:
+            open_requests.insert(position, (end, STAGES[stage][0](gateway, is_streamed)))
             gateway.note_tenants()
-            await asyncio.get_running_loop().advance(random.choice([0.0, INSTANT, 0.5]))
-        random.shuffle(open_requests)
+            await asyncio.get_running_loop().advance(pause_seconds)
         for end, stream in open_requests:
             await end(gateway, stream)
 
@@ -283,3 +291,15 @@ def test_a_closed_call_is_freed_without_the_garbage_collector(stage):
         run(scenario)
     finally:
         gc.enable()
+
+
+def test_a_handler_that_is_closed_after_its_event_loop_releases_everything():
+    async def open_stream():
+        gateway = Gateway(VirtualClock())
+        gateway.respond(gateway.submit("free", False))
+        return gateway
+
+    gateway = asyncio.run(open_stream())
+    assert gateway.held()["assignments"]
+    gateway.disconnect()
+    assert gateway.leaked_resources() == {}

@@ -17,6 +17,7 @@ AMENDED_SETTINGS = (
     "prefill_sidecar",
     "balancer",
     "jobs",
+    "timeout_seconds",
 )
 """The fields of `GatewaySettings` that take effect even while the ranking cannot be renewed."""
 

@@ -15,6 +15,7 @@ from trimtab_gateway.commands.gateway import (
     prefill_options,
     profile_options,
     telemetry_options,
+    timeout_options,
     upstream_options,
 )
 
@@ -23,6 +24,7 @@ FEATURE_OPTIONS = (
     upstream_options,
     prefill_options,
     fleet_options,
+    timeout_options,
     job_options,
     balancer_options,
     telemetry_options,

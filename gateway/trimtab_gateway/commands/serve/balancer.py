@@ -8,7 +8,7 @@ from trimtab.contract import Balancing
 from trimtab_common.errors import ConfigError
 from trimtab_gateway.standalone.supervisor import ServiceSettings
 
-PICKER_OPTIONS = ("slo", "slots", "prefill", "decode", "prefix_key_file")
+PICKER_OPTIONS = ("slo", "slots", "timeout", "prefill", "decode", "prefix_key_file")
 DESCRIPTION = "Envoy sends each request to a less busy server, and ejects failing ones; no admission or prefix routing"
 
 
@@ -30,6 +30,8 @@ def check_balancer(arguments: argparse.Namespace, settings: ServiceSettings) -> 
     for name in PICKER_OPTIONS:
         if getattr(arguments, name):
             raise ConfigError(f"--{name.replace('_', '-')} needs the picker; leave out either it or {cause}")
+    if settings.llm.timeout_seconds:
+        raise ConfigError(f"the policy's routing.timeout needs the picker; leave out either it or {cause}")
     if settings.has_stated_slo and not arguments.no_admission:
         raise ConfigError(
             f"--policy {arguments.policy}: its SLO, admission or concurrency limit needs the picker; "

@@ -23,7 +23,7 @@ USED_FIELDS = {
     "signals": None,
     "admission": None,
     "slo": ("ttft", "itl", "latency"),
-    "routing": ("prefixAware", "models", "dataParallelSize", "offloadedCacheTokens", "balancer"),
+    "routing": ("prefixAware", "models", "dataParallelSize", "offloadedCacheTokens", "balancer", "timeout"),
     "concurrency": ("perInstance", "min", "max", "queue"),
     "jobs": None,
 }

@@ -7,7 +7,7 @@ const HEALTH = {
   healthy: ["healthy", "good"],
   implausibly_fast: ["implausibly fast", "wait"],
   failing: ["failing", "bad"],
-  stalled: ["first token overdue", "wait"],
+  stalled: ["stalled", "wait"],
   down: ["down", "bad"],
 };
 const REFUSALS = {

@@ -14,6 +14,8 @@ _TIER = attrgetter("tier")
 
 def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     """Keep the servers of the best tier, or none if they sleep and the request needs the model."""
+    if context.with_room is not None and context.pools[0].has_had_trials:
+        engines = [engine for engine in engines if engine.tier or not engine.has_claimed_trial] or engines
     if not any(map(_TIER, engines)):
         return engines
     best_tier = min(map(_TIER, engines))
