@@ -16,10 +16,6 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     weighers = {pool: pool.state.draw_weigher(context.uses_peer_load(pool)) for pool in context.pools}
     weights = [weighers[engine.pool](engine.stats) for engine in engines]
     drawn = dict.fromkeys(context.random.choices(engines, weights, k=DEFAULT_CHOICES))
-    first = next(iter(drawn))
-    state = first.pool.state
-    if len(weighers) == 1 and state.needs_no_comparison(first.stats, context.now, context.uses_peer_load(first.pool)):
-        return [first]  # it would have the lowest cost
     if all(e.pool.state.is_heavily_penalized(e.stats, context.now, context.uses_peer_load(e.pool)) for e in drawn):
         drawn.update(dict.fromkeys(engines))
     return list(drawn)
