@@ -4,16 +4,19 @@ import itertools
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from pathlib import Path
 from uuid import uuid4
 
 import pytest
 import requests
 from support.comfyui_client import ComfyClient
-from support.eventually import PATIENCE_SECONDS
-from support.replicated import SETUPS, client_urls, headers_of
+from support.eventually import PATIENCE_SECONDS, eventually
+from support.replicated import APPLICATION_KEY, SETUPS, client_urls, headers_of
 
+from lab.key_roles import call, hung_picker
 from lab.ports import free_port
 from lab.process import Process, http_ready
+from lab.serve import Serve
 
 FLOWS = (ComfyClient.render_by_polling, ComfyClient.render_from_upload, ComfyClient.render_by_socket)
 COLORS = itertools.count(1)
@@ -58,3 +61,15 @@ def test_clients_with_a_session_for_each_flow_get_their_own_images_from_all_repl
     with client_urls(setup, replicas, tmp_path) as urls:
         check_images(urls, lambda: headers_of(setup) | {"X-Session-Id": str(uuid4())})
     assert [url for url in replicas if count_prompts(url) > before[url]] == replicas
+
+
+@pytest.mark.parametrize(("count", "view_code"), [(1, ""), (3, "no_server")], ids=["one replica", "three"])
+def test_without_the_picker_no_listing_passes_and_no_file_is_guessed(replicas, count, view_code, tmp_path):
+    limited_key = APPLICATION_KEY.replace("app", "limited")
+    (tmp_path / "keys").write_text(f"version: 2\napp {APPLICATION_KEY}\nlimited {limited_key} models=other\n")
+    with Serve(tmp_path / "log", *replicas[:count], f"--api-keys-file={tmp_path / 'keys'}") as gateway:
+        config = Path(Path(f"/proc/{gateway.envoy_pid()}/cmdline").read_text().split("\0")[2])
+        eventually(lambda: "history" in config.with_name("picker_approval.json").read_text())
+        with hung_picker(gateway, limited_key):
+            assert call(gateway, APPLICATION_KEY, "GET /history").code == "picker_unavailable"
+            assert call(gateway, APPLICATION_KEY, "GET /view?filename=a.png").code == view_code

@@ -107,9 +107,7 @@ def test_a_server_that_fails_quickly_does_not_drain_the_queue():
     ("scene", "slots"),
     [
         pytest.param(Scene(1, load=0.95), [1, 1], id="one at a time"),
-        pytest.param(
-            Scene(1, slots=3, job_sigma=0.2, load=1.3), [3, 3], id="three"
-        ),
+        pytest.param(Scene(1, slots=3, job_sigma=0.2, load=1.3), [3, 3], id="three"),
         pytest.param(Scene(1, slots=8, is_batching=True, load=1.5), [8, 8], id="a batch"),
         pytest.param(Scene(1, slots=500, load=0.01), [None, None], id="in parallel, with equal jobs"),
         pytest.param(Scene(1, slots=500, job_sigma=0.8, load=0.01), [None, None], id="in parallel, with varying jobs"),

@@ -29,4 +29,5 @@ routes:
   - class: cheap
     match:
       - POST (/api)?/(upload/(image|mask)|jobs/{prompt_id}/cancel)
+      - GET (/api)?/(view|ws|prompt)
       - GET /**
