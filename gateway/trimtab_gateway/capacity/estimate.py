@@ -32,6 +32,7 @@ class Sample:
         load: the requests on the server when it was sent, including itself.
         held: that load, without those that turned out to be refused or already finished.
         served: the requests that ended while it was there, including itself. It is an offset until then.
+        worst_load: its load if the jobs that were sent together with it reached the server first.
         overtaken: the earlier requests that were still there when it ended.
         batch: the responses that ended together, up to this one.
     """
@@ -41,6 +42,7 @@ class Sample:
     held: int
     is_backlog: bool
     served: int
+    worst_load: int = 1
     seconds: float = 0.0
     overtaken: int = 0
     batch: int = 1
@@ -62,6 +64,7 @@ class Estimate(NamedTuple):
     slots: int = 1
     saturating_load: int = 1
     throughput_rps: float = 0.0
+    is_batching: bool = False
 
 
 def estimate_slots(recent: Collection[Sample], unqueued: Collection[Sample], solo_seconds: Sequence[float]) -> Estimate:
@@ -72,19 +75,20 @@ def estimate_slots(recent: Collection[Sample], unqueued: Collection[Sample], sol
         solo_seconds: the latencies of jobs that had the server to themselves.
     """
     samples = dict.fromkeys((*unqueued, *recent))
-    parallel = max(each.parallel for each in recent)
+    may_sort = median(each.batch for each in recent) > 1  # a server may sort its queue by length to form its batches
+    parallel = max(each.batch if may_sort else each.parallel for each in recent)
     prior = PRIOR_VARIANCE if any(each.overtaken for each in recent) else 0.0
-    is_batching = _is_batching(recent, [each.seconds for each in samples if each.load <= parallel])
-    lowest_load = min(each.load for each in samples)
+    is_batching = _is_batching(recent, [each.seconds for each in samples if each.worst_load <= parallel])
+    lowest_load = min(each.worst_load for each in samples)
     worthwhile = max(_worthwhile_slots(recent, solo_seconds, prior, is_batching=is_batching), lowest_load)
     slots = round(min(max(parallel, lowest_load), worthwhile))
     while len(queued := [each for each in recent if each.load > 2 * slots]) >= MIN_QUEUED:
-        direct_seconds = [each.seconds for each in samples if each.load <= slots]
+        direct_seconds = [each.seconds for each in samples if each.worst_load <= slots]
         throughput_rps = measure_throughput(queued)
         busy_slots = throughput_rps * fmean(direct_seconds)
         margin = _margin(direct_seconds, prior, len(queued))
         if is_batching and slots > 1 and busy_slots / margin <= 2 * slots:  # one batch fills while another runs
-            return Estimate(slots, 2 * slots, throughput_rps)
+            return Estimate(slots, 2 * slots, throughput_rps, is_batching=True)
         is_conclusive = sum(each.parallel == parallel for each in queued) >= CONCLUSIVE_SAMPLES
         if is_conclusive and round(busy_slots / _margin(direct_seconds, 0.0, len(queued))) <= parallel <= slots:
             return Estimate(parallel, parallel, throughput_rps)

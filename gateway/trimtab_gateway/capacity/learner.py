@@ -36,8 +36,10 @@ RELEASE_SECONDS = 0.02
 """How long a server such as Cog may keep a slot after its response. More idles it for longer."""
 MIN_WORK_SECONDS = 0.16
 """A server may always have this much work, so that it does not idle while the next request passes the gateway."""
-MAX_REST_TURNS = 1024
-"""The most responses for each slot between a backlog's trials. Fewer find a change sooner, and delay more requests."""
+PIPELINE_SECONDS = 2.5
+"""The most work that fills a pipeline. Infinity forms batches only once each of its stages has a request."""
+REST_TURNS = 1024
+"""The responses for each slot between a backlog's trials. Fewer find a change sooner, and delay more requests."""
 CHANGE_FACTOR = 1.6
 """A backlog whose throughput changes by this factor is measured again. Less does that more often by chance."""
 
@@ -69,7 +71,6 @@ class Learner:
 
         self._phase = _Phase.BASELINE
         self._phase_responses = 0
-        self._rest_turns = MAX_REST_TURNS // GROWTH
 
         self._refused_beside: deque[int] = deque(maxlen=SAMPLES)  # the other requests at each unjudged refusal
         self._refusal_limit = inf
@@ -119,13 +120,13 @@ class Learner:
         if self._refusal_limit < inf and not self._has_queued:
             window = MAX_WINDOW
         elif self._phase is _Phase.TRIAL:
-            window = max(self._trial_load, self._min_load)
+            window = self._trial_load if has_foreground else self._deep_trial_load
         elif has_foreground:
             window = slots
         elif self._phase is _Phase.BASELINE:
             window = 1
         else:
-            window = max(self._estimate.saturating_load, self._min_load)
+            window = self._rest_load
         return int(max(min(window, MAX_WINDOW, self._accepted_load(is_backlog=True), *self._refused_beside), 1))
 
     @property
@@ -138,11 +139,27 @@ class Learner:
         slots = self._estimate.slots
         return 2 * slots + 1 if self._estimate.throughput_rps else GROWTH * slots
 
+    @property
+    def _deep_trial_load(self) -> int:
+        """The same for a backlog that runs alone. A server that queues its excess can safely get more."""
+        slots = self._estimate.slots
+        pipeline = self._pipeline_load(GROWTH * max(slots, GROWTH)) if self.parallel <= slots else 0
+        return max(self._trial_load, self._rest_load, pipeline)
+
+    @property
+    def _rest_load(self) -> int:
+        """The load of such a backlog between trials."""
+        pipeline = self._pipeline_load(2 * GROWTH * self._estimate.slots) if self._estimate.is_batching else 0
+        return max(self._estimate.saturating_load, self._min_load, pipeline)
+
+    def _pipeline_load(self, most: int) -> int:
+        return min(int(PIPELINE_SECONDS * self._estimate.throughput_rps), most)
+
     def _accepted_load(self, *, is_backlog: bool) -> float:
         """Return the limit that refusals have shown, plus one if a trial is due. Those become rare very quickly."""
         rest = GROWTH ** (2 * self._confirmations - 2)
         if is_backlog:  # a refused job is only run again, so jobs take the trials before any caller does
-            rest = min(rest / 2, MAX_REST_TURNS)
+            rest = min(rest / 2, REST_TURNS)
         is_trial_due: bool = self._responses_at_limit >= rest and not self._refused_beside
         return self._refusal_limit + is_trial_due
 
@@ -153,6 +170,10 @@ class Learner:
         load = len(self._in_flight) + elsewhere + 1
         sample = Sample(now, load, load, is_backlog, served=elsewhere - self._ended)
         self._in_flight[sample] = None
+        sample.worst_load = load
+        if is_backlog:
+            for other in takewhile(lambda each: each.sent_at > now - JITTER_SECONDS, reversed(self._in_flight)):
+                other.worst_load = max(other.worst_load, load)
         return sample
 
     def record_status(self, sample: Sample, status: int) -> bool:
@@ -168,6 +189,7 @@ class Learner:
         for later in takewhile(lambda each: each is not sample, reversed(self._in_flight)):
             later.load -= 1
             later.held -= 1
+            later.worst_load -= 1
         others = max(sample.load, len(self._in_flight)) - 1
         del self._in_flight[sample]
         accepted = max([1, *(each.held for each in self._recent)])
@@ -195,14 +217,12 @@ class Learner:
         slots = self._estimate.slots
         if sample.load == 1:
             self._idle_seconds.append(sample.seconds)
-        if sample.load <= slots:
+        if sample.worst_load <= slots:
             self._unqueued.append(sample)
         self._has_news |= sample.load > (2 * slots if sample.is_backlog else 1) or sample.parallel > slots
         self._judge_refusals(sample)
         if sample.is_backlog:
             self._advance_cycle(sample)
-        elif self._phase is _Phase.REST:
-            self._rest_turns = MAX_REST_TURNS
 
     def update(self) -> None:
         """Revise the estimate by the new responses. Call this regularly."""
@@ -213,7 +233,7 @@ class Learner:
         estimate = estimate_slots(self._recent, self._unqueued, self._solo_seconds)
         slots = self._estimate.slots
         self._unqueued.extend(
-            [each for each in self._recent if slots < each.load <= estimate.slots and each not in self._unqueued]
+            [each for each in self._recent if slots < each.worst_load <= estimate.slots and each not in self._unqueued]
         )
         if estimate.throughput_rps:
             self._has_queued = True
@@ -271,14 +291,15 @@ class Learner:
         if self._phase is _Phase.BASELINE:
             if sample.load == 1 and not self._in_flight:
                 self._solo_seconds.append(sample.seconds)
-            if self._phase_responses >= max(saturating_load, self._min_load) - 1 + MIN_QUEUED:
+            if self._phase_responses >= self._rest_load - 1 + MIN_QUEUED:
                 self._start(_Phase.TRIAL)
         elif self._phase is _Phase.TRIAL:
             is_exact = saturating_load == slots and self._estimate.throughput_rps
-            if self._phase_responses >= GROWTH * slots + (CONCLUSIVE_SAMPLES if is_exact else SAMPLES):
+            if self._phase_responses >= max(GROWTH * slots, self._deep_trial_load) + (
+                CONCLUSIVE_SAMPLES if is_exact else SAMPLES
+            ):
                 self._start(_Phase.REST)
-        elif self._phase_responses >= self._rest_turns * max(slots, self._min_load):
-            self._rest_turns = MAX_REST_TURNS
+        elif self._phase_responses >= REST_TURNS * max(slots, self._min_load):
             self._start(_Phase.BASELINE)
         elif self._phase_responses % SAMPLES == 0 and self._has_changed():
             self._solo_seconds.clear()

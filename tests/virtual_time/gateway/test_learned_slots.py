@@ -74,6 +74,23 @@ def test_a_backlog_does_not_pile_up_on_threads_that_share_one_gpu():
     assert window <= 3
 
 
+def test_a_backlog_fills_a_pipeline_that_batches_only_behind_five_other_passes():
+    learner = Learner()
+    passes, waiting = [], []
+    now = 0.0
+    for _ in range(100):
+        for _ in range(learner.backlog_window(has_foreground=False) - sum(map(len, passes)) - len(waiting)):
+            waiting.append(learner.record_sent(now, is_backlog=True))
+            if len(passes) < 5:
+                passes.append(waiting[:8])
+                del waiting[:8]
+        now += 0.1 + 0.01 * len(passes[0])
+        for sample in passes.pop(0):
+            learner.record_end(sample, now, succeeded=True)
+        learner.update()
+    assert fmean(map(len, passes)) >= 5
+
+
 def bursts(size, count, start=0.0):
     return [Job(start + 20.0 * number, 1.0) for number in range(count) for _ in range(size)]
 
