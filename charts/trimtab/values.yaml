@@ -8,8 +8,12 @@ env: {}
 # `kubectl create configmap trimtab-policies --from-file=FOLDER`.
 policies: {}
 
-# Components from manifests/components: dashboard, gateway, gateway-autoscaling, known-names, leader-election, monitoring, network-policy, redis-password, shares.
+# Components from manifests/components: dashboard, gateway, gateway-autoscaling, known-names, leader-election, monitoring, network-policy, redis, redis-password, shares.
 components: []
+
+# Run a Redis with a volume, in place of TRIMTAB_REDIS_URL. Its password is the key `password` of the existing Secret trimtab-redis.
+redis:
+  enabled: false
 
 # One gateway for all services, at http://trimtab-gateway.NAMESPACE (docs/gateway.md).
 gateway:

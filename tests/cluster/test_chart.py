@@ -63,6 +63,10 @@ RENDERED = {
         },
         {"components": ["gateway"], "gateway": {"profiles": {"mine": PROFILE}}},
     ),
+    "a Redis for the gateway": (
+        {"components": ["../components/gateway", "../components/redis"]},
+        {"components": ["gateway"], "redis": {"enabled": True}},
+    ),
     "all components": ({"components": [f"../components/{name}" for name in COMPONENTS]}, {"components": COMPONENTS}),
     "a setting": (
         {"patches": [in_container(env=[{"name": "TRIMTAB_REDIS_URL", "value": "redis://other:1/0"}])]},

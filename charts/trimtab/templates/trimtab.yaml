@@ -7,6 +7,10 @@
 {{- $gateway := .Values.gateway | default dict }}{{/* absent when a release without it is upgraded with --reuse-values */}}
 {{- $components := .Values.components }}
 {{- if $gateway.enabled }}{{ $components = append $components "gateway" | uniq }}{{ end }}
+{{- if (.Values.redis | default dict).enabled }}
+  {{- if .Values.env.TRIMTAB_REDIS_URL }}{{ fail "set redis.enabled or env.TRIMTAB_REDIS_URL, not both" }}{{ end }}
+  {{- $components = append $components "redis" | uniq }}
+{{- end }}
 {{- if and $gateway.maxReplicas (has "gateway" $components) }}{{ $components = append $components "gateway-autoscaling" | uniq }}{{ end }}
 {{- /* Each of these values turns on the component gateway-NAME, whose volume is NAME. */}}
 {{- $secrets := dict "tlsSecret" "tls" "apiKeysSecret" "api-keys" "serverCaSecret" "server-ca" "serverKeysSecret" "server-keys" "jobsWebhookSecret" "jobs-webhooks" }}
