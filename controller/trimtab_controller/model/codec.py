@@ -31,6 +31,7 @@ from trimtab_controller.model.snapshot import (
     ServiceSnapshot,
     Unknown,
 )
+from trimtab_controller.model.traffic import Traffic
 
 Json = dict[str, Any]
 T = TypeVar("T")
@@ -75,6 +76,7 @@ def encode_snapshot(snapshot: ServiceSnapshot) -> Json:
         jobs=encode_reading(snapshot.jobs, _encode_queue),
         callers=encode_reading(snapshot.callers, _encode),
         admission=encode_reading(snapshot.admission, _encode),
+        traffic=encode_reading(snapshot.traffic, _encode),
     )
 
 
@@ -197,4 +199,5 @@ _READING_DECODERS: Mapping[str, Callable[[Json], Any]] = {
     "jobs": partial(_decode, QueueView),
     "callers": partial(_decode, Callers),
     "admission": partial(_decode, AdmissionCounters),
+    "traffic": partial(_decode, Traffic),
 }

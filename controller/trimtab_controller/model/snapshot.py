@@ -13,6 +13,7 @@ from trimtab_common.signals import Signal
 from trimtab_controller.model.gpu_pool import GpuQuota, GpuUsage
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.sample import Absent, Sample, fresh_signal_value
+from trimtab_controller.model.traffic import Traffic
 
 T = TypeVar("T")
 
@@ -391,6 +392,7 @@ class ServiceSnapshot:
         gpu_quota: the ResourceQuota of that pool, if it has one.
         inactive_member_gpus: the GPUs that the pool's members with invalid policies hold, if it has any and states
             `gpus`. A quota counts them itself.
+        traffic: what the gateways report; `Known(None)` if none does, which is missing data and not low load.
     """
 
     policy: str
@@ -413,6 +415,7 @@ class ServiceSnapshot:
     gpus: Reading[GpuUsage] = field(default_factory=NotAsked)
     gpu_quota: Reading[GpuQuota] = field(default_factory=NotAsked)
     inactive_member_gpus: Reading[int] = field(default_factory=NotAsked)
+    traffic: Reading[Traffic | None] = field(default_factory=NotAsked)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,112 @@
+"""What all gateways together report about one service's inference requests. Probes and polls are never among them.
+
+How work from queues is counted:
+
+- An HTTP job arrives when a gateway takes it from Redis, which happens only when a slot is about to be free. From then
+  on it is `waiting` or `running` like any request. Until then, it is only in `ServiceSnapshot.jobs` (`depth` or `due`).
+  So the submissions are the growth of `arrivals` plus that of `depth`, and the open work is `open_requests` plus
+  `depth`. That queue's `in_flight` is already part of `open_requests`.
+- A queue worker's request with a lease counts in the same way, with `ServiceSnapshot.queue`. A worker that calls its
+  server directly is only in that queue's `in_flight`, and `open_leased` says how much of that is counted here.
+- A task that a server runs after answering its submission is `running` and adds to `busy_seconds`. Its submission is
+  its arrival and its completion.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True, slots=True)
+class TrafficTotals:
+    """Counters that only grow, also when gateways restart. Compare two only if their `since` is equal.
+
+    Args:
+        since: the Unix time at which Redis began to count.
+        arrivals: includes refused requests, but not a client's declared retries.
+        completions: the requests that a server has answered with a status below 400.
+        failures: those that it has answered with 5xx, or not to the end. Other 4xx are in neither.
+        refusals: those that the gateway or a server has refused for load, or whose client left while they waited.
+        busy_seconds: the time that requests have spent on servers, including the running ones so far. Without known
+            slots, it includes their wait in a server's own queue.
+        completed_seconds: the part of that which belongs to `completions`, added when they end.
+        late: the completions with a waiting caller that took longer than `slo.latency`, including their wait.
+    """
+
+    since: float = 0.0
+    arrivals: int = 0
+    completions: int = 0
+    failures: int = 0
+    refusals: int = 0
+    busy_seconds: float = 0.0
+    completed_seconds: float = 0.0
+    late: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class EndpointTraffic:
+    """One server's work.
+
+    Args:
+        running: its open requests, jobs and tasks.
+        has_state: whether it has a live session, or a task whose result may not have been fetched.
+        is_stalled: whether it answers nothing while its peers do.
+    """
+
+    running: int = 0
+    has_state: bool = False
+    is_stalled: bool = False
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether removing the server would lose nothing."""
+        return not (self.running or self.has_state)
+
+
+@dataclass(frozen=True, slots=True)
+class Traffic:
+    """The gateways' latest reports, which are about a second old.
+
+    Args:
+        waiting: the requests and jobs in the gateways, also during a cold start.
+        running: the requests, jobs and tasks on the servers, including stalled ones.
+        open_jobs: the HTTP jobs among those two.
+        open_leased: the queue workers' requests among them.
+        slots: how many requests one replica runs at once; None while that is unknown.
+        slots_source: `stated`, `reported` or `learned`; empty without `slots`.
+        longest_seconds: the longest time on a server in the last 30 to 60 minutes, including running requests.
+        endpoints: by `Instance.endpoint`. An idle, healthy server is left out.
+        missing: why some traffic may not be counted; empty if all is. The figures are then lower bounds, which may add
+            replicas but must not remove any.
+    """
+
+    totals: TrafficTotals = TrafficTotals()
+    waiting: int = 0
+    running: int = 0
+    open_jobs: int = 0
+    open_leased: int = 0
+    slots: float | None = None
+    slots_source: str = ""
+    longest_seconds: float = 0.0
+    endpoints: Mapping[str, EndpointTraffic] = field(default_factory=dict)
+    missing: str = ""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every gateway has reported all of its requests."""
+        return not self.missing
+
+    @property
+    def open_requests(self) -> int:
+        """The work that has arrived and not ended."""
+        return self.waiting + self.running
+
+    @property
+    def stalled_servers(self) -> int:
+        """The number of servers that answer nothing while their peers do."""
+        return sum(each.is_stalled for each in self.endpoints.values())
+
+    def on(self, endpoint: str | None) -> EndpointTraffic:
+        """Return one server's work."""
+        return self.endpoints.get(endpoint or "", EndpointTraffic())
