@@ -502,6 +502,7 @@ def ranking_document(
     prefill_sidecar: bool = False,
     balancer: str | None = None,
     jobs: Admission | None = None,
+    timeout_seconds: float | None = None,
     settings: GatewaySettings | None = None,
     write: Callable[[Any], str] = _as_json,
 ) -> str:
@@ -528,6 +529,7 @@ def ranking_document(
             prefill_sidecar,
             balancer,
             jobs,
+            timeout_seconds,
         )
     document = {
         "v": DOCUMENT_VERSION,

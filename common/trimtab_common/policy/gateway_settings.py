@@ -49,8 +49,8 @@ def admission_settings(spec: Spec) -> Admission | None:
 
 
 def _slots_per_server(spec: Spec) -> int | None:
-    """Return the most predictions on one server. The default of `perInstance` is too low for an LLM engine."""
+    """Return `perInstance`, unless the limit may give a server more. An LLM's predictions get their share of that."""
     rules = spec.concurrency
-    if rules is None or rules.adaptive or rules.min > rules.perInstance:
+    if rules is None or spec.is_llm or rules.adaptive or rules.min > rules.perInstance:
         return None
-    return rules.perInstance if not spec.is_llm or "perInstance" in rules.model_fields_set else None
+    return rules.perInstance

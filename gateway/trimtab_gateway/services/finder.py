@@ -72,7 +72,7 @@ class ServiceFinder:
         """Return the request's service, or raise `Answered` if the gateway answers it itself."""
         directory = self._directory
         request = self._request
-        request.prompt_api = lookup.find_prompt_api(directory, directory, request)
+        request.prompt_api = lookup.find_prompt_api(directory.shared.profiles, directory, request)
         await self._answer_limited_list()
         may_use_alias = directory.aliases and request.target.startswith(PATH_PREFIX)
         only = None if may_use_alias else directory.only()
@@ -82,7 +82,7 @@ class ServiceFinder:
         if found.target:
             request.set_target(found.target)
         if only is None:  # the service's own servers decide what the path means
-            request.prompt_api = lookup.find_prompt_api(directory, [found.service], request)
+            request.prompt_api = lookup.find_prompt_api(directory.shared.profiles, [found.service], request)
         request.classification = None  # a choice between services may have classified it for another
         if request.is_application:
             await self._check_access(found)

@@ -10,6 +10,7 @@ from urllib.parse import unquote
 
 from trimtab_gateway.pool.model_client import KEY_REFUSALS
 from trimtab_gateway.pool.routes import may_run_model
+from trimtab_gateway.profiles.catalog import Profiles
 from trimtab_gateway.profiles.profile import ModelCard, ModelListing
 from trimtab_gateway.profiles.routes import UNKNOWN_ROUTE, PromptApi
 from trimtab_gateway.request.answer import Answer, error
@@ -76,11 +77,11 @@ def for_models(directory: Directory, request: Request) -> Destination | Answer:
     return answer
 
 
-def find_prompt_api(directory: Directory, services: Iterable[Service], request: Request) -> PromptApi | None:
+def find_prompt_api(catalog: Profiles, services: Iterable[Service], request: Request) -> PromptApi | None:
     """Return the native inference API that a request calls, if these services have LLM servers with that API."""
     method = request.method
     path = request.path
-    if directory.shared.profiles.prompt_routes.find(method, path).route is UNKNOWN_ROUTE:
+    if catalog.prompt_routes.find(method, path).route is UNKNOWN_ROUTE:
         return None
     pools = (service.pool for service in services if service.pool.settings.llm or service.pool.settings.prefix_aware)
     profiles = (profile for pool in pools for profile in pool.models.profiles)

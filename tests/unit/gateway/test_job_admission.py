@@ -7,7 +7,7 @@ from support.admission_desk import Desk
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission.jobs import SURPLUS_SECONDS
-from trimtab_gateway.request.traffic import JOB, LEASED
+from trimtab_gateway.request.traffic import INTERACTIVE, JOB, LEASED
 from trimtab_gateway.services.jobs import describe_services
 
 ONE_SLOT = Admission(slots=1, response_seconds=2.0)
@@ -158,3 +158,11 @@ def test_a_request_with_a_lease_takes_a_servers_slot_but_none_of_the_limit_and_i
         1,
         1,
     )
+
+
+@pytest.mark.parametrize("traffic", [INTERACTIVE, JOB], ids=["requests", "jobs"])
+def test_a_policys_slots_apply_to_the_embeddings_on_an_llm_engine(traffic):
+    desk = Desk(2, admission=Admission(queue="q"), limit=6)
+    outcomes = [send(desk, path="/v1/embeddings", traffic=traffic).outcome for _ in range(7)]
+    assert outcomes == ["sent"] * 6 + ["waits"]
+    assert [engine.stats.in_flight for engine in desk.service.pool.engines] == [3, 3]

@@ -130,7 +130,7 @@ def test_envoy_may_hold_more_request_bodies_on_a_larger_machine(memory_gb, buffe
 def test_a_policy_gives_the_remaining_settings_and_slo_overrides_it(tmp_path):
     lines = ("slo: {ttft: 5s, itl: 200ms}", "admission: {maxWait: 9s}", "concurrency: {perInstance: 16, max: 40}")
     settings = settings_for(policy_flag(tmp_path, "vllm", *lines, "routing: {prefixAware: false}"), "--slo=ttft=1s")
-    assert settings.llm.admission == Admission(1.0, None, 9.0, "model_requests", 0.2, slots=16)
+    assert settings.llm.admission == Admission(1.0, None, 9.0, "model_requests", 0.2)
     assert not settings.llm.prefix_aware
     assert settings.other == settings.llm
     assert [settings.limit_for(servers) for servers in (2, 3)] == [32, 40]

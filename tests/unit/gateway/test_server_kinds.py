@@ -203,7 +203,7 @@ def add(pools, owner, libraries, *, llm=True):
 
 def request_for(services, path, method="POST"):
     request = Request({":method": method, ":path": path}, has_body=method == "POST")
-    request.prompt_api = lookup.find_prompt_api(services, services, request)
+    request.prompt_api = lookup.find_prompt_api(PROFILES, services, request)
     return request
 
 

@@ -56,7 +56,6 @@ def test_settings_that_cannot_take_effect_are_errors(sections, message):
         ("fastapi", ("routing:", "admission:", "concurrency: {queue: q, min: 6}"), Admission(queue="q")),
         ("fastapi", (*LIMITED, "admission: {maxWait: 2 s}"), Admission(None, None, 2.0, "q", slots=5)),
         ("vllm", (*LIMITED, "admission: {}"), Admission(None, None, None, "q")),
-        ("vllm", ("routing:", "admission:", "concurrency: {queue: q, perInstance: 8}"), Admission(queue="q", slots=8)),
         ("vllm", ("routing:", "admission:", "slo: {ttft: 2s}"), Admission(2.0, None, None, None)),
         ("vllm", ("routing:", "admission:", "slo: {ttft: 2s, latency: 30s}"), Admission(2.0, 30.0, None, None)),
     ],

@@ -7,18 +7,19 @@ import pytest
 import yaml
 from presets_world import filled, needs_promtool, promtool
 from prometheus_client.parser import text_string_to_metric_families
-from trimtab_gateway.engines.kinds import recognise_page
 
 from trimtab_common.errors import PolicyError
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.signals import Signal
 from trimtab_gateway.commands.serve.policy import service_settings
+from trimtab_gateway.profiles.catalog import shipped_profiles
 
 CAPTURED = Path(__file__).parent / "captured"
 
 
 def count_engines(metrics):
-    return recognise_page("/metrics", metrics.encode()).parse_setup(metrics.encode()).engines
+    profile = shipped_profiles().recognise_page("/metrics", metrics.encode()) or shipped_profiles().http
+    return profile.reader.parse_setup(metrics.encode()).engines
 
 
 def vllm(*engines, model="m"):
