@@ -54,7 +54,7 @@ class Learner:
     """One engine's learned slots. Times are monotonic.
 
     Attributes:
-        parallel: the most requests that have recently run at once for certain.
+        parallel: the most requests that have recently been seen to run at once.
     """
 
     def __init__(self) -> None:
@@ -108,7 +108,7 @@ class Learner:
             return accepted
         is_testing = self._responses % (SAMPLES // 2) < 2 * MIN_QUEUED or not self._estimate.throughput_rps
         bound = self._trial_load if is_testing else 2 * slots - 1
-        return min(max(bound, self._min_load), accepted)
+        return min(max(bound, 2 * self.parallel - 1, self._min_load), accepted)
 
     def has_just_answered(self, now: float) -> bool:
         """Return whether the server may still be releasing the slot of its last response."""
@@ -229,7 +229,9 @@ class Learner:
         if not (self._has_news and self._unqueued):
             return
         self._has_news = False
-        self.parallel = max(each.parallel for each in self._recent)
+        # The order within a burst may be the proxy's. It proves no slot, but is reason enough not to hold callers back.
+        in_bursts = (each.load - each.served + 1 for each in self._recent if not each.is_backlog)
+        self.parallel = max(chain(in_bursts, (each.parallel for each in self._recent)))
         estimate = estimate_slots(self._recent, self._unqueued, self._solo_seconds)
         slots = self._estimate.slots
         self._unqueued.extend(

@@ -63,7 +63,7 @@ class Predictions:
 
     @property
     def parallel(self) -> int:
-        """The most requests that the engine has recently run at once for certain."""
+        """The most requests that the engine has recently been seen to run at once."""
         return self._learner.parallel
 
     def silent_seconds(self, now: float) -> float:

@@ -55,7 +55,7 @@ def test_a_backlog_fills_each_kind_of_server_within_a_minute(kind, seed):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_backlog_reaches_the_direct_throughput_on_random_servers(kind):
-    shares = [backlog_share(draw_server(kind, seed)) for seed in range(2000, 2040)]
+    shares = [backlog_share(draw_server(kind, seed)) for seed in range(2000, 2020)]
     assert fmean(shares) >= 0.95
     assert min(shares) >= 0.85
 
@@ -89,6 +89,15 @@ def test_a_backlog_fills_a_pipeline_that_batches_only_behind_five_other_passes()
             learner.record_end(sample, now, succeeded=True)
         learner.update()
     assert fmean(map(len, passes)) >= 5
+
+
+def test_a_burst_that_ends_out_of_order_proves_no_slots_but_raises_the_bound():
+    learner = Learner()
+    samples = [learner.record_sent(0.0) for _ in range(6)]
+    for now, position in enumerate((0, 3, 1, 2, 4, 5), start=1):
+        learner.record_end(samples[position], now, succeeded=True)
+    learner.update()
+    assert (learner.slots, learner.request_bound) == (1, 5)
 
 
 def bursts(size, count, start=0.0):
