@@ -256,7 +256,9 @@ class Learner:
             if other.sent_at <= now - jitter_seconds:
                 break
             other.held -= 1
-        if self._recent and now - self._answered_at < jitter_seconds:
+        # A tiny request that waited behind a job ends right after it, without having run beside it.
+        is_alike = self._recent and self._recent[-1].is_backlog == sample.is_backlog
+        if is_alike and now - self._answered_at < jitter_seconds:
             sample.batch = self._recent[-1].batch + 1
             for other in islice(reversed(self._recent), sample.batch - 1):
                 other.served += 1

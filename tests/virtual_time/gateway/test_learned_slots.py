@@ -100,6 +100,15 @@ def test_a_burst_that_ends_out_of_order_proves_no_slots_but_raises_the_bound():
     assert (learner.slots, learner.request_bound) == (1, 5)
 
 
+def test_a_tiny_request_that_ends_right_after_a_job_has_not_run_beside_it():
+    learner = Learner()
+    job, request = learner.record_sent(0.0, is_backlog=True), learner.record_sent(0.5)
+    learner.record_end(job, 1.0, succeeded=True)
+    learner.record_end(request, 1.001, succeeded=True)
+    learner.update()
+    assert learner.parallel == 1
+
+
 def bursts(size, count, start=0.0):
     return [Job(start + 20.0 * number, 1.0) for number in range(count) for _ in range(size)]
 
