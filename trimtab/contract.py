@@ -159,6 +159,17 @@ class Keys:
         """
         return self._key("admission:counters")
 
+    @property
+    def traffic(self) -> str:
+        """Key of the hash in which all gateways report the service's inference requests and jobs.
+
+        Totals since the Unix time `since` in ms, which are missing while 0: `arrivals`, `completions`, `failures`,
+        `refusals`, `late`, `busy_seconds` and `completed_seconds`. `at` is the time of the last write.
+        Each gateway has the field `gateway:ID`, with its id in `inflight`: the time in ms by which its next report is
+        due, a space, and its open work as JSON with the version `v`.
+        """
+        return self._key("traffic")
+
     def queue(self, name: str) -> QueueKeys:
         """Return the keys of the request queue `name`."""
         return QueueKeys(self._key(f"queue:{name}"))
@@ -414,6 +425,7 @@ class GatewaySettings:
     balancer: str | None = None
     jobs: Admission | None = None
     timeout_seconds: float | None = None
+    response_seconds: float | None = None
 
     def as_document(self) -> dict[str, Any]:
         """Return the fields of a ranking document. Those that are off or unset are left out."""
@@ -466,6 +478,8 @@ class Ranking:
     """None unless gateways should accept jobs. Its `queue` and `slots` limit them if `admission` is None."""
     timeout_seconds: float | None = None
     """How long a server may take to begin its response; None for the gateway's default."""
+    response_seconds: float | None = None
+    """The SLO by which gateways count late requests if `admission` is None."""
 
     @property
     def gateway_settings(self) -> GatewaySettings:
@@ -608,6 +622,7 @@ def parse_ranking(text: str | bytes) -> Ranking:
         balancer=document.get("balancer") if document.get("balancer") in tuple(Balancing) else None,
         jobs=_parse_admission(document.get("jobs"), "jobs"),
         timeout_seconds=_number_field(document, "timeout_seconds", optional=True),
+        response_seconds=_number_field(document, "response_seconds", optional=True),
     )
 
 

@@ -58,6 +58,8 @@ class Signal(StrEnum):
 
 DEMAND_SIGNALS = frozenset({Signal.ARRIVED, Signal.TOKENS, Signal.ITL_MEAN})
 """The signals that `scaling.demand` needs. The routing of LLMs reads them too, but as optional signals."""
+GATEWAY_SIGNALS = (Signal.RATE, Signal.IN_FLIGHT, Signal.ERRORS, Signal.LATENCY)
+"""The signals that gateways measure for a policy without `signals`."""
 OPTIONAL_SIGNALS = frozenset(
     {
         Signal.ITL_QUARTILE,

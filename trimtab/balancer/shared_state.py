@@ -159,6 +159,11 @@ class SharedState(AsyncBalancer):
         return self._selector.held
 
     @property
+    def client_id(self) -> str:
+        """The name of this client's row in `Keys.inflight`."""
+        return self._session.heartbeat.client
+
+    @property
     def client_count(self) -> int:
         """The clients that share their load, including this one."""
         return max(self._session.heartbeat.clients, 1)

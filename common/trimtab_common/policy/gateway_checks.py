@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from trimtab.contract import JOBS_QUEUE
+from trimtab_common.policy.instance_labels import is_keyed_by_pod, template_labels
 from trimtab_common.policy.schema import LoadPolicy, Spec
 from trimtab_common.policy.standalone import StandaloneSpec
 from trimtab_common.policy.yaml import Path
@@ -36,6 +37,27 @@ def gateway_errors(policy: LoadPolicy) -> Iterator[tuple[Path, str]]:
         yield ("spec", "concurrency", "queue"), f"{JOBS_QUEUE} is the queue of `jobs`; give the workers another name"
     for name in _fields_that_need_picker(spec):
         yield _BALANCER, f"`{name}` needs the picker; remove either it or `balancer: envoy`"
+    if not (spec.has_signals or isinstance(spec, StandaloneSpec)):
+        yield from _errors_without_signals(policy)
+
+
+def _errors_without_signals(policy: LoadPolicy) -> Iterator[tuple[Path, str]]:
+    """Yield what keeps the gateway from measuring the servers, or Kubernetes alone from finding them."""
+    spec = policy.spec
+    instances = spec.instances
+    if spec.routing is None:
+        yield ("spec", "signals"), "is required; add a preset, or `routing: {}` for the gateway to measure the load"
+        return
+    if spec.routing.balancer == "envoy":
+        yield _BALANCER, "without `signals`, only the picker measures the load; remove it, or add `signals`"
+    if spec.scaling is None and "service" not in instances.selector:
+        fix = "add `service: NAME` with a Service in the policy's namespace, or add `scaling`"
+        yield ("spec", "instances", "selector"), f"without `signals`, Kubernetes must list the pods: {fix}"
+    if not is_keyed_by_pod(policy):
+        yield ("spec", "instances", "key"), "without `signals`, the instances are pods; remove it"
+    labels = set(template_labels(instances.endpoint))
+    if "pod_ip" not in labels or labels - {"pod_ip", instances.key, *instances.selector}:
+        yield _ENDPOINT, 'without `signals`, give the pods\' address and port, such as "http://{pod_ip}:8000"'
 
 
 def _fields_that_need_picker(spec: Spec) -> list[str]:

@@ -22,6 +22,7 @@ def gateway_settings(spec: Spec) -> GatewaySettings:
         balancer=None if spec.routing is None else spec.routing.balancer,
         jobs=_job_settings(spec),
         timeout_seconds=None if spec.routing is None else spec.routing.timeout,
+        response_seconds=spec.slo.latency if spec.admission is None and spec.slo.sets("latency") else None,
     )
 
 

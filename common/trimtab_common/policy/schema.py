@@ -37,7 +37,7 @@ from trimtab_common.policy.scaling import (
 )
 from trimtab_common.policy.signals import Signals
 from trimtab_common.scaler_kinds import HPA, KINDS, ScalerKind
-from trimtab_common.signals import LATENCY, SIGNALS_BY_OBJECTIVE, Signal
+from trimtab_common.signals import GATEWAY_SIGNALS, LATENCY, SIGNALS_BY_OBJECTIVE, Signal
 
 DNS_LABEL = r"^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$"
 
@@ -412,7 +412,11 @@ class Spec(Section):
     )
     mode: Mode = Field(Mode.ENFORCE, description="`observe` decides and reports, and writes nothing.", strict=False)
     instances: Instances = Field(description="The service's instances, and how clients reach them.")
-    signals: Signals = Field(description="The source of the metrics.")
+    signals: Signals = Field(
+        default_factory=Signals.model_construct,
+        description="The servers' metrics in Prometheus. If omitted, only the gateway's measurements count, which "
+        "requires `routing`.",
+    )
     slo: Annotated[Slo, WithDefaults] = Field(
         default_factory=Slo,
         description="The service level objective (SLO). For an LLM without a latency target, ttft 2s and itl 100ms "
@@ -453,6 +457,11 @@ class Spec(Section):
         return self._shares_series
 
     @property
+    def has_signals(self) -> bool:
+        """Whether the policy names the servers' metrics. If not, it needs no Prometheus."""
+        return "signals" in self.model_fields_set
+
+    @property
     def queues_at_gateways(self) -> bool:
         """Whether gateways hold requests while these servers are full."""
         return self.admission is not None or self._role is not None
@@ -460,7 +469,7 @@ class Spec(Section):
     def with_role(self, role: Role, *, shares_series: bool) -> Spec:
         """Return the spec without the preset's signals and the targets that concern only the other role."""
         disabled = {str(signal): None for signal in FOREIGN_SIGNALS[role] if signal not in self.signals.custom()}
-        spec = self.model_copy(update={"signals": self.signals.model_copy(update=disabled)})
+        spec = self.model_copy(update={"signals": self.signals.model_copy(update=disabled)} if self.has_signals else {})
         spec._role = role  # noqa: SLF001 - its own copy
         spec._shares_series = shares_series  # noqa: SLF001 - its own copy
         return spec.with_slo(self.slo)
@@ -475,6 +484,8 @@ class Spec(Section):
     @property
     def cpu_ignores_load(self) -> bool:
         """Whether the preset's servers use CPU regardless of load, which makes CPU useless for scaling."""
+        if not self.has_signals:  # nothing says that it follows the load, and a GPU server's does not
+            return True
         return self.signals.preset in preset_names() and load_preset(self.signals.preset).cpu_ignores_load
 
     @property
@@ -496,7 +507,9 @@ class Spec(Section):
 
     @property
     def measured_signals(self) -> frozenset[Signal]:
-        """The signals that have a query, from the preset or the policy, and are not disabled."""
+        """The signals that have a query, from the preset or the policy, and are not disabled; else the gateway's."""
+        if not self.has_signals:
+            return frozenset(GATEWAY_SIGNALS)
         name = self.signals.preset
         from_preset = load_preset(name).queries if name in preset_names() else ()
         return frozenset({*from_preset, *self.signals.custom()}) - self.signals.disabled()

@@ -21,7 +21,7 @@ def adapt_to_scrape_interval(policy: LoadPolicy, scrape_seconds: float | None) -
         scrape_seconds: the measured scrape interval; None if it is unknown.
     """
     signals = policy.spec.signals
-    if not scrape_seconds or not math.isfinite(SCRAPES_PER_WINDOW * scrape_seconds):
+    if not (scrape_seconds and policy.spec.has_signals) or not math.isfinite(SCRAPES_PER_WINDOW * scrape_seconds):
         return policy
     updates = {}
     if signals.window < MIN_SCRAPES_PER_WINDOW * scrape_seconds:

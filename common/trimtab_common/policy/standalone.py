@@ -9,7 +9,6 @@ from pydantic import BeforeValidator, Field
 from trimtab_common.policy.base import Instances
 from trimtab_common.policy.cross_validation import PolicySource
 from trimtab_common.policy.schema import LoadPolicy, Routing, Spec, WithDefaults
-from trimtab_common.policy.signals import Signals
 from trimtab_common.signals import Signal
 
 
@@ -24,13 +23,7 @@ class StandaloneSpec(Spec):
 
     urls: Annotated[list[str], BeforeValidator(_as_texts)] = Field(default_factory=list)
     instances: Instances = Field(default_factory=lambda: Instances.model_construct(selector={}))
-    signals: Signals = Field(default_factory=Signals.model_construct)
     routing: Annotated[Routing | None, WithDefaults] = Field(default_factory=Routing.model_construct)
-
-    @property
-    def has_signals(self) -> bool:
-        """Whether the policy names the servers' metrics. If not, the gateway finds out what kind they are."""
-        return "signals" in self.model_fields_set
 
     @property
     def is_llm(self) -> bool:

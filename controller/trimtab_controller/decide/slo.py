@@ -15,8 +15,9 @@ from trimtab_controller.model.objective import Objective, measure_instance, obje
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.sample import IDLE, Absent, last_value
-from trimtab_controller.model.snapshot import Instance, ServiceSnapshot, Unknown
+from trimtab_controller.model.snapshot import Instance, ServiceSnapshot, Unknown, known
 from trimtab_controller.model.state import PolicyState
+from trimtab_controller.model.traffic import NO_GATEWAY
 
 MAX_LISTED_INSTANCES = 3
 """A message names this many instances, and counts the rest."""
@@ -38,6 +39,8 @@ def measure_service_level(
     slo = spec.slo
     unmeasurable = [name for name in unmeasurable_objectives(slo, service) if name != "errors"]
     missing = (*_describe_missing_data(service, serving), *(f"slo.{name} cannot be measured" for name in unmeasurable))
+    if not spec.has_signals and (gap := _describe_traffic_gap(service)):
+        missing = (gap, *missing)
     if service.metrics_problem is not None:
         return ServiceLevel(None, None, None, None, missing, objectives=unmeasured_objectives(spec))
     healthy = [m for m in serving if m.name not in suspects] or serving
@@ -255,6 +258,14 @@ def _describe_missing_data(service: ServiceSnapshot, serving: Sequence[Member]) 
             if signal is not Signal.LATENCY or m.facts.quantile is not None:
                 gaps.setdefault(signal, []).append(m.name)
     yield from (f"no fresh {signal} from {list_instances(gaps[signal])}" for signal in sorted(gaps))
+
+
+def _describe_traffic_gap(service: ServiceSnapshot) -> str:
+    """Return why the gateways may not have counted all requests; empty if they have."""
+    if isinstance(service.traffic, Unknown):
+        return f"the gateways' reports: {service.traffic.reason}"
+    traffic = known(service.traffic)
+    return NO_GATEWAY if traffic is None else traffic.missing
 
 
 def _has_no_observation(member: Member) -> bool:

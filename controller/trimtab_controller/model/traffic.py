@@ -8,14 +8,16 @@ How work from queues is counted:
   `depth`. That queue's `in_flight` is already part of `open_requests`.
 - A queue worker's request with a lease counts in the same way, with `ServiceSnapshot.queue`. A worker that calls its
   server directly is only in that queue's `in_flight`, and `open_leased` says how much of that is counted here.
-- A task that a server runs after answering its submission is `running` and adds to `busy_seconds`. Its submission is
-  its arrival and its completion.
+- A task that a server runs after answering its submission is `running` and adds to both sums of seconds. Its
+  submission is its arrival and its completion.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+
+NO_GATEWAY = "no gateway reports its requests"
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +28,7 @@ class TrafficTotals:
         since: the Unix time at which Redis began to count.
         arrivals: includes refused requests, but not a client's declared retries.
         completions: the requests that a server has answered with a status below 400.
-        failures: those that it has answered with 5xx, or not to the end. Other 4xx are in neither.
+        failures: those that it has answered with 5xx, or not at all. Other 4xx are in neither.
         refusals: those that the gateway or a server has refused for load, or whose client left while they waited.
         busy_seconds: the time that requests have spent on servers, including the running ones so far. Without known
             slots, it includes their wait in a server's own queue.

@@ -28,7 +28,7 @@ def parse_admission_counters(values: Sequence[str | None], now: float) -> Admiss
     """
     if not any(values):
         return None
-    numbers = {name: _parse_number(name, text) for name, text in zip_longest(FIELDS, values)}
+    numbers = {name: parse_number(name, text) for name, text in zip_longest(FIELDS, values)}
     age_seconds = now - numbers["at"] / 1000.0
     is_fresh = -MAX_CLOCK_LEAD_SECONDS <= age_seconds < ADMISSION_GAUGE_SECONDS
     counters = {name: int(numbers[name]) for name in (*COUNTERS, *LOW_PRIORITY_COUNTERS)}
@@ -36,7 +36,7 @@ def parse_admission_counters(values: Sequence[str | None], now: float) -> Admiss
     return AdmissionCounters(numbers["since"] / 1000.0, **counters, **gauges)
 
 
-def _parse_number(name: str, text: str | None) -> float:
+def parse_number(name: str, text: str | None) -> float:
     """Parse one field, which is 0 while it is missing. Raise `ValueError` if it is out of range or no number."""
     highest = MAX_GAUGE_REQUESTS if name in GAUGES or name in LOW_PRIORITY_GAUGES else MAX_VALUE
     try:

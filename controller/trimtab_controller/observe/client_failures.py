@@ -31,7 +31,7 @@ def error_ratios(fields: Sequence[Any]) -> dict[str, float]:
     """
     failed: dict[str, float] = defaultdict(float)
     finished: dict[str, float] = defaultdict(float)
-    texts = list(_row_texts(fields))
+    texts = [text for _, text in heartbeat_rows(fields)]
     if not any('"e":' in text for text in texts):
         return {}
     for row in _parse_rows(texts):
@@ -47,12 +47,12 @@ def error_ratios(fields: Sequence[Any]) -> dict[str, float]:
     return {endpoint: ratio for endpoint, ratio in ratios.items() if ratio >= MIN_ERROR_RATIO}
 
 
-def _row_texts(fields: Sequence[Any]) -> Iterator[str]:
-    """Yield each client's heartbeat row from an HRANDFIELD reply, skipping the total and oversized rows."""
+def heartbeat_rows(fields: Sequence[Any]) -> Iterator[tuple[str, str]]:
+    """Yield each client and its heartbeat row from an HRANDFIELD reply, skipping the total and oversized rows."""
     is_resp3 = bool(fields) and isinstance(fields[0], list | tuple)
     for client, text in fields if is_resp3 else zip(fields[::2], fields[1::2], strict=False):
         if client != "total" and isinstance(text, str) and len(text) <= ROW_MAX_BYTES:
-            yield text
+            yield client, text
 
 
 def _parse_rows(texts: Iterable[str]) -> Iterator[dict[str, Any]]:

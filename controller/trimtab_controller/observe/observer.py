@@ -48,6 +48,7 @@ from trimtab_controller.observe.diagnosis.instance_warnings import (
     warn_unrouted_pods,
 )
 from trimtab_controller.observe.diagnosis.role_warnings import describe_wrong_roles
+from trimtab_controller.observe.gateway_signals import with_gateway_signals
 from trimtab_controller.observe.kubernetes.membership import Membership, lacks_namespace_pods
 from trimtab_controller.observe.kubernetes.reader import (
     KUBERNETES_OFF_REASON,
@@ -125,7 +126,8 @@ class Observer:
             deadline.at - min(_JOIN_MARGIN_SECONDS, deadline.remaining_seconds() / 4), deadline.clock
         )
         kube = self._kube
-        self._metrics_call.start(lambda: self._metrics.read(policies, at, reader_deadline))
+        scraped = [policy for policy in policies if policy.spec.has_signals]
+        self._metrics_call.start(lambda: self._metrics.read(scraped, at, reader_deadline))
         uses_kubernetes = kube is not None and any(map(needs_kubernetes, policies))
         if kube is not None and uses_kubernetes:
             spanning = self.membership.spanning(policies)
@@ -140,7 +142,8 @@ class Observer:
             views, kube_problems = _result_or_fallback(
                 self._kube_call, deadline, partial(_unknown_views, policies, unknown_view)
             )
-        metrics = _result_or_fallback(self._metrics_call, deadline, partial(failed_metrics, policies))
+        metrics = _result_or_fallback(self._metrics_call, deadline, partial(failed_metrics, scraped))
+        metrics.policies |= {policy.key: PolicyMetrics() for policy in policies if not policy.spec.has_signals}
         evidence = {
             policy.key: collect_evidence(
                 policy, metrics.policies[policy.key], known(published[policy.key].published), at
@@ -158,7 +161,7 @@ class Observer:
                 policy, at, *answers, evidence=evidence[key], problems=warnings
             )
         problems = dict.fromkeys([*metrics.problems, *warnings, *kube_problems, *redis_problems])
-        systems = (PROMETHEUS, REDIS, *((KUBERNETES,) if uses_kubernetes else ()))
+        systems = (*((PROMETHEUS,) if scraped else ()), REDIS, *((KUBERNETES,) if uses_kubernetes else ()))
         states = read_only({key: view.state for key, view in published.items()})
         return Snapshot(at, read_only(services), tuple(problems), systems, states)
 
@@ -241,7 +244,10 @@ class Observer:
         metrics = answer.policies.pop(policy.key)
         try:
             roster = self.membership.select(policy, kube, evidence)
-            instances = build_instances(policy, answer.signal_queries[policy.key], metrics, kube, at, roster=roster)
+            queries = answer.signal_queries.get(policy.key, ())
+            instances = build_instances(policy, queries, metrics, kube, at, roster=roster)
+            if not policy.spec.has_signals:
+                instances = with_gateway_signals(instances, policy.spec.slo, published)
             instances = self._unavailable.mark_asleep(policy.key, instances, metrics)
             if roster is not None or isinstance(kube.pods, NotAsked):  # else an instance may have an unknown pod
                 instances = self._unavailable.mark_down(policy.key, instances, metrics)
@@ -275,6 +281,7 @@ class Observer:
             published=published.published,
             queue=published.queue,
             jobs=published.jobs,
+            traffic=published.traffic,
             callers=published.callers,
             admission=published.admission,
             client_errors=published.client_errors,

@@ -17,6 +17,7 @@ from trimtab.errors import QueueError
 from trimtab.queue import Counters, inspect_command, parse_inspection
 from trimtab_common.errors import DependencyError, Rejected, as_dependency_error
 from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.traffic_report import Activity
 from trimtab_controller.clients.redis import SYSTEM, redis_errors, translate_redis_error
 from trimtab_controller.clients.state_codec import MAX_BYTES
 from trimtab_controller.model.problem import Problem
@@ -33,8 +34,10 @@ from trimtab_controller.model.snapshot import (
     Unknown,
 )
 from trimtab_controller.model.state import read_only
+from trimtab_controller.model.traffic import Traffic
 from trimtab_controller.observe import admission
-from trimtab_controller.observe.client_failures import SAMPLED_CLIENTS, error_ratios
+from trimtab_controller.observe.client_failures import SAMPLED_CLIENTS, error_ratios, heartbeat_rows
+from trimtab_controller.observe.traffic import parse_traffic
 
 RANKING_MAX_BYTES = 2 << 20
 TEXT_MAX_BYTES = 1000
@@ -65,6 +68,9 @@ class RedisView:
     client_errors: Mapping[str, float] = field(default_factory=dict)
     admission: Reading[AdmissionCounters | None] = field(default_factory=NotAsked)
     jobs: Reading[QueueView] = field(default_factory=NotAsked)
+    traffic: Reading[Traffic | None] = field(default_factory=NotAsked)
+    activity: Mapping[str, Activity] = field(default_factory=dict)
+    """The gateways' recent rates, by endpoint."""
 
 
 def unknown_redis(policy: LoadPolicy, reason: str) -> RedisView:
@@ -73,7 +79,9 @@ def unknown_redis(policy: LoadPolicy, reason: str) -> RedisView:
     queue = unknown if policy.spec.concurrency is not None else NotAsked()
     counters = unknown if policy.spec.queues_at_gateways else NotAsked()
     jobs = unknown if policy.spec.jobs is not None else NotAsked()
-    return RedisView(unknown, queue, unknown if policy.spec.sleeps else NotAsked(), admission=counters, jobs=jobs)
+    callers = unknown if policy.spec.sleeps else NotAsked()
+    traffic = unknown if policy.spec.routing is not None else NotAsked()
+    return RedisView(unknown, queue, callers, admission=counters, jobs=jobs, traffic=traffic)
 
 
 def read_redis(
@@ -111,6 +119,7 @@ def read_redis(
         rows = None if policy.spec.routing is None else next(replies)
         counters = next(replies) if policy.spec.queues_at_gateways else None
         job_replies = [next(replies) for _ in range(0 if policy.spec.jobs is None else 2)]
+        reports = [next(replies) for _ in range(0 if policy.spec.routing is None else 2)]
         try:
             view = _parse_published(policy.key, ranking, limit, fence, problems=problems)
             waiting = _parse_queue(policy, *sizes[:4], problems=problems) if sizes else NotAsked()
@@ -122,6 +131,8 @@ def read_redis(
             views[policy.key] = RedisView(
                 view, waiting, callers, state if isinstance(state, str) else "", client_errors, admitted, jobs
             )
+            if reports:
+                views[policy.key] = _with_traffic(views[policy.key], policy.key, [*reports, rows], problems)
         except Exception as error:  # noqa: BLE001 - only this policy loses data
             reason = Problem(SYSTEM, as_dependency_error(SYSTEM, error).message, policy=policy.key)
             problems.append(reason)
@@ -158,6 +169,24 @@ def _add_reads(pipeline: Any, policy: LoadPolicy, *, with_state: bool) -> None:
     if policy.spec.jobs is not None:
         pipeline.execute_command(*inspect_command(policy.key, JOBS_QUEUE))
         pipeline.zcard(keys.queue(JOBS_QUEUE).delayed)
+    if policy.spec.routing is not None:
+        pipeline.hgetall(keys.traffic)
+        pipeline.pttl(keys.traffic)
+
+
+def _with_traffic(view: RedisView, policy: str, replies: Sequence[Any], problems: list[Problem]) -> RedisView:
+    """Add the gateways' reports to a view; record a problem and add `Unknown` if they cannot be used."""
+    for key, reply in zip(("traffic", "traffic", "inflight"), replies, strict=True):
+        if isinstance(reply, Exception):
+            return replace(view, traffic=_report_error_reply(policy, key, reply, problems))
+    fields, ttl_ms, heartbeats = replies
+    try:
+        traffic, activity = parse_traffic(fields, ttl_ms, heartbeat_rows(heartbeats or ()))
+    except ValueError as error:
+        problem = Problem(SYSTEM, f"{Keys(policy).traffic}: {error}; delete the key to reset it", policy=policy)
+        problems.append(problem)
+        return replace(view, traffic=Unknown(problem))
+    return replace(view, traffic=Known(traffic), activity=activity)
 
 
 def _parse_jobs(policy: str, inspection: Any, delayed: Any, *, problems: list[Problem]) -> Reading[QueueView]:

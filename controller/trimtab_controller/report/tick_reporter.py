@@ -17,6 +17,7 @@ from trimtab_controller.model.sample import Invalid, Sample, any_fresh, describe
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
 from trimtab_controller.model.tick import PolicyTick, TickReport
 from trimtab_controller.model.tick_record import decision_detail, decision_summary
+from trimtab_controller.model.traffic import NO_GATEWAY
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.metrics import Metrics
 from trimtab_controller.report.problem_log import ProblemLog, systems_down
@@ -172,7 +173,8 @@ def detect_silent_instances(snapshot: ServiceSnapshot, service: PolicyHistory) -
         f" and {len(still_silent) - MAX_NAMED_INSTANCES} more" if len(still_silent) > MAX_NAMED_INSTANCES else ""
     )
     why = _silence_reason(serving[still_silent[0]]) if still_silent[0] in serving else "no series answered"
-    return Problem("Prometheus", f"no fresh sample of {named}: {why}; nothing is lowered", policy=snapshot.policy)
+    system = "Redis" if NO_GATEWAY in why else "Prometheus"
+    return Problem(system, f"no fresh sample of {named}: {why}; nothing is lowered", policy=snapshot.policy)
 
 
 def _silence_reason(instance: Instance) -> str:

@@ -47,7 +47,7 @@ class WarmStartLoader:
 
     def begin(self, policy: LoadPolicy) -> None:
         """Queue a scaling policy for loading in the background, unless it has been queued before."""
-        if policy.spec.scaling is None or policy.key in self._requested_at:
+        if policy.spec.scaling is None or not policy.spec.has_signals or policy.key in self._requested_at:
             return
         self._requested_at[policy.key] = self._clock.monotonic()
         with self._lock:

@@ -26,6 +26,7 @@ from trimtab_gateway.admission.waiter import Gate, HeldRequest, Need, Permit, Ro
 from trimtab_gateway.averages import DecayingRatio
 from trimtab_gateway.capacity.ledger import CLAIMS_PER_ROUND, Ledger
 from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.reporting.meter import TrafficMeter
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.scheduler import Scheduler
 
@@ -78,6 +79,7 @@ class HoldQueue:
         self.ledger = Ledger(self._pool)
         self.terms = Terms(self._pool)
         self.tally = Tally()
+        self.meter = TrafficMeter(self._pool, clock.monotonic())
         self.jobs = Jobs(self._pool, self.tally)
         self.counters = self.tally.counters
         self.is_backed_up = self.needs_another_round = False
@@ -129,6 +131,7 @@ class HoldQueue:
             self._protected_at = now
         if is_counted:
             self.tally.record_arrival(waiter)
+        self.meter.record_arrival(waiter, request)
         return waiter
 
     def await_cold_start(self, waiter: Waiter) -> None:
@@ -202,6 +205,7 @@ class HoldQueue:
             self._dispatcher.sweep.announce(waiter.engine)
         if not waiter.is_decided:
             self._drop(waiter, Refusal.ABANDONED)
+        self.meter.record_end(waiter, waiter.arrived_at, now)
         if waiter.permit is None:
             if self.jobs.waiting:  # they wait for every request on a server, even one that needed no permit
                 self.on_change(False)
@@ -399,6 +403,8 @@ class HoldQueue:
         self._awaiting_permits.pop(waiter, None)
         waiter.is_decided = True
         self.tally.record_refusal(waiter, reason, was_waiting=was_waiting)
+        if was_waiting or reason is not Refusal.ABANDONED:
+            self.meter.record_refusal(waiter)
         self._notify(waiter)
 
     def _notify(self, waiter: Waiter) -> None:

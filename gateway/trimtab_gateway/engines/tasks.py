@@ -19,6 +19,10 @@ MAX_TASKS = 1000
 """Bounds the memory, and the time for counting."""
 
 
+class _Session:
+    """The key of a new session."""
+
+
 class Tasks:
     """One engine's tasks, by its own report and by the polls of their clients. Times are monotonic.
 
@@ -28,7 +32,7 @@ class Tasks:
 
     def __init__(self, claims: Claims) -> None:
         self._seen: dict[Hashable, tuple[float, float]] = {}  # when each was last seen, and until when it counts
-        self._followed = 0
+        self._followed = self._sessions_since_report = 0
         self._reported = 0.0
         self._reported_at = self._submitted_at = -inf
         self._claims = claims
@@ -38,6 +42,13 @@ class Tasks:
         """The load, in requests."""
         return max(self._reported, self._followed)
 
+    def submitted(self, now: float) -> float:
+        """Return the load without new sessions, which may never submit anything."""
+        if not self.count:
+            return 0.0
+        followed = sum(until > now and not isinstance(key, _Session) for key, (_, until) in self._seen.items())
+        return max(self._reported - self._sessions_since_report, followed)
+
     def record_submission(self, key: Hashable, now: float, *, is_blocking: bool = False) -> None:
         """Count a task that the server has accepted."""
         self._submitted_at = now
@@ -46,7 +57,8 @@ class Tasks:
 
     def record_session(self, now: float) -> None:
         """Count a new session, whose work is yet to come."""
-        self._add(object(), now, SESSION_SECONDS)
+        self._sessions_since_report += 1
+        self._add(_Session(), now, SESSION_SECONDS)
 
     def record_poll(self, key: Hashable, now: float) -> None:
         """Count a task until its next poll is overdue."""
@@ -56,6 +68,7 @@ class Tasks:
     def record_report(self, count: float, asked_at: float) -> None:
         """Take the server's own count. One that was asked for before the last submission may lack that."""
         self._reported_at = asked_at
+        self._sessions_since_report = 0
         self._reported = count + (asked_at <= self._submitted_at)
         if not self._reported:
             self._claims.tasks = 0
@@ -66,6 +79,7 @@ class Tasks:
             self._claims.tasks = 0
         if now - self._reported_at > REPORT_SECONDS:
             self._reported = 0.0
+            self._sessions_since_report = 0
         if self._seen:
             self._seen = {key: times for key, times in self._seen.items() if now - times[0] < MAX_POLL_GAP_SECONDS}
             self._followed = sum(until > now for _, until in self._seen.values())

@@ -114,6 +114,7 @@ class RoutedRequest:
         request = self._request
         service = self._service
         assignment = self._assignment
+        service.hold_queue.meter.record_start(self._passage.waiter, request, assignment)
         is_llm = service.pool.settings.llm
         is_inference = service.pool.routes.classify(request).is_inference
         runs_llm = is_llm and is_inference

@@ -32,6 +32,7 @@ class Assignment:
         rank: the data-parallel rank that was chosen; None if the server has a single engine.
         may_retry: whether the proxy may send the request elsewhere if this server refuses it.
         status: of the server's response; 0 before it arrives, or if the proxy made the response itself.
+        outcome: the same, or the status of a later failure in the body.
         was_excess: whether it is a job that the server refused while the gateway was searching for its slots.
         on_stored: called with the id under which the server has stored the response.
     """
@@ -57,6 +58,7 @@ class Assignment:
         "id",
         "may_retry",
         "on_stored",
+        "outcome",
         "rank",
         "status",
         "ticket",
@@ -83,7 +85,7 @@ class Assignment:
         self._classification = engine.pool.routes.classify(request)
         self._start_on(engine)
         self._is_timed = self._prefills = True
-        self.status = 0
+        self.status = self.outcome = 0
         self.was_excess = False
         self.on_stored: Callable[[str], None] | None = None
         budget = engine.pool.state.retry_budget
@@ -141,7 +143,7 @@ class Assignment:
             served_by: that server's IP:PORT; empty if the proxy does not say.
         """
         chosen = self._server
-        self.status = status
+        self.status = self.outcome = status
         if attempts > 1:
             self._metrics.failures[Failure.RETRIED] += 1
             if self.may_retry:
@@ -263,6 +265,7 @@ class Assignment:
         """Record `status` as the outcome of a response that failed after its headers reported success."""
         if self.status and (self.ticket.open or not self._classification.is_inference):
             self._metrics.failures[failure] += 1
+            self.outcome = status
             self.ticket.release_with_status(status)
             if status >= http_status.INTERNAL_SERVER_ERROR:
                 self._server.pool.suspect(self._server)

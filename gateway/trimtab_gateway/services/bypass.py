@@ -7,6 +7,7 @@ from collections.abc import Callable
 from math import inf
 
 from trimtab.contract import Balancing
+from trimtab_gateway.reporting.reporter import LEFT_TO_ENVOY
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.services.direct import DirectService, find_direct_paths
 from trimtab_gateway.services.directory import ANY_POOL, Directory
@@ -75,6 +76,9 @@ class Bypass:
         if self._publish([self._route_to(service) for service in direct]):
             for service in self._directory:
                 service.is_bypassed = service in obstacles and not obstacles[service]
+        for service in self._directory:
+            if service.is_bypassed:
+                service.reporter.record_gap(LEFT_TO_ENVOY)
         for service in direct:
             service.refresh_models_if_old()  # requests no longer prompt this, and a server may load an adapter
         self._log_obstacles({s.policy: text for s, text in obstacles.items() if s.balancer is Balancing.ENVOY})

@@ -34,6 +34,7 @@ from trimtab_gateway.pool.upstream import Upstream, Upstreams
 from trimtab_gateway.prefill.link import PrefillLink
 from trimtab_gateway.profiles.catalog import Profiles
 from trimtab_gateway.profiles.routes import Route
+from trimtab_gateway.reporting.reporter import TrafficReporter
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.scheduler import Scheduler
@@ -147,6 +148,7 @@ class Service:
         self.hold_queue = HoldQueue(self.scheduler, cold_start, shared.wait_seconds, shared.wait_requests, clock=clock)
         self._refusals = RefusalSummary()
         self.exchange = PermitExchange(self.hold_queue, state, redis, shared.redis_timeout_seconds, clock)
+        self.reporter = TrafficReporter(self.hold_queue.meter, state, redis, shared.redis_timeout_seconds, clock)
         self.leases = Leases(self.policy, self.hold_queue, self.exchange, redis)
         self.discovery = Discovery(pool, shared.model_client, self._on_discovery, clock)
         self.adapters = AdapterLoader(pool, shared.model_client, self._on_discovery, clock)
@@ -238,6 +240,7 @@ class Service:
                 tasks.create_task(self.poller.run())
                 tasks.create_task(self._model_store.run())
                 tasks.create_task(self.exchange.run())
+                tasks.create_task(self.reporter.run())
         finally:
             await self.pool.state.close()
 
@@ -275,6 +278,11 @@ class Service:
         problems = []
         if self._model_store.error:
             problems.append(f"cannot keep the model names in Redis: {self._model_store.error}")
+        if self.reporter.error:
+            problems.append(
+                f"cannot report the requests to the controller: {self.reporter.error}; "
+                "if Redis has an ACL, see the user `gateway` in manifests/redis/users.acl"
+            )
         if self.bindings.error:
             problems.append(
                 f"cannot share sessions and ids through Redis, so other gateways lack them: {self.bindings.error}; "

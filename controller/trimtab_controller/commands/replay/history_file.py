@@ -258,6 +258,10 @@ def fetch_histories(
     with ExitStack() as connections:
         for item in policies:
             policy = item.policy
+            if not policy.spec.has_signals:
+                problem = "its policy has no `signals`, so Prometheus has no history of it; replay its --journal"
+                yield BacktestInput(policy, MetricHistory(policy.key, since), None, [problem])
+                continue
             url = (policy.spec.signals.prometheus or settings.prometheus_url).rstrip("/")
             if url not in retriers:
                 server = connections.enter_context(closing(connect_for_history(url, settings, clock)))

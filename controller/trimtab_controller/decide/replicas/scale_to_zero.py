@@ -24,7 +24,7 @@ from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Actuator, Change, Hold, HpaWrite, Plan, ScaleWrite
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import IdleState, ReplicasState, SleepRecord
-from trimtab_controller.model.snapshot import HpaView, Known
+from trimtab_controller.model.snapshot import HpaView, Known, known
 from trimtab_controller.scaler import own_metric, sleep_marks
 from trimtab_controller.scaler.parse import ASLEEP
 from trimtab_controller.scaler.write_checks import parse_pause
@@ -262,6 +262,8 @@ def _evidence_of_use(view: ServiceView) -> Reason | None:
         if level.waiting or level.in_flight or admission.recent.refused or view.low_priority is not None:
             waiting = level.waiting + level.low_priority_waiting
             return Code.RequestsWaiting(waiting=waiting, in_flight=level.in_flight + level.low_priority_in_flight)
+    if (traffic := known(view.service.traffic)) is not None and traffic.open_requests:
+        return Code.RequestsWaiting(waiting=traffic.waiting, in_flight=traffic.running)
     by_clients = callers.value.in_flight if isinstance(callers, Known) else 0.0
     in_flight = max(by_clients, fsum(m.facts.in_flight or 0.0 for m in view.serving))
     if in_flight >= MIN_IN_FLIGHT or any(m.facts.rate for m in view.serving):

@@ -107,7 +107,7 @@ def collect_evidence(policy: LoadPolicy, metrics: PolicyMetrics, published: Publ
     scraped = names - metrics.never_up()
     ranked = [name for name, weight in published.weights.items() if weight > 0.0] if published else []
     return Evidence(
-        has_answered=metrics.problem is None,
+        has_answered=policy.spec.has_signals and metrics.problem is None,
         scraped={identify(name): metrics.labels.get(name, {}).get(MODEL_LABEL) for name in scraped},
         targets=frozenset(map(identify, names)),
         ranked=frozenset(map(identify, ranked)),

@@ -1,0 +1,35 @@
+"""The signals of servers without metrics, from what the gateways have measured."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from trimtab_common.policy.base import Slo
+from trimtab_common.signals import GATEWAY_SIGNALS, LATENCY, Signal
+from trimtab_common.traffic_report import Activity
+from trimtab_controller.model.sample import IDLE, Absent, Fresh, Sample
+from trimtab_controller.model.snapshot import Instance, known
+from trimtab_controller.model.traffic import NO_GATEWAY
+from trimtab_controller.observe.redis import RedisView
+
+
+def with_gateway_signals(instances: Iterable[Instance], slo: Slo, stored: RedisView) -> tuple[Instance, ...]:
+    """Return the instances with the gateways' measurements as their signals."""
+    if known(stored.traffic) is None:
+        return tuple(replace(each, signals=dict.fromkeys(GATEWAY_SIGNALS, Absent(NO_GATEWAY))) for each in instances)
+    return tuple(
+        replace(each, signals=_as_signals(stored.activity.get(each.endpoint or "", Activity()), slo))
+        for each in instances
+    )
+
+
+def _as_signals(rates: Activity, slo: Slo) -> dict[Signal, Sample]:
+    # The default target suits a web service. It would call every server of images or videos slow.
+    has_latency = rates.timed and slo.sets(LATENCY)
+    return {
+        Signal.RATE: Fresh(rates.finished, 0.0),
+        Signal.IN_FLIGHT: Fresh(rates.busy_seconds, 0.0),
+        Signal.ERRORS: Fresh(rates.failed / rates.finished, 0.0) if rates.finished else IDLE,
+        Signal.LATENCY: Fresh(rates.timed_seconds / rates.timed, 0.0) if has_latency else IDLE,
+    }

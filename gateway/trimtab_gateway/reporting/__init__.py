@@ -1,0 +1,1 @@
+"""Tells the controller what each service's requests are doing."""

@@ -1,0 +1,208 @@
+"""Counts one service's inference requests, whether or not it has admission control. This module is pure."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable
+from math import inf
+from statistics import median_low
+
+from trimtab.balancer.shared_state import REFUSAL_STATUSES
+from trimtab_common.traffic_report import Activity, GatewayReport, ServerReport
+from trimtab_gateway import http_status
+from trimtab_gateway.capacity.record import Source
+from trimtab_gateway.pool.health import HealthState
+from trimtab_gateway.pool.pool import Pool, Server
+from trimtab_gateway.request.headers import Request
+from trimtab_gateway.scheduling.assignment import Assignment
+
+WINDOW_SECONDS = 60.0
+"""What a server's rates cover at least. It equals the default of `signals.window`."""
+BUCKET_SECONDS = 10.0
+"""The steps in which that window moves. Smaller ones make each report cost more."""
+STATE_SECONDS = 300.0
+"""How long a client may still return to a server after its last task or follow-up. No protocol says when it is done."""
+LONGEST_SECONDS = 1800.0
+"""The longest request is remembered for one to two of these periods."""
+
+
+class TrafficMeter:
+    """The requests since the last report, and the open ones. Times are monotonic.
+
+    Attributes:
+        on_activity: called when there is something new to report.
+    """
+
+    def __init__(self, pool: Pool, now: float) -> None:
+        self._pool = pool
+        self._waiting: dict[Hashable, Request] = {}
+        self._running: dict[Hashable, tuple[Request, Assignment]] = {}
+        self._follow_ups: dict[Hashable, tuple[Request, Assignment]] = {}  # such as polls and event streams
+        self._counts = defaultdict[str, float](float)
+        self._activity = defaultdict[str, Activity](Activity)
+        self._buckets: dict[float, defaultdict[str, Activity]] = {}
+        self._state_used_at: dict[str, float] = {}
+        self._task_slots: dict[str, float] = {}
+        self._longest = defaultdict[float, float](float)
+        self._longest_seconds = 0.0
+        self._reported_at = now
+        self.on_activity: Callable[[], None] = lambda: None
+
+    def record_arrival(self, key: Hashable, request: Request) -> None:
+        """Note any request. The caller must call `record_end` with the same key."""
+        if self._pool.routes.classify(request).is_inference:
+            self._waiting[key] = request
+            self._counts["arrivals"] += not request.is_retry
+            self.on_activity()
+
+    def record_start(self, key: Hashable, request: Request, assignment: Assignment) -> None:
+        """Note that a request has a server."""
+        self._waiting.pop(key, None)
+        if self._pool.routes.classify(request).is_inference:
+            self._running[key] = request, assignment
+        elif request.holder is not None:
+            self._follow_ups[key] = request, assignment
+            self.on_activity()
+
+    def record_refusal(self, key: Hashable) -> None:
+        """Count a request that has waited in vain."""
+        self._counts["refusals"] += key in self._waiting
+
+    def record_end(self, key: Hashable, arrived_at: float, now: float) -> None:
+        """Count a request's outcome."""
+        running = self._running.pop(key, None)
+        routed = running or self._follow_ups.pop(key, None)
+        if routed is None:
+            self._waiting.pop(key, None)
+            return
+        request, assignment = routed
+        if request.holder is not None:
+            self._state_used_at[assignment.engine.endpoint] = now
+        if running is None:
+            return
+        activity = self._add_busy_time(assignment, now)
+        activity.finished += 1
+        status = assignment.outcome
+        if status in REFUSAL_STATUSES:
+            self._counts["refusals"] += 1
+        elif not status or status >= http_status.INTERNAL_SERVER_ERROR:
+            self._counts["failures"] += 1
+            activity.failed += bool(status)  # an impatient client says nothing about the server
+        elif status < http_status.BAD_REQUEST:
+            seconds = now - assignment.ticket.started
+            self._counts["completions"] += 1
+            self._counts["completed_seconds"] += seconds
+            if request.traffic.has_caller:
+                activity.timed += 1
+                activity.timed_seconds += seconds
+                self._counts["late"] += now - arrived_at > self._target_seconds
+
+    @property
+    def _target_seconds(self) -> float:
+        settings = self._pool.settings
+        return (settings.admission.response_seconds if settings.admission else settings.response_seconds) or inf
+
+    def _add_busy_time(self, assignment: Assignment, now: float) -> Activity:
+        """Count a request's time since the last report, and return its server's activity."""
+        started_at = assignment.ticket.started
+        self._longest_seconds = max(self._longest_seconds, now - started_at)
+        activity = self._activity[assignment.engine.endpoint]
+        activity.busy_seconds += now - max(started_at, self._reported_at)
+        return activity
+
+    def discard(self) -> None:
+        """Drop what is kept by endpoint, in place of a report."""
+        self._activity.clear()
+        self._state_used_at.clear()
+
+    def take_report(self, now: float, task_observers: int = 1) -> tuple[GatewayReport, dict[str, float]]:
+        """Return the current state, and by how much each total has grown since the last call.
+
+        Args:
+            task_observers: the gateways that see the servers' tasks, each of which counts its share of their time.
+        """
+        self._pool.refresh(now)
+        servers = defaultdict[str, ServerReport](ServerReport)
+        for _, assignment in self._running.values():
+            self._add_busy_time(assignment, now)
+            servers[assignment.engine.endpoint].requests += 1
+        self._add_tasks(servers, now, task_observers)
+        self._state_used_at = {name: at for name, at in self._state_used_at.items() if now - at < STATE_SECONDS}
+        for endpoint in self._state_used_at:
+            servers[endpoint].has_state = True
+        for server in self._pool.servers:
+            if server.health.state is HealthState.STALLED:
+                servers[server.endpoint].is_stalled = True
+        self._counts["busy_seconds"] = sum(each.busy_seconds for each in self._activity.values())
+        self._add_rates(servers, now)
+
+        report = GatewayReport(1, len(self._waiting), servers=dict(servers), longest_seconds=self._take_longest(now))
+        report.slots, report.slots_source = _typical_slots(self._pool)
+        for request in (*self._waiting.values(), *(request for request, _ in self._running.values())):
+            report.open_jobs += not request.traffic.has_caller
+            report.open_leased += not request.traffic.takes_limit
+        counts = {name: count for name, count in self._counts.items() if count}
+        self._counts.clear()
+        self._reported_at = now
+        return report, counts
+
+    def _add_tasks(self, servers: defaultdict[str, ServerReport], now: float, observers: int) -> None:
+        """Add the work whose submission has been answered. Its end is not seen, so its time is sampled."""
+        for endpoint, slots in self._task_slots.items():
+            seconds = slots * (now - self._reported_at)
+            self._activity[endpoint].busy_seconds += seconds
+            self._counts["completed_seconds"] += seconds
+        self._task_slots.clear()
+        awaited = Counter[str]()
+        for request, assignment in self._follow_ups.values():
+            self._state_used_at[assignment.engine.endpoint] = now
+            awaited[assignment.engine.endpoint] += self._pool.routes.classify(request).route.awaits_task
+        for server in self._pool.servers:
+            streams = awaited[server.endpoint]
+            known = sum(engine.state.tasks.submitted(now) for engine in server.engines)
+            if not (known or streams):
+                continue
+            elsewhere = max(server.stats.fleet_requests() - server.stats.in_flight, 0)
+            tasks = max(round(known - streams - elsewhere), 0)
+            servers[server.endpoint].requests += streams
+            servers[server.endpoint].tasks = tasks
+            if tasks or streams:
+                running_share = min((_slots_of(server) or inf) / (tasks + streams + elsewhere), 1.0)
+                self._task_slots[server.endpoint] = running_share * (streams + tasks / observers)
+                self._state_used_at[server.endpoint] = now
+
+    def _add_rates(self, servers: defaultdict[str, ServerReport], now: float) -> None:
+        """Move the latest activity into the window, and add each server's rates."""
+        bucket_at = now // BUCKET_SECONDS * BUCKET_SECONDS
+        since = bucket_at - WINDOW_SECONDS
+        self._buckets = {at: bucket for at, bucket in self._buckets.items() if at >= since}
+        newest = self._buckets.setdefault(bucket_at, defaultdict(Activity))
+        for endpoint, activity in self._activity.items():
+            newest[endpoint].add(activity)
+        self._activity.clear()
+        for bucket in self._buckets.values():
+            for endpoint, activity in bucket.items():
+                servers[endpoint].recent.add(activity, 1.0 / (now - since))
+
+    def _take_longest(self, now: float) -> float:
+        """Return the longest time on a server in this period and the one before."""
+        period = now // LONGEST_SECONDS
+        self._longest[period] = max(self._longest[period], self._longest_seconds)
+        self._longest_seconds = 0.0
+        for old in [each for each in self._longest if each < period - 1]:
+            del self._longest[old]
+        return max(self._longest.values())
+
+
+def _slots_of(server: Server) -> float:
+    """Return the slots of all of a server's engines; 0 if they are unknown."""
+    return sum(engine.state.slot_usage.slots or 0.0 for engine in server.engines)
+
+
+def _typical_slots(pool: Pool) -> tuple[float, str]:
+    """Return the median slots of the servers whose slots are most certain, and their source."""
+    by_source = defaultdict[Source | None, list[Server]](list)
+    for server in pool.serving():
+        by_source[server.engines[0].state.slot_usage.source].append(server)
+    known = ((median_low(map(_slots_of, by_source[source])), source.value) for source in Source if source in by_source)
+    return next(known, (0.0, ""))
