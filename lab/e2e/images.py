@@ -34,7 +34,7 @@ def build_images(options: Options) -> None:
         _build(TRIMTAB_IMAGE, SOURCE)
         _export("localhost/sandbox:e2e", "sandbox")
         _export(PYTHON_IMAGE, "python")
-        if options.scenarios or options.demand:
+        if options.scenarios or options.demand or options.bare:
             _export("localhost/envoy:e2e", "envoy", name=_envoy_image_name())
         if options.has_upgrade:
             _build(PREVIOUS_IMAGE, PREVIOUS_SOURCE)

@@ -32,7 +32,7 @@ TIMEOUT_SECONDS = 60.0
 
 def install_quick_start(cluster: Cluster) -> None:
     """Install with `trimtab init` and kustomize, first in observe mode and then enforced."""
-    _lower_cpu_request()
+    lower_cpu_request()
     _remove_quick_start(cluster)
     _run_commands(quick_start_commands())
     cluster.wait_until_ready(CONTROLLER)
@@ -40,7 +40,7 @@ def install_quick_start(cluster: Cluster) -> None:
 
 def install_previous_release(cluster: Cluster) -> None:
     """Follow the quick start with the previous release's command, manifests and image."""
-    _lower_cpu_request(PREVIOUS_SOURCE)
+    lower_cpu_request(PREVIOUS_SOURCE)
     commands = [command.replace(TRIMTAB_IMAGE, PREVIOUS_IMAGE) for command in quick_start_commands()]
     _run_commands(commands, PREVIOUS_SOURCE)
     cluster.wait_until_ready(CONTROLLER)
@@ -48,7 +48,7 @@ def install_previous_release(cluster: Cluster) -> None:
 
 def start_upgrade() -> None:
     """Apply the previous release's `fleet/` with the new manifests and image, as after a `git pull`."""
-    _lower_cpu_request()
+    lower_cpu_request()
     shutil.copytree(PREVIOUS_SOURCE / "fleet", SOURCE / "fleet")
     kustomization = SOURCE / "fleet/kustomization.yaml"
     new_tag = TRIMTAB_IMAGE.rpartition(":")[2]
@@ -79,7 +79,7 @@ def install_chart(cluster: Cluster) -> None:
 
     The servers lose their HPA first, so that `init` writes the other kind of policy: one without `scaling`.
     """
-    _lower_cpu_request()
+    lower_cpu_request()
     _remove_quick_start(cluster)
     run("kubectl", "-n", NAMESPACE, "delete", "hpa", SERVERS.name)
     _run_commands(chart_commands())
@@ -118,7 +118,7 @@ def _run_commands(commands: list[str], source: Path = SOURCE) -> None:
             run_in_shell(command, source)
 
 
-def _lower_cpu_request(source: Path = SOURCE) -> None:
+def lower_cpu_request(source: Path = SOURCE) -> None:
     """Let the four gateway pods of a rollout be scheduled on a node with two cores."""
     manifest = source / "manifests/components/gateway/deployment.yaml"
     manifest.write_text(manifest.read_text().replace("cpu: 500m", "cpu: 100m"))

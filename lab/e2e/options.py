@@ -10,7 +10,7 @@ from pathlib import Path
 
 from lab.e2e.paths import ROOT
 
-SUITES = ("gateway", "scaling", "demand")
+SUITES = ("gateway", "scaling", "demand", "bare")
 PREVIOUS_RELEASE = "7c6d0f69"
 INSTALLS = ("quickstart", "helm")
 OUTAGES = ("none", "controller", "prometheus", "redis", "all")
@@ -42,12 +42,14 @@ class Options:
         scenarios: those of the gateway suite.
         scaling: whether the scaling suite runs.
         demand: whether the demand suite runs.
+        bare: whether the bare suite runs.
         revision: takes precedence over `tree`.
     """
 
     scenarios: list[Scenario]
     scaling: bool
     demand: bool
+    bare: bool
     tree: Path
     revision: str | None
     keep: bool
@@ -82,7 +84,9 @@ def parse_options(arguments: Sequence[str]) -> Options:
     if has_gateway_flags and "gateway" not in suites:
         parser.error("--install, --down and --event apply only to the gateway suite")
     scenarios = select_scenarios(flags.install, flags.down, flags.event) if "gateway" in suites else []
-    return Options(scenarios, "scaling" in suites, "demand" in suites, flags.source, flags.revision, flags.keep)
+    return Options(
+        scenarios, "scaling" in suites, "demand" in suites, "bare" in suites, flags.source, flags.revision, flags.keep
+    )
 
 
 def select_scenarios(installs: Sequence[str], outages: Sequence[str], events: Sequence[str]) -> list[Scenario]:

@@ -14,7 +14,7 @@ import requests
 
 from lab.cluster.api import ApiError
 from lab.cluster.processes import StartError
-from lab.e2e import demand, scaling
+from lab.e2e import bare, demand, scaling
 from lab.e2e.cluster import CONTROLLER, GATEWAY, PROMETHEUS, REDIS, SERVERS, Cluster
 from lab.e2e.commands import E2eError, poll, report, run
 from lab.e2e.events import EVENTS
@@ -113,9 +113,14 @@ def run_suites(options: Options, results: Results) -> None:
     if options.scenarios:
         for result in run_gateway_suite(cluster, options.scenarios):
             results.gateway.append(result)
+    if options.scenarios and (options.bare or options.scaling or options.demand):
+        _stop_gateway_suite(cluster)
+    if options.bare:
+        _collect(bare.run_bare_suite(cluster), results.bare)
     if options.scaling or options.demand:
-        if options.scenarios:
-            _stop_gateway_suite(cluster)
+        if options.bare:
+            cluster.scale(bare.GATEWAY, 0)
+            cluster.stop(bare.CONTROLLER, bare.MODEL)
         serve_resource_metrics((scaling.NAMESPACE, demand.NAMESPACE), cluster.prometheus_url())
     if options.scaling:
         _collect(scaling.run_scaling_suite(cluster), results.scaling)

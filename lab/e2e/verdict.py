@@ -40,7 +40,7 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True)
 class ScalingVerdict:
-    """The result of one check of the scaling or demand suite: what was measured, and why it failed, if it did."""
+    """The result of one check of a scaling suite: what was measured, and why it failed, if it did."""
 
     check: str
     measured: str
@@ -54,13 +54,14 @@ class Results:
     gateway: list[tuple[Scenario, Verdict]] = field(default_factory=list)
     scaling: list[ScalingVerdict] = field(default_factory=list)
     demand: list[ScalingVerdict] = field(default_factory=list)
+    bare: list[ScalingVerdict] = field(default_factory=list)
     is_complete: bool = False
 
     @property
     def has_passed(self) -> bool:
         """Whether every selected check ran and passed."""
         failures = [verdict.failure for _, verdict in self.gateway]
-        failures += [verdict.failure for verdict in self.scaling + self.demand]
+        failures += [verdict.failure for verdict in self.scaling + self.demand + self.bare]
         return self.is_complete and not any(failures)
 
     def format(self) -> str:
@@ -68,7 +69,7 @@ class Results:
         parts = []
         if self.gateway:
             parts.append(format_results(self.gateway))
-        parts += [format_scaling_results(verdicts) for verdicts in (self.scaling, self.demand) if verdicts]
+        parts += [format_scaling_results(verdicts) for verdicts in (self.scaling, self.demand, self.bare) if verdicts]
         if not self.is_complete:
             parts.append("The run ended early, so some checks are missing.")
         return "\n\n".join(parts)
@@ -159,7 +160,7 @@ def format_results(results: Sequence[tuple[Scenario, Verdict]]) -> str:
 
 
 def format_scaling_results(verdicts: Sequence[ScalingVerdict]) -> str:
-    """Format the scaling or demand suite's table, followed by the reason for each failure and the totals."""
+    """Format a scaling suite's table, followed by the reason for each failure and the totals."""
     rows = [(verdict.check, verdict.measured, "FAIL" if verdict.failure else "pass") for verdict in verdicts]
     failures = [f"{verdict.check}: {verdict.failure}" for verdict in verdicts if verdict.failure]
     return _format_table([("CHECK", "MEASURED", "RESULT"), *rows], failures)

@@ -1,0 +1,170 @@
+"""The bare suite: a server without metrics, in a namespace without Prometheus or Redis, scaled for its jobs."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import requests
+import yaml
+
+from lab.e2e.cluster import Cluster, Deployment
+from lab.e2e.commands import poll, report, run, wait_for
+from lab.e2e.images import PYTHON_IMAGE, TRIMTAB_IMAGE
+from lab.e2e.install import lower_cpu_request, run_in_shell
+from lab.e2e.node import publish_service_names
+from lab.e2e.paths import DEPENDENCIES, LOGS, PACKAGE, SOURCE, STATE
+from lab.e2e.verdict import ScalingVerdict, format_counts
+from lab.jsonl import JsonLinesTail
+
+NAMESPACE = "studio"
+MODEL = Deployment("video", 1, NAMESPACE)
+CONTROLLER = Deployment("trimtab", 1, NAMESPACE)
+GATEWAY = Deployment("trimtab-gateway", 2, NAMESPACE)
+FLEET = SOURCE / "bare-fleet"
+RUNS = LOGS / "bare-runs.jsonl"
+MAX_REPLICAS = 4
+BURST_JOBS = 10
+JOB_SECONDS = 40.0
+"""Longer than a pod's default grace period."""
+STEP_TIMEOUT_SECONDS = 480.0
+"""Lets one replica finish the burst, so that a fleet which does not grow fails only that check."""
+
+
+def run_bare_suite(cluster: Cluster) -> Iterator[ScalingVerdict]:
+    """Deploy the server, install Trimtab from `init`, and yield the verdict of each check."""
+    report("starting the server without metrics")
+    _deploy_model(cluster)
+    _install(cluster)
+    jobs = Jobs(f"http://{cluster.service_ip(GATEWAY.name, NAMESPACE)}")
+    wait_for("the gateway to accept a job", lambda: jobs.submit(JOB_SECONDS), STEP_TIMEOUT_SECONDS, 2)
+    for _ in range(BURST_JOBS - 1):
+        jobs.submit(JOB_SECONDS)
+    counts, summary = _follow_replicas(cluster, jobs.have_ended)
+    yield ScalingVerdict("growth for a burst", summary, "" if max(counts) > 1 else "the fleet did not grow")
+    yield judge_runs("each job runs once", BURST_JOBS, jobs.results(), jobs.events())
+    _, summary = _follow_replicas(cluster, lambda: not cluster.pods.of(MODEL.name))
+    yield ScalingVerdict("sleep", summary, "the idle fleet did not sleep" if cluster.pods.of(MODEL.name) else "")
+    jobs.submit(1.0)
+    _, summary = _follow_replicas(cluster, jobs.have_ended)
+    woken = judge_runs("a job wakes it", BURST_JOBS + 1, jobs.results(), jobs.events())
+    yield ScalingVerdict(woken.check, summary, woken.failure)
+
+
+def judge_runs(check: str, count: int, results: Sequence[int | None], events: Sequence[Any]) -> ScalingVerdict:
+    """Require that each of `count` jobs has returned its own number, and has started on a server exactly once."""
+    starts = Counter(each["number"] for each in events if each["event"] == "start")
+    own = sum(result == number for number, result in enumerate(results))
+    failure = ""
+    if own != count:
+        failure = f"{count - own} jobs have no result of their own"
+    elif starts != Counter(range(count)):
+        failure = "a job was cut, and ran again"
+    return ScalingVerdict(check, f"{own} of {count} results, {starts.total()} runs", failure)
+
+
+class Jobs:
+    """The accepted jobs, numbered from 0."""
+
+    def __init__(self, url: str) -> None:
+        self._url = url
+        self._locations: list[str] = []
+
+    def submit(self, seconds: float) -> bool:
+        """Submit a job, and return whether it was accepted."""
+        body = {"number": len(self._locations), "seconds": seconds}
+        try:
+            response = requests.post(f"{self._url}/render", json=body, headers={"Prefer": "respond-async"}, timeout=10)
+        except requests.ConnectionError:
+            return False
+        if response.status_code != requests.codes.accepted:
+            report(f"  a submission got {response.status_code}: {response.text[:200]}")
+            return False
+        self._locations.append(self._url + response.headers["Location"])
+        return True
+
+    def have_ended(self) -> bool:
+        """Return whether no job is queued or running."""
+        statuses = (requests.get(url, timeout=10).json().get("status") for url in reversed(self._locations))
+        return all(status not in ("queued", "running", None) for status in statuses)
+
+    def results(self) -> list[int | None]:
+        """Return the number in each job's result."""
+        return [requests.get(f"{url}/result", timeout=10).json().get("number") for url in self._locations]
+
+    @staticmethod
+    def events() -> list[dict[str, Any]]:
+        """Return what the servers have logged."""
+        return JsonLinesTail(RUNS).read()
+
+
+def _follow_replicas(cluster: Cluster, condition: Callable[[], bool]) -> tuple[list[int], str]:
+    """Return the requested replicas until a condition holds or the time is up, and their summary."""
+    counts = []
+    started_at = time.monotonic()
+
+    def sample() -> bool:
+        counts.append(cluster.api.get(f"{MODEL.path}/scale")["spec"].get("replicas", 0))
+        return condition()
+
+    poll(sample, STEP_TIMEOUT_SECONDS, 2)
+    return counts, f"{format_counts(counts)} in {time.monotonic() - started_at:.0f} s"
+
+
+def _deploy_model(cluster: Cluster) -> None:
+    """Give the node GPUs and a volume, and start the server."""
+    (node,) = cluster.api.get("/api/v1/nodes")["items"]
+    gpus = {"nvidia.com/gpu": str(MAX_REPLICAS)}
+    cluster.api.merge(f"/api/v1/nodes/{node['metadata']['name']}/status", {"status": {"capacity": gpus}})
+    volume = STATE / "redis-volume"
+    volume.mkdir()
+    volume.chmod(0o777)  # `fsGroup` does not apply to a host's folder
+    paths = {"app": PACKAGE / "model", "logs": LOGS, "log_name": RUNS.name, "volume": volume}
+    cluster.apply("bare.yaml", name=MODEL.name, namespace=NAMESPACE, python_image=PYTHON_IMAGE, **paths)
+    cluster.wait_until_ready(MODEL)
+
+
+def _install(cluster: Cluster) -> None:
+    """Run `trimtab init`, turn on what its comments offer, and apply the result."""
+    lower_cpu_request()
+    run_in_shell(f"trimtab init {FLEET.name} --namespace={NAMESPACE} --image={TRIMTAB_IMAGE}")
+    run("tail", "-n", "+1", *FLEET.glob("*.yaml"))  # for commands.log
+    _edit(f"{NAMESPACE}.{MODEL.name}.yaml", _enable_jobs_and_sleep)
+    _edit("kustomization.yaml", _add_components)
+    password = f"--from-literal=password={secrets.token_hex(24)}"
+    run("kubectl", "-n", NAMESPACE, "create", "secret", "generic", "trimtab-redis", password)
+    run("kubectl", "apply", "-k", FLEET)
+    publish_service_names(cluster.api)
+    cluster.wait_until_ready(CONTROLLER, GATEWAY)
+
+
+def _edit(file_name: str, change: Callable[[Any], None]) -> None:
+    document = yaml.safe_load((FLEET / file_name).read_text())
+    change(document)
+    (FLEET / file_name).write_text(yaml.safe_dump(document))
+
+
+def _enable_jobs_and_sleep(policy: Any) -> None:
+    target = {"kind": "Deployment", "name": MODEL.name}
+    scaling = {"scaleTargetRef": target, "minReplicas": 0, "maxReplicas": MAX_REPLICAS, "idleAfter": "1m"}
+    policy["spec"] |= {"mode": "enforce", "jobs": {}, "concurrency": {"perInstance": 1}, "scaling": scaling}
+
+
+def _add_components(kustomization: Any) -> None:
+    """Add jobs, Redis and deletion costs. Redis runs from conda-forge's build, since the node has no registry."""
+    folder = kustomization["components"][0].rpartition("/")[0]
+    kustomization["components"] = [f"{folder}/{name}" for name in ("gateway", "gateway-jobs", "redis", "deletion-cost")]
+    container = {
+        "name": "redis",
+        "image": PYTHON_IMAGE,
+        "env": [{"name": "PATH", "value": "/opt/conda/bin:/bin"}],
+        "volumeMounts": [{"name": "programs", "mountPath": "/opt/conda", "readOnly": True}],
+    }
+    pod = {"containers": [container], "volumes": [{"name": "programs", "hostPath": {"path": str(DEPENDENCIES)}}]}
+    head = {"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "trimtab-redis"}}
+    kustomization.setdefault("patches", []).append(
+        {"patch": yaml.safe_dump({**head, "spec": {"template": {"spec": pod}}})}
+    )
