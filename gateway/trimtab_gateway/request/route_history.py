@@ -22,6 +22,8 @@ SEARCH_BURST = 1000.0
 """The requests of a route that are searched for ids before one has returned. A larger backlog of tasks loses ids."""
 SEARCHES_PER_SECOND = 2.0
 """The rate at which that budget refills. More costs CPU time on routes whose ids never return."""
+SEARCHES_WITHOUT_IDS = 20.0
+"""What is left of that budget while a route's responses have no id. Less misses a burst of requests that have one."""
 
 _VARIABLE_SEGMENT = re.compile(r"\d+|.*\.\w{1,5}")
 
@@ -38,6 +40,7 @@ class RouteHistory:
         self._samples: deque[float] = deque(maxlen=SAMPLES)
         self._searches_left = SEARCH_BURST
         self._searched_at = 0.0
+        self._has_issued_ids = False
         self.name = name
         self.seconds: float | None = None
         self.has_state = False
@@ -51,6 +54,12 @@ class RouteHistory:
         """Learn from a successful response."""
         self._samples.append(seconds)
         self.seconds = sorted(self._samples)[-1 - len(self._samples) // 4]
+
+    def record_search(self, *, has_ids: bool) -> None:
+        """Give the whole budget only to a route whose responses have had an id."""
+        if not self._has_issued_ids:
+            self._has_issued_ids = has_ids
+            self._searches_left = SEARCH_BURST if has_ids else min(self._searches_left, SEARCHES_WITHOUT_IDS)
 
     def take_search(self, now: float) -> bool:
         """Spend a part of the budget, and return whether a request and its response should be searched for ids."""

@@ -108,6 +108,7 @@ class IssuedNames:
             issued = dict.fromkeys(keys, Binding(holders, request.owner, is_task=is_task))
             self._count_task(keys, is_certain=self._is_task)
             return issued
+        self._history.record_search(has_ids=bool(keys))
         # A GET that follows up on nothing lists what all servers have, such as voices.
         may_create = not request.is_read or request.holder is not None
         created = [key for key in keys if may_create and key not in follow_up.names.ids]

@@ -9,7 +9,7 @@ import pytest
 from support.gateway_pools import endpoint
 
 from trimtab_gateway.engines.tasks import TASK_SECONDS
-from trimtab_gateway.request.route_history import SEARCH_BURST
+from trimtab_gateway.request.route_history import SEARCH_BURST, SEARCHES_WITHOUT_IDS
 
 ID = "0b5d1c7e-53a2-4f0e-9c41-7d2e8a6b3f10"
 OTHER_ID = "9f8e7d6c5b4a39281706f5e4d3c2b1a0"
@@ -264,3 +264,9 @@ def test_a_task_counts_as_load_while_it_is_polled(envoy):
         assert envoy.call("POST /predict", {}).server != busy
     envoy.clock.advance(2 * TASK_SECONDS)
     assert {envoy.start("POST /predict", {}).server for _ in range(3)} == ALL
+
+
+@pytest.mark.parametrize(("answer", "searched"), [({}, 1 + SEARCHES_WITHOUT_IDS), ({"id": ID}, 30)], ids=["no", "yes"])
+def test_a_route_gets_the_whole_budget_only_if_its_responses_have_ids(envoy, answer, searched):
+    envoy.add()
+    assert sum(envoy.call("POST /predict", {}, answer).was_response_read for _ in range(30)) == searched
