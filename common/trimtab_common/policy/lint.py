@@ -212,7 +212,7 @@ def _check_selector(source: PolicySource) -> Iterator[Finding]:
 
 def _check_queries(source: PolicySource) -> Iterator[Finding]:
     """Warn about look-alike Unicode characters in the syntax of custom PromQL queries."""
-    for signal in source.get("spec", "signals"):
+    for signal in source.get("spec", "signals") or ():
         path = ("spec", "signals", signal, "query")
         syntax = _PROMQL_STRING_OR_COMMENT.sub("", source.get(*path) or "")
         if description := describe_lookalike(syntax):
