@@ -34,6 +34,7 @@ SCENARIOS = {
     "gateway-latency": ("gateway_latency", "latency of a service that is not an LLM, beside Envoy least-request"),
     "scaling": ("scaling.comparison", "SLO violations and cost beside KEDA and CPU targets, also on the first day"),
     "scaling-random": ("scaling.random_scenes", "random servers and traffic, beside a clairvoyant and a fixed fleet"),
+    "scaling-peers": ("scaling.peers.comparison", "servers with slots, beside models of Knative, Ray Serve and KEDA"),
     "scaling-days": ("scaling.days", "days of a real trace, beside a clairvoyant and a fixed fleet"),
     "scaling-situations": ("scaling.situations", "changing request costs, long requests and an hourly peak"),
     "scaling-rules": ("scaling.rules", "each scaling rule beside its absence"),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import yaml
 
 from bench.scaling.prometheus import preset_of
@@ -22,6 +24,11 @@ HPA_CPU_PERCENT = 70
 
 def init_policy(scene: Scene) -> LoadPolicy:
     """Return the policy that `init` writes for a scene's service, after the user has enforced it and set the SLO."""
+    return LoadPolicy.model_validate(init_document(scene))
+
+
+def init_document(scene: Scene) -> dict[str, Any]:
+    """Return `init_policy` before it is validated."""
     labels = {"namespace": "models", "service": "m", "pod": "m-0"}
     service = DiscoveredService(
         namespace="models",
@@ -34,10 +41,10 @@ def init_policy(scene: Scene) -> LoadPolicy:
         workload=("Deployment", "m"),
         scalers=(AutoscalerInfo(HPA, "m", scene.min_replicas, scene.max_replicas),),
     )
-    document = yaml.safe_load(render_policy(service))
+    document: dict[str, Any] = yaml.safe_load(render_policy(service))
     document["spec"] |= {"mode": "enforce", "slo": scene.latency_targets()}
     del document["spec"]["routing"]  # the simulated load balancer ignores weights
-    return LoadPolicy.model_validate(document)
+    return document
 
 
 class TrimtabFromInit(ControllerLoop):

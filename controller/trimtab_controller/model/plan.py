@@ -345,6 +345,26 @@ class DemandCalculation:
         )
 
 
+@dataclass(frozen=True, slots=True)
+class SlotCalculation(DemandCalculation):
+    """The same for servers with slots, whose capacity is `slots / request_seconds`. The margin includes rounding."""
+
+    request_seconds: float
+    slots: float
+    waiting: int
+
+    def __str__(self) -> str:
+        """State the calculation in one line."""
+        noun = "replica" if self.replicas == 1 else "replicas"
+        slots = f"{format_rounded(self.slots)} {'slot' if self.slots == 1 else 'slots'} per replica"
+        each = f"{format_rounded(self.request_seconds)} s each"
+        if self.waiting and not self.arriving:
+            return f"{self.waiting} waiting x {each}, with {slots} = {self.replicas} {noun}"
+        margin = f"{self.margin:.2f} margin" + (f" ({self.waiting} waiting)" if self.waiting else "")
+        arriving = f"{format_rounded(self.arriving)} {self.unit} arriving"
+        return f"{arriving} x {each} x {margin} / {slots} = {self.replicas} {noun}"
+
+
 def format_rounded(value: float) -> str:
     """Format a number with three significant digits and no exponent."""
     return f"{float(f'{value:.3g}'):,.10g}"

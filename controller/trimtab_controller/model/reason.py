@@ -28,6 +28,12 @@ class Code(Enum):
         "{rate:.3g}/s arriving, {expected:.3g}/s with the forecast and {waiting:.0f} waiting; "
         "one replica serves {serves:.3g}/s at its target: {needed} needed"
     )
+    SlotDemand = (
+        "{rate:.3g}/s arriving for {seconds:.3g} s each, and {waiting:.0f} waiting; "
+        "one replica runs {slots:.3g} at once: {needed} needed"
+    )
+    SurgeReserve = "keeping {replicas} replicas for {minutes:.0f} more minutes, because a surge has missed the SLO"
+    OpenWork = "{requests:.0f} open requests need {replicas} replicas"
     StandingQueue = "{waiting:.0f} requests wait in {replicas} replicas, which have had a queue for {seconds:.0f} s"
     TryingReplicas = "trying whether more replicas help, at {share:.0%} of the load per replica that missed the SLO"
     ServersCrash = (
@@ -157,6 +163,16 @@ class Code(Enum):
         "more replicas do not help: the SLO is missed without a queue, at {share:.0%} of the earlier load per replica; "
         "look for long prompts or a slow dependency, or relax the SLO"
     )
+    BacklogBlocked = (
+        "more replicas will not help: {waiting:.0f} requests wait while {free:.0f} slots are free; "
+        "look for a paused queue or a concurrency limit"
+    )
+    SlotsNotKnown = "the slots are not known, so replicas are added once requests wait; set concurrency.perInstance"
+    NothingSucceeds = "at most {replicas} replicas until a request succeeds"
+    RequestsSlowedDown = (
+        "at most {replicas} replicas: requests now take {seconds:.3g} s, too long for the SLO even without waiting; "
+        "look for a slow dependency or hung servers, or raise slo.latency"
+    )
     NotBelowHalf = "not below half of {per_instance} x {ready} ready instances"
     DefaultCeiling = "the adaptive limit is at its default ceiling, {limit}; set concurrency.max to choose another"
     FewInFlight = (
@@ -241,6 +257,9 @@ WAITING = frozenset(
     {
         Code.Cooldown,
         Code.RecentDemand,
+        Code.OpenWork,
+        Code.SurgeReserve,
+        Code.SlotsNotKnown,
         Code.RollingOut,
         Code.GradualScaleIn,
         Code.ReplicasComing,

@@ -28,7 +28,7 @@ class ScalingSignals:
         stabilization_reason: why more replicas than the floor are kept, if they are.
         calm_seconds: how long fresh data has shown neither violations nor pressure.
         min_replicas_for_load: the fewest replicas that can carry the current load; None if that is unknown.
-        scale_in_floor: the replicas that stay for now because of their prefix caches. It never raises a bound.
+        scale_in_floor: the replicas that stay for their open work or their prefix caches. It never raises a bound.
     """
 
     pressure: Reason | None

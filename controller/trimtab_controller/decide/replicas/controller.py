@@ -5,16 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 
 from trimtab_common.policy.schema import Scaling
-from trimtab_controller.decide.replicas import admission_load, hit_rate, hpa_plan, preconditions, warmup
-from trimtab_controller.decide.replicas.bounds import (
-    ScalingSignals,
-)
+from trimtab_controller.decide.replicas import admission_load, hpa_plan, preconditions, warmup
+from trimtab_controller.decide.replicas.assessment import assess_by_capacity, assess_by_slots
 from trimtab_controller.decide.replicas.concurrency_target import current_requests_target, propose_requests_target
-from trimtab_controller.decide.replicas.crashes import crash_floor, why_crashes_add_no_more
-from trimtab_controller.decide.replicas.demand import DemandEstimate, estimate_demand
+from trimtab_controller.decide.replicas.crashes import why_crashes_add_no_more
 from trimtab_controller.decide.replicas.desired import desired_replicas, keep_during_backlog
 from trimtab_controller.decide.replicas.due_jobs import deadline_miss_reason
-from trimtab_controller.decide.replicas.effective_spec import effective_scaling
+from trimtab_controller.decide.replicas.effective_spec import effective_scaling, why_minimum_is_not_managed
 from trimtab_controller.decide.replicas.floor import Floor, highest_floor
 from trimtab_controller.decide.replicas.guards import (
     GuardContext,
@@ -27,14 +24,11 @@ from trimtab_controller.decide.replicas.saturation import (
     is_trying_replicas,
     overload_without_more_replicas,
     scale_up_pressure,
-    trial_floor,
-    why_replicas_did_not_help,
-    why_violation_adds_no_replicas,
 )
 from trimtab_controller.decide.replicas.scale_to_zero import plan_sleep_and_wake
-from trimtab_controller.decide.replicas.schedule import schedule_floor
+from trimtab_controller.decide.replicas.slots import limits, scope
+from trimtab_controller.decide.replicas.slots.open_work import count_open_work
 from trimtab_controller.decide.replicas.stabilization import STABILIZATION_SECONDS
-from trimtab_controller.decide.replicas.unused_replicas import limit_to_running, why_new_replicas_are_unused
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.reason import Code, Reason
@@ -54,8 +48,11 @@ def decide_scaling(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple
 
 def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, ReplicasState]:
     """Add the HPA's bounds and targets, the desired replicas and any overload to the plan; return it and the state."""
+    state = replace(state, slots=scope.track_traffic(view, state.slots))
+    rules, is_sized_by_slots = _choose_rules(view, state)
     view = admission_load.with_callers_latency(view.without_canaries())
-    rules = effective_scaling(view)
+    if is_sized_by_slots:
+        view = scope.without_optional_metrics(view)
     pressure = scale_up_pressure(view, is_on_trial=is_trying_replicas(view, rules, state))
     state = update_state(view, rules, state, pressure)
     sustained_pressure = pressure if _is_sustained(view, state.pressure_since) else None
@@ -66,35 +63,11 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
         return plan, state
 
     warm_up_seconds = warmup.warm_up_seconds(rules.warmUp, state.warm_ups)
-    unused = why_new_replicas_are_unused(view, state.missed_requests)
-    demand = _note_low_priority(view, estimate_demand(view, state, warm_up_seconds, unused))
-    state = replace(state, recent_demand=demand.state)
-    scheduled = schedule_floor(rules, view.now, view.policy.spec.interval, warm_up_seconds)
-    overload_floor = admission_load.overload_floor(view)
-    for_overload = highest_floor((overload_floor, crash_floor(view, state.crashes)))
-    required = highest_floor((scheduled, limit_to_running(view, for_overload, unused)))
-    follows_demand = rules.demand is not None
-    for_trial = limit_to_running(view, trial_floor(view, rules, state, sustained_pressure), unused)
-    # With data missing, the trial's floor may be too low, so a fleet that also looks saturated still gets its steps.
-    looks_saturated = pressure is not None and bool(pressure.more)
-    trial_replaces_steps = for_trial is not None and (demand.is_complete or not looks_saturated)
-    did_not_help = None if unused else why_replicas_did_not_help(view, state)
-    signals = ScalingSignals(
-        pressure=None if did_not_help else sustained_pressure,
-        unhelpful=None if did_not_help else why_violation_adds_no_replicas(view, rules, state, pressure, unused),
-        pending=warmup.pending_replicas(view, warm_up_seconds, state.pods_missing_since),
-        floor=highest_floor((required, for_trial, demand.floor if follows_demand else demand.due_jobs_floor)),
-        stabilized_replicas=demand.state.stabilized_replicas if follows_demand else 0,
-        floor_covers_demand=(follows_demand and demand.is_complete)
-        or trial_replaces_steps
-        or overload_floor is not None,
-        missing=demand.missing,
-        stabilization_reason=demand.stabilization_reason if follows_demand else None,
-        calm_seconds=0.0 if state.calm_since is None else view.now - state.calm_since,
-        min_replicas_for_load=None if demand.missing else demand.min_replicas_for_load + len(view.ejected),
-        scale_in_floor=hit_rate.scale_in_floor(view, state.hit_rate),
-    )
-    under_pressure = signals.pressure is not None and signals.unhelpful is None and overload_floor is None
+    if is_sized_by_slots and state.slots is not None:
+        assessment = assess_by_slots(view, rules, state, state.slots, sustained_pressure)
+    else:
+        assessment = assess_by_capacity(view, rules, state, pressure, sustained_pressure)
+    state, demand, signals, scheduled, required, held, for_trial, under_pressure = assessment
     desired = desired_replicas(view, rules, demand, required, signals.scale_in_floor, under_pressure=under_pressure)
     state = replace(state, desired_replicas=keep_during_backlog(view, rules, desired, state.desired_replicas))
     plan = replace(
@@ -130,9 +103,9 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
 
     if view.has_batch_load and current_requests_target(view) is not None:
         plan = with_hold(plan, Code.ScalesOnLowPriority())
-    if follows_demand and demand.floor is None:
+    if rules.demand is not None and demand.floor is None:
         plan = with_hold(plan, Code.MissingData(what=demand.missing))
-    plan = with_hold(plan, did_not_help)
+    plan = with_hold(plan, held)
     plan = with_hold(plan, why_crashes_add_no_more(view, state.crashes, warm_up_seconds))
     context = _guard_context(view, state, rules, view.hpa, view.scale)
     if is_held_by_manager:
@@ -141,12 +114,16 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
     return hpa_plan.adjust_hpa(plan, view, view.hpa, signals, context, requests_target=requests_target), state
 
 
-def _note_low_priority(view: ServiceView, demand: DemandEstimate) -> DemandEstimate:
-    """Add to the demand's reason how much low-priority work was left out of it."""
-    if view.low_priority is None or demand.floor is None:
-        return demand
-    reason = demand.floor.reason.and_(Code.LowPriorityExcluded(share=view.low_priority.work_share))
-    return replace(demand, floor=replace(demand.floor, reason=reason))
+def _choose_rules(view: ServiceView, state: ReplicasState) -> tuple[Scaling | None, bool]:
+    """Return the scaling rules in force, and whether the gateways' counts size the fleet."""
+    is_sized_by_slots = scope.is_sized_by_slots(view, state)
+    has_queue = state.slots is not None and limits.has_queue(state.slots, count_open_work(view, state.slots))
+    is_urgent = has_queue and view.policy.spec.follows_demand
+    rules = effective_scaling(view, is_counted_by_gateways=is_sized_by_slots or is_urgent)
+    # A minimum that is not managed still leaves `trimtab_desired_replicas` to compute.
+    return rules, is_sized_by_slots and rules is not None and (
+        rules.demand is not None or why_minimum_is_not_managed(view) is not None
+    )
 
 
 def _pressure_of_requests(

@@ -26,7 +26,7 @@ def desired_replicas(
 
     Args:
         required: the replicas that a schedule or an overload at the gateways asks for.
-        scale_in_floor: the replicas that stay for now because of their prefix caches.
+        scale_in_floor: the replicas that stay for their open work or their prefix caches.
         under_pressure: whether the SLO is being missed in a way that more replicas would fix.
     """
     required_replicas = 0 if required is None else required.replicas

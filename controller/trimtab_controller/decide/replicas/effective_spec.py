@@ -17,14 +17,21 @@ from trimtab_controller.scaler.parse import original_values
 
 ADMISSION_STEPS = Steps.model_validate({"replicas": 4, "percent": 50, "every": "15s"})
 """The default with admission control. It caps the autoscaler's own metric, so the bounds must rise quickly."""
+GATEWAY_STEPS = Steps.model_validate({"replicas": 10, "percent": 100, "every": "5s", "lowerEvery": "1m"})
+"""The default where the gateways count the load. Their counts do not lag, so small steps would only delay replicas."""
 
 
-def effective_scaling(view: ServiceView) -> Scaling | None:
+def effective_scaling(view: ServiceView, *, is_counted_by_gateways: bool = False) -> Scaling | None:
     """Return the scaling rules in force for this tick, or None if the policy has no `scaling` section."""
     spec = view.policy.spec
     if spec.scaling is None:
         return None
     rules = resolve_scaling(spec.scaling, view.hpa, spec)
+    if is_counted_by_gateways and why_minimum_is_not_managed(view) is None:
+        defaults = {"demand": Demand(), "steps": GATEWAY_STEPS}
+        unnamed = {field: rule for field, rule in defaults.items() if field not in spec.scaling.model_fields_set}
+        if rules.demand is not None or "demand" in unnamed:
+            return rules.model_copy(update=unnamed)
     if spec.queues_at_gateways and "steps" not in spec.scaling.model_fields_set:
         return rules.model_copy(update={"steps": ADMISSION_STEPS})
     return rules

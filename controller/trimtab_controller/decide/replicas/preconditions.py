@@ -8,6 +8,7 @@ from dataclasses import replace
 from trimtab_common.policy.schema import Scaling
 from trimtab_common.scaler_kinds import HPA
 from trimtab_common.signals import Signal
+from trimtab_controller.decide.replicas.slots.scope import reports_own_rate
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.sample import Absent
@@ -26,7 +27,9 @@ SCALING_DISABLED = "ScalingDisabled"
 
 
 def has_fresh_samples(view: ServiceView) -> bool:
-    """Return whether the policy's selector matches at least one instance with fresh metrics."""
+    """Return whether the policy's selector matches at least one instance with fresh metrics, or behind a gateway."""
+    if view.serving and known(view.service.traffic) is not None and not reports_own_rate(view):
+        return True
     defined = {signal for i in view.service.instances for signal in i.signals}
     conclusive = defined - KUBELET_SIGNALS or defined
     return any(m.seen is not None and not conclusive.isdisjoint(m.facts.fresh) for m in view.fleet)

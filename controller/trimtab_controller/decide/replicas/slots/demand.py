@@ -1,0 +1,189 @@
+"""Compute the replicas of a service with slots from the gateways' counts.
+
+    replicas = arrivals per second x seconds that a request holds a slot x margin / slots of a replica
+
+The margin keeps the wait for a slot within the SLO, and covers a rise during one startup, or the backlog.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from math import ceil
+from typing import NamedTuple
+
+from trimtab_controller.decide.replicas.demand import MAX_REPLICAS, DemandEstimate
+from trimtab_controller.decide.replicas.due_jobs import due_jobs_floor
+from trimtab_controller.decide.replicas.floor import Floor, highest_floor
+from trimtab_controller.decide.replicas.rollout import is_rolling_out
+from trimtab_controller.decide.replicas.slots import limits, queueing
+from trimtab_controller.decide.replicas.slots.history import span_of, steady_arrivals
+from trimtab_controller.decide.replicas.slots.open_work import count_open_work
+from trimtab_controller.decide.replicas.slots.scope import missing_traffic
+from trimtab_controller.decide.replicas.slots.speed import SLOW_REQUEST_FACTOR, has_known_slots, slots_per_replica
+from trimtab_controller.decide.replicas.slots.surges import RESERVE_SECONDS, update_surges
+from trimtab_controller.decide.replicas.stabilization import STABILIZATION_SECONDS
+from trimtab_controller.decide.stats import sliding_window_max
+from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.plan import ReplicaCapacity, SlotCalculation
+from trimtab_controller.model.reason import Code, Reason
+from trimtab_controller.model.replicas_state import ReplicasState
+from trimtab_controller.model.slots_state import SlotsState
+
+BUDGET_SHARE = 0.5
+"""The part of the SLO's error budget for waits under a steady load. The rest is for surges."""
+GROWTH_PER_SECOND = 0.3 / 600.0
+"""How fast the load may rise unannounced during a startup. Higher costs replicas where startups are slow."""
+DRAIN_STARTUP_SHARE = 0.25
+"""A backlog gets at least this share of a startup time to drain. Less starts replicas that find it gone."""
+MIN_SLACK = 0.2
+"""The shortest wait to plan for, in request durations. Less adds replicas that hardly shorten any response."""
+DEFAULT_SLACK = 1.0
+"""The wait to plan for, in request durations, if even a mean request takes longer than the target."""
+UNPROVEN_THROUGHPUT = 1.5
+"""A scale-down gives a replica with several slots at most this multiple of what it has served, in case it has fewer."""
+
+
+class Sizing(NamedTuple):
+    """The replicas for the current load.
+
+    Args:
+        steady_replicas: the part of the floor that the arrival rate needs, without the backlog.
+        busy_replicas: the replicas that the arrivals and the backlog fill, without a margin.
+        held: why the floor is lower than the arithmetic asks for, if it is.
+    """
+
+    floor: Floor
+    steady_replicas: int
+    busy_replicas: float
+    arrival_rps: float
+    calculation: SlotCalculation | None
+    held: Reason | None = None
+
+
+def size_fleet(view: ServiceView, state: SlotsState, warm_up_seconds: float) -> Sizing:
+    """Return the replicas that the arrivals and the backlog need, as far as more replicas can help."""
+    work = count_open_work(view, state)
+    requests = work.running + work.waiting
+    at_once = ceil(requests / slots_per_replica(state))
+    if state.speed.request_seconds:
+        sizing = _size_for_load(view, state, 0.0 if work.is_blocked else work.waiting, at_once, warm_up_seconds)
+    else:
+        sizing = Sizing(Floor(at_once, Code.OpenWork(requests=requests, replicas=at_once)), 0, at_once, 0.0, None)
+    limit = limits.growth_limit(view, state, work, sizing.arrival_rps)
+    if limit is None or limit.replicas >= sizing.floor.replicas:
+        return sizing
+    return sizing._replace(
+        floor=Floor(limit.replicas, sizing.floor.reason.and_(limit.reason)),
+        steady_replicas=min(sizing.steady_replicas, limit.replicas),
+        busy_replicas=min(sizing.busy_replicas, limit.replicas),
+        held=limit.reason,
+    )
+
+
+def _size_for_load(
+    view: ServiceView, state: SlotsState, waiting: float, at_once: int, warm_up_seconds: float
+) -> Sizing:
+    """Size a fleet whose request duration is known. `at_once` replicas could run all open work now."""
+    slo = view.policy.spec.slo
+    slots = slots_per_replica(state)
+    seconds = state.speed.request_seconds
+    slack = max(slo.latency / seconds - SLOW_REQUEST_FACTOR, MIN_SLACK) if seconds < slo.latency else DEFAULT_SLACK
+    arrivals, span_seconds = steady_arrivals(state.spans)
+    # Requests that arrive together are a backlog, not a rate, so they are spread over the time that they may wait.
+    rps = max(
+        arrivals / max(span_seconds, slack * seconds), _sustained_rps(state, slack * seconds, arrivals, span_seconds)
+    )
+    rps *= _own_share(view)
+    busy_slots = min(rps * seconds * (1.0 + GROWTH_PER_SECOND * warm_up_seconds), MAX_REPLICAS)
+    steady = queueing.replicas_for(busy_slots, slots, slack, BUDGET_SHARE * (1.0 - slo.quantile))
+    if span_seconds < seconds:  # too short to tell a new rate from a single burst
+        steady = min(steady, max(at_once, ceil(rps * seconds / slots)))
+    drain_seconds = max(slack * seconds - warm_up_seconds, slack * seconds / 2.0, DRAIN_STARTUP_SHARE * warm_up_seconds)
+    backlog_slots = waiting * seconds / drain_seconds
+    replicas = max(steady, min(ceil((busy_slots + backlog_slots) / slots), at_once))
+    margin = replicas * slots / (rps * seconds) if rps else 1.0
+    calculation = SlotCalculation("requests/s", rps, margin, slots / seconds, replicas, seconds, slots, round(waiting))
+    reason = Code.SlotDemand(rate=rps, seconds=seconds, waiting=waiting, slots=slots, needed=replicas)
+    busy_replicas = min((rps * seconds + backlog_slots) / slots, replicas)
+    return Sizing(Floor(replicas, reason), steady, busy_replicas, rps, calculation)
+
+
+def _sustained_rps(state: SlotsState, wait_seconds: float, arrivals: float, span_seconds: float) -> float:
+    """Return as much of the latest rate as a whole waiting time confirms. Many arrivals make that rate's span short."""
+    span = span_of(state.spans, seconds=wait_seconds)
+    confirmed_rps = max(span.arrived / max(span.seconds, wait_seconds), span.finished / span.seconds)
+    return min(arrivals / span_seconds, confirmed_rps)
+
+
+def _own_share(view: ServiceView) -> float:
+    """Return the scaled workload's share of the servers, beside canaries."""
+    others = sum(instance.serving and instance.name in view.service.others for instance in view.service.instances)
+    return len(view.serving) / (len(view.serving) + others) if view.serving else 1.0
+
+
+def backlog_floor(view: ServiceView, state: SlotsState | None, warm_up_seconds: float) -> Floor | None:
+    """Return the replicas for requests that pile up, which the capacity model sees only once they have finished."""
+    if state is None or not state.spans or not limits.has_queue(state, count_open_work(view, state)):
+        return None
+    return size_fleet(view, state, warm_up_seconds).floor
+
+
+def estimate_slot_demand(
+    view: ServiceView, state: ReplicasState, slots: SlotsState, warm_up_seconds: float
+) -> tuple[DemandEstimate, SlotsState]:
+    """Estimate the replicas that the load needs, and update the stabilization window."""
+    sizing = size_fleet(view, slots, warm_up_seconds)
+    hold_seconds = max(STABILIZATION_SECONDS, warm_up_seconds)
+    current = 0 if view.scale is None else view.scale.spec_replicas
+    earlier_needs = slots.needs or ((view.now, current),)  # a fleet keeps its size while the rule first watches it
+    surges = update_surges(view, slots, sizing.steady_replicas)
+    if view.scale is not None and not current:
+        earlier_needs = surges = ()
+    needs = sliding_window_max(earlier_needs, sizing.steady_replicas, view.now, hold_seconds)
+    kept = min(int(needs[0][1]), max(current, sizing.floor.replicas))
+    why_kept = Code.RecentDemand(replicas=kept, minutes=hold_seconds / 60.0)
+    if surges and min(surges[0][1], current) > kept:
+        kept = min(int(surges[0][1]), current)
+        why_kept = Code.SurgeReserve(replicas=kept, minutes=(surges[0][0] + RESERVE_SECONDS - view.now) / 60.0)
+    if is_rolling_out(view, stalled_after_seconds=warm_up_seconds + STABILIZATION_SECONDS):
+        kept = max(kept, state.recent_demand.stabilized_replicas)
+        why_kept = Code.RollingOut(replicas=kept)
+    proven = min(_proven_replicas(slots, sizing.arrival_rps), current)
+    for_due_jobs = due_jobs_floor(view, sizing.busy_replicas, warm_up_seconds)
+    calculation = sizing.calculation
+    estimate = DemandEstimate(
+        floor=highest_floor((sizing.floor, for_due_jobs)),
+        missing=_missing_data(view, slots),
+        state=replace(state.recent_demand, stabilized_replicas=max(kept, proven)),
+        min_replicas_for_load=ceil(sizing.busy_replicas),
+        stabilization_reason=why_kept if kept > sizing.floor.replicas else None,
+        in_flight_target=slots.slots,
+        due_jobs_floor=for_due_jobs,
+        calculation=calculation,
+        capacity=None if calculation is None else ReplicaCapacity(calculation.capacity, has_known_slots(slots)),
+        load_replicas=max(sizing.busy_replicas, 0 if for_due_jobs is None else for_due_jobs.replicas),
+        peak_replicas=sizing.busy_replicas,
+        held=sizing.held,
+    )
+    return estimate, replace(slots, needs=needs, surges=surges)
+
+
+def _proven_replicas(state: SlotsState, arrival_rps: float) -> int:
+    """Return the replicas that can serve a rate even if most of their slots add no throughput."""
+    speed = state.speed
+    return (
+        ceil(arrival_rps / max(UNPROVEN_THROUGHPUT * speed.peak_rps, 1.0 / speed.request_seconds)) if arrival_rps else 0
+    )
+
+
+def _missing_data(view: ServiceView, state: SlotsState) -> str:
+    """Describe the missing data that forbids a scale-down; empty if there is none."""
+    if missing := missing_traffic(view) or "; ".join(view.level.missing):
+        return missing
+    if not view.serving:
+        return str(Code.NoneReady())
+    if limits.is_failing(state):
+        return "how long requests take: most of them fail"
+    if not state.speed.request_seconds and state.reading.open_requests:
+        return "how long requests take: none has finished yet"
+    return ""

@@ -1,0 +1,61 @@
+"""Limit the growth of a fleet whose open work piles up for another reason than a lack of replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import ceil
+
+from trimtab_controller.decide.replicas.floor import Floor
+from trimtab_controller.decide.replicas.slots import speed
+from trimtab_controller.decide.replicas.slots.history import span_of
+from trimtab_controller.decide.replicas.slots.open_work import OpenWork
+from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.slots_state import SlotsState
+
+UNPROVEN_GROWTH = 2
+"""How far a fleet may multiply while no request succeeds. Higher serves long jobs sooner, and wastes more on a hang."""
+MIN_UNPROVEN_REPLICAS = 4
+"""The same for a fleet of one replica or none."""
+
+
+def growth_limit(view: ServiceView, state: SlotsState, work: OpenWork, arrival_rps: float) -> Floor | None:
+    """Return the most replicas that the load may ask for, or None if nothing speaks against more."""
+    return min(_limits(view, state, work, arrival_rps), key=lambda limit: limit.replicas, default=None)
+
+
+def has_queue(state: SlotsState, work: OpenWork) -> bool:
+    """Return whether requests wait for each other, as far as that shows while the slots are only assumed."""
+    fastest_seconds = state.speed.fastest_seconds
+    is_contended = speed.seconds_on_server(state) > speed.CONTENTION_FACTOR * fastest_seconds > 0.0
+    is_refusing = bool(state.spans and state.spans[0].refused)
+    return work.waiting > work.running or (work.waiting > 0 and is_contended) or is_refusing
+
+
+def is_failing(state: SlotsState) -> bool:
+    """Return whether most of the last minute's requests have failed, so that their duration says nothing."""
+    recent = span_of(state.spans, seconds=60.0)
+    return 2 * recent.failed > recent.finished
+
+
+def _limits(view: ServiceView, state: SlotsState, work: OpenWork, arrival_rps: float) -> Iterator[Floor]:
+    """Yield each limit that applies."""
+    current = len(view.serving) if view.scale is None else view.scale.spec_replicas
+    measured = state.speed
+    if work.is_blocked:
+        yield Floor(current, Code.BacklogBlocked(waiting=work.waiting, free=work.free_slots))
+    if not speed.has_known_slots(state) and not has_queue(state, work):
+        yield Floor(current, Code.SlotsNotKnown())
+    if not measured.request_seconds or not view.serving or is_failing(state) or _has_stopped(state, work):
+        replicas = max(UNPROVEN_GROWTH * state.working_replicas, MIN_UNPROVEN_REPLICAS)
+        yield Floor(replicas, Code.NothingSucceeds(replicas=replicas))
+    if speed.is_slowed_down(view, state):
+        replicas = max(ceil(speed.SLOWDOWN_FACTOR * arrival_rps / measured.peak_rps), MIN_UNPROVEN_REPLICAS)
+        yield Floor(replicas, Code.RequestsSlowedDown(seconds=measured.request_seconds, replicas=replicas))
+
+
+def _has_stopped(state: SlotsState, work: OpenWork) -> bool:
+    """Return whether requests run, but none has finished in the time that one has taken."""
+    seconds = state.speed.fastest_seconds * speed.SLOWDOWN_FACTOR or state.speed.request_seconds
+    silent = [span for span in state.spans if not span.finished]
+    return bool(work.running and silent) and silent[-1].slot_seconds >= seconds * work.running / 2.0

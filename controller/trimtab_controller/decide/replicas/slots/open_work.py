@@ -1,0 +1,55 @@
+"""Count the replicas that open work needs, so that no scale-down cuts it."""
+
+from __future__ import annotations
+
+from math import ceil
+from typing import NamedTuple
+
+from trimtab_controller.decide.replicas.floor import Floor
+from trimtab_controller.decide.replicas.slots.speed import slots_per_replica
+from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.slots_state import SlotsState
+from trimtab_controller.model.snapshot import known
+
+DEFAULT_GRACE_SECONDS = 30.0
+"""Kubernetes' default. A stopping pod finishes shorter requests by itself."""
+
+
+class OpenWork(NamedTuple):
+    """The requests and jobs that hold a slot, those that wait anywhere, and the slots that are free."""
+
+    running: float
+    waiting: float
+    free_slots: float
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether work waits although most slots are free, as in a paused queue or under a concurrency limit."""
+        return self.waiting > self.free_slots > self.running
+
+
+def count_open_work(view: ServiceView, state: SlotsState) -> OpenWork:
+    """Split the open work into what runs and what waits."""
+    traffic = known(view.service.traffic)
+    slots = slots_per_replica(state) * state.reading.replicas
+    if traffic is None:
+        return OpenWork(0.0, 0.0, slots)
+    workers = known(view.service.queue)
+    direct = 0 if workers is None else max(workers.in_flight - traffic.open_leased, 0)
+    running = min(traffic.running + direct, slots)
+    return OpenWork(running, traffic.open_requests + direct + state.reading.queued - running, slots - running)
+
+
+def open_work_floor(view: ServiceView, state: SlotsState | None) -> Floor | None:
+    """Return how many of the current replicas the open work needs. It never asks for a new one."""
+    traffic = known(view.service.traffic)
+    if state is None or traffic is None or view.scale is None:
+        return None
+    work = count_open_work(view, state)
+    requests = work.running if work.is_blocked else work.running + work.waiting
+    replicas = 0 if state.slots is None else ceil(requests / state.slots)
+    if traffic.longest_seconds > DEFAULT_GRACE_SECONDS:  # a request cannot move to a free slot of another pod
+        replicas = max(replicas, sum(server.running > 0 for server in traffic.endpoints.values()))
+    replicas = min(replicas, view.scale.spec_replicas)
+    return Floor(replicas, Code.OpenWork(requests=requests, replicas=replicas)) if replicas else None

@@ -1,0 +1,100 @@
+"""Follow a service's traffic at the gateways, and decide whether that traffic can size its fleet."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from math import sqrt
+
+from trimtab_common.signals import Signal
+from trimtab_controller.decide.replicas.slots import history
+from trimtab_controller.decide.replicas.slots.speed import has_known_slots, measure_speed, slots_per_replica
+from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.replicas_state import ReplicasState
+from trimtab_controller.model.slots_state import SlotsState
+from trimtab_controller.model.snapshot import Unknown, known
+
+BYPASS_WINDOWS = (1.0, 5.0, 20.0)
+"""The spans, in rate windows, over which both counts are compared. Short ones show a surge, and long ones a trickle."""
+BYPASS_DEVIATIONS = 2.0
+"""A smaller excess of the servers' count, in standard deviations, may come from Prometheus' extrapolation."""
+
+
+def track_traffic(view: ServiceView, before: SlotsState | None) -> SlotsState | None:
+    """Add this tick's reports to the state. Return None for an LLM, and for a service that no gateway reports."""
+    if view.policy.spec.is_llm or view.policy.spec.scaling is None:
+        return None
+    traffic = known(view.service.traffic)
+    if traffic is None:
+        is_remembered = before is not None and view.now - before.reading.at < history.HISTORY_SECONDS
+        return replace(before, complete_since=None) if before is not None and is_remembered else None
+    reading = history.take_reading(view, traffic, None if before is None else before.reading)
+    before = before or SlotsState(reading, working_replicas=len(view.serving))
+    complete_since = view.now if before.complete_since is None or not view.watched else before.complete_since
+    state = replace(
+        before,
+        reading=reading,
+        slots=max(traffic.slots, 1.0) if traffic.slots else before.slots,
+        complete_since=complete_since if traffic.is_complete else None,
+    )
+    latest = history.counts_between(view, before.reading, reading, slots_per_replica(state))
+    if latest is None:
+        return state
+    state = replace(state, spans=history.extend_spans(state.spans, latest))
+    if latest.finished > latest.failed or not (latest.arrived or reading.open_requests or reading.queued):
+        state = replace(state, working_replicas=len(view.serving))
+    return replace(state, speed=measure_speed(view, state))
+
+
+def reports_own_rate(view: ServiceView) -> bool:
+    """Return whether the policy reads a request rate from the servers."""
+    return Signal.RATE in view.policy.spec.measured_signals
+
+
+def is_sized_by_slots(view: ServiceView, state: ReplicasState) -> bool:
+    """Return whether this rule replaces the capacity model, which is better where only the servers know enough."""
+    slots = state.slots
+    if slots is None:
+        return False
+    if not reports_own_rate(view):
+        return True
+    is_reported = slots.complete_since is not None and slots.reading.totals.arrivals > 0
+    is_trusted = has_known_slots(slots) and state.crashes.episode is None
+    return is_reported and is_trusted and not _is_bypassed(view, slots)
+
+
+def without_optional_metrics(view: ServiceView) -> ServiceView:
+    """Return the view in which the servers' metrics are missed only if they could show a bypass."""
+    misses_servers = reports_own_rate(view) or not view.service.instances_complete
+    return view if misses_servers else replace(view, level=replace(view.level, missing=()))
+
+
+def _is_bypassed(view: ServiceView, state: SlotsState) -> bool:
+    """Return whether the servers count clearly more requests than the gateways have sent them."""
+    window_seconds = view.policy.spec.signals.window
+    for windows in BYPASS_WINDOWS:
+        span = history.span_of(state.spans, seconds=windows * window_seconds)
+        sent = _finished_within(state, span.seconds + 2.0 * window_seconds)  # the servers' rates lag
+        sent += state.reading.open_requests  # some servers count a request when it arrives
+        if span.served > sent + BYPASS_DEVIATIONS * sqrt(sent + 1.0):
+            return True
+    return False
+
+
+def _finished_within(state: SlotsState, seconds: float) -> float:
+    """Return the requests that have finished in this time, interpolated between two spans."""
+    longer = history.span_of(state.spans, seconds=seconds)
+    shorter = next((span for span in reversed(state.spans) if span.seconds < seconds), longer)
+    if shorter is longer:
+        return longer.finished
+    share = (seconds - shorter.seconds) / (longer.seconds - shorter.seconds)
+    return shorter.finished + share * (longer.finished - shorter.finished)
+
+
+def missing_traffic(view: ServiceView) -> str:
+    """Describe why some of the traffic may not be counted; empty if all of it is."""
+    service = view.service
+    for name, reading in (("gateways", service.traffic), ("queue", service.queue), ("jobs", service.jobs)):
+        if isinstance(reading, Unknown):
+            return f"{name}: {reading.reason}"
+    traffic = known(service.traffic)
+    return "no gateway reports this service's traffic" if traffic is None else traffic.missing

@@ -1,0 +1,33 @@
+"""Keep the replicas of a surge that has spent the error budget, since they would be too late for the next one too."""
+
+from __future__ import annotations
+
+from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE
+from trimtab_controller.decide.replicas.slots.history import span_of, steady_arrivals
+from trimtab_controller.decide.stats import sliding_window_max
+from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.slots_state import SlotsState
+
+SURGE_FACTOR = 1.5
+"""A surge has this multiple of the mean rate of the last half hour. Lower also keeps replicas after a slow rise."""
+MIN_SURGE_SECONDS = 60.0
+"""A surge's rate covers at least this time. Shorter keeps replicas for noise."""
+RESERVE_SECONDS = 70 * 60.0
+"""How long the replicas stay. That covers an hourly peak, and is wasted if the surge does not return."""
+
+
+def update_surges(view: ServiceView, state: SlotsState, replicas: int) -> tuple[tuple[float, float], ...]:
+    """Return the sliding-window maximum of the surges' replicas. A surge that the reserve serves renews it."""
+    surges = tuple(surge for surge in state.surges if surge[0] > view.now - RESERVE_SECONDS)
+    arrivals, seconds = steady_arrivals(state.spans)
+    slo = view.policy.spec.slo
+    if not arrivals or not slo.sets_latency_target or state.speed.request_seconds >= slo.latency:
+        return surges
+    history = state.spans[-1]
+    lasting = span_of(state.spans, seconds=MIN_SURGE_SECONDS)
+    rps = min(arrivals / seconds, lasting.arrived / lasting.seconds)
+    is_surge = rps > SURGE_FACTOR * history.arrived / history.seconds
+    budget = max((1.0 - slo.quantile) * history.arrived, MIN_REQUESTS_FOR_EVIDENCE)
+    if is_surge and (surges or history.late + history.refused > budget):
+        return sliding_window_max(surges, round(replicas * rps * seconds / arrivals), view.now, RESERVE_SECONDS)
+    return surges
