@@ -40,7 +40,7 @@ class TrimtabBehindGateway:
 
     def __init__(self, scene: Scene, slots: int | None, **sections: Any) -> None:
         document = init_document(scene)
-        document["spec"]["signals"] = {"preset": "kubernetes"}
+        del document["spec"]["signals"]
         document["spec"] |= sections
         self.policy = LoadPolicy.model_validate(document)
         self.state = PolicyState()

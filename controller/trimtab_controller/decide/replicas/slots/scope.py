@@ -47,7 +47,8 @@ def track_traffic(view: ServiceView, before: SlotsState | None) -> SlotsState | 
 
 def reports_own_rate(view: ServiceView) -> bool:
     """Return whether the policy reads a request rate from the servers."""
-    return Signal.RATE in view.policy.spec.measured_signals
+    spec = view.policy.spec
+    return spec.has_signals and Signal.RATE in spec.measured_signals
 
 
 def is_sized_by_slots(view: ServiceView, state: ReplicasState) -> bool:
