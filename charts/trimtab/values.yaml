@@ -8,7 +8,7 @@ env: {}
 # `kubectl create configmap trimtab-policies --from-file=FOLDER`.
 policies: {}
 
-# Components from manifests/components: dashboard, gateway, gateway-autoscaling, known-names, leader-election, monitoring, network-policy, redis, redis-password, shares.
+# Components from manifests/components: dashboard, deletion-cost, gateway, gateway-autoscaling, known-names, leader-election, monitoring, network-policy, redis, redis-password, shares.
 components: []
 
 # Run a Redis with a volume, in place of TRIMTAB_REDIS_URL. Its password is the key `password` of the existing Secret trimtab-redis.

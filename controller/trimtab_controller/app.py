@@ -30,6 +30,7 @@ from trimtab_common.policy.store import PolicySet, PolicyStore
 from trimtab_common.settings import Settings
 from trimtab_controller.act.actor import Actor
 from trimtab_controller.act.bounds_watch import BoundsWatch
+from trimtab_controller.act.deletion_costs import DeletionCosts
 from trimtab_controller.act.hpa_restore import Restorer
 from trimtab_controller.act.policy_backup import PolicyBackup
 from trimtab_controller.clients.redis import connect as connect_redis
@@ -402,7 +403,11 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
 
 
 def _add_watches(app: App, kube: KubeApi, installation: str, closing: contextlib.ExitStack) -> None:
-    """Add what restores lowered HPA bounds and republishes rankings between ticks, and register their shutdown."""
+    """Add what keeps deletion costs, HPA bounds and rankings current between ticks, and register their shutdown."""
+    app.loop.deletion_costs = DeletionCosts(
+        kube, app.loop.observer.read_traffic, lambda text: app.log.warning("deletion costs", message=text), app.clock
+    )
+    closing.callback(app.loop.deletion_costs.close)
     app.bounds_watch = BoundsWatch(
         kube,
         identity=app.settings.identity,

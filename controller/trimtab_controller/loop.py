@@ -11,6 +11,7 @@ from trimtab._clock import SYSTEM_CLOCK
 from trimtab_common.deadline import Deadline
 from trimtab_common.policy.schema import LoadPolicy, Mode
 from trimtab_controller.act.actor import Actor
+from trimtab_controller.act.deletion_costs import DeletionCosts
 from trimtab_controller.clients.state_codec import decode_state
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.gpu_pools.controller import share_gpu_pools
@@ -30,6 +31,8 @@ Planned = Sequence[tuple[LoadPolicy, Plan]]
 
 OBSERVE_SHARE = 0.5
 """The share of a tick that observing may take. The rest is reserved, so that a hanging read never costs a write."""
+DELETION_COSTS_SHARE = 0.25
+"""The share of the remaining time that patching pods may take. More would let a slow webhook delay the other writes."""
 
 
 @dataclass(slots=True)
@@ -44,6 +47,7 @@ class Loop:
     on_snapshot: Sequence[Callable[[Sequence[LoadPolicy], Snapshot], None]] = ()
     """Callbacks that pass each tick's snapshot to the per-second limiter."""
     warm_start: WarmStartLoader | None = None
+    deletion_costs: DeletionCosts | None = None
     states: dict[str, PolicyState] = field(default_factory=dict)
     acted: set[str] = field(default_factory=set)
     """The policies that this replica has acted on since it leads."""
@@ -66,6 +70,10 @@ class Loop:
         ]
         remembered = led & self.states.keys()
         states = [(policy, self.states[policy.key]) for policy in policies if policy.key in remembered]
+        if self.deletion_costs and fence:  # first, since an HPA may act on a lowered bound at once
+            until = _partial_deadline(deadline, DELETION_COSTS_SHARE)
+            for policy, plan in planned:
+                self.deletion_costs.update(policy, plan, snapshot.services[policy.key], fence, until)
         outcomes = self.actor.act(enforced, fence, deadline, states) if self.actor and fence else ()
         acted = frozenset(policy.key for policy, _ in enforced)
         plans = apply_outcomes((plan for _, plan in planned), outcomes)
@@ -83,6 +91,8 @@ class Loop:
         """Drop the state of every policy whose key is not in `kept`."""
         retain_only(kept, self.states)
         self.acted.intersection_update(kept)
+        if self.deletion_costs:
+            self.deletion_costs.retain_only(kept)
 
     def _detect_leader_change(self) -> None:
         """Distrust the local state after a change of epoch, because another leader may have stored a newer one."""

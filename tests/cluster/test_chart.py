@@ -285,6 +285,15 @@ def test_the_pod_monitor_scrapes_the_picker_and_envoy(helm):
     assert f"--metrics-listen=0.0.0.0:{ports[endpoint['port']]}" in picker_of(chart)["args"]
 
 
+def test_only_the_deletion_cost_component_lets_the_controller_patch_pods_in_other_namespaces(helm):
+    name = "trimtab-deletion-cost"
+    assert name not in helm("template", "trimtab", CHART, namespaces=["models"])
+    chart = objects(helm("template", "trimtab", CHART, namespaces=["models"], components=["deletion-cost"]))
+    rules = [{"apiGroups": [""], "resources": ["pods"], "verbs": ["patch"]}]
+    assert chart["Role", "models", name]["rules"] == chart["Role", None, name]["rules"] == rules
+    assert chart["RoleBinding", "models", name]["subjects"] == chart["RoleBinding", "models", "trimtab"]["subjects"]
+
+
 def test_other_namespaces_get_a_role_bound_to_the_controllers_service_account(helm, namespace):
     chart = objects(helm("template", "trimtab", CHART, namespaces=["models"]))
     role = yaml.safe_load((ROOT / "manifests" / "managed-namespace" / "role.yaml").read_text().partition("---")[0])

@@ -40,8 +40,12 @@
   {{- end }}
 {{- end }}
 
+{{- $roles := .Files.Get "manifests/managed-namespace/role.yaml" | splitList "\n---\n" }}
+{{- if has "deletion-cost" $components }}
+  {{- $roles = .Files.Get "manifests/managed-namespace/deletion-cost/role.yaml" | splitList "\n---\n" | concat $roles }}
+{{- end }}
 {{- range $namespace := .Values.namespaces }}
-  {{- range $.Files.Get "manifests/managed-namespace/role.yaml" | splitList "\n---\n" }}
+  {{- range $roles }}
     {{- $object := fromYaml . }}
     {{- $_ := set $object.metadata "namespace" $namespace }}
     {{- range $object.subjects }}{{ $_ := set . "namespace" $.Release.Namespace }}{{ end }}

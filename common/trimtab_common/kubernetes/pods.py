@@ -26,6 +26,9 @@ REVISION_LABELS = (
 """The labels that identify a pod's template, by precedence. A LeaderWorkerSet's pods also have the last one, which
 differs between its groups and ignores the workers' template.
 """
+DELETION_COST = "controller.kubernetes.io/pod-deletion-cost"
+OWN_DELETION_COST = "trimtab/deletion-cost"
+"""A copy of the cost that Trimtab wrote, which tells it from a user's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +39,8 @@ class Pod:
         workload: the owning workload, such as `Deployment/chat`; the pod's own name if it has no owner.
         ready_at: when it became ready after its start; None if it is not ready, or has restarted.
         last_ready_at: when it last became ready, also after a restart.
+        deletion_cost: the one that Trimtab has set; 0 without one, and None if someone else has set it.
+        unschedulable: the scheduler's message if it finds no node, which began at `unschedulable_since`.
         kserve: the KServe InferenceService that the pod serves, if any.
         extended_resources: what it requests of GPUs and other devices, by resource name.
     """
@@ -53,6 +58,9 @@ class Pod:
     last_ready_at: float | None = None
     restarts: int = 0
     extended_resources: Mapping[str, int] = field(default_factory=dict, hash=False)
+    deletion_cost: int | None = 0
+    unschedulable: str = ""
+    unschedulable_since: float | None = None
 
     @property
     def is_serving(self) -> bool:
@@ -116,6 +124,8 @@ def parse_pod(document: Mapping[str, Any]) -> Pod | None:
     # After a container restart, the Ready transition no longer measures the pod's startup time.
     restarts = sum(c.restartCount for c in (*(status.containerStatuses or ()), *(status.initContainerStatuses or ())))
     last_ready_at = _parse_timestamp(ready.lastTransitionTime) if ready and is_ready else None
+    unplaced = next((c for c in status.conditions or () if c.reason == "Unschedulable" and c.status == "False"), None)
+    unplaced_since = (unplaced.lastTransitionTime or metadata.creationTimestamp) if unplaced else None
     return Pod(
         name=metadata.name,
         uid=metadata.uid,
@@ -127,6 +137,9 @@ def parse_pod(document: Mapping[str, Any]) -> Pod | None:
         workload=_owning_workload(raw),
         kserve=(metadata.labels or {}).get("serving.kserve.io/inferenceservice", ""),
         labels=metadata.labels or {},
+        deletion_cost=_own_deletion_cost(metadata.annotations or {}),
+        unschedulable=(unplaced.message or "") if unplaced else "",
+        unschedulable_since=_parse_timestamp(unplaced_since),
         last_ready_at=last_ready_at,
         restarts=restarts,
         extended_resources=extended_resources(document.get("spec") or {}),
@@ -141,6 +154,14 @@ def _owning_workload(raw: RawPod) -> str:
     # Each roll-out of a Deployment has a ReplicaSet of its own.
     revision = (raw.metadata.labels or {}).get("pod-template-hash")
     return f"Deployment/{owner.name.removesuffix(f'-{revision}')}" if revision else f"{owner.kind}/{owner.name}"
+
+
+def _own_deletion_cost(annotations: Mapping[str, str]) -> int | None:
+    """Return the deletion cost that Trimtab has set; 0 without one, and None if someone else has set it."""
+    cost = annotations.get(DELETION_COST)
+    if cost is None:
+        return 0
+    return int(cost) if cost == annotations.get(OWN_DELETION_COST) and cost.isdecimal() else None
 
 
 def _parse_timestamp(text: str | None) -> float | None:

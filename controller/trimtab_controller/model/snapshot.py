@@ -70,6 +70,7 @@ class Instance:
         down: it has no pod, and its scrapes fail while those of others succeed. It is then not `ready` either.
         revision: identifies its pod's template, such as the label `pod-template-hash`; None if unknown.
         restarts: how often the containers of its pod have restarted.
+        deletion_cost: the one that Trimtab has set on its pod; 0 without one, and None if someone else has set it.
     """
 
     name: str
@@ -85,6 +86,7 @@ class Instance:
     down: bool = False
     revision: str | None = None
     restarts: int = 0
+    deletion_cost: int | None = 0
 
     def fresh_value(self, signal: Signal) -> float | None:
         """Return the instance's value of a required or optional signal, or None unless it is fresh."""

@@ -38,6 +38,7 @@ from trimtab_controller.model.snapshot import (
     known,
 )
 from trimtab_controller.model.state import read_only, retain_only
+from trimtab_controller.model.traffic import Traffic
 from trimtab_controller.observe.diagnosis.instance_warnings import (
     describe_unread_services,
     describe_unscraped_pods,
@@ -205,6 +206,11 @@ class Observer:
                 service, at=at, instances=instances, instances_complete=True, ready_pods=ready_pods
             )
         return refreshed, problems
+
+    def read_traffic(self, policies: Sequence[LoadPolicy]) -> dict[str, Traffic | None]:
+        """Read the gateways' reports between two ticks, by policy key. The next tick reports a failure."""
+        views, _ = read_redis(self._redis, policies, {policy.key for policy in policies})
+        return {key: known(view.traffic) for key, view in views.items()}
 
     def _add_namespace_pods(
         self,
@@ -425,4 +431,5 @@ def _build_instance(
         optional_signals=optional,
         revision=pod.revision,
         restarts=pod.restarts,
+        deletion_cost=pod.deletion_cost,
     )
