@@ -17,6 +17,7 @@ from trimtab_controller.commands.slo_text import format_slo
 from trimtab_controller.commands.table import format_value, table
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.slo_status import slo_report
+from trimtab_controller.model.snapshot import Snapshot
 from trimtab_controller.observe.diagnosis.role_warnings import describe_unused_prefill_pods, namespaces_with_roles
 from trimtab_controller.observe.diagnosis.shutdown import read_shutdown_warnings
 from trimtab_controller.observe.kubernetes.reader import read_pods
@@ -27,7 +28,7 @@ def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> i
     configure("console", "critical", sys.stderr)  # the plan itself is the output
     with build(settings, dry_run=True, daemon=False, clock=clock) as app:
         report = app.once(app.store.policies)
-        warnings = [*map(str, app.store.current.warnings), *_warnings_about_pods(app)]
+        warnings = [*map(str, app.store.current.warnings), *_warnings_about_pods(app, report.snapshot)]
     pools = pool_reports(report.plans)
     problems = (
         *(f"rejected: {fault}" for fault in app.store.current.faults),
@@ -52,15 +53,15 @@ def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> i
     return 1 if problems or report.bugs else 0
 
 
-def _warnings_about_pods(app: App) -> list[str]:
-    """Return the warnings about pods that get no requests, or that will cut streams when they stop."""
+def _warnings_about_pods(app: App, snapshot: Snapshot) -> list[str]:
+    """Return the warnings about pods that get no requests, or that will cut requests when they stop."""
     if app.kube is None:
         return []
     observer = app.loop.observer
     deadline = Deadline.after(2.0 * app.settings.kubernetes_timeout_seconds, app.clock)
     rosters = observer.membership.rosters
     pods = read_pods(app.kube, namespaces_with_roles(app.store.policies, rosters), deadline)
-    shutdown = read_shutdown_warnings(app.kube, app.store.policies, rosters, deadline)
+    shutdown = read_shutdown_warnings(app.kube, app.store.policies, rosters, snapshot.services, deadline)
     return [*observer.notices.values(), *describe_unused_prefill_pods(rosters, pods), *shutdown]
 
 

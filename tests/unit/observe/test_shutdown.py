@@ -5,7 +5,11 @@ import yaml
 from support.pages import ROOT
 
 from lab.manual import BLOCK
-from trimtab_controller.observe.diagnosis.shutdown import describe_faults, parse_shutdown
+from trimtab_common.signals import Signal
+from trimtab_controller.model.sample import Fresh
+from trimtab_controller.model.snapshot import Instance, Known, ServiceSnapshot
+from trimtab_controller.model.traffic import Traffic
+from trimtab_controller.observe.diagnosis.shutdown import describe_faults, longest_request_seconds, parse_shutdown
 
 SLEEP = {"sleep": {"seconds": 5}}
 DRAINS = ["--shutdown-timeout=60"]
@@ -55,3 +59,21 @@ def test_the_example_in_the_manual_gets_no_warning(policy):
     blocks = BLOCK.findall((ROOT / "docs" / "operate.md").read_text())
     (deployment,) = [yaml.safe_load(text) for _, text in blocks if "kind: Deployment" in text]
     assert remedies(policy(signals={"preset": "vllm"}), deployment["spec"]["template"]["spec"]) == []
+
+
+@pytest.mark.parametrize(
+    ("preset", "at_gateways", "at_servers", "slo", "grace"),
+    [
+        pytest.param("fastapi", 299.5, 1, {}, 305, id="the gateways' longest request"),
+        pytest.param("fastapi", 0, 100, {}, 105, id="the servers' latency"),
+        pytest.param("fastapi", 0, 0, {"latency": "2m"}, 125, id="the SLO without traffic"),
+        pytest.param("fastapi", 65, 0, {"latency": "2m"}, None, id="long enough"),
+        pytest.param("vllm", 300, 0, {}, 300, id="an LLM"),
+    ],
+)
+def test_the_grace_period_must_cover_the_longest_request(policy, preset, at_gateways, at_servers, slo, grace):
+    made = policy(signals={"preset": preset}, slo=slo)
+    server = Instance("a", None, {Signal.LATENCY: Fresh(at_servers, 1.0)})
+    service = ServiceSnapshot(made.key, 0.0, (server,), traffic=Known(Traffic(longest_seconds=at_gateways)))
+    faults = describe_faults(made, parse_shutdown(spec(), made), longest_request_seconds(made, service))
+    assert [int(fault.split()[-1]) for fault in faults] == ([grace] if grace else [])

@@ -1,10 +1,11 @@
-"""Read how the pods of LLM servers shut down, and describe the settings that will cut streams."""
+"""Read how the pods of model servers shut down, and describe the settings that will cut requests."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from math import ceil
 from typing import Any
 
 from trimtab_common.deadline import Deadline
@@ -12,6 +13,8 @@ from trimtab_common.errors import DependencyError
 from trimtab_common.kubernetes.client import KubeApi, resource_path
 from trimtab_common.kubernetes.pods import unfinished_pods
 from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
+from trimtab_controller.model.snapshot import ServiceSnapshot, known
 from trimtab_controller.observe.kubernetes.roster import Roster
 
 MANUAL = "docs/operate.md#graceful-shutdown-of-model-servers"
@@ -42,14 +45,18 @@ class Shutdown:
 
 
 def read_shutdown_warnings(
-    kube: KubeApi, policies: Sequence[LoadPolicy], rosters: Mapping[str, Roster], deadline: Deadline
+    kube: KubeApi,
+    policies: Sequence[LoadPolicy],
+    rosters: Mapping[str, Roster],
+    services: Mapping[str, ServiceSnapshot],
+    deadline: Deadline,
 ) -> list[str]:
-    """Return a warning for each fault in how an LLM policy's workloads shut down, judged by their newest pods."""
+    """Return a warning for each fault in how a policy's workloads shut down, judged by their newest pods."""
     warnings: list[str] = []
     specs: dict[str, Mapping[str, Raw]] = {}
     for policy in policies:
         roster = rosters.get(policy.key)
-        if not policy.spec.is_llm or roster is None or not roster.pods:
+        if roster is None or not roster.pods:
             continue
         namespace = policy.metadata.namespace
         if namespace not in specs:
@@ -58,10 +65,11 @@ def read_shutdown_warnings(
             except DependencyError as error:
                 specs[namespace] = {}
                 warnings.append(f"the shutdown settings of the pods in {namespace} were not checked: {error}")
+        longest_seconds = longest_request_seconds(policy, services[policy.key])
         newest = {pod.workload: pod.name for pod in sorted(roster.pods, key=lambda pod: pod.created_at or 0.0)}
         for workload, name in sorted(newest.items()):
             if spec := specs[namespace].get(name):
-                faults = describe_faults(policy, parse_shutdown(spec, policy))
+                faults = describe_faults(policy, parse_shutdown(spec, policy), longest_seconds)
                 warnings += [f"{policy.key}: warning: {workload} {fault} ({MANUAL})" for fault in faults]
     return warnings
 
@@ -76,10 +84,33 @@ def parse_shutdown(pod_spec: Raw, policy: LoadPolicy) -> Shutdown:
     )
 
 
-def describe_faults(policy: LoadPolicy, shutdown: Shutdown) -> Iterator[str]:
+def longest_request_seconds(policy: LoadPolicy, service: ServiceSnapshot) -> int:
+    """Return the longest recent request at the gateways, else the servers' latency, else `slo.latency`, else 0."""
+    traffic = known(service.traffic)
+    if traffic is not None and traffic.longest_seconds:
+        return ceil(traffic.longest_seconds)
+    signals = (Signal.LATENCY, Signal.LATENCY_QUANTILE)
+    latencies = (instance.fresh_value(signal) for instance in service.instances for signal in signals)
+    slo = policy.spec.slo
+    return ceil(max(filter(None, latencies), default=slo.latency if slo.sets("latency") else 0))
+
+
+def describe_faults(policy: LoadPolicy, shutdown: Shutdown, longest_seconds: int = 0) -> Iterator[str]:
     """Yield what will fail when such a pod stops, each with its remedy."""
+    if policy.spec.is_llm:
+        yield from _describe_cut_streams(policy, shutdown, longest_seconds)
+    elif shutdown.grace < longest_seconds:
+        yield (
+            f"is killed after {shutdown.grace} s, but its requests take up to {longest_seconds} s; "
+            f"set terminationGracePeriodSeconds to at least {longest_seconds + MIN_PRE_STOP_SECONDS}"
+        )
+
+
+def _describe_cut_streams(policy: LoadPolicy, shutdown: Shutdown, longest_seconds: int) -> Iterator[str]:
+    """Yield the faults of an LLM server's pod."""
     slo = policy.spec.slo
     stream_seconds = round(slo.latency) if slo.sets("latency") else LONG_STREAM_SECONDS
+    stream_seconds = max(stream_seconds, longest_seconds)
     pre_stop = shutdown.pre_stop
     timeout = shutdown.timeout or 0
     if pre_stop is not None and pre_stop < MIN_PRE_STOP_SECONDS:
@@ -93,7 +124,7 @@ def describe_faults(policy: LoadPolicy, shutdown: Shutdown) -> Iterator[str]:
     if policy.spec.signals.preset == "vllm" and shutdown.timeout == 0 and not may_drain_in_hook:
         yield f"runs vLLM with no shutdown timeout, so SIGTERM cuts streams; add --shutdown-timeout={stream_seconds}"
         timeout = stream_seconds
-    needed = (pre_stop or 0) + timeout
+    needed = max((pre_stop or 0) + timeout, longest_seconds)
     if shutdown.grace < needed:
         yield (
             f"is killed after {shutdown.grace} s, but preStop and the open streams need up to {needed} s; "
