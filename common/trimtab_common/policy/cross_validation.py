@@ -19,7 +19,7 @@ _MIN_MAX_FIELDS: Sequence[tuple[tuple[str, ...], str, str, int, int | None]] = (
 
 
 Claim = tuple[str, ...]
-"""Something that only one policy may use: a name, a workload or a queue."""
+"""Something that only one policy may use: a name or a workload."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ def check_preset_exists(source: PolicySource) -> Iterator[Fault]:
 def find_conflicts(
     sources: Sequence[PolicySource], holders: Mapping[Claim, tuple[str, str]]
 ) -> Iterator[PolicyConflict]:
-    """Yield a conflict for each policy whose name, workload or queue is already claimed by another.
+    """Yield a conflict for each policy whose name or workload is already claimed by another.
 
     Args:
         holders: the (file, key) of each claim's current holder, which keeps it. Otherwise the first policy wins.
@@ -128,12 +128,12 @@ def find_conflicts(
 
 
 def claims_of(source: PolicySource) -> Iterator[Claim]:
-    """Return the name, workload and queue that a policy claims exclusively."""
+    """Return the name and workload that a policy claims exclusively."""
     return ((what, *identity) for _, what, identity in _claims(source))
 
 
 def _claims(source: PolicySource) -> Iterator[tuple[Path, str, tuple[str, ...]]]:
-    """Yield the field path, kind and identity of each name, workload or queue that a policy claims."""
+    """Yield the field path, kind and identity of each name or workload that a policy claims."""
     namespace = source.get("metadata", "namespace") or "default"
     workload = ("spec", "scaling", "scaleTargetRef")
     kind = source.get(*workload, "kind") or "Deployment"
@@ -141,12 +141,6 @@ def _claims(source: PolicySource) -> Iterator[tuple[Path, str, tuple[str, ...]]]
         (("metadata", "name"), "name", (namespace, source.get("metadata", "name"))),
         ((*workload, "name"), "workload", (namespace, kind, source.get(*workload, "name"))),
     ]
-    spec = source.get("spec")
-    if isinstance(spec, dict) and "concurrency" in spec and not source.is_standalone:
-        queue = source.get("spec", "concurrency", "queue")
-        candidates.append(
-            (("spec", "concurrency", "queue"), "queue", (namespace, "model_requests" if queue is None else queue))
-        )
     for path, what, parts in candidates:
         if all(isinstance(part, str) for part in parts):
             yield path, what, parts

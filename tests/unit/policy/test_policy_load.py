@@ -315,13 +315,8 @@ SCALED = MINIMAL + "  concurrency: {}\n  scaling: {scaleTargetRef: {name: t}}\n"
         ),
         pytest.param(
             MINIMAL.replace("name: a,", "name: b,") + "  concurrency: {queue: model_requests}\n",
-            [
-                (
-                    "b.yaml:7: spec.concurrency.queue: two policies have the same queue, models/model_requests: "
-                    "this one in b.yaml and the one at a.yaml:7"
-                )
-            ],
-            id="queue-by-default",
+            [],
+            id="each-policy-has-its-own-queue-of-that-name",
         ),
         pytest.param(SCALED.replace("namespace: models", "namespace: other"), [], id="another-namespace"),
     ],
