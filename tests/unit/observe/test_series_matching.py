@@ -223,7 +223,7 @@ SLEEPS = {"scaleTargetRef": {"name": "svc"}, "minReplicas": 0, "idleAfter": "10m
     ("scaling", "broken", "expected"),
     [
         pytest.param(SLEEPS, {}, Fresh(0.0, 1.0), id="no request since its start"),
-        pytest.param(None, {}, Absent, id="of a policy that lets nothing sleep"),
+        pytest.param(None, {}, Fresh(0.0, 1.0), id="of a policy that lets nothing sleep"),
         pytest.param(
             SLEEPS, {"missing": ("http_request_duration_seconds_count",)}, Absent, id="the preset does not fit"
         ),
@@ -231,7 +231,7 @@ SLEEPS = {"scaleTargetRef": {"name": "svc"}, "minReplicas": 0, "idleAfter": "10m
         pytest.param(SLEEPS, {"values": {}}, Absent, id="the server does not answer"),
     ],
 )
-def test_a_server_that_was_never_used_may_sleep(policy, scaling, broken, expected):
+def test_a_server_that_was_never_used_has_a_rate_of_zero(policy, scaling, broken, expected):
     made = policy(signals={"preset": "fastapi"}, **({"scaling": scaling} if scaling else {}))
     metrics = metrics_of({})
     for name, value in broken.items():

@@ -242,16 +242,11 @@ def _idle_signals(metrics: PolicyMetrics, name: str, rate: float) -> set[Signal]
 
 
 def _may_be_unused(signal_query: SignalQuery, metrics: PolicyMetrics) -> bool:
-    """Return whether a missing request rate can be read as zero, for a service that can scale to zero.
+    """Return whether a missing request rate can be read as zero.
 
     Some counters have no series before the first request. The preset's required metrics must exist.
     """
-    return (
-        signal_query.measurement is Signal.RATE
-        and signal_query.preset is not None
-        and not metrics.missing
-        and signal_query.policy.spec.sleeps
-    )
+    return signal_query.measurement is Signal.RATE and signal_query.preset is not None and not metrics.missing
 
 
 def selector_text(policy: LoadPolicy) -> str:
