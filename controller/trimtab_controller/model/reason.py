@@ -117,6 +117,11 @@ class Code(Enum):
         "GPU pool {pool} has {gpus} GPUs, but the minReplicas of its models take {minimums}, so no replica is stopped; "
         "lower them, or enlarge the pool"
     )
+    GpuPoolShrunk = (
+        "GPU pool {pool} divides only {usable} of its {gpus} GPUs, because pods stay unschedulable; "
+        "check the nodes, and the Events of the Pending pods"
+    )
+    GpusWanted = "{policy} is waiting for its GPUs"
     GpusPerReplicaUnknown = "its pod template states no GPUs; set scaling.gpuPool.gpusPerReplica"
     RoomForRollout = "room for one more replica is kept for its rollout"
     OnlyObserved = "the policy has mode: observe"
@@ -174,6 +179,7 @@ class Code(Enum):
         "look for a slow dependency or hung servers, or raise slo.latency"
     )
     NotBelowHalf = "not below half of {per_instance} x {ready} ready instances"
+    NotBelowReady = "not below one request for each of {ready} ready instances"
     DefaultCeiling = "the adaptive limit is at its default ceiling, {limit}; set concurrency.max to choose another"
     FewInFlight = (
         "a replica has only {in_flight:.2g} requests in flight on average, so they hardly wait for each other; "

@@ -200,3 +200,20 @@ def test_an_adaptive_limit_without_max_stops_at_a_ceiling_that_is_reported_while
 
     assert f"{ceiling}; set concurrency.max" in held(ceiling).reason
     assert held(1) is None
+
+
+@pytest.mark.parametrize(
+    ("concurrency", "start", "jobs", "expected"),
+    [
+        pytest.param({"perInstance": 1}, 4, 0, 4, id="one slot"),
+        pytest.param({"perInstance": 1, "adaptive": True}, 4, 0, 4, id="one slot, adaptive"),
+        pytest.param({"perInstance": 1, "max": 3}, 3, 0, 3, id="the policy states less"),
+        pytest.param({"perInstance": 4}, 16, 16, 16, id="jobs"),
+        pytest.param({"perInstance": 4}, 8, 8, 16, id="jobs under a lowered limit"),
+        pytest.param({"perInstance": 4}, 16, 0, 8, id="no job runs"),
+    ],
+)
+def test_latency_leaves_no_server_idle_and_no_slot_unused_by_jobs(concurrency, start, jobs, expected):
+    rules = policy(concurrency=concurrency)
+    limits = ticks(SLOW, start, rules=rules, count=20, queue=queue(9, start - jobs), jobs=queue(0, jobs))
+    assert min(limits) == limits[-1] == expected

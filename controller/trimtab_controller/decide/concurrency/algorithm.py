@@ -118,11 +118,11 @@ def highest_limit(rules: Concurrency, ready: int) -> int:
 
 
 def lowest_adaptive_limit(rules: Concurrency, ready: int) -> int:
-    """Return half of the base limit, below which latency never lowers the limit.
+    """Return how far latency may lower the limit: to half of the base limit, and to one request for each server.
 
-    Otherwise an SLO that the service cannot meet at any load would throttle it down to `min`.
+    Otherwise an SLO that the service cannot meet at any load would throttle it down to `min`, and leave servers idle.
     """
-    return base_limit(rules, ready) // 2
+    return max(base_limit(rules, ready) // 2, min(ready, rules.max))
 
 
 def _clamp_limit(rules: Concurrency, limit: int, ready: int) -> int:

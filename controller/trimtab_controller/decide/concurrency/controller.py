@@ -21,7 +21,7 @@ from trimtab_controller.decide.proposal import Move, with_moves
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Overload, Plan
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.snapshot import Known, Unknown
+from trimtab_controller.model.snapshot import Known, Unknown, known
 from trimtab_controller.model.state import ConcurrencyState
 
 LIMIT = "limit"
@@ -81,15 +81,29 @@ def _propose_limit(
         after, why, state = next_limit(rules, view.policy.spec.slo, state, limit, ready=ready, period=period)
         held = why if missing else held
     since = state.since if after == limit else view.now
+    if _runs_jobs(view) and after <= (base := base_limit(rules, ready)):
+        # The servers' latency includes the jobs', for which nobody waits, until a window after the last has ended.
+        after = base
+        why = why if limit > base else instances
+        since = view.now if after != limit or view.level.slow or not rules.adaptive else since
     return Move(LIMIT, limit, after, why, held), replace(state, limit=after, ready=ready, since=since)
+
+
+def _runs_jobs(view: ServiceView) -> bool:
+    """Return whether HTTP jobs are on the servers."""
+    jobs = known(view.service.jobs)
+    return jobs is not None and jobs.in_flight > 0
 
 
 def _why_limit_is_held(view: ServiceView, rules: Concurrency, limit: int, ready: int) -> Reason | None:
     """Return why the limit cannot follow the load, if it is at a bound that the policy does not state."""
     slow = view.level.slow
     if slow is not None:
-        is_lowest = limit <= lowest_adaptive_limit(rules, ready)
-        return Code.NotBelowHalf(per_instance=rules.perInstance, ready=ready).and_(slow) if is_lowest else None
+        if limit > lowest_adaptive_limit(rules, ready) or _runs_jobs(view):
+            return None
+        if limit > base_limit(rules, ready) // 2:
+            return Code.NotBelowReady(ready=ready).and_(slow)
+        return Code.NotBelowHalf(per_instance=rules.perInstance, ready=ready).and_(slow)
     has_default_ceiling = rules.adaptive and "max" not in rules.model_fields_set
     if has_default_ceiling and limit == highest_limit(rules, ready) and is_binding(limit, _in_flight(view, limit)):
         return Code.DefaultCeiling(limit=limit)
