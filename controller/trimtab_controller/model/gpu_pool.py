@@ -17,6 +17,7 @@ class GpuUsage:
         gpus: the GPUs that those ask for; None if they state none. It differs from the product during a rollout.
         is_rolling_out: whether replicas of an earlier template are still to be replaced.
         needs_surge: whether its strategy lets no replica stop before a new one is ready.
+        unschedulable: those of `pods` that find no free GPUs, the first of them since `unschedulable_since`.
     """
 
     gpus_per_replica: int | None
@@ -24,6 +25,8 @@ class GpuUsage:
     gpus: int | None = None
     is_rolling_out: bool = False
     needs_surge: bool = False
+    unschedulable: int = 0
+    unschedulable_since: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -382,6 +382,7 @@ class ReplicaNeed:
         why_not_lower: set if no replica may be taken away.
         obstacle: set if its autoscaler must not be changed.
         overload: what to tell clients if it gets no more replicas.
+        may_sleep: whether it would scale to zero now for a member that waits.
     """
 
     minimum: int
@@ -393,6 +394,7 @@ class ReplicaNeed:
     why_not_lower: Reason | None = None
     obstacle: Reason | None = None
     overload: Overload | None = None
+    may_sleep: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -140,10 +140,12 @@ class GpuPoolState:
     Args:
         usage: its workload's GPUs when they were last known.
         other_gpus: those that workloads outside the pool used of its quota.
+        usable_gpus: the smaller size at which the pool was divided because of unschedulable pods, if it was.
     """
 
     usage: GpuUsage | None = None
     other_gpus: int = 0
+    usable_gpus: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -297,3 +297,11 @@ def test_without_idle_after_a_service_that_its_queue_wakes_may_stay_at_zero():
     in_use = Known(QueueView(0, 0, has_counters=True))
     (plan,), _ = play(lambda _: quiet(hpa=reads, scale=scale(0), queue=in_use), 0.0, of=of)
     assert not plan.desired_replicas
+
+
+@pytest.mark.parametrize("unread", ["scale", "hpa"])
+@pytest.mark.parametrize("is_ready", [False, True], ids=["starting", "serving"])
+def test_a_failed_read_neither_ends_nor_begins_a_cold_start(unread, is_ready):
+    service = quiet(rows=[instance("a", ready=is_ready)], ready_pods=None, **{unread: Unknown("timeout")})
+    plan, _ = decide(rules(), service, PolicyState())
+    assert plan.publish.asleep is not is_ready

@@ -6,6 +6,7 @@ from test_observe_kubernetes import HPAS, PODS, SCALE, SCALED_OBJECTS, read, sca
 
 from trimtab_common.errors import Denied, NotFound, Unreachable
 from trimtab_common.kubernetes.extended_resources import extended_resources, parse_count
+from trimtab_common.kubernetes.pods import parse_pod
 from trimtab_common.policy.gpu_pool import GpuPool, PoolMember
 from trimtab_common.policy.scaling import ScaleTarget
 from trimtab_controller.model.gpu_pool import GpuQuota, GpuUsage
@@ -248,3 +249,33 @@ def test_a_policy_outside_a_pool_costs_no_further_call(policy):
     kube, views, _ = read(alone, answers={HPAS: {"items": [scaler]}})
     assert [path for path, _ in kube.asked] == [HPAS, SCALE, PODS]
     assert views[alone.key].gpus == NotAsked()
+
+
+DRA = "gpu.nvidia.com.deviceclass.resource.k8s.io/devices"
+
+
+@pytest.mark.parametrize("resource", [GPU, DRA], ids=["the vendor's class", "stated"])
+def test_a_dra_quota_gives_the_size_of_the_pool(member, resource):
+    seen = view(member(resourceQuota="gpus", resource=resource), {QUOTA: quota({DRA: "8"}, {DRA: "3"})})
+    assert seen.gpu_quota == Known(GpuQuota(8, 3))
+
+
+def test_a_quota_for_another_device_class_is_named(member):
+    seen = view(member(resourceQuota="gpus", resource="amd.com/gpu"), {QUOTA: quota({DRA: "8"}, {DRA: "3"})})
+    assert f"set the GPU pool's resource to {DRA}" in seen.gpu_quota.reason
+
+
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        pytest.param(f"2 Insufficient {GPU}.", (1, 60.0), id="no GPU"),
+        pytest.param("2 cannot allocate all claims.", (1, 60.0), id="no DRA device"),
+        pytest.param("pod has unbound immediate PersistentVolumeClaims.", (0, None), id="another cause"),
+    ],
+)
+def test_only_a_pod_that_lacks_gpus_counts_as_unschedulable(message, expected):
+    raw = pod("a", 1, "Pending")
+    condition = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": message}
+    raw["status"]["conditions"] = [condition | {"lastTransitionTime": "1970-01-01T00:01:00Z"}]
+    usage = gpu_usage("Deployment", workload(1), [parse_pod(raw)], GPU, stated_gpus=None)
+    assert (usage.unschedulable, usage.unschedulable_since) == expected

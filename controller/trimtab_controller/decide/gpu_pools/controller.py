@@ -9,12 +9,14 @@ from dataclasses import replace
 from trimtab_common.policy.gpu_pool import GpuPool
 from trimtab_controller.decide.gpu_pools.allocation import Grant, allocate
 from trimtab_controller.decide.gpu_pools.apply_grant import POOL, apply_grant
+from trimtab_controller.decide.gpu_pools.early_sleep import choose_sleepers
+from trimtab_controller.decide.gpu_pools.lost_gpus import scheduled_claim, usable_gpus
 from trimtab_controller.decide.gpu_pools.member import Decision, Member, build_member, last_known_usage
 from trimtab_controller.decide.gpu_pools.shares import describe_allocation
 from trimtab_controller.model.plan import Actuator, Hold
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import Unknown, known
-from trimtab_controller.model.state import GpuPoolState
+from trimtab_controller.model.state import GpuPoolState, PolicyState
 
 
 def share_gpu_pools(decisions: Sequence[Decision]) -> tuple[list[Decision], list[Exception]]:
@@ -46,6 +48,8 @@ def _share_pool(pool: GpuPool, decisions: Sequence[Decision]) -> list[Decision]:
     members = [build_member(decision) for decision in decisions]
     gpus, other_gpus = _measure_pool(pool, members)
     problem = _find_problem(pool, gpus, members)
+    usable = None
+    sleepers: dict[int, str] = {}
     if gpus is None:
         grants = [_current_grant(member) for member in members]
     else:
@@ -53,16 +57,31 @@ def _share_pool(pool: GpuPool, decisions: Sequence[Decision]) -> list[Decision]:
         earlier = [decision.state.gpu_pool.other_gpus for decision in decisions if decision.state.gpu_pool]
         lasting_gpus = min([other_gpus, *earlier])
         claims = [member.effective_claim(may_lower=problem is None) for member in members]
-        grants = allocate(max(gpus - lasting_gpus, 0), claims, other_gpus - lasting_gpus)
+        available = max(gpus - lasting_gpus, 0)
+        if problem is None and (usable := usable_gpus(members, available)) is not None:
+            available = usable
+            claims = [scheduled_claim(member) for member in members]
+            problem = Code.GpuPoolShrunk(pool=pool.key, usable=usable, gpus=gpus)
+        grants = allocate(available, claims, other_gpus - lasting_gpus)
+        sleepers = choose_sleepers(available, members, claims)
     allocation = describe_allocation(pool.key, gpus, other_gpus, problem, list(zip(members, grants, strict=True)))
     return [
         replace(
             member.decision,
             plan=apply_grant(member, allocation),
-            state=replace(member.decision.state, gpu_pool=GpuPoolState(last_known_usage(member.decision), other_gpus)),
+            state=_next_state(member.decision, other_gpus, usable, sleepers.get(index, "")),
         )
-        for member in members
+        for index, member in enumerate(members)
     ]
+
+
+def _next_state(decision: Decision, other_gpus: int, usable: int | None, wanted_by: str) -> PolicyState:
+    """Return a member's state with the pool's readings, and with the policy for which it should sleep, if any."""
+    replicas = decision.state.replicas
+    if replicas.idle is not None:
+        replicas = replace(replicas, idle=replace(replicas.idle, wanted_by=wanted_by))
+    readings = GpuPoolState(last_known_usage(decision), other_gpus, usable)
+    return replace(decision.state, replicas=replicas, gpu_pool=readings)
 
 
 def _measure_pool(pool: GpuPool, members: Sequence[Member]) -> tuple[int | None, int]:

@@ -18,13 +18,13 @@ from trimtab_controller.decide.replicas import due_jobs, preconditions, schedule
 from trimtab_controller.decide.replicas.effective_spec import effective_scaling
 from trimtab_controller.decide.replicas.floor import Floor, highest_floor
 from trimtab_controller.decide.replicas.guards import MIN
-from trimtab_controller.decide.replicas.warmup import MIN_STARTUP_SAMPLES, warm_up_seconds
+from trimtab_controller.decide.replicas.warmup import DEFAULT_WARM_UP_SECONDS, MIN_STARTUP_SAMPLES, warm_up_seconds
 from trimtab_controller.decide.slo import list_instances
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Actuator, Change, Hold, HpaWrite, Plan, ScaleWrite
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import IdleState, ReplicasState, SleepRecord
-from trimtab_controller.model.snapshot import HpaView, Known, known
+from trimtab_controller.model.snapshot import HpaView, Known, Unknown, known
 from trimtab_controller.scaler import own_metric, sleep_marks
 from trimtab_controller.scaler.parse import ASLEEP
 from trimtab_controller.scaler.write_checks import parse_pause
@@ -52,7 +52,7 @@ def plan_sleep_and_wake(view: ServiceView, state: ReplicasState, plan: Plan) -> 
     # Where others serve beside the workload, such as a canary, requests go to them.
     rules = None if view.service.others else effective_scaling(view)
     if rules is None or scale is None or not isinstance(view.service.hpa, Known):
-        return plan, replace(state, idle=None)
+        return _keep_callers_waiting(plan, view, rules, state), replace(state, idle=None)
     warm_up = warm_up_seconds(rules.warmUp, state.warm_ups)
     scheduled = schedule.schedule_floor(rules, view.now, view.policy.spec.interval, warm_up)
     if scale.spec_replicas == 0:
@@ -70,6 +70,15 @@ def plan_sleep_and_wake(view: ServiceView, state: ReplicasState, plan: Plan) -> 
     if view.none_ready and rules.idleAfter is not None:  # a server is starting, so clients should wait
         plan = _announce_asleep(plan, view, rules, state, desired=max(plan.desired_replicas or 0, 1))
     return _plan_while_running(plan, view, rules, state, scheduled)
+
+
+def _keep_callers_waiting(plan: Plan, view: ServiceView, rules: Scaling | None, state: ReplicasState) -> Plan:
+    """Keep an empty ranking marked as asleep while the workload cannot be read, or a cold start's callers get 503."""
+    is_unread = isinstance(view.service.scale, Unknown) or isinstance(view.service.hpa, Unknown)
+    is_empty = view.none_ready or (plan.publish is not None and plan.publish.endpoints == ())
+    if rules is None or not (is_unread and is_empty):
+        return plan
+    return _announce_asleep(plan, view, rules, state, desired=plan.desired_replicas)
 
 
 def _keep_awake_under_keda(plan: Plan, view: ServiceView) -> Plan:
@@ -153,7 +162,13 @@ def _plan_while_running(
         return _keep_one_replica(plan), replace(state, idle=None)
     idle_seconds = view.now - idle.since
     unused = Code.Unused(seconds=idle_seconds)
-    if missing or idle_seconds < rules.idleAfter:
+    is_due = idle_seconds >= rules.idleAfter
+    if plan.need is not None and not missing and (is_due or _may_sleep_early(view, rules, state, idle_seconds)):
+        plan = replace(plan, need=replace(plan.need, may_sleep=True))
+        if idle.wanted_by:
+            is_due = True
+            unused = unused.and_(Code.GpusWanted(policy=idle.wanted_by))
+    if missing or not is_due:
         plan = _with_hold(_keep_one_replica(plan), unused.and_(Code.SleepsAfter(seconds=rules.idleAfter)))
         return plan, replace(state, idle=replace(idle, announced_ticks=0))
     pause = parse_pause(view.hpa.paused, view.now)
@@ -180,6 +195,15 @@ def _plan_while_running(
         state,
         idle=None if idle.announced_ticks >= MAX_ATTEMPTS else replace(idle, announced_ticks=idle.announced_ticks + 1),
     )
+
+
+def _may_sleep_early(view: ServiceView, rules: Scaling, state: ReplicasState, idle_seconds: float) -> bool:
+    """Return whether the service has been idle for one startup time, and has no session or unfetched task."""
+    traffic = known(view.service.traffic)
+    if traffic is not None and not all(work.is_idle for work in traffic.endpoints.values()):
+        return False
+    startup_seconds = wake_seconds(rules, state)
+    return idle_seconds >= (DEFAULT_WARM_UP_SECONDS if startup_seconds is None else startup_seconds)
 
 
 def _lower_keda_minimum(plan: Plan, view: ServiceView, scaled_object: HpaView, rules: Scaling, reason: Reason) -> Plan:
@@ -298,7 +322,9 @@ def _keep_one_replica(plan: Plan) -> Plan:
     return plan if plan.desired_replicas is None else replace(plan, desired_replicas=max(plan.desired_replicas, 1))
 
 
-def _announce_asleep(plan: Plan, view: ServiceView, rules: Scaling, state: ReplicasState, *, desired: int) -> Plan:
+def _announce_asleep(
+    plan: Plan, view: ServiceView, rules: Scaling, state: ReplicasState, *, desired: int | None
+) -> Plan:
     """Publish an empty ranking marked as asleep and a limit of 0, so that clients and the queue hold their requests."""
     publish = plan.publish
     if publish is not None:

@@ -17,6 +17,9 @@ LWS_NAME_LABEL = "leaderworkerset.sigs.k8s.io/name"
 _LWS_GROUP_LABEL = "leaderworkerset.sigs.k8s.io/group-index"
 _DEFAULT_DEPLOYMENT_STEP = "25%"
 """Kubernetes' default for both maxSurge and maxUnavailable."""
+_DRA_QUOTA_SUFFIX = ".deviceclass.resource.k8s.io/devices"
+_DRA_SHORTAGE = "cannot allocate all claims"
+"""What the scheduler says of a node without a free device for a pod's ResourceClaim."""
 
 Raw = Mapping[str, Any]
 
@@ -37,12 +40,15 @@ def gpu_usage(kind: str, workload: Raw, pods: Sequence[Pod], resource: str, *, s
     gpus = sum(held)
     if kind == LEADER_WORKER_SET:  # a group's workers are created after its leader
         gpus = sum(_group_gpus(group, count, spec, per_replica) for group, count in zip(replicas, held, strict=True))
+    unplaced = [pod for pod in pods if _lacks_gpus(pod, resource)]
     return GpuUsage(
         gpus_per_replica=per_replica or None,
         pods=len(replicas),
         gpus=gpus if gpus or per_replica else None,
         is_rolling_out=_is_rolling_out(kind, spec, workload.get("status") or {}, pods),
         needs_surge=_needs_surge(kind, spec),
+        unschedulable=len(_replicas(kind, unplaced)),
+        unschedulable_since=min(filter(None, (pod.unschedulable_since for pod in unplaced)), default=None),
     )
 
 
@@ -52,15 +58,32 @@ def parse_quota(quota: Raw, resource: str) -> GpuQuota:
     Raises:
         Rejected: it does not limit the resource, or Kubernetes has not counted its use yet.
     """
-    key = f"requests.{resource}"
+    limits = (quota.get("spec") or {}).get("hard") or {}
+    key = _quota_key(limits, resource)
     name = f"ResourceQuota {quota['metadata']['namespace']}/{quota['metadata']['name']}"
-    hard = parse_count(((quota.get("spec") or {}).get("hard") or {}).get(key))
+    hard = parse_count(limits.get(key))
     if hard is None:
-        raise Rejected(SYSTEM, f"{name} does not limit {key}; add that to its spec.hard, or correct the GPU pool")
+        devices = " or ".join(limit for limit in limits if limit.endswith(_DRA_QUOTA_SUFFIX))
+        remedy = f"set the GPU pool's resource to {devices}" if devices else "correct the GPU pool"
+        raise Rejected(SYSTEM, f"{name} does not limit {key}; add that to its spec.hard, or {remedy}")
     used = parse_count(((quota.get("status") or {}).get("used") or {}).get(key))
     if used is None:
         raise Rejected(SYSTEM, f"{name} does not report its use of {key} yet")
     return GpuQuota(hard, used)
+
+
+def _quota_key(limits: Raw, resource: str) -> str:
+    """Return the quota's name for a resource. Under DRA, `nvidia.com/gpu` is the device class `gpu.nvidia.com`."""
+    if resource.endswith(_DRA_QUOTA_SUFFIX):
+        return resource
+    vendor, _, device = resource.partition("/")
+    keys = (f"requests.{resource}", f"{device}.{vendor}{_DRA_QUOTA_SUFFIX}")
+    return next((key for key in keys if key in limits), keys[0])
+
+
+def _lacks_gpus(pod: Pod, resource: str) -> bool:
+    """Return whether a pod is unschedulable for a reason that another pod's GPUs could remove."""
+    return not pod.terminating and any(why in pod.unschedulable for why in (f"Insufficient {resource}", _DRA_SHORTAGE))
 
 
 def _replicas(kind: str, pods: Sequence[Pod]) -> list[list[Pod]]:
