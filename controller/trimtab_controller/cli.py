@@ -151,6 +151,7 @@ def _init(arguments: argparse.Namespace) -> int:
         overwrite=arguments.overwrite,
         as_json=arguments.output == "json",
         with_scaled_objects=arguments.scaled_object,
+        with_prometheus=not arguments.no_prometheus,
     )
 
 
@@ -253,6 +254,9 @@ def _build_parser() -> argparse.ArgumentParser:
         "--scaled-object",
         action="store_true",
         help="also write a KEDA ScaledObject for each service without an autoscaler",
+    )
+    init.add_argument(
+        "--no-prometheus", action="store_true", help="list only GPU workloads, for the gateway to measure"
     )
     init.set_defaults(run=_init)
     run = commands.add_parser("run", help="run the controller")

@@ -55,7 +55,9 @@ def picker_of(deployment):
 def test_the_gateway_serves_all_namespaces_with_the_controllers_redis_and_the_components_flags(run_init):
     run_init()
     kustomization = yaml.safe_load(Path("fleet/kustomization.yaml").read_text())
-    assert kustomization["components"] == [".trimtab/manifests/components/gateway"]
+    assert kustomization["components"] == [
+        f".trimtab/manifests/components/{name}" for name in ("gateway", "deletion-cost")
+    ]
     picker = picker_of(kustomization["patches"][1]["patch"])
     shipped = picker_of((MANIFESTS / "components/gateway/deployment.yaml").read_text())
     assert picker["args"] == ["gateway", "--namespace=models", "--namespace=vision", *shipped["args"][2:]]

@@ -9,6 +9,7 @@ import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
+from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,17 +22,39 @@ from trimtab_common.kubernetes.client import KubeApi
 from trimtab_common.policy.load import load_paths
 from trimtab_common.settings import Settings, Url, flag_name
 from trimtab_common.terminal import print_safe
-from trimtab_controller.commands.init import discovery, gateway, manifest_copy, operators, scaled_object, templates
+from trimtab_controller.commands.init import (
+    discovery,
+    gateway,
+    gpu_workloads,
+    manifest_copy,
+    operators,
+    scaled_object,
+    templates,
+)
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.init.naming import assign_names, file_name, has_real_namespace
 from trimtab_controller.commands.init.pools import link_pools
 from trimtab_controller.commands.table import table
-from trimtab_controller.observe.kubernetes.cluster_inventory import ClusterInventory, ServicePort, read_cluster
+from trimtab_controller.observe.kubernetes.cluster_inventory import (
+    ClusterInventory,
+    ServicePort,
+    find_gpu_namespaces,
+    read_cluster,
+)
 from trimtab_controller.observe.prometheus.client import PrometheusServer
 from trimtab_controller.observe.prometheus.response import Labels, QueryResult
 from trimtab_controller.observe.prometheus.retry import Retrier
 
 DISCOVERY_TIMEOUT_SECONDS = 60.0
+LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
+
+
+class Search(Enum):
+    """Where to look for model servers."""
+
+    PROMETHEUS = auto()
+    GPU_WORKLOADS = auto()
+    BOTH = auto()
 
 
 def init(
@@ -44,6 +67,7 @@ def init(
     overwrite: bool,
     as_json: bool,
     with_scaled_objects: bool = False,
+    with_prometheus: bool = True,
 ) -> int:
     """Discover model servers, print them, and write their policies into `folder`. Return 1 if none is found, else 0.
 
@@ -52,11 +76,13 @@ def init(
         only: the namespaces to search; empty for all.
         image: the image to install; empty for the one in the manifests.
         with_scaled_objects: also write a ScaledObject for each service without an autoscaler.
+        with_prometheus: if false, look only for GPU workloads.
 
     Raises:
         TrimtabError: Prometheus is unavailable, or the folder cannot be written.
     """
-    cluster, fleet, problems = discover_fleet(settings, only, SYSTEM_CLOCK.time())
+    search = Search.BOTH if with_prometheus else Search.GPU_WORKLOADS
+    cluster, fleet, problems = discover_fleet(settings, only, SYSTEM_CLOCK.time(), None, search)
     cluster_known = bool(cluster.ports) and not cluster.refused
     files = {file_name(service): templates.render_policy(service, cluster_known=cluster_known) for service in fleet}
     url = _in_cluster_url("Prometheus", settings.prometheus_url, cluster.prometheus(), [])
@@ -68,15 +94,7 @@ def init(
         namespace_counts = Counter(service.namespace for service in fleet if has_real_namespace(service)) or Counter(
             ["default"]
         )
-        redis = [
-            port for port in cluster.redis() if port.namespace in namespace_counts
-        ]  # a Redis elsewhere may belong to another application
-        urls = {
-            "TRIMTAB_PROMETHEUS_URL": _in_cluster_url(
-                "Prometheus", settings.prometheus_url, cluster.prometheus(), problems
-            ),
-            "TRIMTAB_REDIS_URL": _in_cluster_url("Redis", settings.redis_url, redis, problems),
-        }
+        urls = _installation_urls(settings, cluster, fleet, namespace_counts, problems)
         policies = sorted({*files, *(path.name for path in folder.glob("*.yaml"))} - {templates.KUSTOMIZATION})
         manifests = manifest_copy.relative_manifests(folder)
         served = [service.namespace for service in fleet]
@@ -122,6 +140,28 @@ def init(
             print_safe(gateway.format_local_steps(fleet, given))
         print_safe(f"\n{gateway.format_routes(routes, gateway_url)}")
     return 0 if fleet else 1
+
+
+def _installation_urls(
+    settings: Settings,
+    cluster: ClusterInventory,
+    fleet: Sequence[DiscoveredService],
+    namespaces: Counter[str],
+    problems: list[str],
+) -> dict[str, str]:
+    """Return the variables with Prometheus' URL if a service needs it, and Redis' if there is one."""
+    urls = {}
+    if any(service.has_metrics for service in fleet):
+        ports = cluster.prometheus()
+        urls["TRIMTAB_PROMETHEUS_URL"] = _in_cluster_url("Prometheus", settings.prometheus_url, ports, problems)
+    # A Redis elsewhere may belong to another application. Trimtab's own needs its component, which has the password.
+    redis = [port for port in cluster.redis() if port.namespace in namespaces and port.service != "trimtab-redis"]
+    if redis or urlsplit(settings.redis_url).hostname not in LOCAL_HOSTS:
+        urls[templates.REDIS_URL] = _in_cluster_url("Redis", settings.redis_url, redis, problems)
+    else:
+        command = templates.redis_secret_command(templates.home_namespace(namespaces))
+        problems.append(f"no Redis of yours was found, so the installation runs one. Create its password: {command}")
+    return urls
 
 
 def _copy_manifests(folder: Path, problems: list[str], *, overwrite: bool) -> list[str]:
@@ -178,7 +218,11 @@ def _print_next_steps(folder: Path, given: Mapping[str, Any], advice: Sequence[s
 
 
 def discover_fleet(
-    settings: Settings, only: Sequence[str], at: float, retrier: Retrier | None = None
+    settings: Settings,
+    only: Sequence[str],
+    at: float,
+    retrier: Retrier | None = None,
+    search: Search = Search.PROMETHEUS,
 ) -> tuple[ClusterInventory, list[DiscoveredService], list[str]]:
     """Discover model services at Unix time `at`; return the cluster inventory, the services and any warnings.
 
@@ -199,16 +243,79 @@ def discover_fleet(
         request = partial(server.instant_query, query, at)
         return request(deadline) if retrier is None else retrier.call(request)
 
+    all_targets = []
+    outage = None
     try:
-        server.reload_credentials()
-        all_targets = discovery.find_model_servers(ask)
+        if search is not Search.GPU_WORKLOADS:
+            server.reload_credentials()
+            all_targets = discovery.find_model_servers(ask)
     except DependencyError as error:
-        ports = read_cluster(kube, (), Deadline.after(DISCOVERY_TIMEOUT_SECONDS)).prometheus() if kube else []
-        hints = [f". To reach it: kubectl port-forward -n {p.namespace} svc/{p.service} 9090:{p.port} &" for p in ports]
-        raise type(error)(error.system, "".join([error.message, *hints[:1]])) from error
+        _raise_if_prometheus_is_expected(error, settings, kube, search)
+        outage = error
+        problems.append(f"no Prometheus was found, so only GPU workloads are listed; see --prometheus-url: {error}")
     targets = [target for target in all_targets if not only or target.labels.get("namespace") in only]
     namespaces = {target.labels["namespace"] for target in targets if "namespace" in target.labels}
+    if kube is not None and search is not Search.PROMETHEUS:
+        namespaces.update(only or find_gpu_namespaces(kube, Deadline.after(DISCOVERY_TIMEOUT_SECONDS), problems))
     cluster = read_cluster(kube, namespaces, Deadline.after(DISCOVERY_TIMEOUT_SECONDS)) if kube else ClusterInventory()
+    targets = _of_this_cluster(targets, cluster, problems)
+    fleet, skipped = discovery.group_into_services(targets, cluster, ask)
+    if search is not Search.PROMETHEUS:
+        without_metrics, left_out = gpu_workloads.find_services(cluster, all_targets)
+        fleet = [*fleet, *without_metrics]
+        skipped += left_out
+    if outage is not None and not (fleet or skipped):
+        raise type(outage)(outage.system, f"{outage.message}. No pod with a GPU was found either") from outage
+    fleet, renamed = assign_names(fleet)
+    fleet, unpaired = link_pools(fleet)
+    skipped += unpaired
+    problems += [*cluster.refused, *skipped, *renamed]
+    if kube is not None:
+        read_deadline = Deadline.after(DISCOVERY_TIMEOUT_SECONDS)
+        fleet = [operators.check_replicas(kube, service, read_deadline, problems) for service in fleet]
+    if not fleet and not skipped:
+        problems += _explain_empty_search(settings, only, search, all_targets, ask)
+    return cluster, fleet, problems
+
+
+def _explain_empty_search(
+    settings: Settings,
+    only: Sequence[str],
+    search: Search,
+    targets: Sequence[discovery.ModelServer],
+    ask: discovery.RunQuery,
+) -> list[str]:
+    """Say what was not found, and what may help."""
+    where = f" in {' or '.join(only)}" if only else ""
+    if search is Search.GPU_WORKLOADS:
+        return [f"no pod with a GPU was found{where}; docs/policies.md shows a policy for any other server"]
+    others = {target.labels["namespace"] for target in targets if "namespace" in target.labels} - set(only)
+    advice = "configure it to scrape your model servers; docs/presets.md has their metrics ports and paths"
+    if others:
+        advice = f"there are model servers in {', '.join(sorted(others))}"
+    hints = discovery.suggest_other_servers(ask, only) or [advice]
+    return [f"{settings.prometheus_url} has no metrics of a known model server{where}", *hints]
+
+
+def _raise_if_prometheus_is_expected(
+    error: DependencyError, settings: Settings, kube: KubeApi | None, search: Search
+) -> None:
+    """Raise Prometheus' error unless there seems to be none, or servers with metrics would get policies without."""
+    if kube is None:
+        raise error
+    ports = read_cluster(kube, (), Deadline.after(DISCOVERY_TIMEOUT_SECONDS)).prometheus()
+    hints = [f"To reach it: kubectl port-forward -n {p.namespace} svc/{p.service} 9090:{p.port} &" for p in ports[:1]]
+    message = ". ".join([error.message, *hints])
+    if search is Search.PROMETHEUS:
+        raise type(error)(error.system, message) from error
+    if ports or settings.prometheus_url != Settings().prometheus_url:
+        raise type(error)(error.system, f"{message} (to do without it, pass --no-prometheus)") from error
+
+
+def _of_this_cluster(
+    targets: list[discovery.ModelServer], cluster: ClusterInventory, problems: list[str]
+) -> list[discovery.ModelServer]:
+    """Leave out the servers of other clusters."""
     clusters = Counter(target.labels["cluster"] for target in targets if "cluster" in target.labels)
     if len(clusters) > 1:  # one Thanos or Mimir for all of them
         local_counts = Counter(
@@ -220,23 +327,7 @@ def discover_fleet(
             f"this one is {local_cluster}" if local_counts else "cannot tell which one to use: pass its --kubeconfig"
         )
         problems.append(f"Prometheus has series of the clusters {', '.join(sorted(clusters))}; {which}")
-    fleet, skipped = discovery.group_into_services(targets, cluster, ask)
-    fleet, renamed = assign_names(fleet)
-    fleet, unpaired = link_pools(fleet)
-    skipped += unpaired
-    problems += [*cluster.refused, *skipped, *renamed]
-    if kube is not None:
-        read_deadline = Deadline.after(DISCOVERY_TIMEOUT_SECONDS)
-        fleet = [operators.check_replicas(kube, service, read_deadline, problems) for service in fleet]
-    if not fleet and not skipped:
-        where = f" in {' or '.join(only)}" if only else ""
-        problems.append(f"{settings.prometheus_url} has no metrics of a known model server{where}")
-        others = {target.labels["namespace"] for target in all_targets if "namespace" in target.labels} - set(only)
-        advice = "configure it to scrape your model servers; docs/presets.md has their metrics ports and paths"
-        if others:
-            advice = f"there are model servers in {', '.join(sorted(others))}"
-        problems += discovery.suggest_other_servers(ask, only) or [advice]
-    return cluster, fleet, problems
+    return targets
 
 
 def _summary_row(service: DiscoveredService) -> dict[str, Any]:
@@ -263,7 +354,7 @@ def _in_cluster_url(system: str, url: Url, ports: Sequence[ServicePort], problem
     Other URLs are returned unchanged. If there is no such Service, a warning is added to `problems`.
     """
     parts = urlsplit(url)
-    if parts.hostname not in ("localhost", "127.0.0.1", "::1"):
+    if parts.hostname not in LOCAL_HOSTS:
         return url
     if not ports:
         problems.append(

@@ -105,6 +105,11 @@ class DiscoveredService(NamedTuple):
     replicas: int | None = None
 
     @property
+    def has_metrics(self) -> bool:
+        """Whether Prometheus scrapes its servers."""
+        return bool(self.target.preset.queries)
+
+    @property
     def scaler(self) -> AutoscalerInfo | None:
         """The service's autoscaler if it has exactly one, since a policy can manage only one."""
         return self.scalers[0] if len(self.scalers) == 1 else None

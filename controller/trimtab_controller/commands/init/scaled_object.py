@@ -50,6 +50,8 @@ def _skip_reason(service: DiscoveredService) -> str:
     """Return why no ScaledObject can be written for a service; empty if one can."""
     if service.scalers:
         return " and ".join(f"{one.scaler.word} {one.name}" for one in service.scalers) + " scales it"
+    if not service.has_metrics:
+        return "it has no metrics for KEDA to read"
     if service.replicas_conflict:
         return "an operator sets its replicas"
     if service.workload is None or service.workload[0] not in DEFAULT_API_VERSIONS:

@@ -65,16 +65,20 @@ def _suggest_token_targets(service: DiscoveredService, signals: list[Signal]) ->
 
 def _suggest_latency_target(service: DiscoveredService) -> SuggestedSlo:
     """Suggest an end-to-end target from the p95 latency, or from the mean if the servers export no quantiles."""
-    if _is_measured(service.p95_seconds):
+    # A quantile below the mean comes from a histogram that ends too early, or that probes dominate.
+    mean_seconds = service.mean_seconds if _is_measured(service.mean_seconds) else 0.0
+    if _is_measured(service.p95_seconds) and service.p95_seconds >= mean_seconds:
         seconds = _round_up(P95_HEADROOM_FACTOR * service.p95_seconds)
         basis = f"95 % took up to {service.p95_seconds:.2g} s in the last hour"
     elif _is_measured(service.mean_seconds):
         seconds = _round_up(MEAN_HEADROOM_FACTOR * service.mean_seconds)
-        basis = f"the mean was {service.mean_seconds:.2g} s in the last hour"
+        basis = f"the mean was {float(f'{mean_seconds:.2g}'):g} s in the last hour"
     else:
         seconds = DEFAULT_LLM_LATENCY_SECONDS if service.target.preset.llm else DEFAULT_LATENCY_SECONDS
         has_series = service.p95_seconds is not None or service.mean_seconds is not None
         basis = _NO_REQUESTS if has_series else "its latency is not measured"
+    if seconds < round(P95_HEADROOM_FACTOR * mean_seconds, 6):  # beyond the round values
+        seconds = 60.0 * math.ceil(MEAN_HEADROOM_FACTOR * mean_seconds / 60.0)
     return SuggestedSlo({Signal.LATENCY: seconds}, basis)
 
 

@@ -18,6 +18,7 @@ from trimtab_controller.commands.init.slo import suggest_slo
 from trimtab_controller.observe.prometheus.scrape_detection import round_scrape_interval
 
 KUSTOMIZATION = "kustomization.yaml"
+REDIS_URL = "TRIMTAB_REDIS_URL"
 PICKER_FLAGS = ("--listen=0.0.0.0:9002", "--metrics-listen=0.0.0.0:9003", "--tls")
 """The picker's flags in the gateway component. A patch replaces the whole argument list, so it must repeat them."""
 MAX_REPLICAS_FACTOR = 2
@@ -43,9 +44,7 @@ def render_policy(service: DiscoveredService, *, cluster_known: bool = True) -> 
 
     `cluster_known` tells whether the cluster inventory is complete.
     """
-    target = service.target
-    selector = ", ".join(f"{name}: {quote(value)}" for name, value in target.selector.items())
-    scrape_seconds = round_scrape_interval(target.every)
+    sections = _render_with_metrics(service) if service.has_metrics else _render_without_metrics(service)
     return f"""\
 # Written by `trimtab init`. A file for Trimtab, not an object for kubectl.
 apiVersion: trimtab/v1
@@ -53,6 +52,30 @@ kind: LoadPolicy
 metadata: {{name: {scalar(service.name)}, namespace: {scalar(service.namespace)}}}
 spec:
   mode: observe  # observe changes nothing, enforce acts
+{sections}\
+{_render_scaling(service, cluster_known=cluster_known)}"""
+
+
+def _render_without_metrics(service: DiscoveredService) -> str:
+    """Render the sections up to `scaling` for servers whose durations and slots nothing has measured yet."""
+    return f"""\
+  instances:
+    selector: {{service: {quote(service.target.selector["service"])}}}  # the Service that selects its pods
+    endpoint: "{service.endpoint}"  # where the gateway reaches a pod
+  routing: {{}}  # it has no known metrics, so only requests through the gateway count as load
+  # slo: {{latency: 60s}}  # set a target above the duration of a request
+  # concurrency: {{perInstance: 1}}  # the requests that one pod runs at once; learned if omitted
+  # admission: {{}}  # refuse requests that wait too long; needs slo or concurrency
+  # jobs: {{}}  # accept jobs over HTTP; needs components/gateway-jobs
+"""
+
+
+def _render_with_metrics(service: DiscoveredService) -> str:
+    """Render the sections up to `scaling` for servers that Prometheus scrapes."""
+    target = service.target
+    selector = ", ".join(f"{name}: {quote(value)}" for name, value in target.selector.items())
+    scrape_seconds = round_scrape_interval(target.every)
+    return f"""\
   instances:
     selector: {{{selector}}}  # the labels of its series in Prometheus
     key: {service.key}  # the label that identifies an instance
@@ -61,8 +84,7 @@ spec:
     preset: {target.preset.name}  # it exports {target.preset.requires[0]}
     window: {math.ceil(4 * scrape_seconds / 60)}m  # at least four scrapes: they come every {scrape_seconds:.0f} s
   {_render_slo(service)}
-{_render_routing(service)}\
-{_render_scaling(service, cluster_known=cluster_known)}"""
+{_render_routing(service)}"""
 
 
 def _render_routing(service: DiscoveredService) -> str:
@@ -188,11 +210,11 @@ def render_installation(
 
     Args:
         namespaces: the number of services in each namespace. The controller gets RBAC for all of them.
+        urls: the controller's environment. Without a Redis URL, the gateway comes with a Redis.
         gateway_namespaces: the namespaces whose policies the gateway serves; empty to install no gateway.
     """
     home = home_namespace(namespaces)
     others = [name for name, _ in namespaces.most_common() if name != home]
-    env = "\n".join(f'                  - {{ name: {name}, value: "{url}" }}' for name, url in urls.items())
     name, _, tag = image.rpartition(":")
     name, tag = (image, "latest") if not name or "/" in tag else (name, tag)  # a registry may have a port
     images = f'images: [{{ name: trimtab, newName: "{name}", newTag: "{tag}" }}]\n' if image else ""
@@ -224,12 +246,10 @@ transformers:
           spec:
             containers:
               - name: trimtab
-                env:
-{env}
-"""
+{_render_env(urls)}"""
     }
     if gateway_namespaces:
-        files[KUSTOMIZATION] += _render_gateway(manifests, home, gateway_namespaces, urls["TRIMTAB_REDIS_URL"])
+        files[KUSTOMIZATION] += _render_gateway(manifests, home, gateway_namespaces, urls.get(REDIS_URL, ""))
     for namespace in others:
         files[f"{namespace}/{KUSTOMIZATION}"] = f"""\
 # Trimtab's RBAC permissions in namespace {namespace}.
@@ -244,9 +264,28 @@ patches:
     return files
 
 
+def _render_env(variables: Mapping[str, str]) -> str:
+    """Render a container's `env` in a patch. An empty one is left out, because it would delete the container's own."""
+    lines = [f"                  - {{ name: {name}, value: {quote(value)} }}\n" for name, value in variables.items()]
+    return "".join(["                env:\n", *lines]) if lines else ""
+
+
+def redis_secret_command(home: str) -> str:
+    """Return the command that creates the password for components/redis."""
+    return f'kubectl create secret generic trimtab-redis -n {home} --from-literal=password="$(openssl rand -hex 24)"'
+
+
 def _render_gateway(manifests: str, home: str, namespaces: Sequence[str], redis_url: str) -> str:
     """Render the gateway's entry in a kustomization's `patches`, followed by its `components`."""
     args = ", ".join(map(scalar, ["gateway", *namespace_flags(namespaces), *PICKER_FLAGS]))
+    names = ["gateway", "deletion-cost"]
+    redis_note = "If Redis needs a password, add redis-password, which sets it for the controller and the gateway."
+    if not redis_url:
+        names.append("redis")
+        redis_note = (
+            f"redis: runs a Redis, since none was found. Create its password:\n#   {redis_secret_command(home)}"
+        )
+    env = _render_env({REDIS_URL: redis_url} if redis_url else {})
     # A patch with a `target` may match nothing, so the component can be removed on its own.
     return f"""\
   - target: {{ kind: Deployment, name: trimtab-gateway }}
@@ -261,9 +300,9 @@ def _render_gateway(manifests: str, home: str, namespaces: Sequence[str], redis_
             initContainers:
               - name: picker
                 args: [{args}]
-                env:
-                  - {{ name: TRIMTAB_REDIS_URL, value: {quote(redis_url)} }}
-# One gateway for all services, at {in_cluster_url(home)}. It needs Kubernetes 1.30; to install only the controller,
-# delete the next line. If Redis needs a password, add components/redis-password to the list, which sets it for both.
-components: [{scalar(f"{manifests}/components/gateway")}]
+{env}\
+# gateway: one for all services, at {in_cluster_url(home)}. It is optional, and needs Kubernetes 1.30.
+# deletion-cost: lets the controller patch the pods in {home}, so that a scale-down removes idle ones first.
+# {redis_note}
+components: [{", ".join(scalar(f"{manifests}/components/{name}") for name in names)}]
 """

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import DependencyError
 from trimtab_common.kubernetes.client import KubeApi, list_or_empty, resource_path
+from trimtab_common.kubernetes.extended_resources import extended_resources
 from trimtab_common.kubernetes.pods import unfinished_pods
 from trimtab_common.policy.roles import ROLE_LABEL
 from trimtab_common.scaler_kinds import HPA, KINDS, ScalerKind
@@ -24,6 +25,7 @@ PROMETHEUS_SERVICE_NAME = re.compile(r"(.*-)?prometheus(-operated|-server|-k8s)?
 NON_PRIMARY_REDIS_NAME = re.compile(r"headless|replica|slave|sentinel|metrics|exporter")
 NON_SERVING_PORT_NAME = re.compile(r"metric|prom|monitor|admin|status|health|grpc")
 """Matches the names of ports that do not serve clients' HTTP requests."""
+ACCELERATOR_RESOURCE = re.compile(r"gpu|/mig-|/tpu|/neuron|/gaudi|/ascend", re.IGNORECASE)
 PARENT_KIND_BY_LABEL = {
     "leaderworkerset.sigs.k8s.io/name": "LeaderWorkerSet",
     "ray.io/cluster": "RayCluster",
@@ -75,6 +77,10 @@ class ClusterInventory:
     """Why a pod receives no client traffic, by namespace and pod."""
     roles: dict[tuple[str, str], str] = field(default_factory=dict)
     """The value of llm-d's role label, by namespace and pod."""
+    services: dict[tuple[str, str], list[str]] = field(default_factory=dict)
+    """The Services that select a pod, by namespace and pod."""
+    gpu_pods: dict[tuple[str, str], str | None] = field(default_factory=dict)
+    """The IP address of each pod with an accelerator, by namespace and pod."""
     scalers: dict[tuple[str, Workload], AutoscalerInfo] = field(default_factory=dict)
     refused: list[str] = field(default_factory=list)
 
@@ -109,15 +115,11 @@ def read_cluster(kube: KubeApi, namespaces: Iterable[str], deadline: Deadline) -
         where = service["metadata"]["namespace"], service["metadata"]["name"]
         cluster.ports += [ServicePort(*where, port["port"]) for port in service["spec"].get("ports") or ()]
     for namespace in sorted(namespaces):
-        own = [service["spec"] for service in services if service["metadata"]["namespace"] == namespace]
+        own = {
+            each["metadata"]["name"]: each["spec"] for each in services if each["metadata"]["namespace"] == namespace
+        }
         for pod in _list_pods(kube, namespace, deadline, cluster.refused):
-            pod_key = namespace, pod["metadata"]["name"]
-            cluster.workloads[pod_key], cluster.parents[pod_key] = _owning_workloads(pod["metadata"])
-            cluster.pod_ports[pod_key] = _classify_ports(pod, own)
-            if role := (pod["metadata"].get("labels") or {}).get(ROLE_LABEL):
-                cluster.roles[pod_key] = role
-            if cluster.workloads[pod_key][0] == "Job":
-                cluster.no_traffic_reasons[pod_key] = "it is a batch Job, which serves no clients"
+            _add_pod(cluster, namespace, pod, own)
         for scaler in KINDS.values():  # later kinds override the HPAs that they generate
             path = resource_path(scaler.api, scaler.plural, namespace)
             for live in filter(None, parse_autoscaler_list(items(path), scaler)):
@@ -131,11 +133,51 @@ def read_cluster(kube: KubeApi, namespaces: Iterable[str], deadline: Deadline) -
     return cluster
 
 
+def _add_pod(cluster: ClusterInventory, namespace: str, pod: Raw, services: Mapping[str, Raw]) -> None:
+    """Add a pod to the inventory, given the specs of its namespace's Services by name."""
+    pod_key = namespace, pod["metadata"]["name"]
+    cluster.workloads[pod_key], cluster.parents[pod_key] = _owning_workloads(pod["metadata"])
+    cluster.pod_ports[pod_key] = _classify_ports(pod, list(services.values()))
+    cluster.services[pod_key] = [name for name, service in services.items() if _selects(service, pod)]
+    if _has_gpu(pod):
+        cluster.gpu_pods[pod_key] = pod["ip"]
+    if role := (pod["metadata"].get("labels") or {}).get(ROLE_LABEL):
+        cluster.roles[pod_key] = role
+    if cluster.workloads[pod_key][0] == "Job":
+        cluster.no_traffic_reasons[pod_key] = "it is a batch Job, which serves no clients"
+
+
+def find_gpu_namespaces(kube: KubeApi, deadline: Deadline, problems: list[str]) -> set[str]:
+    """Return the namespaces that have a pod with an accelerator; on failure, add to `problems`."""
+    try:
+        pods = unfinished_pods(kube, "/api/v1/pods", {}, deadline)
+        return {pod["metadata"]["namespace"] for pod in pods if _has_gpu(pod)}
+    except DependencyError as error:
+        problems.append(f"cannot search all namespaces for GPU workloads without metrics; pass --namespace: {error}")
+        return set()
+
+
+def _has_gpu(pod: Raw) -> bool:
+    """Return whether a pod requests an accelerator, or claims a device."""
+    spec = pod.get("spec") or {}
+    return bool(spec.get("resourceClaims")) or any(map(ACCELERATOR_RESOURCE.search, extended_resources(spec)))
+
+
+def _selects(service: Raw, pod: Raw) -> bool:
+    """Return whether a Service with this spec leads to a pod."""
+    return (
+        bool(service.get("selector")) and service["selector"].items() <= (pod["metadata"].get("labels") or {}).items()
+    )
+
+
 def _list_pods(kube: KubeApi, namespace: str, deadline: Deadline, errors: list[str]) -> list[Raw]:
-    """List the metadata and spec of a namespace's unfinished pods; on failure, append the error to `errors`."""
+    """List the metadata, spec and IP of a namespace's unfinished pods; on failure, append the error to `errors`."""
     try:
         pods = unfinished_pods(kube, resource_path("v1", "pods", namespace), {}, deadline)
-        return [{"metadata": pod["metadata"], "spec": pod.get("spec")} for pod in pods]
+        return [
+            {"metadata": pod["metadata"], "spec": pod.get("spec"), "ip": (pod.get("status") or {}).get("podIP")}
+            for pod in pods
+        ]
     except DependencyError as error:
         errors.append(str(error))
         return []
@@ -156,7 +198,6 @@ def _owning_workloads(pod: Raw) -> tuple[Workload, tuple[Workload, ...]]:
 def _classify_ports(pod: Raw, services: Sequence[Raw]) -> PodPorts:
     """Classify a pod's ports as Service targets, declared serving ports, and non-serving ports such as metrics."""
     spec = pod.get("spec") or {}
-    labels = pod["metadata"].get("labels") or {}
     sidecars = [
         container for container in spec.get("initContainers") or () if container.get("restartPolicy") == "Always"
     ]
@@ -165,7 +206,7 @@ def _classify_ports(pod: Raw, services: Sequence[Raw]) -> PodPorts:
     targets = [
         names.get(port.get("targetPort") or port["port"], port.get("targetPort") or port["port"])
         for service in services
-        if service.get("selector") and service["selector"].items() <= labels.items()
+        if _selects(service, pod)
         for port in service.get("ports") or ()
         if not NON_SERVING_PORT_NAME.search(f"{port.get('name', '')} {port.get('targetPort', '')}")
     ]
