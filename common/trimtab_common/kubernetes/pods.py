@@ -17,6 +17,7 @@ UNFINISHED_FIELD_SELECTOR = "status.phase!=Succeeded,status.phase!=Failed"
 """By default, Kubernetes keeps the pods of up to 12,500 finished Jobs."""
 PAGE_SIZE = 500
 """Pods per API call. Larger pages save calls, but responses have a size limit and one pod can take 30 KB."""
+DEFAULT_PROBE_SECONDS = 10
 REVISION_LABELS = (
     "leaderworkerset.sigs.k8s.io/template-revision-hash",
     "rollouts-pod-template-hash",
@@ -43,6 +44,7 @@ class Pod:
         unschedulable: the scheduler's message if it finds no node, which began at `unschedulable_since`.
         kserve: the KServe InferenceService that the pod serves, if any.
         extended_resources: what it requests of GPUs and other devices, by resource name.
+        probe_rps: how often the kubelet requests each path once the pod has started.
     """
 
     name: str
@@ -61,6 +63,7 @@ class Pod:
     deletion_cost: int | None = 0
     unschedulable: str = ""
     unschedulable_since: float | None = None
+    probe_rps: Mapping[str, float] = field(default_factory=dict, hash=False)
 
     @property
     def is_serving(self) -> bool:
@@ -142,8 +145,20 @@ def parse_pod(document: Mapping[str, Any]) -> Pod | None:
         unschedulable_since=_parse_timestamp(unplaced_since),
         last_ready_at=last_ready_at,
         restarts=restarts,
+        probe_rps=_probe_rates(document.get("spec") or {}),
         extended_resources=extended_resources(document.get("spec") or {}),
     )
+
+
+def _probe_rates(spec: Mapping[str, Any]) -> dict[str, float]:
+    """Return the requests per second of a pod's HTTP probes, by path."""
+    rates: dict[str, float] = {}
+    for container in spec.get("containers") or ():
+        for probe in (container.get("readinessProbe"), container.get("livenessProbe")):
+            if probe and (request := probe.get("httpGet")):
+                path = "/" + (request.get("path") or "").partition("?")[0].removeprefix("/")
+                rates[path] = rates.get(path, 0.0) + 1.0 / (probe.get("periodSeconds") or DEFAULT_PROBE_SECONDS)
+    return rates
 
 
 def _owning_workload(raw: RawPod) -> str:

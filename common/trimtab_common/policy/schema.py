@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Any, Literal
@@ -576,6 +577,18 @@ class LoadPolicy(Section):
     metadata: Metadata = Field(description="Which service this policy is for.")
     spec: Spec = Field(description="What to observe and what to control.")
     _gpu_pool: GpuPool | None = PrivateAttr(None)
+    _probe_rps: Mapping[str, float] | None = PrivateAttr(None)
+
+    @property
+    def probe_rps(self) -> Mapping[str, float]:
+        """How often the kubelet requests each path of a server, once the controller has read the pods."""
+        return self._probe_rps or {}
+
+    def with_probes(self, probe_rps: Mapping[str, float]) -> LoadPolicy:
+        """Return the policy for servers with these probes."""
+        probed = self.model_copy()
+        probed._probe_rps = probe_rps  # noqa: SLF001 - its own class
+        return probed
 
     @property
     def gpu_pool(self) -> GpuPool | None:

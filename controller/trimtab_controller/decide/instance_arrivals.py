@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from zlib import crc32
 
@@ -25,9 +26,12 @@ def signal_source(spec: Spec, *signals: Signal) -> int:
     return crc32(ascii((queries, series, spec.follows_demand)).encode())
 
 
-def with_current_source(spec: Spec, state: ArrivalsState) -> ArrivalsState:
+def with_current_source(spec: Spec, state: ArrivalsState, fleet: Iterable[Member]) -> ArrivalsState:
     """Drop the counters that another query has produced, whose difference from the new ones would be a burst."""
     source = signal_source(spec, Signal.ARRIVED, Signal.QUEUE)
+    if spec.follows_demand and Signal.ARRIVED in spec.measured_signals:  # it is not read where it would count probes
+        queried = (member.seen.signals for member in fleet if member.seen is not None)
+        source ^= any(Signal.RATE in signals and Signal.ARRIVED not in signals for signals in queried)
     return state if state.source == source else replace(state, source=source, counters={})
 
 

@@ -149,7 +149,7 @@ def _measure_mix(counters: AdmissionCounters, now: float, memory: PolicyState) -
 
 def _server_arrivals(spec: Spec, fleet: Sequence[Member], now: float, memory: PolicyState) -> float:
     """Return the requests of any priority that the servers have counted since their counters were last read."""
-    before = with_current_source(spec, memory.replicas.arrivals or ArrivalsState(now))
+    before = with_current_source(spec, memory.replicas.arrivals or ArrivalsState(now), fleet)
     updates = (instance_arrivals(member, before.counters.get(member.name), now - before.at) for member in fleet)
     return fsum(update[0] for update in updates if update is not None)
 

@@ -127,7 +127,7 @@ class Observer:
             deadline.at - min(_JOIN_MARGIN_SECONDS, deadline.remaining_seconds() / 4), deadline.clock
         )
         kube = self._kube
-        scraped = [policy for policy in policies if policy.spec.has_signals]
+        scraped = [self.membership.with_probes(policy) for policy in policies if policy.spec.has_signals]
         self._metrics_call.start(lambda: self._metrics.read(scraped, at, reader_deadline))
         uses_kubernetes = kube is not None and any(map(needs_kubernetes, policies))
         if kube is not None and uses_kubernetes:

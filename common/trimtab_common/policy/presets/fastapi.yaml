@@ -16,7 +16,7 @@ notes:
     The quantile comes from the high-resolution histogram, which has no labels and so includes health checks; the other
     histogram ends at 1 s.
   - >-
-    /metrics, /health* and unmatched paths are excluded.
+    /metrics, /health*, unmatched paths and the pods' HTTP probes are excluded.
 age: |-
   max by ($by) (timestamp(http_request_duration_seconds_count{$selector}))
 queries:

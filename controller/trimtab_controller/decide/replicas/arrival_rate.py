@@ -31,7 +31,7 @@ def count_arrivals(view: ServiceView, before: ArrivalsState | None) -> ArrivalsS
     window_seconds = view.policy.spec.signals.window
     before = exclude_due_jobs(view, before or ArrivalsState(now, rates_valid_at=now + window_seconds))
     counted = view.counted_arrivals
-    current = with_current_source(view.policy.spec, before)
+    current = with_current_source(view.policy.spec, before, view.fleet)
     if counted is None and current.source != before.source:  # the new counters are only a baseline
         counted = arrival_rps(before) * (now - before.at)
     unseen = 0.0 if view.admission is None else view.admission.unseen

@@ -74,6 +74,13 @@ class Membership:
         not_serving = {instance.uid for instance in instances} - awake
         self._asleep[policy] = frozenset(pod.uid for pod in roster.pods if pod.ready and pod.uid in not_serving)
 
+    def with_probes(self, policy: LoadPolicy) -> LoadPolicy:
+        """Return a policy with the probes that its pods had in the last tick."""
+        rates = {
+            probe for pod in self.rosters.get(policy.key, _NOTHING_LEARNED).pods for probe in pod.probe_rps.items()
+        }
+        return policy.with_probes(dict(sorted(rates))) if rates else policy
+
     def asleep(self, policy: str) -> frozenset[str]:
         """Return the UIDs of a policy's pods that are ready, but asleep."""
         return self._asleep.get(policy, frozenset())

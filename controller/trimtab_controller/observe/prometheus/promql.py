@@ -16,6 +16,7 @@ from trimtab_common.policy.presets import Preset
 from trimtab_common.policy.roles import Role
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import DEMAND_SIGNALS, OPTIONAL_SIGNALS, Signal
+from trimtab_controller.observe.prometheus.probes import without_probes
 
 UP_AGE = "max by ($by) (timestamp(up{$selector}) and (up{$selector} == 1))"
 """Query for the time of each instance's last successful scrape; gives the sample age if there is no preset."""
@@ -183,7 +184,10 @@ def optional_queries_for(policy: LoadPolicy, preset: Preset | None) -> tuple[Sig
 def _defined_queries(policy: LoadPolicy, preset: Preset | None) -> dict[Signal, SignalQuery]:
     """Return the query of each signal that the preset or the policy defines. The policy's own take precedence."""
     signals = policy.spec.signals
-    from_preset = preset.queries if preset else {}
+    original = preset.queries if preset else {}
+    from_preset = {signal: without_probes(text, policy.probe_rps, signals.window) for signal, text in original.items()}
+    if from_preset != original:  # a total would jump whenever a path began or ceased to count, so the rate stands in
+        from_preset.pop(Signal.ARRIVED, None)
     queries = {signal: SignalQuery(policy, signal, query, signals.preset) for signal, query in from_preset.items()}
     return queries | {signal: SignalQuery(policy, signal, query) for signal, query in signals.custom().items()}
 
