@@ -38,7 +38,7 @@ from trimtab_common.policy.scaling import (
 )
 from trimtab_common.policy.signals import Signals
 from trimtab_common.scaler_kinds import HPA, KINDS, ScalerKind
-from trimtab_common.signals import GATEWAY_SIGNALS, LATENCY, SIGNALS_BY_OBJECTIVE, Signal
+from trimtab_common.signals import LATENCY, SIGNALS_BY_OBJECTIVE, Signal
 
 DNS_LABEL = r"^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$"
 
@@ -508,9 +508,7 @@ class Spec(Section):
 
     @property
     def measured_signals(self) -> frozenset[Signal]:
-        """The signals that have a query, from the preset or the policy, and are not disabled; else the gateway's."""
-        if not self.has_signals:
-            return frozenset(GATEWAY_SIGNALS)
+        """The signals that have a query, from the preset or the policy, and are not disabled."""
         name = self.signals.preset
         from_preset = load_preset(name).queries if name in preset_names() else ()
         return frozenset({*from_preset, *self.signals.custom()}) - self.signals.disabled()

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from trimtab_common.policy.schema import Spec
 from trimtab_common.policy.yaml import Path
 from trimtab_common.scaler_kinds import HPA
-from trimtab_common.signals import DEMAND_SIGNALS, ERRORS, LATENCY, SIGNALS_BY_OBJECTIVE, Signal
+from trimtab_common.signals import DEMAND_SIGNALS, ERRORS, GATEWAY_SIGNALS, LATENCY, SIGNALS_BY_OBJECTIVE, Signal
 
 Finding = tuple[Path, str]
 
@@ -66,12 +66,17 @@ def _missing_consumer(spec: Spec, signal: Signal, query: str) -> str | None:
     return None
 
 
+def _available_signals(spec: Spec) -> frozenset[Signal]:
+    """Return what the policy's queries measure, or else the gateway."""
+    return spec.measured_signals if spec.has_signals else frozenset(GATEWAY_SIGNALS)
+
+
 def _check_slo(spec: Spec) -> Iterator[Finding]:
     """Warn about targets that no query measures. Token targets without a query are errors."""
     # Admission control and the request queue time their own requests.
     is_timed_elsewhere = spec.admission is not None or (spec.concurrency is not None and spec.concurrency.adaptive)
     for objective in (ERRORS,) if is_timed_elsewhere else (LATENCY, ERRORS):
-        if spec.slo.sets(objective) and spec.measured_signals.isdisjoint(SIGNALS_BY_OBJECTIVE[objective]):
+        if spec.slo.sets(objective) and _available_signals(spec).isdisjoint(SIGNALS_BY_OBJECTIVE[objective]):
             fix = f"add `signals.{objective}: {{query: PromQL}}`, or remove it"
             yield ("slo", objective), f"is never checked, because no query measures it; {fix}"
 
@@ -109,7 +114,7 @@ def _check_ejection(spec: Spec) -> Iterator[Finding]:
     routing = spec.routing
     if routing is None:
         return
-    measured = spec.measured_signals
+    measured = _available_signals(spec)
     has_slots = spec.concurrency is not None and Signal.IN_FLIGHT in measured
     has_latency = Signal.LATENCY in measured or (bool(spec.slo.tokens) and routing.slowAbove is None)
     if not has_latency:

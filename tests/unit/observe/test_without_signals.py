@@ -136,3 +136,9 @@ def test_dropping_or_regaining_the_arrivals_counter_is_no_burst(load):
         service = ServiceSnapshot(policy.key, 1e9 + 15 * tick, instances, hpa=hpa, scale=Known(ScaleView(1, 1)))
         _, state = decide(policy, service, state)
         assert arrival_rps(state.replicas.arrivals) == pytest.approx(2.0)
+
+
+def test_the_gateway_checks_the_targets_but_its_rate_is_not_the_servers_own(load):
+    loaded = load(slo={"latency": "60s", "errors": "1%"})
+    assert loaded.warnings == ()
+    assert not loaded.policies[0].policy.spec.measured_signals
