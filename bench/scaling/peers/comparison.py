@@ -99,10 +99,10 @@ def main(argv: list[str]) -> int:
     """Run the scenes of a range of seeds, and return the exit code."""
     parser = make_parser("scaling-peers", __doc__)
     parser.add_argument(
-        "--seeds", nargs=2, type=int, default=(5000, 5018), metavar=("FIRST", "END"), help="default: 5000 5018"
+        "--seeds", nargs=2, type=int, default=(5000, 5017), metavar=("FIRST", "END"), help="default: 5000 5017"
     )
     parser.add_argument("--families", nargs="+", choices=FAMILIES, default=list(FAMILIES))
-    parser.add_argument("--scalers", nargs="+", choices=SCALERS, default=list(SCALERS))
+    parser.add_argument("--scalers", nargs="+", choices=SCALERS, default=["trimtab", *PEERS])
     options = parser.parse_args(argv)
     tasks = [(family, seed, options.scalers) for seed in range(*options.seeds) for family in options.families]
     if not tasks:

@@ -10,6 +10,7 @@ Each tick runs these steps, in `controller.decide_scaling`:
 2. Compute a floor. `demand` divides the arriving work, with its trend (`forecast`) and reserve (`error_budget`), by
    that capacity, and `stabilization` keeps the count from flapping. `server_queues`, `admission_load`, `crashes`,
    `schedule` and `due_jobs` give floors of their own, and the highest one counts. `unused_replicas` stops the growth.
+   For servers with slots behind the gateway, `slots` takes the place of that capacity. `assessment` has both paths.
 3. Check that the HPA may be changed at all (`preconditions`).
 4. Propose bounds (`bounds`). minReplicas rises to the floor, or by one step under SLO pressure (`saturation`) when
    demand is unknown. It falls one step at a time after a calm period, and never below the recent peak demand.

@@ -19,7 +19,12 @@ from trimtab_controller.decide.replicas.slots import limits, queueing
 from trimtab_controller.decide.replicas.slots.history import span_of, steady_arrivals
 from trimtab_controller.decide.replicas.slots.open_work import count_open_work
 from trimtab_controller.decide.replicas.slots.scope import missing_traffic
-from trimtab_controller.decide.replicas.slots.speed import SLOW_REQUEST_FACTOR, has_known_slots, slots_per_replica
+from trimtab_controller.decide.replicas.slots.speed import (
+    SLOW_REQUEST_FACTOR,
+    has_known_slots,
+    is_contended,
+    slots_per_replica,
+)
 from trimtab_controller.decide.replicas.slots.surges import RESERVE_SECONDS, update_surges
 from trimtab_controller.decide.replicas.stabilization import STABILIZATION_SECONDS
 from trimtab_controller.decide.stats import sliding_window_max
@@ -39,7 +44,7 @@ MIN_SLACK = 0.2
 """The shortest wait to plan for, in request durations. Less adds replicas that hardly shorten any response."""
 DEFAULT_SLACK = 1.0
 """The wait to plan for, in request durations, if even a mean request takes longer than the target."""
-UNPROVEN_THROUGHPUT = 1.5
+UNPROVEN_THROUGHPUT = 1.2
 """A scale-down gives a replica with several slots at most this multiple of what it has served, in case it has fewer."""
 
 
@@ -170,10 +175,10 @@ def estimate_slot_demand(
 
 def _proven_replicas(state: SlotsState, arrival_rps: float) -> int:
     """Return the replicas that can serve a rate even if most of their slots add no throughput."""
-    speed = state.speed
-    return (
-        ceil(arrival_rps / max(UNPROVEN_THROUGHPUT * speed.peak_rps, 1.0 / speed.request_seconds)) if arrival_rps else 0
-    )
+    if not arrival_rps:
+        return 0
+    factor = 1.0 if is_contended(state) else UNPROVEN_THROUGHPUT
+    return ceil(arrival_rps / max(factor * state.speed.peak_rps, 1.0 / state.speed.request_seconds))
 
 
 def _missing_data(view: ServiceView, state: SlotsState) -> str:

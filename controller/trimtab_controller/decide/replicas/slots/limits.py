@@ -26,10 +26,8 @@ def growth_limit(view: ServiceView, state: SlotsState, work: OpenWork, arrival_r
 
 def has_queue(state: SlotsState, work: OpenWork) -> bool:
     """Return whether requests wait for each other, as far as that shows while the slots are only assumed."""
-    fastest_seconds = state.speed.fastest_seconds
-    is_contended = speed.seconds_on_server(state) > speed.CONTENTION_FACTOR * fastest_seconds > 0.0
     is_refusing = bool(state.spans and state.spans[0].refused)
-    return work.waiting > work.running or (work.waiting > 0 and is_contended) or is_refusing
+    return work.waiting > work.running or (work.waiting > 0 and speed.is_contended(state)) or is_refusing
 
 
 def is_failing(state: SlotsState) -> bool:

@@ -45,10 +45,10 @@ def is_slowed_down(view: ServiceView, state: SlotsState) -> bool:
     return serves_less and SLOW_REQUEST_FACTOR * speed.request_seconds > view.policy.spec.slo.latency
 
 
-def seconds_on_server(state: SlotsState) -> float:
-    """Return the mean time of the latest requests on a server, including any wait there."""
+def is_contended(state: SlotsState) -> bool:
+    """Return whether the latest requests have spent clearly longer on a server than the fastest did."""
     recent = span_of(state.spans, finished=RECORD_FINISHED)
-    return recent.busy_seconds / max(recent.finished, 1)
+    return recent.busy_seconds / max(recent.finished, 1) > CONTENTION_FACTOR * state.speed.fastest_seconds > 0.0
 
 
 def measure_speed(view: ServiceView, state: SlotsState) -> ReplicaSpeed:
@@ -79,7 +79,7 @@ def _request_seconds(state: SlotsState) -> float:
     slots = slots_per_replica(state) * state.reading.replicas
     running = min(state.reading.open_requests, slots)
     # Requests that began within the span and still run have added to its time, by half of theirs on average.
-    span = span_of(state.spans, finished=int(finished))
+    span = next((span for span in state.spans if span.slot_seconds >= seconds), state.spans[-1])
     unfinished = max(running - max(state.reading.open_requests + state.reading.queued - span.opened, 0), 0) / 2.0
     if not finished:
         return max(state.speed.request_seconds, seconds / max(running, 1.0))

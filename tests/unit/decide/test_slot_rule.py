@@ -1,0 +1,207 @@
+"""The rule for servers with slots, in a closed loop with a simulated fleet."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from bench.scaling.peers.controller import TrimtabBehindGateway
+from bench.scaling.peers.fleet import Fleet
+from bench.scaling.peers.scenes import SlotScene, build_scene
+from bench.scaling.profiles import cpu_server
+from bench.scaling.scene import Load, Mix
+from trimtab_common.signals import Signal
+from trimtab_controller.decide.replicas.slots.queueing import late_share
+from trimtab_controller.model.plan import SlotCalculation
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.sample import Fresh
+from trimtab_controller.model.snapshot import Known, ServiceSnapshot, Unknown, known
+
+Edit = Callable[[ServiceSnapshot, Fleet], ServiceSnapshot]
+FASTAPI = {"preset": "fastapi"}
+
+
+class Run(TrimtabBehindGateway):
+    """A finished run, in which `edit` has changed each snapshot."""
+
+    def __init__(
+        self, scene: SlotScene, edit: Edit = lambda seen, _: seen, *, knows_slots: bool = True, **sections: Any
+    ) -> None:
+        super().__init__(scene.scene, scene.slots if knows_slots else None, **sections)
+        self._edit = edit
+        self.fleet = Fleet(scene, enforces_slots=knows_slots).run(self)
+        self.sizes = self.fleet.sizes
+        self.holds = {hold.reason.code for plan in self.plans for hold in plan.holds}
+
+    def observe(self, fleet: Fleet) -> ServiceSnapshot:
+        return self._edit(super().observe(fleet), fleet)
+
+    def replicas_at(self, at: float) -> int:
+        return self.sizes[int(at / self.period_seconds) - 1]
+
+
+def steady(**options: Any) -> SlotScene:
+    """Return a quarter of an hour with three busy slots."""
+    return build_scene(lambda _: 1.0, 3.0, 15.0, **{"hours": 0.25, **options})
+
+
+def changed(scene: SlotScene, **fields: Any) -> SlotScene:
+    return scene._replace(scene=replace(scene.scene, **fields))
+
+
+def with_traffic(seen: ServiceSnapshot, **fields: Any) -> ServiceSnapshot:
+    traffic = known(seen.traffic)
+    assert traffic is not None
+    return replace(seen, traffic=Known(replace(traffic, **fields)))
+
+
+def with_totals(seen: ServiceSnapshot, **fields: Any) -> ServiceSnapshot:
+    traffic = known(seen.traffic)
+    assert traffic is not None
+    return with_traffic(seen, totals=replace(traffic.totals, **fields))
+
+
+def servers_report(rps: float) -> Edit:
+    def edit(seen: ServiceSnapshot, fleet: Fleet) -> ServiceSnapshot:
+        values = {Signal.RATE: rps / len(fleet.ready), Signal.LATENCY: 3.0, Signal.LATENCY_QUANTILE: 4.0}
+        signals = {signal: Fresh(value, 1.0) for signal, value in values.items()}
+        return replace(seen, instances=tuple(replace(pod, signals=signals) for pod in seen.instances))
+
+    return edit
+
+
+@pytest.mark.parametrize(
+    ("slots", "busy", "expected"),
+    [(1, 0.5, 0.5), (2, 1.0, 1 / 3), (110, 100.0, 0.237), (2, 2.0, 1.0)],
+    ids=["one-slot", "two-slots", "large", "full"],
+)
+def test_the_share_that_waits_follows_erlangs_formula(slots: int, busy: float, expected: float) -> None:
+    assert late_share(slots, busy, 0.0) == pytest.approx(expected, abs=1e-3)
+
+
+def test_the_calculation_fits_one_line() -> None:
+    calculation = SlotCalculation("requests/s", 2.0, 4 / 3, 2 / 3, 4, 3.0, 2.0, 0)
+    assert str(calculation) == "2 requests/s arriving x 3 s each x 1.33 margin / 2 slots per replica = 4 replicas"
+
+
+@pytest.mark.parametrize("slots", [1, 4], ids=["one-slot", "four-slots"])
+def test_a_steady_load_of_five_minute_jobs_is_never_cut(slots: int) -> None:
+    run = Run(build_scene(lambda _: 1 / 60, 300.0, 1200.0, hours=1.5, slots=slots, are_jobs=True))
+    assert run.fleet.cut == 0
+    assert run.fleet.miss_ratio == 0.0
+    assert max(run.sizes) <= 12
+    assert run.fleet.hours < 1.5 * 9
+
+
+@pytest.mark.parametrize("slots", [1, 4], ids=["one-slot", "four-slots"])
+def test_replicas_stay_until_their_last_jobs_end(slots: int) -> None:
+    scene = changed(steady(slots=slots, are_jobs=True), initial_replicas=8)
+    long_jobs = [Load(0.3, Mix(0.0, 40_000.0))]
+    run = Run(changed(scene, loads=[*scene.scene.loads[:8], *long_jobs, *[Load(0.0, Mix(0.0, 1.0))] * 190]))
+    assert run.fleet.cut == 0
+    assert run.sizes[-1] == 1
+
+
+@pytest.mark.parametrize(("seconds", "within"), [(3.0, 30.0), (20.0, 45.0)], ids=["3s", "20s"])
+@pytest.mark.parametrize("knows_slots", [True, False], ids=["stated", "unknown"])
+def test_a_sixfold_step_gets_its_replicas_at_once(seconds: float, within: float, knows_slots: bool) -> None:
+    scene = build_scene(lambda at: (2.0 if at < 600 else 12.0) / seconds, seconds, 3.0 * seconds, hours=0.2)
+    run = Run(scene, knows_slots=knows_slots)
+    assert run.replicas_at(600.0) <= 6
+    assert run.replicas_at(600.0 + within) >= 12
+
+
+def test_open_requests_add_replicas_before_the_servers_metrics_show_them() -> None:
+    scene = build_scene(lambda at: 1.0 if at < 120 else 6.0, 3.0, 15.0, hours=0.05)
+    assert Run(scene, servers_report(1.0), knows_slots=False, signals=FASTAPI).replicas_at(150.0) >= 18
+
+
+def test_a_server_with_unknown_slots_does_not_grow_while_nothing_waits() -> None:
+    scene = build_scene(lambda at: 0.2 + at / 150, 1.0, 5.0, hours=0.25, slots=64)
+    assert max(Run(scene, knows_slots=False).sizes) <= 3
+
+
+@pytest.mark.parametrize(
+    ("factor", "first_tick", "hold"),
+    [(10.0, 20, Code.RequestsSlowedDown), (1e6, 20, Code.RequestsSlowedDown), (1e6, 0, Code.NothingSucceeds)],
+    ids=["slow-dependency", "hung", "hung-from-the-start"],
+)
+@pytest.mark.parametrize("knows_slots", [True, False], ids=["stated", "unknown"])
+def test_a_fault_does_not_take_the_fleet_to_its_maximum(
+    factor: float, first_tick: int, hold: Code, knows_slots: bool
+) -> None:
+    scene = steady()
+    loads = [*scene.scene.loads[:first_tick], *[Load(1.0, Mix(0.0, 100.0 * factor))] * 60]
+    run = Run(changed(scene, loads=loads), knows_slots=knows_slots)
+    assert max(run.sizes) <= 12
+    assert hold in run.holds
+
+
+def test_a_paused_backlog_adds_no_replicas() -> None:
+    def pause(seen: ServiceSnapshot, fleet: Fleet) -> ServiceSnapshot:
+        fleet.is_paused = fleet.at >= 120.0
+        return seen
+
+    run = Run(build_scene(lambda at: 1.0 if at < 180 else 6.0, 3.0, 15.0, hours=0.1, are_jobs=True), pause)
+    assert max(run.sizes) == max(run.sizes[:8])
+    assert Code.BacklogBlocked in run.holds
+
+
+def test_an_oversized_fleet_is_watched_for_five_minutes_before_it_shrinks() -> None:
+    run = Run(changed(steady(), initial_replicas=12))
+    assert run.replicas_at(300.0) == 12
+    assert 4 <= run.sizes[-1] <= 5
+
+
+def test_overstated_slots_do_not_collapse_a_busy_fleet() -> None:
+    run = Run(changed(steady(slots=32, hours=1.0), profile=cpu_server(3.0, 15.0, 1), initial_replicas=5))
+    assert min(run.sizes) >= 3
+    assert run.fleet.miss_ratio <= 0.05
+
+
+GAPS: dict[str, Edit] = {
+    "silent": lambda seen, _: replace(seen, traffic=Known(None)),
+    "unreadable": lambda seen, _: replace(seen, traffic=Unknown("timeout")),
+    "partial": lambda seen, _: with_traffic(seen, missing="a gateway is too old to report"),
+    "failing": lambda seen, fleet: with_totals(seen, completions=0, failures=fleet.completed),
+}
+
+
+@pytest.mark.parametrize("gap", GAPS)
+@pytest.mark.parametrize("sections", [{}, {"signals": FASTAPI}], ids=["bare", "with-metrics"])
+def test_missing_gateway_data_is_not_low_load(gap: str, sections: dict[str, Any]) -> None:
+    def edit(seen: ServiceSnapshot, fleet: Fleet) -> ServiceSnapshot:
+        seen = servers_report(1.0)(seen, fleet) if sections else seen
+        return GAPS[gap](seen, fleet) if fleet.at > 120.0 else seen
+
+    assert min(Run(changed(steady(), initial_replicas=12), edit, **sections).sizes) == 12
+
+
+FALSE_LOADS: dict[str, Edit] = {
+    "invalid-requests": lambda seen, fleet: with_totals(seen, arrivals=20 * fleet.arrived),
+    "other-counters": lambda seen, fleet: (
+        with_totals(seen, since=1.0, arrivals=fleet.arrived + 9000, refusals=9000) if fleet.at > 120.0 else seen
+    ),
+}
+
+
+@pytest.mark.parametrize("name", FALSE_LOADS)
+def test_arrivals_that_need_no_slot_add_no_replicas(name: str) -> None:
+    assert max(Run(steady(hours=0.1), FALSE_LOADS[name]).sizes) <= 7
+
+
+@pytest.mark.parametrize(("served_rps", "uses_slots"), [(1.0, True), (2.0, False)], ids=["through", "bypassing"])
+def test_traffic_that_bypasses_the_gateway_is_taken_from_the_servers(served_rps: float, uses_slots: bool) -> None:
+    demand = Run(steady(), servers_report(served_rps), signals=FASTAPI).plans[-1].demand
+    assert demand is not None
+    assert isinstance(demand, SlotCalculation) is uses_slots
+    assert demand.arriving >= 0.9 * served_rps
+
+
+@pytest.mark.parametrize(("slo_seconds", "is_kept"), [(15.0, True), (400.0, False)], ids=["missed", "met"])
+def test_a_surges_replicas_stay_only_if_it_missed_the_slo(slo_seconds: float, is_kept: bool) -> None:
+    scene = build_scene(lambda at: 1.5 if 600 <= at < 900 else 0.3, 5.0, slo_seconds, hours=0.6, startup_seconds=120.0)
+    assert (Run(scene).sizes[-1] >= 8) is is_kept
