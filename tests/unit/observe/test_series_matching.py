@@ -223,7 +223,7 @@ SLEEPS = {"scaleTargetRef": {"name": "svc"}, "minReplicas": 0, "idleAfter": "10m
     ("scaling", "broken", "expected"),
     [
         pytest.param(SLEEPS, {}, Fresh(0.0, 1.0), id="no request since its start"),
-        pytest.param(None, {}, Fresh(0.0, 1.0), id="of a policy that lets nothing sleep"),
+        pytest.param(None, {}, Absent, id="of a policy that lets nothing sleep"),
         pytest.param(
             SLEEPS, {"missing": ("http_request_duration_seconds_count",)}, Absent, id="the preset does not fit"
         ),
@@ -231,13 +231,29 @@ SLEEPS = {"scaleTargetRef": {"name": "svc"}, "minReplicas": 0, "idleAfter": "10m
         pytest.param(SLEEPS, {"values": {}}, Absent, id="the server does not answer"),
     ],
 )
-def test_a_server_that_was_never_used_has_a_rate_of_zero(policy, scaling, broken, expected):
+def test_a_server_that_was_never_used_may_sleep(policy, scaling, broken, expected):
     made = policy(signals={"preset": "fastapi"}, **({"scaling": scaling} if scaling else {}))
     metrics = metrics_of({})
     for name, value in broken.items():
         setattr(metrics, name, value)
     rate = classify_samples(signal_queries_for(made, load_preset("fastapi")), metrics, ["p1"], AT)["p1"][Signal.RATE]
     assert rate == expected if isinstance(expected, Fresh) else isinstance(rate, expected)
+
+
+@pytest.mark.parametrize(
+    ("values", "is_unused"),
+    [
+        pytest.param({Signal.ARRIVED: {}}, True, id="it has no counter"),
+        pytest.param({Signal.RATE: {"p2": 0.0}}, True, id="its peers have rates"),
+        pytest.param({Signal.ARRIVED: {"p1": 9.0}, Signal.RATE: {"p2": 1.0}}, False, id="one scrape after an outage"),
+    ],
+)
+def test_a_missing_rate_is_zero_only_for_an_unused_server(policy, values, is_unused):
+    queries = signal_queries_for(policy(signals={"preset": "fastapi"}), load_preset("fastapi"))
+    metrics = metrics_of({})
+    metrics.values |= values
+    rate = classify_samples(queries, metrics, ["p1"], AT)["p1"][Signal.RATE]
+    assert (rate == Fresh(0.0, 1.0)) is is_unused
 
 
 def test_custom_query_must_return_zero_explicitly(policy):

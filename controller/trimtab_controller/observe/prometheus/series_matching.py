@@ -241,12 +241,17 @@ def _idle_signals(metrics: PolicyMetrics, name: str, rate: float) -> set[Signal]
     return idle
 
 
-def _may_be_unused(signal_query: SignalQuery, metrics: PolicyMetrics) -> bool:
+def _may_be_unused(signal_query: SignalQuery, metrics: PolicyMetrics, name: str) -> bool:
     """Return whether a missing request rate can be read as zero.
 
-    Some counters have no series before the first request. The preset's required metrics must exist.
+    Some counters have no series before the first request. But a busy server has no rate either while the window holds
+    only one sample, as after an outage of Prometheus. The counter itself tells them apart, or else the peers' rates.
     """
-    return signal_query.measurement is Signal.RATE and signal_query.preset is not None and not metrics.missing
+    if signal_query.measurement is not Signal.RATE or signal_query.preset is None or metrics.missing:
+        return False
+    if (counters := metrics.values.get(Signal.ARRIVED)) is not None:
+        return not counters.get(name)
+    return signal_query.policy.spec.sleeps or bool(metrics.values.get(Signal.RATE))
 
 
 def selector_text(policy: LoadPolicy) -> str:
@@ -353,7 +358,7 @@ def _classify_signal(signal_query: SignalQuery, metrics: PolicyMetrics, name: st
         return Absent(
             missing_metrics_message(policy, metrics) if cause else f"{', '.join(metrics.missing)} has no series"
         )
-    if value is None and newest is not None and _may_be_unused(signal_query, metrics):
+    if value is None and newest is not None and _may_be_unused(signal_query, metrics, name):
         return _sample_with_age(policy, metrics, newest, 0.0, at)
     if value is None:
         return Absent(_absence_reason(signal_query, metrics, name))
