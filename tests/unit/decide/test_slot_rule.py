@@ -201,7 +201,13 @@ def test_traffic_that_bypasses_the_gateway_is_taken_from_the_servers(served_rps:
     assert demand.arriving >= 0.9 * served_rps
 
 
-@pytest.mark.parametrize(("slo_seconds", "is_kept"), [(15.0, True), (400.0, False)], ids=["missed", "met"])
-def test_a_surges_replicas_stay_only_if_it_missed_the_slo(slo_seconds: float, is_kept: bool) -> None:
-    scene = build_scene(lambda at: 1.5 if 600 <= at < 900 else 0.3, 5.0, slo_seconds, hours=0.6, startup_seconds=120.0)
+@pytest.mark.parametrize(
+    ("slo_seconds", "startup", "is_kept"),
+    [(15.0, 120.0, True), (400.0, 120.0, False), (15.0, 35.0, False)],
+    ids=["missed", "met", "quick-startup"],
+)
+def test_a_surges_replicas_stay_only_if_they_came_too_late(slo_seconds: float, startup: float, is_kept: bool) -> None:
+    scene = build_scene(
+        lambda at: 1.5 if 600 <= at < 900 else 0.3, 5.0, slo_seconds, hours=0.6, startup_seconds=startup
+    )
     assert (Run(scene).sizes[-1] >= 8) is is_kept

@@ -141,7 +141,7 @@ def estimate_slot_demand(
     hold_seconds = max(STABILIZATION_SECONDS, warm_up_seconds)
     current = 0 if view.scale is None else view.scale.spec_replicas
     earlier_needs = slots.needs or ((view.now, current),)  # a fleet keeps its size while the rule first watches it
-    surges = update_surges(view, slots, sizing.steady_replicas)
+    surges = update_surges(view, slots, sizing.steady_replicas, warm_up_seconds)
     if view.scale is not None and not current:
         earlier_needs = surges = ()
     needs = sliding_window_max(earlier_needs, sizing.steady_replicas, view.now, hold_seconds)

@@ -12,12 +12,18 @@ SURGE_FACTOR = 1.5
 """A surge has this multiple of the mean rate of the last half hour. Lower also keeps replicas after a slow rise."""
 MIN_SURGE_SECONDS = 60.0
 """A surge's rate covers at least this time. Shorter keeps replicas for noise."""
+MIN_STARTUP_SECONDS = 45.0
+"""Replicas that start faster are not kept, because they miss little of the next surge."""
 RESERVE_SECONDS = 70 * 60.0
 """How long the replicas stay. That covers an hourly peak, and is wasted if the surge does not return."""
 
 
-def update_surges(view: ServiceView, state: SlotsState, replicas: int) -> tuple[tuple[float, float], ...]:
+def update_surges(
+    view: ServiceView, state: SlotsState, replicas: int, warm_up_seconds: float
+) -> tuple[tuple[float, float], ...]:
     """Return the sliding-window maximum of the surges' replicas. A surge that the reserve serves renews it."""
+    if warm_up_seconds < MIN_STARTUP_SECONDS:
+        return ()
     surges = tuple(surge for surge in state.surges if surge[0] > view.now - RESERVE_SECONDS)
     arrivals, seconds = steady_arrivals(state.spans)
     slo = view.policy.spec.slo
