@@ -46,7 +46,7 @@ def _errors_without_signals(policy: LoadPolicy) -> Iterator[tuple[Path, str]]:
     spec = policy.spec
     instances = spec.instances
     if spec.routing is None:
-        yield ("spec", "signals"), "is required; add a preset, or `routing: {}` for the gateway to measure the load"
+        yield ("spec", "signals"), "required; add a preset, or `routing: {}` for the gateway to measure the load"
         return
     if spec.routing.balancer == "envoy":
         yield _BALANCER, "without `signals`, only the picker measures the load; remove it, or add `signals`"

@@ -130,7 +130,7 @@ def test_policies_that_cannot_apply_are_refused(tmp_path, specs, flags, cause):
         pytest.param(SLO, True, "the controller needs `instances` and `signals`", id="only an slo"),
         pytest.param("urls: 1, slo: {latency: soon}", False, "spec.slo.latency", id="invalid"),
         pytest.param("instances: {selector: {job: a}}", False, "spec.signals: required", id="signals forgotten"),
-        pytest.param("scaling: {scaleTargetRef: {name: a}}", False, "spec.signals: required", id="scaling"),
+        pytest.param("scaling: {scaleTargetRef: {name: a}}", False, "spec.instances: required", id="scaling"),
     ],
 )
 def test_validate_accepts_policies_for_serve_but_the_controller_does_not(tmp_path, capsys, spec, is_valid, text):
