@@ -517,6 +517,7 @@ def ranking_document(
     balancer: str | None = None,
     jobs: Admission | None = None,
     timeout_seconds: float | None = None,
+    response_seconds: float | None = None,
     settings: GatewaySettings | None = None,
     write: Callable[[Any], str] = _as_json,
 ) -> str:
@@ -544,6 +545,7 @@ def ranking_document(
             balancer,
             jobs,
             timeout_seconds,
+            response_seconds,
         )
     document = {
         "v": DOCUMENT_VERSION,
