@@ -130,7 +130,7 @@ def _deploy_model(cluster: Cluster) -> None:
 def _install(cluster: Cluster) -> None:
     """Run `trimtab init`, turn on what its comments offer, and apply the result."""
     lower_cpu_request()
-    run_in_shell(f"trimtab init {FLEET.name} --namespace={NAMESPACE} --image={TRIMTAB_IMAGE}")
+    run_in_shell(f"trimtab init {FLEET.name} --namespace={NAMESPACE} --image={TRIMTAB_IMAGE} --no-prometheus")
     run("tail", "-n", "+1", *FLEET.glob("*.yaml"))  # for commands.log
     _edit(f"{NAMESPACE}.{MODEL.name}.yaml", _enable_jobs_and_sleep)
     _edit("kustomization.yaml", _add_components)
@@ -154,9 +154,9 @@ def _enable_jobs_and_sleep(policy: Any) -> None:
 
 
 def _add_components(kustomization: Any) -> None:
-    """Add jobs, Redis and deletion costs. Redis runs from conda-forge's build, since the node has no registry."""
-    folder = kustomization["components"][0].rpartition("/")[0]
-    kustomization["components"] = [f"{folder}/{name}" for name in ("gateway", "gateway-jobs", "redis", "deletion-cost")]
+    """Add jobs. Redis runs from conda-forge's build, since the node has no registry."""
+    gateway, *_ = kustomization["components"]
+    kustomization["components"].append(f"{gateway}-jobs")
     container = {
         "name": "redis",
         "image": PYTHON_IMAGE,

@@ -60,7 +60,7 @@ def start_enabling_jobs() -> None:
     """Add the component `gateway-jobs` and the policy's `jobs` to the quick start's `fleet/`, as docs/jobs.md asks."""
     path = SOURCE / "fleet/kustomization.yaml"
     kustomization = yaml.safe_load(path.read_text())
-    (gateway,) = kustomization["components"]
+    gateway, *_ = kustomization["components"]
     kustomization["components"].append(f"{gateway}-jobs")
     path.write_text(yaml.safe_dump(kustomization))
     add_jobs_to_policy()
