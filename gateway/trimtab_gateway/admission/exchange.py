@@ -22,8 +22,8 @@ from trimtab._subscription import PROBE_AFTER_SECONDS, AsyncSubscription
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Keys
 from trimtab_gateway.admission.hold_queue import HoldQueue
+from trimtab_gateway.admission.ledger import SLOTS
 from trimtab_gateway.admission.waiter import Waiter
-from trimtab_gateway.capacity.ledger import SLOTS
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
 
 SCRIPT = files("trimtab_gateway.admission").joinpath("permits.lua").read_text(encoding="utf-8")

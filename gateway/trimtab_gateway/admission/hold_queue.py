@@ -17,6 +17,7 @@ from trimtab_gateway.admission.cold_start import ColdStart, as_retry_after
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.dispatch import SEARCHES_PER_ROUND, Dispatcher
 from trimtab_gateway.admission.jobs import Jobs
+from trimtab_gateway.admission.ledger import CLAIMS_PER_ROUND, Ledger
 from trimtab_gateway.admission.refusal import StandingQueue, longest_wait_seconds
 from trimtab_gateway.admission.tally import Tally, count_waiting_for_prefill
 from trimtab_gateway.admission.tenants import FLOOD_FACTOR, Tenant, Tenants
@@ -24,7 +25,6 @@ from trimtab_gateway.admission.terms import Terms
 from trimtab_gateway.admission.wait_plan import expected_server_seconds, plan_wait
 from trimtab_gateway.admission.waiter import Gate, HeldRequest, Need, Permit, Room, Waiter
 from trimtab_gateway.averages import DecayingRatio
-from trimtab_gateway.capacity.ledger import CLAIMS_PER_ROUND, Ledger
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.reporting.meter import TrafficMeter
 from trimtab_gateway.request.headers import Request

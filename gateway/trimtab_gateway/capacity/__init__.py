@@ -1,1 +1,1 @@
-"""How much each engine can take, and who holds it: `record` answers, `learner` measures, and `ledger` counts claims."""
+"""How much each engine can take, and who holds it: `record` answers, and `learner` measures."""

@@ -6,11 +6,26 @@ These count the running requests directly. The learner would have to wait for an
 from __future__ import annotations
 
 from math import inf
-
-from trimtab_gateway.engines.reading import EngineReading
+from typing import Protocol
 
 MEMORY_SECONDS = 60.0
 """How long an observed batch size applies. One more request then tests it again, and may have to wait."""
+
+
+class Gauges(Protocol):
+    """One reading of an engine's load. A value is None if the server does not report it."""
+
+    @property
+    def slots(self) -> float | None:
+        """The most requests that can run at once."""
+
+    @property
+    def running(self) -> float | None:
+        """The requests in the batch."""
+
+    @property
+    def waiting(self) -> float | None:
+        """The requests behind the batch."""
 
 
 class BatchGauge:
@@ -38,7 +53,7 @@ class BatchGauge:
             return max(self.assumed, self._largest_batch)
         return inf if self._limited_at is None else self._largest_batch + self._is_test_due
 
-    def record_reading(self, reading: EngineReading, last: EngineReading, now: float) -> None:
+    def record_reading(self, reading: Gauges, last: Gauges, now: float) -> None:
         """Take the largest batch for the limit if requests have waited behind it in two readings in a row."""
         self.reported = reading.slots
         if not reading.running:

@@ -14,7 +14,7 @@ from itertools import chain, islice, takewhile
 from math import ceil, inf
 from statistics import fmean, median_low
 
-from trimtab.balancer.retries import REFUSAL_STATUSES
+from trimtab.balancer.shared_state import REFUSAL_STATUSES
 from trimtab_gateway.capacity.estimate import (
     CONCLUSIVE_SAMPLES,
     MIN_QUEUED,

@@ -9,9 +9,9 @@ from support.admission_desk import SLO, waiter
 from trimtab.contract import Admission
 from trimtab_gateway.admission.cold_start import as_retry_after
 from trimtab_gateway.admission.counters import AdmissionCounters, Refusal
+from trimtab_gateway.admission.ledger import Ledger
 from trimtab_gateway.admission.refusal import StandingQueue, allowed_wait_seconds, longest_wait_seconds, slack_seconds
 from trimtab_gateway.admission.waiter import Gate, Room, Session
-from trimtab_gateway.capacity.ledger import Ledger
 
 BOTH = Admission(first_token_seconds=2.0, response_seconds=20.0)
 LATENCY = Admission(response_seconds=20.0)
