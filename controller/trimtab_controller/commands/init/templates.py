@@ -251,12 +251,15 @@ transformers:
     if gateway_namespaces:
         files[KUSTOMIZATION] += _render_gateway(manifests, home, gateway_namespaces, urls.get(REDIS_URL, ""))
     for namespace in others:
+        roles = [f"../{manifests}/managed-namespace"]
+        if namespace in gateway_namespaces:
+            roles.append(f"{roles[0]}/deletion-cost")
         files[f"{namespace}/{KUSTOMIZATION}"] = f"""\
 # Trimtab's RBAC permissions in namespace {namespace}.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: {scalar(namespace)}
-resources: [{scalar(f"../{manifests}/managed-namespace")}]
+resources: [{", ".join(map(scalar, roles))}]
 patches:
   - target: {{ kind: RoleBinding }}
     patch: '[{{"op": "replace", "path": "/subjects/0/namespace", "value": "{home}"}}]'
