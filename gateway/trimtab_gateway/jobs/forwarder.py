@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
+from http import HTTPStatus
 
 import aiohttp
 
@@ -118,6 +119,8 @@ class Forwarder:
             reason = f"{source} answered {reply.response.status}"
             if reply.was_reset:
                 reason = "the server closed the connection, and may have crashed"
+            elif reply.response.status == HTTPStatus.TOO_MANY_REQUESTS and not reply.is_from_server:
+                reason = "all slots are in use"
             return self._retry(job, failure, capacity, reason)
         if self._failures_in_a_row >= FAILURES_BEFORE_BACKOFF:
             log.info("jobs of %s are running again", self._policy)
@@ -130,7 +133,7 @@ class Forwarder:
         """Count a failure, and return the call that puts the job back into the queue."""
         self._failures_in_a_row += 1
         if self._failures_in_a_row == FAILURES_BEFORE_BACKOFF:
-            log.warning("jobs of %s keep failing, and stay queued until a server works: %s", self._policy, reason)
+            log.warning("jobs of %s stay queued until a server can run them: %s", self._policy, reason)
         uses_attempt, delay_seconds = self._retries.record(job.id, failure, capacity, self._clock.monotonic())
         if not uses_attempt:
             return partial(self._queue.release, [job], after_seconds=delay_seconds)
