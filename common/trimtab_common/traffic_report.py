@@ -25,6 +25,7 @@ class Activity:
 
     Attributes:
         timed: the successful ones with a waiting caller, which took `timed_seconds` on the server.
+        finished_seconds: the whole duration of the finished ones, which may have begun before `busy_seconds` did.
     """
 
     finished: Amount = 0.0
@@ -32,6 +33,7 @@ class Activity:
     timed: Amount = 0.0
     timed_seconds: Amount = 0.0
     busy_seconds: Amount = 0.0
+    finished_seconds: Amount = 0.0
 
     def add(self, other: Activity, factor: float = 1.0) -> None:
         """Add a multiple of another activity."""
@@ -40,6 +42,7 @@ class Activity:
         self.timed += factor * other.timed
         self.timed_seconds += factor * other.timed_seconds
         self.busy_seconds += factor * other.busy_seconds
+        self.finished_seconds += factor * other.finished_seconds
 
 
 @dataclass(slots=True)

@@ -30,6 +30,7 @@ class TrafficTotals:
         completions: the requests that a server has answered with a status below 400.
         failures: those that it has answered with 5xx, or not at all. Other 4xx are in neither.
         refusals: those that the gateway or a server has refused for load, or whose client left while they waited.
+            Refused jobs are left out, because they arrive again.
         busy_seconds: the time that requests have spent on servers, including the running ones so far. Without known
             slots, it includes their wait in a server's own queue.
         completed_seconds: the part of that which belongs to `completions`, added when they end.

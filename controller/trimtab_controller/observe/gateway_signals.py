@@ -27,8 +27,10 @@ def with_gateway_signals(instances: Iterable[Instance], slo: Slo, stored: RedisV
 def _as_signals(rates: Activity, slo: Slo) -> dict[Signal, Sample]:
     # The default target suits a web service. It would call every server of images or videos slow.
     has_latency = rates.timed and slo.sets(LATENCY)
+    # A long request counts only with its part in the window. Otherwise, its last second would look like a fast server.
+    share_in_window = min(rates.busy_seconds / rates.finished_seconds, 1.0) if rates.finished_seconds else 1.0
     return {
-        Signal.RATE: Fresh(rates.finished, 0.0),
+        Signal.RATE: Fresh(rates.finished * share_in_window, 0.0),
         Signal.IN_FLIGHT: Fresh(rates.busy_seconds, 0.0),
         Signal.ERRORS: Fresh(rates.failed / rates.finished, 0.0) if rates.finished else IDLE,
         Signal.LATENCY: Fresh(rates.timed_seconds / rates.timed, 0.0) if has_latency else IDLE,

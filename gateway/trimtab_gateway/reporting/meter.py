@@ -65,8 +65,9 @@ class TrafficMeter:
             self.on_activity()
 
     def record_refusal(self, key: Hashable) -> None:
-        """Count a request that has waited in vain."""
-        self._counts["refusals"] += key in self._waiting
+        """Count a request that has waited in vain. A job returns to its queue instead, where it is still open work."""
+        if request := self._waiting.get(key):
+            self._counts["refusals"] += request.traffic.has_caller
 
     def record_end(self, key: Hashable, arrived_at: float, now: float) -> None:
         """Count a request's outcome."""
@@ -81,15 +82,16 @@ class TrafficMeter:
         if running is None:
             return
         activity = self._add_busy_time(assignment, now)
+        seconds = now - assignment.ticket.started
         activity.finished += 1
+        activity.finished_seconds += seconds
         status = assignment.outcome
         if status in REFUSAL_STATUSES:
-            self._counts["refusals"] += 1
+            self._counts["refusals"] += request.traffic.has_caller
         elif not status or status >= http_status.INTERNAL_SERVER_ERROR:
             self._counts["failures"] += 1
             activity.failed += bool(status)  # an impatient client says nothing about the server
         elif status < http_status.BAD_REQUEST:
-            seconds = now - assignment.ticket.started
             self._counts["completions"] += 1
             self._counts["completed_seconds"] += seconds
             if request.traffic.has_caller:

@@ -153,6 +153,31 @@ def test_a_job_is_an_arrival_and_an_open_request(world):
     world.run(scenario)
 
 
+def test_a_job_that_returns_to_its_queue_is_not_unmet_demand(world):
+    async def scenario():
+        gateway = world.gateway()
+        gateway.envoy.pools.shared.jobs = object()
+        first, *_ = [gateway.envoy.start("POST /draw", {}, x_trimtab_job="run") for _ in range(8)]
+        assert (await world.traffic_after()).waiting
+        gateway.service.hold_queue.refuse_all()
+        first.respond({}, 429).end()
+        assert (await world.traffic_after()).totals.refusals == 0
+
+    world.run(scenario)
+
+
+def test_a_servers_rates_keep_the_whole_duration_of_a_request_that_began_before_their_window(world):
+    async def scenario():
+        request = world.gateway().envoy.start("POST /draw", {})
+        await asyncio.sleep(100)
+        request.respond({}, 200).end()
+        await asyncio.sleep(2)
+        rates = world.view().activity[SERVER]
+        assert rates.finished_seconds / rates.finished == pytest.approx(100)
+
+    world.run(scenario)
+
+
 @pytest.mark.parametrize(
     ("profile", "line", "running", "has_state"),
     [
