@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Annotated, Literal
-
-from pydantic import Field, TypeAdapter
+import json
+from dataclasses import dataclass, field, fields
+from typing import Literal
 
 GATEWAY_PREFIX = "gateway:"
 KEY_TTL_SECONDS = 3600
@@ -15,8 +14,9 @@ SILENT_SECONDS = 300
 SLOT_SOURCES = ("stated", "reported", "learned")
 """From the most to the least certain."""
 
-Count = Annotated[int, Field(ge=0, le=10**7)]
-Amount = Annotated[float, Field(ge=0, le=1e9)]
+# The controller checks these bounds with pydantic, which the gateway does not import so that it starts sooner.
+_COUNT = {"ge": 0, "le": 10**7}
+_AMOUNT = {"ge": 0, "le": 1e9}
 
 
 @dataclass(slots=True)
@@ -28,12 +28,12 @@ class Activity:
         finished_seconds: the whole duration of the finished ones, which may have begun before `busy_seconds` did.
     """
 
-    finished: Amount = 0.0
-    failed: Amount = 0.0
-    timed: Amount = 0.0
-    timed_seconds: Amount = 0.0
-    busy_seconds: Amount = 0.0
-    finished_seconds: Amount = 0.0
+    finished: float = field(default=0.0, metadata=_AMOUNT)
+    failed: float = field(default=0.0, metadata=_AMOUNT)
+    timed: float = field(default=0.0, metadata=_AMOUNT)
+    timed_seconds: float = field(default=0.0, metadata=_AMOUNT)
+    busy_seconds: float = field(default=0.0, metadata=_AMOUNT)
+    finished_seconds: float = field(default=0.0, metadata=_AMOUNT)
 
     def add(self, other: Activity, factor: float = 1.0) -> None:
         """Add a multiple of another activity."""
@@ -54,8 +54,8 @@ class ServerReport:
         recent: per second, over the last minute.
     """
 
-    requests: Count = 0
-    tasks: Count = 0
+    requests: int = field(default=0, metadata=_COUNT)
+    tasks: int = field(default=0, metadata=_COUNT)
     has_state: bool = False
     is_stalled: bool = False
     recent: Activity = field(default_factory=Activity)
@@ -71,14 +71,19 @@ class GatewayReport:
     """
 
     v: Literal[1]
-    waiting: Count = 0
-    open_jobs: Count = 0
-    open_leased: Count = 0
-    slots: Amount = 0.0
+    waiting: int = field(default=0, metadata=_COUNT)
+    open_jobs: int = field(default=0, metadata=_COUNT)
+    open_leased: int = field(default=0, metadata=_COUNT)
+    slots: float = field(default=0.0, metadata=_AMOUNT)
     slots_source: str = ""
-    longest_seconds: Amount = 0.0
+    longest_seconds: float = field(default=0.0, metadata=_AMOUNT)
     servers: dict[str, ServerReport] = field(default_factory=dict)
-    gap: Annotated[str, Field(pattern=r"^[ -~]{0,200}$")] = ""
+    gap: str = field(default="", metadata={"pattern": r"^[ -~]{0,200}$"})
+
+    def to_json(self) -> str:
+        """Serialize the report, without the fields that are zero or empty."""
+        return json.dumps(self, default=_nonzero_fields, separators=(",", ":"))
 
 
-REPORT_JSON = TypeAdapter(GatewayReport)
+def _nonzero_fields(record: Activity | ServerReport | GatewayReport) -> dict[str, object]:
+    return {each.name: value for each in fields(record) if (value := getattr(record, each.name))}

@@ -6,10 +6,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import median_low
 
+from pydantic import TypeAdapter
+
 from trimtab_common.traffic_report import (
     GATEWAY_PREFIX,
     KEY_TTL_SECONDS,
-    REPORT_JSON,
     SILENT_SECONDS,
     SLOT_SOURCES,
     Activity,
@@ -19,6 +20,7 @@ from trimtab_common.traffic_report import (
 from trimtab_controller.model.traffic import EndpointTraffic, Traffic, TrafficTotals
 from trimtab_controller.observe.admission import parse_number
 
+REPORT_JSON = TypeAdapter(GatewayReport)
 MAX_REPORT_BYTES = 2 << 20
 """Bounds the parsing time. A report takes about 200 bytes for each busy server."""
 HEARTBEAT_MEMORY_SECONDS = 30.0

@@ -12,7 +12,7 @@ from trimtab._clock import Clock
 from trimtab._redis_topology import describe_error
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Keys
-from trimtab_common.traffic_report import GATEWAY_PREFIX, KEY_TTL_SECONDS, REPORT_JSON, SILENT_SECONDS
+from trimtab_common.traffic_report import GATEWAY_PREFIX, KEY_TTL_SECONDS, SILENT_SECONDS
 from trimtab_gateway.reporting.meter import WINDOW_SECONDS, TrafficMeter
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
 
@@ -90,7 +90,7 @@ class TrafficReporter:
         report.gap = self._gap if now - self._gap_at < WINDOW_SECONDS else ""
         is_busy = counts or report.waiting or any(each.requests or each.tasks for each in report.servers.values())
         seconds = BUSY_SECONDS if is_busy else IDLE_SECONDS
-        text = "" if is_leaving else REPORT_JSON.dump_json(report, exclude_defaults=True).decode()
+        text = "" if is_leaving else report.to_json()
         field = GATEWAY_PREFIX + self._state.client_id
         arguments = [field, text, json.dumps(counts), seconds + GRACE_SECONDS, SILENT_SECONDS, KEY_TTL_SECONDS]
         try:
