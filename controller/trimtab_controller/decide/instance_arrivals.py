@@ -30,8 +30,12 @@ def with_current_source(spec: Spec, state: ArrivalsState, fleet: Iterable[Member
     """Drop the counters that another query has produced, whose difference from the new ones would be a burst."""
     source = signal_source(spec, Signal.ARRIVED, Signal.QUEUE)
     if spec.follows_demand and Signal.ARRIVED in spec.measured_signals:  # it is not read where it would count probes
-        queried = (member.seen.signals for member in fleet if member.seen is not None)
-        source ^= any(Signal.RATE in signals and Signal.ARRIVED not in signals for signals in queried)
+        without_counter = source ^ 1
+        queried = [member.seen.signals for member in fleet if member.seen and Signal.RATE in member.seen.signals]
+        if not queried and state.source == without_counter:
+            return state
+        if any(Signal.ARRIVED not in signals for signals in queried):
+            source = without_counter
     return state if state.source == source else replace(state, source=source, counters={})
 
 
