@@ -88,7 +88,7 @@ def _read_folder(folder: Path, real: Path) -> tuple[PolicyFile, ...]:
         return (_failed_file(str(folder), _read_error_message(error)),)
     skipped = [_skipped_file(str(folder / path), reason) for path, reason in find_skipped(real, set(names))]
     if not names:
-        return (_failed_file(str(folder), "it has no policy files (*.yaml, *.yml)"), *skipped)
+        return (_failed_file(str(folder), "it has no YAML files (*.yaml, *.yml)"), *skipped)
     return (*(_read_file(real / name, str(folder / name)) for name in names), *skipped)
 
 

@@ -41,6 +41,7 @@ def test_envoy_accepts_the_configuration_with_every_component(tmp_path):
     Authority.create(mounts / "server-ca", "ca").issue("../tls/tls", "gateway", hosts=("localhost",))
     (mounts / "api-keys/keys").write_text("team key-of-the-client-0123456789\n")
     (mounts / "server-keys/keys").write_text("* key-of-the-servers\n")
+    (mounts / "profiles/own.yaml").write_text("{apiVersion: trimtab/v1, kind: ServerProfile, name: gradio}\n")
     (mounts / "jobs-webhooks/secret").write_text("whsec_c2VjcmV0LW9mLXRoZS13ZWJob29rcy0wMTIzNDU2Nzg5\n")
     variables["TRIMTAB_JOBS_WEBHOOK_URLS"] = "http://127.0.0.1/hooks"
     port = free_port()

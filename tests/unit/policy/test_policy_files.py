@@ -23,7 +23,7 @@ def test_policy_folders_are_scanned_and_unreadable_entries_reported(tmp_path):
         PolicyError, match=r"missing: there is no such folder; name another one with --policies=FOLDER$"
     ):
         load_strict(read_folder(tmp_path / "missing"))
-    with pytest.raises(PolicyError, match=r": it has no policy files \(\*\.yaml, \*\.yml\)$"):
+    with pytest.raises(PolicyError, match=r": it has no YAML files \(\*\.yaml, \*\.yml\)$"):
         load_strict(read_folder(tmp_path))
     (tmp_path / "b.yml").write_text(MINIMAL.replace("name: a", "name: b"))
     (tmp_path / "a.yaml").write_text(MINIMAL)
