@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import json
+import zlib
+from collections.abc import Mapping
 from dataclasses import dataclass
+from hashlib import sha256
 from http import HTTPStatus
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
+
+from multidict import CIMultiDict
 
 VERSION = 1
 """Of jobs, results, files and batches. A reader ignores fields that it does not know, so adding one keeps it."""
-MAX_HEADER_CHARACTERS = 256
-"""A result's header values are cut to this length, so that they fit `RESULT_HEAD_BYTES`."""
+FILE_VERSION = 2
+"""Of a job or result whose body is a file. A reader of version 1 must refuse it, or it would see an empty body."""
+MAX_SUMMARY_CHARACTERS = 256
+"""A result's error, and the copy of its `RESULT_HEADERS`, are cut to this length to fit `RESULT_HEAD_BYTES`."""
 RESULT_HEADERS = ("Content-Type", "Content-Encoding", "Location", "Inference-Header-Content-Length")
-"""The response headers without which a client cannot use the body. The last is Triton's."""
+"""The headers without which a client cannot use the body, and all that 0.6.0 reads. The last is Triton's."""
 RESULT_HEAD_BYTES = 16_384
-"""Holds the first line of any result, even if all of its header values are escaped."""
+"""Holds the JSON of any result, even if all of its text is escaped."""
+_BITS_TO_BLANKS = bytes.maketrans(b"01", b" \t")
+_BLANKS_TO_BITS = bytes.maketrans(b" \t", b"01")
 
 
 class UnknownFormat(ValueError):
@@ -26,64 +35,134 @@ def to_json(value: Any) -> bytes:
     return json.dumps(value, separators=(",", ":")).encode()
 
 
-def _pack(head: dict[str, Any], body: bytes) -> bytes:
-    """Join a head and a body."""
-    return b"%b\n%b" % (to_json({"version": VERSION, **head}), body)
+class BodyFile(NamedTuple):
+    """A file in `--state-dir` that holds a body."""
+
+    name: str
+    size: int
 
 
-def _unpack(data: bytes) -> tuple[dict[str, Any], bytes]:
-    """Split data into its head and its body. May raise `UnknownFormat`."""
-    line, _, body = data.partition(b"\n")
+def _format_head(head: dict[str, Any], file: BodyFile | None) -> bytes:
+    """Return the JSON that precedes a body."""
+    return to_json({"version": FILE_VERSION, "file": file, **head} if file else {"version": VERSION, **head})
+
+
+def _parse_head(line: bytes) -> tuple[dict[str, Any], BodyFile | None]:
+    """Parse the JSON that precedes a body. May raise `UnknownFormat`."""
     try:
         head = json.loads(line)
         version = head["version"]
     except (ValueError, LookupError, TypeError):
         raise UnknownFormat("it is not an HTTP job; give Python producers a queue of another name") from None
+    if version == FILE_VERSION and "file" in head:
+        return head, BodyFile(*head["file"])
     if version != VERSION:
         raise UnknownFormat(f"a later release stored it in format {version!r}; upgrade this gateway")
-    return head, body
+    return head, None
+
+
+def _to_blanks(value: Any) -> bytes:
+    """Encode a value as spaces and tabs.
+
+    A reader parses the first `RESULT_HEAD_BYTES` as JSON, and 0.6.0 takes all after the first line as the body. White
+    space at the end of that line is therefore the only place for more, since the JSON is valid wherever it is cut.
+    """
+    return f"{int.from_bytes(zlib.compress(to_json(value))):b}".encode().translate(_BITS_TO_BLANKS)
+
+
+def _from_blanks(blanks: bytes) -> Any:
+    """Decode what `_to_blanks` has returned."""
+    number = int(blanks.translate(_BLANKS_TO_BITS), 2)
+    return json.loads(zlib.decompress(number.to_bytes((len(blanks) + 7) // 8)))
 
 
 @dataclass(frozen=True, slots=True)
 class StoredRequest:
-    """A POST request. Equal requests have equal bytes, which is how a reused `Idempotency-Key` is detected."""
+    """A POST request.
+
+    Attributes:
+        origin: the scheme and host to which it was submitted, as in `https://api.example`, if known.
+        file: holds the body instead of `body`.
+    """
 
     target: str
     headers: dict[str, str]
     body: bytes
     webhook: str = ""
+    origin: str = ""
+    file: BodyFile | None = None
+
+    @property
+    def size(self) -> int:
+        """The length of the body in bytes."""
+        return self.file.size if self.file else len(self.body)
+
+    @property
+    def digest(self) -> str:
+        """Identifies a request whose body is loaded, whatever its origin, to detect a reused `Idempotency-Key`."""
+        digest = sha256(StoredRequest(self.target, self.headers, b"", self.webhook).pack())
+        digest.update(self.body)
+        return digest.hexdigest()[:16]
 
     def pack(self) -> bytes:
         """Return the job's payload."""
-        return _pack({"target": self.target, "headers": self.headers, "webhook": self.webhook}, self.body)
+        head = {"target": self.target, "headers": self.headers, "webhook": self.webhook}
+        if self.origin:
+            head["origin"] = self.origin
+        return b"%b\n%b" % (_format_head(head, self.file), self.body)
 
     @classmethod
     def unpack(cls, payload: bytes) -> Self:
         """Parse a job's payload. May raise `UnknownFormat`."""
-        head, body = _unpack(payload)
-        return cls(head["target"], head["headers"], body, head["webhook"])
+        line, _, body = payload.partition(b"\n")
+        head, file = _parse_head(line)
+        return cls(head["target"], head["headers"], body, head["webhook"], head.get("origin", ""), file)
 
 
 @dataclass(frozen=True, slots=True)
 class StoredResponse:
-    """A server's response."""
+    """A server's response.
+
+    Attributes:
+        headers: may be a multidict, with repeated names.
+        error: how a stream failed after its status was sent.
+        file: holds the body instead of `body`.
+    """
 
     status: int
-    headers: dict[str, str]
+    headers: Mapping[str, str]
     body: bytes
+    error: str = ""
+    file: BodyFile | None = None
+
+    @property
+    def size(self) -> int:
+        """The length of the body in bytes."""
+        return self.file.size if self.file else len(self.body)
 
     @property
     def is_success(self) -> bool:
-        """Whether the status is 2xx."""
-        return HTTPStatus.OK <= self.status < HTTPStatus.MULTIPLE_CHOICES
+        """Whether the status is 2xx, and no error followed."""
+        return HTTPStatus.OK <= self.status < HTTPStatus.MULTIPLE_CHOICES and not self.error
 
     def pack(self) -> bytes:
         """Return the job's result."""
-        headers = {name: value[:MAX_HEADER_CHARACTERS] for name, value in self.headers.items()}
-        return _pack({"status": self.status, "headers": headers}, self.body)
+        headers = CIMultiDict(self.headers)
+        summary = {name: headers[name][:MAX_SUMMARY_CHARACTERS] for name in RESULT_HEADERS if name in headers}
+        head = {"status": self.status, "headers": summary}
+        if self.error:
+            head["error"] = self.error[:MAX_SUMMARY_CHARACTERS]
+        pairs = list(headers.items())
+        line = _format_head(head if headers == summary else {**head, "all_headers": pairs}, self.file)
+        if len(line) > RESULT_HEAD_BYTES:
+            line = _format_head(head, self.file) + _to_blanks(pairs)
+        return b"%b\n%b" % (line, self.body)
 
     @classmethod
     def unpack(cls, result: bytes) -> Self:
-        """Parse a job's result, or its first `RESULT_HEAD_BYTES`. May raise `UnknownFormat`."""
-        head, body = _unpack(result)
-        return cls(head["status"], head["headers"], body)
+        """Parse a job's result, or its first `RESULT_HEAD_BYTES`, which may lack headers. May raise `UnknownFormat`."""
+        line, newline, body = result.partition(b"\n")
+        head, file = _parse_head(line)
+        blanks = line.rpartition(b"}")[2]
+        headers = _from_blanks(blanks) if blanks and newline else head.get("all_headers", head["headers"])
+        return cls(head["status"], CIMultiDict(headers), body, head.get("error", ""), file)

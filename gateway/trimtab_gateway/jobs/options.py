@@ -18,6 +18,7 @@ class JobOptions:
         has_api_keys: whether Envoy authenticates the tenants.
         kept_headers: the request headers to store, in addition to the standard ones.
         webhook_urls: the URLs below which a webhook may be.
+        state_dir: the folder of the private Redis, which also holds large bodies; empty with a shared Redis.
         api_socket: where this process listens for Envoy.
         envoy_socket: where Envoy listens for the forwarder.
         services_url: where the picker reports its services.
@@ -32,6 +33,7 @@ class JobOptions:
     kept_headers: tuple[str, ...] = ()
     webhook_urls: tuple[str, ...] = ()
     webhook_secret: bytes = b""
+    state_dir: str = ""
     api_socket: str = ""
     envoy_socket: str = ""
     services_url: str = ""

@@ -57,12 +57,14 @@ class JobService:
     async def run(self) -> None:
         """Serve until stopped, and then finish the jobs that are running."""
         async with self._group:
+            await self._watch_files()
             await self._follow_services()
             runner = await self._listen()
             self._start("reach the picker", self._follow_services)
             self._start("advance the batches", self._batches.advance_all)
             self._group.create_task(self._webhooks.deliver(self._stop))
             await self._stop.wait()
+            self._storage.bodies.is_stopping = True
             for loop in self._loops:
                 loop.cancel()
         for forwarder in self._forwarders.values():
@@ -73,6 +75,14 @@ class JobService:
     def _start(self, purpose: str, step: Callable[[], Awaitable[bool]]) -> None:
         """Repeat a step until the process stops."""
         self._loops.append(self._group.create_task(repeat(purpose, step)))
+
+    async def _watch_files(self) -> None:
+        """Start the tasks that look after the private Redis's disk."""
+        bodies = self._storage.bodies
+        if bodies.has_files:
+            await bodies.open()
+            self._start("measure the storage", bodies.watch_disk)
+            self._start("delete unused files", bodies.collect_garbage)
 
     async def _listen(self) -> web.AppRunner:
         """Start the HTTP server."""

@@ -7,6 +7,8 @@ from typing import Any
 from trimtab.contract import JOBS_QUEUE
 from trimtab.queue import AsyncRequestQueue
 from trimtab_common.redis_connection import build_topology
+from trimtab_gateway.jobs.bodies import Bodies
+from trimtab_gateway.jobs.disk import Usage, read_usage
 from trimtab_gateway.jobs.options import JobOptions
 
 MAX_ATTEMPTS = 5
@@ -40,6 +42,11 @@ class Storage:
         self._clients: dict[str, Any] = {}
         self._queues: dict[str, AsyncRequestQueue] = {}
         self.redis = self.client(options.home)
+        self.bodies = Bodies(self, options.state_dir)
+
+    async def read_usage(self) -> Usage:
+        """Return how full Redis and its disk are. May raise `RedisError`."""
+        return await read_usage(self.redis, self._options.state_dir)
 
     def key(self, *parts: str) -> str:
         """Return the name of a key that belongs to no policy."""

@@ -79,6 +79,7 @@ class JobSupervisor:
         if self.private_redis:
             url = Url(self.private_redis.prepare_socket(folder))
             self.options = replace(self.options, settings=replace(self.options.settings, redis_url=url))
+            self.options = replace(self.options, state_dir=str(self.private_redis.folder))
         self._storage = Storage(self.options)
         async with AsyncExitStack() as stack:
             if self.private_redis:
