@@ -2,7 +2,7 @@
 
 import contextlib
 
-from redis import RedisCluster
+from redis import Redis, RedisCluster
 from redis.cluster import ClusterNode
 from redis.crc import key_slot
 from redis.sentinel import Sentinel
@@ -75,9 +75,15 @@ class Watched:
         self.client = self._sentinel.master_for("main", socket_timeout=1)
 
     def fail(self, _key):
-        """Kill the master, and wait for the end of the failover. Until then, `client` would find no master."""
+        """Kill the master, and wait for the end of the failover.
+
+        `client` then connects to the new master directly. A Sentinel names no master while one misses a ping, as it
+        can on a busy machine.
+        """
         self._first.kill()
         until(lambda: self._sentinel.sentinels[0].sentinel_master("main")["port"] != self._first.port)
+        self.client.close()
+        self.client = Redis("127.0.0.1", self._sentinel.sentinels[0].sentinel_master("main")["port"], socket_timeout=30)
 
     def close(self):
         self.client.close()
