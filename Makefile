@@ -115,9 +115,11 @@ check: env  ## lint (Python and Lua), types, import contracts
 	@hack/tools.sh lint
 	@luacheck --quiet --config gateway/lua/.luacheckrc gateway/lua gateway/trimtab_gateway/envoy_config
 	@$(BIN)/python hack/embed_lua.py --check
+	@$(BIN)/python -m hack.redis_scripts --check
 
 format: env  ## format and fix what can be fixed
 	@$(BIN)/python hack/embed_lua.py
+	@$(BIN)/python -m hack.redis_scripts
 	@$(BIN)/ruff format .
 	@$(BIN)/ruff check --fix .
 

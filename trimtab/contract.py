@@ -263,6 +263,26 @@ class QueueKeys:
         return f"{self.prefix}:reasons"
 
     @property
+    def lanes(self) -> str:
+        """Key of the names of the lanes: a sorted set, scored by the time of their last start (µs)."""
+        return self._versioned_key("lanes")
+
+    @property
+    def lane_of(self) -> str:
+        """Key of the hash of unfinished requests' lanes by id."""
+        return self._versioned_key("lane_of")
+
+    @property
+    def paused(self) -> str:
+        """Key of the hash that holds the `reason` of a pause."""
+        return f"{self.prefix}:paused"
+
+    @property
+    def outage(self) -> str:
+        """Key of the hash that holds the `reason` for which a gateway is holding jobs back."""
+        return f"{self.prefix}:outage"
+
+    @property
     def places(self) -> str:
         """Key of the hash in which the scripts track how the limit is shared with workers of earlier releases."""
         return self._versioned_key("places")

@@ -29,7 +29,7 @@ local function adopt(ticket, place, in_hand)
     call('HINCRBY', counters, state == 'done' and 'arrivals' or 'cancelled', state == 'done' and -1 or 1)
     results[#results + 1] = id
     results[#results + 1] = known
-    gone[#gone + 1] = id
+    unneeded_payloads[#unneeded_payloads + 1] = id
     return nil
   end
   local head = place and enqueued - place or priority * match(settings, ' (%d+)')
@@ -47,7 +47,7 @@ end
 for _, lease in ipairs(call('ZRANGEBYSCORE', their_leases, '-inf', now, 'LIMIT', 0, 100)) do
   call('ZREM', their_leases, lease)
   sweep = true
-  if lease == string.format(stand_in, reserved) then
+  if lease == string.format(PLACEHOLDER, reserved) then
     taken = taken - (reserved - 1)
     reserved = 0
   else

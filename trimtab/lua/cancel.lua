@@ -21,6 +21,7 @@ local function finish(id, record, start, flag)
   if priority == '0' and head ~= '0' then -- deferred
     due_at[id] = (enqueued - head) / 1000
   end
+  -- include leave_lane.lua
   call('SMOVE', shared .. 'followed', shared .. 'ended', id)
   if call('SREM', own .. 'waited', id) + call('SREM', shared .. 'waiters', id) > 0 then
     call('PUBLISH', shared .. 'waiters:' .. id, 'cancelled')
@@ -72,7 +73,7 @@ for _, name in ipairs(next(rest) and {'waiting', 'delayed', 'leases'} or {}) do
   end
 end
 
-local ordinary, kept_until = results, 0
+local ordinary, kept_until = results, 0 -- luacheck: ignore 311 (it is used if a client leaves out the include)
 -- include keep.lua
 if #ordinary > 0 then -- in the alternating hashes of next.lua
   local slot = math.floor(now / ttl)

@@ -36,7 +36,11 @@ for i = 4, #ARGV do
       redis.call('HDEL', shared .. 'requests', id)
     else
       for _, name in ipairs(redis.call('SMEMBERS', own .. 'results')) do
-        redis.call('HDEL', own .. 'results:' .. name, id)
+        local hash = own .. 'results:' .. name
+        if redis.call('HEXISTS', hash, id) == 1 then
+          redis.call('HSET', hash, '\n', 'unknown 0\n') -- keeps the hash's expiry; see delete.lua
+          redis.call('HDEL', hash, id)
+        end
       end
       for turn = 0, 1 do -- where earlier releases look
         redis.call('HDEL', shared .. 'results:' .. turn, id)

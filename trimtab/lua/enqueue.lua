@@ -4,6 +4,7 @@
 --   known: 1 if the ids may already exist, 0 if they were generated for this call. max_length: 0 for no limit.
 --   about: `priority deadline_ms cost digest`. The deadline is from now (0: none); the digest is the payload's
 --     (0: the id was generated). A deferred request appends ` due_ms`, from now.
+--     A request in a lane then appends ` @LANE`; see lanes.lua.
 --     Empty means 0 0 1 0. Arguments are packed because each costs Redis a third of a command's time.
 -- Reply: text, one flag per request: 1 accepted, 0 duplicate (a dead or cancelled request is
 --   enqueued again instead); or {"full", retry_after_ms, depth}; or {"memory", depth}: Redis is at maxmemory; or
@@ -16,7 +17,32 @@ local enqueued = time[1] .. string.sub('00000' .. time[2], -6)
 local may_be_known, default_limit, max_length, aging_us = match(ARGV[1], '^(%d) (%d+) (%d+) (%d+)$')
 local new = (#ARGV - 1) / 3
 local known, again, kept = {}, {}, {}
-local ABOUT = '^(%-?%d+) (%d+) (%d+) (%w+) ?(%d*)$'
+local ABOUT = '^(%-?%d+) (%d+) (%d+) (%w+) ?(%d*) ?@?(.*)$'
+
+local function has_digest(id, digest) -- whether a queued or running request was enqueued with this digest
+  local record = call('HGET', own .. 'records', id)
+  for _, lease in ipairs(record and {} or call('ZRANGE', own .. 'leases', 0, -1)) do
+    local its_record, its_id = match(lease, '^%d+:[^:]+:%d+:%d:%d+:(%d+:%d+:%d+:%-?%d+:%d+:%d+:%w+:%-?%d+):(.*)$')
+    record = its_id == id and its_record or record
+  end
+  return digest ~= '0' and match(record or '', ':(%w+):%-?%d+$') == digest
+end
+
+-- A lane's tenant is its name up to the first slash. One that has less than an equal share of a full queue may still
+-- add requests, so that no tenant can lock the others out.
+local function is_within_share(lane, count)
+  local tenant = match(lane, '^[^/]*')
+  local seen, tenants = {[tenant] = true}, 1
+  for _, other in ipairs(call('ZRANGE', own .. 'lanes', 0, -1)) do
+    local its_tenant, queued = match(other, '^[^/]*'), call('ZCARD', own .. 'lane:' .. other)
+    if its_tenant == tenant then
+      count = count + queued
+    elseif queued > 0 and not seen[its_tenant] then
+      seen[its_tenant], tenants = true, tenants + 1
+    end
+  end
+  return tenants > 1 and count <= max_length / tenants
+end
 
 if may_be_known == '1' then
   local reused, payloads = {'reused'}, {}
@@ -33,9 +59,11 @@ if may_be_known == '1' then
       ended = ended or call('HGET', hash, id)
     end
     local state, digest = match(ended or '', '^(%l+) (%w*)[ \n]') -- no digest: the first release kept none
+    local new_digest = select(4, match(ARGV[i + 2], ABOUT)) or '0'
     if not payloads[id] and (state == 'dead' or state == 'cancelled' or call('ZSCORE', shared .. 'dead', id)) then
       again[#again + 1] = id -- it has no result, so enqueue it again
-    elseif payload and payload ~= ARGV[i + 1] or not payload and (digest or '') ~= '' and digest ~= (select(4, match(ARGV[i + 2], ABOUT)) or '0') then
+    elseif payload and payload ~= ARGV[i + 1] and not has_digest(id, new_digest)
+      or not payload and (digest or '') ~= '' and digest ~= new_digest then
       reused[#reused + 1] = id
     elseif payload or ended then
       known[i] = true
@@ -60,11 +88,14 @@ if max_length ~= '0' and new > 0 then
   for i = 2, #ARGV, 3 do
     later = later + (not known[i] and match(ARGV[i + 2], '^%-?%d+ %d+ %d+ %w+ %d') and 1 or 0)
   end
-  if later > 0 and call('ZCARD', own .. 'due') + later > max_length then
+  local lane = match(ARGV[4], '@(.*)$')
+  if lane and later == new then
+    depth = 0 -- the lines of batches are limited when a batch is accepted
+  elseif later > 0 and call('ZCARD', own .. 'due') + later > max_length then
     depth, later = call('ZCARD', own .. 'due'), 0 -- deferred requests have a separate limit of the same size
   end
   new = new - later
-  if depth + new > max_length then
+  if depth + new > max_length and not (lane and is_within_share(lane, new)) then
     call('HINCRBY', shared .. 'counters', 'refused', new + later)
     -- Estimate retry_after from the start rate of the last 5 to 10 seconds. A stalled queue gives no estimate.
     local retry_after = 60000
@@ -84,7 +115,10 @@ end
 
 for _, id in ipairs(again) do
   for _, hash in ipairs(kept) do
-    call('HDEL', hash, id)
+    if call('HEXISTS', hash, id) == 1 then
+      call('HSET', hash, '\n', 'unknown 0\n') -- keeps the hash's expiry; see delete.lua
+      call('HDEL', hash, id)
+    end
   end
   if call('ZREM', shared .. 'dead', id) == 1 then
     call('HDEL', shared .. 'reasons', id)
@@ -103,7 +137,7 @@ for i = 2, #ARGV, 3 do
     end
     local place, line = enqueued, waiting
     if ARGV[i + 2] ~= '' then -- most requests have default attributes and need no record
-      local priority, wait_ms, cost, digest, due_ms = match(ARGV[i + 2], ABOUT)
+      local priority, wait_ms, cost, digest, due_ms, lane = match(ARGV[i + 2], ABOUT)
       local head, deadline = priority * tonumber(aging_us), '0'
       if due_ms ~= '' then
         if head > 0 then -- its position is then before its due time, until which keep.lua keeps the result
@@ -117,6 +151,11 @@ for i = 2, #ARGV, 3 do
         deadlines[#deadlines + 1] = id
       end
       place = line == due and (enqueued - head) / 1000 or enqueued - head + 0.5 -- the fraction marks a request with a record
+      if lane ~= '' then
+        call('HSET', own .. 'lane_of', id, lane)
+        call('ZADD', own .. 'lane:' .. lane, enqueued - head, id)
+        call('ZADD', own .. 'lanes', 'NX', enqueued, lane)
+      end
       records[#records + 1] = id
       records[#records + 1] = '1:0:' .. cost .. ':' .. priority .. ':' .. deadline .. ':' .. enqueued .. ':' .. digest .. ':'
         .. string.format('%.0f', head)

@@ -72,6 +72,14 @@ if #steps > 0 then
   reply[#reply + 1] = 'due'
   reply[#reply + 1] = table.concat(steps, ' ')
 end
+for _, state in ipairs({'paused', 'outage'}) do -- see pause.lua
+  local reason = call('HGET', shared .. state, 'reason')
+  if reason then
+    reply[#reply + 1] = state
+    reply[#reply + 1] = string.sub(reason, 1, 4096)
+    reply[2] = state == 'paused' and 0 or reply[2]
+  end
+end
 if ARGV[2] then
   local leases = call('ZRANGE', own .. 'leases', 0, -1)
   for _, lease in ipairs(theirs > 0 and call('ZRANGE', shared .. 'leases', 0, -1) or {}) do

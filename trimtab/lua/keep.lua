@@ -9,11 +9,11 @@ for i = 1, #results, 2 do
   if needed > now then
     local step = 2 ^ math.floor(math.log((needed + ttl - now) / 2) / math.log(2))
     local expiry = math.ceil((needed + ttl) / step) * step
-    local name = string.format('until:%.0f', expiry)
-    call('HSET', own .. 'results:' .. name, id, results[i + 1])
-    call('PEXPIREAT', own .. 'results:' .. name, string.format('%.0f', expiry))
+    local hash_name = string.format('until:%.0f', expiry)
+    call('HSET', own .. 'results:' .. hash_name, id, results[i + 1])
+    call('PEXPIREAT', own .. 'results:' .. hash_name, string.format('%.0f', expiry))
     kept_until = math.max(kept_until, expiry)
-    if call('SADD', own .. 'results', name) == 1 then
+    if call('SADD', own .. 'results', hash_name) == 1 then
       for _, other in ipairs(call('SMEMBERS', own .. 'results')) do
         if (tonumber(match(other, '^until:(%d+)$')) or now) < now then
           call('SREM', own .. 'results', other)

@@ -3,6 +3,7 @@
 -- ARGV: result_bytes (how much of each result to return; -1: all), then at most 500 ids.
 -- Reply: for each id, {} if it is unknown, or {state, position, attempts, enqueued_us, started_us, finished_us, text}.
 --   state: queued, running, done, dead, expired or cancelled. text: the result, or a dead letter's reason.
+--   A dead letter that has a result is followed by that.
 --   A position or time of 0 is unknown, or does not apply.
 local call, match = redis.call, string.match
 local own, shared = KEYS[1] .. ':3:', KEYS[1] .. ':'
@@ -38,6 +39,9 @@ local function dead_letter(id, status) -- it outlives its entry among the result
     return status
   end
   status = status or {'dead', 0, 0, 0, 0, 0, reason}
+  if status[1] == 'done' then
+    status[1], status[7], status[8] = 'dead', reason, status[7]
+  end
   status[3] = tonumber(attempts)
   if status[6] == 0 then
     status[6] = (call('ZSCORE', shared .. 'dead', id) or 0) * 1000

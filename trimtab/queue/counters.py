@@ -175,6 +175,8 @@ class Inspection:
         counters: with both integrals brought up to `at`.
         running: what is in flight, the longest first; at most 100.
         due: the deferred requests, earliest due time first.
+        paused: the reason given to `pause`, which makes the limit 0; empty if the queue is not paused.
+        outage: why a gateway is holding jobs back; empty if none is.
     """
 
     at: float
@@ -188,6 +190,8 @@ class Inspection:
     counters: Counters
     running: tuple[Running, ...] = ()
     due: tuple[Due, ...] = ()
+    paused: str = ""
+    outage: str = ""
 
 
 def _parse_running(lease: bytes | str, now: float) -> Running:
@@ -243,4 +247,6 @@ def inspection(reply: Any) -> Inspection:
         running=tuple(_parse_running(lease, now / 1000) for lease in running_leases),
         due=_parse_due(fields.get(b"due") or fields.get("due") or b"", now / 1000, limit, counters),
         counters=counters,
+        paused=_decode(fields.get(b"paused") or fields.get("paused") or ""),
+        outage=_decode(fields.get(b"outage") or fields.get("outage") or ""),
     )

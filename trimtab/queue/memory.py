@@ -19,12 +19,13 @@ MAX_CUT_OFFS = 3
 """Cut-off uploads after which a result counts as too large. Fewer could mistake a network fault for a refusal."""
 FULL_WARNING_SECONDS = 60.0
 """Interval of the warning that Redis is full."""
+_RESULT_VERBS = (b"done", b"failed")
 _CUT_OFF_MESSAGES = ("Protocol error", "while writing to socket", "Error while reading from", "Connection closed by")
 
 
 def has_large_result(settlements: Sequence[Settlement]) -> bool:
     """Return whether one of these settlements has a result that Redis might be unable to store."""
-    return any(len(value) > LARGE_RESULT_BYTES and verb == b"done" for verb, _, value in settlements)
+    return any(len(value) > LARGE_RESULT_BYTES and verb in _RESULT_VERBS for verb, _, value in settlements)
 
 
 class LargeResults:
@@ -62,7 +63,7 @@ class LargeResults:
         """Return the indexes of the large results among the arguments, which end with triples: verb, lease, value."""
         arguments = self._arguments
         values = range(4, len(arguments), 3)
-        return [i for i in values if arguments[i - 2] == b"done" and len(arguments[i]) > LARGE_RESULT_BYTES]
+        return [i for i in values if arguments[i - 2] in _RESULT_VERBS and len(arguments[i]) > LARGE_RESULT_BYTES]
 
     def _reject(self, index: int, cause: str) -> None:
         """Replace the result at this index with a dead letter."""

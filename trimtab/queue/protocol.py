@@ -37,12 +37,14 @@ MAX_BATCH = 500
 MAX_ID_BYTES = 200
 MAX_PRIORITY = 1000
 MAX_COST = 1_000_000
+MAX_REASON_CHARACTERS = 1000
+"""Of a pause, because each inspection reads it."""
 
 MAX_DUE_SECONDS = 366 * 86_400.0
 Time = float | str | timedelta | datetime
 """A point in time: seconds from now, a duration such as `8h`, a timedelta, or a date."""
 UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
-Verb = Literal[b"done", b"retry", b"dead", b"back"]
+Verb = Literal[b"done", b"retry", b"dead", b"failed", b"back"]
 Settlement = tuple[Verb, Job, bytes]
 
 
@@ -70,7 +72,12 @@ def script(name: str) -> Script:
 
 @dataclass(slots=True, unsafe_hash=True)
 class Request:
-    """One request of `enqueue_many`. See `enqueue` for the fields."""
+    """One request of `enqueue_many`. See `enqueue` for the other fields.
+
+    Attributes:
+        lane: a name by which `AsyncRequestQueue.take_from` finds the request.
+        digest: 16 hex digits that identify the payload of a repeated `id`, if equal requests can differ in their bytes.
+    """
 
     payload: bytes
     id: str | None = None
@@ -78,6 +85,8 @@ class Request:
     deadline: float | None = None
     cost: int = 1
     due: Time | None = None
+    lane: str = ""
+    digest: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,8 +140,10 @@ def _encode_attributes(request: Request) -> bytes:
         if not 0 < request.deadline < math.inf:
             raise ValueError(f"deadline is {request.deadline}; it is in seconds from now, above 0")
         wait_ms = max(1, math.ceil(request.deadline * 1000))
-    digest = b"0" if request.id is None else hashlib.sha256(request.payload).hexdigest()[:16].encode()
-    attributes = b"%d %d %d %b" % (request.priority, wait_ms, request.cost, digest)
+    if request.digest and not re.fullmatch("[0-9a-f]{16}", request.digest):
+        raise ValueError(f"digest is {request.digest!r}; it must be 16 hex digits in lower case")
+    digest = "0" if request.id is None else request.digest or hashlib.sha256(request.payload).hexdigest()[:16]
+    attributes = b"%d %d %d %b" % (request.priority, wait_ms, request.cost, digest.encode())
     if request.due is None:
         return attributes
     due = parse_delay_seconds(request.due)
@@ -194,9 +205,11 @@ class Protocol:
             if not isinstance(request.payload, bytes):
                 raise TypeError(f"payload must be bytes, not {type(request.payload).__name__}; to_json() makes some")
             attributes = b""
-            plain = request.deadline is None and request.due is None
+            plain = request.deadline is None and request.due is None and not request.lane
             if given_id is not None or request.priority or request.cost != 1 or not plain:
                 attributes = _encode_attributes(request)
+                if request.lane:
+                    attributes += b" @" + request.lane.encode()
                 if given_id is not None:
                     mark_repeated(arguments)
             arguments += (raw, request.payload, attributes)
@@ -310,6 +323,16 @@ def completion(job: Job, result: bytes | None) -> Settlement:
     if result is not None and not isinstance(result, bytes):
         raise TypeError(f"a result must be bytes or None, not {type(result).__name__}; to_json() makes some")
     return b"done", job, result or b""
+
+
+def failed_result(job: Job, reason: str, result: bytes) -> Settlement:
+    """Build the settlement that stores a result, and keeps the job as a dead letter, so that it can be requeued."""
+    return b"failed", job, b"%b\n%b" % (" ".join(reason.split()).encode(errors="replace"), result)
+
+
+def encode_reason(reason: str) -> bytes:
+    """Encode a reason for the `pause` script."""
+    return reason[:MAX_REASON_CHARACTERS].encode(errors="replace")
 
 
 def release(job: Job, after_seconds: float = 0.0) -> Settlement:

@@ -29,7 +29,7 @@ class Status:
             stored, this is a lower bound.
         started_at: when the running or final attempt started.
         reason: why it failed; None in any other state.
-        result: as much of the result as was asked for; None unless it succeeded.
+        result: as much of the result as was asked for; None if it has none.
     """
 
     id: str
@@ -57,7 +57,7 @@ def parse_statuses(ids: Sequence[bytes], reply: Any) -> list[Status | None]:
 
 def _parse_status(request_id: str, row: Any) -> Status | None:
     """Parse one request's row in the reply of the `status` script."""
-    stored_state, position, attempts, *times_us, text = row
+    stored_state, position, attempts, *times_us, text = row[:7]
     if stored_state == b"unknown":
         return None
     state = _STATES.get(stored_state)
@@ -65,5 +65,5 @@ def _parse_status(request_id: str, row: Any) -> Status | None:
         raise QueueError(f"request {request_id} has the unknown state {stored_state!r}: another version wrote it")
     enqueued_at, started_at, finished_at = (int(time_us) / 1e6 or None for time_us in times_us)
     reason = text.decode(errors="replace") if state == "failed" else None
-    result = text if state == "succeeded" else None
+    result = text if state == "succeeded" else next(iter(row[7:]), None)
     return Status(request_id, state, position or None, attempts, enqueued_at, started_at, finished_at, reason, result)

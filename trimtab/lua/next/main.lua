@@ -1,0 +1,30 @@
+-- Settle leases and take requests atomically. The order keeps the limit safe: settle, reclaim, then check the limit.
+-- KEYS: the queue's prefix and the limit; docs/queue-protocol.md has all keys.
+-- ARGV: `repeated n alone lease_ms default_limit result_ttl_ms max_attempts aging_us max_dead dead_ttl_ms`, nonce,
+--       then for each lease to settle: verb, lease, value
+--   repeated 1: this is a retry after a lost reply. alone 1: this worker holds nothing else, and takes nothing until the
+--   job that it gets now is settled. The nonce is unique for each call, and has no colon.
+--   done  value = result          retry  value = delay_ms:reason
+--   dead  value = reason          back   value = delay_ms or empty; the attempt is not counted
+--   failed  value = reason, LF, result: a dead letter that also has a result, and is kept for result_ttl_ms
+--   Two last arguments, a lane and the rank in it at which to start, take requests only from that lane; see lanes.lua.
+-- Reply: {wait_ms, flags, lease, payload, lease, payload, ...}; one flag per settled lease, 1 settled, 0 the lease was lost,
+--   and then F if nothing was taken because Redis is full;
+--   wait_ms: if nothing was taken, the time until the next lease, delay or deadline expires
+-- A request that was running when REPEATED_LOSS workers died may be the cause. It is the only job in its reply, and its
+-- lease says whether it may start: 2 yes, alone; 1 not yet: keep it or give it `back`, and call again with `alone`.
+
+-- step arguments.lua
+-- step read_state.lua
+-- step check_memory.lua
+-- step settle.lua
+-- step share_limit.lua
+-- step reclaim.lua
+-- step find_room.lua
+-- step choose.lua
+-- step lease.lua
+-- step store_dead_letters.lua
+-- step store_results.lua
+-- step write_state.lua
+-- step wake.lua
+return reply
