@@ -1,5 +1,5 @@
 -- Applies a key's role: it refuses administrative routes, the status pages and a high priority without their grants.
--- api_key_auth names an administrator's tenant as TENANT, and any other as "TENANT ACCESS" or "TENANT ACCESS MODELS".
+-- api_key_auth names a key as "TENANT admin", "TENANT ACCESS" or "TENANT ACCESS MODELS"; without roles, as TENANT.
 
 local TENANT_HEADER, ACCESS_HEADER, MODELS_HEADER = 'x-trimtab-tenant', 'x-trimtab-access', 'x-trimtab-models'
 -- A path that is percent-encoded more deeply is refused. The bound keeps the work for one request small.
@@ -49,7 +49,10 @@ end
 local function find_missing_grant(request)
   local headers = request:headers()
   local tenant, access, models = (headers:get(TENANT_HEADER) or ''):match('^(%S+) (%S+) ?(%S*)$')
-  if tenant then
+  if access == 'admin' then
+    headers:replace(TENANT_HEADER, tenant)
+    if request:metadata():get('is_jobs') then headers:replace('x-trimtab-admin', 'true') end
+  elseif tenant then
     headers:replace(TENANT_HEADER, tenant)
     headers:replace(ACCESS_HEADER, access)
     if models ~= '' then

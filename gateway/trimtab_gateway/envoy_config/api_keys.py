@@ -117,7 +117,11 @@ class ApiKeys(WatchedFiles):
     def publish(self, config: EnvoyConfig) -> object:
         """Write the filter that checks the keys. Replacing it affects only new requests."""
         keys = self._file.keys if self._file else {}
-        credentials = [{"key": secret, "client": _describe_client(key)} for secret, key in keys.items()]
+        has_roles = self._file is not None and self._file.has_roles
+        credentials = [
+            {"key": secret, "client": _describe_client(key) if has_roles else key.tenant}
+            for secret, key in keys.items()
+        ]
         if not credentials:  # a random key matches no request, so the filter refuses all of them
             credentials = [{"key": token_hex(32), "client": "placeholder"}]
         http_filter = extension(
@@ -181,9 +185,9 @@ def protect_status_route(route: Any) -> None:
 
 
 def _describe_client(key: Key) -> str:
-    """Return a key's tenant, followed by its role unless it is an administrator's. `access.lua` splits this."""
+    """Return a key's tenant, followed by its role. `access.lua` splits this."""
     if ADMIN in key.grants:
-        return key.tenant
+        return f"{key.tenant} {ADMIN}"
     models = ",".join(quote(name, safe="") for name in key.models)
     return f"{key.tenant} {','.join(['application', *sorted(key.grants)])} {models}".rstrip()
 

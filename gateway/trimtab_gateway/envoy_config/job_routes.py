@@ -14,12 +14,15 @@ from trimtab_gateway.envoy_config.api_keys import ACCESS_FILTER, BUFFER_FILTER, 
 from trimtab_gateway.envoy_config.config import DISABLED, EnvoyConfig, extension, forward_to_picker
 from trimtab_gateway.envoy_config.feature import Feature
 from trimtab_gateway.envoy_config.origins import ORIGINS_FILTER
+from trimtab_gateway.envoy_config.request_log import JOB_ID_HEADER
 from trimtab_gateway.envoy_config.trusted_proxies import keep_forwarded_for
 from trimtab_gateway.request.headers import JOB_HEADER
 
 JOBS_PATH = "/trimtab/jobs"
 CAUSE_HEADER = "x-trimtab-cause"
 """Tells the forwarder who made a response: Envoy's response flags, a space, and its response code details."""
+ADMIN_HEADER = "x-trimtab-admin"
+"""Set by `access.lua` on the routes of jobs, if the key file names the grant `admin` for the request's key."""
 MAX_WAIT_SECONDS = 300
 """The longest `Prefer: wait`."""
 API_SOCKET = "jobs.sock"
@@ -29,6 +32,7 @@ MAX_CONNECTIONS = 50_000
 
 _NAME = "jobs"
 _KEY_FILTERS = (CREDENTIALS_FILTER, KEYS_FILTER)
+_METADATA = {"filter_metadata": {ACCESS_FILTER: {"is_jobs": True}}}
 _IS_POST = {"name": ":method", "string_match": {"exact": "POST"}}
 _NOT_PREFLIGHT = {"name": ":method", "string_match": {"exact": "OPTIONS"}, "invert_match": True}
 _PREFERS_ASYNC = {"name": "prefer", "string_match": {"contains": "respond-async", "ignore_case": True}}
@@ -56,13 +60,15 @@ class JobRoutes(Feature):
         config.root["static_resources"]["listeners"].append(_forwarder_listener(config, folder / ENVOY_SOCKET))
         config.clusters.append(_cluster(folder / API_SOCKET))
         mutation_type = "extensions.http.early_header_mutation.header_mutation.v3.HeaderMutation"
-        removal = extension(JOB_HEADER, mutation_type, mutations=[{"remove": JOB_HEADER}])
+        mutations = [{"remove": name} for name in (JOB_HEADER, JOB_ID_HEADER, ADMIN_HEADER)]
+        removal = extension(JOB_HEADER, mutation_type, mutations=mutations)
         for manager in config.connection_managers:
             manager.setdefault("early_header_mutation_extensions", []).append(removal)
             names = [entry["name"] for entry in manager["http_filters"][:-1]]
             skipped = {name: DISABLED for name in names if name not in (*_KEY_FILTERS, ACCESS_FILTER, ORIGINS_FILTER)}
             action = {"cluster": _NAME, "timeout": "0s", "idle_timeout": f"{MAX_WAIT_SECONDS + 60}s"}
-            routes = [{"match": match, "route": action, "typed_per_filter_config": skipped} for match in _MATCHES]
+            route = {"route": action, "typed_per_filter_config": skipped, "metadata": _METADATA}
+            routes = [{"match": match, **route} for match in _MATCHES]
             for host in manager["route_config"]["virtual_hosts"]:
                 host["routes"][:0] = routes
 

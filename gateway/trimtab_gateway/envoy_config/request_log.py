@@ -10,6 +10,8 @@ from trimtab_gateway.envoy_config.config import EXT_PROC, EnvoyConfig, extension
 from trimtab_gateway.envoy_config.feature import Feature, Output
 
 STDOUT = "-"
+JOB_ID_HEADER = "x-trimtab-job-id"
+"""A job's public id, in each of its attempts."""
 
 
 def _fact(name: str) -> str:
@@ -29,6 +31,7 @@ def reason_expression(*, otherwise: str) -> str:
 FIELDS = {
     "time": "%START_TIME%",
     "request_id": "%REQ(x-request-id):200%",
+    "job_id": f"%REQ({JOB_ID_HEADER}):400%",
     "trace_id": "%TRACE_ID%",
     "client": "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%",
     "tenant": "%REQ(x-trimtab-tenant):200%",

@@ -24,6 +24,7 @@ from trimtab_gateway.jobs.errors import translate_errors
 from trimtab_gateway.jobs.formats import UnknownFormat
 from trimtab_gateway.jobs.forwarder import Forwarder
 from trimtab_gateway.jobs.gateway import Gateway
+from trimtab_gateway.jobs.index_upkeep import IndexUpkeep
 from trimtab_gateway.jobs.loops import repeat
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.storage import Storage
@@ -104,14 +105,16 @@ class JobService:
             self._forwarders[policy] = forwarder = Forwarder(policy, self._storage.jobs(policy), self._gateway)
             self._start(f"take the jobs of {policy} from Redis", forwarder.take)
             self._start(f"read the ended jobs of {policy} from Redis", partial(self._pass_on_endings, policy))
+            self._start(f"index the jobs of {policy}", IndexUpkeep(self._storage, policy).step)
         return False
 
     async def _pass_on_endings(self, policy: str) -> bool:
-        """Pass ended jobs to their batches and webhooks, and return whether there may be more. It can be repeated.
+        """Pass ended jobs to the index, batches and webhooks, and return whether there may be more. It is repeatable.
 
         What a later release has stored is left for a gateway that can read it, and does not hold up the rest.
         """
         ids = await self._storage.find_ended(policy, ENDINGS_PER_STEP)
+        await self._storage.index(policy).refresh(ids)
         passed_on = []
         errors = []
         for group_id, job_ids in _group_by_batch(ids).items():

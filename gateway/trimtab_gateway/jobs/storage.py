@@ -6,6 +6,7 @@ from typing import Any
 
 from trimtab.contract import JOBS_QUEUE
 from trimtab.queue import AsyncRequestQueue
+from trimtab_common.jobs.index import JobIndex
 from trimtab_common.redis_connection import build_topology
 from trimtab_gateway.jobs.bodies import Bodies
 from trimtab_gateway.jobs.disk import Usage, read_usage
@@ -41,6 +42,7 @@ class Storage:
         )
         self._clients: dict[str, Any] = {}
         self._queues: dict[str, AsyncRequestQueue] = {}
+        self._indexes: dict[str, JobIndex] = {}
         self.redis = self.client(options.home)
         self.bodies = Bodies(self, options.state_dir)
 
@@ -75,6 +77,12 @@ class Storage:
                 max_attempts=MAX_ATTEMPTS,
             )
         return self._queues[policy]
+
+    def index(self, policy: str) -> JobIndex:
+        """Return the index of a policy's jobs, through which they are also enqueued."""
+        if policy not in self._indexes:
+            self._indexes[policy] = JobIndex(self.jobs(policy), self.client(policy))
+        return self._indexes[policy]
 
     async def follow(self, policy: str, *ids: str) -> None:
         """Have the queue record the end of these jobs, which are about to be enqueued."""

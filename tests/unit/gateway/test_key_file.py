@@ -106,7 +106,7 @@ def edited(folder, before, after, reads=4):
         pytest.param(TEXT, "red sk-red\nblue sk-red\n", {}, id="two tenants have one key"),
         pytest.param(ROLES, ROLES.replace("admin", "admn"), {"sk-blue": "blue application m"}, id="a typing error"),
         pytest.param(ROLES, "red sk-red\n", {"sk-red": "red application"}, id="the version is lost"),
-        pytest.param(ROLES, ROLES.removesuffix(" models=m\n"), {"sk-red": "red"}, id="the models are cut off"),
+        pytest.param(ROLES, ROLES.removesuffix(" models=m\n"), {"sk-red": "red admin"}, id="the models are cut off"),
     ],
 )
 def test_an_edit_with_a_problem_still_revokes_and_never_adds_rights(tmp_path, caplog, before, after, expected):

@@ -39,6 +39,7 @@ def test_an_ending_of_a_later_release_is_kept_and_the_others_are_passed_on(unrea
 
     readable = ["batch_b.1", "batch_b.2", "job_b"]
     storage = AsyncMock(**{"find_ended.return_value": [unreadable, *readable]})
+    storage.index = lambda _: AsyncMock()
     monkeypatch.setattr(process, "Storage", lambda *_: storage)
     for name in ("Gateway", "Webhooks", "BatchStore", "BatchRunner"):
         monkeypatch.setattr(process, name, lambda *_: AsyncMock(collect=pass_on, announce=pass_on))

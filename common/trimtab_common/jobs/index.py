@@ -1,0 +1,152 @@
+"""One queue's jobs by state, tenant and batch. `entries.lua` describes the keys.
+
+The queue is the source of truth. The index is written after it, and can be rebuilt from it, so a crash between the two
+or a gateway that knows no index loses nothing.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from importlib.resources import files
+from typing import Any, NamedTuple
+
+from trimtab.queue import AsyncRequestQueue, Request, Status
+from trimtab.queue.protocol import MAX_BATCH
+from trimtab_common.jobs.summary import ENDED_STATES, STATES, STATUS_BYTES, JobSummary, summarize
+
+TIME_DIGITS = 16
+"""A cursor is a job's time of submission in microseconds, followed by its id."""
+MAX_ERROR_CHARACTERS = 500
+"""The part of an error that a list shows. More would let an outage's failures take more of Redis's memory."""
+
+
+class Row(NamedTuple):
+    """An indexed job."""
+
+    cursor: str
+    owner: str
+    summary: JobSummary
+
+    @property
+    def queue_id(self) -> str:
+        """The job's id in its queue."""
+        return self.cursor[TIME_DIGITS:]
+
+
+class Progress(NamedTuple):
+    """How many of a queue's arrivals the index has seen, and the keys of the hashes that hold its results."""
+
+    arrivals: int
+    seen: int
+    result_hashes: list[bytes]
+
+
+def read_script(name: str) -> bytes:
+    """Return the complete text of `read.lua` or `write.lua`."""
+    folder = files(__package__)
+    return (folder / "entries.lua").read_bytes() + (folder / f"{name}.lua").read_bytes()
+
+
+def in_groups(ids: Iterable[str]) -> Iterator[list[str]]:
+    """Yield the distinct ids, in groups that fit one call of a script."""
+    distinct = list(dict.fromkeys(ids))
+    for start in range(0, len(distinct), MAX_BATCH):
+        yield distinct[start : start + MAX_BATCH]
+
+
+class JobIndex:
+    """Reads and updates the index. All of it works while Redis is full."""
+
+    def __init__(self, queue: AsyncRequestQueue, redis: Any) -> None:
+        self.queue = queue
+        self._redis = redis
+        self._prefix = queue.protocol.keys.prefix
+        self._read_script = redis.register_script(read_script("read"))
+        self._write_script = redis.register_script(read_script("write"))
+
+    async def _read(self, *arguments: str | int) -> Any:
+        """Run a verb of `read.lua`."""
+        return await self._read_script([self._prefix], arguments)
+
+    async def _write(self, *arguments: str | int) -> None:
+        """Run a verb of `write.lua`."""
+        await self._write_script([self._prefix], arguments)
+
+    async def enqueue(self, requests: Sequence[Request], owner: str) -> None:
+        """Enqueue and index up to 500 jobs, and have the queue record their ends. It can be repeated."""
+        ids = await self.queue.enqueue_many(requests)
+        await self._write("add", owner, *ids)
+
+    async def refresh(self, ids: Iterable[str], owners: Mapping[str, str] | None = None) -> None:
+        """Update or remove these jobs' entries, according to the queue. Those in `owners` are added if missing."""
+        for group in in_groups(ids):
+            statuses = await self.queue.statuses(group, result_bytes=STATUS_BYTES)
+            arguments: list[str] = []
+            for job_id, status in zip(group, statuses, strict=True):
+                origin = ""
+                if status is not None and owners and job_id in owners:
+                    origin = f"{(status.enqueued_at or status.finished_at or 0) * 1e6:.0f} {owners[job_id]}"
+                arguments += (job_id, origin, *_encode_outcome(status))
+            await self._write("record", *arguments)
+
+    async def read_cursors(self, scope: str, states: Sequence[str], before: str, count: int) -> list[str]:
+        """Return the newest cursors before a given one, of the jobs that may be in one of these states."""
+        cursors = {each.decode() for each in await self._read("cursors", scope, before, count, *states)}
+        return sorted((cursor for cursor in cursors if cursor < before), reverse=True)[:count]
+
+    async def read_rows(self, ids: Iterable[str]) -> list[Row]:
+        """Return the present state of those of these jobs that are indexed and still exist, in no order."""
+        rows = []
+        for group in in_groups(ids):
+            unknown = []
+            for cursor, owner, summary in await self._read("rows", *group):
+                if summary:
+                    fields = json.loads(summary)[: len(JobSummary._fields)]
+                    rows.append(Row(cursor.decode(), owner.decode(), JobSummary(*fields)))
+                else:
+                    unknown.append((cursor.decode(), owner.decode()))
+            unknown_ids = [cursor[TIME_DIGITS:] for cursor, _ in unknown]
+            statuses = await self.queue.statuses(unknown_ids, result_bytes=STATUS_BYTES)
+            rows += [Row(*each, summarize(status)) for each, status in zip(unknown, statuses, strict=True) if status]
+        return rows
+
+    async def find(self, token: str, owners: Iterable[str] | None) -> dict[str, str]:
+        """Return the owner of each job with this token, by its id. Naming the likely owners saves looking at all."""
+        return {job_id.decode(): owner.decode() for job_id, owner in await self._read("find", token, *(owners or ()))}
+
+    async def find_batch_owner(self, batch_id: str) -> str | None:
+        """Return the owner of a batch's lines, or None if this queue has none."""
+        owner: bytes | None = await self._read("batch_owner", batch_id, *STATES)
+        return None if owner is None else owner.decode()
+
+    async def count_ended(self) -> dict[str, int]:
+        """Return how many jobs are kept in each final state."""
+        return dict(zip(ENDED_STATES, await self._read("counts", "all", *ENDED_STATES), strict=True))
+
+    async def find_stale(self, ids: Iterable[str]) -> list[str]:
+        """Return those of these jobs whose entry is missing or outdated."""
+        return [each.decode() for group in in_groups(ids) for each in await self._read("stale", *group)]
+
+    async def scan(self, position: int, count: int) -> tuple[int, list[str]]:
+        """Return the next position of a scan of the index, which is 0 at its end, and about `count` ids."""
+        position, entries = await self._redis.hscan(f"{self._prefix}:index:entries", position, count=count)
+        return position, [each.decode() for each in entries]
+
+    async def read_progress(self) -> Progress:
+        """Return how far the index is behind the queue."""
+        return Progress(*await self._read("progress"))
+
+    async def mark_caught_up(self, progress: Progress) -> None:
+        """Note that all jobs which the queue had at that reading are indexed."""
+        await self._write("caught_up", progress.arrivals)
+
+
+def _encode_outcome(status: Status | None) -> tuple[str, str]:
+    """Return an ended job's state and summary, or two empty strings for any other."""
+    if status is None or status.state not in ENDED_STATES:
+        return "", ""
+    summary = summarize(status)
+    if summary.error:
+        summary = summary._replace(error=summary.error[:MAX_ERROR_CHARACTERS])
+    return summary.status, json.dumps(summary, separators=(",", ":"))

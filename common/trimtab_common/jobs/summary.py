@@ -1,0 +1,55 @@
+"""What a list says about one job. This module is pure."""
+
+from __future__ import annotations
+
+import re
+from http import HTTPStatus
+from typing import NamedTuple
+
+from trimtab.queue import Status
+
+PENDING_STATES = ("queued", "running")
+ENDED_STATES = ("succeeded", "failed", "cancelled", "expired")
+STATES = (*PENDING_STATES, *ENDED_STATES)
+STATUS_BYTES = 512
+"""The start of a stored response that holds its status code."""
+_STATUS_CODE = re.compile(rb'\{[^\n]*?"status":(\d+)')
+_LINE_ID = re.compile(r"(batch_[A-Za-z0-9]+)\.[0-9]+")
+
+
+class JobSummary(NamedTuple):
+    """The fields of a job's JSON that change as it runs. The index stores them in this order, so only append."""
+
+    status: str
+    position: int | None
+    attempts: int
+    created_at: float | None
+    started_at: float | None
+    finished_at: float | None
+    status_code: int | None
+    error: str | None
+
+
+def summarize(status: Status) -> JobSummary:
+    """Summarize a status that includes at least `STATUS_BYTES` of its result."""
+    match = _STATUS_CODE.match(status.result or b"")
+    code = int(match[1]) if match else None
+    state = status.state
+    error = status.reason or None
+    if state == "succeeded" and code is not None and not HTTPStatus.OK <= code < HTTPStatus.MULTIPLE_CHOICES:
+        state = "failed"  # release 0.6.0 stored any response as a result
+        error = f"the response has status {code}; see result_url"
+    times = (status.enqueued_at, status.started_at, status.finished_at)
+    return JobSummary(state, status.position, status.attempts, *times, code, error)
+
+
+def batch_of(queue_id: str) -> str | None:
+    """Return the batch of which a job is a line, if any."""
+    match = _LINE_ID.fullmatch(queue_id)
+    return match[1] if match else None
+
+
+def public_id(queue_id: str, policy: str, *, is_standalone: bool) -> str:
+    """Return the id by which clients know a job: without its owner, and on Kubernetes with its policy."""
+    token = queue_id.partition("@")[0]
+    return token if is_standalone else f"{token}.{policy.replace('/', '.')}"

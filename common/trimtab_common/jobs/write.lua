@@ -1,0 +1,83 @@
+-- Updates the index. It follows entries.lua. Each verb checks the queue itself, so calls may repeat or overtake others.
+
+call('SREM', index .. 'owners', '\n') -- after a write that needs no memory, Redis allows all others at maxmemory
+
+local batched = {ZREM = {}, ZADD = {}, HSET = {}, SADD = {}} -- one command for each key is much cheaper than one a job
+local arrivals = 0
+
+local function defer(command, key, first, second)
+  local arguments = batched[command][key] or {}
+  batched[command][key] = arguments
+  arguments[#arguments + 1] = first
+  arguments[#arguments + 1] = second
+end
+
+local function unlist(id, entry)
+  for _, scope in ipairs(scopes_of(id, entry)) do
+    defer('ZREM', index .. entry.state .. ':' .. scope, entry.created .. id)
+  end
+end
+
+local function store(id, entry, state, summary)
+  if state ~= entry.state then
+    if entry.state then unlist(id, entry) end
+    for _, scope in ipairs(scopes_of(id, entry)) do
+      defer('ZADD', index .. state .. ':' .. scope, '0', entry.created .. id)
+    end
+  end
+  local head = table.concat({state, entry.created, entry.owner}, ' ')
+  defer('HSET', index .. 'entries', id, head .. '\n' .. summary)
+end
+
+local function new_entry(owner, created_us)
+  arrivals = arrivals + 1
+  call('SADD', index .. 'owners', owner)
+  return {owner = owner, created = string.format('%016.0f', created_us)}
+end
+
+-- Indexes a job whose outcome is not known, and has the queue report its end.
+local function follow(id, entry, stage)
+  defer('SADD', queue .. (stage == 'pending' and 'followed' or 'ended'), id)
+  if entry.state == 'queued' then return end
+  if entry.state and stage == 'pending' then arrivals = arrivals + 1 end
+  store(id, entry, 'queued', '')
+end
+
+-- ARGV: owner, then the ids that were just enqueued.
+function verbs.add()
+  for i = 3, #ARGV do
+    local id = ARGV[i]
+    local stage = stage_of(id)
+    if stage then follow(id, read_entry(id) or new_entry(ARGV[2], now_s * 1e6 + time[2] + i), stage) end
+  end
+end
+
+-- ARGV: for each job: id, `created_us owner`, state, summary.
+-- A missing entry is created only if the second is not empty. The summary is empty unless the job has ended.
+function verbs.record()
+  for i = 2, #ARGV, 4 do
+    local id, origin, state, summary = unpack(ARGV, i, i + 3)
+    local created_us, owner = string.match(origin, '^(%d+) (.*)$')
+    local stage = stage_of(id)
+    local entry = read_entry(id) or stage and owner and new_entry(owner, created_us)
+    if entry and summary ~= '' and stage == 'ended' then
+      store(id, entry, state, summary)
+    elseif entry and stage then
+      follow(id, entry, stage)
+    elseif entry then
+      unlist(id, entry)
+      call('HDEL', index .. 'entries', id)
+    end
+  end
+end
+
+-- ARGV: the queue's arrivals at the start of a backfill that is now complete.
+function verbs.caught_up()
+  arrivals = ARGV[2] - (call('HGET', index .. 'progress', 'arrivals') or 0)
+end
+
+verbs[ARGV[1]]()
+for command, keys in pairs(batched) do
+  for key, arguments in pairs(keys) do call(command, key, unpack(arguments)) end
+end
+if arrivals > 0 then call('HINCRBY', index .. 'progress', 'arrivals', arrivals) end

@@ -1,0 +1,49 @@
+"""Who has sent a request, and whose jobs, files and batches they may see and change."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from aiohttp import web
+
+from trimtab_gateway.envoy_config.job_routes import ADMIN_HEADER
+from trimtab_gateway.jobs.options import JobOptions
+from trimtab_gateway.request.headers import ACCESS_HEADER, TENANT_HEADER
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The rights of a request.
+
+    Attributes:
+        tenant: the owner of what it creates; "" without API keys.
+        is_operator: whether it may change the servers. It may then pause queues, and covers what has no owner.
+        is_admin: whether it covers all tenants.
+    """
+
+    tenant: str
+    is_operator: bool = False
+    is_admin: bool = False
+
+    @property
+    def owners(self) -> frozenset[str] | None:
+        """The owners that it covers, or None for all."""
+        if self.is_admin:
+            return None
+        return frozenset((self.tenant, "") if self.is_operator else (self.tenant,))
+
+    def covers(self, owner: str) -> bool:
+        """Return whether it may see and change what belongs to this owner."""
+        return self.owners is None or owner in self.owners
+
+
+def caller_of(request: web.Request, options: JobOptions) -> Caller:
+    """Return the caller, as Envoy has authenticated it.
+
+    A key file without roles keeps its tenants apart. So does a gateway without keys on a shared Redis, where other
+    gateways may have some.
+    """
+    if not options.has_api_keys:
+        return Caller("", is_operator=True, is_admin=bool(options.state_dir))
+    is_operator = ACCESS_HEADER not in request.headers
+    return Caller(request.headers[TENANT_HEADER], is_operator, is_operator and ADMIN_HEADER in request.headers)
