@@ -8,13 +8,18 @@ import logging
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
 POLL_SECONDS = 0.05
 RESTART_SECONDS = 1.0
 """The least time between two starts, so that a program that keeps crashing does not take a whole core."""
+FIRST_BACKOFF_SECONDS = 0.5
+MAX_BACKOFF_SECONDS = 15.0
+"""A supervised child's pause before a restart doubles between these. A longer one logs less, and delays a recovery."""
+STABLE_SECONDS = 120.0
+"""A run of this length resets the pause. It must exceed the time that Redis takes to find damage in a large file."""
 _PR_SET_PDEATHSIG = 1
 
 log = logging.getLogger("gateway")
@@ -43,23 +48,50 @@ class SupervisedChild:
 
     Args:
         start: starts the process.
+        explain: returns what is known about the last exit, if the process does not log that itself.
     """
 
-    def __init__(self, name: str, start: Callable[[], subprocess.Popen[bytes]]) -> None:
+    def __init__(
+        self,
+        name: str,
+        start: Callable[[], subprocess.Popen[bytes]],
+        explain: Callable[[], Awaitable[str]] | None = None,
+    ) -> None:
         self.name = name
         self._start = start
+        self._explain = explain
         self._is_stopping = False
         self.process = start()
 
     async def supervise(self) -> None:
         """Keep the process running until `stop`."""
-        while True:
-            await asyncio.gather(self._wait(), asyncio.sleep(RESTART_SECONDS))
-            if self._is_stopping:
-                return
-            log.error("%s %s; restarting it", self.name, describe_exit(self.process.returncode))
+        loop = asyncio.get_running_loop()
+        pause_seconds = FIRST_BACKOFF_SECONDS
+        while not self._is_stopping:
+            started_at = loop.time()
+            await self._wait()
+            if loop.time() - started_at >= STABLE_SECONDS:
+                pause_seconds = FIRST_BACKOFF_SECONDS
+            await self._log_exit(pause_seconds)
+            await asyncio.sleep(pause_seconds)
+            self._restart()
+            pause_seconds = min(2 * pause_seconds, MAX_BACKOFF_SECONDS)
+
+    async def _log_exit(self, pause_seconds: float) -> None:
+        """Log an unexpected end."""
+        if not self._is_stopping:
+            ending = describe_exit(self.process.returncode)
+            details = f". {await self._explain()}" if self._explain else ""
+            log.error("%s %s; restarting it in %g s%s", self.name, ending, pause_seconds, details)
+
+    def _restart(self) -> None:
+        """Replace the process that has ended. A failure must not end the picker."""
+        if not self._is_stopping:
             self.kill()
-            self.process = self._start()
+            try:
+                self.process = self._start()
+            except OSError as error:
+                log.error("cannot start %s: %s", self.name, error)  # noqa: TRY400 - one line is enough
 
     async def stop(self) -> None:
         """Ask the process to end, and wait until it has."""

@@ -24,7 +24,7 @@ from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.services.supervisor import Sources, Supervisor
 from trimtab_gateway.shutdown import drain
-from trimtab_gateway.tasks import STOP_SECONDS, BackgroundTasks, wait_for_event
+from trimtab_gateway.tasks import BackgroundTasks, wait_for_event
 
 POLL_SECONDS = 0.2
 """Interval for checking the deadlines of cold starts. New servers and acknowledgements are handled at once."""
@@ -103,7 +103,7 @@ class PickerServer:
             raise ListenError(address, error) from error
 
     async def start_jobs(self, status_address: str | None, status_port: int | None) -> None:
-        """Start the processes of `--jobs`, given where any metrics are served. May raise `TrimtabError`."""
+        """Start the processes of `--jobs`, given where any metrics are served."""
         if (jobs := self.directory.shared.jobs) is None:
             return
         host = (status_address or "").rpartition(":")[0]
@@ -114,6 +114,18 @@ class PickerServer:
     def _list_job_policies(self) -> list[str]:
         """Return the policies that accept jobs."""
         return [service.policy for service in self.directory if service.pool.settings.jobs is not None]
+
+    async def drain_jobs_after(self, stop: asyncio.Event) -> None:
+        """Wait for a signal, and then for the running jobs. A second signal ends that wait, and leaves `stop` set."""
+        await wait_for_event(stop, None)
+        if (jobs := self.directory.shared.jobs) is None:
+            return
+        waits = [asyncio.create_task(jobs.drain()), asyncio.create_task(stop.wait())]
+        try:
+            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for wait in waits:
+                wait.cancel()
 
     def listener(self, address: str, certificate: Certificate | None = None) -> Listener:
         """Bind HOST:PORT for Envoy's gRPC calls. May raise `ListenError`."""
@@ -162,7 +174,8 @@ async def serve(
 ) -> None:
     """Serve Envoy's gRPC services on `listen` (HOST:PORT) until SIGTERM or SIGINT, with TLS if there is a certificate.
 
-    The first signal drains the responses in progress, and a second one stops at once. SIGHUP rereads the files.
+    The first signal drains the running jobs and then the responses in progress, and a second one stops at once.
+    SIGHUP rereads the files.
 
     Args:
         metrics_listen: HOST:PORT for Prometheus metrics, if any.
@@ -173,29 +186,27 @@ async def serve(
     """
     stop = asyncio.Event()
 
-    def on_signal() -> None:
-        """End the current phase."""
-        stop.set()
-        server.wake()
+    async def run_jobs(status_port: int | None) -> None:
+        """Start any jobs beside the picker, and return when it is to stop."""
+        await server.start_jobs(metrics_listen, status_port)
+        await server.drain_jobs_after(stop)
 
     async with PickerServer(shared, names_server=names_server) as server:
         for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, on_signal)
+            asyncio.get_running_loop().add_signal_handler(number, stop.set)
         features = features or Features()
         server.tasks.start(features.follow_files)
-        handle_hangups(server.tasks, features.reload, on_signal)
+        handle_hangups(server.tasks, features.reload, stop.set)
         with Supervisor(sources, server.directory, server.tasks):
             await server.wait_for_servers()
             status_port = server.serve_metrics(metrics_listen) if metrics_listen else None
             async with server.listener(listen, certificate):
-                await server.start_jobs(metrics_listen, status_port)
-                await server.run(until=stop.is_set)
-                stop.clear()  # a second signal interrupts the drain
+                jobs = server.tasks.start(partial(run_jobs, status_port))
+                jobs.add_done_callback(lambda _: server.wake())
+                await server.run(until=jobs.done)
+                jobs.result()
             shared.watches.close_all()
-            jobs_drained = asyncio.create_task(shared.jobs.drain()) if shared.jobs else None
             await drain(server.grpc, server.picker, interrupt=stop)
-            if jobs_drained:
-                await asyncio.wait([jobs_drained], timeout=STOP_SECONDS)
 
 
 def _log_changes(picker: Picker, logged: dict[str, str]) -> dict[str, str]:

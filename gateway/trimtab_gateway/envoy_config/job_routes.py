@@ -64,6 +64,7 @@ class JobRoutes(Feature):
         removal = extension(JOB_HEADER, mutation_type, mutations=mutations)
         for manager in config.connection_managers:
             manager.setdefault("early_header_mutation_extensions", []).append(removal)
+            manager.setdefault("local_reply_config", {}).setdefault("mappers", []).insert(0, _unavailable_mapper())
             names = [entry["name"] for entry in manager["http_filters"][:-1]]
             skipped = {name: DISABLED for name in names if name not in (*_KEY_FILTERS, ACCESS_FILTER, ORIGINS_FILTER)}
             action = {"cluster": _NAME, "timeout": "0s", "idle_timeout": f"{MAX_WAIT_SECONDS + 60}s"}
@@ -101,4 +102,20 @@ def _cluster(socket: Path) -> dict[str, Any]:
         "connect_timeout": "1s",
         "circuit_breakers": {"thresholds": [limits]},
         "load_assignment": {"cluster_name": _NAME, "endpoints": [{"lb_endpoints": [endpoint]}]},
+    }
+
+
+def _unavailable_mapper() -> dict[str, Any]:
+    """Build the rule for Envoy's 503 while the jobs process is away, which would otherwise blame a model server."""
+    cel_type = "extensions.access_loggers.filters.cel.v3.ExpressionFilter"
+    is_job = extension(
+        "envoy.access_loggers.extension_filters.cel", cel_type, expression=f"xds.cluster_name == '{_NAME}'"
+    )
+    is_unreachable = {"response_flag_filter": {"flags": ["UF", "UC"]}}
+    message = "The jobs process is starting or stopping. Try again; an Idempotency-Key makes that safe for a job."
+    error = {"message": message, "type": "server_error", "param": None, "code": "jobs_unavailable"}
+    return {
+        "filter": {"and_filter": {"filters": [is_unreachable, {"extension_filter": is_job}]}},
+        "body_format_override": {"json_format": {"error": error}},
+        "headers_to_add": [{"header": {"key": "retry-after", "value": "1"}}],
     }

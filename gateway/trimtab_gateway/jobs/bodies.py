@@ -77,10 +77,13 @@ class Bodies:
         self._warned_at = -math.inf
 
     async def open(self) -> None:
-        """Find the files and measure the disk, before any work is accepted."""
-        with suppress(OSError, *STORAGE_ERRORS):  # `watch_disk` and `collect_garbage` try again, and report it
+        """Find the files and measure the disk, before any work is accepted. May raise `ApiError` or `RedisError`."""
+        if self.has_files:
             await self._disk.measure()
-            await self._sweeper.identify_database()
+            try:
+                await self._sweeper.identify_database()
+            except OSError as error:
+                raise _translate(error) from error
 
     # Room
 
@@ -88,8 +91,7 @@ class Bodies:
     def may_start_jobs(self) -> bool:
         """Whether further results could be stored."""
         is_keeping_up = not self._blocked_results and self._unwritten_bytes < MAX_UNWRITTEN_BYTES
-        is_open = not self.has_files or bool(self._sweeper.database_id)
-        return is_open and is_keeping_up and self._disk.has_room(Work.START)
+        return is_keeping_up and self._disk.has_room(Work.START)
 
     def check_room(self, size: int = 0, work: Work = Work.SUBMISSION) -> None:
         """Raise `StorageFull` unless this many bytes may be written. Waiting results get any room first."""

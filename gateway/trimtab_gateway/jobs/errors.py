@@ -14,6 +14,7 @@ from trimtab_gateway.jobs.formats import UnknownFormat
 from trimtab_gateway.request.answer import error
 
 RETRY_AFTER_SECONDS = 5
+LOADING_MESSAGE = "Redis is loading the stored jobs. Try again shortly."
 STORAGE_ERRORS = (QueueUnavailable, redis_errors.RedisError)
 
 
@@ -76,6 +77,8 @@ async def translate_errors(request: web.Request, handler: Handler) -> web.Stream
         refusal = full(f"Nothing was stored: {failure}.", failure.retry_after_seconds)
     except redis_errors.OutOfMemoryError:
         refusal = full("Redis is at its maxmemory. Delete results or files, or wait until they expire.")
+    except redis_errors.BusyLoadingError:
+        refusal = unavailable(LOADING_MESSAGE)
     except STORAGE_ERRORS:  # the background tasks log the cause, which may name addresses
         refusal = unavailable("Redis is unavailable. Try again; an Idempotency-Key makes that safe for a job.")
     except UnknownFormat as failure:

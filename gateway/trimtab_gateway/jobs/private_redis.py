@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import fcntl
 import os
+import re
+import shlex
 import shutil
 import subprocess
+from collections import deque
 from contextlib import suppress
 from pathlib import Path
+from threading import Thread
 
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab_common.errors import ConfigError
@@ -20,7 +26,17 @@ LOCK_WAIT_SECONDS = 3.0
 """Time for the Redis of a gateway that was just killed to end."""
 MAX_SOCKET_BYTES = 100
 """The path of a Unix socket must fit 104 bytes on macOS, and 108 on Linux."""
+RESERVE_BYTES = 256 << 10
+"""Disk space that is given back if another program fills the disk. It lets Redis record a few hundred deletions."""
+RESERVE_CHECK_SECONDS = 0.5
+KEPT_LINES = 5
+"""Redis names the cause of an exit within its last few lines."""
 LOG_NAME = "redis.log"
+DATA_NAME = "appendonlydir"
+_PROGRAMS = ("redis-server", "valkey-server")
+_LINE_PREFIX = re.compile(r"^\d+:\w \d.*? [#*.-] ")
+_NEWER_FORMAT = re.compile("RDB format version|Wrong signature|appenddirname")
+_DAMAGE = re.compile("append only file|AOF|RDB|manifest", re.IGNORECASE)
 
 
 class PrivateRedis:
@@ -31,7 +47,7 @@ class PrivateRedis:
     """
 
     def __init__(self, state_dir: Path, memory_bytes: int) -> None:
-        program = shutil.which("redis-server") or shutil.which("valkey-server")
+        program = _find_program(_PROGRAMS)
         if program is None:
             raise ConfigError(
                 "--jobs needs Redis: install redis-server or valkey-server, as with `apt install redis-server`, "
@@ -39,6 +55,8 @@ class PrivateRedis:
             )
         self._program = program
         self._memory_bytes = memory_bytes
+        self._last_lines: deque[str] = deque()
+        self._log_reader: Thread | None = None
         self.folder = state_dir.expanduser().absolute()
         self._socket = self.folder / SOCKET_NAME
         try:
@@ -77,12 +95,89 @@ class PrivateRedis:
             "maxmemory-policy": "noeviction",
             "loglevel": "warning",
         }
+        if os.path.isdir(self.folder / DATA_NAME):  # noqa: PTH112 - it never raises
+            settings["appenddirname"] = DATA_NAME  # Redis 6.2 rejects this, and would otherwise start without the data
+        with suppress(OSError):  # Redis reports a folder that it cannot use
+            for unfinished_copy in self.folder.glob("temp-rewriteaof-*.aof"):
+                unfinished_copy.unlink()
+        self._program = _find_program(_PROGRAMS[::-1] if self._is_from_valkey() else _PROGRAMS) or self._program
         command = [self._program, *(word for name, value in settings.items() for word in (f"--{name}", str(value)))]
-        with (self.folder / LOG_NAME).open("ab") as log:
-            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+        reader, writer = os.pipe()  # a file would lose the message that the disk is full
+        self._last_lines = deque(maxlen=KEPT_LINES)
+        self._log_reader = Thread(target=self._copy_log, args=(reader, self._last_lines), name="redis", daemon=True)
+        self._log_reader.start()
+        try:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": writer, "stderr": writer}
             return start_child(command, cwd=self.folder, umask=0o077, pass_fds=[self._lock], **streams)
+        finally:
+            os.close(writer)
 
-    def read_last_message(self) -> str:
-        """Return the last line of its log."""
-        lines = (self.folder / LOG_NAME).read_bytes().strip().splitlines()
-        return lines[-1].decode(errors="replace") if lines else "it logged nothing"
+    def _is_from_valkey(self) -> bool:
+        """Return whether Valkey wrote the data, which Redis may be unable to read."""
+        with suppress(OSError):
+            for path in self.folder.glob(f"{DATA_NAME}/*.base.rdb"):
+                with path.open("rb") as file:
+                    return b"valkey" in file.read(32).lower()
+        return False
+
+    def _copy_log(self, pipe: int, last_lines: deque[str]) -> None:
+        """Append a process's output to the log file until it exits, in a thread."""
+        with os.fdopen(pipe, "rb") as lines:
+            for line in filter(bytes.strip, lines):
+                last_lines.append(_LINE_PREFIX.sub("", line.decode(errors="replace").strip()))
+                with suppress(OSError), (self.folder / LOG_NAME).open("ab") as log:
+                    log.write(line)
+
+    async def explain_exit(self) -> str:
+        """Return the last message of a process that has ended, and the next step if one is known."""
+        if self._log_reader:
+            await asyncio.to_thread(self._log_reader.join, 1.0)
+        lines = list(self._last_lines)
+        if not lines:
+            return "It logged nothing"
+        advice = await asyncio.to_thread(self.advise, "\n".join(lines))
+        return f'Its last message: "{lines[-1]}". {advice}'
+
+    def advise(self, messages: str) -> str:
+        """Return the next step after an exit with these messages. The gateway itself never repairs Redis's files."""
+        name = Path(self._program).name
+        if any(os.strerror(number) in messages for number in (errno.ENOSPC, errno.EDQUOT)):
+            return f"The disk of {self.folder} is full; jobs resume once you free space on it"
+        is_from_valkey = self._is_from_valkey()
+        is_damaged = _DAMAGE.search(messages.rpartition("\n")[2])
+        if _NEWER_FORMAT.search(messages) or (is_damaged and is_from_valkey and name != "valkey-server"):
+            wanted = "valkey-server" if is_from_valkey else "redis-server or valkey-server"
+            return (
+                f"A newer server than {self._program} wrote the data in {self.folder}, which is left as it is; "
+                f"jobs resume once you install that version of {wanted}"
+            )
+        if is_damaged and os.strerror(errno.EACCES) not in messages:
+            path = next(self.folder.glob(f"{DATA_NAME}/appendonly*.manifest"), self.folder / "appendonly.aof")
+            command = shlex.join((name.replace("server", "check-aof"), "--fix", str(path)))
+            return (
+                f"Its data is damaged, and is left as it is. Back up {self.folder}, and run `{command}`, "
+                "which discards everything after the damage; jobs then resume"
+            )
+        return f"See {self.folder / LOG_NAME}"
+
+    async def keep_reserve(self) -> None:
+        """Hold `RESERVE_BYTES` of the disk while it has room, until cancelled."""
+        while True:
+            with suppress(OSError):  # the jobs process reports a disk that is full or broken
+                await asyncio.to_thread(self.adjust_reserve)
+            await asyncio.sleep(RESERVE_CHECK_SECONDS)
+
+    def adjust_reserve(self) -> None:
+        """Give the reserve up on a full disk, and restore it once that is far from full. May raise `OSError`."""
+        reserve = self.folder / "reserve"
+        free_bytes = shutil.disk_usage(self.folder).free
+        if free_bytes < RESERVE_BYTES:
+            reserve.unlink(missing_ok=True)
+        elif free_bytes > 4 * RESERVE_BYTES and not reserve.exists():
+            reserve.touch(0o600)
+            reserve.write_bytes(os.urandom(RESERVE_BYTES))  # a file system may compress zeros
+
+
+def _find_program(names: tuple[str, ...]) -> str | None:
+    """Return the path of the first of these programs that is installed."""
+    return next(filter(None, map(shutil.which, names)), None)

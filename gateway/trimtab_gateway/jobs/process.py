@@ -17,6 +17,7 @@ from aiohttp import web
 
 from trimtab_common.logs import configure
 from trimtab_gateway.jobs.api import JobApi
+from trimtab_gateway.jobs.availability import Availability
 from trimtab_gateway.jobs.batches.api import BatchApi
 from trimtab_gateway.jobs.batches.runner import BatchRunner
 from trimtab_gateway.jobs.batches.store import BATCH_PREFIX, BatchStore
@@ -46,6 +47,7 @@ class JobService:
     def __init__(self, options: JobOptions, stop: asyncio.Event) -> None:
         self._options = options
         self._stop = stop
+        self._availability = Availability(stop)
         self._storage = Storage(options)
         self._gateway = Gateway(options)
         self._webhooks = Webhooks(options, self._storage)
@@ -57,13 +59,10 @@ class JobService:
 
     async def run(self) -> None:
         """Serve until stopped, and then finish the jobs that are running."""
+        runner = await self._listen()
         async with self._group:
-            await self._watch_files()
-            await self._follow_services()
-            runner = await self._listen()
-            self._start("reach the picker", self._follow_services)
-            self._start("advance the batches", self._batches.advance_all)
-            self._group.create_task(self._webhooks.deliver(self._stop))
+            if await self._availability.open(self._prepare):
+                self._start_tasks()
             await self._stop.wait()
             self._storage.bodies.is_stopping = True
             for loop in self._loops:
@@ -77,17 +76,24 @@ class JobService:
         """Repeat a step until the process stops."""
         self._loops.append(self._group.create_task(repeat(purpose, step)))
 
-    async def _watch_files(self) -> None:
-        """Start the tasks that look after the private Redis's disk."""
-        bodies = self._storage.bodies
-        if bodies.has_files:
-            await bodies.open()
-            self._start("measure the storage", bodies.watch_disk)
-            self._start("delete unused files", bodies.collect_garbage)
+    async def _prepare(self) -> None:
+        """Do what must precede the first call. It is repeated until Redis and the picker answer."""
+        await self._storage.redis.exists(self._storage.key("ready"))  # fails while Redis loads
+        await self._storage.bodies.open()
+        await self._follow_services()
+
+    def _start_tasks(self) -> None:
+        """Start the tasks that belong to no queue."""
+        self._start("reach the picker", self._follow_services)
+        self._start("advance the batches", self._batches.advance_all)
+        self._group.create_task(self._webhooks.deliver(self._stop))
+        if self._storage.bodies.has_files:
+            self._start("measure the storage", self._storage.bodies.watch_disk)
+            self._start("delete unused files", self._storage.bodies.collect_garbage)
 
     async def _listen(self) -> web.AppRunner:
         """Start the HTTP server."""
-        app = web.Application(middlewares=[translate_errors])
+        app = web.Application(middlewares=[translate_errors, self._availability.guard])
         app.on_response_prepare.append(_add_safe_headers)
         app.add_routes(BatchApi(self._options, self._batch_store, self._gateway).routes())
         app.add_routes(JobApi(self._options, self._storage, self._gateway, self._webhooks, self._stop).routes())

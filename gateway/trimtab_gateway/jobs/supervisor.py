@@ -3,33 +3,36 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import pickle
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import IO, cast
 
-from redis import RedisError
-
 from trimtab.queue import Inspection
-from trimtab_common.errors import TrimtabError
 from trimtab_common.settings import Url
-from trimtab_gateway.child_process import POLL_SECONDS, SupervisedChild, describe_exit, start_child
+from trimtab_gateway.child_process import POLL_SECONDS, SupervisedChild, start_child
 from trimtab_gateway.envoy_config.job_routes import API_SOCKET, ENVOY_SOCKET, JobRoutes
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.private_redis import PrivateRedis
 from trimtab_gateway.jobs.storage import Storage
+from trimtab_gateway.shutdown import DRAIN_SECONDS
 from trimtab_gateway.tasks import BackgroundTasks
 
 SERVICES_PATH = "/trimtab/api/jobs"
-START_SECONDS = 300.0
-"""Time for each process to start, which is long only while Redis loads a large file."""
+START_SECONDS = 30.0
+"""How long the start waits for the jobs process to listen, which takes about a second whatever is stored."""
+QUIET_DRAIN_SECONDS = 1.0
+"""A drain that takes longer is logged. An idle jobs process ends sooner."""
 STOP_SECONDS = 10.0
 """Time for the private Redis to shut down before it is killed, which loses nothing because it syncs each write."""
+
+log = logging.getLogger("gateway")
 
 
 class JobSupervisor:
@@ -61,12 +64,11 @@ class JobSupervisor:
     ) -> AsyncIterator[None]:
         """Run the processes during the block, once Envoy's configuration is written.
 
+        The block starts when the job routes answer. It neither waits for the storage, nor ends if that fails.
+
         Args:
             status_url: where the picker serves its dashboard.
             list_policies: returns the policies that accept jobs.
-
-        Raises:
-            TrimtabError: a process does not start.
         """
         folder = self._routes.socket_folder or Path()
         self._list_policies = list_policies
@@ -83,21 +85,29 @@ class JobSupervisor:
         self._storage = Storage(self.options)
         async with AsyncExitStack() as stack:
             if self.private_redis:
-                redis = SupervisedChild("the private Redis", self.private_redis.start)
+                stack.callback(tasks.start(self.private_redis.keep_reserve).cancel)
+                redis = SupervisedChild("the private Redis", self.private_redis.start, self.private_redis.explain_exit)
                 stack.push_async_callback(_stop, redis)
-                await _wait_until_ready(redis, self._is_redis_ready, self.private_redis.read_last_message)
                 tasks.start(redis.supervise)
             Path(self.options.api_socket).unlink(missing_ok=True)  # noqa: ASYNC240 - a local folder
             self._process = SupervisedChild("the jobs process", self._start_process)
             stack.callback(self._process.kill)
-            await _wait_until_ready(self._process, self._is_process_ready, lambda: "see the lines above")
             stack.callback(tasks.start(self._process.supervise).cancel)
+            await _wait_until_listening(self._process.process, Path(self.options.api_socket))
             yield
 
     async def drain(self) -> None:
         """Take no more jobs, and return when the running ones have been stored."""
-        if self._process is not None:
-            await self._process.stop()
+        if self._process is None:
+            return
+        message = "waiting for responses to running jobs, and serving until then; send the signal again to stop now"
+        notice = asyncio.get_running_loop().call_later(QUIET_DRAIN_SECONDS, log.info, message)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(DRAIN_SECONDS):
+                    await self._process.stop()
+        finally:
+            notice.cancel()
 
     def _start_process(self) -> subprocess.Popen[bytes]:
         """Start the jobs process. Its options include secrets, so they go through a pipe."""
@@ -109,29 +119,15 @@ class JobSupervisor:
             pipe.write(pickle.dumps(self.options))
         return process
 
-    async def _is_redis_ready(self) -> bool:
-        """Return whether Redis has loaded its data."""
-        with suppress(RedisError):
-            return self._storage is not None and await self._storage.redis.exists("ready") >= 0
-        return False
 
-    async def _is_process_ready(self) -> bool:
-        """Return whether the jobs process listens."""
-        return Path(self.options.api_socket).exists()  # noqa: ASYNC240 - a local folder
-
-
-async def _wait_until_ready(
-    child: SupervisedChild, is_ready: Callable[[], Awaitable[bool]], explain: Callable[[], str]
-) -> None:
-    """Return once a process is ready. Raise `TrimtabError` if it ends, or takes too long."""
-    with suppress(TimeoutError):
+async def _wait_until_listening(process: subprocess.Popen[bytes], socket: Path) -> None:
+    """Return once the jobs process listens, has ended, or has taken too long."""
+    try:
         async with asyncio.timeout(START_SECONDS):
-            while not await is_ready():
-                if (code := child.process.poll()) is not None:
-                    raise TrimtabError(f"{child.name} {describe_exit(code)} at its start: {explain()}")
+            while process.poll() is None and not socket.exists():  # noqa: ASYNC110, ASYNC240 - a local folder
                 await asyncio.sleep(POLL_SECONDS)
-            return
-    raise TrimtabError(f"{child.name} was not ready within {START_SECONDS:g} s: {explain()}")
+    except TimeoutError:
+        log.warning("the jobs process has not started within %g s; serving without jobs until it has", START_SECONDS)
 
 
 async def _stop(child: SupervisedChild) -> None:

@@ -63,7 +63,7 @@ class Sweeper:
         self._database = database
         self._folder = folder
         self._holders = holders
-        self.database_id = ""
+        self._database_id = ""
         self._names: dict[Owner, set[str]] = {}
         self._pinned: set[str] = set()
         self._changed: set[Owner] = set()
@@ -72,7 +72,7 @@ class Sweeper:
 
     async def pin_new_name(self, owner: Owner) -> str:
         """Return the name for a new file, which is kept at least until `unpin`."""
-        name = new_name(self.database_id or await self.identify_database(), owner)
+        name = new_name(self._database_id or await self.identify_database(), owner)
         self._pinned.add(name)
         self._names.setdefault(owner, set()).add(name)
         return name
@@ -148,13 +148,13 @@ class Sweeper:
         key = self._database.key("database_id")
         database_id: str = (await self._database.redis.eval(_READ_DATABASE_ID, 1, key, secrets.token_hex(4))).decode()
         async with self._listing:
-            if database_id != self.database_id:
+            if database_id != self._database_id:
                 self._adopt(database_id, await self._folder.list_names())
         return database_id
 
     def _adopt(self, database_id: str, names: list[str]) -> None:
         """Note the owners of the files that belong to this data, and report the others."""
-        self.database_id = database_id
+        self._database_id = database_id
         other_ids = set()
         for name in names:
             match parse_name(name):

@@ -99,21 +99,14 @@ async def serve(listed: ListedServers, shared: Shared, options: Options, on_read
             picking = asyncio.create_task(_run_picker(picker))
             try:
                 await _until_first(picking, picker.start_jobs(options.metrics_listen, status_port), stop.wait())
-                await _until_first(
-                    picking, envoy.run(lambda: on_ready(dashboard_port, _enforces_all(picker))), stop.wait()
-                )
-                stop.clear()
-                await _until_first(picking, _drain(envoy, shared), stop.wait())
+                proxying = envoy.run(lambda: on_ready(dashboard_port, _enforces_all(picker)))
+                await _until_first(picking, proxying, picker.drain_jobs_after(stop))
+                await _until_first(picking, envoy.drain(), stop.wait())
             finally:
                 picking.cancel()
                 envoy.kill()
                 for connection in list(picker.grpc.connections):
                     connection.abort()
-
-
-async def _drain(envoy: Envoy, shared: Shared) -> None:
-    """Return when all responses have been sent, and those of jobs stored."""
-    await asyncio.gather(envoy.drain(), *([shared.jobs.drain()] if shared.jobs else []))
 
 
 def _enforces_all(picker: PickerServer) -> bool:

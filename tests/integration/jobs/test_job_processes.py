@@ -1,6 +1,8 @@
 """The processes behind `--jobs`: their start, their stop, and what a crash of each leaves."""
 
 import os
+import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -61,6 +63,10 @@ def test_a_stop_finishes_the_running_job_and_leaves_the_rest_for_the_next_start(
     queued = client.submit(data=b"queued")
     os.kill(client.gateway.process.pid, signal.SIGTERM)
     eventually(lambda: "waiting for responses" in client.gateway.output())
+    eventually(lambda: client.call("POST", "/v1/batches").status_code == 503)
+    assert "shutting down" in client.post().text
+    assert client.call("GET", "/health").ok
+    assert client.status(running)["status"] == "running"
     server.gate.set()
     eventually(lambda: client.gateway.process.returncode() == 0)
     client = serve(server.url, state)
@@ -83,6 +89,14 @@ def test_two_gateways_share_one_redis_and_say_when_it_is_away_or_full(serve, ser
     eventually(lambda: "will keep trying" in first.gateway.output())
 
 
+def test_a_jobs_process_that_cannot_be_reached_is_not_blamed_on_a_server(serve, server):
+    client = serve(server.url)
+    envoy_arguments = Path(f"/proc/{client.gateway.envoy_pid()}/cmdline").read_text().split("\0")
+    Path(envoy_arguments[envoy_arguments.index("--config-path") + 1]).with_name("jobs.sock").unlink()
+    assert error_of(client.post()) == (503, "jobs_unavailable")
+    assert error_of(client.call("POST", "/crash")) == (503, "server_unreachable")
+
+
 def test_a_state_folder_serves_one_gateway_at_a_time(serve, server, tmp_path):
     serve(server.url)
     code, message = run_serve("--jobs", f"--state-dir={tmp_path / 'state'}")
@@ -94,10 +108,24 @@ def test_without_redis_the_error_says_how_to_install_it(tmp_path):
     assert (code, "apt install redis-server" in message) == (2, True)
 
 
-def test_damaged_data_stops_the_start_with_the_message_of_redis(tmp_path):
-    (tmp_path / "appendonly.aof").write_text("damaged\n")
-    code, message = run_serve("--jobs", f"--state-dir={tmp_path}")
-    assert (code, "the private Redis exited" in message, "redis-check-aof" in message) == (1, True, True)
+def test_requests_are_served_while_the_data_is_damaged_and_the_logged_command_brings_the_jobs_back(
+    serve, server, tmp_path
+):
+    client = serve(server.url)
+    job = client.submit(data=b"kept" * 50_000)
+    assert client.result(job).ok
+    client.gateway.process.stop()
+    (file,) = (tmp_path / "state").rglob("*.aof")
+    damaged = file.read_bytes() + bytes(4096)
+    file.write_bytes(damaged)
+
+    client = serve(server.url)
+    assert client.call("POST", "/predict", data=b"interactive").content == b"interactive"
+    assert error_of(client.post()) == (503, "jobs_unavailable")
+    advice = eventually(lambda: re.search("Bad file format.*run `(.+)`", client.gateway.output()))
+    assert file.read_bytes() == damaged
+    subprocess.run(shlex.split(advice[1]), input=b"y\n", capture_output=True, timeout=PATIENCE_SECONDS, check=True)
+    eventually(lambda: client.result(job).content == b"kept" * 50_000, describe=client.gateway.output)
 
 
 def test_a_redis_url_in_the_environment_is_named_when_it_conflicts_with_the_state_dir(server, tmp_path):
