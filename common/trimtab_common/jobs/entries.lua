@@ -1,5 +1,5 @@
 -- The start of both scripts of the index. KEYS[1] is the queue's prefix, and ARGV[1] the verb.
---   index:entries       hash: id -> `state created_us owner`, a line feed, and an ended job's summary
+--   index:entries       hash: id -> `state created_us kept_until_s owner`, a line feed, and an ended job's summary
 --   index:STATE:SCOPE   sorted set of cursors, which are `created_us` and the id. SCOPE: all, tenant=NAME or batch=ID
 --   index:owners        set of the tenants that have had a job
 --   index:progress      hash: `arrivals` counts the queue's arrivals and requeues that the index has seen
@@ -21,8 +21,8 @@ end
 
 local function read_entry(id)
   local text = call('HGET', index .. 'entries', id) or ''
-  local state, created, owner, summary = string.match(text, '^(%l+) (%d+) ([^\n]*)\n(.*)$')
-  return state and {state = state, created = created, owner = owner, summary = summary}
+  local state, created, kept_until, owner, summary = string.match(text, '^(%l+) (%d+) (%d+) ([^\n]*)\n(.*)$')
+  return state and {state = state, created = created, kept_until = kept_until, owner = owner, summary = summary}
 end
 
 local function scopes_of(id, entry)
@@ -41,5 +41,6 @@ end
 
 local function is_current(id, entry)
   local stage = stage_of(id)
-  return stage and (stage == 'pending') == (entry.state == 'queued')
+  if not stage then return tonumber(entry.kept_until) > now_s end -- a line whose batch has taken its result
+  return (stage == 'pending') == (entry.state == 'queued')
 end

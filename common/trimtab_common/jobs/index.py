@@ -69,9 +69,9 @@ class JobIndex:
         """Run a verb of `read.lua`."""
         return await self._read_script([self._prefix], arguments)
 
-    async def _write(self, *arguments: str | int) -> None:
+    async def _write(self, *arguments: str | float) -> Any:
         """Run a verb of `write.lua`."""
-        await self._write_script([self._prefix], arguments)
+        return await self._write_script([self._prefix], arguments)
 
     async def enqueue(self, requests: Sequence[Request], owner: str) -> None:
         """Enqueue and index up to 500 jobs, and have the queue record their ends. It can be repeated."""
@@ -82,13 +82,23 @@ class JobIndex:
         """Update or remove these jobs' entries, according to the queue. Those in `owners` are added if missing."""
         for group in in_groups(ids):
             statuses = await self.queue.statuses(group, result_bytes=STATUS_BYTES)
-            arguments: list[str] = []
-            for job_id, status in zip(group, statuses, strict=True):
-                origin = ""
-                if status is not None and owners and job_id in owners:
-                    origin = f"{(status.enqueued_at or status.finished_at or 0) * 1e6:.0f} {owners[job_id]}"
-                arguments += (job_id, origin, *_encode_outcome(status))
-            await self._write("record", *arguments)
+            await self.record(dict(zip(group, statuses, strict=True)), owners)
+
+    async def record(self, statuses: Mapping[str, Status | None], owners: Mapping[str, str] | None = None) -> None:
+        """Do the same as `refresh`, for up to 500 statuses that were just read. A line's entry outlives its job."""
+        arguments: list[str] = []
+        for job_id, status in statuses.items():
+            origin = ""
+            if status is not None and owners and job_id in owners:
+                origin = f"{(status.enqueued_at or status.finished_at or 0) * 1e6:.0f} {owners[job_id]}"
+            arguments += (job_id, origin, *_encode_outcome(status))
+        await self._write("record", self.queue.settings.result_ttl_seconds, *arguments)
+
+    async def forget_batch(self, batch_id: str) -> None:
+        """Remove the entries of a batch's ended lines."""
+        for state in ENDED_STATES:
+            while await self._write("forget", batch_id, state, MAX_BATCH) == MAX_BATCH:
+                pass
 
     async def read_cursors(self, scope: str, states: Sequence[str], before: str, count: int) -> list[str]:
         """Return the newest cursors before a given one, of the jobs that may be in one of these states."""
@@ -124,9 +134,10 @@ class JobIndex:
         """Return how many jobs are kept in each final state."""
         return dict(zip(ENDED_STATES, await self._read("counts", "all", *ENDED_STATES), strict=True))
 
-    async def find_stale(self, ids: Iterable[str]) -> list[str]:
-        """Return those of these jobs whose entry is missing or outdated."""
-        return [each.decode() for group in in_groups(ids) for each in await self._read("stale", *group)]
+    async def find_stale(self, ids: Iterable[str], *, suspects_restarts: bool = False) -> list[str]:
+        """Return those of these jobs whose entry is missing or outdated, or would be after an unseen restart."""
+        flag = int(suspects_restarts)
+        return [each.decode() for group in in_groups(ids) for each in await self._read("stale", flag, *group)]
 
     async def scan(self, position: int, count: int) -> tuple[int, list[str]]:
         """Return the next position of a scan of the index, which is 0 at its end, and about `count` ids."""

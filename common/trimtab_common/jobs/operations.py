@@ -208,7 +208,7 @@ class JobOperations:
             calls = {Action.RETRY: queue.requeue, Action.CANCEL: queue.cancel_many, Action.ERASE: queue.delete_many}
             for group in in_groups(ids):
                 changed += await calls[action](group)
-                await index.refresh(group)
+                await index.refresh(each for each in group if not batch_of(each))  # a batch records its own lines
         return changed
 
 

@@ -56,7 +56,7 @@ end
 -- Returns {id, owner} for each job with this token among those of the given owners, or of all. A line has no other id.
 function verbs.find(token, ...)
   if batch_of(token) then
-    local entry = stage_of(token) and read_entry(token)
+    local entry = read_entry(token)
     return {entry and {token, entry.owner}}
   end
   local jobs = {}
@@ -81,12 +81,14 @@ function verbs.counts(scope, ...)
   return counts
 end
 
--- Returns those of the ids whose entry is missing or outdated.
-function verbs.stale(...)
+-- Returns those of the ids whose entry is missing or outdated. If `suspects_restarts` is 1, that includes all jobs that
+-- could have been started again, and have ended differently.
+function verbs.stale(suspects_restarts, ...)
   local ids = {}
   for _, id in ipairs({...}) do
     local entry = read_entry(id)
-    if not (entry and is_current(id, entry)) then ids[#ids + 1] = id end
+    local can_restart = entry and (entry.state == 'failed' or entry.state == 'cancelled')
+    if suspects_restarts == '1' and can_restart or not (entry and is_current(id, entry)) then ids[#ids + 1] = id end
   end
   return ids
 end

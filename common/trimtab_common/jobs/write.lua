@@ -18,14 +18,20 @@ local function unlist(id, entry)
   end
 end
 
-local function store(id, entry, state, summary)
+local function remove(id, entry)
+  unlist(id, entry)
+  call('HDEL', index .. 'entries', id)
+end
+
+local function store(id, entry, state, kept_until, summary)
+  if summary == entry.summary then return end
   if state ~= entry.state then
     if entry.state then unlist(id, entry) end
     for _, scope in ipairs(scopes_of(id, entry)) do
       defer('ZADD', index .. state .. ':' .. scope, '0', entry.created .. id)
     end
   end
-  local head = table.concat({state, entry.created, entry.owner}, ' ')
+  local head = table.concat({state, entry.created, kept_until, entry.owner}, ' ')
   defer('HSET', index .. 'entries', id, head .. '\n' .. summary)
 end
 
@@ -40,7 +46,7 @@ local function follow(id, entry, stage)
   defer('SADD', queue .. (stage == 'pending' and 'followed' or 'ended'), id)
   if entry.state == 'queued' then return end
   if entry.state and stage == 'pending' then arrivals = arrivals + 1 end
-  store(id, entry, 'queued', '')
+  store(id, entry, 'queued', '0', '')
 end
 
 -- ARGV: owner, then the ids that were just enqueued.
@@ -52,23 +58,34 @@ function verbs.add()
   end
 end
 
--- ARGV: for each job: id, `created_us owner`, state, summary.
+-- ARGV: how long a batch's line is listed, in seconds; then for each job: id, `created_us owner`, state, summary.
 -- A missing entry is created only if the second is not empty. The summary is empty unless the job has ended.
 function verbs.record()
-  for i = 2, #ARGV, 4 do
+  local line_kept_until = string.format('%.0f', now_s + ARGV[2])
+  for i = 3, #ARGV, 4 do
     local id, origin, state, summary = unpack(ARGV, i, i + 3)
     local created_us, owner = string.match(origin, '^(%d+) (.*)$')
     local stage = stage_of(id)
     local entry = read_entry(id) or stage and owner and new_entry(owner, created_us)
-    if entry and summary ~= '' and stage == 'ended' then
-      store(id, entry, state, summary)
+    if entry and summary ~= '' and (stage == 'ended' or not stage and batch_of(id)) then
+      store(id, entry, state, batch_of(id) and line_kept_until or '0', summary)
     elseif entry and stage then
       follow(id, entry, stage)
-    elseif entry then
-      unlist(id, entry)
-      call('HDEL', index .. 'entries', id)
+    elseif entry and not is_current(id, entry) then
+      remove(id, entry)
     end
   end
+end
+
+-- ARGV: a batch, a state, and the most lines to remove. Returns how many there were.
+function verbs.forget()
+  local popped = call('ZPOPMIN', index .. ARGV[3] .. ':batch=' .. ARGV[2], ARGV[4])
+  for i = 1, #popped, 2 do
+    local id = string.match(popped[i], '^%d+(.*)$')
+    local entry = read_entry(id)
+    if entry then remove(id, entry) end
+  end
+  return #popped / 2
 end
 
 -- ARGV: the queue's arrivals at the start of a backfill that is now complete.
@@ -76,8 +93,9 @@ function verbs.caught_up()
   arrivals = ARGV[2] - (call('HGET', index .. 'progress', 'arrivals') or 0)
 end
 
-verbs[ARGV[1]]()
+local reply = verbs[ARGV[1]]()
 for command, keys in pairs(batched) do
   for key, arguments in pairs(keys) do call(command, key, unpack(arguments)) end
 end
 if arrivals > 0 then call('HINCRBY', index .. 'progress', 'arrivals', arrivals) end
+return reply

@@ -66,7 +66,7 @@ class IndexUpkeep:
     async def _index_fields(self, key: str | bytes) -> None:
         """Index the jobs in one of the queue's hashes. HSCAN would also transfer their bodies."""
         for ids in in_groups(each.decode(errors="replace") for each in await self._redis.hkeys(key)):
-            stale = await self._index.find_stale(ids)
+            stale = await self._index.find_stale(ids, suspects_restarts=True)
             await self._index.refresh(stale, await self._find_owners(stale))
 
     async def _find_owners(self, ids: list[str]) -> dict[str, str]:
