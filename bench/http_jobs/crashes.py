@@ -1,7 +1,8 @@
 """Run jobs on a real embedding model while each process is killed twice with SIGKILL.
 
 Each job has its own text, and its result must equal the server's direct answer for that text. Jobs are submitted
-during the kills, with an Idempotency-Key, and repeated until they get a 202.
+during the kills, with an Idempotency-Key, and repeated until they get a 202. In the run `files`, requests and results
+are padded, so that the private Redis stores them as files.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from random import Random
 
 import requests
 
+from bench.http_jobs.large_results import count_files
 from bench.real.fastapi_admission import WORDS, start_server
 from bench.report import Report
 from lab.ports import free_port
@@ -28,6 +30,7 @@ from lab.serve import Serve
 VICTIMS = ("forwarder", "Envoy", "gateway", "servers", "Redis")
 PATIENCE_SECONDS = 300.0
 TOLERANCE = 1e-4
+RUNS = ("private", "files", "external")
 
 
 class Deployment(ExitStack):
@@ -44,7 +47,9 @@ class Deployment(ExitStack):
         self._start_gateway()
 
     def _start_servers(self) -> None:
-        self._servers = [self.enter_context(start_server(self._folder, port)) for port in self._ports]
+        self._servers = [
+            self.enter_context(start_server(self._folder, port, "padded_service:app")) for port in self._ports
+        ]
 
     def _start_gateway(self) -> None:
         log = self._folder / f"serve-{free_port()}.log"
@@ -70,6 +75,12 @@ class Deployment(ExitStack):
                 raise LabError(f"the {victim} ended before it was killed")
             os.kill(pid, signal.SIGKILL)
 
+    def wait_for_files(self, expected: int) -> int:
+        """Return the number of bodies on the disk, once the sweeper has had time to bring it down to this."""
+        with suppress(LabError):
+            wait_until(lambda: count_files(self._folder) <= expected, 60, "the sweeper")
+        return count_files(self._folder)
+
     def call(self, method: str, path: str, headers: dict[str, str], **options: object) -> requests.Response:
         """Call the gateway until it answers with something other than 503."""
         deadline = time.monotonic() + PATIENCE_SECONDS
@@ -88,10 +99,14 @@ def run(report: Report, deployment: Deployment, name: str, count: int, random: R
     victims = random.sample(VICTIMS * 2, 2 * len(VICTIMS))
     locations: list[str] = []
     interrupted = 0
+    path = "/embed_padded" if name == "files" else "/embed"
+    padding = " " * 100_000 if name == "files" else ""
 
     def submit(number: int) -> str:
         headers = {"Prefer": "respond-async", "Idempotency-Key": str(number)}
-        return deployment.call("POST", "/embed", headers, json={"text": texts[number]}).headers["Location"]
+        return deployment.call("POST", path, headers, json={"padding": padding, "text": texts[number]}).headers[
+            "Location"
+        ]
 
     def is_pending(location: str) -> bool:
         return deployment.call("GET", location, {}).json()["status"] in ("queued", "running")
@@ -112,20 +127,27 @@ def run(report: Report, deployment: Deployment, name: str, count: int, random: R
         expected = requests.post(f"{deployment.server_urls[0]}/embed", json={"text": text}, timeout=60).json()
         correct += result.ok and max(abs(a - b) for a, b in zip(result.json(), expected, strict=True)) < TOLERANCE
     report.row(redis=name, jobs=count, kills=len(victims), with_a_backlog=interrupted, own_result=correct)
-    report.check(f"{name} Redis: jobs with their own result", correct, f"= {count}", correct == count)
+    report.check(f"{name}: jobs with their own result", correct, f"= {count}", correct == count)
+    if name == "files":
+        files = deployment.wait_for_files(count)
+        report.check("files, one for each result", files, f"= {count}", files == count)
+        for location in locations:
+            deployment.call("DELETE", location, {})
+        files = deployment.wait_for_files(0)
+        report.check("files left after deleting all jobs", files, "= 0", files == 0)
 
 
 def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser("python -m bench job-crashes", description=__doc__)
     parser.add_argument("--jobs", type=int, default=1000, help="default: %(default)s")
     parser.add_argument("--seed", type=int, default=0, help="for the texts and the order of the kills")
-    parser.add_argument("--redis", choices=("private", "external"), nargs="+", default=["private", "external"])
+    parser.add_argument("--redis", choices=RUNS, nargs="+", default=RUNS)
     options = parser.parse_args(argv)
     report = Report("jobs on a real model, while each process is killed")
     for name in options.redis:
         with (
             tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder,
-            Deployment(Path(folder), has_private_redis=name == "private") as deployment,
+            Deployment(Path(folder), has_private_redis=name != "external") as deployment,
         ):
             run(report, deployment, name, options.jobs, Random(options.seed))
     return report.finish()

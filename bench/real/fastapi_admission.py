@@ -37,16 +37,21 @@ async def send(latency_seconds: float, url: str, random: Random) -> Outcome:
     return response.judge(latency_seconds)
 
 
-def start_server(folder: Path, port: int) -> Process:
-    """Install the example's environment, and start its service on one core."""
+def start_server(folder: Path, port: int, app: str = "service:app") -> Process:
+    """Install the example's environment, and start its service, or one in `apps/`, on one core."""
     subprocess.run(["make", "--silent", f"PYTHON={sys.executable}", EXAMPLE / ".venv/.ready"], cwd=ROOT, check=True)
     core = max(os.sched_getaffinity(0))
     uvicorn = ROOT / EXAMPLE / ".venv/bin/uvicorn"
     return Process.start(
         "uvicorn",
-        ["taskset", "--cpu-list", str(core), str(uvicorn), "service:app", f"--port={port}", "--no-access-log"],
+        ["taskset", "--cpu-list", str(core), str(uvicorn), app, f"--port={port}", "--no-access-log"],
         log=folder / "uvicorn.log",
-        env={**os.environ, "OPENBLAS_NUM_THREADS": "1", "HF_HUB_DISABLE_TELEMETRY": "1"},
+        env={
+            **os.environ,
+            "OPENBLAS_NUM_THREADS": "1",
+            "HF_HUB_DISABLE_TELEMETRY": "1",
+            "PYTHONPATH": str(Path(__file__).with_name("apps")),
+        },
         folder=ROOT / EXAMPLE,
         ready=tcp_ready("127.0.0.1", port),
         ready_within_seconds=START_SECONDS,

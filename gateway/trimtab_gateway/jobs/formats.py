@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from hashlib import sha256
@@ -14,16 +13,17 @@ from multidict import CIMultiDict
 
 VERSION = 1
 """Of jobs, results, files and batches. A reader ignores fields that it does not know, so adding one keeps it."""
-FILE_VERSION = 2
-"""Of a job or result whose body is a file. A reader of version 1 must refuse it, or it would see an empty body."""
+EXTENDED_VERSION = 2
+"""Of a job or result whose body does not follow its first line, which a reader of version 1 must therefore refuse.
+
+The body is a file, or a second line holds headers that exceed `RESULT_HEAD_BYTES`.
+"""
 MAX_SUMMARY_CHARACTERS = 256
 """A result's error, and the copy of its `RESULT_HEADERS`, are cut to this length to fit `RESULT_HEAD_BYTES`."""
 RESULT_HEADERS = ("Content-Type", "Content-Encoding", "Location", "Inference-Header-Content-Length")
 """The headers without which a client cannot use the body, and all that 0.6.0 reads. The last is Triton's."""
 RESULT_HEAD_BYTES = 16_384
-"""Holds the JSON of any result, even if all of its text is escaped."""
-_BITS_TO_BLANKS = bytes.maketrans(b"01", b" \t")
-_BLANKS_TO_BITS = bytes.maketrans(b" \t", b"01")
+"""Holds the first line of any result, even if all of its text is escaped."""
 
 
 class UnknownFormat(ValueError):
@@ -44,7 +44,9 @@ class BodyFile(NamedTuple):
 
 def _format_head(head: dict[str, Any], file: BodyFile | None) -> bytes:
     """Return the JSON that precedes a body."""
-    return to_json({"version": FILE_VERSION, "file": file, **head} if file else {"version": VERSION, **head})
+    if file or "has_header_line" in head:
+        return to_json({"version": EXTENDED_VERSION, "file": file, **head})
+    return to_json({"version": VERSION, **head})
 
 
 def _parse_head(line: bytes) -> tuple[dict[str, Any], BodyFile | None]:
@@ -54,26 +56,11 @@ def _parse_head(line: bytes) -> tuple[dict[str, Any], BodyFile | None]:
         version = head["version"]
     except (ValueError, LookupError, TypeError):
         raise UnknownFormat("it is not an HTTP job; give Python producers a queue of another name") from None
-    if version == FILE_VERSION and "file" in head:
-        return head, BodyFile(*head["file"])
+    if version == EXTENDED_VERSION and "file" in head:
+        return head, BodyFile(*head["file"]) if head["file"] else None
     if version != VERSION:
         raise UnknownFormat(f"a later release stored it in format {version!r}; upgrade this gateway")
     return head, None
-
-
-def _to_blanks(value: Any) -> bytes:
-    """Encode a value as spaces and tabs.
-
-    A reader parses the first `RESULT_HEAD_BYTES` as JSON, and 0.6.0 takes all after the first line as the body. White
-    space at the end of that line is therefore the only place for more, since the JSON is valid wherever it is cut.
-    """
-    return f"{int.from_bytes(zlib.compress(to_json(value))):b}".encode().translate(_BITS_TO_BLANKS)
-
-
-def _from_blanks(blanks: bytes) -> Any:
-    """Decode what `_to_blanks` has returned."""
-    number = int(blanks.translate(_BLANKS_TO_BITS), 2)
-    return json.loads(zlib.decompress(number.to_bytes((len(blanks) + 7) // 8)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,14 +142,17 @@ class StoredResponse:
         pairs = list(headers.items())
         line = _format_head(head if headers == summary else {**head, "all_headers": pairs}, self.file)
         if len(line) > RESULT_HEAD_BYTES:
-            line = _format_head(head, self.file) + _to_blanks(pairs)
+            line = b"%b\n%b" % (_format_head({**head, "has_header_line": True}, self.file), to_json(pairs))
         return b"%b\n%b" % (line, self.body)
 
     @classmethod
     def unpack(cls, result: bytes) -> Self:
         """Parse a job's result, or its first `RESULT_HEAD_BYTES`, which may lack headers. May raise `UnknownFormat`."""
-        line, newline, body = result.partition(b"\n")
+        line, _, body = result.partition(b"\n")
         head, file = _parse_head(line)
-        blanks = line.rpartition(b"}")[2]
-        headers = _from_blanks(blanks) if blanks and newline else head.get("all_headers", head["headers"])
+        headers = head.get("all_headers", head["headers"])
+        if head.get("has_header_line"):
+            header_line, is_complete, body = body.partition(b"\n")
+            if is_complete:
+                headers = json.loads(header_line)
         return cls(head["status"], CIMultiDict(headers), body, head.get("error", ""), file)
