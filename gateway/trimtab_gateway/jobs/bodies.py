@@ -68,6 +68,7 @@ class Bodies:
         self.has_files = bool(state_dir)
         self.holders: list[Holder] = []
         self.is_stopping = False
+        self._database = database
         self._disk = Disk(database.redis, state_dir)
         self._folder = BodyFolder(state_dir)
         self._sweeper = Sweeper(database, self._folder, self.holders)
@@ -150,13 +151,25 @@ class Bodies:
             while True:
                 with suppress(ApiError):  # it has been logged
                     return await self.write_part(name, body, Work.RESULT)
-                if self.is_stopping:
+                if self.is_stopping or await self._is_abandoned(owner):
                     raise StorageFull
+                if not self._blocked_results:
+                    message = (
+                        "jobs: no job starts until the result of %s (%.1f MB) is written, or that job is cancelled"
+                    )
+                    log.warning(message, owner.id, len(body) / 1e6)
                 self._blocked_results.add(owner)
                 await asyncio.sleep(RETRY_SECONDS)
         finally:
             self._unwritten_bytes -= len(body)
             self._blocked_results.discard(owner)
+
+    async def _is_abandoned(self, owner: Owner) -> bool:
+        """Return whether a job has been cancelled, which is the way out if its result can never fit."""
+        with suppress(*STORAGE_ERRORS):
+            (status,) = await self._database.jobs(owner.policy).statuses([owner.id], result_bytes=0)
+            return status is None or status.state == "cancelled"
+        return False
 
     # Reading
 
@@ -242,7 +255,7 @@ class Writer:
         """Return a job's payload or result for its queue.
 
         Raises:
-            ApiError: a request cannot be written. A response waits, and raises `StorageFull` only at shutdown.
+            ApiError: a request cannot be written. A response waits for room, until a shutdown or its cancellation.
         """
         if not self._bodies.has_files:
             return stored.pack()

@@ -148,7 +148,7 @@ class PrivateRedis:
         if _NEWER_FORMAT.search(messages) or (is_damaged and is_from_valkey and name != "valkey-server"):
             wanted = "valkey-server" if is_from_valkey else "redis-server or valkey-server"
             return (
-                f"A newer server than {self._program} wrote the data in {self.folder}, which is left as it is; "
+                f"A newer server than {self._program} wrote the data in {self.folder}, so do not repair it; "
                 f"jobs resume once you install that version of {wanted}"
             )
         if is_damaged and os.strerror(errno.EACCES) not in messages:

@@ -242,10 +242,15 @@ async def test_a_result_that_the_disk_rejects_waits_and_holds_back_other_work(ri
     assert rig.bodies.may_start_jobs
 
 
+@pytest.mark.parametrize("event", ["shutdown", "cancellation"])
 @in_rig
-async def test_a_result_without_room_does_not_delay_a_shutdown(rig):
+async def test_a_result_stops_waiting_for_room(rig, event):
+    await rig.submit()
     await rig.set_free(0.5)
-    rig.bodies.is_stopping = True
+    if event == "shutdown":
+        rig.bodies.is_stopping = True
+    else:
+        await rig.queue.cancel(JOB)
     with pytest.raises(StorageFull), rig.bodies.writing() as writer:
         await writer.pack(POLICY, JOB, RESPONSE)
 
