@@ -1,4 +1,4 @@
-"""Assemble trimtab/lua/next.lua from its steps, or with --check, verify it and lint the queue's scripts.
+"""Assemble trimtab/lua/next.lua from its steps, or with --check, verify it and lint the scripts of queues and jobs.
 
 Redis has no imports, and clients in other languages load next.lua as one file, so the assembled script is committed.
 """
@@ -43,6 +43,7 @@ def main() -> None:
     if assembled.read_text() != assemble():
         sys.exit("trimtab/lua/next.lua differs from its steps; run `make format`")
     scripts = {path: script(path.stem).text for path in FOLDER.glob("*.lua")}
+    scripts |= {path: path.read_bytes() for path in ROOT.glob("*/trimtab_*/jobs/**/*.lua")}
     passed = [lint(path, text) for path, text in scripts.items() if not text.startswith(b"-- Included")]
     sys.exit(not all(passed))
 

@@ -112,7 +112,7 @@ def test_every_page_that_the_programs_and_manifests_name_is_there():
         "controller/**/*.py",
         "gateway/**/*.py",
         "trimtab/**/*.py",
-        "trimtab/lua/*",
+        "trimtab/lua/**/*.lua",
         "manifests/**/*.yaml",
     )
     sources = [path for pattern in (*patterns, "charts/*/*.yaml", "policies/*.*") for path in ROOT.glob(pattern)]

@@ -46,26 +46,34 @@ class _Failure:
     kind: type
 
 
-class _Outage:
-    """The pace of a worker during one outage: scans at full speed, and pauses between them."""
+class OutagePace:
+    """The pace of a worker, or of a gateway's jobs, during one outage: scans at full speed, and pauses between them."""
 
-    def __init__(self, first: _Failure) -> None:
-        self.first = first
-        self.scan_at = first.at
+    def __init__(self, started_at: float, max_scan_jobs: int = MAX_SCAN_JOBS) -> None:
+        self.scan_at = started_at
         """When the current scan started, or when the next one will."""
-        self.next_turn_at = first.at
-        self.progress_at = first.at
-        """When another worker was last seen to complete a job, or else when the outage began."""
-        self.completions: int | None = None
-        self.checked_at = -math.inf
+        self._started_at = started_at
+        self._next_turn_at = started_at
+        self._max_scan_jobs = max_scan_jobs
         self._scan_size = FIRST_SCAN_JOBS
         self._scanned = 0
         self._busy_seconds = 0.0
         self._last_failure_at = -math.inf
 
+    def wait_seconds(self, now: float) -> float:
+        """Return the time until the next job may start."""
+        return 0.0 if now >= self.scan_at else max(self._next_turn_at - now, 0.0)
+
+    def claim_turn(self, now: float) -> float:
+        """Return 0 and use up the turn if a job may start, or else the time to wait."""
+        seconds = self.wait_seconds(now)
+        if not seconds and now < self.scan_at:
+            self._next_turn_at = now + self.pause_seconds(now)
+        return seconds
+
     def pause_seconds(self, now: float) -> float:
         """Return the interval between two jobs, which grows with the outage's age."""
-        return min(MAX_PAUSE_SECONDS, max(MIN_DELAY_SECONDS, now - self.first.at) / 4)
+        return min(MAX_PAUSE_SECONDS, max(MIN_DELAY_SECONDS, now - self._started_at) / 4)
 
     def record_failure(self, seconds: float, now: float) -> float:
         """Count a failure that took `seconds`, and return for how long its request should be delayed."""
@@ -80,15 +88,27 @@ class _Outage:
         # The delay grows with the scan, so that most of its time goes to requests that it has not tried.
         delay = min(MAX_DELAY_SECONDS, max(MIN_DELAY_SECONDS, 2 * self._busy_seconds))
         if self._scanned >= self._scan_size or now - self.scan_at >= delay:
-            self._end_scan(now)
+            self.end_scan(now)
         return delay
 
-    def _end_scan(self, now: float) -> None:
+    def end_scan(self, now: float) -> None:
         """Schedule the next scan, which is later and longer."""
-        self.scan_at = now + min(MAX_SCAN_GAP_SECONDS, max(MIN_SCAN_GAP_SECONDS, now - self.first.at))
-        self._scan_size = min(MAX_SCAN_JOBS, 2 * self._scan_size)
+        self.scan_at = now + min(MAX_SCAN_GAP_SECONDS, max(MIN_SCAN_GAP_SECONDS, now - self._started_at))
+        self._scan_size = min(self._max_scan_jobs, 2 * self._scan_size)
         self._scanned = 0
         self._busy_seconds = 0.0
+
+
+class _Outage(OutagePace):
+    """A worker's outage, with what it has seen of the other workers."""
+
+    def __init__(self, first: _Failure) -> None:
+        super().__init__(first.at)
+        self.first = first
+        self.progress_at = first.at
+        """When another worker was last seen to complete a job, or else when the outage began."""
+        self.completions: int | None = None
+        self.checked_at = -math.inf
 
 
 class OutageBackoff:
@@ -162,13 +182,7 @@ class OutageBackoff:
     def claim_turn(self, now: float) -> float:
         """Return 0 and use up the turn if a thread or task whose job failed may take another, else the time to wait."""
         with self._lock:
-            outage = self._outage
-            if outage is None or now >= outage.scan_at:
-                return 0.0
-            if now < outage.next_turn_at:
-                return outage.next_turn_at - now
-            outage.next_turn_at = now + outage.pause_seconds(now)
-            return 0.0
+            return 0.0 if self._outage is None else self._outage.claim_turn(now)
 
     def claim_progress_check(self, now: float) -> bool:
         """Return whether the caller should now read the queue's completions for `record_completions`."""

@@ -34,7 +34,8 @@ async def handle(picker: Picker, call: Call) -> None:
     """Take one request from its headers to the end of its response."""
     with Proxy(picker, call) as proxy:
         request = await proxy.receive_request()
-        job_step = None if picker.directory.shared.jobs is None else request.headers.get(JOB_HEADER)
+        job_header = "" if picker.directory.shared.jobs is None else request.headers.get(JOB_HEADER, "")
+        job_step, _, request.failed_on = job_header.partition(" ")
         if job_step == "run":
             request.traffic = JOB
         if proxy.may_route_alone and not request.is_application:

@@ -124,7 +124,7 @@ class JobApi:
     def _name(self, request: web.Request, policy: str, token: str) -> _JobName:
         """Return the names of a job of the request's owner."""
         owner = owner_of(request, self._options)
-        public_id = token if self._options.has_one_queue else f"{token}.{policy.replace('/', '.')}"
+        public_id = token if self._options.is_standalone else f"{token}.{policy.replace('/', '.')}"
         return _JobName(public_id, policy, f"{token}@{owner}" if owner else token)
 
     def _find(self, request: web.Request) -> _JobName:

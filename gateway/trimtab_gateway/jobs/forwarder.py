@@ -4,150 +4,238 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
-from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
+from collections import Counter, deque
+from contextlib import suppress
 from functools import partial
-from http import HTTPStatus
+from random import Random
+from typing import NamedTuple
 
 import aiohttp
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab.errors import LeaseLost, QueueUnavailable
-from trimtab.queue import AsyncRequestQueue, Job
-from trimtab.queue.protocol import MAX_BATCH
-from trimtab_gateway.jobs.formats import StoredRequest, UnknownFormat
-from trimtab_gateway.jobs.gateway import Capacity, Gateway, ResultTooLarge
+from trimtab.queue import Job
+from trimtab.queue.lanes import Backlog, LaneState
+from trimtab.queue.protocol import MAX_BATCH, completion, failed_result, release
+from trimtab_gateway.jobs.backlog import BacklogReader
+from trimtab_gateway.jobs.bodies import BodyLost
+from trimtab_gateway.jobs.errors import STORAGE_ERRORS, ApiError
+from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse, UnknownFormat
+from trimtab_gateway.jobs.gateway import Gateway, ResultTooLarge
+from trimtab_gateway.jobs.lanes import Lane, parse_lane
 from trimtab_gateway.jobs.loops import POLL_SECONDS
-from trimtab_gateway.jobs.retries import Failure, Retries, classify
+from trimtab_gateway.jobs.options import JobOptions
+from trimtab_gateway.jobs.outage_notice import OutageNotice
+from trimtab_gateway.jobs.outages import Action, Attempt, Outages
+from trimtab_gateway.jobs.retries import Kind, Outcome, classify, with_error_text
+from trimtab_gateway.jobs.settler import Settler
+from trimtab_gateway.jobs.storage import Storage
+from trimtab_gateway.jobs.turns import Turns
 from trimtab_gateway.tasks import wait_for_event
 
-FAILURES_BEFORE_BACKOFF = 3
-"""Consecutive failures that count as an outage. With fewer, one bad job would slow the others."""
-BACKOFF_SECONDS = 0.5
-"""The pause between jobs during an outage. A longer one delays the recovery."""
-SUSPECT_ATTEMPT = 3
-"""From this attempt on, jobs run one at a time, so that one that crashes a server takes no other with it."""
 PREFETCH_SHARE = 0.5
 """The part of the last second's completions that waits in the gateway, to hide the round trip to Redis."""
+DURATION_WEIGHT = 0.2
+"""The last job's weight in the mean duration. A higher one follows a change sooner, and is noisier."""
+MODEL_HAS_GONE = "no listed server has the model; list one, or cancel the jobs"
 
 log = logging.getLogger("gateway")
 
-Settle = Callable[[], Awaitable[object]]
+
+class _Run(NamedTuple):
+    """What came of sending a job at a monotonic time."""
+
+    sent_at: float
+    outcome: Outcome
+    response: StoredResponse | None = None
+    server: str = ""
 
 
 class Forwarder:
     """Keeps as many jobs open as the servers can run. The rest stay in the queue, where they keep their order."""
 
-    def __init__(self, policy: str, queue: AsyncRequestQueue, gateway: Gateway, clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(
+        self, policy: str, storage: Storage, gateway: Gateway, options: JobOptions, clock: Clock = SYSTEM_CLOCK
+    ) -> None:
         self._clock = clock
         self._policy = policy
-        self._queue = queue
+        self._queue = storage.jobs(policy)
+        self._bodies = storage.bodies
         self._gateway = gateway
-        self._retries = Retries()
+        self._services = gateway.services
+        self._options = options
+        self._backlog = BacklogReader(policy, storage, clock)
+        self._outages = Outages(options.outage_seconds)
+        self._notice = OutageNotice(policy, self._queue)
+        self._settler = Settler(self._queue)
+        self._turns = Turns()
+        self._random = Random(policy)  # noqa: S311 - chooses trials
         self._tasks: set[asyncio.Task[None]] = set()
-        self._open_jobs = 0
-        self._failures_in_a_row = 0
+        self._open_jobs: Counter[Lane] = Counter()
         self._completed_at: deque[float] = deque()
+        self._mean_seconds = 0.0
         self._slot_freed = asyncio.Event()
-        self._suspect_lock = asyncio.Lock()
-
-    @property
-    def _capacity(self) -> Capacity:
-        """The servers behind this queue."""
-        return self._gateway.queues.get(self._policy, Capacity())
+        self._isolation = asyncio.Lock()
 
     async def take(self) -> bool:
         """Start as many jobs as there is room for, or wait briefly for room or a job. Always return True."""
-        count = min(self._window() - self._open_jobs, MAX_BATCH)
-        if self._failures_in_a_row >= FAILURES_BEFORE_BACKOFF:
-            await asyncio.sleep(BACKOFF_SECONDS)
-            count = min(count, 1)
-        if count <= 0:
-            await wait_for_event(self._slot_freed, POLL_SECONDS)
-            return True
-        for job in await self._queue.take(count, wait_seconds=POLL_SECONDS):
-            self._open_jobs += 1
-            task = asyncio.create_task(self._run(job))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+        backlog = await self._backlog.read()
+        await self._report(backlog)
+        now = self._clock.monotonic()
+        lanes = {state.name: state for state in backlog.lanes if self._has_service(parse_lane(state.name))}
+        models = {lane.model for lane in (*map(parse_lane, lanes), *self._open_jobs)}
+        window = self._window(models) if self._bodies.may_start_jobs else 0
+        room = min(window - self._open_jobs.total(), MAX_BATCH)
+        allowed = {name: self._outages.allowed_starts(parse_lane(name), now) for name in lanes}
+        starts = self._turns.assign(list(lanes.values()), allowed, room, self._mean_seconds / max(window, 1))
+        started = [await self._start(lanes[name], count) for name, count in starts.items()]
+        if not any(started):
+            await self._wait(backlog)
         return True
 
     async def finish(self) -> None:
         """Wait until the jobs that have started are stored."""
         await asyncio.gather(*self._tasks)
 
-    def _window(self) -> int:
-        """Return how many jobs should be open."""
+    def _has_service(self, lane: Lane) -> bool:
+        """Return whether a lane's jobs have anywhere to go."""
+        return bool(self._services.find(self._policy, lane.model))
+
+    def _window(self, models: set[str]) -> int:
+        """Return how many jobs for these models should be open."""
         while self._completed_at and self._completed_at[0] < self._clock.monotonic() - 1:
             self._completed_at.popleft()
-        slots = self._capacity.job_slots
+        slots = self._services.capacity(self._policy, models).job_slots
         return slots + min(slots, int(PREFETCH_SHARE * len(self._completed_at)))
 
-    async def _run(self, job: Job) -> None:
-        """Run one attempt, and report it. Its slot is free for the next job while the result is stored."""
-        attempt = asyncio.create_task(self._attempt(job))
-        job.interrupt = partial(asyncio.get_running_loop().call_soon_threadsafe, attempt.cancel)
-        await asyncio.wait([attempt])
-        job.interrupt = None
-        self._open_jobs -= 1
-        self._slot_freed.set()
-        if attempt.cancelled():
-            await self._settle(job, partial(self._queue.release, [job]))
-        elif error := attempt.exception():
-            log.error("jobs: cannot send %s", job.id, exc_info=error)
-            await self._settle(job, partial(self._queue.fail, job, f"the gateway could not send it: {error}"))
-        else:
-            await self._settle(job, attempt.result())
-
-    async def _attempt(self, job: Job) -> Settle:
-        """Send a job, and return the call that reports its outcome to the queue."""
-        async with self._suspect_lock if job.attempt >= SUSPECT_ATTEMPT else nullcontext():
-            capacity = self._capacity
-            try:
-                reply = await self._gateway.send(self._policy, StoredRequest.unpack(job.payload))
-            except ResultTooLarge as error:
-                return partial(self._queue.fail, job, str(error), retry=False)
-            except UnknownFormat as error:  # another gateway may be able to read it
-                return self._retry(job, Failure.REFUSED, capacity, str(error))
-            except aiohttp.ClientPayloadError:
-                return self._retry(job, Failure.CRASHED, capacity, "the server's response was cut off")
-            except (aiohttp.ClientError, TimeoutError):
-                return self._retry(job, Failure.REFUSED, capacity, "the connection to Envoy failed")
-        if failure := classify(reply, capacity):
-            source = "the server" if reply.is_from_server else "the gateway"
-            reason = f"{source} answered {reply.response.status}"
-            if reply.was_reset:
-                reason = "the server closed the connection, and may have crashed"
-            elif reply.response.status == HTTPStatus.TOO_MANY_REQUESTS and not reply.is_from_server:
-                reason = "all slots are in use"
-            return self._retry(job, failure, capacity, reason)
-        if self._failures_in_a_row >= FAILURES_BEFORE_BACKOFF:
-            log.info("jobs of %s are running again", self._policy)
-        self._failures_in_a_row = 0
-        self._retries.forget(job.id)
-        self._completed_at.append(self._clock.monotonic())
-        return partial(self._queue.complete, job, reply.response.pack())
-
-    def _retry(self, job: Job, failure: Failure, capacity: Capacity, reason: str) -> Settle:
-        """Count a failure, and return the call that puts the job back into the queue."""
-        self._failures_in_a_row += 1
-        if self._failures_in_a_row == FAILURES_BEFORE_BACKOFF:
-            log.warning("jobs of %s stay queued until a server can run them: %s", self._policy, reason)
-        uses_attempt, delay_seconds = self._retries.record(job.id, failure, capacity, self._clock.monotonic())
-        if not uses_attempt:
-            return partial(self._queue.release, [job], after_seconds=delay_seconds)
-        log.warning("jobs: attempt %d of %s failed: %s", job.attempt, job.id, reason)
-        return partial(self._queue.fail, job, reason, after_seconds=delay_seconds)
-
-    async def _settle(self, job: Job, settle: Settle) -> None:
-        """Report an outcome, for as long as Redis is unavailable."""
-        while True:
-            try:
-                await settle()
-            except QueueUnavailable:  # `take` logs that
-                await asyncio.sleep(BACKOFF_SECONDS)
-                continue
-            except LeaseLost:
-                log.warning("jobs: the lease of %s expired, so it runs again", job.id)
+    async def _wait(self, backlog: Backlog) -> None:
+        """Wait for a slot or a job. Any call to take jobs also requeues those whose delay or lease has ended."""
+        if backlog.lanes:
+            waited_from = self._clock.monotonic()
+            await wait_for_event(self._slot_freed, POLL_SECONDS)
+            if self._clock.monotonic() - waited_from > POLL_SECONDS / 2:
+                await self._queue.step([], 0)
             return
+        await self._queue.take_from("")  # no lane has this name; the reply says how long the queue may idle
+        while not await self._queue.idle(POLL_SECONDS) and self._clock.monotonic() < self._notice.due_at:
+            pass
+
+    async def _report(self, backlog: Backlog) -> None:
+        """Publish why lanes are paused, if that is due."""
+        now = self._clock.monotonic()
+        if not backlog.unfinished:
+            self._outages.lanes.clear()
+        if now < self._notice.due_at:
+            return
+        queued = {parse_lane(state.name) for state in backlog.lanes}
+        self._outages.forget_lanes_except({*queued, *self._open_jobs}, now)
+        reasons = {lane: MODEL_HAS_GONE for lane in queued if not self._has_service(lane)}
+        await self._notice.update(self._outages.describe() | reasons, now)
+
+    async def _start(self, state: LaneState, count: int) -> bool:
+        """Take jobs from a lane and send them. Return whether there were any."""
+        lane = parse_lane(state.name)
+        rank = 0
+        # Half of the trials are drawn from the whole lane, so that bad jobs at its head cannot hide the good ones.
+        if self._outages.record_start(lane, self._clock.monotonic()) and self._random.getrandbits(1):
+            rank = self._random.randrange(state.queued)
+        jobs = await self._queue.take_from(state.name, count, rank=rank)
+        state.queued -= count
+        for job in jobs:
+            self._open_jobs[lane] += 1
+            task = asyncio.create_task(self._run(job, lane))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        return bool(jobs)
+
+    async def _run(self, job: Job, lane: Lane) -> None:
+        """Run one attempt, and report it. Its slot is free for the next job while the result is stored."""
+        sending = asyncio.create_task(self._send_in_turn(job, lane))
+        job.interrupt = partial(asyncio.get_running_loop().call_soon_threadsafe, sending.cancel)
+        await asyncio.wait([sending])
+        job.interrupt = None
+        self._open_jobs -= Counter([lane])
+        self._slot_freed.set()
+        if sending.cancelled():
+            await self._settler.settle(release(job))
+        elif error := sending.exception():
+            log.error("jobs: cannot send %s", job.id, exc_info=error)
+            await self._settle_failure(job, f"the gateway could not send it: {error}", may_retry=True)
+        else:
+            await self._conclude(job, lane, sending.result())
+
+    async def _send_in_turn(self, job: Job, lane: Lane) -> _Run:
+        """Send a job, after any other that may crash a server if this one may, too."""
+        if self._outages.may_crash_server(job.id, job.attempt):
+            async with self._isolation:
+                if self._outages.may_crash_server(job.id, job.attempt):  # unless the wait has cleared it
+                    return await self._send(job, lane)
+        return await self._send(job, lane)
+
+    async def _send(self, job: Job, lane: Lane) -> _Run:
+        """Send a job, and classify the reply."""
+        capacity = self._services.capacity(self._policy, [lane.model])
+        sent_at = self._clock.monotonic()
+        try:
+            request = await self._bodies.load(StoredRequest.unpack(job.payload))
+            reply = await self._gateway.send(self._policy, request, job.id, self._outages.last_server(job.id))
+        except (ResultTooLarge, BodyLost) as error:
+            return _Run(sent_at, Outcome(Kind.FINAL, str(error)))
+        except (UnknownFormat, ApiError) as error:  # another gateway, or a later attempt, may be able to read it
+            return _Run(sent_at, Outcome(Kind.BUSY, str(error)))
+        except aiohttp.ClientResponseError:
+            return _Run(sent_at, Outcome(Kind.FINAL, "the server's response headers are malformed or too large"))
+        except (aiohttp.ClientError, TimeoutError):
+            return _Run(sent_at, Outcome(Kind.NO_SERVER, "the connection to Envoy failed"))
+        if not reply.response.is_success:  # the verdict depends on the other jobs
+            with suppress(*STORAGE_ERRORS):  # `take` logs that
+                await self._backlog.read()
+        presence = self._services.presence(self._policy, lane.model)
+        outcome = classify(reply, capacity, presence, has_final_errors=self._options.has_final_errors)
+        return _Run(sent_at, outcome, None if outcome.kind is Kind.NO_ANSWER else reply.response, reply.server)
+
+    async def _conclude(self, job: Job, lane: Lane, run: _Run) -> None:
+        """Store a job's result, or return the job to the queue."""
+        now = self._clock.monotonic()
+        enqueued_at = run.sent_at - (job.started_at - job.enqueued_at)
+        attempt = Attempt(job.id, lane, job.attempt, run.server, enqueued_at, run.sent_at, now)
+        if run.outcome.kind is Kind.SUCCESS:
+            self._outages.record_success(attempt)
+            self._completed_at.append(now)
+            self._mean_seconds += DURATION_WEIGHT * (now - run.sent_at - self._mean_seconds)
+            await self._store(job, lane, run)
+            return
+        unfinished = self._backlog.count_unfinished(lane.model)
+        verdict = self._outages.record_failure(
+            attempt, run.outcome, unfinished=unfinished, running=self._open_jobs[lane]
+        )
+        if verdict.action is Action.RELEASE:
+            await self._settler.settle(release(job, verdict.delay_seconds))
+        elif verdict.action is Action.RETRY:
+            log.warning("jobs: attempt %d of %s failed: %s", job.attempt, job.id, run.outcome.reason)
+            await self._settle_failure(job, run.outcome.reason, may_retry=True, delay_seconds=verdict.delay_seconds)
+        else:
+            log.warning("jobs: %s has failed: %s", job.id, run.outcome.reason)
+            await self._store(job, lane, run)
+
+    async def _store(self, job: Job, lane: Lane, run: _Run) -> None:
+        """End a job, with its response if it has one."""
+        if run.response is None:
+            await self._settle_failure(job, run.outcome.reason, may_retry=False)
+            return
+        try:
+            with self._bodies.writing() as writer:
+                result = await writer.pack(self._policy, job.id, run.response)
+                if run.outcome.kind is Kind.SUCCESS or lane.batch:  # a batch keeps its own failed lines
+                    await self._settler.settle(completion(job, result))
+                else:
+                    reason = with_error_text(run.outcome.reason, run.response)
+                    await self._settler.settle(failed_result(job, reason, result))
+        except (ApiError, *STORAGE_ERRORS) as error:
+            log.warning("jobs: the result of %s was not stored, so it runs again: %s", job.id, error)
+            await self._settler.settle(release(job))
+
+    async def _settle_failure(
+        self, job: Job, reason: str, *, may_retry: bool, delay_seconds: float | None = None
+    ) -> None:
+        """Report a failed attempt that counts."""
+        await self._settler.settle(self._queue.protocol.failure(job, reason, may_retry, delay_seconds))

@@ -3,19 +3,35 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import dataclass
 from http import HTTPStatus
 
 import aiohttp
+from multidict import CIMultiDict
 from yarl import URL
 
+from trimtab.integrations.streams import ErrorEventScanner, is_event_stream
+from trimtab_common.jobs.summary import public_id
 from trimtab_gateway.envoy_config.job_routes import CAUSE_HEADER
+from trimtab_gateway.envoy_config.request_log import JOB_ID_HEADER
 from trimtab_gateway.jobs.errors import ApiError, invalid, unavailable
-from trimtab_gateway.jobs.formats import RESULT_HEADERS, StoredRequest, StoredResponse
+from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse
 from trimtab_gateway.jobs.options import JobOptions
+from trimtab_gateway.jobs.registry import Registry
+from trimtab_gateway.jobs.services import Capacity, Services
+from trimtab_gateway.jobs.storage import Storage
 from trimtab_gateway.request.headers import ACCESS_HEADER, JOB_HEADER, SERVICE_HEADER
 
 MAX_RESULT_BYTES = 128 << 20
+MAX_HEADER_BYTES = 1 << 17
+"""More than Envoy lets through."""
+_UNSTORED_HEADER = re.compile(
+    r"connection|content-length|date|keep-alive|proxy-.*|server|set-cookie|te|trailer|transfer-encoding|upgrade"
+    rf"|x-envoy-.*|{CAUSE_HEADER}",
+    re.IGNORECASE,
+)
+"""Response headers that describe one transfer, and cookies, which may be credentials."""
 _QUERY_TIMEOUT = aiohttp.ClientTimeout(total=40)  # the search for an unknown model takes up to 30 s
 _JOB_TIMEOUT = aiohttp.ClientTimeout(sock_connect=5, sock_read=3660)  # Envoy ends a silent response after an hour
 _RESET_FLAGS = frozenset(("UC", "UR", "UPE"))
@@ -27,35 +43,21 @@ class ResultTooLarge(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Capacity:
-    """The servers behind one queue.
-
-    Attributes:
-        job_slots: how many jobs keep them busy.
-    """
-
-    servers: int = 0
-    healthy_servers: int = 0
-    job_slots: int = 0
-
-    @property
-    def has_unhealthy_servers(self) -> bool:
-        """Whether a server is down, so that its models may be unknown."""
-        return self.healthy_servers < self.servers
-
-
-@dataclass(frozen=True, slots=True)
 class Reply:
     """What Envoy returned for a job.
 
     Attributes:
         is_from_server: false for an error of Envoy or the picker.
         was_reset: whether a server closed the connection while it had the request.
+        server: its address; empty if none got the request.
+        stream_status: the status for which a stream's error event stands; 0 if there is none.
     """
 
     response: StoredResponse
     is_from_server: bool
     was_reset: bool
+    server: str = ""
+    stream_status: int = 0
 
 
 class Gateway:
@@ -65,7 +67,9 @@ class Gateway:
         queues: the capacity behind each queue, by its policy, as of the last `refresh`.
     """
 
-    def __init__(self, options: JobOptions) -> None:
+    def __init__(self, options: JobOptions, storage: Storage) -> None:
+        self._registry = Registry(options, storage)
+        self.services = Services(is_standalone=options.is_standalone)
         self._options = options
         self._picker = aiohttp.ClientSession(timeout=_QUERY_TIMEOUT)
         self._envoy = aiohttp.ClientSession(
@@ -74,6 +78,7 @@ class Gateway:
             auto_decompress=False,
             cookie_jar=aiohttp.DummyCookieJar(),
             skip_auto_headers=("Accept-Encoding", "Content-Type"),
+            max_field_size=MAX_HEADER_BYTES,
         )
         self._needs_key: dict[str, bool] = {}  # for each service
         self.queues: dict[str, Capacity] = {}
@@ -88,13 +93,8 @@ class Gateway:
         async with self._picker.get(self._options.services_url, raise_for_status=True) as response:
             services = (await response.json())["services"]
         self._needs_key = {service["policy"]: service["needs_key"] for service in services}
-        groups = {service["policy"]: [service] for service in services if service["accepts_jobs"]}
-        if self._options.has_one_queue:
-            groups = {self._options.home: services}
-        self.queues = {
-            policy: Capacity(*(sum(service[name] for service in group) for name in Capacity.__slots__))
-            for policy, group in groups.items()
-        }
+        self.services.update(services)
+        self.queues = {queue: self.services.capacity(queue) for queue in await self._registry.exchange(self.services)}
 
     def check_server_keys(self) -> None:
         """Raise `ApiError` if no job could run, because all servers need a key that the gateway lacks."""
@@ -108,13 +108,13 @@ class Gateway:
             try:
                 service = await self._find_service(request)
             except ApiError as error:
-                only_queue = self.queues.get(self._options.home, Capacity())
-                if error.code == "model_not_found" and only_queue.has_unhealthy_servers:
-                    return self._options.home
+                fleet = self.services.capacity(self._options.home)
+                if error.code == "model_not_found" and fleet.has_unhealthy_servers:
+                    return self._options.home  # its service is not known yet
                 raise
         if self._needs_key.get(service):
             raise _missing_key()
-        if self._options.has_one_queue:
+        if self._options.is_standalone and service not in self.queues:  # it is newer than the last `refresh`
             return self._options.home
         if not service:
             raise unavailable("The gateway knows no service yet.")
@@ -133,10 +133,21 @@ class Gateway:
         except (aiohttp.ClientError, TimeoutError, ValueError, LookupError, TypeError) as error:
             raise unavailable("The gateway could not find the request's service. Try again.") from error
 
-    async def send(self, policy: str, request: StoredRequest) -> Reply:
-        """Run a job of a policy's queue. May raise `ResultTooLarge`, `aiohttp.ClientError` or `TimeoutError`."""
-        service = {} if self._options.has_one_queue else {SERVICE_HEADER: policy}
-        return await self._post(request, {**service, JOB_HEADER: "run"}, _JOB_TIMEOUT)
+    async def send(self, policy: str, request: StoredRequest, job_id: str, failed_on: str = "") -> Reply:
+        """Run a job of a policy's queue, if possible on another address than `failed_on`.
+
+        May raise `ResultTooLarge`, `aiohttp.ClientError` or `TimeoutError`.
+        """
+        is_standalone = self._options.is_standalone
+        headers = {
+            JOB_HEADER: f"run {failed_on}".strip(),
+            JOB_ID_HEADER: public_id(job_id, policy, is_standalone=is_standalone),
+        }
+        if not is_standalone:
+            headers[SERVICE_HEADER] = policy
+        if request.origin:
+            headers["x-forwarded-proto"], _, headers["host"] = request.origin.partition("://")
+        return await self._post(request, headers, _JOB_TIMEOUT)
 
     async def _post(self, request: StoredRequest, headers: dict[str, str], limits: aiohttp.ClientTimeout) -> Reply:
         """Send a request to Envoy with further headers, and read the whole response."""
@@ -146,15 +157,38 @@ class Gateway:
         async with self._envoy.post(
             url, data=data, headers=request.headers | headers, allow_redirects=False, timeout=limits
         ) as response:
-            body = bytearray()
-            async for chunk in response.content.iter_any():
-                body += chunk
-                if max(len(body), response.content_length or 0) > MAX_RESULT_BYTES:
-                    raise ResultTooLarge(f"the response is larger than {MAX_RESULT_BYTES >> 20} MiB")
-        kept = {name: response.headers[name] for name in RESULT_HEADERS if name in response.headers}
-        flags, _, details = response.headers.get(CAUSE_HEADER, "").partition(" ")
-        was_reset = not _RESET_FLAGS.isdisjoint(flags.split(","))
-        return Reply(StoredResponse(response.status, kept, bytes(body)), details == "via_upstream", was_reset)
+            return await _read_reply(response)
+
+
+async def _read_reply(response: aiohttp.ClientResponse) -> Reply:
+    """Read a whole response. May raise `ResultTooLarge`."""
+    flags, details, server, *_ = [*response.headers.get(CAUSE_HEADER, "").split(" "), "", ""]
+    was_reset = not _RESET_FLAGS.isdisjoint(flags.split(","))
+    scanner = ErrorEventScanner() if is_event_stream(response.headers.get("Content-Type")) else None
+    stream_status = 0
+    body = bytearray()
+    try:
+        async for chunk in response.content.iter_any():
+            body += chunk
+            if max(len(body), response.content_length or 0) > MAX_RESULT_BYTES:
+                raise ResultTooLarge(f"the response is larger than {MAX_RESULT_BYTES >> 20} MiB")
+            if scanner is not None:
+                stream_status = stream_status or scanner.scan(chunk) or 0
+    except aiohttp.ClientPayloadError:
+        was_reset = True
+    if "ndjson" in response.headers.get("Content-Type", "") and _ends_with_error(body):  # as in Ollama's own API
+        stream_status = HTTPStatus.INTERNAL_SERVER_ERROR
+    if response.status >= HTTPStatus.BAD_REQUEST:
+        stream_status = 0
+    headers = CIMultiDict(each for each in response.headers.items() if not _UNSTORED_HEADER.fullmatch(each[0]))
+    error = "the server's stream ended with an error event" if stream_status else ""
+    stored = StoredResponse(response.status, headers, bytes(body), error)
+    return Reply(stored, details == "via_upstream", was_reset, server.strip("-"), stream_status)
+
+
+def _ends_with_error(lines: bytearray) -> bool:
+    """Return whether the last of some lines of JSON is an error."""
+    return lines.startswith((b'{"error":"', b'{"error": "'), lines.rfind(b"\n", 0, -1) + 1)
 
 
 def _missing_key() -> ApiError:

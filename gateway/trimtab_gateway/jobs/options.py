@@ -14,7 +14,10 @@ class JobOptions:
     Attributes:
         settings: those of Redis and the log.
         home: the name, in the form of a policy's, under which files, batches and webhooks are stored.
-        has_one_queue: whether all jobs are stored under `home`. Otherwise, each policy has its own queue.
+        is_standalone: whether this is `serve`. A job's id then names no service, and `home` has a queue for the jobs
+            whose service is unknown.
+        outage_seconds: how long all jobs of a lane may fail before their failures become final.
+        has_final_errors: whether a server's error is the result at once, unless it is 429, 502 or 503.
         has_api_keys: whether Envoy authenticates the tenants.
         kept_headers: the request headers to store, in addition to the standard ones.
         webhook_urls: the URLs below which a webhook may be.
@@ -26,7 +29,9 @@ class JobOptions:
 
     settings: Settings = field(default_factory=Settings)
     home: str = ""
-    has_one_queue: bool = False
+    is_standalone: bool = False
+    outage_seconds: float = 21_600.0
+    has_final_errors: bool = False
     has_api_keys: bool = False
     keep_seconds: float = 86_400.0
     max_backlog: int = 100_000

@@ -49,7 +49,7 @@ class JobService:
         self._stop = stop
         self._availability = Availability(stop)
         self._storage = Storage(options)
-        self._gateway = Gateway(options)
+        self._gateway = Gateway(options, self._storage)
         self._webhooks = Webhooks(options, self._storage)
         self._batch_store = BatchStore(self._storage, options.keep_seconds)
         self._batches = BatchRunner(self._batch_store, self._storage, self._gateway)
@@ -108,7 +108,7 @@ class JobService:
         """Read the services, and start the tasks of each new queue."""
         await self._gateway.refresh()
         for policy in self._gateway.queues.keys() - self._forwarders.keys():
-            self._forwarders[policy] = forwarder = Forwarder(policy, self._storage.jobs(policy), self._gateway)
+            self._forwarders[policy] = forwarder = Forwarder(policy, self._storage, self._gateway, self._options)
             self._start(f"take the jobs of {policy} from Redis", forwarder.take)
             self._start(f"read the ended jobs of {policy} from Redis", partial(self._pass_on_endings, policy))
             self._start(f"index the jobs of {policy}", IndexUpkeep(self._storage, policy).step)

@@ -1,76 +1,89 @@
-"""Decides whether a failure is the job's fault, or an outage. This module is pure."""
+"""Says what kind of outcome an attempt had. `outages` then judges whose fault a failure is. This module is pure."""
 
 from __future__ import annotations
 
 from enum import Enum, auto
 from http import HTTPStatus
+from typing import NamedTuple
 
-from trimtab_gateway.jobs.gateway import Capacity, Reply
-from trimtab_gateway.request.answer import RESPONSE_TIMEOUT
+from trimtab_gateway.jobs.formats import StoredResponse
+from trimtab_gateway.jobs.gateway import Reply
+from trimtab_gateway.jobs.services import Capacity, Presence
 
-RETRIED_STATUSES = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE)
-OUTAGE_SECONDS = 300.0
-"""How long healthy servers may refuse a job before that uses its attempts. Loading a large model takes minutes."""
-MIN_DELAY_SECONDS = 0.5
-MAX_DELAY_SECONDS = 30.0
-"""A longer delay lets more jobs pass one that is always refused, but holds jobs back for longer after an outage."""
-MAX_REMEMBERED_JOBS = 100_000
-"""Bounds memory, because a job that is cancelled, or that ends at another gateway, is never forgotten otherwise."""
+INPUT_STATUSES = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.UNPROCESSABLE_ENTITY)
+UNAVAILABLE_STATUSES = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE)
+ERROR_TEXT_BYTES = 300
+"""How much of a server's error the lists of failed jobs show."""
+_TIMEOUT_STATUSES = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.GATEWAY_TIMEOUT)
+_NO_SERVICE_CODES = (b'"service_not_found"', b'"no_model"')
 
 
-class Failure(Enum):
-    """Why an attempt gave no result."""
+class Kind(Enum):
+    """The outcome of one attempt."""
 
+    SUCCESS = auto()
+    FINAL = auto()
+    """An answer that another attempt would not change."""
     NO_SERVER = auto()
-    """No working server got the job, so this never uses an attempt."""
-    REFUSED = auto()
-    """A server refused it, which uses an attempt after `OUTAGE_SECONDS`."""
-    CRASHED = auto()
-    """A server broke the connection, which always uses an attempt, because the job may be the cause."""
-    TIMED_OUT = auto()
-    """A server exceeded the timeout, which uses an attempt for the same reason."""
+    """No ready server with the model got the job, which says nothing about the job."""
+    NO_ROOM = auto()
+    """The same, because other traffic has the slots."""
+    BUSY = auto()
+    """A server asked for a later attempt."""
+    ERROR = auto()
+    """A server answered with any other error."""
+    NO_ANSWER = auto()
+    """A server broke the connection or timed out. Any job that it was running may be the cause."""
 
 
-def classify(reply: Reply, capacity: Capacity) -> Failure | None:
-    """Return why a reply is not the job's result, or None if it is."""
-    status = reply.response.status
-    if status == HTTPStatus.NOT_FOUND and b"model" in reply.response.body and capacity.has_unhealthy_servers:
-        return Failure.REFUSED  # a server that is still starting may have the model
-    if reply.is_from_server:
-        return Failure.REFUSED if status in RETRIED_STATUSES else None
-    if status == HTTPStatus.GATEWAY_TIMEOUT and RESPONSE_TIMEOUT.encode() in reply.response.body:
-        return Failure.TIMED_OUT
+class Outcome(NamedTuple):
+    """An outcome, with a description for the operator."""
+
+    kind: Kind
+    reason: str = ""
+
+
+def classify(reply: Reply, capacity: Capacity, presence: Presence, *, has_final_errors: bool = False) -> Outcome:
+    """Return the outcome of a reply, given the servers when the job was sent, and whether its model is listed."""
+    response = reply.response
+    if response.is_success and not reply.was_reset:
+        return Outcome(Kind.SUCCESS)
+    if response.status == HTTPStatus.NOT_FOUND and presence is Presence.GONE:
+        return Outcome(Kind.NO_SERVER, "no ready server has the model")
     if reply.was_reset:
-        return Failure.CRASHED
-    return Failure.NO_SERVER if status in RETRIED_STATUSES else None
+        kind = Kind.NO_ANSWER if capacity.healthy_servers else Kind.NO_SERVER
+        return Outcome(kind, "the server closed the connection, and may have crashed")
+    if not reply.is_from_server:
+        return _classify_own_answer(reply)
+    kind = _classify_status(reply.stream_status or response.status, capacity, presence, has_final_errors)
+    return Outcome(kind, response.error or f"the server answered {response.status}")
 
 
-class Retries:
-    """Remembers since when each job has been failing. Times are monotonic."""
+def with_error_text(reason: str, response: StoredResponse) -> str:
+    """Append the start of a response that is text. It may quote the request, so it must not be logged."""
+    text = " ".join(response.body[:ERROR_TEXT_BYTES].decode(errors="ignore").split())
+    return f"{reason}: {text}" if text and text.isprintable() and not response.error else reason
 
-    def __init__(self) -> None:
-        self._failing_since: dict[str, float] = {}
-        self._refused_since: dict[str, float] = {}
 
-    def record(self, job_id: str, failure: Failure, capacity: Capacity, now: float) -> tuple[bool, float]:
-        """Return whether a failure uses an attempt, and the delay before the next one.
+def _classify_status(status: int, capacity: Capacity, presence: Presence, has_final_errors: bool) -> Kind:
+    """Return the kind of a server's answer that is not a success."""
+    if status < HTTPStatus.BAD_REQUEST or (has_final_errors and status not in UNAVAILABLE_STATUSES):
+        return Kind.FINAL
+    if not capacity.healthy_servers:
+        return Kind.NO_SERVER
+    if status in INPUT_STATUSES or (status == HTTPStatus.NOT_FOUND and presence is Presence.NEVER_LISTED):
+        return Kind.FINAL
+    return Kind.BUSY if status in (*UNAVAILABLE_STATUSES, HTTPStatus.CONFLICT) else Kind.ERROR
 
-        Args:
-            capacity: the servers as they were when the job was sent.
-        """
-        if len(self._failing_since) >= MAX_REMEMBERED_JOBS:
-            self.forget(next(iter(self._failing_since)))
-        failing_seconds = now - self._failing_since.setdefault(job_id, now)
-        delay_seconds = min(max(failing_seconds / 2, MIN_DELAY_SECONDS), MAX_DELAY_SECONDS)
-        if failure is Failure.TIMED_OUT:
-            return True, delay_seconds
-        if failure is Failure.NO_SERVER or not capacity.healthy_servers:
-            return False, MIN_DELAY_SECONDS
-        if failure is Failure.CRASHED:
-            return True, delay_seconds
-        return now - self._refused_since.setdefault(job_id, now) >= OUTAGE_SECONDS, delay_seconds
 
-    def forget(self, job_id: str) -> None:
-        """Forget a job that has ended."""
-        self._failing_since.pop(job_id, None)
-        self._refused_since.pop(job_id, None)
+def _classify_own_answer(reply: Reply) -> Outcome:
+    """Return the outcome of an answer of Envoy or the picker."""
+    status = reply.response.status
+    reason = f"the gateway answered {status}"
+    if status in _TIMEOUT_STATUSES:
+        return Outcome(Kind.NO_ANSWER, f"{reason}: the server did not answer in time")
+    if status == HTTPStatus.TOO_MANY_REQUESTS:
+        return Outcome(Kind.NO_ROOM, "all slots are in use")
+    if any(code in reply.response.body for code in _NO_SERVICE_CODES):
+        return Outcome(Kind.NO_SERVER, "the job's service is not listed; list its servers, or cancel the job")
+    return Outcome(Kind.NO_SERVER if status >= HTTPStatus.INTERNAL_SERVER_ERROR else Kind.FINAL, reason)

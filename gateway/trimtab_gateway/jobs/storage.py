@@ -14,6 +14,8 @@ from trimtab_gateway.jobs.options import JobOptions
 
 MAX_ATTEMPTS = 5
 """A job fails once it has broken its connection this often. Its first two attempts may be another job's fault."""
+MIN_DEAD_LETTERS = 10_000
+"""So many failed jobs can be retried even if the backlog's limit is lower. Each keeps its request."""
 MAX_RUNNING = 10_000
 """The queue's own limit, which is high because admission control applies the service's."""
 SILENCE_SECONDS = 5.0
@@ -75,6 +77,7 @@ class Storage:
                 default_limit=MAX_RUNNING,
                 max_length=self._options.max_backlog,
                 max_attempts=MAX_ATTEMPTS,
+                max_dead_letters=max(self._options.max_backlog, MIN_DEAD_LETTERS),
             )
         return self._queues[policy]
 
@@ -83,6 +86,10 @@ class Storage:
         if policy not in self._indexes:
             self._indexes[policy] = JobIndex(self.jobs(policy), self.client(policy))
         return self._indexes[policy]
+
+    async def list_queues(self) -> list[str]:
+        """Return every queue that `serve` has had on this storage."""
+        return sorted(name.decode() for name in await self.redis.smembers(self.key("queues")))
 
     async def follow(self, policy: str, *ids: str) -> None:
         """Have the queue record the end of these jobs, which are about to be enqueued."""

@@ -6,6 +6,7 @@ import asyncio
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from hashlib import sha256
 from http import HTTPStatus
 
@@ -47,6 +48,14 @@ def kept_headers(request: web.Request, names: tuple[str, ...]) -> dict[str, str]
     return headers
 
 
+def origin_of(request: web.Request) -> str:
+    """Return the scheme and host that the client used, from which a server builds its links; empty if unknown."""
+    host = request.headers.get("Host", "")
+    is_https = request.headers.get("X-Forwarded-Proto", "").lower().startswith("https")
+    scheme = "https" if is_https else "http"
+    return f"{scheme}://{host}" if host and host.isascii() and host.isprintable() else ""
+
+
 def stalled() -> ApiError:
     """Build the error for an upload that has stopped."""
     return ApiError(HTTPStatus.REQUEST_TIMEOUT, "timeout", f"The upload stalled for {STALL_SECONDS:g} s.")
@@ -82,7 +91,8 @@ class Submissions:
             except TimeoutError:
                 raise stalled() from None
             if not chunk:
-                return _with_stable_boundary(StoredRequest(request.raw_path, headers, bytes(body), webhook))
+                stored = StoredRequest(request.raw_path, headers, bytes(body), webhook, origin_of(request))
+                return _with_stable_boundary(stored)
             body += chunk
             if sum(map(len, self._bodies.values())) > MAX_UPLOADING_BYTES:
                 raise full("The gateway has no memory for another upload now.", 1)
@@ -101,4 +111,4 @@ def _with_stable_boundary(request: StoredRequest) -> StoredRequest:
     boundary = sha256(b"".join(parts)).hexdigest()[:32]
     body = f"\r\n--{boundary}".encode().join(parts)[2:]
     content_type = f"{content_type[: match.start(1)]}{boundary}{content_type[match.end(1) :]}"
-    return StoredRequest(request.target, {**request.headers, "content-type": content_type}, body, request.webhook)
+    return replace(request, headers={**request.headers, "content-type": content_type}, body=body)

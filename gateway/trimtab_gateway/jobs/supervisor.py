@@ -55,7 +55,7 @@ class JobSupervisor:
         """Return a snapshot of each queue, by its policy. May raise `QueueError`."""
         if self._storage is None:
             return {}
-        policies = [self.options.home] if self.options.has_one_queue else list(self._list_policies())
+        policies = [self.options.home] if self.options.is_standalone else list(self._list_policies())
         return {policy: await self._storage.jobs(policy).inspect() for policy in policies}
 
     @asynccontextmanager

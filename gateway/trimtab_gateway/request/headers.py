@@ -24,7 +24,7 @@ SERVICE_HEADER = "x-trimtab-service"
 PRIORITY_HEADER = "x-trimtab-priority"
 TENANT_HEADER = "x-trimtab-tenant"
 JOB_HEADER = "x-trimtab-job"
-"""Set by the process that handles jobs: `run` on a job, and `find` to ask which service would get a request."""
+"""Set by the jobs process: `run [ADDRESS TO AVOID]` on a job, and `find` to ask which service would get a request."""
 LEASE_HEADER = "x-trimtab-lease"
 """The percent-encoded lease of the job for which a queue worker sends the request."""
 ACCESS_HEADER = "x-trimtab-access"
@@ -91,6 +91,7 @@ class Request:
         client_address: the client's IP address; empty if the proxy does not say.
         cookies: at least those that the gateway has set.
         owner: the tenant that its API key names; empty if the gateway checks no keys.
+        failed_on: for a job, the address of the server on which its last attempt failed.
         content_length: the announced size of the body; 0 if there is none.
         is_body_readable: whether the body is uncompressed, and not announced to be over the size limit.
         target: the path and the query, as its server gets them.
@@ -115,6 +116,7 @@ class Request:
     client_address: str = ""
     cookies: str = ""
     owner: str = ""
+    failed_on: str = ""
     classification: Classification | None = None
     holder: Holder | None = None
     content_length: int = field(init=False)

@@ -27,6 +27,7 @@ REQUIREMENTS = (
     "holder",
     "context_length",
     "health",
+    "failed_attempt",
 )
 """The filters that drop the servers that cannot answer, in order. Each module has `keep(engines, context)`."""
 PREFERENCES = (

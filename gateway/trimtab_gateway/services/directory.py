@@ -244,6 +244,10 @@ class Directory:
         self.refresh()
         return self._by_model.get(model, ())
 
+    def models_of(self, service: Service) -> list[str]:
+        """Return the values of `model` that select a service."""
+        return list(dict.fromkeys((*service.pool.models.names(), *self._given_names.get(service, ()))))
+
     def by_protocol(self, request: Request) -> list[Service]:
         """Return the services that speak a request's protocol, gRPC or HTTP, or all if none is known to."""
         is_grpc = request.headers.get("content-type", "").startswith("application/grpc")
@@ -288,7 +292,7 @@ class Directory:
             return _Listing({}, [], dict.fromkeys(addresses, (PREFILL_POOL,)), pool.source is not None, pool.is_asleep)
         cards = dict(pool.models.cards())
         serving = {server.endpoint for server in pool.serving()}
-        all_names = list(dict.fromkeys((*pool.models.names(), *self._given_names.get(service, ()))))
+        all_names = self.models_of(service)
         names = pool.models.names_by_endpoint(all_names)
         served = {name for endpoint in serving for name in names.get(endpoint, ())}
         whole = [ANY_POOL]

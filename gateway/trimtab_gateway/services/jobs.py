@@ -31,6 +31,7 @@ def _describe(service: Service, directory: Directory) -> dict[str, Any]:
         "accepts_jobs": pool.settings.jobs is not None or not pool.state.expects_ranking,
         "servers": len(pool.servers),
         "healthy_servers": sum(server.tier < Tier.DOWN for server in pool.servers),
+        "models": directory.models_of(service),
         "job_slots": service.hold_queue.job_slots,
         "needs_key": any(model_client.needs_key(server.upstream) for server in pool.servers),
     }

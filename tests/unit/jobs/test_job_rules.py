@@ -1,14 +1,12 @@
 """The pure rules of jobs: what is retried, which webhooks are allowed, and what is stored."""
 
-import json
-
 import pytest
 
 from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, RESULT_HEADERS, StoredRequest, StoredResponse, UnknownFormat
-from trimtab_gateway.jobs.gateway import Capacity, Reply
-from trimtab_gateway.jobs.retries import Failure, Retries, classify
+from trimtab_gateway.jobs.gateway import Reply
+from trimtab_gateway.jobs.retries import Kind, classify
+from trimtab_gateway.jobs.services import Capacity, Presence, Services
 from trimtab_gateway.jobs.webhook_urls import is_allowed, parse_url
-from trimtab_gateway.request.answer import timed_out
 
 HEALTHY = Capacity(servers=2, healthy_servers=2)
 DEGRADED = Capacity(servers=2, healthy_servers=1)
@@ -18,57 +16,39 @@ DOWN = Capacity(servers=2)
 @pytest.mark.parametrize(
     ("status", "source", "capacity", "expected"),
     [
-        pytest.param(200, "server", HEALTHY, None, id="a success"),
-        pytest.param(500, "server", HEALTHY, None, id="a server's 500 is its result"),
-        pytest.param(429, "server", HEALTHY, Failure.REFUSED, id="a server's 429"),
-        pytest.param(502, "server", HEALTHY, Failure.REFUSED, id="a server's 502"),
-        pytest.param(503, "server", HEALTHY, Failure.REFUSED, id="a server's 503"),
-        pytest.param(503, "reset", HEALTHY, Failure.CRASHED, id="a broken connection"),
-        pytest.param(503, "gateway", HEALTHY, Failure.NO_SERVER, id="no server"),
-        pytest.param(429, "gateway", HEALTHY, Failure.NO_SERVER, id="no room"),
-        pytest.param(400, "gateway", HEALTHY, None, id="the gateway's 400 is the result"),
+        pytest.param(200, "server", HEALTHY, Kind.SUCCESS, id="a success"),
+        *(
+            pytest.param(status, "server", DEGRADED, Kind.FINAL, id=f"bad input, {status}")
+            for status in (400, 413, 422)
+        ),
+        pytest.param(400, "server", DOWN, Kind.NO_SERVER, id="a 400 while the servers load"),
+        *(pytest.param(status, "server", HEALTHY, Kind.ERROR, id=f"an error, {status}") for status in (401, 404, 504)),
+        *(pytest.param(status, "server", HEALTHY, Kind.BUSY, id=f"busy, {status}") for status in (409, 429, 502, 503)),
+        pytest.param(503, "reset", HEALTHY, Kind.NO_ANSWER, id="a broken connection"),
+        pytest.param(200, "reset", HEALTHY, Kind.NO_ANSWER, id="a response that is cut off"),
+        pytest.param(503, "reset", DOWN, Kind.NO_SERVER, id="a broken connection to a server that was down"),
+        pytest.param(504, "gateway", DOWN, Kind.NO_ANSWER, id="a timeout"),
+        pytest.param(503, "gateway", HEALTHY, Kind.NO_SERVER, id="no server"),
+        pytest.param(429, "gateway", HEALTHY, Kind.NO_ROOM, id="no room"),
+        pytest.param(403, "gateway", HEALTHY, Kind.FINAL, id="the gateway's 403"),
     ],
 )
 def test_a_reply_is_the_result_or_a_kind_of_failure(status, source, capacity, expected):
     reply = Reply(StoredResponse(status, {}, b""), is_from_server=source == "server", was_reset=source == "reset")
-    assert classify(reply, capacity) is expected
+    assert classify(reply, capacity, Presence.LISTED).kind is expected
 
 
-@pytest.mark.parametrize(
-    ("body", "capacity", "expected"),
-    [
-        pytest.param(b"The model `b` does not exist.", DEGRADED, Failure.REFUSED, id="a stopped server may have it"),
-        pytest.param(b"The model `b` does not exist.", HEALTHY, None, id="no server has the model"),
-        pytest.param(b"Not Found", DEGRADED, None, id="an unknown route"),
-    ],
-)
-def test_a_404_is_retried_only_for_a_model_that_may_come_back(body, capacity, expected):
-    assert classify(Reply(StoredResponse(404, {}, body), is_from_server=True, was_reset=False), capacity) is expected
+def test_a_job_waits_for_a_service_that_has_gone():
+    reply = Reply(StoredResponse(404, {}, b'{"code": "service_not_found"}'), is_from_server=False, was_reset=False)
+    assert classify(reply, HEALTHY, Presence.LISTED).kind is Kind.NO_SERVER
 
 
-@pytest.mark.parametrize(
-    ("failure", "capacity", "expected"),
-    [
-        pytest.param(Failure.CRASHED, HEALTHY, [True, True, True], id="a crash always"),
-        pytest.param(Failure.TIMED_OUT, DOWN, [True, True, True], id="a timeout always"),
-        pytest.param(Failure.CRASHED, DOWN, [False, False, False], id="not a crash of a server that was down"),
-        pytest.param(Failure.REFUSED, DEGRADED, [False, False, True], id="a refusal after five minutes"),
-        pytest.param(Failure.REFUSED, DOWN, [False, False, False], id="not a refusal while all servers are down"),
-        pytest.param(Failure.NO_SERVER, HEALTHY, [False, False, False], id="never a job that no server got"),
-    ],
-)
-def test_which_failures_use_an_attempt(failure, capacity, expected):
-    retries = Retries()
-    assert [retries.record("job", failure, capacity, now)[0] for now in (0, 299, 300)] == expected
-
-
-def test_a_refused_job_waits_longer_each_time_and_an_outage_does_not_count_against_it():
-    retries = Retries()
-    assert [retries.record("a", Failure.REFUSED, HEALTHY, now)[1] for now in (0, 10, 200)] == [0.5, 5, 30]
-    retries.record("b", Failure.NO_SERVER, DOWN, 0)
-    assert retries.record("b", Failure.REFUSED, HEALTHY, 3600)[0] is False
-    retries.forget("a")
-    assert retries.record("a", Failure.REFUSED, HEALTHY, 3600) == (False, 0.5)
+@pytest.mark.parametrize(("healthy", "expected"), [(1, Presence.GONE), (2, Presence.NEVER_LISTED)])
+def test_a_server_that_is_down_may_have_any_model(healthy, expected):
+    services = Services(is_standalone=True)
+    capacity = {"servers": 2, "healthy_servers": healthy, "job_slots": 1}
+    services.update([{"policy": "serve/a", "accepts_jobs": True, "models": ["a"], **capacity}])
+    assert services.presence("serve/a", "b") is expected
 
 
 @pytest.mark.parametrize(
@@ -118,11 +98,3 @@ def test_an_unknown_format_is_reported_with_the_next_step(data, advice):
 def test_the_head_of_any_result_fits_what_a_poll_reads():
     result = StoredResponse(200, dict.fromkeys(RESULT_HEADERS, "\U0001f600" * 5000), b"body").pack()
     assert StoredResponse.unpack(result[:RESULT_HEAD_BYTES]).status == 200
-
-
-@pytest.mark.parametrize(
-    ("is_from_server", "expected"), [(False, Failure.TIMED_OUT), (True, None)], ids=["gateway", "server"]
-)
-def test_only_the_gateways_own_timeout_is_retried(is_from_server, expected):
-    response = StoredResponse(504, {}, json.dumps(timed_out(5.0).document).encode())
-    assert classify(Reply(response, is_from_server, was_reset=False), HEALTHY) is expected

@@ -24,7 +24,7 @@ _UNSTORABLE_HEADER = re.compile(
 )
 _DEPENDENT_OPTIONS = (
     *("jobs_keep", "jobs_max_backlog", "jobs_headers", "jobs_webhook_urls", "jobs_webhook_secret_file"),
-    *("jobs_dir", "state_dir"),
+    *("jobs_outage_time", "jobs_final_errors", "jobs_dir", "state_dir"),
 )
 
 
@@ -34,6 +34,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--jobs", action="store_true", help="queue each POST that has Prefer: respond-async, and serve /v1/batches")
     add("--jobs-keep", metavar="DURATION", help="how long results, files and batches are kept; default: 24h")
     add("--jobs-max-backlog", metavar="NUMBER", help="the most queued jobs, and lines of batches; default: 100000")
+    add("--jobs-outage-time", metavar="DURATION", help="how long a backlog waits while all its jobs fail; default: 6h")
+    add("--jobs-final-errors", action="store_true", help="do not retry a server's errors, except 429, 502 and 503")
     add("--jobs-headers", metavar="NAMES", help="further request headers to store with a job, separated by commas")
     add("--jobs-webhook-urls", metavar="URLS", help="allow webhooks at or below these URLs, separated by commas")
     add("--jobs-webhook-secret-file", metavar="FILE", help="the secret that signs webhooks: whsec_ and then Base64")
@@ -58,7 +60,9 @@ def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
         raise ConfigError("webhooks need both --jobs-webhook-urls and --jobs-webhook-secret-file")
     options = JobOptions(
         has_api_keys=arguments.api_keys_file is not None,
-        keep_seconds=_parse_keep_seconds(arguments.jobs_keep or "24h"),
+        keep_seconds=_parse_seconds("--jobs-keep", arguments.jobs_keep or "24h"),
+        outage_seconds=_parse_seconds("--jobs-outage-time", arguments.jobs_outage_time or "6h"),
+        has_final_errors=arguments.jobs_final_errors,
         max_backlog=_parse_backlog(arguments.jobs_max_backlog or "100000"),
         kept_headers=_parse_header_names(arguments.jobs_headers or ""),
         webhook_urls=webhook_urls,
@@ -80,16 +84,16 @@ def _split(text: str) -> list[str]:
     return text.replace(",", " ").split()
 
 
-def _parse_keep_seconds(text: str) -> float:
-    """Parse `--jobs-keep`."""
+def _parse_seconds(flag: str, text: str) -> float:
+    """Parse a flag's duration."""
     from trimtab_common.policy.quantity import duration_seconds
 
     try:
         seconds = duration_seconds(text)
     except ValueError as error:
-        raise ConfigError(f"--jobs-keep: {error}") from error
+        raise ConfigError(f"{flag}: {error}") from error
     if seconds < 1:
-        raise ConfigError("--jobs-keep must be at least 1s")
+        raise ConfigError(f"{flag} must be at least 1s")
     return seconds
 
 

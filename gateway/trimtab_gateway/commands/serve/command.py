@@ -63,7 +63,9 @@ def run(arguments: argparse.Namespace) -> None:
     """
     settings = load_settings(arguments)
     # People read this log, also in a file. JSON is for those who ask for it.
-    configure("console" if settings.log_format == "auto" else settings.log_format, settings.log_level, sys.stderr)
+    if settings.log_format == "auto":
+        settings = replace(settings, log_format="console")
+    configure(settings.log_format, settings.log_level, sys.stderr)
     try:
         listen = parse_listen_address(arguments.gateway_listen, DEFAULT_PORT)
     except ValueError as error:
@@ -124,7 +126,8 @@ def _prepare_jobs(
         return ""
     from trimtab_gateway.jobs.private_redis import PrivateRedis
 
-    jobs.options = replace(jobs.options, settings=settings, home=f"{namespace}/jobs", has_one_queue=True)
+    home = f"{namespace}/jobs" if has_redis else "serve/jobs"  # only a shared Redis can hold another fleet's jobs
+    jobs.options = replace(jobs.options, settings=settings, home=home, is_standalone=True)
     if has_redis and arguments.state_dir:
         raise ConfigError("--state-dir has no effect with --redis-url or TRIMTAB_REDIS_URL; leave out one of them")
     place = str(settings.redis_url)

@@ -1,0 +1,85 @@
+"""The picker's services, as the jobs process last read them. This module is pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any
+
+
+@dataclass(frozen=True, slots=True)
+class Capacity:
+    """The servers behind one queue.
+
+    Attributes:
+        job_slots: how many jobs keep them busy.
+    """
+
+    servers: int = 0
+    healthy_servers: int = 0
+    job_slots: int = 0
+
+    @property
+    def has_unhealthy_servers(self) -> bool:
+        """Whether a server is down, so that its models may be unknown."""
+        return self.healthy_servers < self.servers
+
+
+class Presence(Enum):
+    """What the servers' lists say about a model."""
+
+    LISTED = auto()
+    """Also if a job names no model, or its servers list none."""
+    GONE = auto()
+    """It was listed once, or a server that is down may have it."""
+    NEVER_LISTED = auto()
+
+
+class Services:
+    """Answers which servers can run a queue's jobs.
+
+    Args:
+        is_standalone: whether a job is routed like a request, whichever queue holds it. The services of `serve` are
+            named after its flags and its servers' models, so a stored job may outlive the name of its queue.
+
+    Attributes:
+        known_models: all that any gateway on this storage has seen listed.
+    """
+
+    def __init__(self, *, is_standalone: bool) -> None:
+        self._is_standalone = is_standalone
+        self.by_policy: dict[str, Mapping[str, Any]] = {}
+        self.policies_by_model: dict[str, list[str]] = {}
+        self.known_models: set[str] = set()
+
+    def update(self, services: Iterable[Mapping[str, Any]]) -> None:
+        """Take in the picker's report."""
+        self.by_policy = {service["policy"]: service for service in services}
+        self.policies_by_model = {}
+        for policy, service in self.by_policy.items():
+            for model in service["models"]:
+                self.policies_by_model.setdefault(model, []).append(policy)
+        self.known_models.update(self.policies_by_model)
+
+    def capacity(self, queue: str, models: Collection[str] = ("",)) -> Capacity:
+        """Return the servers for a queue's jobs with these models."""
+        services = [self.by_policy[policy] for policy in {p for model in models for p in self.find(queue, model)}]
+        return Capacity(*(sum(service[name] for service in services) for name in Capacity.__slots__))
+
+    def find(self, queue: str, model: str) -> Collection[str]:
+        """Return the services that may get a job. Another model's never does, since a server may ignore the name."""
+        if self._is_standalone and model in self.policies_by_model:
+            return self.policies_by_model[model]
+        if queue in self.by_policy:
+            return (queue,) if self.by_policy[queue]["accepts_jobs"] else ()
+        return self.by_policy.keys() if self._is_standalone and model not in self.known_models else ()
+
+    def presence(self, queue: str, model: str) -> Presence:
+        """Return whether a job's model is listed."""
+        services = [self.by_policy[policy] for policy in self.find(queue, model)]
+        if not model or any(model in service["models"] for service in services):
+            return Presence.LISTED
+        if model in self.known_models or self.capacity(queue).has_unhealthy_servers:
+            return Presence.GONE
+        return Presence.NEVER_LISTED if any(service["models"] for service in services) else Presence.LISTED

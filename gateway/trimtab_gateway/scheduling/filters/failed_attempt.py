@@ -1,0 +1,16 @@
+"""Sends a job's next attempt to another server than its last."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.scheduling.context import Context
+
+
+def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
+    """Drop the server on which the job has failed, unless there is no other."""
+    address = context.request.failed_on
+    if not address:
+        return engines
+    return [engine for engine in engines if engine.address != address] or engines

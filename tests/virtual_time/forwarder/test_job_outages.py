@@ -1,0 +1,171 @@
+"""An outage costs time and not jobs, and a bad job ends with its server's answer."""
+
+from asyncio import sleep
+from random import Random
+
+import pytest
+
+FAULTS = (500, 401, 404, 409, "reset", "hang")
+
+
+def random_outages(seed, max_seconds):
+    """Return a story with up to three outages under a backlog, and the settings of its scene."""
+    random = Random(seed)
+    fleet = {"servers": random.randint(1, 4), "slots": random.choice((1, 1, 4)), "seconds": random.uniform(0.2, 3)}
+    bad_share = random.uniform(0, 0.1)
+    outages = random.randint(1, 3)
+
+    async def story(scene):
+        jobs = {answer: [] for answer in (None, 500, 404, 422)}
+        for _ in range(300):
+            answer = random.choice((500, 404, 422)) if random.random() < bad_share else None
+            jobs[answer] += await scene.submit(answer=answer, tenant=random.choice("aab"))
+        backlog_seconds = 300 * fleet["seconds"] / fleet["servers"] / fleet["slots"]
+        for number in range(outages):
+            await sleep(random.uniform(0, 0.25) * backlog_seconds)
+            scene.fault = FAULTS[(seed + number) % len(FAULTS)]
+            await sleep(max_seconds ** random.uniform(0.2, 1) if number or seed % 5 else max_seconds)
+            scene.fault = None
+        good = jobs.pop(None)
+        assert (await scene.outcomes(good, within_seconds=7 * 3600))[200] >= 0.99 * len(good)
+        for answer, ids in jobs.items():
+            assert set(await scene.outcomes(ids)) <= {answer, *FAULTS}
+
+    return story, {**fleet, "seed": seed}
+
+
+@pytest.mark.parametrize(
+    ("seed", "max_seconds"),
+    [*((seed, 30) for seed in range(3)), *(pytest.param(seed, 3600, marks=pytest.mark.slow) for seed in range(6, 12))],
+)
+def test_good_jobs_survive_random_outages_and_bad_ones_end(play, seed, max_seconds):
+    story, settings = random_outages(seed, max_seconds)
+    play(story, **settings)
+
+
+@pytest.mark.parametrize(
+    ("answer", "seconds", "expected"),
+    [(422, 1, 422), (307, 1, 307), (500, 5, "queued"), (500, 30, 500), (503, 100, "queued"), ("reset", 10, "failed")],
+)
+def test_a_lone_job_is_retried_for_as_long_as_its_answer_suggests(play, answer, seconds, expected):
+    async def story(scene):
+        assert await scene.outcomes(await scene.submit(answer=answer), seconds) == {expected: 1}
+
+    play(story)
+
+
+def test_each_of_a_series_of_lone_bad_jobs_ends_within_30_seconds(play):
+    async def story(scene):
+        for _ in range(5):
+            assert await scene.outcomes(await scene.submit(answer=500), 30) == {500: 1}
+
+    play(story)
+
+
+def test_final_errors_are_not_retried(play):
+    async def story(scene):
+        ids = await scene.submit(10, answer=500)
+        assert (await scene.outcomes(ids, 2), scene.sent) == ({500: 10}, ids)
+
+    play(story, has_final_errors=True)
+
+
+def test_a_paused_backlog_makes_spaced_trials_says_why_and_ends_after_the_stated_time(play, caplog):
+    async def story(scene):
+        scene.fault = 500
+        ids = await scene.submit(100)
+        assert await scene.outcomes(ids, 55) == {"queued": 100}
+        assert len(scene.sent) < 300
+        assert (await scene.queue.inspect()).outage == "the server answered 500"
+        assert await scene.outcomes(ids, 40) == {500: 100}
+        await sleep(3)
+        assert not (await scene.queue.inspect()).outage
+
+    play(story, outage_seconds=60)
+    assert "stay queued until a server can run them: the server answered 500" in caplog.text
+
+
+def test_a_failed_job_can_be_requeued(play):
+    async def story(scene):
+        scene.fault = 400
+        ids = await scene.submit()
+        await scene.outcomes(ids, 2)
+        assert (await scene.queue.status(ids[0])).reason == f"the server answered 400: {ids[0]}"
+        scene.fault = None
+        assert await scene.queue.requeue(ids) == 1
+        assert await scene.outcomes(ids, 5) == {200: 1}
+
+    play(story)
+
+
+@pytest.mark.parametrize("broken", [1, 3])
+def test_broken_servers_fail_no_job_while_another_works(play, broken):
+    async def story(scene):
+        scene.broken = {f"server-{number}": 500 for number in range(broken)}
+        assert await scene.outcomes(await scene.submit(60), 300) == {200: 60}
+
+    play(story, servers=4)
+
+
+@pytest.mark.parametrize("answer", [500, 503])
+def test_a_bad_job_ends_while_the_backlog_runs(play, answer):
+    async def story(scene):
+        bad = await scene.submit(answer=answer)
+        await scene.submit(200)
+        assert await scene.outcomes(bad, 6) == {500 if answer == 500 else "queued": 1}
+        assert await scene.outcomes(bad, 30) == {answer: 1}
+
+    play(story)
+
+
+def test_a_tenants_bad_batch_does_not_pause_another_tenants_jobs(play):
+    async def story(scene):
+        await scene.submit(500, tenant="a", window=86_400, answer=500)
+        await sleep(10)
+        assert await scene.outcomes(await scene.submit(20, tenant="b"), 12) == {200: 20}
+
+    play(story)
+
+
+def test_bad_jobs_at_the_head_do_not_hide_the_good_ones(play):
+    async def story(scene):
+        await scene.submit(200, answer=500)
+        assert await scene.outcomes(await scene.submit(100), 200) == {200: 100}
+
+    play(story)
+
+
+def test_a_job_that_crashes_its_server_fails_alone(play):
+    async def story(scene):
+        poison = await scene.submit(answer="crash")
+        assert await scene.outcomes(await scene.submit(30), 300) == {200: 30}
+        assert await scene.outcomes(poison) == {"failed": 1}
+
+    play(story, servers=1, slots=4, seconds=5)
+
+
+def test_another_models_successes_do_not_condemn_the_jobs_of_a_broken_one(play):
+    async def story(scene):
+        scene.broken = {"large": 500}
+        stuck = await scene.submit(10, model="large")
+        assert await scene.outcomes(await scene.submit(40, model="small"), 30) == {200: 40}
+        assert await scene.outcomes(stuck) == {"queued": 10}
+
+    play(story)
+
+
+@pytest.mark.parametrize("policy", ["serve/images", "serve/other"], ids=["from its service", "with its service"])
+def test_a_job_waits_for_a_model_that_has_gone_but_not_for_one_that_was_never_listed(play, policy):
+    async def story(scene):
+        scene.list_models("large")
+        scene.list_models("small", policy=policy)
+        scene.broken = {"large": 404, "typo": 404}
+        waiting = await scene.submit(model="large")
+        assert await scene.outcomes(await scene.submit(model="typo"), 1) == {404: 1}
+        assert await scene.outcomes(waiting, 60) == {"queued": 1}
+        assert "has the model" in (await scene.queue.inspect()).outage
+        scene.list_models("large", policy="serve/renamed")
+        scene.broken = {}
+        assert await scene.outcomes(waiting, 5) == {200: 1}
+
+    play(story)
