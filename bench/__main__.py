@@ -27,6 +27,7 @@ SCENARIOS = {
     "plain-fleets": ("plain_fleets.comparison", "latency on random fleets of plain servers, beside HAProxy and nginx"),
     "busy-servers": ("plain_fleets.busy_servers", "whether stated slots are exact, behind one gateway and three"),
     "job-storage": ("http_jobs.large_results", "memory and restart time with 10 GB of results, or a full disk"),
+    "job-list": ("http_jobs.listing", "a page of the list of jobs, with 1,000 and 100,000 stored"),
     "job-crashes": ("http_jobs.crashes", "jobs over HTTP on a real model, while each process is killed twice"),
     "batch-size": ("http_jobs.batch_size", "the time and memory of batches of 5,000 and 50,000 lines"),
     "queue": ("request_queue.cpu", "the request queue's CPU time per job, beside BullMQ and Celery"),

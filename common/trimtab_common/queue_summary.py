@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from trimtab.queue import Discontinuity, Inspection, Window, between
@@ -27,6 +28,9 @@ class QueueSummary:
         throughput_is_estimate: it comes from the running jobs and the mean job time, because too few have completed.
         seconds_left: the time for the backlog and the running jobs, without later arrivals.
         ended: all requests that were ever completed, dead-lettered, expired or cancelled.
+        jobs: the stored requests by state. Only a queue of HTTP jobs has counts of those that have ended.
+        pause_reason: why an operator has paused the queue; empty if none has.
+        outage: why a gateway holds jobs back; empty if none does.
     """
 
     policy: str
@@ -42,6 +46,9 @@ class QueueSummary:
     throughput_is_estimate: bool
     seconds_left: float | None
     ended: int
+    jobs: dict[str, int]
+    pause_reason: str
+    outage: str
 
 
 class QueueMeter:
@@ -50,7 +57,9 @@ class QueueMeter:
     def __init__(self) -> None:
         self._readings: dict[tuple[str, str], deque[Inspection]] = {}
 
-    def summarize(self, policy: str, queue: str, seen: Inspection) -> QueueSummary:
+    def summarize(
+        self, policy: str, queue: str, seen: Inspection, ended_jobs: Mapping[str, int] | None = None
+    ) -> QueueSummary:
         """Add a reading of a queue, and return its summary."""
         throughput, is_estimate = _find_throughput(seen, self._add(policy, queue, seen))
         backlog = seen.waiting + seen.delayed
@@ -71,6 +80,9 @@ class QueueMeter:
             throughput_is_estimate=is_estimate,
             seconds_left=seconds_left if remaining else 0.0,
             ended=counters.completions + counters.dead + counters.expired + counters.cancelled,
+            jobs={"queued": backlog, "running": seen.in_flight, **(ended_jobs or {})},
+            pause_reason=seen.paused,
+            outage=seen.outage,
         )
 
     def _add(self, policy: str, queue: str, seen: Inspection) -> Window | None:

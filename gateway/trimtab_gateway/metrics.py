@@ -22,8 +22,10 @@ from trimtab_gateway.capacity.record import SlotUsage
 from trimtab_gateway.dashboard.data import DashboardData
 from trimtab_gateway.dashboard.fleet import describe_fleet
 from trimtab_gateway.dashboard.http import HttpServer
+from trimtab_gateway.dashboard.jobs import JobFigures
 from trimtab_gateway.dashboard.loop_reader import read_on_loop
 from trimtab_gateway.engines.reading import EngineReading
+from trimtab_gateway.job_metrics import job_metrics
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.load import load_of, slots_of
 from trimtab_gateway.request.proxy_buffers import UNKNOWN_SERVICE, ProxyBuffers
@@ -51,7 +53,8 @@ class _ServerReading(NamedTuple):
 class Collector:
     """The Prometheus collector of a directory's services."""
 
-    def __init__(self, directory: Directory, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, directory: Directory, loop: asyncio.AbstractEventLoop, jobs: JobFigures | None = None) -> None:
+        self._jobs = jobs
         self._directory = directory
         self._loop = loop
 
@@ -60,6 +63,7 @@ class Collector:
         yield from read_on_loop(self._loop, _service_metrics(self._directory))
         readings = read_on_loop(self._loop, _read_servers(self._directory))
         yield from _server_metrics(list(chain.from_iterable(readings)))
+        yield from job_metrics(self._jobs.document if self._jobs else None)
 
 
 def _service_metrics(directory: Directory) -> Iterator[Metric]:
@@ -304,15 +308,15 @@ def serve_metrics(directory: Directory, host: str, port: int) -> Iterator[int]:
         OSError: the address cannot be bound.
     """
     loop = asyncio.get_running_loop()
-    registry = CollectorRegistry()
-    registry.register(Collector(directory, loop))
-    ProcessCollector(registry=registry)
     data = DashboardData(directory)
+    registry = CollectorRegistry()
+    registry.register(Collector(directory, loop, data.jobs))
+    ProcessCollector(registry=registry)
 
     def read_dashboard() -> dict[str, Any]:
         """Return all figures of the dashboard."""
         (fleet,) = read_on_loop(loop, (describe_fleet(each) for each in [directory]))
-        return {"services": read_on_loop(loop, data.services()), "jobs": data.jobs, **fleet}
+        return {"services": read_on_loop(loop, data.services()), "jobs": data.jobs.document, **fleet}
 
     def read_jobs() -> dict[str, Any]:
         """Return how many jobs each service can take."""

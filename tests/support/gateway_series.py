@@ -25,5 +25,10 @@ GATEWAY_SERIES = {
     "trimtab_gateway_server_kv_cache_usage_ratio": {"policy", "server"},
     "trimtab_gateway_prefills_total": {"policy", "outcome"},
     "trimtab_gateway_tokens_total": {"policy", "tenant", "type"},
+    "trimtab_gateway_jobs": {"policy", "status"},
+    "trimtab_gateway_jobs_ended_total": {"policy", "status"},
+    "trimtab_gateway_job_queue_paused": {"policy", "cause"},
+    "trimtab_gateway_job_storage_full": set(),
+    "trimtab_gateway_job_storage_up": set(),
     "trimtab_gateway_yielded_total": {"policy", "reason"},
 }

@@ -96,18 +96,29 @@ function throughput({ throughput_per_second: perSecond, throughput_is_estimate: 
   const jobs = perSecond * period, digits = jobs >= 10 ? { maximumFractionDigits: 0 } : { maximumSignificantDigits: 2 };
   return `${isEstimate ? "about " : ""}${jobs.toLocaleString("en", digits)}/${unit}`;
 }
-function queuesPanel({ queues, problem }, namesPolicies) {
+// waitingJobs: by policy, the running jobs that this gateway holds until a slot is free.
+function queuesPanel({ queues, problem }, namesPolicies, waitingJobs = {}) {
   if (!queues.length && !problem) return null;
   const whole = (value) => value.toLocaleString("en");
   const backlog = (queue) => {
     const parts = ["delayed", "deferred"].filter((kind) => queue[kind]).map((kind) => `${whole(queue[kind])} ${kind}`);
     return whole(queue.backlog) + (parts.length ? ` (${parts.join(", ")})` : "");
   };
-  const rows = queues.map((queue) => [namesPolicies ? queue.policy : queue.queue, backlog(queue), whole(queue.running), throughput(queue),
-    queue.paused ? h("span", { class: "wait" }, "paused") : known(queue.seconds_left) ? duration(queue.seconds_left) : "unknown",
-    h("span", { class: queue.dead_letters > 0 && "bad" }, whole(queue.dead_letters))]);
-  const heads = [["queue"], ["backlog", "n"], ["running", "n"], ["throughput", "n"], ["time left", "n"], ["dead letters", "n"]];
+  const running = (queue) => {
+    const waiting = Math.min(waitingJobs[queue.policy] ?? 0, queue.running);
+    return whole(queue.running) + (waiting ? ` (${whole(waiting)} waiting for a slot)` : "");
+  };
+  const name = (queue) => (namesPolicies ? queue.policy : queue.queue);
+  const failed = (queue) => queue.jobs.failed ?? queue.dead_letters;
+  const otherStates = ["succeeded", "cancelled", "expired"].filter((state) => queues.some((queue) => queue.jobs[state]));
+  const rows = queues.map((queue) => [name(queue), backlog(queue), running(queue), throughput(queue),
+    queue.paused || queue.outage ? h("span", { class: "wait" }, "paused") : known(queue.seconds_left) ? duration(queue.seconds_left) : "unknown",
+    h("span", { class: failed(queue) > 0 && "bad" }, whole(failed(queue))), ...otherStates.map((state) => (known(queue.jobs[state]) ? whole(queue.jobs[state]) : "–"))]);
+  const heads = [["queue"], ...["queued", "running", "throughput", "time left", "failed", ...otherStates].map((head) => [head, "n"])];
+  const pauses = queues.flatMap((queue) => [queue.pause_reason && `${name(queue)} is paused: ${queue.pause_reason}`, queue.outage && `${name(queue)} has an outage: ${queue.outage}`]).filter(Boolean);
+  const commands = new Set(queues.filter(failed).map((queue) => `trimtab queue ${queue.queue === "http_jobs" ? "--failed" : "--dead-letters"}`));
   return h("section", { class: "panel" }, h("h2", {}, "Job queues"),
+    pauses.length ? h("ul", { class: "notes" }, pauses.map((text) => h("li", {}, text))) : null,
     problem ? h("p", { class: "bad" }, `The queues cannot be read: ${problem}`) : table(heads, rows, "job-queues"),
-    queues.some((queue) => queue.dead_letters) ? h("p", { class: "caption" }, h("code", {}, "trimtab queue --dead-letters"), " says why they failed.") : null);
+    [...commands].map((command) => h("p", { class: "caption" }, h("code", {}, command), " says why they failed.")));
 }

@@ -2,7 +2,7 @@
 --   index:entries       hash: id -> `state created_us kept_until_s owner`, a line feed, and an ended job's summary
 --   index:STATE:SCOPE   sorted set of cursors, which are `created_us` and the id. SCOPE: all, tenant=NAME or batch=ID
 --   index:owners        set of the tenants that have had a job
---   index:progress      hash: `arrivals` counts the queue's arrivals and requeues that the index has seen
+--   index:progress      hash: how many `arrivals` (with requeues) the index has seen, and how many of each final state
 -- A running job is indexed as queued, so that starting it costs no write.
 local call = redis.call
 local queue, index = KEYS[1] .. ':', KEYS[1] .. ':index:'

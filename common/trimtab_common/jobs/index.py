@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib.resources import files
 from typing import Any, NamedTuple
 
+from trimtab.contract import JOBS_QUEUE, Keys
 from trimtab.queue import AsyncRequestQueue, Request, Status
 from trimtab.queue.protocol import MAX_BATCH
 from trimtab_common.jobs.summary import ENDED_STATES, STATES, STATUS_BYTES, JobSummary, summarize
@@ -46,6 +47,12 @@ def read_script(name: str) -> bytes:
     """Return the complete text of `read.lua` or `write.lua`."""
     folder = files(__package__)
     return (folder / "entries.lua").read_bytes() + (folder / f"{name}.lua").read_bytes()
+
+
+def count_ended(redis: Any, policy: str) -> dict[str, int]:
+    """Do what `JobIndex.count_ended` does, with a synchronous client."""
+    prefix = Keys(policy).queue(JOBS_QUEUE).prefix
+    return {state: redis.zcard(f"{prefix}:index:{state}:all") for state in ENDED_STATES}
 
 
 def in_groups(ids: Iterable[str]) -> Iterator[list[str]]:
@@ -133,6 +140,11 @@ class JobIndex:
     async def count_ended(self) -> dict[str, int]:
         """Return how many jobs are kept in each final state."""
         return dict(zip(ENDED_STATES, await self._read("counts", "all", *ENDED_STATES), strict=True))
+
+    async def count_outcomes(self) -> dict[str, int]:
+        """Return how often a job has ever reached each final state. The queue counts a failed line as completed."""
+        counts = await self._redis.hmget(f"{self._prefix}:index:progress", ENDED_STATES)
+        return {state: int(count or 0) for state, count in zip(ENDED_STATES, counts, strict=True)}
 
     async def find_stale(self, ids: Iterable[str], *, suspects_restarts: bool = False) -> list[str]:
         """Return those of these jobs whose entry is missing or outdated, or would be after an unseen restart."""

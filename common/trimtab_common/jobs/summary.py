@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from http import HTTPStatus
 from typing import NamedTuple
@@ -11,9 +12,10 @@ from trimtab.queue import Status
 PENDING_STATES = ("queued", "running")
 ENDED_STATES = ("succeeded", "failed", "cancelled", "expired")
 STATES = (*PENDING_STATES, *ENDED_STATES)
-STATUS_BYTES = 512
-"""The start of a stored response that holds its status code."""
+STATUS_BYTES = 4096
+"""The start of a stored response that is read: its status and error, and usually some of its body."""
 _STATUS_CODE = re.compile(rb'\{[^\n]*?"status":(\d+)')
+_STREAM_ERROR = re.compile(rb'\{[^\n]*?\},"error":("(?:[^"\\]|\\.)*")')
 _LINE_ID = re.compile(r"(batch_[A-Za-z0-9]+)\.[0-9]+")
 
 
@@ -36,11 +38,23 @@ def summarize(status: Status) -> JobSummary:
     code = int(match[1]) if match else None
     state = status.state
     error = status.reason or None
-    if state == "succeeded" and code is not None and not HTTPStatus.OK <= code < HTTPStatus.MULTIPLE_CHOICES:
-        state = "failed"  # release 0.6.0 stored any response as a result
-        error = f"the response has status {code}; see result_url"
+    if state == "succeeded" and code is not None and (error := _find_error(status, code)):
+        state = "failed"
     times = (status.enqueued_at, status.started_at, status.finished_at)
     return JobSummary(state, status.position, status.attempts, *times, code, error)
+
+
+def _find_error(status: Status, code: int) -> str | None:
+    """Return the failure in a result, if any. A batch's line has no dead letter, and other jobs can outlive theirs."""
+    head, _, body = (status.result or b"").partition(b"\n")
+    if match := _STREAM_ERROR.match(head):
+        return str(json.loads(match[1]))
+    if HTTPStatus.OK <= code < HTTPStatus.MULTIPLE_CHOICES:
+        return None
+    if not batch_of(status.id):
+        return f"the response has status {code}; see result_url"
+    text = " ".join(body.decode(errors="replace").split())
+    return f"the response has status {code}" + (f": {text}" if text and text.isprintable() else "")
 
 
 def batch_of(queue_id: str) -> str | None:

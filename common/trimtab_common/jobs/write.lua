@@ -3,7 +3,7 @@
 call('SREM', index .. 'owners', '\n') -- after a write that needs no memory, Redis allows all others at maxmemory
 
 local batched = {ZREM = {}, ZADD = {}, HSET = {}, SADD = {}} -- one command for each key is much cheaper than one a job
-local arrivals = 0
+local arrivals, outcomes = 0, {}
 
 local function defer(command, key, first, second)
   local arguments = batched[command][key] or {}
@@ -26,6 +26,7 @@ end
 local function store(id, entry, state, kept_until, summary)
   if summary == entry.summary then return end
   if state ~= entry.state then
+    if state ~= 'queued' then outcomes[state] = (outcomes[state] or 0) + 1 end
     if entry.state then unlist(id, entry) end
     for _, scope in ipairs(scopes_of(id, entry)) do
       defer('ZADD', index .. state .. ':' .. scope, '0', entry.created .. id)
@@ -98,4 +99,5 @@ for command, keys in pairs(batched) do
   for key, arguments in pairs(keys) do call(command, key, unpack(arguments)) end
 end
 if arrivals > 0 then call('HINCRBY', index .. 'progress', 'arrivals', arrivals) end
+for state, count in pairs(outcomes) do call('HINCRBY', index .. 'progress', state, count) end
 return reply

@@ -23,6 +23,7 @@ def dashboard_figures(tick: PolicyTick) -> dict[str, float | None]:
     plan, service = tick.plan, tick.service
     hpa, scale, queue = known(service.hpa), known(service.scale), known(service.queue)
     current = known(service.published)
+    jobs = known(service.jobs)
     limit = None if current is None else current.limit
     rate, failed = [], []
     for instance in service.instances:
@@ -46,6 +47,7 @@ def dashboard_figures(tick: PolicyTick) -> dict[str, float | None]:
         "in_flight": requests_in_flight(tick),
         "admitted": admitted,
         "waiting": waiting,
+        "queued_jobs": None if jobs is None else jobs.depth + sum(step.requests for step in jobs.due),
         "replicas": None if scale is None else scale.status_replicas,
         "ready_servers": ready_servers(service),
         "desired_replicas": None if hpa is None else hpa.desired_replicas,

@@ -7,33 +7,30 @@ import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict
 from itertools import filterfalse
 from math import inf
 from typing import Any
 
-from trimtab.contract import JOBS_QUEUE, Admission
-from trimtab.errors import QueueError
-from trimtab_common.queue_summary import QueueMeter
+from trimtab.contract import Admission
 from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.admission.waiter import Gate, Need, Waiter, YieldReason
 from trimtab_gateway.dashboard.bottleneck import Bottleneck, Diagnosis, EngineLoad, diagnose
 from trimtab_gateway.dashboard.fleet import is_unidentified
+from trimtab_gateway.dashboard.jobs import JobFigures
 from trimtab_gateway.dashboard.traffic import QUANTILE, EngineWork, Sample, Traffic, measure_traffic, read_work
 from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.load import load_of, load_of_engine
 from trimtab_gateway.pool.pool import Engine, Server, Tier
+from trimtab_gateway.request.traffic import JOB
 from trimtab_gateway.scheduling.metrics import NO_REQUESTS, Histogram, metrics_of
 from trimtab_gateway.services.directory import Directory
-from trimtab_gateway.services.service import JobQueues, Service
+from trimtab_gateway.services.service import Service
 
 WINDOW_SECONDS = 60.0
 """The period that the figures cover. A longer one gives steadier figures, which follow a change later."""
 SAMPLE_SECONDS = 10.0
 """The step in which the window moves. A shorter one keeps more samples in memory."""
-JOBS_SECONDS = 2.0
-"""The interval at which the job queues are read. A shorter one costs more Redis calls."""
 HISTORY_POINTS = 90
 """The samples that the charts show for a service, which cover 15 minutes."""
 MAX_MODELS = 20
@@ -52,33 +49,19 @@ class DashboardData:
             [(self._clock.monotonic(), {})], maxlen=round(WINDOW_SECONDS / SAMPLE_SECONDS) + 1
         )
         self._history: dict[Service, deque[tuple[float, Traffic]]] = {}
-        self.jobs: dict[str, Any] | None = None
-        """The job queues' summaries as JSON; None without `--jobs`. It is replaced whole, so any thread may read it."""
+        self.jobs = JobFigures(self._clock)
 
     @contextmanager
     def sampling(self) -> Iterator[None]:
         """Sample the counters at regular intervals, until the block ends."""
         tasks = [asyncio.create_task(self._sample_regularly())]
         if self._directory.shared.jobs is not None:
-            tasks.append(asyncio.create_task(self._read_jobs_regularly(self._directory.shared.jobs)))
+            tasks.append(asyncio.create_task(self.jobs.follow(self._directory.shared.jobs)))
         try:
             yield
         finally:
             for task in tasks:
                 task.cancel()
-
-    async def _read_jobs_regularly(self, queues: JobQueues) -> None:
-        """Keep `jobs` current. While Redis is unavailable, it has the problem and no figures."""
-        meter = QueueMeter()
-        while True:
-            try:
-                readings = await queues.inspect()
-            except QueueError as error:
-                self.jobs = {"queues": [], "problem": str(error)}
-            else:
-                summaries = [meter.summarize(policy, JOBS_QUEUE, seen) for policy, seen in sorted(readings.items())]
-                self.jobs = {"queues": list(map(asdict, summaries)), "problem": None}
-            await asyncio.sleep(JOBS_SECONDS)
 
     async def _sample_regularly(self) -> None:
         """Add a sample of each service at each interval, and let requests run between two services."""
@@ -216,6 +199,7 @@ def _describe_queue(queue: HoldQueue, counted: Sample) -> dict[str, Any]:
     """Describe the requests that wait now, and those that were recently admitted or refused."""
     return {
         "waiting": len(queue),
+        "waiting_jobs": len(queue.tally.waiting[JOB]),
         "refused": counted.refused,
         "yielding": _describe_yielding(queue),
         "mean_wait_seconds": counted.wait_seconds.mean(),
@@ -228,7 +212,9 @@ def _describe_yielding(queue: HoldQueue) -> list[dict[str, Any]]:
     if any(queue.tally.low_priority_requests):
         gates[YieldReason.LOW_PRIORITY, None] = Counter()
     for waiter in queue.waiters:
-        if waiter.yield_reason is YieldReason.FLOOD:
+        if waiter.traffic is JOB:
+            gates["job", None][waiter.gate] += 1
+        elif waiter.yield_reason is YieldReason.FLOOD:
             gates[YieldReason.FLOOD, waiter.tenant.name][waiter.gate] += 1
         elif waiter.traffic.yields or waiter.session.cache_share is not None:
             session = "evicted_session" if waiter.session.is_running else "new_session"

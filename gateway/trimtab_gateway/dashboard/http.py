@@ -14,6 +14,7 @@ from prometheus_client import CollectorRegistry, make_wsgi_app
 
 from trimtab_common.dashboard import CONTENT_TYPES, read_page_file
 from trimtab_common.dashboard.server import METHOD_NOT_ALLOWED, Limits, Request, Response, Server, encode_json
+from trimtab_gateway.dashboard.jobs import hide_other_tenants
 from trimtab_gateway.grpc.listener import bind_sockets
 
 PREFIX = "/trimtab/"
@@ -59,7 +60,7 @@ class HttpServer(Server):
         if name in CONTENT_TYPES:
             return Response(HTTPStatus.OK, read_page_file(__package__, name), CONTENT_TYPES[name])
         if read := self._documents.get(name):
-            return await _answer_in_thread(lambda: encode_json(read()))
+            return await _answer_in_thread(lambda: encode_json(hide_other_tenants(read(), request.headers)))
         return Response(HTTPStatus.NOT_FOUND, f"try {PREFIX} or /metrics\n".encode())
 
     def _scrape(self, request: Request) -> Response:

@@ -51,7 +51,8 @@ local function find_missing_grant(request)
   local tenant, access, models = (headers:get(TENANT_HEADER) or ''):match('^(%S+) (%S+) ?(%S*)$')
   if access == 'admin' then
     headers:replace(TENANT_HEADER, tenant)
-    if request:metadata():get('is_jobs') then headers:replace('x-trimtab-admin', 'true') end
+    local route = request:metadata()
+    if route:get('is_jobs') or route:get('is_status') then headers:replace('x-trimtab-admin', 'true') end
   elseif tenant then
     headers:replace(TENANT_HEADER, tenant)
     headers:replace(ACCESS_HEADER, access)

@@ -16,13 +16,11 @@ from trimtab_gateway.envoy_config.feature import Feature
 from trimtab_gateway.envoy_config.origins import ORIGINS_FILTER
 from trimtab_gateway.envoy_config.request_log import JOB_ID_HEADER
 from trimtab_gateway.envoy_config.trusted_proxies import keep_forwarded_for
-from trimtab_gateway.request.headers import JOB_HEADER
+from trimtab_gateway.request.headers import ADMIN_HEADER, JOB_HEADER
 
 JOBS_PATH = "/trimtab/jobs"
 CAUSE_HEADER = "x-trimtab-cause"
-"""Tells the forwarder who made a response: Envoy's response flags, a space, and its response code details."""
-ADMIN_HEADER = "x-trimtab-admin"
-"""Set by `access.lua` on the routes of jobs, if the key file names the grant `admin` for the request's key."""
+"""Tells the forwarder who made a response: Envoy's response flags, its response code details, and the server."""
 MAX_WAIT_SECONDS = 300
 """The longest `Prefer: wait`."""
 API_SOCKET = "jobs.sock"
@@ -85,7 +83,7 @@ def _forwarder_listener(config: EnvoyConfig, socket: Path) -> dict[str, Any]:
     table = manager["route_config"]
     for host in table["virtual_hosts"]:  # the routes that skip filters are those of the dashboard and of probes
         host["routes"] = [route for route in host["routes"] if "typed_per_filter_config" not in route]
-    cause = {"key": CAUSE_HEADER, "value": "%RESPONSE_FLAGS% %RESPONSE_CODE_DETAILS%"}
+    cause = {"key": CAUSE_HEADER, "value": "%RESPONSE_FLAGS% %RESPONSE_CODE_DETAILS% %UPSTREAM_REMOTE_ADDRESS%"}
     overwrite = {"header": cause, "append_action": "OVERWRITE_IF_EXISTS_OR_ADD"}
     table.setdefault("response_headers_to_add", []).append(overwrite)
     table.setdefault("request_headers_to_remove", []).append(JOB_HEADER)

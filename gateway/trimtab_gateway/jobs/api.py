@@ -1,46 +1,45 @@
-"""The HTTP interface of jobs: submit, poll, fetch the result, cancel and erase."""
+"""The HTTP interface of jobs: submit, poll, fetch the result, retry, cancel and erase."""
 
 from __future__ import annotations
 
 import asyncio
 import re
 import secrets
+from collections.abc import Iterable
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass
 from hashlib import sha256
 from http import HTTPStatus
 from typing import Any
+from weakref import WeakValueDictionary
 
 from aiohttp import web
+from multidict import CIMultiDict
 
 from trimtab.errors import QueueError
+from trimtab.queue import Request as QueueRequest
 from trimtab.queue import Status
 from trimtab.queue.protocol import MAX_DUE_SECONDS, MAX_PRIORITY
+from trimtab_common.jobs.operations import Action, JobOperations, JobRef
+from trimtab_common.jobs.summary import batch_of
 from trimtab_common.policy.quantity import duration_seconds
 from trimtab_gateway.envoy_config.job_routes import JOBS_PATH, MAX_WAIT_SECONDS
+from trimtab_gateway.jobs.caller import caller_of
 from trimtab_gateway.jobs.errors import ApiError, invalid, not_found
-from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, StoredResponse
+from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, StoredRequest, StoredResponse
 from trimtab_gateway.jobs.gateway import Gateway
+from trimtab_gateway.jobs.lanes import lane_of
+from trimtab_gateway.jobs.operator_api import OperatorApi, open_operations, result_url
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.status import PENDING_STATES, describe_job
 from trimtab_gateway.jobs.storage import Storage
-from trimtab_gateway.jobs.submission import Submissions, owner_of
+from trimtab_gateway.jobs.submission import Submissions
 from trimtab_gateway.jobs.webhooks import Webhooks
 from trimtab_gateway.request.headers import KEY_HEADERS, PRIORITY_HEADER, Request
 
 WEBHOOK_HEADER = "x-trimtab-webhook"
 DEADLINE_HEADER = "x-trimtab-deadline"
-_JOB_ID = re.compile(r"(job_[0-9a-f]{32})(?:\.([^.]+)\.(.+))?")
+_CONNECTION_HEADERS = ("connection", "content-length", "keep-alive", "trailer", "transfer-encoding", "upgrade")
 _WAIT = re.compile(r"""(?:^|[\s,;])wait\s*[=:]\s*"?([0-9]{1,9})""", re.IGNORECASE)
-
-
-@dataclass(frozen=True, slots=True)
-class _JobName:
-    """Where a job is stored. Its owner is part of `queue_id`, so no other tenant can name it."""
-
-    public_id: str
-    policy: str
-    queue_id: str
 
 
 class JobApi:
@@ -59,13 +58,17 @@ class JobApi:
         self._webhooks = webhooks
         self._stopping = stopping
         self._submissions = Submissions(options)
+        self._submission_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def routes(self) -> list[web.RouteDef]:
         """Return the routes. The last takes any POST, because Envoy sends only those that ask for a job."""
         return [
+            *OperatorApi(self._options, self._storage, self._gateway).routes(),
             web.get(f"{JOBS_PATH}/{{id}}", self._get),
             web.get(f"{JOBS_PATH}/{{id}}/result", self._get_result),
             web.delete(f"{JOBS_PATH}/{{id}}", self._delete),
+            web.post(f"{JOBS_PATH}/{{id}}/retry", self._retry),
+            web.post(f"{JOBS_PATH}/{{id}}/cancel", self._cancel),
             web.post("/{path:(?!trimtab/jobs|v1/files|v1/batches)[\\s\\S]*}", self._submit),
         ]
 
@@ -76,80 +79,137 @@ class JobApi:
         deadline = _parse_deadline(request)
         with self._submissions.buffer() as body:
             stored = await self._submissions.read(request, body, webhook)
-            policy = await self._gateway.find_queue(stored)
-            job = self._name(request, policy, _new_token(request))
-            following = self._webhooks.follow(policy, job.queue_id, job.public_id, webhook)
-            async with following if webhook else nullcontext():
-                queue = self._storage.jobs(policy)
-                await queue.enqueue(stored.pack(), id=job.queue_id, priority=priority, deadline=deadline)
+            job = await self._store(request, stored, priority, deadline)
         del stored, body  # the wait may be long
+        await self._wait(request, job)
         document = await self._describe(request, job)
         if any(name in request.headers for name in KEY_HEADERS):
             document["warning"] = "Your API key is not stored. If the servers need one, use --server-keys-file."
-        headers = {"Location": f"{JOBS_PATH}/{job.public_id}", "Preference-Applied": "respond-async"}
+        headers = {"Location": f"{JOBS_PATH}/{document['id']}", "Preference-Applied": "respond-async"}
         return web.json_response(document, status=HTTPStatus.ACCEPTED, headers=headers)
+
+    async def _store(
+        self, request: web.Request, stored: StoredRequest, priority: int, deadline: float | None
+    ) -> JobRef:
+        """Enqueue a job. Its owner is part of its id in the queue, so each tenant has its own idempotency keys."""
+        owner = caller_of(request, self._options).tenant
+        token = _new_token(request)
+        queue_id = f"{token}@{owner}" if owner else token
+        operations = self._open(request)
+        async with self._submission_locks.setdefault(queue_id, asyncio.Lock()):
+            earlier = await operations.find(token, owner) if "Idempotency-Key" in request.headers else {}
+            job = await self._find_original(earlier) or JobRef(await self._gateway.find_queue(stored), queue_id)
+            following = self._webhooks.follow(*job, operations.public_id(job), stored.webhook)
+            with self._storage.bodies.writing() as writer:
+                payload = await writer.pack(*job, stored)
+                entry = QueueRequest(payload, queue_id, priority, deadline, lane=lane_of(stored), digest=stored.digest)
+                async with following if stored.webhook else nullcontext():
+                    await self._storage.index(job.policy).enqueue([entry], owner)
+            await operations.apply(Action.ERASE, earlier.keys() - {job})
+        return job
+
+    async def _find_original(self, earlier: Iterable[JobRef]) -> JobRef | None:
+        """Return the job that a repeated submission must equal, in whichever queue. None if it starts afresh."""
+        for job in earlier:
+            (status,) = await self._storage.jobs(job.policy).statuses([job.queue_id])
+            if status is not None and status.state not in ("failed", "cancelled"):
+                return job
+        return None
 
     async def _get(self, request: web.Request) -> web.Response:
         """Describe a job."""
-        return web.json_response(await self._describe(request, self._find(request)))
+        job = await self._find(request)
+        await self._wait(request, job)
+        return web.json_response(await self._describe(request, job))
 
-    async def _get_result(self, request: web.Request) -> web.Response:
+    async def _get_result(self, request: web.Request) -> web.StreamResponse:
         """Return the server's response, or an error that says why there is none."""
-        job = self._find(request)
+        job = await self._find(request)
+        _refuse_line(job)
         await self._wait(request, job)
         status = await self._read_status(job, result_bytes=None)
         if status.state in PENDING_STATES:
             message = f"The job is {status.state}. Try again, or wait for it with the header Prefer: wait=60."
             raise ApiError(HTTPStatus.CONFLICT, "job_pending", message, retry_after_seconds=1)
+        if status.result is not None:
+            response = StoredResponse.unpack(status.result)
+            return await self._storage.bodies.respond(request, response, _download_headers(response))
         if status.state == "failed":
             raise ApiError(HTTPStatus.BAD_GATEWAY, "job_failed", f"The job failed: {status.reason}.")
-        if status.state != "succeeded":
-            raise ApiError(HTTPStatus.GONE, f"job_{status.state}", f"The job has no result: it is {status.state}.")
-        response = StoredResponse.unpack(status.result or b"")
-        headers = {**response.headers, "Content-Disposition": "attachment"}
-        return web.Response(status=response.status, headers=headers, body=response.body)
+        raise ApiError(HTTPStatus.GONE, f"job_{status.state}", f"The job has no result: it is {status.state}.")
+
+    async def _retry(self, request: web.Request) -> web.Response:
+        """Run a failed job again."""
+        job = await self._find(request)
+        _refuse_line(job)
+        if not await self._open(request).apply(Action.RETRY, [job]):
+            message = "Only a failed job whose request is still stored can be retried. Submit it again instead."
+            raise ApiError(HTTPStatus.CONFLICT, "job_not_retryable", message)
+        return web.json_response(await self._describe(request, job))
+
+    async def _cancel(self, request: web.Request) -> web.Response:
+        """Cancel a job. Unlike `DELETE`, this can be repeated, and never erases a result."""
+        job = await self._find(request)
+        await self._discard(request, Action.CANCEL, job)
+        document = await self._describe(request, job)
+        if document["status"] != "cancelled":
+            raise ApiError(HTTPStatus.CONFLICT, "job_ended", f"The job has already {document['status']}.")
+        return web.json_response(document)
 
     async def _delete(self, request: web.Request) -> web.Response:
         """Cancel a pending job, or erase one that has ended."""
-        job = self._find(request)
-        queue = self._storage.jobs(job.policy)
-        status = await self._read_status(job)
-        if status.state in PENDING_STATES:
-            await queue.cancel(job.queue_id)
-            status = await self._read_status(job)
-            return web.json_response({**describe_job(job.public_id, status), "deleted": False})
-        await queue.delete(job.queue_id)
-        return web.json_response({**describe_job(job.public_id, status), "deleted": True})
+        job = await self._find(request)
+        document = await self._describe(request, job)
+        if document["status"] in PENDING_STATES:
+            await self._discard(request, Action.CANCEL, job)
+            return web.json_response({**await self._describe(request, job), "deleted": False})
+        _refuse_line(job)
+        await self._discard(request, Action.ERASE, job)
+        return web.json_response({**document, "deleted": True})
 
-    def _name(self, request: web.Request, policy: str, token: str) -> _JobName:
-        """Return the names of a job of the request's owner."""
-        owner = owner_of(request, self._options)
-        public_id = token if self._options.is_standalone else f"{token}.{policy.replace('/', '.')}"
-        return _JobName(public_id, policy, f"{token}@{owner}" if owner else token)
+    async def _discard(self, request: web.Request, action: Action, job: JobRef) -> None:
+        """Cancel or erase a job, and free its space."""
+        await self._open(request).apply(action, [job])
+        await self._storage.bodies.release(job.policy, [job.queue_id])
 
-    def _find(self, request: web.Request) -> _JobName:
-        """Return the names of the job in a request's path. Raise `ApiError` if it cannot be one of this gateway."""
-        match = _JOB_ID.fullmatch(request.match_info["id"].lower())
-        if match is None:
+    def _open(self, request: web.Request) -> JobOperations:
+        """Return the caller's view of the jobs."""
+        return open_operations(self._options, self._storage, self._gateway, caller_of(request, self._options))
+
+    async def _find(self, request: web.Request) -> JobRef:
+        """Return the job in a request's path, preferring the caller's own. Raise `ApiError` if the caller has none."""
+        tenant = caller_of(request, self._options).tenant
+        owner_by_job = await self._open(request).find(request.match_info["id"], request.query.get("tenant"))
+        own_jobs = [job for job, owner in owner_by_job.items() if owner == tenant]
+        if not owner_by_job:
             raise not_found("job")
-        policy = f"{match[2]}/{match[3]}" if match[2] else self._options.home
-        if policy not in self._gateway.queues:
-            raise not_found("job")
-        return self._name(request, policy, match[1])
+        if not own_jobs and len(set(owner_by_job.values())) > 1:
+            message = "Several tenants have a job with this id. Add ?tenant=NAME."
+            raise ApiError(HTTPStatus.CONFLICT, "ambiguous_job", message)
+        return min(own_jobs or owner_by_job)
 
-    async def _describe(self, request: web.Request, job: _JobName) -> dict[str, Any]:
-        """Describe a job, after waiting for its end for as long as the request prefers."""
-        await self._wait(request, job)
-        return describe_job(job.public_id, await self._read_status(job))
+    async def _describe(self, request: web.Request, job: JobRef) -> dict[str, Any]:
+        """Describe a job as a list does. A batch's line is read from the index, because it leaves the queue."""
+        operations = self._open(request)
+        if batch_of(job.queue_id):
+            rows = await self._storage.index(job.policy).read_rows([job.queue_id])
+            if not rows:
+                raise not_found("job")
+            return {**operations.describe(job.policy, rows[0]), "result_url": None}
+        job_id = operations.public_id(job)
+        owner = job.queue_id.partition("@")[2]
+        url = result_url(job_id, owner, caller_of(request, self._options))
+        about = {"service": job.policy, "tenant": owner or None, "batch": None, "result_url": url}
+        return describe_job(job_id, await self._read_status(job)) | about
 
-    async def _read_status(self, job: _JobName, result_bytes: int | None = RESULT_HEAD_BYTES) -> Status:
+    async def _read_status(self, job: JobRef, result_bytes: int | None = RESULT_HEAD_BYTES) -> Status:
         """Return a job's status. Raise `ApiError` if it is unknown."""
         (status,) = await self._storage.jobs(job.policy).statuses([job.queue_id], result_bytes=result_bytes)
         if status is None:
             raise not_found("job")
         return status
 
-    async def _wait(self, request: web.Request, job: _JobName) -> None:
+    async def _wait(self, request: web.Request, job: JobRef) -> None:
         """Wait until a job ends, or for the time in `Prefer: wait` (RFC 7240)."""
         match = _WAIT.search(",".join(request.headers.getall("Prefer", ())))
         if match is None:
@@ -166,6 +226,26 @@ class JobApi:
         finally:
             for wait in waits:
                 wait.cancel()
+
+
+def _refuse_line(job: JobRef) -> None:
+    """Raise `ApiError` for a batch's line."""
+    if batch_of(job.queue_id):
+        message = "A line's outcome is in its batch's output or error file. To run it again, submit a new batch."
+        raise ApiError(HTTPStatus.CONFLICT, "batch_line", message)
+
+
+def _download_headers(response: StoredResponse) -> CIMultiDict[str]:
+    """Return the server's headers, as those of an attachment. CORS is left to the gateway, which knows the reader."""
+    headers = CIMultiDict(
+        (name, value)
+        for name, value in response.headers.items()
+        if name.lower() not in _CONNECTION_HEADERS and not name.lower().startswith("access-control-")
+    )
+    parts = headers.get("Content-Disposition", "").split(";")
+    parameters = parts if "=" in parts[0] else parts[1:]
+    headers["Content-Disposition"] = ";".join(["attachment", *parameters])
+    return headers
 
 
 def _new_token(request: web.Request) -> str:

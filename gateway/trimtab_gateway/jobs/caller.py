@@ -6,9 +6,8 @@ from dataclasses import dataclass
 
 from aiohttp import web
 
-from trimtab_gateway.envoy_config.job_routes import ADMIN_HEADER
 from trimtab_gateway.jobs.options import JobOptions
-from trimtab_gateway.request.headers import ACCESS_HEADER, TENANT_HEADER
+from trimtab_gateway.request.headers import ACCESS_HEADER, ADMIN_HEADER, TENANT_HEADER
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ from aiohttp.typedefs import Handler
 from redis import exceptions as redis_errors
 
 from trimtab.errors import IdReused, QueueFull, QueueUnavailable
+from trimtab_common.jobs.operations import BadSelection
 from trimtab_gateway.jobs.formats import UnknownFormat
 from trimtab_gateway.request.answer import error
 
@@ -70,6 +71,8 @@ async def translate_errors(request: web.Request, handler: Handler) -> web.Stream
         refusal = failure
     except web.HTTPClientError as failure:
         refusal = ApiError(failure.status, "invalid_request", f"{failure.reason}.")
+    except BadSelection as failure:
+        refusal = invalid(f"Cannot select the jobs: {failure}.")
     except IdReused:
         message = "This Idempotency-Key was used for a different request. Give each job a key of its own."
         refusal = ApiError(HTTPStatus.UNPROCESSABLE_ENTITY, "idempotency_key_reused", message)

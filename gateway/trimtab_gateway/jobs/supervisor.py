@@ -12,12 +12,12 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import IO, cast
+from typing import IO, Any, cast
 
-from trimtab.queue import Inspection
 from trimtab_common.settings import Url
 from trimtab_gateway.child_process import POLL_SECONDS, SupervisedChild, start_child
 from trimtab_gateway.envoy_config.job_routes import API_SOCKET, ENVOY_SOCKET, JobRoutes
+from trimtab_gateway.jobs.monitor import JobMonitor
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.private_redis import PrivateRedis
 from trimtab_gateway.jobs.storage import Storage
@@ -47,16 +47,13 @@ class JobSupervisor:
         self.options = options
         self.private_redis: PrivateRedis | None = None
         self._routes = routes
-        self._storage: Storage | None = None
+        self._monitor: JobMonitor | None = None
         self._process: SupervisedChild | None = None
         self._list_policies: Callable[[], Iterable[str]] = tuple
 
-    async def inspect(self) -> dict[str, Inspection]:
-        """Return a snapshot of each queue, by its policy. May raise `QueueError`."""
-        if self._storage is None:
-            return {}
-        policies = [self.options.home] if self.options.is_standalone else list(self._list_policies())
-        return {policy: await self._storage.jobs(policy).inspect() for policy in policies}
+    async def inspect(self) -> dict[str, Any]:
+        """Describe the queues, batches, failures and storage as JSON. May raise `QueueError`."""
+        return await self._monitor.read(self._list_policies()) if self._monitor else {}
 
     @asynccontextmanager
     async def running(
@@ -82,7 +79,7 @@ class JobSupervisor:
             url = Url(self.private_redis.prepare_socket(folder))
             self.options = replace(self.options, settings=replace(self.options.settings, redis_url=url))
             self.options = replace(self.options, state_dir=str(self.private_redis.folder))
-        self._storage = Storage(self.options)
+        self._monitor = JobMonitor(self.options, Storage(self.options))
         async with AsyncExitStack() as stack:
             if self.private_redis:
                 stack.callback(tasks.start(self.private_redis.keep_reserve).cancel)

@@ -12,7 +12,6 @@ from typing import Any, Protocol
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Admission, Balancing
-from trimtab.queue.counters import Inspection
 from trimtab_gateway.admission.cold_start import ColdStart
 from trimtab_gateway.admission.enforcement import describe_unenforced
 from trimtab_gateway.admission.exchange import PermitExchange
@@ -55,8 +54,8 @@ class JobQueues(Protocol):
     async def drain(self) -> None:
         """Take no more jobs, and return when the running ones have been stored."""
 
-    async def inspect(self) -> dict[str, Inspection]:
-        """Return a snapshot of each queue, by its policy. May raise `QueueError`."""
+    async def inspect(self) -> dict[str, Any]:
+        """Describe the queues, batches, failures and storage as JSON. May raise `QueueError`."""
 
 
 @dataclass(slots=True)

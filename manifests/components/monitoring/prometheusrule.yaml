@@ -141,3 +141,25 @@ spec:
           annotations:
             runbook_url: docs/alerts.md#trimtabgatewaybypassed
             summary: The gateway {{ $labels.pod }} has passed requests on without its picker, so without admission control or cache-aware routing.
+        - alert: TrimtabJobQueuePaused
+          expr: max by (namespace, policy, cause) (trimtab_gateway_job_queue_paused) == 1
+          for: 10m
+          labels: { severity: warning }
+          annotations:
+            runbook_url: docs/alerts.md#trimtabjobqueuepaused
+            summary: "{{ $labels.policy }}: jobs have been held back for 10 minutes by an {{ $labels.cause }}."
+        - alert: TrimtabJobStorageFull
+          # Full storage has room for a moment whenever something is deleted.
+          expr: max by (namespace) (max_over_time(trimtab_gateway_job_storage_full[3m])) == 1
+          for: 5m
+          labels: { severity: critical }
+          annotations:
+            runbook_url: docs/alerts.md#trimtabjobstoragefull
+            summary: The storage for jobs is full, so new jobs are refused.
+        - alert: TrimtabJobStorageDown
+          expr: min by (namespace, pod) (trimtab_gateway_job_storage_up) == 0
+          for: 5m
+          labels: { severity: critical }
+          annotations:
+            runbook_url: docs/alerts.md#trimtabjobstoragedown
+            summary: The gateway {{ $labels.pod }} cannot read its jobs, so it neither accepts nor runs any.

@@ -158,6 +158,24 @@ CASES = {
         "6m",
         {"namespace": "ops", "pod": "g-0"},
     ),
+    "TrimtabJobQueuePaused": (
+        {gateway("job_queue_paused", cause="outage", pod=pod): "1x60" for pod in ("g-0", "g-1")},
+        {gateway("job_queue_paused", cause="outage"): "1x5 0x55"},
+        "11m",
+        {"namespace": "ops", "policy": "models/m", "cause": "outage"},
+    ),
+    "TrimtabJobStorageFull": (
+        {gateway("job_storage_full"): "1 0 1 1 0 1 0 1 0 1 0"},
+        {gateway("job_storage_full"): "1 0x60"},
+        "6m",
+        {"namespace": "ops"},
+    ),
+    "TrimtabJobStorageDown": (
+        {gateway("job_storage_up"): "0x60"},
+        {gateway("job_storage_up"): "0x3 1x60"},
+        "6m",
+        {"namespace": "ops", "pod": "g-0"},
+    ),
     "TrimtabGatewayBypassed": (
         {bypassed("trimtab-gateway-0"): "0x8 1x50"},
         {bypassed("trimtab-gateway-0"): "0 7x60", bypassed("another-envoy"): "0+1x60"},

@@ -13,11 +13,18 @@ from dataclasses import asdict
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.errors import QueueError
 from trimtab_common.errors import ConfigError, DependencyError, TrimtabError
+from trimtab_common.jobs.operations import MAX_PAGE_JOBS
 from trimtab_common.queue_summary import QueueMeter, QueueSummary
 from trimtab_common.terminal import print_safe
-from trimtab_controller.commands.queue import dead_letters
+from trimtab_controller.commands.queue import dead_letters, jobs
 from trimtab_controller.commands.queue.queues import QueueName, Queues
-from trimtab_controller.commands.queue.text import format_progress, format_running, format_summaries, one_line
+from trimtab_controller.commands.queue.text import (
+    format_progress,
+    format_running,
+    format_states,
+    format_summaries,
+    one_line,
+)
 
 MEASURE_SECONDS = 1.0
 """How long a single report measures throughput. A longer time measures slower queues, and delays the output."""
@@ -38,7 +45,11 @@ def run(arguments: argparse.Namespace, clock: Clock = SYSTEM_CLOCK) -> int:
                 _watch(queues, names, clock, as_json=as_json)
             if not names and (arguments.policy or arguments.queue):
                 raise TrimtabError(queues.describe_none())
-            if arguments.dead_letters:
+            if _is_about_jobs(arguments):
+                return jobs.run(queues, names, arguments)
+            if arguments.pause is not None or arguments.resume:
+                _set_pause(queues, names, arguments)
+            elif arguments.dead_letters:
                 dead_letters.show(queues, names, show_all=arguments.all, payloads=arguments.payloads, as_json=as_json)
             elif arguments.requeue is not None or arguments.purge is not None:
                 ids = arguments.requeue or arguments.purge
@@ -50,15 +61,65 @@ def run(arguments: argparse.Namespace, clock: Clock = SYSTEM_CLOCK) -> int:
     return 0
 
 
+def _has_filter(arguments: argparse.Namespace) -> bool:
+    """Return whether an option selects some of the HTTP jobs."""
+    return any(value is not None for value in (arguments.status, arguments.tenant, arguments.batch))
+
+
+def _is_about_jobs(arguments: argparse.Namespace) -> bool:
+    """Return whether the command is to list or change HTTP jobs."""
+    has_option = any(getattr(arguments, name) is not None for name in (*jobs.ACTIONS, "limit", "after"))
+    return has_option or arguments.list or _has_filter(arguments)
+
+
+def _check_job_options(arguments: argparse.Namespace) -> None:
+    """Raise `ConfigError` for an option that would be ignored, so that more jobs would change than were meant."""
+    others = ("watch", "dead_letters", "requeue", "purge", "pause", "resume")
+    if any(getattr(arguments, name) not in (None, False) for name in others):
+        raise ConfigError("filters and pages apply only to --list, --retry, --cancel and --delete")
+    if "" in (arguments.policy, arguments.tenant, arguments.batch):
+        raise ConfigError("POLICY, --tenant and --batch must not be empty")
+    if arguments.limit is not None and (arguments.all or not 1 <= arguments.limit <= MAX_PAGE_JOBS):
+        raise ConfigError(f"give either a --limit of 1 to {MAX_PAGE_JOBS}, or --all")
+    for name in jobs.ACTIONS:
+        if (ids := getattr(arguments, name)) is None:
+            continue
+        if arguments.limit or arguments.after:
+            raise ConfigError("--limit and --after apply only to --list")
+        selects_many = arguments.all or arguments.status or arguments.batch
+        if (ids and selects_many) or not (ids or selects_many or arguments.tenant):
+            raise ConfigError(f"--{name} needs either ids, or a filter or --all, as in: trimtab queue --{name} ID")
+
+
 def _check_options(arguments: argparse.Namespace) -> None:
     """Raise `ConfigError` for options that do not go together."""
     for flag, ids in (("--requeue", arguments.requeue), ("--purge", arguments.purge)):
         if ids is not None and bool(ids) == arguments.all:
             raise ConfigError(f"{flag} needs either ids or --all, as in: trimtab queue POLICY {flag} ID")
-    if arguments.all and not arguments.dead_letters and arguments.requeue is None and arguments.purge is None:
-        raise ConfigError("--all needs --dead-letters, --requeue or --purge")
+    if _is_about_jobs(arguments):
+        _check_job_options(arguments)
+    elif arguments.all and not arguments.dead_letters and arguments.requeue is None and arguments.purge is None:
+        raise ConfigError("--all needs --list, --retry, --cancel, --delete, --dead-letters, --requeue or --purge")
     if arguments.payloads and not arguments.dead_letters:
         raise ConfigError("--payloads needs --dead-letters")
+
+
+def _set_pause(queues: Queues, names: list[QueueName], arguments: argparse.Namespace) -> None:
+    """Pause or resume the queues."""
+    if not names:
+        raise TrimtabError(queues.describe_none())
+    if arguments.pause and not arguments.policy and any(queues.is_named(name, arguments.pause) for name in names):
+        raise ConfigError(f"--pause takes a reason; for one service, use: trimtab queue {arguments.pause} --pause")
+    for name in names:
+        if arguments.resume:
+            queues.open(name).resume()
+        else:
+            queues.open(name).pause(arguments.pause)
+    verb = "resumed" if arguments.resume else "paused"
+    if arguments.output == "json":
+        print_safe(json.dumps({verb: [name._asdict() for name in names]}, indent=2))
+    else:
+        print_safe("\n".join(one_line(f"{verb} {name.policy} {name.queue}") for name in names))
 
 
 def _show(queues: Queues, names: list[QueueName], clock: Clock, *, as_json: bool) -> None:
@@ -70,12 +131,16 @@ def _show(queues: Queues, names: list[QueueName], clock: Clock, *, as_json: bool
             meter.summarize(*name, seen)
         clock.sleep(MEASURE_SECONDS)
         readings = [queues.open(name).inspect() for name in names]
-    rows = [(meter.summarize(*name, seen), seen.running) for name, seen in zip(names, readings, strict=True)]
+    rows = [
+        (meter.summarize(*name, seen, queues.count_ended(name)), seen.running)
+        for name, seen in zip(names, readings, strict=True)
+    ]
     if as_json:
         described = [asdict(summary) | {"running_jobs": list(map(asdict, running))} for summary, running in rows]
         print_safe(json.dumps({"queues": described}, indent=2))
     elif rows:
         sections = [format_summaries([summary for summary, _ in rows])]
+        sections += filter(None, (format_states(summary) for summary, _ in rows))
         sections += [format_running(summary, running) for summary, running in rows if running]
         print_safe("\n\n".join(sections))
     else:
@@ -93,7 +158,9 @@ def _watch(queues: Queues, names: list[QueueName], clock: Clock, *, as_json: boo
         try:
             if number % ROUNDS_PER_SCAN == 0:
                 names = queues.find()
-            summaries = [meter.summarize(*name, queues.open(name).inspect()) for name in names]
+            summaries = [
+                meter.summarize(*name, queues.open(name).inspect(), queues.count_ended(name)) for name in names
+            ]
         except (QueueError, DependencyError) as error:
             problem = f"trimtab: {one_line(str(error))}; trying again"
         lines = []

@@ -6,16 +6,17 @@ import base64
 import json
 import sys
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from typing import Any
 
-from trimtab.contract import Keys
+from trimtab.contract import JOBS_QUEUE, Keys
 from trimtab.queue import DeadLetter
 from trimtab_common.errors import ConfigError
+from trimtab_common.jobs.summary import public_id
 from trimtab_common.terminal import print_safe
 from trimtab_controller.clients.redis import redis_errors
+from trimtab_controller.commands.queue import jobs
 from trimtab_controller.commands.queue.queues import QueueName, Queues
-from trimtab_controller.commands.queue.text import one_line
+from trimtab_controller.commands.queue.text import format_time, one_line
 from trimtab_controller.commands.table import table
 
 MAX_LISTED = 100
@@ -67,7 +68,7 @@ def _format_letters(rows: Sequence[dict[str, Any]], with_payloads: bool) -> str:
     header = ["POLICY", "QUEUE", "ID", "DIED (UTC)", "ATTEMPTS", "REASON"] + ["PAYLOAD"] * with_payloads
     lines = []
     for row in rows:
-        died_at = datetime.fromtimestamp(row["died_at"], UTC).strftime("%Y-%m-%d %H:%M:%S")
+        died_at = format_time(row["died_at"])
         payload = row.get("payload", f"({row['payload_bytes']:,} bytes, not text)")
         cells = [row["policy"], row["queue"], row["id"], died_at, str(row["attempts"]), row["reason"], payload]
         lines.append([_shorten(cell) for cell in cells[: len(header)]])
@@ -82,13 +83,20 @@ def _shorten(text: str) -> str:
 def apply(queues: Queues, names: Sequence[QueueName], ids: Sequence[str] | None, *, purge: bool, as_json: bool) -> int:
     """Requeue or purge the given dead letters of one queue, or all of them. Return 1 if any id is no dead letter."""
     matches = {name: found for name in names if (found := _find_ids(queues, name, ids))}
-    if len(matches) > 1:
+    groups = {(queues.find_home(name.policy) or name.policy, name.queue) for name in matches}
+    if len(groups) > 1:  # the queues of one `serve` count as one
         choices = "; ".join(one_line(f"{name.policy} --queue {name.queue}") for name in matches)
         raise ConfigError(f"dead letters match in {len(matches)} queues; choose one of: {choices}")
     count = 0
     for name, found in matches.items():
-        count = queues.open(name).purge(found) if purge else queues.open(name).requeue(found)
-    missing = sorted(set(ids or ()).difference(*matches.values()))
+        if purge:
+            count += queues.open(name).purge(found)
+        elif name.queue == JOBS_QUEUE:
+            count += jobs.requeue(queues, name, found)
+        else:
+            count += queues.open(name).requeue(found)
+    matched = (_list_spellings(queues, name, dead_id) for name, found in matches.items() for dead_id in found)
+    missing = sorted(set(ids or ()).difference(*matched))
     verb = "purged" if purge else "requeued"
     if as_json:
         print_safe(json.dumps({verb: count, "not_found": missing}, indent=2))
@@ -104,4 +112,11 @@ def _find_ids(queues: Queues, name: QueueName, ids: Sequence[str] | None) -> lis
     with redis_errors():
         dead: Any = queues.redis.zrange(Keys(name.policy).queue(name.queue).dead, 0, -1)
     wanted = set(ids or dead)
-    return [dead_id for dead_id in dead if dead_id in wanted]
+    return [dead_id for dead_id in dead if not wanted.isdisjoint(_list_spellings(queues, name, dead_id))]
+
+
+def _list_spellings(queues: Queues, name: QueueName, dead_id: str) -> list[str]:
+    """Return a dead letter's id, and for an HTTP job also the one that its client knows."""
+    if name.queue != JOBS_QUEUE:
+        return [dead_id]
+    return [dead_id, public_id(dead_id, name.policy, is_standalone=bool(queues.find_home(name.policy)))]

@@ -6,14 +6,15 @@ import argparse
 import os
 import re
 import sys
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from trimtab import RequestQueue
+from trimtab import AsyncRequestQueue, RequestQueue
 from trimtab.contract import JOBS_QUEUE, Keys
 from trimtab_common.errors import ConfigError, Denied, PolicyError, TrimtabError
+from trimtab_common.jobs.index import JobIndex, count_ended
 from trimtab_common.policy.default_folder import choose_policy_folder
 from trimtab_common.policy.files import has_policy_files
 from trimtab_common.policy.load import load_paths
@@ -24,6 +25,7 @@ from trimtab_common.terminal import print_safe
 from trimtab_controller.clients.redis import connect, redis_errors
 
 DEFAULT_QUEUE = "model_requests"
+SERVE_HOME = "serve/jobs"
 _COUNTERS_KEY = re.compile(r"trimtab:\{([^{}]+)\}:queue:(.+):counters", re.DOTALL)
 
 
@@ -52,6 +54,7 @@ class Queues:
         self.redis = connect(self.settings)
         closing.callback(self.redis.close)
         self._opened: dict[QueueName, RequestQueue] = {}
+        self._home_by_policy: dict[str, str] = {}
 
     def _read_policy_files(self, is_folder_given: bool) -> set[QueueName]:
         """Return the queues that the policy files declare. Only a folder that the user has named must be valid."""
@@ -69,7 +72,9 @@ class Queues:
 
     def find(self) -> list[QueueName]:
         """Return the selected queues that exist in Redis. If none does, return those that the policy files declare."""
-        existing = [name for name in self._scan() if self._is_selected(name)]
+        names = self._scan()
+        names |= self._read_services_of_serve(names)
+        existing = [name for name in names if self._is_selected(name)]
         return sorted(existing or filter(self._is_selected, self._declared))
 
     def _scan(self) -> set[QueueName]:
@@ -88,11 +93,29 @@ class Queues:
                 keys = [key for key in keys if self.redis.exists(key)]
         return {QueueName(*match.groups()) for key in keys if (match := _COUNTERS_KEY.fullmatch(key))}
 
+    def _read_services_of_serve(self, used: set[QueueName]) -> set[QueueName]:
+        """Return the queues of each `trimtab serve`, which can be paused before their first job, and note its name."""
+        policies = [SERVE_HOME, self._policy or SERVE_HOME, *(name.policy for name in used if name.queue == JOBS_QUEUE)]
+        for home in sorted({f"{policy.partition('/')[0]}/jobs" for policy in policies}):
+            with suppress(Denied), redis_errors():  # a user who may read only one policy's keys
+                members: Any = self.redis.smembers(f"trimtab:{{{home}}}:queues")
+                self._home_by_policy |= dict.fromkeys(members, home)
+        return {QueueName(policy, JOBS_QUEUE) for policy, home in self._home_by_policy.items() if policy != home}
+
+    def find_home(self, policy: str) -> str | None:
+        """Return the name for all queues of the `trimtab serve` that has this service, such as `serve/jobs`."""
+        return self._home_by_policy.get(policy)
+
+    def is_named(self, name: QueueName, text: str) -> bool:
+        """Return whether a text is the name of a queue's policy or of its `serve`, with or without the namespace."""
+        home = self.find_home(name.policy) if name.queue == JOBS_QUEUE else None
+        return any(text in (each, each.partition("/")[2]) for each in (name.policy, home) if each)
+
     def _is_selected(self, name: QueueName) -> bool:
         """Return whether a queue matches the arguments."""
         if self._only_declared and name.policy not in self._declared_policies:
             return False
-        return self._policy in (None, name.policy, name.policy.partition("/")[2]) and self._queue in (None, name.queue)
+        return (self._policy is None or self.is_named(name, self._policy)) and self._queue in (None, name.queue)
 
     def describe_none(self) -> str:
         """Say that no queue matches, and where it was looked for."""
@@ -106,6 +129,21 @@ class Queues:
             client = self._closing.enter_context(self._topology.client(Keys(name.policy).limit))
             self._opened[name] = self._closing.enter_context(RequestQueue(name.policy, client, name=name.queue))
         return self._opened[name]
+
+    def open_index(self, name: QueueName, closing: AsyncExitStack) -> JobIndex:
+        """Return the index of a queue of HTTP jobs."""
+        key = Keys(name.policy).limit
+        client = self._topology.asyncio_client(key)
+        closing.push_async_callback(client.aclose)
+        keeper = closing.enter_context(self._topology.client(key))
+        queue = AsyncRequestQueue(name.policy, client, keeper=keeper, name=name.queue)
+        closing.push_async_callback(queue.close)
+        return JobIndex(queue, client)
+
+    def count_ended(self, name: QueueName) -> dict[str, int]:
+        """Return how many HTTP jobs a queue keeps in each final state. It is empty for a workers' queue."""
+        with redis_errors():
+            return count_ended(self.redis, name.policy) if name.queue == JOBS_QUEUE else {}
 
 
 def _is_given(arguments: argparse.Namespace, setting: str) -> bool:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Any
 
+from trimtab.contract import JOBS_QUEUE
 from trimtab.queue.counters import Running
 from trimtab_common.queue_summary import QueueSummary
 from trimtab_controller.commands.table import table
@@ -69,6 +72,36 @@ def _format_backlog(summary: QueueSummary) -> str:
     return f"{summary.backlog:,} ({parts})" if parts else f"{summary.backlog:,}"
 
 
+def _describe_pauses(summary: QueueSummary) -> list[str]:
+    """Say why jobs are held back."""
+    causes = {"paused": summary.pause_reason, "outage": summary.outage}
+    return [one_line(f"{cause}: {reason}") for cause, reason in causes.items() if reason]
+
+
+def format_states(summary: QueueSummary) -> str:
+    """Format a queue's HTTP jobs by state, and why any are held back. It is empty if there is nothing to say."""
+    lines = _describe_pauses(summary)
+    if summary.queue == JOBS_QUEUE and any(summary.jobs.values()):
+        lines.append(", ".join(f"{count:,} {state}" for state, count in summary.jobs.items()))
+    return "\n  ".join([one_line(f"Jobs in {summary.policy} {summary.queue}:"), *lines]) if lines else ""
+
+
+def format_time(seconds: float) -> str:
+    """Format a Unix time in UTC."""
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S")
+
+
+def format_jobs(jobs: Sequence[Mapping[str, Any]]) -> str:
+    """Format one row for each HTTP job."""
+    header = ("ID", "STATUS", "SERVICE", "TENANT", "CREATED (UTC)", "ATTEMPTS", "ERROR")
+    rows = []
+    for job in jobs:
+        created_at = job["created_at"] and format_time(job["created_at"])
+        cells = (job["id"], job["status"], job["service"], job["tenant"], created_at, job["attempts"], job["error"])
+        rows.append([None if cell is None else one_line(str(cell)) for cell in cells])
+    return table(header, rows)
+
+
 def format_running(summary: QueueSummary, running: Sequence[Running]) -> str:
     """Format the jobs of a queue that have been running the longest."""
     rows = [
@@ -91,6 +124,7 @@ def format_progress(summary: QueueSummary, ended: int, columns: int | None) -> s
     progress = f"{ended:,} of {total:,} ended"
     counts = f"backlog {summary.backlog:,}, running {summary.running:,}, dead letters {summary.dead_letters:,}"
     speed = f"throughput {format_throughput(summary)}, time left {format_time_left(summary)}"
+    speed = ", ".join([speed, *_describe_pauses(summary)])
     if columns is None:
         return f"{name}: {progress}, {counts}, {speed}"
     width = max(10, min(MAX_BAR_COLUMNS, columns - len(progress) - 11))

@@ -198,6 +198,12 @@ function replicasChart(service) {
   return chart({ title: hasBounds ? "Replicas and bounds" : "Replicas", now: replicaCount(service), at: past.at, lines, band: [past.min_replicas, past.max_replicas], steps: true, show: count, caption });
 }
 
+function backlogChart({ past }) {
+  if (!past.queued_jobs.some(Boolean)) return null;
+  const lines = [{ name: "queued jobs", values: past.queued_jobs, kind: "main" }];
+  return chart({ title: "Backlog of jobs", now: `${count(latest(past.queued_jobs))} queued`, at: past.at, lines, show: count });
+}
+
 function inFlightChart(service) {
   const past = service.past, hasLimit = past.limit.some(known), hasWaiting = past.waiting.some(known);
   if (!hasLimit && !hasWaiting && !past.in_flight.some(known)) return null;
@@ -224,7 +230,7 @@ function charts(service) {
   if (!found.length && latencies.length) found.push(chart({ title: "End-to-end latency, mean", now: "no target", at, lines: latencies, show: seconds }));
   found.push(replicasChart(service));
   if (weights.length) found.push(chart({ title: service.written ? "Routing weights" : "Routing weights, if enforced", now: plural(rows.length, "server"), at, lines: weights, show: percent }));
-  found.push(inFlightChart(service));
+  found.push(inFlightChart(service), backlogChart(service));
   if (past.rate.some((value) => value > 0)) found.push(chart({ title: "Requests per second", now: requestRate(service), at, show: count,
     lines: [{ name: "requests", values: past.rate, kind: "main", label: "requests" }, ...(past.errors.some((value) => value > 0) ? [{ name: "errors", values: past.errors, kind: "odd", label: "errors" }] : [])] }));
   if ([...past.refused, ...past.late].some((value) => value > 0)) found.push(chart({ title: "SLO violations at the gateway, per second", now: `${count(service.refused)} refused, ${count(service.late)} late`, at, show: count,

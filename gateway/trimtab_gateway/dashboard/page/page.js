@@ -32,6 +32,7 @@ const FAILURES = {
 };
 const YIELDING = {
   low_priority: ["batch requests", "their priority is low"],
+  job: ["stored jobs", "requests go first"],
   flood: ["requests without a tenant or API key", "has more than its share"],
   new_session: ["new sessions", "running sessions go first"],
   evicted_session: ["evicted sessions", "cached sessions go first"],
@@ -74,7 +75,7 @@ function loadFigures({ servers, queue, window_seconds: windowSeconds }) {
   return [
     figure("requests", count(sum(servers.map((server) => server.requests))), period),
     figure("in flight", count(sum(servers.map((server) => server.in_flight)))),
-    figure("waiting", count(queue.waiting), "", queue.waiting ? "wait" : ""),
+    figure("waiting", count(queue.waiting), queue.waiting_jobs ? `jobs: ${count(queue.waiting_jobs)}` : "", queue.waiting ? "wait" : ""),
     figure("mean wait", seconds(queue.mean_wait_seconds)),
     figure("refused", count(sum(Object.values(queue.refused))), reasons, refusals.some(([reason]) => !BENIGN_REFUSALS.includes(reason)) ? "bad" : ""),
   ];
@@ -214,7 +215,7 @@ function yieldingPanel({ queue, policy }) {
     ["who", "long", (row) => row.tenant || YIELDING[row.reason][0]],
     ["why", "long", (row) => YIELDING[row.reason][1]],
     ["waiting", "n", (row) => count(row.waiting)],
-    ["waiting for", "long", (row) => GATES[row.waits_for] ?? MISSING],
+    ["waiting for", "long", (row) => (row.reason === "job" && row.waits_for === "batch_slots" ? "a free slot" : GATES[row.waits_for] ?? MISSING)],
   ];
   return h("section", { class: "panel" }, h("h2", {}, "Yielding"), tableOf(columns, queue.yielding, `yielding-${policy}`));
 }
@@ -238,7 +239,6 @@ function serviceSection(service) {
     serversPanel(service));
 }
 
-// Replace the page's content, and keep the focus and the tables' scroll positions.
 // A single service is its own summary.
 function fleetPanels({ services, unidentified, tenants }) {
   const sum = (read) => services.reduce((total, service) => total + read(service), 0);
@@ -251,11 +251,51 @@ function fleetPanels({ services, unidentified, tenants }) {
     table([["tenant"], ["input tokens", "n"], ["output tokens", "n"], ["responses without a count", "n"]], tenants.map((row) => [row.tenant, count(row.input), count(row.output), count(row.unmetered)]), "tenants"));
   return [(services.length > 1 || unidentified.length) && summary, unidentified.length && unknown, tenants.length && usage].filter(Boolean);
 }
+
+function backlogCharts({ at, queued }) {
+  const used = Object.entries(queued).filter(([, values]) => values.some(Boolean));
+  const drawn = used.map(([policy, values]) => chart({
+    title: `Backlog of ${policy}`, now: `${count(values.at(-1))} queued`, at, show: rate, lines: [{ name: "queued jobs", values, kind: "main" }],
+  }));
+  return drawn.length ? h("div", { class: "charts" }, drawn) : null;
+}
+
+const dateAndTime = (at) => (known(at) ? `${new Date(at * 1000).toLocaleDateString([], { month: "short", day: "numeric" })} ${clock(at)}` : MISSING);
+const BATCH_COLUMNS = [
+  ["batch", "long", (batch) => [batch.id, label([batch.tenant, batch.model].filter(Boolean).join(", "))]],
+  ["status", "", (batch) => batch.status],
+  ["progress", "", (batch) => bar(batch.total ? (batch.completed + batch.failed) / batch.total : null)],
+  ["lines", "n", (batch) => count(batch.total || null)],
+  ["succeeded", "n", (batch) => count(batch.completed)],
+  ["failed", "n", (batch) => h("span", { class: batch.failed > 0 && "bad" }, count(batch.failed))],
+  ["expires", "", (batch) => dateAndTime(batch.expires_at)],
+];
+const FAILURE_COLUMNS = [
+  ["job", "long", (job) => [job.id, label([job.tenant, job.service].filter(Boolean).join(", "))]],
+  ["failed at", "", (job) => dateAndTime(job.finished_at)],
+  ["attempts", "n", (job) => count(job.attempts)],
+  ["error", "long", (job) => job.error ?? MISSING],
+];
+
+function jobPanels({ jobs, services }) {
+  if (!jobs) return [];
+  const panel = (title, columns, rows, id) => rows.length && h("section", { class: "panel" }, h("h2", {}, title), tableOf(columns, rows, id));
+  const fullReason = jobs.storage?.full_reason;
+  return [
+    fullReason && h("ul", { class: "notes" }, h("li", { class: "bad" }, `New jobs are refused: ${fullReason}. Delete results or files.`)),
+    queuesPanel(jobs, true, Object.fromEntries(services.map(({ policy, queue }) => [policy, queue.waiting_jobs]))),
+    backlogCharts(jobs.history),
+    panel("Batches", BATCH_COLUMNS, jobs.batches, "batches"),
+    panel("Recent failures", FAILURE_COLUMNS, jobs.failures, "job-failures"),
+  ];
+}
+
+// Replace the page's content, and keep the focus and the tables' scroll positions.
 function draw(data) {
-  const { services, jobs } = data;
+  const { services } = data;
   const focusedId = document.activeElement?.id;
   const scrolled = [...main.querySelectorAll(".scroll")].map((box) => [box.id, box.scrollLeft]);
-  const panels = [...fleetPanels(data), jobs && queuesPanel(jobs, true)].filter(Boolean);
+  const panels = [...fleetPanels(data), ...jobPanels(data)].filter(Boolean);
   main.replaceChildren(...(panels.length ? [h("article", { class: "stack" }, panels)] : []), ...(services.length ? services.map(serviceSection) : [h("p", {}, "This gateway has no services.")]));
   for (const [id, left] of scrolled) document.getElementById(id)?.scrollTo(left, 0);
   if (focusedId) document.getElementById(focusedId)?.focus({ preventScroll: true });

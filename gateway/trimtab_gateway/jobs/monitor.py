@@ -1,0 +1,65 @@
+"""Reads the queues, batches, failures and storage for the picker's dashboard and metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import asdict
+from typing import Any
+
+from redis import RedisError
+
+from trimtab.contract import JOBS_QUEUE
+from trimtab.errors import QueueError
+from trimtab_common.jobs.operations import JobFilter, JobOperations
+from trimtab_common.queue_summary import QueueMeter
+from trimtab_gateway.jobs.batches.store import BatchStore
+from trimtab_gateway.jobs.formats import UnknownFormat
+from trimtab_gateway.jobs.options import JobOptions
+from trimtab_gateway.jobs.storage import Storage
+
+MAX_FAILURES = 10
+"""The failed jobs on the dashboard. More would push the services off the screen."""
+
+
+class JobMonitor:
+    """Reads Redis directly, so that the figures do not depend on the jobs process."""
+
+    def __init__(self, options: JobOptions, storage: Storage) -> None:
+        self._options = options
+        self._storage = storage
+        self._batches = BatchStore(storage, options.keep_seconds)
+        self._meter = QueueMeter()
+        self._owners = None if options.has_api_keys or options.state_dir else ("",)  # see `caller_of`
+
+    async def read(self, policies: Iterable[str]) -> dict[str, Any]:
+        """Describe the jobs of these policies, or all those of `serve`, as JSON. May raise `QueueError`."""
+        try:
+            if self._options.is_standalone:
+                policies = await self._storage.list_queues()
+            return await self._read(sorted(policies))
+        except (RedisError, UnknownFormat) as error:
+            raise QueueError(str(error) or "Redis does not answer") from error
+
+    async def _read(self, policies: list[str]) -> dict[str, Any]:
+        """Take one reading."""
+        indexes = {policy: self._storage.index(policy) for policy in policies}
+        queues = []
+        for policy, index in indexes.items():
+            seen = await index.queue.inspect()
+            if seen.counters.arrivals or policy != self._options.home:  # that queue is no service's
+                summary = self._meter.summarize(policy, JOBS_QUEUE, seen, await index.count_ended())
+                queues.append({**asdict(summary), "outcomes": await index.count_outcomes()})
+        operations = JobOperations(indexes, indexes if self._options.is_standalone else (), self._owners)
+        page = await operations.read_page(JobFilter(states=("failed",)), MAX_FAILURES)
+        failures = [operations.describe(*row) for row in page.rows]
+        for job in failures:
+            if job["tenant"] and not self._options.is_standalone:  # any pod can read this, and errors quote inputs
+                job["error"] = f"status {job['status_code']}" if job["status_code"] else "no response"
+        batches: list[dict[str, Any]] = []
+        usage = await self._storage.read_usage()
+        return {
+            "queues": queues,
+            "failures": failures,
+            "batches": [batch for batch in batches if self._owners is None or not batch["tenant"]],
+            "storage": {**asdict(usage), "full_reason": usage.full_reason},
+        }

@@ -1,0 +1,342 @@
+"""Jobs can be listed and changed by those who cover them, and by nobody else."""
+
+import asyncio
+import json
+import random
+
+import pytest
+from support.job_desk import ADMIN, BLUE, RED, WITHOUT_ROLES, open_desk
+
+from trimtab._clock import SYSTEM_CLOCK
+from trimtab.queue import Request
+from trimtab_common.jobs.summary import STATES
+from trimtab_controller.cli import main
+from trimtab_gateway.jobs.index_upkeep import STEP_SECONDS, IndexUpkeep
+
+OLD_JOB = f"job_{1:032x}"
+
+
+@pytest.fixture
+def play(virtual_redis):
+    """Run a coroutine function with a `JobDesk`, and return its result."""
+
+    async def run(scene, options):
+        async with open_desk(virtual_redis.url, **options) as desk:
+            return await scene(desk)
+
+    return lambda scene, **options: asyncio.run(run(scene, options))
+
+
+@pytest.fixture
+def command(virtual_redis, capsys, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(SYSTEM_CLOCK, "sleep", lambda _: None)
+    return lambda line: (main(["queue", *line.split(), f"--redis-url={virtual_redis.url}"]), capsys.readouterr().out)
+
+
+async def fill(desk):
+    """Give the tenant `red` jobs in several states, and return their ids."""
+    ids = {"succeeded": await desk.submit()}
+    await desk.end()
+    ids["failed"] = await desk.submit()
+    await desk.end(500)
+    ids["queued"] = await desk.submit(model="b")
+    (ids["line"],) = await desk.add_lines(1)
+    await desk.record_endings()
+    return ids
+
+
+async def keep_up(upkeep, clock):
+    for _ in range(3):
+        clock.advance(STEP_SECONDS)
+        while await upkeep.step():
+            pass
+
+
+CALLS = [
+    *("GET ", "GET ?tenant=red", "GET ?status=failed", "GET ?service=b", "GET ?batch=batch_1"),
+    *("GET /{queued}", "GET /{queued}?tenant=red", "GET /{line}", "GET /{succeeded}/result?tenant=red"),
+    *("DELETE /{queued}", "DELETE /{succeeded}?tenant=red", "DELETE /{line}", "DELETE ?status=succeeded"),
+    *("POST /{failed}/retry", "POST /{queued}/cancel", "POST /retry?all=true", "POST /retry?tenant=red"),
+    *("POST /cancel?all=true", "POST /cancel?batch=batch_1", "POST /cancel?batch=batch_1&tenant=red"),
+]
+
+
+@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize(
+    ("caller", "is_allowed"),
+    [(RED, True), (ADMIN, True), (BLUE, False), (WITHOUT_ROLES, False), (ADMIN | BLUE, False), ({}, False)],
+    ids=["owner", "admin", "other tenant", "file without roles", "claims to be admin", "no keys on a shared Redis"],
+)
+def test_only_the_owner_and_an_admin_see_or_change_a_job(play, caller, is_allowed, call):
+    ids = play(fill)
+    before = play(lambda desk: desk.states())
+    status, document = play(lambda desk: desk.call(call.format(**ids), caller), has_api_keys=bool(caller))
+    has_changed = play(lambda desk: desk.states()) != before
+    assert has_changed == (is_allowed and not call.startswith("GET"))
+    assert status == (404 if "{" in call and not is_allowed else 200)
+    assert not document.get("skipped")
+    if "data" in document:
+        assert bool(document["data"]) == is_allowed
+
+
+def test_removing_the_keys_of_a_private_redis_hides_no_job(play, tmp_path):
+    ids = play(fill)
+    states = play(lambda desk: desk.states(caller={}), has_api_keys=False, state_dir=str(tmp_path))
+    assert set(states) == set(ids.values())
+
+
+@pytest.mark.parametrize(("caller", "status"), [(ADMIN, 200), (WITHOUT_ROLES, 200), (RED, 404)], ids=str)
+def test_jobs_from_before_the_keys_belong_to_the_operators(play, caller, status):
+    job = play(lambda desk: desk.submit({}), has_api_keys=False)
+    assert play(lambda desk: desk.call(f"GET /{job}", caller))[0] == status
+
+
+def test_only_an_operator_pauses_a_queue_and_no_other_is_affected(play):
+    @play
+    async def _(desk):
+        await desk.submit()
+        for call in ("POST /pause", "POST /resume", "GET /queues"):
+            assert (await desk.call(call, BLUE))[0] == 403
+        await desk.call("POST /pause?service=a&reason=new+drivers")
+        _, document = await desk.call("GET /queues")
+        assert [queue["pause_reason"] for queue in document["queues"]] == ["new drivers", ""]
+        await desk.end()
+        assert not await desk.states("status=succeeded")
+        await desk.call("POST /resume?service=serve/jobs")
+        await desk.end()
+        assert await desk.states("status=succeeded")
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        *("DELETE ", "DELETE ?all=false", "DELETE ?tenant=", "DELETE ?status=queued&tennant=blue"),
+        *("DELETE ?status=queued,failed", "DELETE ?status=", "POST /cancel?tenant=red&tenant=blue"),
+        *("POST /cancel?service=typo", "POST /cancel?all=true&limit=1", "POST /retry?status=succeeded"),
+        *("GET ?limit=0", "GET ?limit=²", "GET ?after=é", "GET ?status=done", "POST /pause?tenant=red"),
+    ],
+)
+def test_a_mistaken_selection_is_refused_and_changes_nothing(play, call):
+    @play
+    async def _(desk):
+        await fill(desk)
+        before = await desk.states()
+        assert (await desk.call(call))[0] == 400
+        assert (await desk.call("POST /cancel?all=true", json={"tenant": "blue"}))[0] == 400
+        assert await desk.states() == before
+
+
+def test_an_idempotency_key_holds_across_queues_and_within_one_tenant(play):
+    @play
+    async def _(desk):
+        job = await desk.submit(key="k")
+        assert await desk.submit(model="b", key="k") == "idempotency_key_reused"
+        await desk.call(f"DELETE /{job}", RED)
+        assert await desk.submit(model="b", key="k") == job
+        assert await desk.states() == await desk.states("service=b") == {job: "queued"}
+        assert await desk.submit(BLUE, key="k") == job
+        assert (await desk.call(f"DELETE /{job}"))[1]["error"]["code"] == "ambiguous_job"
+        assert (await desk.call(f"GET /{job}?tenant=blue"))[1]["result_url"].endswith("?tenant=blue")
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [('inline; filename="a;b.html"', 'attachment; filename="a;b.html"'), ("filename=a", "attachment;filename=a")],
+    ids=["inline", "no type"],
+)
+def test_a_failed_jobs_result_is_an_attachment_with_the_servers_headers(play, given, expected):
+    @play
+    async def _(desk):
+        job = await desk.submit()
+        await desk.end(500, headers={"content-disposition": given, "X-Seed": "4", "Access-Control-Allow-Origin": "*"})
+        async with desk.client.get(f"/trimtab/jobs/{job}/result", headers=RED) as response:
+            assert (response.status, response.headers["X-Seed"]) == (500, "4")
+            assert response.headers.getall("Content-Disposition") == [expected]
+            assert "Access-Control-Allow-Origin" not in response.headers
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_each_list_agrees_with_the_jobs_whether_or_not_their_ends_are_recorded(play, clock, seed):
+    draw = random.Random(seed)
+
+    async def scene(desk):
+        ids = []
+        for _ in range(30):
+            clock.advance(0.001)
+            ids.insert(0, await desk.submit(draw.choice([RED, BLUE]), draw.choice("ab")))
+            await draw.choice(
+                [
+                    lambda: desk.end(draw.choice([200, 500]), 2, draw.choice("ab")),
+                    lambda: desk.call(draw.choice([f"DELETE /{draw.choice(ids)}", "POST /retry?tenant=red"])),
+                    desk.record_endings,
+                ]
+            )()
+        await desk.end(500, model="b")
+        await desk.step(2)
+        jobs = [job for status, job in [await desk.call(f"GET /{each}") for each in ids] if status == 200]
+        assert (await desk.call("GET "))[1]["data"] == jobs
+        for state in STATES:
+            for name, value in (("status", state), ("tenant", "red"), ("service", "serve/b")):
+                expected = [job["id"] for job in jobs if job["status"] == state and job[name] == value]
+                assert list(await desk.states(f"status={state}&{name}={value}&limit=2")) == expected
+
+    play(scene, is_standalone=seed % 2 == 0)
+
+
+def test_a_page_costs_redis_the_same_with_many_more_jobs(play):
+    queries = ["", "tenant=red", "tenant=nobody", "batch=batch_1", "service=b", *(f"status={each}" for each in STATES)]
+
+    async def count_work(desk, query):
+        await desk.states("status=expired&batch=batch_1")  # opens the connections
+        await desk.storage.redis.config_resetstat()
+        await desk.call(f"GET ?limit=10&{query}")
+        sent_bytes = (await desk.storage.redis.info("stats"))["total_net_output_bytes"]
+        commands = await desk.storage.redis.info("commandstats")
+        return sum(each["calls"] for each in commands.values()), sent_bytes
+
+    @play
+    async def _(desk):
+        await desk.add_lines(60)
+        await desk.end(500, count=20)
+        await desk.record_endings()
+        few = [await count_work(desk, query) for query in queries]
+        await desk.add_lines(5000, "batch_2", "tan")
+        for query, (commands, sent_bytes) in zip(queries, few, strict=True):
+            more_commands, more_bytes = await count_work(desk, query)
+            assert more_commands <= commands, query
+            assert more_bytes <= 1.2 * sent_bytes, query  # ids and positions have more digits
+
+
+def test_listing_cancelling_and_erasing_work_while_redis_is_full(play):
+    @play
+    async def _(desk):
+        await fill(desk)
+        await desk.storage.redis.config_set("maxmemory", 1)
+        try:
+            assert await desk.submit() == "queue_full"
+            assert (await desk.call("DELETE ?service=b"))[1] == {"cancelled": 1, "skipped": 0}
+            assert (await desk.call("DELETE ?status=Succeeded, failed,canceled"))[1] == {"deleted": 3, "skipped": 0}
+            assert await desk.states() == {"batch_1.0": "queued"}
+        finally:
+            await desk.storage.redis.config_set("maxmemory", 0)
+
+
+def test_a_line_is_final_and_stays_listed_until_its_batch_is_forgotten(play, clock):
+    @play
+    async def _(desk):
+        ids = await desk.add_lines(600)
+        await desk.end(500)
+        assert (await desk.call("POST /retry?batch=batch_1"))[1] == {"retried": 0, "skipped": 1}
+        assert (await desk.call("POST /cancel?batch=batch_1"))[1] == {"cancelled": 599, "skipped": 0}
+        await desk.record_endings()
+        await desk.queue.delete_many(ids)
+        await keep_up(IndexUpkeep(desk.storage, "serve/a", clock), clock)
+        assert (await desk.call(f"GET /{ids[0]}"))[1]["error"] == "CUDA error"
+        assert (await desk.call(f"GET /{ids[0]}/result"))[1]["error"]["code"] == "batch_line"
+        await desk.index.forget_batch("batch_1")
+        assert not await desk.states()
+        assert await desk.index.count_outcomes() == {"succeeded": 0, "failed": 1, "cancelled": 599, "expired": 0}
+
+
+def test_entries_expire_with_their_jobs(play, clock):
+    @play
+    async def _(desk):
+        await desk.submit()
+        await desk.add_lines(450)
+        await desk.end(count=500)
+        await desk.record_endings()
+        clock.advance(2 * 86_400)
+        assert not await desk.states()
+        await keep_up(IndexUpkeep(desk.storage, "serve/a", clock), clock)
+        keys = await desk.storage.redis.keys("*:index:*")
+        assert {key.rpartition(b":")[2] for key in keys} == {b"owners", b"progress"}
+
+
+def test_the_index_follows_a_gateway_that_knows_none(play, clock):
+    @play
+    async def _(desk):
+        upkeep = IndexUpkeep(desk.storage, "serve/a", clock)
+        await desk.submit(BLUE)
+        await desk.end()
+        await keep_up(upkeep, clock)
+        await desk.storage.redis.hset(desk.storage.key("batch", "batch_1"), "owner", '"red"')
+        await desk.queue.enqueue_many([Request(b"{}", f"{OLD_JOB}@red"), Request(b"{}", "batch_1.1")])
+        await desk.end(500, reason=None)
+        await keep_up(upkeep, clock)
+        assert await desk.states(caller=RED) == {OLD_JOB: "failed", "batch_1.1": "queued"}
+        for status, state in ((500, "failed"), (200, "succeeded")):
+            await desk.queue.requeue(["batch_1.1"])
+            await desk.end(status)
+            await desk.storage.acknowledge("serve/a", ["batch_1.1"])
+            await keep_up(upkeep, clock)
+            assert await desk.states(f"batch=batch_1&status={state}")
+
+
+def test_an_interrupted_backfill_is_completed_once(play, clock, monkeypatch):
+    @play
+    async def _(desk):
+        async def refresh_and_die(*arguments):
+            monkeypatch.undo()
+            await desk.index.refresh(*arguments)
+            raise InterruptedError
+
+        for start in (0, 300):
+            await desk.queue.enqueue_many(Request(b"{}", f"job_{start + number:032x}") for number in range(300))
+        monkeypatch.setattr(desk.index, "refresh", refresh_and_die)
+        with pytest.raises(InterruptedError):
+            await IndexUpkeep(desk.storage, "serve/a", clock).step()
+        await IndexUpkeep(desk.storage, "serve/a", clock).step()
+        assert len(await desk.states()) == 600
+        await desk.storage.redis.config_resetstat()
+        await desk.submit()
+        await keep_up(IndexUpkeep(desk.storage, "serve/a", clock), clock)
+        assert "cmdstat_hkeys" not in await desk.storage.redis.info("commandstats")
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "changes"),
+    [
+        ("serve/jobs --retry --all", 0, {"failed": "queued"}),
+        ("serve/jobs --queue http_jobs --requeue {failed}@red", 0, {"failed": "queued"}),
+        ("jobs --requeue {failed}", 0, {"failed": "queued"}),
+        ("--retry /trimtab/jobs/{failed} {succeeded}", 1, {"failed": "queued"}),
+        ("b --cancel --tenant red", 0, {"queued": "cancelled"}),
+        ("--cancel --batch batch_1", 0, {"line": "cancelled"}),
+        ("--delete --failed", 0, {"failed": None}),
+        ("--cancel {queued} --tenant blue", 1, {}),
+        ("--cancel", 2, {}),
+        ("--cancel --tenant=", 2, {}),
+        ("--cancel --tenant red --limit 1", 2, {}),
+        ("--requeue --all --tenant blue", 2, {}),
+        ("--pause --tenant blue", 2, {}),
+        ("--pause serve/a", 2, {}),
+        ("--status done", 2, {}),
+    ],
+    ids=str,
+)
+def test_the_command_changes_only_the_selected_jobs(play, command, line, code, changes):
+    ids = play(fill)
+    before = play(lambda desk: desk.states())
+    assert command(line.format(**ids))[0] == code
+    after = {job["id"]: job["status"] for job in json.loads(command("--list -o json")[1])["jobs"]}
+    assert {name: after.get(each) for name, each in ids.items() if after.get(each) != before[each]} == changes
+
+
+def test_the_command_covers_all_queues_of_serve_and_keeps_errors_as_text(play, command):
+    @play
+    async def _(desk):
+        for model in "ab":
+            await desk.submit(model=model)
+            await desk.end(500, model=model, reason="one\ntwo \x1b[2J")
+        await desk.record_endings()
+
+    _, text = command("serve/jobs --failed")
+    assert (len(text.splitlines()), "\x1b" in text) == (3, False)
+    cursor = command("--limit 1")[1].split()[-1]
+    assert len(command(f"--after {cursor}")[1].splitlines()) == 2
+    command("serve/jobs --pause drivers")
+    assert command("")[1].count("paused: drivers\n  0 queued, 0 running, 0 succeeded, 1 failed") == 2
+    command("--resume")
+    assert "paused" not in command("")[1]
+    assert command("serve/jobs --requeue --all") == (0, "requeued 2 dead letters\n")
