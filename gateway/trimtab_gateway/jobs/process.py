@@ -15,13 +15,15 @@ from pathlib import Path
 import uvloop
 from aiohttp import web
 
+from trimtab.errors import QueueFull
 from trimtab_common.logs import configure
 from trimtab_gateway.jobs.api import JobApi
 from trimtab_gateway.jobs.availability import Availability
 from trimtab_gateway.jobs.batches.api import BatchApi
+from trimtab_gateway.jobs.batches.contents import Contents
 from trimtab_gateway.jobs.batches.runner import BatchRunner
 from trimtab_gateway.jobs.batches.store import BATCH_PREFIX, BatchStore
-from trimtab_gateway.jobs.errors import translate_errors
+from trimtab_gateway.jobs.errors import ApiError, translate_errors
 from trimtab_gateway.jobs.formats import UnknownFormat
 from trimtab_gateway.jobs.forwarder import Forwarder
 from trimtab_gateway.jobs.gateway import Gateway
@@ -52,7 +54,9 @@ class JobService:
         self._gateway = Gateway(options, self._storage)
         self._webhooks = Webhooks(options, self._storage)
         self._batch_store = BatchStore(self._storage, options.keep_seconds)
-        self._batches = BatchRunner(self._batch_store, self._storage, self._gateway)
+        contents = Contents(self._batch_store, self._storage)
+        self._batches = BatchRunner(self._batch_store, contents, self._storage, self._gateway, self._webhooks)
+        self._batch_api = BatchApi(options, self._batch_store, contents, self._gateway, self._webhooks)
         self._forwarders: dict[str, Forwarder] = {}
         self._loops: list[asyncio.Task[None]] = []
         self._group = asyncio.TaskGroup()
@@ -95,7 +99,7 @@ class JobService:
         """Start the HTTP server."""
         app = web.Application(middlewares=[translate_errors, self._availability.guard])
         app.on_response_prepare.append(_add_safe_headers)
-        app.add_routes(BatchApi(self._options, self._batch_store, self._gateway).routes())
+        app.add_routes(self._batch_api.routes())
         app.add_routes(JobApi(self._options, self._storage, self._gateway, self._webhooks, self._stop).routes())
         runner = web.AppRunner(app, access_log=None, auto_decompress=False, max_line_size=65_536, max_field_size=65_536)
         await runner.setup()
@@ -117,10 +121,10 @@ class JobService:
     async def _pass_on_endings(self, policy: str) -> bool:
         """Pass ended jobs to the index, batches and webhooks, and return whether there may be more. It is repeatable.
 
-        What a later release has stored is left for a gateway that can read it, and does not hold up the rest.
+        What a later release has stored, or what needs room in Redis, is left for later and does not hold up the rest.
         """
         ids = await self._storage.find_ended(policy, ENDINGS_PER_STEP)
-        await self._storage.index(policy).refresh(ids)
+        await self._storage.index(policy).refresh(each for each in ids if not each.startswith(BATCH_PREFIX))
         passed_on = []
         errors = []
         for group_id, job_ids in _group_by_batch(ids).items():
@@ -129,7 +133,7 @@ class JobService:
                     await self._batches.collect(policy, group_id, job_ids)
                 else:
                     await self._webhooks.announce(policy, group_id)
-            except UnknownFormat as error:
+            except (UnknownFormat, QueueFull, ApiError) as error:
                 errors.append(error)
             else:
                 passed_on += job_ids

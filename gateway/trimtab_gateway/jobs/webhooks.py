@@ -1,4 +1,4 @@
-"""Reports the end of a job to a URL, as specified by Standard Webhooks (standardwebhooks.com)."""
+"""Reports the end of a job or batch to a URL, as specified by Standard Webhooks (standardwebhooks.com)."""
 
 from __future__ import annotations
 
@@ -11,19 +11,21 @@ from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from hashlib import sha256
 from http import HTTPStatus
+from typing import Any
 
 import aiohttp
 
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab.errors import IdReused, QueueFull
 from trimtab.queue import Job, Reject, Retry
-from trimtab_gateway.jobs.errors import invalid
+from trimtab_gateway.jobs.errors import ApiError, invalid
 from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, StoredRequest, UnknownFormat, to_json
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.status import PENDING_STATES, describe_job
 from trimtab_gateway.jobs.storage import Storage
 from trimtab_gateway.jobs.webhook_urls import is_allowed, parse_url
 
+WEBHOOK_HEADER = "x-trimtab-webhook"
 QUEUE_NAME = "webhooks"
 RETRY_DELAYS_SECONDS = (1, 5, 30, 120, 600, 1800, 7200, 18_000, 36_000)
 """They add up to 18 hours, so the result still exists at the last attempt."""
@@ -72,34 +74,53 @@ class Webhooks:
     async def follow(self, policy: str, queue_id: str, public_id: str, url: str) -> AsyncIterator[None]:
         """Subscribe a URL to the job that the block enqueues. That comes first, because a job may end at once."""
         key = self._storage.key("webhook", policy, queue_id)
-        is_new = await self._storage.redis.set(key, to_json([public_id, url]), nx=True, ex=SUBSCRIPTION_SECONDS)
-        await self._storage.follow(policy, queue_id)
+        subscription = to_json([public_id, url])
+        is_new = await self._storage.redis.set(key, subscription, nx=True, ex=SUBSCRIPTION_SECONDS)
         try:
             yield
-        except (IdReused, QueueFull):
+        except (IdReused, QueueFull, ApiError):
             if is_new:
-                await self._storage.unfollow(policy, queue_id)
                 await self._storage.redis.delete(key)
             raise
-        if await self.announce(policy, queue_id):  # a repeated submission of a job that has ended
-            await self._storage.unfollow(policy, queue_id)
+        if not is_new:  # a failed job may start again with another URL
+            await self._storage.redis.set(key, subscription, xx=True, ex=SUBSCRIPTION_SECONDS)
+        await self.announce(policy, queue_id)  # a repeated submission of a job that has ended
 
-    async def announce(self, policy: str, queue_id: str) -> bool:
-        """Enqueue the call for a job, and return whether it has ended. Repeating this enqueues no second call."""
-        (status,) = await self._storage.jobs(policy).statuses([queue_id], result_bytes=RESULT_HEAD_BYTES)
-        if status is not None and status.state in PENDING_STATES:
-            return False
+    async def announce(self, policy: str, queue_id: str) -> None:
+        """Enqueue the call for a job if it has ended and has a webhook. Repeating this enqueues no second call."""
         key = self._storage.key("webhook", policy, queue_id)
-        if status is not None and (subscription := await self._storage.redis.get(key)):
+        subscription = await self._storage.redis.get(key)
+        if subscription is None:
+            return
+        queue = self._storage.jobs(policy)
+        (status,) = await queue.statuses([queue_id], result_bytes=RESULT_HEAD_BYTES)
+        if status is not None:
+            if status.state in PENDING_STATES:
+                return
             public_id, url = json.loads(subscription)
+            ended_at = status.finished_at or SYSTEM_CLOCK.time()
             job = describe_job(public_id, status)
-            ended_at = datetime.fromtimestamp(status.finished_at or SYSTEM_CLOCK.time(), UTC).isoformat()
-            event = {"type": f"job.{job['status']}", "timestamp": ended_at, "data": job}
-            message_id = "msg_" + sha256(to_json([policy, queue_id, status.enqueued_at])).hexdigest()[:32]
-            with suppress(IdReused):
-                await self._queue.enqueue(StoredRequest(url, {}, to_json(event)).pack(), id=message_id)
+            await self.send(url, "job", job, ended_at, [policy, queue_id, status.enqueued_at])
+            if status.state == "failed":  # a retry is announced too
+                await self._storage.redis.expire(
+                    key, int(queue.settings.dead_letter_ttl_seconds + self._options.keep_seconds)
+                )
+                return
         await self._storage.redis.delete(key)
-        return True
+
+    async def send(self, url: str, kind: str, subject: dict[str, Any], ended_at: float, identity: object) -> None:
+        """Enqueue the call for a job or batch that has ended, once for each `identity`. May raise `QueueFull`."""
+        message_id = "msg_" + sha256(to_json(identity)).hexdigest()[:32]
+        event = {
+            "type": f"{kind}.{subject['status']}",
+            "timestamp": datetime.fromtimestamp(ended_at, UTC).isoformat(),
+            "data": subject,
+            "id": message_id,  # from here on, the fields of OpenAI's events
+            "object": "event",
+            "created_at": int(ended_at),
+        }
+        with suppress(IdReused):
+            await self._queue.enqueue(StoredRequest(url, {}, to_json(event)).pack(), id=message_id)
 
     async def deliver(self, stop: asyncio.Event) -> None:
         """Make the calls until stopped. A gateway without webhooks leaves them to the others."""

@@ -12,7 +12,7 @@ import pytest
 import redis
 import requests
 from support.eventually import PATIENCE_SECONDS, eventually
-from support.job_server import error_of, jsonl
+from support.job_server import JobServer, error_of, jsonl
 
 from lab.redis import RedisServer
 from trimtab.contract import JOBS_QUEUE
@@ -57,6 +57,26 @@ def test_each_line_gets_its_own_response_in_the_output_or_the_error_file(sdk):
     assert lines_of(sdk, batch.error_file_id)["line-7"]["response"]["status_code"] == 422
     with pytest.raises(openai.ConflictError):
         sdk.batches.cancel(batch.id)
+
+
+def test_a_batch_of_two_services_honours_the_sdks_options(serve, server, connect, stack, tmp_path):
+    secret = "whsec_" + "a" * 44
+    (tmp_path / "secret").write_text(secret)
+    urls = [stack.enter_context(JobServer(model=model)).url for model in "ab"]
+    sdk = connect(serve(*urls, f"--jobs-webhook-urls={server.url}", f"--jobs-webhook-secret-file={tmp_path}/secret"))
+    week = {"anchor": "created_at", "seconds": 604_800}
+    bodies = [{"model": model, "input": "é" * 200_000, "usage": {"prompt_tokens": 3}} for model in "ab"]
+    file = sdk.files.create(file=("in.jsonl", jsonl(bodies)), purpose="batch", expires_after=week)
+    options = {"endpoint": "/v1/embeddings", "completion_window": "24h", "output_expires_after": week}
+    headers = {"Idempotency-Key": "friday", "X-Trimtab-Webhook": server.url}
+    batch, repeated = (sdk.batches.create(input_file_id=file.id, extra_headers=headers, **options) for _ in range(2))
+    (call,) = eventually(lambda: server.requests)
+    event = sdk.webhooks.unwrap(call.body, dict(call.headers), secret=secret)
+    assert (event.type, event.data.id, repeated.id) == ("batch.completed", batch.id, batch.id)
+    batch = openai.types.Batch.model_validate(sdk.batches.retrieve(batch.id).model_dump())
+    assert batch.usage.total_tokens == 6
+    assert [line["response"]["body"] for line in lines_of(sdk, batch.output_file_id).values()] == bodies
+    assert [each.expires_at - each.created_at for each in sdk.files.list()] == [604_800] * 2
 
 
 def test_files_are_returned_unchanged_and_listed_in_pages_while_they_are_deleted(serve, server, connect):
@@ -161,7 +181,7 @@ def test_an_invalid_call_gets_an_error_in_openais_format(shared, path, options, 
 
 
 def test_the_manuals_example_runs(shared, tmp_path):
-    page = (Path(__file__).parents[3] / "docs/jobs.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/batches.md").read_text()
     line, program = (re.findall(rf"```{language}\n(.*?)```", page, re.DOTALL)[0] for language in ("json", "python"))
     (tmp_path / "requests.jsonl").write_text(line)
     program = program.replace("http://127.0.0.1:10000", shared.url).replace("sleep(5)", "sleep(0.1)")

@@ -90,7 +90,7 @@ def test_each_policy_has_its_own_queue_and_one_without_the_field_takes_no_jobs(f
     assert client.call("GET", f"/v1/files/{output}/content").text.count('"server":"b"') == 2
     assert client.call("DELETE", f"/v1/files/{output}").ok
     errors = run_batch("model-a", "model-b", "other")["errors"]["data"]
-    assert [(each["line"], each["code"]) for each in errors] == [(2, "mismatched_model"), (3, "model_not_found")]
+    assert [(each["line"], each["code"]) for each in errors] == [(3, "model_not_found")]
     assert len(client.status("/v1/files")["data"]) == 2
     assert "helper process" not in (fleet.folder / "picker.log").read_text()
     assert [entry["object"] for entry in fleet.redis.acl_log(100) if not entry["object"].endswith(":ranking")] == []

@@ -7,8 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_gateway.jobs.batches.lines import BadLine, LineSplitter, format_result, parse_line
-from trimtab_gateway.jobs.formats import StoredResponse
+from trimtab_gateway.jobs.batches.lines import BadLine, LineSplitter, parse_line
+from trimtab_gateway.jobs.batches.output import BodyEncoder, RawLine, result_entry
+from trimtab_gateway.jobs.formats import BodyFile, StoredResponse
 
 
 def split(data, chunk_bytes=1000):
@@ -68,5 +69,34 @@ def test_a_line_keeps_its_body_and_may_spell_its_method_and_url_differently():
     ],
 )
 def test_any_response_becomes_one_output_line(body, expected):
-    (line,) = format_result("id", "mine", StoredResponse(200, {"Content-Type": "a/b"}, body)).splitlines()
+    (line,) = result_entry("id", "mine", StoredResponse(200, {"Content-Type": "a/b"}, body)).data.splitlines()
     assert json.loads(line)["response"]["body"] == expected
+
+
+@given(
+    body=st.binary()
+    | st.text().map(str.encode)
+    | st.builds(
+        lambda value, encoding: json.dumps(value, indent=1, ensure_ascii=False).encode(encoding),
+        st.none() | st.dictionaries(st.text(), st.text() | st.integers()),
+        st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]),
+    ),
+    custom_id=st.text(),
+    chunk_bytes=st.integers(1, 9),
+)
+def test_a_line_that_is_formatted_in_chunks_has_its_announced_size_and_the_same_value(body, custom_id, chunk_bytes):
+    response = StoredResponse(200, {}, body)
+    entry = result_entry("id", custom_id, response, BodyFile("name", len(body)))
+    raw = RawLine.unpack(entry.data)
+    encoder = BodyEncoder(raw.encoding)
+    parts = [encoder.encode(body[start : start + chunk_bytes]) for start in range(0, len(body), chunk_bytes)]
+    line = raw.prefix + b"".join([*parts, encoder.finish()]).decode("ascii") + raw.suffix
+    assert (len(line), len(line.splitlines()), raw.body) == (entry.size, 1, b"")
+    expected = result_entry("id", custom_id, response).data
+    assert json.loads(line, parse_constant=str) == json.loads(expected, parse_constant=str)
+
+
+def test_a_stream_that_failed_is_an_error_and_keeps_its_response():
+    entry = result_entry("id", "mine", StoredResponse(200, {}, b"data: x", "out of memory"))
+    line = json.loads(entry.data)
+    assert (entry.is_success, line["error"]["message"], line["response"]["body"]) == (False, "out of memory", "data: x")

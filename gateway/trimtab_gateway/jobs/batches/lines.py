@@ -1,15 +1,13 @@
-"""Reads the lines of an input file, and writes those of the output files. This module is pure."""
+"""Reads the lines of an input file. This module is pure."""
 
 from __future__ import annotations
 
-import base64
 import codecs
 import io
 import json
 from dataclasses import dataclass
 from typing import Any
 
-from trimtab_gateway.jobs.formats import StoredResponse, to_json
 from trimtab_gateway.jobs.submission import MAX_BODY_BYTES
 
 MAX_CUSTOM_ID_CHARACTERS = 512
@@ -97,26 +95,3 @@ def parse_line(text: str, endpoint: str) -> Line:
     if len(encoded) > MAX_BODY_BYTES:
         raise BadLine("too_large", f"body is larger than {MAX_BODY_BYTES >> 20} MiB.", "body")
     return Line(fields["custom_id"], str(body.get("model", "")), encoded)
-
-
-def format_result(job_id: str, custom_id: Any, response: StoredResponse) -> bytes:
-    """Return the output line for a response. A body that is not text, such as an image, is given in Base64."""
-    body: Any
-    try:
-        body = json.loads(response.body)
-    except (ValueError, RecursionError):
-        try:
-            body = response.body.decode()
-        except UnicodeDecodeError:
-            body = {
-                "content_type": response.headers.get("Content-Type"),
-                "b64": base64.b64encode(response.body).decode(),
-            }
-    result = {"status_code": response.status, "request_id": job_id, "body": body}
-    return to_json({"id": job_id, "custom_id": custom_id, "response": result, "error": None}) + b"\n"
-
-
-def format_error(job_id: str, custom_id: Any, code: str, message: str) -> bytes:
-    """Return the output line for a request that got no response."""
-    error = {"code": code, "message": message}
-    return to_json({"id": job_id, "custom_id": custom_id, "response": None, "error": error}) + b"\n"

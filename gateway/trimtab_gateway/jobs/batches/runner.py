@@ -2,214 +2,200 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from http import HTTPStatus
-from typing import Any
+import logging
+from collections import defaultdict
+from typing import NamedTuple
 
-from trimtab._clock import SYSTEM_CLOCK
-from trimtab.errors import QueueFull
-from trimtab.queue import Request, Status
+from redis.exceptions import OutOfMemoryError
+
+from trimtab.errors import IdReused, QueueFull
+from trimtab.queue import Request
 from trimtab.queue.protocol import MAX_BATCH
-from trimtab_gateway.jobs.batches.lines import BadLine, Line, LineSplitter, format_error, format_result, parse_line
-from trimtab_gateway.jobs.batches.store import BatchStore, Record
+from trimtab_gateway.jobs.batches.collector import CANCELLED, EXPIRED, INPUT_DELETED, Collector, LineError
+from trimtab_gateway.jobs.batches.contents import Contents, InputDeleted
+from trimtab_gateway.jobs.batches.fields import Record, describe_batch
+from trimtab_gateway.jobs.batches.lines import parse_line
+from trimtab_gateway.jobs.batches.store import UNFINISHED, BatchStore, lines_by_queue
+from trimtab_gateway.jobs.batches.validation import Validator, request_for
+from trimtab_gateway.jobs.disk import Work
 from trimtab_gateway.jobs.errors import ApiError, unavailable
-from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse, UnknownFormat, to_json
+from trimtab_gateway.jobs.formats import UnknownFormat, to_json
 from trimtab_gateway.jobs.gateway import Gateway
-from trimtab_gateway.jobs.status import PENDING_STATES
+from trimtab_gateway.jobs.lanes import lane_of
 from trimtab_gateway.jobs.storage import Storage
+from trimtab_gateway.jobs.webhooks import Webhooks
 
-MAX_REPORTED_ERRORS = 100
-RESULTS_PER_STEP = 50
-"""Bounds the memory for results on their way into an output file, and how long that blocks Redis."""
-_STOP_MESSAGES = {
-    "cancelled": "The batch was cancelled before this request had a response.",
-    "expired": "The completion window ended before this request had a response.",
-}
+RETRY_SECONDS = 2.0
+"""The pause of a batch whose step has failed, as on full storage. Each attempt may read its whole input file."""
+
+log = logging.getLogger("gateway")
 
 
-def request_for(batch: Record, body: bytes) -> StoredRequest:
-    """Return the request for a line's body."""
-    return StoredRequest(batch["endpoint"], {**batch["headers"], "content-type": "application/json"}, body)
+class _Failure(NamedTuple):
+    """Why a batch's last step failed, and when it is repeated."""
+
+    message: str
+    retry_at: float
 
 
 class BatchRunner:
-    """Validates batches, enqueues their lines, collects the results, and ends them."""
+    """Validates batches, enqueues their lines, and ends them.
 
-    def __init__(self, store: BatchStore, storage: Storage, gateway: Gateway) -> None:
+    Attributes:
+        collect: records lines whose end their queue has reported.
+    """
+
+    def __init__(
+        self, store: BatchStore, contents: Contents, storage: Storage, gateway: Gateway, webhooks: Webhooks
+    ) -> None:
         self._store = store
+        self._clock = store.clock
+        self._contents = contents
         self._storage = storage
-        self._gateway = gateway
+        self._webhooks = webhooks
+        self._validator = Validator(store, contents, gateway)
+        self._collector = Collector(store, storage)
+        self._failures: dict[str, _Failure] = {}
+        self.collect = self._collector.collect
 
     async def advance_all(self) -> bool:
-        """Take the next step of each batch that has one. One that fails does not hold up the others."""
-        errors = []
+        """Take each batch's next step, and return whether there was one. One that fails does not hold up the others."""
+        failures = {}
+        has_advanced = False
         for batch_id in await self._store.read_active():
+            if (failure := self._failures.get(batch_id)) and self._clock.monotonic() < failure.retry_at:
+                failures[batch_id] = failure
+                continue
             try:
-                await self._advance(batch_id)
-            except (ApiError, UnknownFormat, QueueFull) as error:
-                errors.append(unavailable(f"{batch_id}: {error}"))
-        if errors:
-            raise errors[0]
-        return False
+                has_advanced |= await self._advance(batch_id)
+            except (ApiError, UnknownFormat, QueueFull, IdReused, OutOfMemoryError) as error:
+                failures[batch_id] = _Failure(f"{batch_id}: {error}", self._clock.monotonic() + RETRY_SECONDS)
+        self._failures = failures
+        if failures:
+            raise unavailable(next(iter(failures.values())).message)
+        return has_advanced
 
-    async def _advance(self, batch_id: str) -> None:
-        """Take a batch's next step, unless it only waits for its jobs, or another gateway is working on it."""
+    async def _advance(self, batch_id: str) -> bool:
+        """Take a batch's next step. Return False if it only waits for its jobs, or another gateway is working on it."""
         batch = await self._store.read("batch", batch_id)
         if batch is None:
-            return
-        is_expired = SYSTEM_CLOCK.time() >= batch["expires_at"]
+            await self._store.forget_batch(batch_id)
+            return False
+        if batch["status"] not in UNFINISHED:
+            await self._retire(batch)
+            return False
         is_fed = batch["status"] == "in_progress" and batch["is_enqueued"]
-        if is_fed and not is_expired and await self._store.count_pending(batch_id):
-            return
+        if is_fed and not self._is_expired(batch) and not _is_collected(batch):
+            return False
         async with self._store.lock(batch_id) as is_locked:
-            batch = await self._store.read("batch", batch_id) if is_locked else None
-            if batch is None:
-                return
-            if batch["status"] == "validating":
-                await self._validate(batch)
-            elif batch["status"] == "cancelling":
-                await self._end(batch, "cancelled")
-            elif batch["status"] != "in_progress":
-                return
-            elif batch["completed"] + batch["failed"] == batch["total"]:
-                await self._store.close_batch(batch, "completed")
-            elif is_expired:
-                await self._end(batch, "expired")
-            elif not batch["is_enqueued"]:
-                await self._enqueue(batch)
+            if is_locked and (batch := await self._store.read("batch", batch_id)):
+                await self._take_step(batch)
+        return is_locked
 
-    async def _read_lines(self, batch: Record) -> AsyncIterator[list[tuple[int, str]]]:
-        """Yield the numbered lines of the input file, in groups. Raise `ApiError` if it has been deleted."""
-        splitter = LineSplitter()
-        file = await self._store.get("file", batch["input_file_id"], batch["owner"])
-        async for chunk in self._store.read_chunks(file):
-            lines = splitter.split(chunk)
-            for start in range(0, len(lines), MAX_BATCH):
-                yield lines[start : start + MAX_BATCH]
-        if lines := splitter.split(b""):
-            yield lines
+    def _is_expired(self, batch: Record) -> bool:
+        """Return whether a batch's completion window has ended."""
+        return bool(self._clock.time() >= batch["expires_at"])
+
+    async def _take_step(self, batch: Record) -> None:
+        """Do what a locked batch needs next."""
+        if batch["status"] == "validating":
+            await self._validate(batch)
+        elif batch["status"] == "cancelling":
+            await self._end(batch, "cancelled", CANCELLED)
+        elif batch["status"] != "in_progress":
+            return
+        elif _is_collected(batch) and not batch.get("is_expiring"):
+            await self._store.close_batch(batch, "completed")
+        elif self._is_expired(batch):
+            await self._store.set_fields(batch["id"], "in_progress", is_expiring=True)
+            await self._end(batch, "expired", EXPIRED)
+        elif not batch["is_enqueued"]:
+            await self._enqueue(batch)
 
     async def _validate(self, batch: Record) -> None:
         """Check all lines and register them as pending, or fail the batch with the numbers of the bad ones."""
-        errors: list[dict[str, Any]] = []
-        line_of: dict[str | int, int] = {}  # by custom_id
-        policy_of: dict[str, str] = {}  # by model
         try:
-            async for lines in self._read_lines(batch):
-                pending: list[Any] = []
-                for number, text in lines:
-                    try:
-                        line = parse_line(text, batch["endpoint"])
-                        _check_unique(line, number, line_of)
-                        await self._check_model(batch, line, policy_of)
-                        pending += (number, to_json(line.custom_id))
-                    except BadLine as error:
-                        errors.append(error.describe(number))
-                        if len(errors) == MAX_REPORTED_ERRORS:
-                            return await self._fail(batch, errors)
-                if pending and not await self._store.update(batch["id"], "validating", "register", pending):
-                    return None
-        except ApiError as error:
-            if error.status != HTTPStatus.NOT_FOUND:
+            survey = await self._validator.survey(batch)
+        except ApiError:
+            if not self._is_expired(batch):
                 raise
-            errors = [BadLine("file_not_found", "The input file was deleted.").describe(None)]
-        if errors or not line_of:
-            return await self._fail(batch, errors or [BadLine("empty_file", "The file has no lines.").describe(None)])
-        fields = {
-            "total": len(line_of),
-            "policy": next(iter(policy_of.values())),
-            "in_progress_at": int(SYSTEM_CLOCK.time()),
-        }
-        await self._store.set_fields(batch["id"], "validating", status="in_progress", **fields)
-        return None
-
-    async def _check_model(self, batch: Record, line: Line, policy_of: dict[str, str]) -> None:
-        """Find the queue for a line's model. Raise `BadLine` if there is none, or it is not that of the first line."""
-        if line.model not in policy_of:
-            try:
-                policy_of[line.model] = await self._gateway.find_queue(request_for(batch, line.body))
-            except ApiError as error:
-                if error.status >= HTTPStatus.TOO_MANY_REQUESTS:
-                    raise
-                raise BadLine(error.code, str(error), "body.model") from error
-        if policy_of[line.model] != next(iter(policy_of.values())):
-            raise BadLine("mismatched_model", "all models of a batch must belong to one service.", "body.model")
-
-    async def _fail(self, batch: Record, errors: list[dict[str, Any]]) -> None:
-        """End a batch that is invalid."""
-        if await self._store.set_fields(batch["id"], "validating", errors={"object": "list", "data": errors}):
+            await self._store.close_batch(batch, "expired")
+            return
+        if survey.errors:
+            await self._store.set_fields(batch["id"], "validating", errors={"object": "list", "data": survey.errors})
             await self._store.close_batch(batch, "failed")
+            return
+        pending = [each for name, number in survey.number_by_custom_id.items() for each in (number, to_json(name))]
+        for start in range(0, len(pending), 2 * MAX_BATCH):
+            await self._store.update(batch["id"], "validating", "register", *pending[start : start + 2 * MAX_BATCH])
+        model, policy = next(iter(survey.queue_by_model.items()))
+        fields = {
+            "total": survey.lines_by_queue.total(),
+            "model": model if model and len(survey.queue_by_model) == 1 else None,
+            "policy": policy,
+            "other_queues": {name: queue for name, queue in survey.queue_by_model.items() if queue != policy},
+            "lines_by_queue": survey.lines_by_queue,
+            "in_progress_at": int(self._clock.time()),
+        }
+        if fields["other_queues"]:
+            await self._store.update(batch["id"], "validating", "reserve")
+        await self._store.set_fields(batch["id"], "validating", status="in_progress", **fields)
 
     async def _enqueue(self, batch: Record) -> None:
-        """Enqueue the lines that are not in the queue yet."""
-        policy = batch["policy"]
-        due_seconds = batch["expires_at"] - SYSTEM_CLOCK.time()  # the same for all lines, which keeps their order
+        """Enqueue the lines that are not in a queue yet."""
+        due_seconds = batch["expires_at"] - self._clock.time()  # the same for all lines, which keeps their order
         try:
-            async for lines in self._read_lines(batch):
-                requests = []
-                for number, text in lines:
-                    if number > batch["enqueued_line"]:
-                        payload = request_for(batch, parse_line(text, batch["endpoint"]).body).pack()
-                        requests.append(Request(payload, f"{batch['id']}.{number}", due=due_seconds))
-                if requests:
-                    await self._storage.follow(policy, *(str(request.id) for request in requests))
-                    await self._storage.jobs(policy).enqueue_many(requests)
-                    if not await self._store.set_fields(batch["id"], "in_progress", enqueued_line=lines[-1][0]):
+            async for lines in self._contents.read_lines(batch):
+                if texts := {number: text for number, text in lines if number > batch["enqueued_line"]}:
+                    await self._enqueue_lines(batch, texts, due_seconds)
+                    if not await self._store.set_fields(batch["id"], "in_progress", enqueued_line=max(texts)):
                         return
-        except ApiError:
-            await self._record_all(batch, ("file_not_found", "The input file was deleted before this line was read."))
+        except InputDeleted:
+            await self._collector.collect_all(batch, INPUT_DELETED)
         await self._store.set_fields(batch["id"], "in_progress", is_enqueued=True)
 
-    async def _end(self, batch: Record, status: str) -> None:
+    async def _enqueue_lines(self, batch: Record, texts: dict[int, str], due_seconds: float) -> None:
+        """Put each line into its model's queue, unless an interrupted attempt has already led to its outcome."""
+        requests_by_queue = defaultdict(list)
+        lane_by_model = {}
+        with self._storage.bodies.writing(Work.LINE) as writer:
+            for number in await self._store.read_custom_ids(batch["id"], list(texts)):
+                line = parse_line(texts[number], batch["endpoint"])
+                policy = batch.get("other_queues", {}).get(line.model, batch["policy"])
+                job_id = f"{batch['id']}.{number}"
+                stored = request_for(batch, line.body)
+                if line.model not in lane_by_model:
+                    lane_by_model[line.model] = lane_of(stored, batch["id"])
+                payload = await writer.pack(policy, job_id, stored)
+                request = Request(
+                    payload, job_id, due=due_seconds, lane=lane_by_model[line.model], digest=stored.digest
+                )
+                requests_by_queue[policy].append(request)
+            for policy, requests in requests_by_queue.items():
+                await self._storage.index(policy).enqueue(requests, batch["owner"])
+
+    async def _end(self, batch: Record, status: str, error: LineError) -> None:
         """Cancel a batch's jobs, and publish what it has."""
-        if batch["policy"]:
-            numbers = await self._store.scan_pending(batch["id"])
+        if policies := lines_by_queue(batch):
+            numbers = await self._store.list_pending(batch["id"])
             ids = [f"{batch['id']}.{number}" for number in reversed(numbers)]  # or each cancellation starts the next
-            await self._storage.jobs(batch["policy"]).cancel_many(ids)
-            await self._record_all(batch, (f"batch_{status}", _STOP_MESSAGES[status]))
-        await self._store.close_batch(await self._store.read("batch", batch["id"]) or batch, status)
+            for policy in policies:
+                await self._storage.jobs(policy).cancel_many(ids)
+            await self._collector.collect_all(batch, error)
+            if await self._store.list_pending(batch["id"]):  # another gateway was still enqueueing
+                return
+        await self._store.close_batch(batch, status)
 
-    async def _record_all(self, batch: Record, error: tuple[str, str]) -> None:
-        """Record each pending line whose job has ended or does not exist."""
-        numbers = await self._store.scan_pending(batch["id"])
-        await self._record(batch["policy"], batch["id"], numbers, error)
-
-    async def collect(self, policy: str, batch_id: str, job_ids: list[str]) -> None:
-        """Move the results of a batch's ended jobs into its output files."""
-        numbers = sorted(int(job_id.rpartition(".")[2]) for job_id in job_ids)
-        batch = await self._store.read("batch", batch_id) or {}
-        status = "cancelled" if batch.get("cancelling_at") else "expired"
-        await self._record(policy, batch_id, numbers, (f"batch_{status}", _STOP_MESSAGES[status]))
-
-    async def _record(self, policy: str, batch_id: str, numbers: list[int], error: tuple[str, str]) -> None:
-        """Write the outcomes of these lines, with this error for one that has none, and delete their results."""
-        queue = self._storage.jobs(policy)
-        for start in range(0, len(numbers), RESULTS_PER_STEP):
-            group = numbers[start : start + RESULTS_PER_STEP]
-            ids = [f"{batch_id}.{number}" for number in group]
-            statuses = await queue.statuses(ids, result_bytes=None)
-            custom_ids = await self._store.read_custom_ids(batch_id, group)
-            values: list[Any] = []
-            ended = []
-            for number, job_id, custom_id, status in zip(group, ids, custom_ids, statuses, strict=True):
-                if status is None or status.state not in PENDING_STATES:
-                    ended.append(job_id)
-                    values += (number, *_format_outcome(job_id, custom_id, status, error))
-            await self._store.update(batch_id, "in_progress cancelling", "record", values)
-            await queue.delete_many(ended)
+    async def _retire(self, batch: Record) -> None:
+        """Report a batch's end, and let it expire. While Redis is full, its webhook waits for room."""
+        status = batch["status"]
+        if url := batch.get("webhook"):
+            await self._webhooks.send(url, "batch", describe_batch(batch), batch[f"{status}_at"], batch["id"])
+        await self._store.retire_batch(batch)
+        level = logging.WARNING if batch["failed"] and status != "cancelled" else logging.INFO
+        log.log(level, "jobs: %s %s; %d of %d lines succeeded", batch["id"], status, batch["completed"], batch["total"])
 
 
-def _check_unique(line: Line, number: int, line_of: dict[str | int, int]) -> None:
-    """Note the number of a line's `custom_id`. Raise `BadLine` if an earlier line has it."""
-    if (first := line_of.setdefault(line.custom_id, number)) != number:
-        raise BadLine("duplicate_custom_id", f"line {first} has the same custom_id.", "custom_id")
-
-
-def _format_outcome(job_id: str, custom_id: Any, status: Status | None, error: tuple[str, str]) -> tuple[int, bytes]:
-    """Return 1 if a line has succeeded or else 0, and its output."""
-    if status is not None and status.state == "succeeded":
-        response = StoredResponse.unpack(status.result or b"")
-        return int(response.is_success), format_result(job_id, custom_id, response)
-    if status is not None and status.state == "failed":
-        error = ("request_failed", f"The request failed: {status.reason}.")
-    return 0, format_error(job_id, custom_id, *error)
+def _is_collected(batch: Record) -> bool:
+    """Return whether each line of a validated batch is in an output file."""
+    return bool(batch["completed"] + batch["failed"] == batch["total"])

@@ -1,46 +1,59 @@
-"""Files and batches in Redis. Each is a hash with its version and owner, and a file's content is a list of chunks."""
+"""The records of files and batches in Redis. Only creating one needs free memory.
+
+file:ID, batch:ID            hash: the record. `status` is text, and all other values are JSON
+KIND_index:OWNER, owners     an owner's ids, and the set of the owners
+chunks:FILE, results:FILE    a file's content: a list of chunks, and then a hash of `RawLine`s by their number
+batch_lines:ID               hash: the `custom_id` of each line that is in no output file yet, by its number
+open_batches                 hash: the number of lines of each batch that has a step left
+active_batches               the same, for the batches that a gateway of release 0.6.0 may advance too
+idempotency:KEY              the id that was created with this key
+"""
 
 from __future__ import annotations
 
 import json
+import logging
+import math
 import secrets
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Literal
 
-from trimtab._clock import SYSTEM_CLOCK
-from trimtab_gateway.jobs.errors import not_found
+from redis import ResponseError
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_gateway.jobs.batches.fields import Record
+from trimtab_gateway.jobs.batches.output import Entry
 from trimtab_gateway.jobs.formats import VERSION, UnknownFormat, to_json
 from trimtab_gateway.jobs.storage import Storage
 
 FILE_PREFIX = "file-"
 BATCH_PREFIX = "batch_"
-UPLOAD_SECONDS = 300
-"""How long the chunks of an interrupted upload stay."""
-LOCK_SECONDS = 5
-"""A batch waits this long for a gateway that died while working on it. The lock only prevents duplicate work."""
-OUTPUTS = {"completed": "output", "failed": "error"}
-"""The file for each outcome of a line."""
+UNFINISHED = ("validating", "in_progress", "cancelling")
+IDS_PER_CALL = 100
+"""Read from each index at once. More save round trips in long lists, and are wasted in short ones."""
+OWNER_SEARCH_SECONDS = 60.0
+"""The least time between two searches of all keys for owners that only release 0.6.0 has seen."""
 
 Kind = Literal["file", "batch"]
-Record = dict[str, Any]
-"""A hash. `status` is text, and all other values are JSON."""
+
+log = logging.getLogger("gateway")
 
 
-def new_id(prefix: str) -> str:
-    """Return an id that cannot be guessed, and that sorts by its time of creation."""
-    return f"{prefix}{int(SYSTEM_CLOCK.time() * 1e6):014x}{secrets.token_hex(12)}"
+def output_file_ids(batch_id: str) -> list[str]:
+    """Return the ids of a batch's output file and error file."""
+    return [f"{FILE_PREFIX}{batch_id.removeprefix(BATCH_PREFIX)}{name}" for name in ("output", "error")]
 
 
-def output_file_id(batch_id: str, outcome: str) -> str:
-    """Return the id of a batch's file for the lines with this outcome."""
-    return f"{FILE_PREFIX}{batch_id.removeprefix(BATCH_PREFIX)}{OUTPUTS[outcome]}"
+def lines_by_queue(batch: Record) -> dict[str, int]:
+    """Return the number of a batch's lines in each policy's queue. It is empty until the batch is validated."""
+    return batch.get("lines_by_queue") or ({batch["policy"]: batch["total"]} if batch["policy"] else {})
 
 
-def _encode(record: Record) -> dict[str, bytes | str]:
-    """Return the fields of a hash."""
-    return {name: value if name == "status" else to_json(value) for name, value in record.items()}
+def _encode(record: Record) -> list[bytes | str]:
+    """Return the fields and values of a hash, in turn."""
+    return [each for name, value in record.items() for each in (name, value if name == "status" else to_json(value))]
 
 
 def _decode(fields: dict[bytes, bytes]) -> Record:
@@ -51,154 +64,170 @@ def _decode(fields: dict[bytes, bytes]) -> Record:
 
 
 class BatchStore:
-    """Reads and writes files and batches."""
+    """Reads and writes the records."""
 
-    def __init__(self, storage: Storage, keep_seconds: float) -> None:
+    def __init__(self, storage: Storage, keep_seconds: float, clock: Clock = SYSTEM_CLOCK) -> None:
+        self.clock = clock
         self._redis = storage.redis
         self._key = storage.key
         self._keep_seconds = int(keep_seconds)
-        self._script = self._redis.register_script(Path(__file__).with_name("update.lua").read_bytes())
-        self._active = storage.key("active_batches")
+        self._create_script = self._redis.register_script(Path(__file__).with_name("create.lua").read_bytes())
+        self._update_script = self._redis.register_script(Path(__file__).with_name("update.lua").read_bytes())
+        self._found_owners: set[str] = set()
+        self._search_owners_at = -math.inf
+
+    def new_id(self, prefix: str) -> str:
+        """Return an id that cannot be guessed, and that sorts by its time of creation."""
+        return f"{prefix}{int(self.clock.time() * 1e6):014x}{secrets.token_hex(12)}"
 
     async def read(self, kind: Kind, object_id: str) -> Record | None:
         """Return a file or a batch, or None if there is none."""
         fields = await self._redis.hgetall(self._key(kind, object_id)) if object_id.isascii() else None
         return _decode(fields) if fields else None
 
-    async def get(self, kind: Kind, object_id: str, owner: str) -> Record:
-        """Return an owner's file or batch. Raise `ApiError` if there is none."""
-        record = await self.read(kind, object_id)
-        if record is None or record["owner"] != owner:
-            raise not_found(kind)
-        return record
+    # Lists
 
-    async def scan(self, kind: Kind, owner: str, after: str, *, is_ascending: bool) -> AsyncIterator[Record]:
-        """Yield an owner's files or batches that come after an id. Those that have expired leave the index."""
-        index = self._key(f"{kind}_index", owner)
+    async def scan(
+        self, kind: Kind, owners: Collection[str] | None, after: str, *, is_ascending: bool
+    ) -> AsyncIterator[Record]:
+        """Yield the files or batches of these owners, or of all, after an id. Expired ones leave the index."""
+        if owners is None:
+            owners = await self._list_owners()
         while True:
-            if is_ascending:
-                ids = await self._redis.zrangebylex(index, f"({after}" if after else "-", "+", 0, 100)
-            else:
-                ids = await self._redis.zrevrangebylex(index, f"({after}" if after else "+", "-", 0, 100)
-            if not ids:
+            index_of: dict[bytes, str] = {}
+            for index in (self._key(f"{kind}_index", owner) for owner in owners):
+                if is_ascending:
+                    ids = await self._redis.zrangebylex(index, f"({after}" if after else "-", "+", 0, IDS_PER_CALL)
+                else:
+                    ids = await self._redis.zrevrangebylex(index, f"({after}" if after else "+", "-", 0, IDS_PER_CALL)
+                index_of |= dict.fromkeys(ids, index)
+            if not index_of:
                 return
-            for object_id in map(bytes.decode, ids):
-                if record := await self.read(kind, object_id):
+            for object_id in sorted(index_of, reverse=not is_ascending)[:IDS_PER_CALL]:
+                after = object_id.decode()
+                if record := await self.read(kind, after):
                     yield record
                 else:
-                    await self._redis.zrem(index, object_id)
-            after = ids[-1].decode()
+                    await self._redis.zrem(index_of[object_id], object_id)
 
-    def _add(self, pipeline: Any, kind: Kind, record: Record) -> None:
-        """Add the commands that store a new file or batch, and list it."""
-        pipeline.hset(self._key(kind, record["id"]), mapping=_encode({"version": VERSION, **record}))
-        pipeline.zadd(self._key(f"{kind}_index", record["owner"]), {record["id"]: 0})
-
-    async def _trim_index(self, kind: Kind, owner: str) -> None:
-        """Remove expired entries from the start of an index, which would otherwise grow until it is listed."""
-        with suppress(UnknownFormat):  # that entry has not expired either
-            async for _ in self.scan(kind, owner, "", is_ascending=True):
-                break
-
-    # Files
-
-    async def append(self, file_id: str, chunk: bytes) -> None:
-        """Store the next chunk of an upload."""
-        key = self._key("chunks", file_id)
-        await self._redis.pipeline().rpush(key, chunk).expire(key, UPLOAD_SECONDS).execute()
-
-    def _add_file(self, pipeline: Any, record: Record) -> Record:
-        """Add the commands that turn stored chunks into a file, and return its record."""
-        now = int(SYSTEM_CLOCK.time())
-        record = {**record, "created_at": now, "expires_at": now + self._keep_seconds}
-        self._add(pipeline, "file", record)
-        for kind in ("file", "chunks"):
-            pipeline.expire(self._key(kind, record["id"]), self._keep_seconds)
-        return record
-
-    async def create_file(self, record: Record) -> Record:
-        """Finish an upload, and return the file."""
-        await self._trim_index("file", record["owner"])
-        pipeline = self._redis.pipeline()
-        record = self._add_file(pipeline, record)
-        await pipeline.execute()
-        return record
-
-    async def read_chunks(self, file: Record) -> AsyncIterator[bytes]:
-        """Yield a file's content. Raise `ApiError` if it is deleted meanwhile."""
-        index = size = 0
-        while size < file["bytes"]:
-            chunk = await self._redis.lindex(self._key("chunks", file["id"]), index)
-            if chunk is None:
-                raise not_found("file")
-            yield chunk
-            index += 1
-            size += len(chunk)
-
-    async def delete_file(self, file_id: str) -> None:
-        """Delete a file, or the chunks of an upload."""
-        await self._redis.unlink(self._key("file", file_id), self._key("chunks", file_id))
-
-    # Batches
+    async def _list_owners(self) -> set[str]:
+        """Return all owners. Release 0.6.0 kept no set of them, so its owners are found by their keys."""
+        if self.clock.monotonic() >= self._search_owners_at:
+            try:
+                keys = self._redis.scan_iter(match=self._key("*_index", "*"), count=10_000, _type="zset")
+                self._found_owners = {key.decode().removeprefix(self._key("")).partition(":")[2] async for key in keys}
+                self._search_owners_at = self.clock.monotonic() + OWNER_SEARCH_SECONDS
+            except ResponseError:
+                log.info("jobs: Redis refuses SCAN, so admin's lists omit tenants whose work all ended under 0.6.0")
+                self._search_owners_at = math.inf
+        known = {owner.decode() for owner in await self._redis.smembers(self._key("owners"))}
+        return {"", *known, *self._found_owners, *(batch["owner"] for batch in await self.read_unfinished())}
 
     async def read_active(self) -> dict[str, int]:
-        """Return the number of lines of each batch that has not ended, oldest first."""
-        return {name.decode(): int(lines) for name, lines in sorted((await self._redis.hgetall(self._active)).items())}
+        """Return the number of lines of each batch that has a step left, oldest first."""
+        active = await self._redis.hgetall(self._key("active_batches"))
+        active |= await self._redis.hgetall(self._key("open_batches"))
+        return {name.decode(): int(lines) for name, lines in sorted(active.items())}
 
-    async def create_batch(self, record: Record, lines: int) -> None:
-        """Store a new batch."""
-        await self._trim_index("batch", record["owner"])
-        pipeline = self._redis.pipeline()
-        self._add(pipeline, "batch", record)
-        await pipeline.hset(self._active, record["id"], lines).execute()
+    async def read_unfinished(self) -> list[Record]:
+        """Return the batches that have not ended, oldest first."""
+        batches = []
+        for batch_id in await self.read_active():
+            with suppress(UnknownFormat):  # the runner reports it
+                batches.append(await self.read("batch", batch_id))
+        return [batch for batch in batches if batch and batch["status"] in UNFINISHED]
+
+    async def read_progress(self) -> list[dict[str, Any]]:
+        """Describe the unfinished batches for the dashboard."""
+        names = ("id", "status", "model", "total", "completed", "failed", "created_at", "expires_at")
+        return [
+            {
+                **{name: batch.get(name) for name in names},
+                "tenant": batch["owner"],
+                "services": [*lines_by_queue(batch)],
+            }
+            for batch in await self.read_unfinished()
+        ]
+
+    # Creating
+
+    async def find_batch(self, idempotency_key: str) -> Record | None:
+        """Return the batch that was created with this key, if any."""
+        batch_id = idempotency_key and await self._redis.get(self._key("idempotency", idempotency_key))
+        return await self.read("batch", batch_id.decode()) if batch_id else None
+
+    async def create_file(self, file: Record, seconds: int | None) -> Record:
+        """Finish an upload, and return the file or an earlier one with its idempotency key."""
+        seconds = seconds or self._keep_seconds
+        now = int(self.clock.time())
+        return await self._create("file", {**file, "created_at": now, "expires_at": now + seconds}, seconds)
+
+    async def create_batch(self, batch: Record, lines: int) -> Record:
+        """Store a batch, and return it or an earlier one with its idempotency key."""
+        return await self._create("batch", batch, lines)
+
+    async def _create(self, kind: Kind, record: Record, argument: int) -> Record:
+        """Run `create.lua`, after removing expired ids from the index, which would grow until it is listed."""
+        with suppress(UnknownFormat):  # that entry has not expired either
+            async for _ in self.scan(kind, [record["owner"]], "", is_ascending=True):
+                break
+        arguments = [record["owner"], record["idempotency_key"], argument, *_encode({"version": VERSION, **record})]
+        while True:  # an earlier record may expire before it is read
+            stored_id = (await self._create_script([self._key(kind, record["id"])], arguments)).decode()
+            if stored := record if stored_id == record["id"] else await self.read(kind, stored_id):
+                return stored
+
+    # Advancing a batch
+
+    async def update(self, batch_id: str, expected_statuses: str, verb: str, *arguments: Any) -> bool:
+        """Run a verb of `update.lua`, and return whether the batch had one of the expected statuses."""
+        return bool(await self._update_script([self._key("batch", batch_id)], [expected_statuses, verb, *arguments]))
 
     @asynccontextmanager
     async def lock(self, batch_id: str) -> AsyncIterator[bool]:
-        """Yield whether this process is to work on a batch. Each `update` extends that."""
-        key = self._key("batch_lock", batch_id)
-        is_locked = bool(await self._redis.set(key, "", nx=True, ex=LOCK_SECONDS))
+        """Yield whether this process is to work on a batch. Setting fields and registering lines extend that."""
+        is_locked = await self.update(batch_id, " ".join(UNFINISHED), "lock")
         try:
             yield is_locked
         finally:
             if is_locked:
-                await self._redis.delete(key)
-
-    async def update(self, batch_id: str, expected_statuses: str, verb: str, values: list[Any]) -> bool:
-        """Run `update.lua`, and return whether the batch had one of the expected statuses."""
-        outputs = (self._key("chunks", output_file_id(batch_id, outcome)) for outcome in OUTPUTS)
-        keys = [self._key("batch", batch_id), self._key("batch_lines", batch_id), *outputs]
-        await self._redis.expire(self._key("batch_lock", batch_id), LOCK_SECONDS)
-        return bool(await self._script(keys, [expected_statuses, verb, *values]))
+                await self._redis.delete(self._key("batch_lock", batch_id))
 
     async def set_fields(self, batch_id: str, expected_statuses: str, **fields: Any) -> bool:
         """Change a batch if it has one of the expected statuses, and return whether it had."""
-        values = [value for field in _encode(fields).items() for value in field]
-        return await self.update(batch_id, expected_statuses, "set", values)
+        return await self.update(batch_id, expected_statuses, "set", *_encode(fields))
 
-    async def count_pending(self, batch_id: str) -> int:
-        """Return the number of a batch's lines that are in no output file yet."""
-        return int(await self._redis.hlen(self._key("batch_lines", batch_id)))
-
-    async def scan_pending(self, batch_id: str) -> list[int]:
-        """Return the numbers of those lines, in order."""
+    async def list_pending(self, batch_id: str) -> list[int]:
+        """Return the numbers of the lines that are in no output file yet, in order."""
         return sorted(map(int, await self._redis.hkeys(self._key("batch_lines", batch_id))))
 
-    async def read_custom_ids(self, batch_id: str, numbers: list[int]) -> list[Any]:
-        """Return the `custom_id` of each of these lines, or None for one that is not pending."""
-        values = await self._redis.hmget(self._key("batch_lines", batch_id), numbers)
-        return [value and json.loads(value) for value in values]
+    async def read_custom_ids(self, batch_id: str, numbers: list[int]) -> dict[int, Any]:
+        """Return the `custom_id` of each of these lines that is pending."""
+        values = await self._redis.hmget(self._key("batch_lines", batch_id), numbers) if numbers else []
+        return {number: json.loads(value) for number, value in zip(numbers, values, strict=True) if value}
+
+    async def record(self, batch_id: str, entries: dict[int, Entry]) -> None:
+        """Add lines to the output files and the counters, unless they have been added."""
+        summaries = []
+        for number, entry in entries.items():
+            outcome = "completed" if entry.is_success else "failed"
+            increments = {outcome: 1, f"{outcome}_bytes": entry.size, **entry.tokens}
+            summaries.append((str(number), outcome, entry.is_formatted, increments))
+        data = (entry.data for entry in entries.values())
+        await self.update(batch_id, "in_progress cancelling", "record", to_json(summaries), *data)
 
     async def close_batch(self, batch: Record, status: str) -> None:
-        """Publish a batch's output files together with its last status, and let them all expire."""
-        pipeline = self._redis.pipeline()
-        fields: Record = {"status": status, f"{status}_at": int(SYSTEM_CLOCK.time())}
-        for outcome, name in OUTPUTS.items():
-            if batch[outcome]:
-                fields[f"{name}_file_id"] = file_id = output_file_id(batch["id"], outcome)
-                about = {"filename": f"{batch['id']}_{name}.jsonl", "purpose": "batch_output"}
-                self._add_file(
-                    pipeline, {"id": file_id, "owner": batch["owner"], "bytes": batch[f"{outcome}_bytes"], **about}
-                )
-        key = self._key("batch", batch["id"])
-        pipeline.hset(key, mapping=_encode(fields)).expire(key, self._keep_seconds)
-        await pipeline.unlink(self._key("batch_lines", batch["id"])).hdel(self._active, batch["id"]).execute()
+        """Publish a batch's output files together with its last status, unless its status has changed."""
+        file_seconds = batch.get("output_seconds") or self._keep_seconds
+        now = int(self.clock.time())
+        await self.update(batch["id"], batch["status"], "close", status, now, file_seconds, batch["owner"])
+
+    async def retire_batch(self, batch: Record) -> None:
+        """Let an ended batch expire, but not before its output files."""
+        seconds = max(batch.get("output_seconds") or 0, self._keep_seconds)
+        await self.update(batch["id"], batch["status"], "retire", seconds, batch.get("idempotency_key", ""))
+
+    async def forget_batch(self, batch_id: str) -> None:
+        """Stop checking a batch whose record has gone."""
+        for name in ("active_batches", "open_batches"):
+            await self._redis.hdel(self._key(name), batch_id)

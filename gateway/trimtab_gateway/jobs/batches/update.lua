@@ -1,30 +1,94 @@
--- Change a batch atomically, if it has one of the expected statuses. Any call can be repeated.
--- KEYS: the batch's hash; its pending lines (number -> custom_id); the chunks of its output file, and of its error file
--- ARGV: the expected statuses, separated by spaces; a verb; and then for
---   set       field, value, ...
---   register  number, custom_id, ...: these lines are pending
---   record    number, 1 if it succeeded or else 0, its output line, ...: a line that is not pending is ignored
--- Reply: 1, or 0 if the batch has another status
-local call, batch, pending = redis.call, KEYS[1], KEYS[2]
+-- Change a batch atomically, if it has one of the expected statuses. Any call can be repeated, and works at maxmemory.
+-- KEYS[1]: the batch's hash. store.py describes the other keys, which have the same hash tag.
+-- ARGV: the expected statuses, separated by spaces; a verb; and its arguments.
+-- Reply: 1, or 0 if the batch has another status or the verb refuses.
+local call, batch = redis.call, KEYS[1]
+local home, id = string.match(batch, '^(.*:)batch:(.*)$')
+local pending, lock = home .. 'batch_lines:' .. id, home .. 'batch_lock:' .. id
+local OUTPUTS = {completed = 'output', failed = 'error'}
+local LOCK_SECONDS = 5 -- a batch waits this long for a gateway that died; the lock only prevents duplicate work
+local verbs = {}
+
+local function file_id(outcome)
+  return 'file-' .. string.match(id, '^batch_(.*)$') .. OUTPUTS[outcome]
+end
+
+function verbs.lock()
+  return call('SET', lock, '', 'NX', 'EX', LOCK_SECONDS)
+end
+
+-- Keeps gateways of release 0.6.0 from advancing the batch.
+function verbs.reserve()
+  call('HSETNX', home .. 'open_batches', id, call('HGET', home .. 'active_batches', id) or 0)
+  call('HDEL', home .. 'active_batches', id)
+end
+
+-- Arguments: field, value, ...
+function verbs.set(...)
+  call('HSET', batch, ...)
+  call('EXPIRE', lock, LOCK_SECONDS)
+end
+
+-- Marks lines as pending. Arguments: number, custom_id, ...
+function verbs.register(...)
+  call('HSET', pending, ...)
+  call('EXPIRE', lock, LOCK_SECONDS)
+end
+
+-- Adds lines to the output files, and ignores those that are not pending.
+-- Arguments: a JSON list with [number, outcome, is_formatted, {counter: increment}] for each line; then each one's data.
+function verbs.record(summaries)
+  local chunks, sums = {completed = {}, failed = {}}, {}
+  for i, summary in ipairs(cjson.decode(summaries)) do
+    local number, outcome, is_formatted, increments = unpack(summary)
+    if call('HDEL', pending, number) == 1 then
+      if is_formatted then
+        table.insert(chunks[outcome], ARGV[3 + i])
+      else
+        call('HSET', home .. 'results:' .. file_id(outcome), number, ARGV[3 + i])
+        verbs.reserve()
+      end
+      for name, increment in pairs(increments) do sums[name] = (sums[name] or 0) + increment end
+    end
+  end
+  for outcome, lines in pairs(chunks) do
+    if #lines > 0 then call('RPUSH', home .. 'chunks:' .. file_id(outcome), table.concat(lines)) end
+  end
+  for name, sum in pairs(sums) do call('HINCRBY', batch, name, string.format('%.0f', sum)) end
+end
+
+-- Publishes the output files together with the last status.
+function verbs.close(status, now, file_seconds, owner)
+  for outcome, name in pairs(OUTPUTS) do
+    local size, file = call('HGET', batch, outcome .. '_bytes'), file_id(outcome)
+    if size then
+      call('HSET', home .. 'file:' .. file, 'version', call('HGET', batch, 'version'), 'id', cjson.encode(file),
+        'owner', call('HGET', batch, 'owner'), 'bytes', size, 'purpose', '"batch_output"',
+        'filename', cjson.encode(id .. '_' .. name .. '.jsonl'), 'created_at', now, 'expires_at', now + file_seconds)
+      call('ZADD', home .. 'file_index:' .. owner, 0, file)
+      call('HSET', batch, name .. '_file_id', cjson.encode(file))
+      for _, kind in ipairs({'file:', 'chunks:', 'results:'}) do call('EXPIRE', home .. kind .. file, file_seconds) end
+    end
+  end
+  call('HSET', batch, 'status', status, status .. '_at', now)
+  call('SADD', home .. 'owners', owner)
+  call('UNLINK', pending)
+  verbs.reserve()
+end
+
+-- Lets an ended batch expire, once its webhook is enqueued.
+function verbs.retire(seconds, idempotency_key)
+  for outcome in pairs(OUTPUTS) do -- if release 0.6.0 has closed it, these have no expiry yet
+    local expires_at = call('HGET', home .. 'file:' .. file_id(outcome), 'expires_at') or 0
+    call('PEXPIREAT', home .. 'results:' .. file_id(outcome), string.format('%.0f', (expires_at + 1) * 1000))
+  end
+  call('EXPIRE', batch, seconds)
+  call('EXPIRE', home .. 'idempotency:' .. idempotency_key, seconds)
+  call('HDEL', home .. 'open_batches', id)
+  call('HDEL', home .. 'active_batches', id)
+end
+
 local status = call('HGET', batch, 'status')
 if not (status and string.find(' ' .. ARGV[1] .. ' ', ' ' .. status .. ' ', 1, true)) then return 0 end
 call('HDEL', pending, '') -- at maxmemory, Redis rejects a script whose first write needs memory
-if ARGV[2] ~= 'record' then
-  call('HSET', ARGV[2] == 'set' and batch or pending, unpack(ARGV, 3))
-  return 1
-end
-local lines = {completed = {}, failed = {}}
-for i = 3, #ARGV, 3 do
-  if call('HDEL', pending, ARGV[i]) == 1 then
-    table.insert(ARGV[i + 1] == '1' and lines.completed or lines.failed, ARGV[i + 2])
-  end
-end
-for outcome, chunks in pairs({completed = KEYS[3], failed = KEYS[4]}) do
-  if #lines[outcome] > 0 then
-    local chunk = table.concat(lines[outcome])
-    call('RPUSH', chunks, chunk)
-    call('HINCRBY', batch, outcome, #lines[outcome])
-    call('HINCRBY', batch, outcome .. '_bytes', #chunk)
-  end
-end
-return 1
+return verbs[ARGV[2]](unpack(ARGV, 3)) == false and 0 or 1
