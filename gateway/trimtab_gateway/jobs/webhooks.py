@@ -99,7 +99,8 @@ class Webhooks:
                 return
             public_id, url = json.loads(subscription)
             ended_at = status.finished_at or SYSTEM_CLOCK.time()
-            job = describe_job(public_id, status)
+            about = {"service": policy, "tenant": queue_id.partition("@")[2] or None, "batch": None}
+            job = describe_job(public_id, status) | about
             await self.send(url, "job", job, ended_at, [policy, queue_id, status.enqueued_at])
             if status.state == "failed":  # a retry is announced too
                 await self._storage.redis.expire(

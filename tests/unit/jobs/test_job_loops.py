@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from trimtab.errors import QueueUnavailable
+from trimtab.errors import QueueUnavailable, RedisFull
 from trimtab_gateway.jobs import loops, process
 from trimtab_gateway.jobs.formats import UnknownFormat
 from trimtab_gateway.jobs.options import JobOptions
@@ -32,18 +32,19 @@ def test_a_failing_step_is_repeated_and_logged_once_until_an_unexpected_error_en
 
 
 @pytest.mark.parametrize("unreadable", ["batch_a.1", "job_a"], ids=["a batch", "a job with a webhook"])
-def test_an_ending_of_a_later_release_is_kept_and_the_others_are_passed_on(unreadable, monkeypatch):
+@pytest.mark.parametrize("error", [UnknownFormat("version 9"), RedisFull("webhooks", 0)], ids=["later release", "full"])
+def test_an_ending_that_cannot_be_passed_on_is_kept_and_holds_up_no_other(unreadable, error, monkeypatch):
     async def pass_on(_policy, group_id, *_):
         if unreadable.startswith(group_id):
-            raise UnknownFormat("a later release stored it")
+            raise error
 
     readable = ["batch_b.1", "batch_b.2", "job_b"]
     storage = AsyncMock(**{"find_ended.return_value": [unreadable, *readable]})
     storage.index = lambda _: AsyncMock()
     monkeypatch.setattr(process, "Storage", lambda *_: storage)
-    for name in ("Gateway", "Webhooks", "BatchStore", "BatchRunner"):
+    for name in ("Gateway", "Webhooks", "BatchStore", "Contents", "BatchRunner"):
         monkeypatch.setattr(process, name, lambda *_: AsyncMock(collect=pass_on, announce=pass_on))
     service = process.JobService(JobOptions(), asyncio.Event())
-    with pytest.raises(UnknownFormat):
+    with pytest.raises(type(error)):
         asyncio.run(service._pass_on_endings("models/a"))
     storage.acknowledge.assert_awaited_once_with("models/a", readable)
