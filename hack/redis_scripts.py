@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 from trimtab.queue.protocol import script
+from trimtab_common.jobs.index import read_script
 
 ROOT = Path(__file__).parents[1]
 FOLDER = ROOT / "trimtab" / "lua"
@@ -43,7 +44,8 @@ def main() -> None:
     if assembled.read_text() != assemble():
         sys.exit("trimtab/lua/next.lua differs from its steps; run `make format`")
     scripts = {path: script(path.stem).text for path in FOLDER.glob("*.lua")}
-    scripts |= {path: path.read_bytes() for path in ROOT.glob("*/trimtab_*/jobs/**/*.lua")}
+    scripts |= {path: path.read_bytes() for path in ROOT.glob("gateway/*/jobs/**/*.lua")}
+    scripts |= {ROOT / f"common/trimtab_common/jobs/{name}.lua": read_script(name) for name in ("read", "write")}
     passed = [lint(path, text) for path, text in scripts.items() if not text.startswith(b"-- Included")]
     sys.exit(not all(passed))
 

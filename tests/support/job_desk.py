@@ -26,7 +26,8 @@ ADMIN = {"x-trimtab-tenant": "ops", "x-trimtab-admin": "true"}
 
 
 class JobDesk:
-    def __init__(self, storage, client):
+    def __init__(self, options, storage, client):
+        self.options = options
         self.storage = storage
         self.client = client
         self.index = storage.index(POLICIES[0])
@@ -96,7 +97,7 @@ async def open_desk(redis_url, **changes):
     app.add_routes(JobApi(options, storage, gateway, Webhooks(options, storage), asyncio.Event()).routes())
     try:
         async with TestClient(TestServer(app)) as client:
-            yield JobDesk(storage, client)
+            yield JobDesk(options, storage, client)
     finally:
         for policy in (*POLICIES, options.home):
             await storage.jobs(policy).close()

@@ -21,6 +21,7 @@ class JobServer:
     def __init__(self, key=None, port=0, model=None):
         self.requests = []
         self.statuses = []
+        self.error_body = b'{"detail": "no"}'
         self.gate = threading.Event()
         server = self
         pages = {"/health": b""}
@@ -41,7 +42,7 @@ class JobServer:
                 elif self.path == "/crash":
                     self.connection.shutdown(socket.SHUT_RDWR)
                 elif self.path.startswith("/status/") or b'"bad"' in body:
-                    self.answer(int(self.path[8:]) if self.path[8:].isdigit() else 422, b'{"detail": "no"}')
+                    self.answer(int(self.path[8:]) if self.path[8:].isdigit() else 422, server.error_body)
                 else:
                     self.answer(200, body, "text/html" if self.path == "/html" else self.headers["Content-Type"])
 

@@ -20,7 +20,7 @@ from trimtab.queue import Request as QueueRequest
 from trimtab.queue import Status
 from trimtab.queue.protocol import MAX_DUE_SECONDS, MAX_PRIORITY
 from trimtab_common.jobs.operations import Action, JobOperations, JobRef
-from trimtab_common.jobs.summary import batch_of
+from trimtab_common.jobs.summary import PENDING_STATES, batch_of
 from trimtab_common.policy.quantity import duration_seconds
 from trimtab_gateway.envoy_config.job_routes import JOBS_PATH, MAX_WAIT_SECONDS
 from trimtab_gateway.jobs.caller import caller_of
@@ -30,13 +30,12 @@ from trimtab_gateway.jobs.gateway import Gateway
 from trimtab_gateway.jobs.lanes import lane_of
 from trimtab_gateway.jobs.operator_api import OperatorApi, open_operations, result_url
 from trimtab_gateway.jobs.options import JobOptions
-from trimtab_gateway.jobs.status import PENDING_STATES, describe_job
+from trimtab_gateway.jobs.status import describe_job
 from trimtab_gateway.jobs.storage import Storage
 from trimtab_gateway.jobs.submission import Submissions
-from trimtab_gateway.jobs.webhooks import Webhooks
+from trimtab_gateway.jobs.webhooks import WEBHOOK_HEADER, Webhooks
 from trimtab_gateway.request.headers import KEY_HEADERS, PRIORITY_HEADER, Request
 
-WEBHOOK_HEADER = "x-trimtab-webhook"
 DEADLINE_HEADER = "x-trimtab-deadline"
 _CONNECTION_HEADERS = ("connection", "content-length", "keep-alive", "trailer", "transfer-encoding", "upgrade")
 _WAIT = re.compile(r"""(?:^|[\s,;])wait\s*[=:]\s*"?([0-9]{1,9})""", re.IGNORECASE)

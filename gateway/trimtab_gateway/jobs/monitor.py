@@ -55,7 +55,7 @@ class JobMonitor:
         for job in failures:
             if job["tenant"] and not self._options.is_standalone:  # any pod can read this, and errors quote inputs
                 job["error"] = f"status {job['status_code']}" if job["status_code"] else "no response"
-        batches: list[dict[str, Any]] = []
+        batches = await self._batches.read_progress()
         usage = await self._storage.read_usage()
         return {
             "queues": queues,

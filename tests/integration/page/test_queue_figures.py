@@ -8,7 +8,7 @@ import pytest
 import requests
 from support.browser import shown, text_of
 from support.eventually import eventually
-from support.job_server import JobClient, JobServer
+from support.job_server import JobClient, JobServer, jsonl
 from support.redis_lab import RedisServer
 
 from lab.ports import free_port
@@ -70,3 +70,23 @@ def test_gateway_shows_its_jobs(tmp_path):
         row = queue_row(f"{gateway.url}/trimtab/", tmp_path / "browser")
         server.gate.set()
     assert row[1:] == ["0", "1", "unknown", "unknown", "0"]
+
+
+def test_gateway_shows_the_backlog_batches_and_a_servers_error_as_text(tmp_path):
+    markup = "<img src=x onerror=alert(1)>"
+    with JobServer() as server, Serve(tmp_path / "log", server.url, "--jobs", f"--state-dir={tmp_path}") as gateway:
+        client = JobClient(gateway.url)
+        server.error_body = markup.encode()
+        client.wait(client.submit("/status/422"))
+        client.call("POST", "/trimtab/jobs/pause", params={"reason": markup})
+        file = client.call("POST", "/v1/files", data={"purpose": "batch"}, files={"file": jsonl([{}] * 3)}).json()
+        settings = {"input_file_id": file["id"], "endpoint": "/v1/embeddings", "completion_window": "24h"}
+        batch = client.call("POST", "/v1/batches", json=settings).json()
+        eventually(lambda: 'status="queued"} 3.0' in client.call("GET", "/metrics").text)
+        page, console = shown(f"{gateway.url}/trimtab/", tmp_path / "browser", virtual_ms=1500)
+    assert console == []
+    assert "<img" not in page
+    assert "is paused: &lt;img" in page
+    assert "&lt;img" in page.partition("Recent failures")[2]
+    assert "3 queued" in page.partition("Backlog of")[2]
+    assert batch["id"] in page

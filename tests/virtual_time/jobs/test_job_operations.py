@@ -12,6 +12,7 @@ from trimtab.queue import Request
 from trimtab_common.jobs.summary import STATES
 from trimtab_controller.cli import main
 from trimtab_gateway.jobs.index_upkeep import STEP_SECONDS, IndexUpkeep
+from trimtab_gateway.jobs.monitor import JobMonitor
 
 OLD_JOB = f"job_{1:032x}"
 
@@ -90,6 +91,18 @@ def test_removing_the_keys_of_a_private_redis_hides_no_job(play, tmp_path):
 def test_jobs_from_before_the_keys_belong_to_the_operators(play, caller, status):
     job = play(lambda desk: desk.submit({}), has_api_keys=False)
     assert play(lambda desk: desk.call(f"GET /{job}", caller))[0] == status
+
+
+@pytest.mark.parametrize(
+    ("options", "errors"),
+    [({}, ["CUDA error"]), ({"is_standalone": False}, ["status 500"]), ({"has_api_keys": False}, [])],
+    ids=["serve", "Kubernetes", "no keys on a shared Redis"],
+)
+def test_a_tenants_error_reaches_the_dashboard_only_where_keys_protect_it(play, options, errors):
+    play(fill)
+    reading = play(lambda desk: JobMonitor(desk.options, desk.storage).read(["serve/a"]), **options)
+    assert [job["error"] for job in reading["failures"]] == errors
+    assert reading["queues"][0]["jobs"] == dict.fromkeys(STATES, 0) | {"queued": 1, "succeeded": 1, "failed": 1}
 
 
 def test_only_an_operator_pauses_a_queue_and_no_other_is_affected(play):
@@ -175,10 +188,11 @@ def test_each_list_agrees_with_the_jobs_whether_or_not_their_ends_are_recorded(p
         await desk.end(500, model="b")
         await desk.step(2)
         jobs = [job for status, job in [await desk.call(f"GET /{each}") for each in ids] if status == 200]
-        assert (await desk.call("GET "))[1]["data"] == jobs
+        listed = (await desk.call("GET "))[1]["data"]
+        assert listed == jobs
         for state in STATES:
             for name, value in (("status", state), ("tenant", "red"), ("service", "serve/b")):
-                expected = [job["id"] for job in jobs if job["status"] == state and job[name] == value]
+                expected = [job["id"] for job in listed if job["status"] == state and job[name] == value]
                 assert list(await desk.states(f"status={state}&{name}={value}&limit=2")) == expected
 
     play(scene, is_standalone=seed % 2 == 0)
