@@ -54,14 +54,17 @@ if may_be_known == '1' then
   for i = 2, #ARGV, 3 do
     local id = ARGV[i]
     local payload = payloads[id] or call('HGET', shared .. 'requests', id)
+    local is_dead = call('ZSCORE', shared .. 'dead', id)
     local ended
-    for _, hash in ipairs(payload and {} or kept) do
+    for _, hash in ipairs(payload and not is_dead and {} or kept) do
       ended = ended or call('HGET', hash, id)
     end
     local state, digest = match(ended or '', '^(%l+) (%w*)[ \n]') -- no digest: the first release kept none
     local new_digest = select(4, match(ARGV[i + 2], ABOUT)) or '0'
-    if not payloads[id] and (state == 'dead' or state == 'cancelled' or call('ZSCORE', shared .. 'dead', id)) then
-      again[#again + 1] = id -- it has no result, so enqueue it again
+    if is_dead and state == 'done' and digest ~= new_digest then
+      reused[#reused + 1] = id -- it failed, but has a result
+    elseif not payloads[id] and (state == 'dead' or state == 'cancelled' or is_dead) then
+      again[#again + 1] = id -- it has not succeeded, so enqueue it again
     elseif payload and payload ~= ARGV[i + 1] and not has_digest(id, new_digest)
       or not payload and (digest or '') ~= '' and digest ~= new_digest then
       reused[#reused + 1] = id

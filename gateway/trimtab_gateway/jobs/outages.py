@@ -91,10 +91,12 @@ class _FailedJob:
     Attributes:
         evidence: the one that counts against it if it repeats.
         streak: the one to which that belongs.
+        outage: the failures of its lane among which its first one was.
     """
 
     since: float
     streak: _Streak
+    outage: LaneOutage | None
     evidence: Attempt | None = None
     server: str = ""
     failures: int = 0
@@ -216,9 +218,13 @@ class Outages:
         if attempt.sent_at - outage.last_failure_at > 2 * MAX_DELAY_SECONDS:
             outage.since = attempt.sent_at
         outage.last_failure_at = now
-        job = self._count_failure(attempt, kind)
+        job = self._count_failure(attempt, outage)
         is_overdue = now - max(outage.since, attempt.enqueued_at) >= self._patience_seconds(kind, unfinished)
-        has_repeated = outage.pace is None and self._has_repeated(job, attempt, kind)
+        has_repeated = self._has_repeated(job, attempt, kind)
+        if has_repeated and job.outage is not None and job.outage.pace is not None:
+            job.outage = job.evidence = None  # all jobs were failing then, so this is the first failure of its own
+            has_repeated = False
+            outage.job_ids.discard(attempt.job_id)
         is_to_blame = has_repeated or (is_overdue and job.failures > 1)
         # The trials of a long outage are no evidence, or one chance success would condemn them all.
         is_first = job.evidence is None and (outage.pace is None or len(outage.job_ids) <= FIRST_SCAN_JOBS)
@@ -237,15 +243,15 @@ class Outages:
             delay_seconds = outage.pace.record_failure(now - attempt.sent_at, now)
         return Verdict(Action.RETRY if is_counted and not is_last else Action.RELEASE, delay_seconds)
 
-    def _count_failure(self, attempt: Attempt, kind: Kind) -> _FailedJob:
+    def _count_failure(self, attempt: Attempt, outage: LaneOutage) -> _FailedJob:
         """Return a job's failures with this one, and without those that were the server's fault."""
-        first = _FailedJob(attempt.sent_at, self._server(attempt).streak)
+        first = _FailedJob(attempt.sent_at, self._server(attempt).streak, outage)
         job = _remember(self._jobs, attempt.job_id, first)
         if job.streak.is_excused:
             job = self._jobs[attempt.job_id] = first
         job.server = attempt.server
         job.failures += 1
-        job.unanswered += kind is Kind.NO_ANSWER
+        job.unanswered += outage.outcome.kind is Kind.NO_ANSWER
         return job
 
     def _has_repeated(self, job: _FailedJob, attempt: Attempt, kind: Kind) -> bool:

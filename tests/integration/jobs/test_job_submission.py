@@ -29,7 +29,7 @@ def test_a_job_gives_the_status_type_and_body_of_its_server(shared):
     assert shared.server.requests[-1].path == "/v2/a%2Fb/infer?size=1%202"
 
 
-@pytest.mark.parametrize("status", [307, 400, 404, 500])
+@pytest.mark.parametrize("status", [307, 400, 422])
 def test_a_servers_error_is_the_result_of_a_failed_job(shared, status):
     location = shared.submit(f"/status/{status}")
     result = shared.result(location)

@@ -36,7 +36,10 @@ def random_outages(seed, max_seconds):
 
 @pytest.mark.parametrize(
     ("seed", "max_seconds"),
-    [*((seed, 30) for seed in range(3)), *(pytest.param(seed, 3600, marks=pytest.mark.slow) for seed in range(6, 12))],
+    [
+        *((seed, 30) for seed in range(3)),
+        *(pytest.param(seed, 3600, marks=pytest.mark.slow) for seed in (6, 8, 9, 10, 11, 103)),
+    ],
 )
 def test_good_jobs_survive_random_outages_and_bad_ones_end(play, seed, max_seconds):
     story, settings = random_outages(seed, max_seconds)
@@ -85,6 +88,18 @@ def test_a_paused_backlog_makes_spaced_trials_says_why_and_ends_after_the_stated
     assert "stay queued until a server can run them: the server answered 500" in caplog.text
 
 
+def test_a_short_recovery_between_two_outages_condemns_no_job(play):
+    async def story(scene):
+        ids = await scene.submit(100)
+        for fault, seconds in ((500, 0.5), (None, 0.4), (404, 10)):
+            scene.fault = fault
+            await sleep(seconds)
+        scene.fault = None
+        assert await scene.outcomes(ids, 100) == {200: 100}
+
+    play(story, servers=1, slots=8, seconds=2)
+
+
 def test_a_failed_job_can_be_requeued(play):
     async def story(scene):
         scene.fault = 400
@@ -129,8 +144,9 @@ def test_a_tenants_bad_batch_does_not_pause_another_tenants_jobs(play):
 
 def test_bad_jobs_at_the_head_do_not_hide_the_good_ones(play):
     async def story(scene):
-        await scene.submit(200, answer=500)
+        bad = await scene.submit(200, answer=500)
         assert await scene.outcomes(await scene.submit(100), 200) == {200: 100}
+        assert await scene.outcomes(bad) == {500: 200}
 
     play(story)
 

@@ -1,0 +1,50 @@
+"""Each service of `serve --jobs` has a queue, which outlasts its servers and the flags."""
+
+from redis import Redis
+from support.eventually import eventually
+from support.job_server import JobServer, jsonl
+
+from trimtab_common.state_dir import private_redis_url
+
+
+def test_a_failed_job_is_tried_on_the_other_server(serve, server, stack):
+    other = stack.enter_context(JobServer())
+    other.statuses = server.statuses = [500]
+    client = serve(server.url, other.url)
+    assert client.wait(client.submit())["status"] == "succeeded"
+    assert (len(server.requests), len(other.requests)) == (1, 1)
+
+
+def test_a_job_waits_for_its_model_across_a_restart_and_delays_no_other(serve, stack, tmp_path):
+    large, small = (stack.enter_context(JobServer(model=name)) for name in ("large", "small"))
+    urls = tmp_path / "urls"
+    urls.write_text(f"{large.url}\n{small.url}\n")
+    large.statuses += [503] * 10_000
+    client = serve(f"--url-file={urls}")
+    eventually(lambda: len(client.call("GET", "/v1/models").json().get("data", ())) == 2)
+    waiting = client.submit(json={"model": "large"})
+    eventually(lambda: len(large.requests) > 1)
+    client.gateway.process.stop()
+
+    urls.write_text(f"{small.url}\n")
+    client = serve(f"--url-file={urls}")
+    assert client.wait(client.submit(json={"model": "small"}))["status"] == "succeeded"
+    large.statuses.clear()
+    urls.write_text(f"{large.url}\n{small.url}\n")
+    assert client.wait(waiting)["status"] == "succeeded"
+    assert len(small.requests) == 1
+
+
+def test_files_that_were_stored_under_a_policys_name_are_served_without_it(serve, server, tmp_path):
+    def upload():
+        return client.call("POST", "/v1/files", data={"purpose": "batch"}, files={"file": jsonl([{}])}).json()["id"]
+
+    client = serve(server.url)
+    hidden = upload()
+    with Redis.from_url(private_redis_url(tmp_path / "state")) as redis:
+        for key in (*redis.keys("*}:file*"), *redis.keys("*}:chunks*")):
+            redis.rename(key, key.replace(b"{serve/", b"{images/"))
+    visible = upload()
+    client.gateway.process.stop()
+    client = serve(server.url)
+    assert {file["id"] for file in client.call("GET", "/v1/files").json()["data"]} == {hidden, visible}

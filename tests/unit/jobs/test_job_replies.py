@@ -1,0 +1,73 @@
+"""What a job keeps of its request and its response."""
+
+import asyncio
+
+import pytest
+from aiohttp import web
+
+from trimtab_gateway.envoy_config.job_routes import CAUSE_HEADER
+from trimtab_gateway.jobs.formats import StoredRequest
+from trimtab_gateway.jobs.gateway import Gateway
+from trimtab_gateway.jobs.lanes import Lane, lane_of, parse_lane
+from trimtab_gateway.jobs.options import JobOptions
+
+
+@pytest.fixture
+def exchange(tmp_path, monkeypatch):
+    """A function that answers a job with a response, and returns the request's headers and the reply."""
+    monkeypatch.chdir(tmp_path)
+
+    async def run(**response):
+        seen = {}
+
+        async def answer(request):
+            seen.update({name.lower(): value for name, value in request.headers.items()})
+            return web.Response(**response)
+
+        runner = web.ServerRunner(web.Server(answer))
+        await runner.setup()
+        await web.UnixSite(runner, "envoy.sock").start()
+        gateway = Gateway(JobOptions(envoy_socket="envoy.sock"), None)
+        try:
+            request = StoredRequest("/generate", {}, b"", origin="https://api.example:8443")
+            return seen, await gateway.send("a/b", request, "job_1@shop", "10.0.0.1:80")
+        finally:
+            await gateway.close()
+            await runner.cleanup()
+
+    return lambda **response: asyncio.run(run(**response))
+
+
+def test_a_job_has_its_callers_host_and_keeps_the_servers_headers_without_cookies(exchange):
+    kept = {"X-Seed": "42", "X-Long": "x" * 20_000, "Content-Type": "image/png"}
+    seen, reply = exchange(headers={**kept, "Set-Cookie": "a=b", CAUSE_HEADER: "- via_upstream 10.0.0.2:80"})
+    assert (seen["host"], seen["x-forwarded-proto"]) == ("api.example:8443", "https")
+    assert (seen["x-trimtab-job"], seen["x-trimtab-job-id"]) == ("run 10.0.0.1:80", "job_1.a.b")
+    assert (dict(reply.response.headers), reply.server, reply.is_from_server) == (kept, "10.0.0.2:80", True)
+
+
+@pytest.mark.parametrize(
+    ("content_type", "text", "status"),
+    [
+        pytest.param("text/event-stream", 'data: {"text":"error"}\n\n', 0, id="no error"),
+        pytest.param("text/event-stream", 'data: {}\n\ndata: {"error":{"code":500}}\n\n', 500, id="an engine's error"),
+        pytest.param("text/event-stream", 'data: {"error":{"code":400}}\n\n', 400, id="bad input"),
+        pytest.param("application/x-ndjson", '{"done":false}\n{"error":"out of memory"}\n', 500, id="Ollama"),
+    ],
+)
+def test_a_stream_with_an_error_event_has_failed(exchange, content_type, text, status):
+    _, reply = exchange(content_type=content_type, text=text)
+    assert (reply.stream_status, reply.response.is_success) == (status, not status)
+
+
+@pytest.mark.parametrize(
+    ("target", "body", "model"),
+    [
+        pytest.param("/chat", b'{"metadata": {"model": "x"}, "model": "org/m"}', "org/m", id="JSON"),
+        pytest.param("/audio", bytes(1 << 20) + b'name="model"\r\n\r\ntiny\r\n', "tiny", id="a large form"),
+        pytest.param("/v2/models/resnet/infer", b"{}", "resnet", id="a path"),
+        pytest.param("/predict", b"[1]", "", id="none"),
+    ],
+)
+def test_a_lane_names_the_tenant_and_the_model(target, body, model):
+    assert parse_lane(lane_of(StoredRequest(target, {"x-trimtab-tenant": "A/b"}, body))) == Lane("a/b", model)
