@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import fcntl
 import os
 import re
@@ -36,7 +35,8 @@ DATA_NAME = "appendonlydir"
 _PROGRAMS = ("redis-server", "valkey-server")
 _LINE_PREFIX = re.compile(r"^\d+:\w \d.*? [#*.-] ")
 _NEWER_FORMAT = re.compile("RDB format version|Wrong signature|appenddirname")
-_DAMAGE = re.compile("append only file|AOF|RDB|manifest", re.IGNORECASE)
+_WRITE_FAILURE = re.compile("AOF write error|AOF for fsync error|No space left|quota exceeded")
+_DAMAGE = re.compile("Bad file format|Unexpected end of file|Unknown command|Error reading the RDB")
 
 
 class PrivateRedis:
@@ -141,8 +141,8 @@ class PrivateRedis:
     def advise(self, messages: str) -> str:
         """Return the next step after an exit with these messages. The gateway itself never repairs Redis's files."""
         name = Path(self._program).name
-        if any(os.strerror(number) in messages for number in (errno.ENOSPC, errno.EDQUOT)):
-            return f"The disk of {self.folder} is full; jobs resume once you free space on it"
+        if _WRITE_FAILURE.search(messages):
+            return f"The disk of {self.folder} is full or failing; jobs resume once you free space on it"
         is_from_valkey = self._is_from_valkey()
         is_damaged = _DAMAGE.search(messages.rpartition("\n")[2])
         if _NEWER_FORMAT.search(messages) or (is_damaged and is_from_valkey and name != "valkey-server"):
@@ -151,7 +151,7 @@ class PrivateRedis:
                 f"A newer server than {self._program} wrote the data in {self.folder}, so do not repair it; "
                 f"jobs resume once you install that version of {wanted}"
             )
-        if is_damaged and os.strerror(errno.EACCES) not in messages:
+        if is_damaged:
             path = next(self.folder.glob(f"{DATA_NAME}/appendonly*.manifest"), self.folder / "appendonly.aof")
             command = shlex.join((name.replace("server", "check-aof"), "--fix", str(path)))
             return (

@@ -29,13 +29,14 @@ def run_serve(*arguments, url="http://127.0.0.1:1", **environment):
     ["jobs.process", "redis-server", "--config-path", "serve"],
     ids=["the jobs process", "Redis", "Envoy", "the gateway"],
 )
-def test_no_job_or_line_is_lost_when_a_process_is_killed(serve, server, victim):
+def test_no_job_or_line_is_lost_when_a_process_is_killed(serve, server, victim, tmp_path):
     client = serve(server.url, "--slots=2")
     held = client.submit("/hold", data=b"held")
     file = client.call("POST", "/v1/files", files={"file": jsonl([{"input": "hold"}] * 20)}).json()["id"]
     batch = client.call("POST", "/v1/batches", json={"input_file_id": file, "endpoint": "/v1/embeddings"}).json()["id"]
     eventually(lambda: len(server.requests) == 2)
-    queued = [client.submit(data=b"%d" % n) for n in range(10)]
+    bodies = [b"%d" % n * (1_500_000 if n % 2 else 1) for n in range(10)]
+    queued = [client.submit(data=body) for body in bodies]
     if victim == "serve":
         os.kill(client.gateway.process.pid, signal.SIGKILL)
         client = serve(server.url, "--slots=2")
@@ -52,7 +53,11 @@ def test_no_job_or_line_is_lost_when_a_process_is_killed(serve, server, victim):
 
     eventually(is_complete, describe=client.gateway.output)
     assert client.status(f"/v1/batches/{batch}")["request_counts"] == {"total": 20, "completed": 20, "failed": 0}
-    assert [client.result(each).content for each in (held, *queued)] == [b"held", *(b"%d" % n for n in range(10))]
+    assert [client.result(each).content for each in (held, *queued)] == [b"held", *bodies]
+    folder = tmp_path / "state/bodies"
+    eventually(lambda: len(list(folder.iterdir())) == 6)  # the large results and the upload
+    assert all(client.call("DELETE", path).ok for path in (*queued, f"/v1/files/{file}"))
+    eventually(lambda: not list(folder.iterdir()))
 
 
 def test_a_stop_finishes_the_running_job_and_leaves_the_rest_for_the_next_start(serve, server, tmp_path):

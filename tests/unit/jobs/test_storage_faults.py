@@ -122,6 +122,7 @@ def redis(tmp_path, monkeypatch):
         pytest.param("Bad file format reading the append only file", "`redis-check-aof --fix /", id="zeros"),
         pytest.param("Can't handle RDB format version 12\nAOF loading aborted", "A newer server", id="newer Redis"),
         pytest.param("Error writing to the AOF file: No space left on device\nExiting", "free space", id="full disk"),
+        pytest.param("Short write\nCan't recover from AOF write error. Exiting...", "free space", id="a short write"),
         pytest.param("Can't open the AOF: Permission denied", "redis.log", id="no damage"),
     ],
 )
