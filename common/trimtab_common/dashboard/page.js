@@ -38,9 +38,9 @@ function path(at, values, x, y, steps) {
 }
 
 // Return a chart's displayed width, so that its text is the same size on every screen. The gap of 12 matches page.css.
-function chartWidth() {
+function chartWidth(chartCount) {
   const least = parseFloat(getComputedStyle(main).getPropertyValue("--chart-width"));
-  const inside = main.clientWidth - 2 * parseFloat(getComputedStyle(main).paddingLeft), columns = Math.max(1, Math.floor((inside + 12) / (least + 12)));
+  const inside = main.clientWidth - 2 * parseFloat(getComputedStyle(main).paddingLeft), columns = Math.max(1, Math.min(chartCount, Math.floor((inside + 12) / (least + 12))));
   return Math.max(240, (inside + 12) / columns - 12 - 32);
 }
 // Return the area between two rows of values, in steps, leaving out the times at which either is unknown.
@@ -50,9 +50,9 @@ function bandPath(at, [low, high], x, y) {
 }
 const LABEL_CLASSES = { odd: "odd", main: "of-main", waiting: "of-waiting" };
 // lines: {name, values, kind, label}; kinds: usual, main, second, bound, waiting, odd. band: two rows of values.
-// areas: {name, rows, colour}, each filled between its two rows.
-function chart({ title, now, at, lines, slo, band, areas = [], show, steps, caption }) {
-  const width = chartWidth();
+// areas: {name, rows, colour}, each filled between its two rows. chartCount: the charts in its grid, if they may not fill a row.
+function chart({ title, now, at, lines, slo, band, areas = [], show, steps, caption, chartCount = Infinity }) {
+  const width = chartWidth(chartCount);
   const all = [...lines.flatMap((line) => line.values), ...(band ? band.flat() : []), ...areas.flatMap((area) => area.rows[1]), slo].filter(known);
   const most = (Math.max(...all, 0) || 1) * 1.08, from = at[0], to = Math.max(at[at.length - 1], from + 1);
   const x = (instant) => LEFT + ((instant - from) / (to - from)) * (width - LEFT - RIGHT);

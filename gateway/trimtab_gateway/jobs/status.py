@@ -5,11 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from trimtab.queue import Status
-from trimtab_common.jobs.summary import PENDING_STATES, summarize
+from trimtab_common.jobs.summary import summarize
 from trimtab_gateway.envoy_config.job_routes import JOBS_PATH
 from trimtab_gateway.jobs.formats import StoredResponse
-
-__all__ = ["PENDING_STATES", "describe_job"]
 
 
 def describe_job(job_id: str, status: Status) -> dict[str, Any]:

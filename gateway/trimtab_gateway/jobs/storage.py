@@ -91,14 +91,6 @@ class Storage:
         """Return every queue that `serve` has had on this storage."""
         return sorted(name.decode() for name in await self.redis.smembers(self.key("queues")))
 
-    async def follow(self, policy: str, *ids: str) -> None:
-        """Have the queue record the end of these jobs, which are about to be enqueued."""
-        await self.client(policy).sadd(self.jobs(policy).protocol.keys.followed, *ids)
-
-    async def unfollow(self, policy: str, job_id: str) -> None:
-        """Stop following a job that was not enqueued after all."""
-        await self.client(policy).srem(self.jobs(policy).protocol.keys.followed, job_id)
-
     async def find_ended(self, policy: str, count: int) -> list[str]:
         """Return up to `count` of the followed jobs that have ended. They are returned again until acknowledged."""
         ids = await self.client(policy).srandmember(self.jobs(policy).protocol.keys.ended, count)

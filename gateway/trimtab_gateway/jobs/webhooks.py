@@ -18,10 +18,11 @@ import aiohttp
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab.errors import IdReused, QueueFull
 from trimtab.queue import Job, Reject, Retry
+from trimtab_common.jobs.summary import PENDING_STATES
 from trimtab_gateway.jobs.errors import ApiError, invalid
 from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, StoredRequest, UnknownFormat, to_json
 from trimtab_gateway.jobs.options import JobOptions
-from trimtab_gateway.jobs.status import PENDING_STATES, describe_job
+from trimtab_gateway.jobs.status import describe_job
 from trimtab_gateway.jobs.storage import Storage
 from trimtab_gateway.jobs.webhook_urls import is_allowed, parse_url
 

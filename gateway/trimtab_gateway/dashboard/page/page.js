@@ -75,7 +75,7 @@ function loadFigures({ servers, queue, window_seconds: windowSeconds }) {
   return [
     figure("requests", count(sum(servers.map((server) => server.requests))), period),
     figure("in flight", count(sum(servers.map((server) => server.in_flight)))),
-    figure("waiting", count(queue.waiting), queue.waiting_jobs ? `jobs: ${count(queue.waiting_jobs)}` : "", queue.waiting ? "wait" : ""),
+    figure("waiting", count(queue.waiting + queue.waiting_jobs), queue.waiting_jobs ? `jobs: ${count(queue.waiting_jobs)}` : "", queue.waiting ? "wait" : ""),
     figure("mean wait", seconds(queue.mean_wait_seconds)),
     figure("refused", count(sum(Object.values(queue.refused))), reasons, refusals.some(([reason]) => !BENIGN_REFUSALS.includes(reason)) ? "bad" : ""),
   ];
@@ -245,7 +245,7 @@ function fleetPanels({ services, unidentified, tenants }) {
   const servers = [...services.flatMap((service) => service.servers), ...unidentified.map(() => ({ health: null }))];
   const summary = h("section", { class: "panel figures", id: "fleet" }, figure("services", count(services.length), ""), serversFigure({ servers }),
     figure("in flight", count(sum((service) => service.servers.reduce((total, server) => total + server.in_flight, 0))), ""),
-    figure("waiting", count(sum((service) => service.queue.waiting)), ""));
+    figure("waiting", count(sum((service) => service.queue.waiting + service.queue.waiting_jobs)), ""));
   const unknown = h("ul", { class: "notes" }, unidentified.map((server) => h("li", { class: "bad" }, `${server.endpoint} has never answered, so its model is unknown: ${server.probe_error}`)));
   const usage = h("section", { class: "panel" }, h("h2", {}, "Usage by tenant, since this gateway started"),
     table([["tenant"], ["input tokens", "n"], ["output tokens", "n"], ["responses without a count", "n"]], tenants.map((row) => [row.tenant, count(row.input), count(row.output), count(row.unmetered)]), "tenants"));
@@ -255,7 +255,7 @@ function fleetPanels({ services, unidentified, tenants }) {
 function backlogCharts({ at, queued }) {
   const used = Object.entries(queued).filter(([, values]) => values.some(Boolean));
   const drawn = used.map(([policy, values]) => chart({
-    title: `Backlog of ${policy}`, now: `${count(values.at(-1))} queued`, at, show: rate, lines: [{ name: "queued jobs", values, kind: "main" }],
+    title: `Backlog of ${policy}`, now: `${count(values.at(-1))} queued`, at, show: rate, chartCount: used.length, lines: [{ name: "queued jobs", values, kind: "main" }],
   }));
   return drawn.length ? h("div", { class: "charts" }, drawn) : null;
 }
