@@ -167,6 +167,18 @@ async def test_a_batch_that_fills_redis_pauses_and_can_be_ended_fetched_and_dele
 
 
 @in_loop
+async def test_deleting_an_output_resumes_a_backlog_that_still_fills_redis(rig):
+    batch = await rig.start([A])
+    await rig.start([A], completion_window="48h")
+    await rig.set_full(True)
+    await rig.answer(IMAGE * 2)
+    batch = await rig.advance(batch)
+    assert await rig.answer() is None
+    await rig.call("DELETE", f"files/{batch['output_file_id']}")
+    assert await rig.answer() == A
+
+
+@in_loop
 async def test_a_full_redis_refuses_new_batches_and_delays_accepted_ones(rig, clock):
     batch = await rig.create([A])
     await rig.set_full(True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 from trimtab.queue import Status
@@ -36,7 +35,6 @@ class Collector:
     def __init__(self, store: BatchStore, storage: Storage) -> None:
         self._store = store
         self._storage = storage
-        self._charge_script = Path(__file__).with_name("charge.lua").read_bytes()
 
     async def collect(self, policy: str, batch_id: str, job_ids: list[str]) -> None:
         """Record lines whose end their queue has reported."""
@@ -97,7 +95,7 @@ class Collector:
         """Store lines of this total size, and delete their jobs."""
         queue = self._storage.jobs(policy)
         await self._store.record(batch_id, entries)
-        await self._storage.client(policy).eval(self._charge_script, 1, queue.protocol.keys.prefix, size)
+        await self._store.charge_queue(policy, size)
         await queue.delete_many(f"{batch_id}.{number}" for number in entries)
 
     async def _build_entry(self, policy: str, status: Status, custom_id: Any, error: LineError) -> Entry:

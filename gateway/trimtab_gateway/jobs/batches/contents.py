@@ -111,8 +111,12 @@ class Contents:
         if file["purpose"] != "batch_output":
             return
         batch = await self._store.read("batch", file["filename"].rpartition("_")[0])
-        if batch and not await self._redis.exists(*(self._key("file", each) for each in output_file_ids(batch["id"]))):
-            for policy in lines_by_queue(batch):
+        if batch is None:
+            return
+        has_output = await self._redis.exists(*(self._key("file", each) for each in output_file_ids(batch["id"])))
+        for policy in lines_by_queue(batch):
+            await self._store.charge_queue(policy, -file["bytes"])
+            if not has_output:
                 await self._storage.index(policy).forget_batch(batch["id"])
 
     async def _find_raw_lines(self, job_ids: Iterable[str]) -> list[bytes | None]:

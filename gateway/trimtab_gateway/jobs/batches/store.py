@@ -68,11 +68,13 @@ class BatchStore:
 
     def __init__(self, storage: Storage, keep_seconds: float, clock: Clock = SYSTEM_CLOCK) -> None:
         self.clock = clock
+        self._storage = storage
         self._redis = storage.redis
         self._key = storage.key
         self._keep_seconds = int(keep_seconds)
         self._create_script = self._redis.register_script(Path(__file__).with_name("create.lua").read_bytes())
         self._update_script = self._redis.register_script(Path(__file__).with_name("update.lua").read_bytes())
+        self._charge_script = Path(__file__).with_name("charge.lua").read_bytes()
         self._found_owners: set[str] = set()
         self._search_owners_at = -math.inf
 
@@ -215,6 +217,11 @@ class BatchStore:
             summaries.append((str(number), outcome, entry.is_formatted, increments))
         data = (entry.data for entry in entries.values())
         await self.update(batch_id, "in_progress cancelling", "record", to_json(summaries), *data)
+
+    async def charge_queue(self, policy: str, size: int) -> None:
+        """Count bytes of output towards a queue's pause on a full Redis. A negative size gives them back."""
+        prefix = self._storage.jobs(policy).protocol.keys.prefix
+        await self._storage.client(policy).eval(self._charge_script, 1, prefix, size)
 
     async def close_batch(self, batch: Record, status: str) -> None:
         """Publish a batch's output files together with its last status, unless its status has changed."""
