@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import re
 import statistics
 import sys
@@ -38,6 +39,12 @@ MAX_GROWTH = 1.5
 """How much more a line or a poll may cost in the larger batch."""
 
 
+def cpu_seconds(pid: int) -> float:
+    """Return the CPU time that a process has used."""
+    fields = Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
 def measure(folder: Path, server_url: str, count: int) -> dict[str, float]:
     """Run one batch on a new gateway, and return its costs."""
     lines = ({"custom_id": str(n), "url": ENDPOINT, "body": {"input": TEXT, "n": n}} for n in range(count))
@@ -48,6 +55,13 @@ def measure(folder: Path, server_url: str, count: int) -> dict[str, float]:
         Redis.from_url(private_redis_url(folder)) as redis,
     ):
         empty_bytes = redis.info("memory")["used_memory"]
+        pids = {
+            "jobs": gateway.child_pid("jobs.process"),
+            "picker": gateway.process.pid,
+            "envoy": gateway.child_pid("envoy"),
+            "redis": redis.info("server")["process_id"],
+        }
+        idle_seconds = {name: cpu_seconds(pid) for name, pid in pids.items()}
         started = time.monotonic()
         file = sdk.files.create(file=("lines.jsonl", content), purpose="batch")
         batch = sdk.batches.create(input_file_id=file.id, endpoint=ENDPOINT, completion_window="24h")
@@ -59,12 +73,14 @@ def measure(folder: Path, server_url: str, count: int) -> dict[str, float]:
             poll_seconds.append(time.monotonic() - asked)
         output = sdk.files.content(batch.output_file_id or "").content
         seconds = time.monotonic() - started
+        busy_seconds = {name: cpu_seconds(pid) - idle_seconds[name] for name, pid in pids.items()}
         redis_bytes = redis.info("memory")["used_memory_peak"] - empty_bytes
-        status = Path(f"/proc/{gateway.child_pid('jobs.process')}/status").read_text(encoding="ascii")
+        status = Path(f"/proc/{pids['jobs']}/status").read_text(encoding="ascii")
     results = {line["custom_id"]: line["response"]["body"]["n"] for line in map(json.loads, output.splitlines())}
     return {
         "own_result": sum(results.get(str(n)) == n for n in range(count)),
         "ms_per_line": 1000 * seconds / count,
+        **{f"{name}_cpu_ms": 1000 * used / count for name, used in busy_seconds.items()},
         "redis_bytes_per_line": redis_bytes / count,
         "poll_ms": 1000 * statistics.median(poll_seconds),
         "file_mb": len(content) / 1e6,

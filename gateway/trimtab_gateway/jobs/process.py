@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import pickle
 import signal
@@ -35,6 +36,8 @@ from trimtab_gateway.jobs.webhooks import Webhooks
 
 ENDINGS_PER_STEP = 200
 """Ended jobs that are read at once. More save round trips, and repeat more work after a crash."""
+GC_THRESHOLD = 10_000
+"""New objects between garbage collections. The default of 700 frees cycles sooner, at a sixth of a batch's CPU time."""
 SAFE_HEADERS = {
     "Cache-Control": "no-store",
     "Content-Security-Policy": "sandbox; default-src 'none'",
@@ -170,4 +173,6 @@ async def _serve(options: JobOptions) -> None:
 if __name__ == "__main__":
     given: JobOptions = pickle.load(sys.stdin.buffer)  # noqa: S301 - from the picker, over a private pipe
     configure(given.settings.log_format, given.settings.log_level, sys.stderr)
+    gc.freeze()
+    gc.set_threshold(GC_THRESHOLD)
     uvloop.run(_serve(given))

@@ -11,6 +11,7 @@ from typing import Any
 from trimtab_gateway.jobs.submission import MAX_BODY_BYTES
 
 MAX_CUSTOM_ID_CHARACTERS = 512
+_BODY_ENCODER = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":"))
 
 
 class LineSplitter:
@@ -91,7 +92,7 @@ def parse_line(text: str, endpoint: str) -> Line:
         raise BadLine("invalid_body", "body must be a JSON object.", "body")
     if body.get("stream") is True:
         raise BadLine("invalid_body", "a batch cannot stream; remove stream.", "body.stream")
-    encoded = json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
+    encoded = _BODY_ENCODER.encode(body).encode(errors="backslashreplace")
     if len(encoded) > MAX_BODY_BYTES:
         raise BadLine("too_large", f"body is larger than {MAX_BODY_BYTES >> 20} MiB.", "body")
     return Line(fields["custom_id"], str(body.get("model", "")), encoded)

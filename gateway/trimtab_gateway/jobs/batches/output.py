@@ -142,8 +142,11 @@ def _detect_encoding(body: bytes) -> tuple[str, Any]:
 
 def _format_envelope(job_id: str, custom_id: Any, response: StoredResponse, encoding: str) -> tuple[str, str]:
     """Return the text before and after a body in its line."""
-    fields = {"id": job_id, "custom_id": custom_id, "response": {"status_code": response.status, "request_id": job_id}}
-    prefix = to_json(fields).decode().removesuffix("}}") + ',"body":'
+    quoted_id = json.dumps(job_id)
+    prefix = (
+        f'{{"id":{quoted_id},"custom_id":{json.dumps(custom_id)},'
+        f'"response":{{"status_code":{response.status:d},"request_id":{quoted_id},"body":'
+    )
     error = to_json({"code": "stream_failed", "message": response.error}).decode() if response.error else "null"
     suffix = f'}},"error":{error}}}\n'
     if encoding == "base64":

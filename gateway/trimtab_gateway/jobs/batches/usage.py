@@ -11,6 +11,8 @@ MAX_TOKENS = 10**9
 def count_tokens(body: Any) -> dict[str, int]:
     """Return what a successful response adds to the counters of its batch."""
     usage = _get(body, "usage")
+    if usage is None:
+        return {"metered": 1}
     input_details = _get(usage, "input_tokens_details", "prompt_tokens_details")
     output_details = _get(usage, "output_tokens_details", "completion_tokens_details")
     reported = {
