@@ -168,10 +168,11 @@ async def test_a_batch_that_fills_redis_pauses_and_can_be_ended_fetched_and_dele
 
 @in_loop
 async def test_deleting_an_output_resumes_a_backlog_that_still_fills_redis(rig):
-    batch = await rig.start([A])
+    batch = await rig.start([A, A])
     await rig.start([A], completion_window="48h")
     await rig.set_full(True)
-    await rig.answer(IMAGE * 2)
+    await rig.answer(IMAGE)
+    await rig.answer(IMAGE)
     batch = await rig.advance(batch)
     assert await rig.answer() is None
     await rig.call("DELETE", f"files/{batch['output_file_id']}")
