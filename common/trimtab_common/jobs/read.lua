@@ -88,7 +88,9 @@ function verbs.stale(suspects_restarts, ...)
   for _, id in ipairs({...}) do
     local entry = read_entry(id)
     local can_restart = entry and (entry.state == 'failed' or entry.state == 'cancelled')
-    if suspects_restarts == '1' and can_restart or not (entry and is_current(id, entry)) then ids[#ids + 1] = id end
+    local is_about_to_be_recorded = entry and call('SISMEMBER', queue .. 'ended', id) == 1
+    local is_stale = not (is_about_to_be_recorded or entry and is_current(id, entry))
+    if is_stale or suspects_restarts == '1' and can_restart then ids[#ids + 1] = id end
   end
   return ids
 end

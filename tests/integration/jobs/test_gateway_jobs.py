@@ -76,6 +76,9 @@ def test_each_policy_has_its_own_queue_and_one_without_the_field_takes_no_jobs(f
     with RequestQueue(f"{NAMESPACE}/asleep", fleet.redis_server.url, name=JOBS_QUEUE) as queue:
         assert queue.inspect().waiting == 1
     assert client.call("DELETE", client.submit(headers={"X-Trimtab-Service": "asleep"})).json()["status"] == "cancelled"
+    (listed,) = client.status("/trimtab/jobs?service=asleep&status=queued,running")["data"]
+    assert listed["result_url"] == f"{waiting}/result"
+    assert all(client.call("POST", f"/trimtab/jobs/{verb}").ok for verb in ("pause", "resume"))
     fleet.publish("asleep", [fleet.server("woken")], settings=ACCEPTS_JOBS)
     assert client.result(waiting).json()["server"] == "woken"
 

@@ -259,6 +259,7 @@ def test_entries_expire_with_their_jobs(play, clock):
         await desk.submit()
         await desk.add_lines(450)
         await desk.end(count=500)
+        assert not await desk.index.find_stale(["batch_1.0"]), "its batch is about to record it"
         await desk.record_endings()
         clock.advance(2 * 86_400)
         assert not await desk.states()
