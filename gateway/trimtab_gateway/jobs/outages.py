@@ -111,6 +111,7 @@ class LaneOutage:
         began_at: when the first of them was sent.
         since: the same, not counting the time before a gap in which no server got a job.
         last_failure_at: of an attempt that a server got.
+        suspect_ids: the jobs that had also failed before that success, and so do not suggest an outage.
         pace: None unless the lane is paused.
     """
 
@@ -120,6 +121,7 @@ class LaneOutage:
     last_attempt_at: float = -inf
     last_failure_at: float = -inf
     job_ids: set[str] = field(default_factory=set)
+    suspect_ids: set[str] = field(default_factory=set)
     pace: OutagePace | None = None
 
 
@@ -219,7 +221,10 @@ class Outages:
             outage.since = attempt.sent_at
         outage.last_failure_at = now
         job = self._count_failure(attempt, outage)
-        is_overdue = now - max(outage.since, attempt.enqueued_at) >= self._patience_seconds(kind, unfinished)
+        if job.evidence is not None and job.outage is not outage:
+            outage.suspect_ids.add(attempt.job_id)
+        patience_seconds = self._patience_seconds(kind, unfinished - len(outage.suspect_ids))
+        is_overdue = now - max(outage.since, attempt.enqueued_at) >= patience_seconds
         has_repeated = self._has_repeated(job, attempt, kind)
         if has_repeated and job.outage is not None and job.outage.pace is not None:
             job.outage = job.evidence = None  # all jobs were failing then, so this is the first failure of its own
@@ -276,6 +281,7 @@ class Outages:
         self._jobs.pop(attempt.job_id, None)
         if outage := self.lanes.get(attempt.lane):
             outage.job_ids.discard(attempt.job_id)
+            outage.suspect_ids.discard(attempt.job_id)
         return Verdict(Action.FAIL)
 
     def _server(self, attempt: Attempt) -> _Server:

@@ -35,11 +35,6 @@ _KEY_PARAMETER = re.compile(r"(x[-_]?)?api[-_]?key|access[-_]?token", re.IGNOREC
 _BOUNDARY = re.compile(r"""^\s*multipart/.*?boundary="?([^";]+)""", re.IGNORECASE)
 
 
-def owner_of(request: web.Request, options: JobOptions) -> str:
-    """Return the authenticated tenant. Without keys, all clients are one owner, and an id is its own secret."""
-    return request.headers[TENANT_HEADER] if options.has_api_keys else ""
-
-
 def kept_headers(request: web.Request, names: tuple[str, ...]) -> dict[str, str]:
     """Return those of these headers that a request has. Raise `ApiError` if one could not be sent again."""
     headers = {name: request.headers[name] for name in names if name in request.headers}

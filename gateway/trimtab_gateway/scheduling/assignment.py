@@ -298,6 +298,8 @@ class Assignment:
         elif self.status == http_status.BAD_REQUEST and is_last_resort(self._engine, self._request, self._prompts):
             # The largest server gets all prompts that are too long, which would make it an outlier.
             self._server.pool.state.release_invalid(self.ticket)
+        elif self._request.failed_on and not is_success:  # one bad job must not count against a server many times
+            self.ticket.release(None)
         elif self.status:
             if self._classification.is_inference:
                 self._record_elapsed(self._server_metrics.latency_seconds)

@@ -133,6 +133,16 @@ def test_a_bad_job_ends_while_the_backlog_runs(play, answer):
     play(story)
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_bad_jobs_that_outlast_the_good_ones_are_not_taken_for_an_outage(play, seed):
+    async def story(scene):
+        bad = await scene.submit(8, answer=500)
+        await scene.submit(2)
+        assert await scene.outcomes(bad, 40) == {500: 8}
+
+    play(story, seconds=0.1, seed=seed)
+
+
 def test_a_tenants_bad_batch_does_not_pause_another_tenants_jobs(play):
     async def story(scene):
         await scene.submit(500, tenant="a", window=86_400, answer=500)

@@ -9,8 +9,8 @@ from trimtab_gateway.scheduling.context import Context
 
 
 def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
-    """Drop the server on which the job has failed, unless there is no other."""
+    """Drop the server on which the job has failed, unless no other works."""
     address = context.request.failed_on
     if not address:
         return engines
-    return [engine for engine in engines if engine.address != address] or engines
+    return [engine for engine in engines if engine.address != address and not engine.is_failing] or engines
