@@ -1,5 +1,7 @@
 """Jobs in `trimtab gateway`, as on Kubernetes: a queue for each policy, and the shipped Redis user."""
 
+import os
+import signal
 import sys
 from pathlib import Path
 
@@ -43,13 +45,15 @@ def start_gateway(fleet, *flags):
     command += [f"--listen=127.0.0.1:{picker_port}", f"--redis-url={add_gateway_user(fleet)}"]
     command += [f"--envoy-config={fleet.folder / 'shipped.yaml'}", f"--envoy-dir={fleet.folder / 'envoy'}"]
     log = fleet.folder / "picker.log"
-    fleet.callback(Process.start("the picker", command, log=log, ready=tcp_ready("127.0.0.1", picker_port)).kill)
+    picker = Process.start("the picker", command, log=log, ready=tcp_ready("127.0.0.1", picker_port))
+    fleet.callback(picker.kill)
     command = [str(Path(sys.executable).with_name("envoy")), "-c", str(fleet.folder / "envoy/envoy.yaml")]
     ready = http_ready(f"http://127.0.0.1:{admin_port}/ready")
     envoy = Process.start("Envoy", [*command, "--disable-hot-restart"], log=fleet.folder / "envoy.log", ready=ready)
     fleet.callback(envoy.kill)
     client = JobClient(f"http://127.0.0.1:{port}")
     eventually(lambda: client.call("GET", "/v1/batches").ok, describe=log.read_text)
+    client.picker = picker
     return client
 
 
@@ -97,3 +101,18 @@ def test_each_policy_has_its_own_queue_and_one_without_the_field_takes_no_jobs(f
     assert len(client.status("/v1/files")["data"]) == 2
     assert "helper process" not in (fleet.folder / "picker.log").read_text()
     assert [entry["object"] for entry in fleet.redis.acl_log(100) if not entry["object"].endswith(":ranking")] == []
+
+
+def test_the_picker_serves_until_its_running_job_is_stored(fleet, server):
+    fleet.publish("slow", [server], settings=ACCEPTS_JOBS)
+    fleet.publish("other", [fleet.server("other")])
+    client = start_gateway(fleet)
+    job = eventually(lambda: client.post("/services/slow/hold").headers.get("Location"))
+    eventually(lambda: server.requests)
+    os.kill(client.picker.pid, signal.SIGTERM)
+    eventually(lambda: "shutting down" in client.call("POST", "/v1/batches").text)
+    assert client.call("POST", "/services/other/predict").json()["server"] == "other"
+    server.gate.set()
+    eventually(lambda: client.picker.returncode() == 0)
+    with RequestQueue(f"{NAMESPACE}/slow", fleet.redis_server.url, name=JOBS_QUEUE) as queue:
+        assert queue.status(job.rpartition("/")[2].partition(".")[0]).state == "succeeded"
