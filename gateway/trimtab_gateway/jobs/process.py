@@ -91,7 +91,7 @@ class JobService:
 
     def _start_tasks(self) -> None:
         """Start the tasks that belong to no queue."""
-        self._start("reach the picker", self._follow_services)
+        self._start("read the services and their queues", self._follow_services)
         self._start("advance the batches", self._batches.advance_all)
         self._group.create_task(self._webhooks.deliver(self._stop))
         if self._storage.bodies.has_files:
