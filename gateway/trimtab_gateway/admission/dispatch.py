@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from trimtab.balancer.prompt import BLOCK_ENDS
 from trimtab.contract import Admission
+from trimtab_gateway.admission.model_order import ModelOrder
 from trimtab_gateway.admission.order import in_fair_order
 from trimtab_gateway.admission.refusal import StandingQueue, first_token_slo_seconds
 from trimtab_gateway.admission.room_finder import RoomFinder
@@ -80,7 +81,7 @@ class Dispatcher:
         """Like `match`, for predictions that are in order. Each takes the free server that will finish it first."""
         finder = self.room_finder(rules, now)
         passed_over = 0
-        for waiter in waiters:
+        for waiter in self._by_model(waiters, finder, now):
             waiter.room = finder.for_class(waiter)
             if not waiter.room.engines or passed_over >= SEARCHES_PER_ROUND:
                 continue
@@ -94,6 +95,10 @@ class Dispatcher:
             else:
                 yield waiter, engine
                 finder.record_admission(engine)
+
+    def _by_model(self, waiters: Iterable[Waiter], finder: RoomFinder, now: float) -> Iterable[Waiter]:
+        """Return requests that are in order, grouped by their models if that may save loads."""
+        return ModelOrder(self._scheduler, finder, now).arrange(waiters) if self._pool.may_swap_models else waiters
 
     def _waits_for_holder(self, waiter: Waiter) -> bool:
         """Return whether a follow-up's server is full."""
@@ -116,13 +121,13 @@ class Dispatcher:
         finder = self.room_finder(rules, now)
         searches = 0
         detours = []
-        for waiter in self.in_order(waiters, rules, now):
+        for waiter in self._by_model(self.in_order(waiters, rules, now), finder, now):
             if searches >= SEARCHES_PER_ROUND:
                 break
             waiter.room = finder.for_class(waiter)
             if not waiter.room.engines:
                 continue
-            home = self._scheduler.choose(waiter.request, waiter.prompt)
+            home = self._scheduler.choose(waiter.request, waiter.prompt, with_room=finder.allowed.get(waiter))
             if home is not None:
                 self.update_work(waiter, home, rules, now)
                 waiter.room = finder.with_home(waiter, home)

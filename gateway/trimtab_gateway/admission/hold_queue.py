@@ -181,7 +181,8 @@ class HoldQueue:
         elif waiter.is_prediction:
             waiter.room = Room(gate=Gate.BATCH_SLOTS)
         self.tally.record_yield(waiter)
-        if waiter.room.engines and need is Need.ROOM and all(each.priority < waiter.priority for each in self.waiters):
+        can_start = waiter.room.engines and need is Need.ROOM and not self._needs_load(waiter, home)
+        if can_start and all(each.priority < waiter.priority for each in self.waiters):
             self._release(waiter, home)
             return
         self._plan_wait(waiter, home, rules, now)
@@ -290,7 +291,8 @@ class HoldQueue:
     def _claim_servers(self, rules: Admission, now: float) -> list[Waiter]:
         """Reserve a server for each prediction that needs a stated slot, and return those that find none."""
         waiters = sorted(self._waiting_for(Need.SLOT, predictions=True), key=_BY_SLOT_RANK)
-        del waiters[CLAIMS_PER_ROUND + SEARCHES_PER_ROUND :]  # a round can neither place nor pass over more
+        if not self._pool.may_swap_models:
+            del waiters[CLAIMS_PER_ROUND + SEARCHES_PER_ROUND :]  # a round can neither place nor pass over more
         if not waiters:
             return []
         self.ledger.slots = self._pool.stated_slots(rules)
@@ -341,6 +343,12 @@ class HoldQueue:
         self._dispatcher.has_foreground = self.jobs.has_foreground = has_foreground
         if not self._awaiting_permits:
             self._standing_queue.update((), now)
+
+    def _needs_load(self, waiter: Waiter, home: Engine | None) -> bool:
+        """Return whether a request's engine has yet to load its model, so that only a round can place it."""
+        if home is None or not self._pool.swaps_models or not (model := self._pool.model_of(waiter.request)):
+            return False
+        return not home.has_loaded(model) or home.server.model_cache.would_evict_in_use(model)
 
     def _tenants_of(self, waiter: Waiter) -> Tenants:
         """Return the tenants with which a request competes. Batch jobs share what the others leave."""

@@ -20,4 +20,4 @@ def find_need(request: Request, pool: Pool, rules: Admission, *, has_slo: bool, 
     if rules.queue is not None or rules.slots or not request.traffic.may_queue:
         return Need.SLOT
     has_target = has_slo and rules.latency_target_seconds
-    return Need.ROOM if (has_target or pool.has_inferred_slots) and request.has_body else Need.NOTHING
+    return Need.ROOM if (has_target or pool.holds_requests) and request.has_body else Need.NOTHING

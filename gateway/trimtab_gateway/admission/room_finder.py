@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cached_property
 from math import inf
 from operator import attrgetter
@@ -39,6 +40,10 @@ class RoomFinder:
 
     Args:
         has_foreground: whether any gateway has recently had a request that is not of low priority.
+
+    Attributes:
+        allowed: the engines to which `model_order` has limited some requests.
+        admissions: the engine of each request that has been placed.
     """
 
     def __init__(
@@ -63,9 +68,18 @@ class RoomFinder:
         self._has_foreground = has_foreground
         self._vacancies = Vacancies(sweep, rules, now)
         self._limits_by_tenant: dict[Tenant, Limits] = {}
+        self.allowed: dict[Waiter, Sequence[Engine]] = {}
+        self.admissions: list[Engine] = []
 
     def for_class(self, waiter: Waiter) -> Room:
         """Return the engines with room for a request's class. This is cheap, because it does not route the request."""
+        room = self._under_limits(waiter)
+        if waiter not in self.allowed:
+            return room
+        return room._replace(engines=[engine for engine in room.engines if engine in self.allowed[waiter]])
+
+    def _under_limits(self, waiter: Waiter) -> Room:
+        """Return the engines that are below the limits of a request's class."""
         if waiter.is_prediction:
             return Room(*self._vacancies.under(self._prediction_limits(waiter)))
         limits = self._limits_for(waiter)
@@ -107,6 +121,8 @@ class RoomFinder:
 
     def record_admission(self, engine: Engine | None) -> None:
         """Take into account that a request has just been sent to this engine."""
+        if engine is not None:
+            self.admissions.append(engine)
         self._limits_by_tenant.clear()
         self._vacancies.update(engine)
 
@@ -126,7 +142,7 @@ class RoomFinder:
         """
         if not waiter.traffic.has_caller:  # more are waiting, so no server should idle
             return False
-        if waiter.request.holder is not None:
+        if waiter.request.holder is not None or self._pool.swaps_models:  # the speeds are then the models'
             return False
         own = engine.state.predictions
         turns = 1.0 if waiter.need is Need.SLOT else max((own.in_flight + 1) / own.parallel, 1.0)

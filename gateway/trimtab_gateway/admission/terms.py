@@ -32,7 +32,7 @@ class Terms:
     def rules(self) -> Admission | None:
         """The admission settings; None if no request waits. Prefill servers and inferred slots need no policy."""
         pool = self._pool
-        is_paced = pool.has_inferred_slots or (pool.settings.prefill and pool.state.expects_ranking)
+        is_paced = pool.holds_requests or (pool.settings.prefill and pool.state.expects_ranking)
         return pool.settings.admission or (PACING if is_paced else None)
 
     @property
@@ -89,7 +89,7 @@ class Terms:
 
     def _is_held_by_guess(self, waiter: Waiter, reason: Refusal, now: float) -> bool:
         """Return whether a request waits only by an estimate that no server has confirmed. Sending it tests that."""
-        if waiter.gate is Gate.INFERRED_SLOTS:
+        if waiter.gate is Gate.INFERRED_SLOTS or (waiter.gate is Gate.LOADED_MODEL and waiter.need is Need.ROOM):
             return waiter.traffic.may_queue
         # A request that yields waits for the other tenants' sake, whatever the speed.
         if waiter.yield_reason or waiter.remote_prefill is not None or reason is Refusal.QUEUE_FULL:

@@ -44,6 +44,7 @@ class Gate(StrEnum):
     KV_CACHE = "kv_cache"
     WORKING_SET = "working_set"
     INFERRED_SLOTS = "inferred_slots"
+    LOADED_MODEL = "loaded_model"
 
 
 class HeldRequest(Protocol):

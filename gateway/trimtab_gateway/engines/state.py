@@ -177,6 +177,12 @@ class EngineState:
         return max(claims.granted, self.predictions.in_flight) + claims.elsewhere
 
     @property
+    def parallel_requests(self) -> float:
+        """The requests that it runs at once, or the most that it has been seen to."""
+        slots = self.capacity.stated if self.capacity.stated < inf else self.batch_limit
+        return slots if slots < inf else self.capacity.learner.parallel
+
+    @property
     def slot_usage(self) -> SlotUsage:
         """Its slots, their source, and those in use."""
         return self.capacity.usage(self.running, self.tasks.count)

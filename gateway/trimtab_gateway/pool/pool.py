@@ -6,7 +6,7 @@ This module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from itertools import islice
 from math import inf
@@ -15,6 +15,8 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.shared_state import EndpointStats, SharedState
 from trimtab.contract import Admission, Endpoint, GatewaySettings
 from trimtab_gateway.capacity.record import stated_slots
+from trimtab_gateway.engines.load_time import LoadTime
+from trimtab_gateway.engines.model_cache import ModelCache
 from trimtab_gateway.engines.predictions import compare_speeds
 from trimtab_gateway.engines.reading import Reading, combine
 from trimtab_gateway.engines.speed import DEFAULT_SECONDS_PER_BYTE, Speeds, beyond_tolerance
@@ -31,6 +33,7 @@ from trimtab_gateway.pool.routes import ServiceRoutes
 from trimtab_gateway.pool.upstream import Upstream, Upstreams
 from trimtab_gateway.profiles.catalog import Profiles
 from trimtab_gateway.profiles.profile import Profile
+from trimtab_gateway.request.headers import Request
 
 SLEEP_SECONDS = 60.0
 """How long the pods that were running at a scale to zero get no requests.
@@ -45,6 +48,9 @@ MAX_STALL_SECONDS = 60.0
 """A stalled engine is tried again after this long, so that one request that hangs cannot close it for good."""
 MAX_PEERS = 8
 """The servers with which a silent one is compared. More cost CPU time whenever a client leaves."""
+
+MAX_MODEL_CHARACTERS = 256
+"""The part of a model's name that counts, which bounds the memory for it."""
 
 
 class Tier(IntEnum):
@@ -70,7 +76,7 @@ class Server:
         address: the IP:PORT by which the proxy knows it; empty if it has none.
         description: what its membership source knows about it, such as its kind; may be empty.
         engines: one for each data-parallel rank.
-        loaded_models: the models in memory; None unless it loads them on demand.
+        model_cache: the models in its memory.
         reports_sleep: whether its readings say if it has been put to sleep.
         commanded_at: when it last confirmed a command to sleep or wake up.
         is_inspected: whether its membership source recognises it.
@@ -86,7 +92,7 @@ class Server:
     tier: Tier = Tier.NORMAL
     description: str = ""
     engines: Sequence[Engine] = ()
-    loaded_models: frozenset[str] | None = None
+    model_cache: ModelCache = field(init=False)
     upstream: Upstream = NO_UPSTREAM
     reports_sleep: bool = False
     is_asleep: bool = False
@@ -95,6 +101,9 @@ class Server:
     is_inspected: bool = False
     awaits_inspection: bool = False
 
+    def __post_init__(self) -> None:
+        self.model_cache = ModelCache(self.pool.load_time)
+
     @property
     def profile(self) -> Profile:
         """What it has been recognised as."""
@@ -102,7 +111,8 @@ class Server:
 
     def record_reading(self, reading: Reading, now: float) -> None:
         """Correct the engines' states. The load of another number of ranks cannot be assigned to them."""
-        self.loaded_models = reading.loaded_models
+        self.model_cache.record_report(reading.loaded_models, now)
+        self.pool.reports_models |= reading.loaded_models is not None
         by_rank = [combine(reading.engines)] if len(self.engines) == 1 < len(reading.engines) else reading.engines
         for number, engine in enumerate(self.engines):
             engine.state.capacity.batch.assumed = reading.assumed_slots
@@ -160,7 +170,7 @@ class Engine:
     def is_stalled(self, now: float) -> bool:
         """Return whether a first token is overdue, and the engine produces no other output."""
         oldest = self.state.oldest_unstarted
-        may_be_loading = self.server.loaded_models is not None
+        may_be_loading = self.server.model_cache.swaps
         if oldest is None or may_be_loading or now - self.state.progressed_at <= PROGRESS_SECONDS:
             return False
         overdue_seconds = now - oldest.sent_at - 2.0 * self.prefill_seconds(oldest.uncached_bytes, now)
@@ -168,9 +178,12 @@ class Engine:
 
     def has_loaded(self, model: str) -> bool:
         """Return whether a model is in memory, or is being loaded for another request."""
-        loaded = self.server.loaded_models
-        name = self.pool.models.listed_name(model)
-        return loaded is None or name in loaded or name in self.state.models_in_flight
+        return self.state.reports_batch or model in self.server.model_cache.held
+
+    def wait_seconds(self, now: float) -> float:
+        """Estimate how long one more request would wait for a slot, by its models' times."""
+        requests = max(self.state.requests, self.state.occupied_slots) + self.state.capacity.claims.pending
+        return self.server.model_cache.wait_seconds(requests, self.state.parallel_requests, now)
 
 
 class Pool:
@@ -193,6 +206,8 @@ class Pool:
         servers: those that have an address, and so can get requests.
         engines: the engines of those servers.
         speeds: how fast each server prefills, compared with the others.
+        load_time: how long they take to load a model.
+        reports_models: whether one has reported which models it has loaded.
         timed_tokens: the output tokens whose latency the readings have reported.
         neighbours: the pools of other services that have one of this service's models.
         is_asleep: whether the service is scaled to zero, and will scale up for a request.
@@ -232,6 +247,8 @@ class Pool:
         self.servers: list[Server] = []
         self.engines: list[Engine] = []
         self.speeds = Speeds()
+        self.load_time = LoadTime()
+        self.reports_models = False
         self.timed_tokens = 0.0
         self.neighbours: Sequence[Pool] = ()
         self.resolver = Resolver(clock)
@@ -245,6 +262,27 @@ class Pool:
         self.on_availability: Callable[[], None] = lambda: None
         self.on_suspicion: Callable[[Server], None] = lambda _: None
         state.follow_ranking(self.update)
+
+    # Loaded models
+
+    @property
+    def swaps_models(self) -> bool:
+        """Whether the servers are known to load models on demand."""
+        return self.reports_models or self.load_time.seconds is not None
+
+    @property
+    def may_swap_models(self) -> bool:
+        """Whether they do, or the responses have yet to rule that out."""
+        return self.load_time.is_undecided or self.swaps_models
+
+    @property
+    def holds_requests(self) -> bool:
+        """Whether requests may wait in the gateway without any stated limit: for a learned slot, or for their model."""
+        return self.has_inferred_slots or (self.may_infer_slots and self.swaps_models)
+
+    def model_of(self, request: Request) -> str:
+        """Return the model that a request needs in memory; empty if it names none."""
+        return self.models.listed_name(request.checkpoint or request.model)[:MAX_MODEL_CHARACTERS]
 
     # Membership and advice
 

@@ -10,6 +10,7 @@ from trimtab.balancer.prompt import least_uncached_bytes
 from trimtab.balancer.shared_state import REFUSAL_STATUSES
 from trimtab_gateway import http_status
 from trimtab_gateway.capacity.estimate import Sample
+from trimtab_gateway.engines.model_cache import ModelUse
 from trimtab_gateway.engines.state import SentRequest
 from trimtab_gateway.pool.host_check import warn_of_refused_host
 from trimtab_gateway.pool.pool import Engine, Pool, Server, Tier
@@ -46,6 +47,7 @@ class Assignment:
         "_is_timed",
         "_measures_speed",
         "_metrics",
+        "_model_use",
         "_prefills",
         "_prompts",
         "_request",
@@ -122,6 +124,11 @@ class Assignment:
         is_backlog = is_inference and not self._request.traffic.may_queue
         if is_measured or is_backlog:
             self._sample = engine.state.start_sample(now, is_prediction=is_prediction, is_backlog=is_backlog)
+        self._model_use: ModelUse | None = None
+        if is_measured and (model or self._request.checkpoint) and not engine.state.reports_batch:
+            has_free_slot = engine.stats.in_flight < engine.state.parallel_requests
+            needed_model = server.pool.model_of(self._request)
+            self._model_use = server.model_cache.record_sent(needed_model, now, has_free_slot=has_free_slot)
         if self._times_prediction:
             engine.state.predictions.record_sent(now)
         if self._request.calls_generation_api:
@@ -312,8 +319,13 @@ class Assignment:
             self._update_health()
 
     def _leave_engine(self, *, succeeded: bool) -> None:
-        """Take the request out of its engine's state. A model that has answered is loaded until a reading differs."""
+        """Take the request out of its engine's state."""
         self._end_attempt(has_response=False)
+        use, self._model_use = self._model_use, None
+        if use is not None:
+            is_serial = self._engine.state.parallel_requests == 1
+            now = self._clock.monotonic()
+            self._server.model_cache.record_end(use, now, succeeded=succeeded, is_serial=is_serial)
         sample, self._sample = self._sample, None
         if sample is not None:
             learner = self._engine.state.capacity.learner
@@ -332,8 +344,6 @@ class Assignment:
         if self._sent is None:
             return
         self._engine.state.record_end(self._sent, self._clock.monotonic(), succeeded=succeeded)
-        if succeeded and self._server.loaded_models is not None:
-            self._server.loaded_models |= {self._sent.model}
         self._sent = None
 
     def _record_elapsed(self, histogram: Histogram) -> None:

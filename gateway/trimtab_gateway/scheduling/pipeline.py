@@ -34,9 +34,9 @@ PREFERENCES = (
     "capacity",
     "session",
     "shortlist",
+    "loaded_model",
     "implausibly_fast",
     "earliest_finish",
-    "loaded_model",
     "free_slots",
     "kv_cache",
     "slow_servers",
@@ -44,7 +44,7 @@ PREFERENCES = (
     "sample",
 )
 """The filters that run after those, and never drop all servers."""
-ONLY_FOR_LLMS = ("loaded_model", "free_slots", "kv_cache", "slow_servers", "imbalance")
+ONLY_FOR_LLMS = ("free_slots", "kv_cache", "slow_servers", "imbalance")
 """Those of them that need an engine's readings or a prompt. Skipping them for other servers only saves CPU time."""
 COST_TERMS = (
     "load",
@@ -92,7 +92,7 @@ def choose_server(
 
 def choose_fallback(pool: Pool, request: Request, *, now: float, random: Random) -> Engine | None:
     """Return the less loaded of two servers that can answer. This is cheap, for a choice that rarely applies."""
-    engines = _eligible(Context(request, (pool,), {}, False, now, random, None, _NONE_WAITING, 1.0))
+    engines = find_eligible(pool, request, now=now, random=random)
     if len(engines) > MAX_FULL_SCAN:
         engines = random.sample(engines, DRAWS)
     state = HealthState.HEALTHY
@@ -101,6 +101,11 @@ def choose_fallback(pool: Pool, request: Request, *, now: float, random: Random)
         return None
     first, second = healthy[int(random.random() * len(healthy))], healthy[int(random.random() * len(healthy))]
     return first if first.stats.fleet_requests() <= second.stats.fleet_requests() else second
+
+
+def find_eligible(pool: Pool, request: Request, *, now: float, random: Random) -> Sequence[Engine]:
+    """Return the servers of a pool that can answer a request."""
+    return _eligible(Context(request, (pool,), {}, False, now, random, None, _NONE_WAITING, 1.0))
 
 
 def _eligible(context: Context, among: Sequence[Engine] | None = None) -> Sequence[Engine]:

@@ -15,7 +15,7 @@ from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.scheduling.metrics import Failure, PickerMetrics
-from trimtab_gateway.scheduling.pipeline import choose_fallback, choose_server
+from trimtab_gateway.scheduling.pipeline import choose_fallback, choose_server, find_eligible
 
 
 class UnknownServers(Exception):
@@ -53,6 +53,10 @@ class Scheduler:
         """Return a lightly loaded server's address without counting a request on it, or None if there is none."""
         server = choose_fallback(self.pool, request, now=self._clock.monotonic(), random=self._random)
         return None if server is None else server.address
+
+    def eligible(self, request: Request) -> Sequence[Engine]:
+        """Return the servers that can answer a request."""
+        return find_eligible(self.pool, request, now=self._clock.monotonic(), random=self._random)
 
     def choose(
         self,

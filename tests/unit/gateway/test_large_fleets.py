@@ -13,6 +13,7 @@ from trimtab.balancer.prefix_index import BlockHolders, PrefixIndex
 from trimtab.contract import Admission
 from trimtab_gateway.admission import room
 from trimtab_gateway.admission.sweep import WINDOW_ENGINES
+from trimtab_gateway.engines.reading import Reading
 from trimtab_gateway.envoy.eds import ServerList
 from trimtab_gateway.pool.models import parse_cards
 from trimtab_gateway.scheduling.costs import prefix_cache
@@ -90,8 +91,8 @@ def test_a_server_that_is_down_gets_no_request_for_its_prefix():
 def test_the_one_server_with_the_model_in_memory_is_found():
     desk = Desk(SERVERS, admission=None)
     for engine in desk.engines:
-        engine.server.loaded_models = frozenset({"other"})
-    desk.engines[77].server.loaded_models = frozenset({MODEL})
+        engine.server.record_reading(Reading(loaded_models=frozenset({"other"})), 0.0)
+    desk.engines[77].server.record_reading(Reading(loaded_models=frozenset({MODEL})), 0.0)
     assert desk.service.scheduler.choose(completion(), None) is desk.engines[77]
 
 

@@ -43,6 +43,7 @@ const GATES = {
   kv_cache: "room in a KV cache",
   working_set: "room in a prefix cache",
   inferred_slots: "a free server",
+  loaded_model: "a server with its model",
 };
 
 const expandedPolicies = new Set();

@@ -1,4 +1,4 @@
-"""Prefers the servers that have the request's model in memory, among those that load models on demand."""
+"""Prefers the servers that have the request's model in memory, while a wait for them is shorter than a load."""
 
 from __future__ import annotations
 
@@ -6,29 +6,40 @@ from collections.abc import Sequence
 from math import inf
 
 from trimtab_gateway.pool.pool import Engine
-from trimtab_gateway.scheduling.context import Context, wait_seconds
-
-SWAP_SECONDS = 30.0
-"""The assumed cost of evicting a model and loading it again later. On average, a model spreads once the waits for it
-add up to this.
-"""
+from trimtab_gateway.scheduling.context import Context
 
 
 def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
-    """Keep the engines that have the model. If those are full, add the ones that hold no model, or else all."""
-    model = context.request.model
-    if not model or all(engine.server.loaded_models is None for engine in engines):
+    """Keep the engines that have the model, or else those on which loading it costs least."""
+    pool = context.pools[0]
+    if not pool.may_swap_models or not (model := pool.model_of(context.request)):
         return engines
     working = [engine for engine in engines if not engine.is_failing]
-    loaded = [engine for engine in working if engine.has_loaded(model)]
-    shortest_wait = min(wait_seconds(loaded).values(), default=inf)
-    if not shortest_wait:
-        return loaded
-    if empty := [engine for engine in working if _holds_no_model(engine)]:
-        return loaded + empty
-    return engines if shortest_wait > context.random.random() * SWAP_SECONDS else loaded
+    holders = [engine for engine in working if engine.has_loaded(model)]
+    if not pool.swaps_models:  # only a tie goes to the model, which shows whether that is faster
+        fewest = min(engine.state.requests for engine in engines)
+        return [engine for engine in holders if engine.state.requests <= fewest] or engines
+    costs = {engine: load_cost_seconds(engine, context.now) for engine in working if engine not in holders}
+    lowest_cost = min(costs.values(), default=inf)
+    if sooner := [engine for engine in holders if engine.wait_seconds(context.now) <= lowest_cost]:
+        return sooner
+    cheapest = [engine for engine, cost in costs.items() if cost == lowest_cost]
+    losses = {engine: _lost_demand(engine, pool.engines) for engine in cheapest}
+    least_loss = min(losses.values(), default=0.0)
+    return [engine for engine in cheapest if losses[engine] == least_loss] or engines
 
 
-def _holds_no_model(engine: Engine) -> bool:
-    """Return whether an engine can load a model without evicting one."""
-    return engine.server.loaded_models == frozenset() and not engine.state.models_in_flight
+def load_cost_seconds(engine: Engine, now: float) -> float:
+    """Return the cost of loading another model on an engine. A load into free memory pays off for later requests."""
+    cache = engine.server.model_cache
+    has_free_memory = not cache.held or len(cache.held) < cache.size < inf
+    return engine.wait_seconds(now) + (0.0 if has_free_memory else engine.pool.load_time.expected_seconds)
+
+
+def _lost_demand(engine: Engine, engines: Sequence[Engine]) -> float:
+    """Return the recent requests for each copy of the model that a load would evict."""
+    victim = engine.server.model_cache.victim
+    if victim is None:
+        return 0.0
+    copies = max(sum(other.has_loaded(victim) for other in engines), 1)
+    return engine.pool.load_time.recent_models.count(victim) / copies

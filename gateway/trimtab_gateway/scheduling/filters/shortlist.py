@@ -29,7 +29,7 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     if len(engines) <= MAX_FULL_SCAN:
         return engines
     drawn = context.random.sample(engines, DRAWS)
-    loads_models_on_demand = any(engine.server.loaded_models is not None for engine in drawn)
+    loads_models_on_demand = context.pools[0].swaps_models
     if loads_models_on_demand or all(engine.is_failing for engine in drawn):
         return engines  # only a few engines may have the model in memory, or work at all
     shortlist = dict.fromkeys(chain(drawn, _find_holders(engines, context)))

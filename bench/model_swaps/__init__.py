@@ -1,0 +1,1 @@
+"""Servers that load a model when a request names it."""

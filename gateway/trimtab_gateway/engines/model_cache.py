@@ -1,0 +1,173 @@
+"""The models that one server holds in memory: by its own report, or else by what it ran last. This module is pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from itertools import islice
+from math import inf
+
+from trimtab_gateway.capacity.learner import JITTER_SECONDS
+from trimtab_gateway.engines.load_time import MAX_DISTANCE, MAX_MODELS, LoadTime
+
+EVICTION_SECONDS = 60.0
+"""A model that leaves this soon after its use and another's load was evicted. Ollama keeps an idle one for 300 s."""
+MIN_REMAINING_SHARE = 0.3
+"""A running request is expected to need at least this part of its usual time, since times vary."""
+
+
+@dataclass(slots=True, eq=False)
+class ModelUse:
+    """One request on a server.
+
+    Attributes:
+        distance: its reuse distance; see `load_time`.
+        has_waited: whether it found the server's slots taken, or a model being loaded.
+        was_overtaken: whether a later request for another model has ended before it.
+    """
+
+    model: str
+    distance: int
+    sent_at: float
+    is_load: bool
+    has_waited: bool
+    was_overtaken: bool = False
+
+
+class ModelCache:
+    """One server's models. Times are monotonic.
+
+    Attributes:
+        reported: those in memory by its last reading and later responses; None if it does not report them.
+        used_at: when it last finished a request for each model, oldest first.
+        loads: the loads that this gateway's requests have caused, and `load_seconds` their estimated time.
+    """
+
+    def __init__(self, load_time: LoadTime) -> None:
+        self._load_time = load_time
+        self._uses: dict[ModelUse, None] = {}
+        self._in_use: Counter[str] = Counter()  # the most recently sent is last
+        self._loading: set[ModelUse] = set()
+        self._reported_size = inf
+        self._runs_models_together = False
+        self._progressed_at = self._loaded_at = -inf
+        self.reported: frozenset[str] | None = None
+        self.used_at: dict[str, float] = {}
+        self.loads = 0
+        self.load_seconds = 0.0
+
+    @property
+    def swaps(self) -> bool:
+        """Whether it is known to load models on demand."""
+        return self.reported is not None or self._load_time.seconds is not None
+
+    @property
+    def size(self) -> float:
+        """How many models it can hold; infinity if it reports them, and has not evicted one."""
+        return self._load_time.models_per_server if self.reported is None else self._reported_size
+
+    @property
+    def held(self) -> list[str]:
+        """The models that it will hold once its requests have started, most recently used first."""
+        models = self._by_recency()
+        if self.reported is not None:
+            known = [model for model in models if model in self.reported or model in self._in_use]
+            models = known + sorted(self.reported.difference(known))
+        return models if self.size == inf else models[: int(self.size)]
+
+    @property
+    def victim(self) -> str | None:
+        """The model that a load would evict, if any."""
+        held = self.held
+        return held[-1] if len(held) >= self.size else None
+
+    def would_evict_in_use(self, model: str) -> bool:
+        """Return whether a request could start only after those for another model have ended."""
+        others = len(self._in_use) - (model in self._in_use)
+        if self.reported is not None and self.size == inf:  # one request finds out whether the model fits
+            return bool(others) and model in self._in_use and model not in self.reported
+        return others >= self.size and not self._runs_models_together and model not in self.held
+
+    def wait_seconds(self, requests: float, slots: float, now: float) -> float:
+        """Estimate how long one more request would wait for a slot, given those of all gateways."""
+        if requests + 0.5 <= slots:
+            return 0.0
+        oldest = next(iter(self._uses), None)
+        usual_seconds = self._load_time.request_seconds(next(iter(self._by_recency()), ""))
+        remaining_seconds = usual_seconds / 2
+        if oldest is not None:
+            # A request that is overdue is expected to take as long again, so that none waits for a server that hangs.
+            remaining_seconds = abs(self._expected_seconds(oldest) - (now - self._progressed_at))
+            remaining_seconds = max(remaining_seconds, MIN_REMAINING_SHARE * usual_seconds)
+        queued_loads = len(self._loading) - (oldest in self._loading)
+        queued_seconds = max(requests - slots, 0.0) * usual_seconds + queued_loads * self._load_time.expected_seconds
+        return (remaining_seconds + queued_seconds) / slots
+
+    def _expected_seconds(self, use: ModelUse) -> float:
+        return self._load_time.request_seconds(use.model) + use.is_load * self._load_time.expected_seconds
+
+    def _by_recency(self) -> list[str]:
+        return list(dict.fromkeys((*reversed(self._in_use), *reversed(self.used_at))))
+
+    # Observations
+
+    def record_report(self, models: frozenset[str] | None, now: float) -> None:
+        """Take in a reading. What is left after an eviction shows how many models fit."""
+        if models is not None and self.reported is not None:
+            last_use_at = max((self.used_at.get(model, -inf) for model in self.reported - models), default=-inf)
+            last_load_at = now if self._loading else self._loaded_at
+            has_evicted = now - min(last_use_at, last_load_at) < EVICTION_SECONDS and len(self._by_recency()) > 1
+            self._reported_size = max(len(models), 1 if has_evicted else self._reported_size)
+        self.reported = models
+
+    def record_sent(self, model: str, now: float, *, has_free_slot: bool) -> ModelUse:
+        """Follow a request. The caller must call `record_end`."""
+        if self.reported is None:
+            models = self._by_recency()[:MAX_DISTANCE]
+            distance = models.index(model) if model in models else MAX_DISTANCE
+            is_load = distance >= self.size
+        else:
+            is_load = model not in self.held
+            distance = MAX_DISTANCE if is_load else 0
+        use = ModelUse(model, distance, now, is_load, has_waited=bool(self._loading) or not has_free_slot)
+        if not self._uses:
+            self._progressed_at = now
+        if is_load:
+            self._loading.add(use)
+        self._uses[use] = None
+        self._load_time.recent_models.append(model)
+        self._in_use[model] = self._in_use.pop(model, 0) + 1
+        return use
+
+    def record_end(self, use: ModelUse, now: float, *, succeeded: bool, is_serial: bool) -> None:
+        """Stop following a request, given whether the server seems to run one at a time."""
+        del self._uses[use]
+        self._loading.discard(use)
+        self._in_use[use.model] -= 1
+        if not self._in_use[use.model]:
+            del self._in_use[use.model]
+        started_at = max(use.sent_at, self._progressed_at) if use.has_waited else use.sent_at
+        self._progressed_at = now
+        if not succeeded:
+            return
+        for other in islice(self._uses, 1):
+            other.was_overtaken |= other.model != use.model and other.sent_at < use.sent_at - JITTER_SECONDS
+        # Only a load beside another model's request shows that it need not wait for that request.
+        self._runs_models_together |= use.was_overtaken and not use.is_load and self.reported is None
+        is_warm = self.reported is not None or bool(self.used_at)  # any server's first request may be slow
+        if is_warm and now > started_at and (is_serial or not use.has_waited):
+            self._load_time.record(use.model, use.distance, now - started_at)
+        if use.is_load and self.swaps:
+            self._loaded_at = now
+            self.loads += 1
+            self.load_seconds += min(self._load_time.expected_seconds, now - started_at)
+        self.record_use(use.model, now)
+
+    def record_use(self, model: str, at: float) -> None:
+        """Note that the server has run a model, which is loaded until a reading differs."""
+        self.used_at.pop(model, None)
+        self.used_at[model] = at
+        if len(self.used_at) > MAX_MODELS:
+            del self.used_at[next(iter(self.used_at))]
+        if self.reported is not None and model not in self.reported:
+            self.reported |= {model}
