@@ -26,10 +26,10 @@ class RealServers(ExitStack):
         super().__init__()
         self.folder = folder
 
-    def start_ollama(self, *models: str) -> str:
-        """Start an Ollama that has these models and room for one of them, and return its URL."""
+    def start_ollama(self, *models: str, room: int = 1) -> str:
+        """Start an Ollama that has these models and room for some of them, and return its URL."""
         port = free_port()
-        settings = {"OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_NO_CLOUD": "1", "OLLAMA_MAX_LOADED_MODELS": "1"}
+        settings = {"OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_NO_CLOUD": "1", "OLLAMA_MAX_LOADED_MODELS": str(room)}
         url = self._start("ollama", ["serve"], port, settings)
         for model in models:
             create_ollama_model(url, model)

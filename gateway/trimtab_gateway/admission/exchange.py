@@ -23,6 +23,7 @@ from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Keys
 from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.admission.ledger import SLOTS
+from trimtab_gateway.admission.shared_models import list_uses, record_uses, shares_models
 from trimtab_gateway.admission.waiter import Waiter
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
 
@@ -75,6 +76,7 @@ class PermitExchange:
         self._has_waited = asyncio.Event()
         self._has_freed_permit = self._has_row = False
         self._reported = queue.counters.totals()
+        self._models_read_at = -inf
         self.error = ""
         queue.on_change = self._on_change
 
@@ -101,13 +103,16 @@ class PermitExchange:
         queue = self._queue
         while not is_cancelled():
             await wait_for_event(self._wake, self._seconds_until_round())
+            needs_models = shares_models(queue.pool) and queue.waiters and not self.error
+            if needs_models and self._clock.monotonic() - self._models_read_at > 2 * RECHECK_SECONDS:
+                await self._call([])  # the servers may have changed their models while this gateway had no request
             started_at = self._clock.monotonic()
             claims = queue.start_round()
             granted = None if self.error else await self._call(claims)
             if granted is None:
                 granted = queue.grant_locally(claims)
             queue.settle(claims, granted, started_at)
-            if queue.needs_another_round:
+            if queue.needs_another_round or (needs_models and any(granted)):  # the next one reports the new models
                 self._wake.set()
             if not all(granted):
                 self._has_waited.set()
@@ -144,7 +149,10 @@ class PermitExchange:
         try:
             async with asyncio.timeout(self.call_seconds):
                 reply = await self._script(keys=[self._keys.admission], args=arguments)
-            flags, own_slots, protects, servers, jobs = reply
+            flags, own_slots, protects, servers, jobs, *models = reply
+            if models:
+                self._models_read_at = self._clock.monotonic()
+                record_uses(queue.pool, json.loads(models[0]), self._models_read_at)
             granted_elsewhere = json.loads(servers) or {}
         except Exception as error:  # noqa: BLE001 - requests must be decided whatever the client raises
             self._on_failure(error)
@@ -184,6 +192,8 @@ class PermitExchange:
             "protects": queue.protects_requests(now),
             "counts": counts,
         }
+        if shares_models(queue.pool):
+            row["models"] = list_uses(queue.pool, now)
         return json.dumps(row, separators=(",", ":"))
 
     def _describe_claim(self, waiter: Waiter, now: float) -> list[object]:

@@ -19,6 +19,7 @@ from trimtab_gateway.admission.dispatch import SEARCHES_PER_ROUND, Dispatcher
 from trimtab_gateway.admission.jobs import Jobs
 from trimtab_gateway.admission.ledger import CLAIMS_PER_ROUND, Ledger
 from trimtab_gateway.admission.refusal import StandingQueue, longest_wait_seconds
+from trimtab_gateway.admission.shared_models import shares_models
 from trimtab_gateway.admission.tally import Tally, count_waiting_for_prefill
 from trimtab_gateway.admission.tenants import FLOOD_FACTOR, Tenant, Tenants
 from trimtab_gateway.admission.terms import Terms
@@ -62,7 +63,7 @@ class HoldQueue:
         clock: Clock = SYSTEM_CLOCK,
     ) -> None:
         self._scheduler = scheduler
-        self._pool = scheduler.pool
+        self.pool = scheduler.pool
         self._clock = clock
         self._max_requests = requests
         self._response_seconds = DecayingRatio(MEMORY_SECONDS)
@@ -76,11 +77,11 @@ class HoldQueue:
         self.cold_start = cold_start
         self.cold_start_seconds = seconds
         self.decode_queues: list[HoldQueue] = []
-        self.ledger = Ledger(self._pool)
-        self.terms = Terms(self._pool)
+        self.ledger = Ledger(self.pool)
+        self.terms = Terms(self.pool)
         self.tally = Tally()
-        self.meter = TrafficMeter(self._pool, clock.monotonic())
-        self.jobs = Jobs(self._pool, self.tally)
+        self.meter = TrafficMeter(self.pool, clock.monotonic())
+        self.jobs = Jobs(self.pool, self.tally)
         self.counters = self.tally.counters
         self.is_backed_up = self.needs_another_round = False
         self.on_change: Callable[[bool], None] = lambda _: None
@@ -92,7 +93,7 @@ class HoldQueue:
     def waiting_for_servers(self) -> int:
         """The requests above low priority that lack room on this service's servers, in whichever queue they wait."""
         own = self.tally.waiting_demand
-        if self._pool.settings.prefill:
+        if self.pool.settings.prefill:
             own -= count_waiting_for_prefill(self.waiters)
         return own + sum(count_waiting_for_prefill(queue.waiters) for queue in self.decode_queues)
 
@@ -115,7 +116,7 @@ class HoldQueue:
     def arrive(self, held: HeldRequest, request: Request) -> Waiter:
         """Register a new request. The caller must call `leave` when it ends."""
         has_rules = self.terms.rules_for(request) is not None
-        classification = self._pool.routes.classify(request)
+        classification = self.pool.routes.classify(request)
         runs_model = (has_rules or self.jobs.were_seen) and classification.is_inference
         is_counted = has_rules and runs_model
         now = self._clock.monotonic()
@@ -156,7 +157,7 @@ class HoldQueue:
         limit = self.terms.limit
         if limit is None or self.terms.need_of(request, sees_first_token=True) in (Need.NOTHING, Need.ROOM):
             return False
-        in_flight = sum(server.stats.fleet_requests() for server in self._pool.servers)
+        in_flight = sum(server.stats.fleet_requests() for server in self.pool.servers)
         return in_flight + len(self) >= limit or (self.is_backed_up and bool(self._awaiting_permits))
 
     def admit(self, waiter: Waiter, need: Need, prompt: Prompt | None) -> None:
@@ -253,7 +254,7 @@ class HoldQueue:
 
     def start_round(self) -> list[Waiter]:
         """Send the requests that have room and need nothing else. Return those that claim a slot, best first."""
-        has_servers = self._pool.engines and not self._pool.are_all_servers_asleep
+        has_servers = self.pool.engines and not self.pool.are_all_servers_asleep
         if self.terms.rules is None or not has_servers:
             for waiter in [each for each in self.waiters if each.traffic.has_caller or not has_servers]:
                 self._release(waiter)
@@ -261,7 +262,7 @@ class HoldQueue:
             return []
         rules = self.terms.round_rules
         now = self._clock.monotonic()
-        self._pool.refresh(now)
+        self.pool.refresh(now)
         self._observe(now)
         dispatcher = self._dispatcher
         dispatcher.sweep.start_round()
@@ -291,17 +292,19 @@ class HoldQueue:
     def _claim_servers(self, rules: Admission, now: float) -> list[Waiter]:
         """Reserve a server for each prediction that needs a stated slot, and return those that find none."""
         waiters = sorted(self._waiting_for(Need.SLOT, predictions=True), key=_BY_SLOT_RANK)
-        if not self._pool.may_swap_models:
+        if not self.pool.may_swap_models:
             del waiters[CLAIMS_PER_ROUND + SEARCHES_PER_ROUND :]  # a round can neither place nor pass over more
         if not waiters:
             return []
-        self.ledger.slots = self._pool.stated_slots(rules)
+        self.ledger.slots = self.pool.stated_slots(rules)
         for waiter, engine in islice(self._dispatcher.match_predictions(waiters, rules, now), CLAIMS_PER_ROUND):
             if engine is None:
                 self._release(waiter)
             else:
                 self.ledger.claim(waiter, engine)
-        return [each for each in waiters if not (each.is_decided or each in self.ledger.claims)]
+        unplaced = (each for each in waiters if not (each.is_decided or each in self.ledger.claims))
+        # One that has declined a free server must not keep it from the other gateways.
+        return [each for each in unplaced if each.gate is not Gate.LOADED_MODEL]
 
     def settle(self, claims: Sequence[Waiter], granted: Sequence[bool], started_at: float) -> None:
         """Send the requests whose claims were granted, and refuse those that have waited too long.
@@ -345,10 +348,11 @@ class HoldQueue:
             self._standing_queue.update((), now)
 
     def _needs_load(self, waiter: Waiter, home: Engine | None) -> bool:
-        """Return whether a request's engine has yet to load its model, so that only a round can place it."""
-        if home is None or not self._pool.swaps_models or not (model := self._pool.model_of(waiter.request)):
+        """Return whether a request's engine may have to load its model, so that only a round can place it."""
+        if home is None or not self.pool.swaps_models or not (model := self.pool.model_of(waiter.request)):
             return False
-        return not home.has_loaded(model) or home.server.model_cache.would_evict_in_use(model)
+        is_loaded = home.has_loaded(model) and not home.server.model_cache.would_evict_in_use(model)
+        return not is_loaded or shares_models(self.pool)
 
     def _tenants_of(self, waiter: Waiter) -> Tenants:
         """Return the tenants with which a request competes. Batch jobs share what the others leave."""
@@ -357,7 +361,7 @@ class HoldQueue:
     def _plan_wait(self, waiter: Waiter, home: Engine | None, rules: Admission, now: float) -> None:
         """Set a request's deadline, and its rank among the claims for slots."""
         mean_seconds = self._response_seconds.value
-        server_seconds = expected_server_seconds(waiter, home, self._pool, rules, mean_seconds=mean_seconds, now=now)
+        server_seconds = expected_server_seconds(waiter, home, self.pool, rules, mean_seconds=mean_seconds, now=now)
         is_flooding = self._tenants_of(waiter).demand_factor(waiter.tenant, now) > FLOOD_FACTOR
         plan_wait(waiter, rules, server_seconds, self.cold_start_seconds, is_flooding=is_flooding)
 

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
 from trimtab_gateway.admission.room_finder import RoomFinder
+from trimtab_gateway.admission.shared_models import shares_models
 from trimtab_gateway.admission.waiter import Gate, Waiter
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.filters.loaded_model import load_cost_seconds
@@ -31,6 +32,7 @@ class ModelOrder:
         self._load_time = scheduler.pool.load_time
         self._finder = finder
         self._now = now
+        self._patience_seconds = PATIENCE_LOADS * self._load_time.expected_seconds
         self._by_model: dict[str, dict[Waiter, None]] = {}  # those that have not been visited
         self._ahead: Counter[str] = Counter()  # those that wait for a server with their model
         self._claimed: dict[Engine, str] = {}  # the model that each engine has got in this round
@@ -130,7 +132,9 @@ class ModelOrder:
         wait_seconds += queued_seconds / sum(engine.state.parallel_requests for engine in holders)
         if not waiter.traffic.has_caller and not self._free_among(holders, waiter):  # more jobs wait in Redis
             return False
-        is_in_time = self._now + wait_seconds < waiter.deadline
+        # Other gateways may keep taking the slot for which it waits.
+        is_overtaken = shares_models(self._pool) and self._now > waiter.arrived_at + self._patience_seconds
+        is_in_time = not wait_seconds or (self._now + wait_seconds < waiter.deadline and not is_overtaken)
         return is_in_time and all(wait_seconds <= load_cost_seconds(engine, self._now) for engine in targets)
 
     def _find_overtaker(self, waiter: Waiter, engine: Engine) -> Waiter | None:
@@ -150,4 +154,4 @@ class ModelOrder:
         """Return whether a request may go first: never past a higher priority, or a tenant with fewer requests."""
         if later.priority < earlier.priority or later.tenant.open_requests > earlier.tenant.open_requests:
             return False
-        return later.arrived_at <= earlier.arrived_at + PATIENCE_LOADS * self._load_time.expected_seconds
+        return later.arrived_at <= earlier.arrived_at + self._patience_seconds

@@ -1,7 +1,8 @@
 -- One gateway's round of admission: store the slots that it holds, and decide on its claims atomically.
 -- KEYS[1]  hash: gateway id -> {"at": ms, "held": {"": slots}, "wants": [["", 1, rank in ms, true for a job]], "stalled": [],
 --          "waiting": n, "in_flight": n, "low_priority": [waiting, in flight], "protects": whether it has requests
---          that are not of low priority, "servers": {engine: slots held there}, "jobs": those in flight}.
+--          that are not of low priority, "servers": {engine: slots held there}, "jobs": those in flight,
+--          "models": [[server, model, ms since it was sent there]]}.
 --          Gateways up to 0.4.0 share the hash during an upgrade. They delete a row
 --          without "stalled", and name resources other than "". The policy's other keys are derived from it.
 -- ARGV     gateway id; its row, with "claims": [[rank in ms from now, "job" or whether "waiting" leaves it out, and for a
@@ -10,7 +11,8 @@
 --          "wants" and "stalled", and "counts": {counter: increment}, or "" to delete the row; 1 to announce that a
 --          slot is free; the limit to use if none is published, or 0 for no limit; the queue's key prefix, or ""
 -- Reply    {a digit per claim: 1 if granted; this gateway's share of the limit, or -1; 1 if another gateway protects;
---          the other gateways' "servers", added up, as JSON; the sum of their "jobs"}
+--          the other gateways' "servers", added up, as JSON; the sum of their "jobs"; and, only if its row has
+--          "models", theirs as JSON}
 local call, key, gateway, queue = redis.call, KEYS[1], ARGV[1], ARGV[5]
 local PERMIT_MS = 3000 -- a silent gateway's permits are freed after this long
 local WANT_MS = 250 -- and its claims stop taking precedence
@@ -20,7 +22,7 @@ local SLOTS = ''
 local time = call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 
-local used, wants, elsewhere = 0, {}, {}
+local used, wants, elsewhere, models = 0, {}, {}, {}
 local gateways, waiting, in_flight, jobs = 1, 0, 0, 0
 local low_waiting, low_in_flight, protects = 0, 0, false
 
@@ -38,6 +40,9 @@ local function add_other_row(text)
   assert(age < ROW_MS)
   gateways = gateways + 1
   protects = protects or row.protects ~= false
+  for _, use in ipairs(row.models or {}) do
+    models[#models + 1] = {use[1], use[2], use[3] + age}
+  end
   if age >= PERMIT_MS then return end
   add_row(row)
   jobs = jobs + (row.jobs or 0)
@@ -141,4 +146,5 @@ if ARGV[3] == '1' and others_are_waiting then
   call('PUBLISH', key .. ':changed', gateway)
 end
 local own_slots = limit and limit > 0 and math.max(math.floor(slots / gateways), 1) or -1
-return {table.concat(flags), own_slots, protects and 1 or 0, cjson.encode(elsewhere), jobs}
+return {table.concat(flags), own_slots, protects and 1 or 0, cjson.encode(elsewhere), jobs,
+  own.models and cjson.encode(models) or nil}

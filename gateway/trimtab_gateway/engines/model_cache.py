@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from dataclasses import dataclass
 from itertools import islice
 from math import inf
+from operator import itemgetter
+from statistics import fmean
 
 from trimtab_gateway.capacity.learner import JITTER_SECONDS
 from trimtab_gateway.engines.load_time import MAX_DISTANCE, MAX_MODELS, LoadTime
+from trimtab_gateway.engines.predictions import SPEED_SAMPLES
+from trimtab_gateway.engines.reading import Reading
 
 EVICTION_SECONDS = 60.0
 """A model that leaves this soon after its use and another's load was evicted. Ollama keeps an idle one for 300 s."""
+QUEUE_FACTOR = 1.3
+"""A server has a queue if requests take this much longer behind others. Less takes noise for one."""
 MIN_REMAINING_SHARE = 0.3
 """A running request is expected to need at least this part of its usual time, since times vary."""
 
@@ -40,6 +46,7 @@ class ModelCache:
     Attributes:
         reported: those in memory by its last reading and later responses; None if it does not report them.
         used_at: when it last finished a request for each model, oldest first.
+        sent_at: when this gateway has sent it each of the last few models.
         loads: the loads that this gateway's requests have caused, and `load_seconds` their estimated time.
     """
 
@@ -48,11 +55,13 @@ class ModelCache:
         self._uses: dict[ModelUse, None] = {}
         self._in_use: Counter[str] = Counter()  # the most recently sent is last
         self._loading: set[ModelUse] = set()
+        self._latencies: list[deque[float]] = [deque(maxlen=SPEED_SAMPLES), deque(maxlen=SPEED_SAMPLES)]
         self._reported_size = inf
-        self._runs_models_together = False
+        self._runs_models_together = self._load_ends_requests = False
         self._progressed_at = self._loaded_at = -inf
         self.reported: frozenset[str] | None = None
         self.used_at: dict[str, float] = {}
+        self.sent_at: dict[str, float] = {}
         self.loads = 0
         self.load_seconds = 0.0
 
@@ -84,8 +93,11 @@ class ModelCache:
     def would_evict_in_use(self, model: str) -> bool:
         """Return whether a request could start only after those for another model have ended."""
         others = len(self._in_use) - (model in self._in_use)
-        if self.reported is not None and self.size == inf:  # one request finds out whether the model fits
-            return bool(others) and model in self._in_use and model not in self.reported
+        is_unconfirmed = self.reported is not None and model in self._in_use and model not in self.reported
+        if self.size == inf:  # one request finds out whether the model fits
+            return is_unconfirmed and bool(others)
+        if self._load_ends_requests:  # even a second load of the same model can evict the first
+            return is_unconfirmed or (bool(others) and model not in self.held and self.victim is not None)
         return others >= self.size and not self._runs_models_together and model not in self.held
 
     def wait_seconds(self, requests: float, slots: float, now: float) -> float:
@@ -111,9 +123,13 @@ class ModelCache:
 
     # Observations
 
-    def record_report(self, models: frozenset[str] | None, now: float) -> None:
+    def record_report(self, reading: Reading, now: float) -> None:
         """Take in a reading. What is left after an eviction shows how many models fit."""
-        if models is not None and self.reported is not None:
+        models = reading.loaded_models
+        self._load_ends_requests = reading.load_ends_requests
+        if models is not None and self._load_ends_requests:  # so no request may try whether another model fits
+            self._reported_size = max(len(models), 1 if self._reported_size == inf else self._reported_size)
+        elif models is not None and self.reported is not None:
             last_use_at = max((self.used_at.get(model, -inf) for model in self.reported - models), default=-inf)
             last_load_at = now if self._loading else self._loaded_at
             has_evicted = now - min(last_use_at, last_load_at) < EVICTION_SECONDS and len(self._by_recency()) > 1
@@ -129,12 +145,14 @@ class ModelCache:
         else:
             is_load = model not in self.held
             distance = MAX_DISTANCE if is_load else 0
+            self.reported = self.reported - {model} if is_load else self.reported
         use = ModelUse(model, distance, now, is_load, has_waited=bool(self._loading) or not has_free_slot)
         if not self._uses:
             self._progressed_at = now
         if is_load:
             self._loading.add(use)
         self._uses[use] = None
+        _touch(self.sent_at, model, now, self._load_time.models_per_server + 1)
         self._load_time.recent_models.append(model)
         self._in_use[model] = self._in_use.pop(model, 0) + 1
         return use
@@ -149,25 +167,40 @@ class ModelCache:
         started_at = max(use.sent_at, self._progressed_at) if use.has_waited else use.sent_at
         self._progressed_at = now
         if not succeeded:
+            self.sent_at.pop(use.model, None)
             return
         for other in islice(self._uses, 1):
             other.was_overtaken |= other.model != use.model and other.sent_at < use.sent_at - JITTER_SECONDS
-        # Only a load beside another model's request shows that it need not wait for that request.
         self._runs_models_together |= use.was_overtaken and not use.is_load and self.reported is None
+        has_queue = self._record_latency(use, now)
         is_warm = self.reported is not None or bool(self.used_at)  # any server's first request may be slow
-        if is_warm and now > started_at and (is_serial or not use.has_waited):
+        if is_warm and now > started_at and ((is_serial and has_queue) or not use.has_waited):
             self._load_time.record(use.model, use.distance, now - started_at)
         if use.is_load and self.swaps:
             self._loaded_at = now
             self.loads += 1
             self.load_seconds += min(self._load_time.expected_seconds, now - started_at)
-        self.record_use(use.model, now)
+        _touch(self.used_at, use.model, now, MAX_MODELS)
+        if self.reported is not None:
+            self.reported |= {use.model}
 
-    def record_use(self, model: str, at: float) -> None:
-        """Note that the server has run a model, which is loaded until a reading differs."""
-        self.used_at.pop(model, None)
-        self.used_at[model] = at
-        if len(self.used_at) > MAX_MODELS:
-            del self.used_at[next(iter(self.used_at))]
-        if self.reported is not None and model not in self.reported:
-            self.reported |= {model}
+    def _record_latency(self, use: ModelUse, now: float) -> bool:
+        """Return whether requests take longer behind others. Equal ones also end in order if they run at once."""
+        if not (use.is_load and self.swaps):
+            self._latencies[use.has_waited].append(now - use.sent_at)
+        alone, behind_others = self._latencies
+        return bool(behind_others) and (not alone or fmean(behind_others) > QUEUE_FACTOR * fmean(alone))
+
+    def record_use_elsewhere(self, model: str, sent_at: float) -> None:
+        """Note that another gateway has sent a request. A server's own report needs no such help."""
+        if self.reported is None and sent_at > self.used_at.get(model, -inf) + JITTER_SECONDS:
+            _touch(self.used_at, model, sent_at, MAX_MODELS)
+            self.used_at = dict(sorted(self.used_at.items(), key=itemgetter(1)))
+
+
+def _touch(times: dict[str, float], model: str, at: float, most: int) -> None:
+    """Make a model the latest of at most `most`."""
+    times.pop(model, None)
+    times[model] = at
+    while len(times) > most:
+        del times[next(iter(times))]

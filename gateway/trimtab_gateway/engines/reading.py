@@ -36,6 +36,7 @@ class Reading(NamedTuple):
     Attributes:
         engines: one for each data-parallel rank, in their order; empty if the server reports no load.
         loaded_models: the listed names of the models in memory, if the server loads them on demand.
+        load_ends_requests: whether a load fails the requests for the model that it evicts, instead of awaiting them.
         assumed_slots: the default slots of a kind that reports neither its slots nor its queue.
         is_asleep: whether it has been put to sleep, so that a request would hang.
     """
@@ -44,6 +45,7 @@ class Reading(NamedTuple):
     loaded_models: frozenset[str] | None = None
     assumed_slots: int | None = None
     is_asleep: bool | None = None
+    load_ends_requests: bool = False
 
 
 class Setup(NamedTuple):

@@ -111,7 +111,7 @@ class Server:
 
     def record_reading(self, reading: Reading, now: float) -> None:
         """Correct the engines' states. The load of another number of ranks cannot be assigned to them."""
-        self.model_cache.record_report(reading.loaded_models, now)
+        self.model_cache.record_report(reading, now)
         self.pool.reports_models |= reading.loaded_models is not None
         by_rank = [combine(reading.engines)] if len(self.engines) == 1 < len(reading.engines) else reading.engines
         for number, engine in enumerate(self.engines):

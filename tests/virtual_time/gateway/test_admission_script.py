@@ -59,6 +59,16 @@ def test_a_freed_slot_goes_to_the_gateway_whose_request_ranks_first(client, firs
     assert granted(client, second, 500) == "1"
 
 
+def test_a_gateway_is_told_which_models_the_others_have_sent(client, clock):
+    def exchange(gateway, *uses):
+        row = {"held": {SLOT: 0}, "waiting": 0, "in_flight": 0, "counts": {}, "claims": [], "models": uses}
+        return list(json.loads(client.eval(SCRIPT, 1, KEYS.admission, gateway, json.dumps(row), 0, 0, "")[5]))
+
+    assert exchange("a", (SERVER, "flux", 100)) == []
+    clock.advance(10)
+    assert exchange("b") == [[SERVER, "flux", 10_100]]
+
+
 def test_a_dead_gateway_loses_first_its_precedence_and_then_its_permits(client, clock):
     assert granted(client, "dead", 0) == "1"
     assert granted(client, "a", 0) == "1"

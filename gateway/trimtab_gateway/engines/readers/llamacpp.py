@@ -16,7 +16,7 @@ def parse_models(page: bytes) -> Reading:
     """Return the models that a router has loaded."""
     cards = read_entries(page, "data", "id")
     loaded = None if cards is None else frozenset(name for name, card in cards.items() if _is_loaded(card))
-    return Reading(loaded_models=loaded, assumed_slots=DEFAULT_SLOTS)
+    return Reading(loaded_models=loaded, assumed_slots=DEFAULT_SLOTS, load_ends_requests=True)
 
 
 def _is_loaded(card: Mapping[str, Any]) -> bool:
