@@ -116,5 +116,5 @@ class Exchange:
 def as_json(document):
     if document is None:
         return b"", {}
-    data = json.dumps(document).encode()
+    data = document if isinstance(document, bytes) else json.dumps(document).encode()
     return data, {"content-type": "application/json", "content-length": str(len(data))}

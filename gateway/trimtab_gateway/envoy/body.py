@@ -15,8 +15,10 @@ from trimtab_gateway.envoy.prefill import PrefillPlan
 from trimtab_gateway.envoy.proxy import Proxy
 from trimtab_gateway.grpc.call import OutOfMemory
 from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.profiles.routes import MAX_CACHED_CHARACTERS, find_model_fields
 from trimtab_gateway.request.answer import NO_ROOM_FOR_BODY, Answered
-from trimtab_gateway.request.document import NO_EXCERPT, ModelScanner, read_body, take_excerpt
+from trimtab_gateway.request.checkpoint import CheckpointScanner, may_have_fields
+from trimtab_gateway.request.document import NO_EXCERPT, parse_or_scan, read_body, take_excerpt
 from trimtab_gateway.request.models import models_in_body
 from trimtab_gateway.services.lookup import Destination
 from trimtab_gateway.services.service import Service
@@ -103,6 +105,42 @@ class Body:
             self._transfer.reserve(is_copied=False)
         self.hash_prompts([service])
 
+    async def read_checkpoint(self, destination: Destination, passage: Passage) -> None:
+        """Find the model that an inference request needs in memory, if its route names any and memory is spare."""
+        request = self._request
+        service = destination.service
+        pool = service.pool
+        classification = pool.routes.classify(request)
+        if not (classification.is_inference and request.content_length):
+            return
+        sampler = (
+            classification.history or pool.routes.histories.of_request(request.method, request.path)
+        ).model_sampler
+        is_due = sampler.take_read(self._clock.monotonic(), swaps_models=pool.swaps_models)
+        if not self.is_read:
+            if not (is_due and self._can_use_checkpoint(pool) and (address := service.scheduler.suggest(request))):
+                return
+            scanner = self._new_scanner()
+            fallback = self._proxy.route_to(destination, address)
+            data = await self._transfer.fetch_optional(fallback, scanner, may_be_skipped=passage.is_exempt)
+            self.is_read = True
+            request.checkpoint = scanner.find(None if data is None else parse_or_scan(data, scanner))
+        sampler.record(request.checkpoint)
+
+    def _can_use_checkpoint(self, pool: Pool) -> bool:
+        """Return whether the body could show a model that matters. An engine that reports its batch swaps none."""
+        if self._request.model or not may_have_fields(self._request):
+            return False
+        is_available = (
+            self._proxy.modes.are_announced and self._transfer.is_possible and self._transfer.has_spare_memory
+        )
+        return is_available and not all(engine.state.reports_batch for engine in pool.engines)
+
+    def _new_scanner(self) -> CheckpointScanner:
+        routes = self._proxy.picker.directory.shared.profiles.model_field_routes
+        fields = find_model_fields(routes, self._request.path[:MAX_CACHED_CHARACTERS])
+        return CheckpointScanner(fields, self._request.headers)
+
     def _check_proxy(self) -> bool:
         """Return whether the proxy can deliver the body before it routes the request, and warn if not."""
         if self._transfer.is_possible:
@@ -115,7 +153,7 @@ class Body:
 
     async def _read(self, fallback: replies.Route, *, may_be_skipped: bool) -> None:
         """Fetch and parse the body, and set the request's model."""
-        scanner = ModelScanner()
+        scanner = self._new_scanner()
         data = await self._transfer.fetch(fallback, scanner, may_be_skipped=may_be_skipped)
         started_at = self._clock.monotonic()
         self.is_read = True
@@ -128,6 +166,8 @@ class Body:
         if self.document is None and scanner.candidates:
             known = filter(self._proxy.picker.directory.by_model, scanner.candidates)
             self._request.model = next(known, scanner.candidates[0])
+        checkpoint = scanner.find(self.document)
+        self._request.checkpoint = self._request.model if checkpoint in scanner.candidates else checkpoint
         self.parse_seconds = self._clock.monotonic() - started_at
 
     # What is kept

@@ -17,7 +17,7 @@ from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.envoy.proxy import Proxy
 from trimtab_gateway.grpc.call import Fragment, OutOfMemory
 from trimtab_gateway.request.answer import NO_ROOM_FOR_BODY, Answered
-from trimtab_gateway.request.body import BodyCollector
+from trimtab_gateway.request.body import MAX_OPTIONAL_BYTES, BodyCollector
 from trimtab_gateway.request.document import ModelScanner
 
 UPLOAD_SECONDS = 10.0
@@ -71,6 +71,17 @@ class BodyTransfer:
         """Whether the body, if it waited, would take memory of the picker that other requests need."""
         return self._collector is not None and self._picker.body_budget.is_half_used
 
+    @property
+    def has_spare_memory(self) -> bool:
+        """Whether the body can be fetched without bringing any request close to a refusal."""
+        budget = self._picker.body_budget
+        optional_bytes = budget.optional_bytes + self._size_bytes
+        if self.is_streamed:  # it then stays here while the request waits
+            return budget.used_bytes + optional_bytes <= MAX_BODY_BYTES
+        buffers = self._picker.directory.proxy_buffers
+        fits_proxy = buffers.capacity_bytes is None or buffers.used_bytes + optional_bytes <= buffers.capacity_bytes / 2
+        return fits_proxy and optional_bytes <= MAX_OPTIONAL_BYTES
+
     # The proxy's memory
 
     def reserve(self, *, is_copied: bool) -> None:
@@ -103,9 +114,24 @@ class BodyTransfer:
             fallback: the route that applies if the picker never gets or answers the body.
             may_be_skipped: whether the proxy should take that route if the picker has no memory for the body.
         """
+        self.reserve(is_copied=True)
+        return await self._fetch(fallback, scanner, may_be_skipped=may_be_skipped)
+
+    async def fetch_optional(
+        self, fallback: replies.Route, scanner: ModelScanner, *, may_be_skipped: bool
+    ) -> bytes | None:
+        """Do the same if `has_spare_memory`. The copy has a budget of its own, so that it displaces no upload."""
+        budget = self._picker.body_budget
+        size_bytes = self._size_bytes
+        budget.optional_bytes += size_bytes
+        try:
+            return await self._fetch(fallback, scanner, may_be_skipped=may_be_skipped)
+        finally:
+            budget.optional_bytes -= size_bytes
+
+    async def _fetch(self, fallback: replies.Route, scanner: ModelScanner, *, may_be_skipped: bool) -> bytes | None:
         if self.is_streamed:
             return await self._collect(scanner)
-        self.reserve(is_copied=True)
         call = self._proxy.call
         self._proxy.phase = "request_body"
         call.max_message_bytes = MAX_BODY_BYTES + MESSAGE_OVERHEAD_BYTES

@@ -68,6 +68,7 @@ async def handle(picker: Picker, call: Call) -> None:
                         follow_up = service.follow_up(request)
                     await body.read_prompt(destination, may_be_skipped=passage.is_exempt)
                     await body.find_holder(destination, follow_up)
+                    await body.read_checkpoint(destination, passage)
                     await follow_up.join_session()
                     prefill = body.take_prefill_plan(service, passage)
                     await body.wait_for_previous_response()

@@ -101,7 +101,8 @@ class JobApi:
             following = self._webhooks.follow(*job, operations.public_id(job), stored.webhook)
             with self._storage.bodies.writing() as writer:
                 payload = await writer.pack(*job, stored)
-                entry = QueueRequest(payload, queue_id, priority, deadline, lane=lane_of(stored), digest=stored.digest)
+                lane = lane_of(stored, model_field_routes=self._options.model_field_routes)
+                entry = QueueRequest(payload, queue_id, priority, deadline, lane=lane, digest=stored.digest)
                 async with following if stored.webhook else nullcontext():
                     await self._storage.index(job.policy).enqueue([entry], owner)
             await operations.apply(Action.ERASE, earlier.keys() - {job})

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import re
-from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
 from trimtab_gateway.jobs.formats import StoredRequest
-from trimtab_gateway.request.document import ModelScanner
+from trimtab_gateway.profiles.routes import MAX_CACHED_CHARACTERS, Route, find_model_fields
+from trimtab_gateway.request.checkpoint import CheckpointScanner
+from trimtab_gateway.request.document import parse_or_scan
 from trimtab_gateway.request.headers import MAX_TENANT_CHARACTERS, TENANT_HEADER
 
 SEARCHED_BYTES = 1 << 18
@@ -43,22 +43,21 @@ def parse_lane(name: str) -> Lane:
     return Lane(*map(unquote, name.split("/", 2)))
 
 
-def lane_of(request: StoredRequest, batch: str = "") -> str:
+def lane_of(request: StoredRequest, batch: str = "", model_field_routes: tuple[Route, ...] = ()) -> str:
     """Return the name of a job's lane. The request must have its body."""
     tenant = request.headers.get(TENANT_HEADER, "").strip()[:MAX_TENANT_CHARACTERS].lower()
-    return Lane(tenant, _find_model(request), batch).name
+    return Lane(tenant, _find_model(request, model_field_routes), batch).name
 
 
-def _find_model(request: StoredRequest) -> str:
+def _find_model(request: StoredRequest, model_field_routes: tuple[Route, ...]) -> str:
     """Return the model that a request names in its path, its JSON or its form; empty if it names none."""
     if in_path := _MODEL_IN_PATH.match(request.target):
         return unquote(in_path[1])
+    path = request.target.partition("?")[0]
+    scanner = CheckpointScanner(find_model_fields(model_field_routes, path[:MAX_CACHED_CHARACTERS]), request.headers)
     body = request.body
     if len(body) <= 2 * SEARCHED_BYTES:
-        with suppress(ValueError, RecursionError, AttributeError):
-            model = json.loads(body).get("model")
-            return model[:1000] if isinstance(model, str) else ""
-    scanner = ModelScanner()
+        return scanner.find(parse_or_scan(body, scanner))
     scanner.scan(body[:SEARCHED_BYTES])
     scanner.scan(body[SEARCHED_BYTES:][-SEARCHED_BYTES:])
-    return next(iter(scanner.candidates), "")
+    return scanner.find(None)

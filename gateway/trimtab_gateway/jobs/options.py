@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from trimtab_common.settings import Settings
+from trimtab_gateway.profiles.routes import Route
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -20,6 +21,7 @@ class JobOptions:
         has_final_errors: whether a server's error is the result at once, unless it is 429, 502 or 503.
         has_api_keys: whether Envoy authenticates the tenants.
         kept_headers: the request headers to store, in addition to the standard ones.
+        model_field_routes: the profiles' routes that name their model in a field of their own.
         webhook_urls: the URLs below which a webhook may be.
         state_dir: the folder of the private Redis, which also holds large bodies; empty with a shared Redis.
         api_socket: where this process listens for Envoy.
@@ -36,6 +38,7 @@ class JobOptions:
     keep_seconds: float = 86_400.0
     max_backlog: int = 100_000
     kept_headers: tuple[str, ...] = ()
+    model_field_routes: tuple[Route, ...] = ()
     webhook_urls: tuple[str, ...] = ()
     webhook_secret: bytes = b""
     state_dir: str = ""

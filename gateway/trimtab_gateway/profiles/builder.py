@@ -108,6 +108,7 @@ def _build_route(fields: Document) -> Route:
         tuple(RoutePattern(text, covers_subpaths=is_command) for text in fields["match"]),
         on_any_server=fields.get("onAnyServer", False),
         uses_model=fields.get("usesModel", True),
+        model_field=fields.get("modelField", ""),
         fleet=fields.get("fleet", "one"),
         clears_prefix_cache=fields.get("clearsPrefixCache", False),
         prompt=_build_prompt_api(fields["prompt"]) if "prompt" in fields else None,

@@ -26,6 +26,7 @@ class Profiles:
         prompt_routes: the engines' own routes with a prompt. This and the next two spare a search of all services.
         listing_paths: the paths of the servers' own lists of models.
         model_routes: the routes that name a model in the path.
+        model_field_routes: those that name it in a field of their own.
     """
 
     def __init__(self, additions: Sequence[Document] = ()) -> None:
@@ -44,6 +45,7 @@ class Profiles:
         self.prompt_routes = RouteTable(route for route in self._all_routes() if route.prompt)
         self.listing_paths = frozenset(each.listing.path for each in self if each.listing)
         self.model_routes = RouteTable(filter(_has_model_in_path, self._all_routes()))
+        self.model_field_routes = tuple(route for route in self._all_routes() if route.model_field)
 
     def __getitem__(self, name: str) -> Profile:
         return self._by_name[name]

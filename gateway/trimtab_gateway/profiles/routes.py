@@ -58,6 +58,7 @@ class Route:
     is_listed: bool = True
     on_any_server: bool = False
     uses_model: bool = True
+    model_field: str = ""
     fleet: str = "one"
     clears_prefix_cache: bool = False
     prompt: PromptApi | None = None
@@ -82,6 +83,21 @@ class RouteMatch(NamedTuple):
 
     route: Route
     values: Mapping[str, str]
+
+
+@lru_cache(CACHED_PATHS)
+def find_model_fields(routes: tuple[Route, ...], path: str) -> tuple[str, ...]:
+    """Return the keys that may name a POST's model. Only the path counts, since its service may not be known yet."""
+    path = normalize(path)
+    paths = [path]
+    if path.startswith("/services/"):  # a job's path still has NAME or NAMESPACE/NAME
+        paths += ["/" + path.split("/", segments)[-1] for segments in (3, 4)]
+    matching = (
+        route
+        for route in routes
+        if any(pattern.match("POST", each) is not None for pattern in route.patterns for each in paths)
+    )
+    return tuple(dict.fromkeys((*(route.model_field for route in matching), "model")))
 
 
 class RouteTable:

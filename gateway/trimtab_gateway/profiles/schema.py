@@ -154,6 +154,11 @@ class RouteGroup(Section):
     session: bool = Field(True, description="If false, a request that names no session is balanced, and gets none.")
     byAddress: bool = Field(False, description="Whether a client without a session gets the server of its address.")
     usesModel: bool = Field(True, description="If false, a key that is limited to models need not name one.")
+    modelField: str | None = Field(
+        None,
+        pattern=r"^[^.\s]+(\.[^.\s]+)*$",
+        description="The key that names the model to load, such as `settings.checkpoint`, if it is not `model`.",
+    )
     prompt: Prompt | None = Field(None, description="Where the body has its prompt.")
     fleet: Annotated[Literal["one", "refuse", "repeat"], _ANY_CASE] = Field(
         "one",
@@ -166,6 +171,8 @@ class RouteGroup(Section):
     def _check_class(self) -> Self:
         if self.fleet != "one" and self.route_class != "command":
             raise ValueError("fleet applies only to the class command")
+        if self.modelField and (self.route_class != "inference" or self.prompt):
+            raise ValueError("modelField applies only to the class inference, and not to a route with a prompt")
         if self.onAnyServer and self.route_class not in ("cheap", "command"):
             raise ValueError("onAnyServer applies only to the classes cheap and command")
         return self

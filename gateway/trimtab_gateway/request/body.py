@@ -6,13 +6,20 @@ from trimtab.balancer.prompt import MAX_BODY_BYTES
 
 MAX_COLLECTED_BYTES = 32 << 20
 """Total size of all bodies that are not routed yet. Requests that do not fit are routed by load."""
+MAX_OPTIONAL_BYTES = 32 << 20
+"""Total size of the bodies that are being read only for their model. More could take memory that others need."""
 
 
 class BodyBudget:
-    """The memory that all collected bodies share."""
+    """The memory that all collected bodies share.
+
+    Attributes:
+        optional_bytes: the announced size of the bodies that are being read only for their model.
+    """
 
     def __init__(self) -> None:
         self.used_bytes = 0
+        self.optional_bytes = 0
 
     @property
     def is_half_used(self) -> bool:

@@ -16,10 +16,11 @@ MAX_CANDIDATES = 8
 """Fields named `model` that a scan keeps. Besides the request's own, there may be some in its metadata or tools."""
 MAX_EXCERPT_BYTES = 1 << 16
 """A JSON body of up to this size is searched for ids. A larger limit costs CPU time for bodies that are data."""
+LONGEST_FIELD_BYTES = 2048
+"""Scans of consecutive chunks overlap by this much, so that a field may span both."""
 
 _OUTPUT_LIMIT_FIELDS = ("max_completion_tokens", "max_tokens", "max_output_tokens")
 _SEARCHED_ITEMS = 100
-_LONGEST_FIELD_BYTES = 2048
 _JSON_MODEL = re.compile(rb'"model"\s{0,100}:\s{0,100}"((?:[^"\\]|\\/){1,1000})"')
 _FORM_MODEL = re.compile(rb'name="?model"?\r\n(?:[^\r\n]{1,200}\r\n){0,4}\r\n([^\r\n]{1,1000})\r\n')
 
@@ -44,9 +45,20 @@ def take_excerpt(request: Request, body: bytes, document: Mapping[str, Any], nam
     if request.calls_generation_api and names.isdisjoint(document):
         return NO_EXCERPT
     present = (name for name in names.intersection(document) if type(document[name]) in (str, int))
-    fields = {name: text for name in sorted(present) if (text := str(document[name])[:_LONGEST_FIELD_BYTES])}
+    fields = {name: text for name in sorted(present) if (text := str(document[name])[:LONGEST_FIELD_BYTES])}
     is_searched = len(body) <= MAX_EXCERPT_BYTES and not request.calls_generation_api
     return Excerpt(fields, body.decode(errors="replace") if is_searched else "")
+
+
+def parse_or_scan(body: bytes, scanner: ModelScanner) -> Mapping[str, Any] | None:
+    """Return a body as a JSON object. Show any other body to the scanner, and return None."""
+    try:
+        document = as_request(body)
+    except (ValueError, RecursionError):
+        document = None
+    if document is None:
+        scanner.scan(body)
+    return document
 
 
 def read_body(request: Request, body: bytes, scanner: ModelScanner) -> Mapping[str, Any] | None:
@@ -55,12 +67,8 @@ def read_body(request: Request, body: bytes, scanner: ModelScanner) -> Mapping[s
     Any other body, such as a form, is left to the scanner, and the result is None.
     """
     request.body_bytes = len(body)
-    try:
-        document = as_request(body)
-    except (ValueError, RecursionError):
-        document = None
+    document = parse_or_scan(body, scanner)
     if document is None:
-        scanner.scan(body)
         return None
     request.is_later_turn = _has_answer(document)
     if request.prompt_api is not None:
@@ -118,7 +126,7 @@ class ModelScanner:
     def scan(self, chunk: bytes) -> None:
         """Search the next chunk of the body."""
         text = self._tail + chunk
-        self._tail = text[-_LONGEST_FIELD_BYTES:]
+        self._tail = text[-LONGEST_FIELD_BYTES:]
         for field in chain(_JSON_MODEL.finditer(text), _FORM_MODEL.finditer(text)):
             if len(self.candidates) >= MAX_CANDIDATES:
                 return

@@ -79,7 +79,7 @@ class Request:
         has_body: whether a body follows.
         subset: the addresses (IP:PORT or IP) to which the proxy restricts the request; None if any server will do.
         model: the model that the request names; empty if there is none, or it is not known yet.
-        checkpoint: the model that its server must have in memory, if that is not `model`. It selects no service.
+        checkpoint: the model that its server must have in memory, as its body names it. It selects no service.
         is_streaming: whether the body asks for the response as a stream.
         may_withhold_output: whether the stream may stay silent after the prefill, as while a tool call is generated.
         awaits_first_token: whether admission control has the proxy report the first token.

@@ -1,4 +1,4 @@
-"""What the responses have shown about the routes that no profile lists. This module is pure."""
+"""What is learned about routes: their response times, ids and models. This module is pure."""
 
 from __future__ import annotations
 
@@ -24,8 +24,42 @@ SEARCHES_PER_SECOND = 2.0
 """The rate at which that budget refills. More costs CPU time on routes whose ids never return."""
 SEARCHES_WITHOUT_IDS = 20.0
 """What is left of that budget while a route's responses have no id. Less misses a burst of requests that have one."""
+MODEL_READ_BURST = 1000.0
+"""The bodies of a route that are read after its model has changed. Less misses a model that is rarely named."""
+MODEL_READS_PER_SECOND = 10.0
+"""The rate at which that budget refills. More costs CPU time on routes that always name the same model."""
+NAMELESS_READS = 3.0
+NAMELESS_READS_PER_SECOND = 0.1
+"""The budget and its rate while a route's bodies have named no model. Less notices the first one later."""
 
 _VARIABLE_SEGMENT = re.compile(r"\d+|.*\.\w{1,5}")
+
+
+class ModelSampler:
+    """Decides which of a route's bodies are read only to find their model."""
+
+    def __init__(self) -> None:
+        self._last_model: str | None = None  # empty while only bodies without one have been read
+        self._reads_left = MODEL_READ_BURST
+        self._read_at = 0.0
+
+    def take_read(self, now: float, *, swaps_models: bool) -> bool:
+        """Spend a part of the budget, and return whether to read a body."""
+        is_nameless = self._last_model == ""
+        rate = NAMELESS_READS_PER_SECOND if is_nameless else MODEL_READS_PER_SECOND
+        limit = NAMELESS_READS if is_nameless else MODEL_READ_BURST
+        self._reads_left = min(self._reads_left + rate * (now - self._read_at), limit)
+        self._read_at = now
+        if self._reads_left < 1.0:
+            return swaps_models and not is_nameless
+        self._reads_left -= 1.0
+        return True
+
+    def record(self, model: str) -> None:
+        """Learn from a body, which may have named no model."""
+        if model and model != self._last_model:
+            self._reads_left = MODEL_READ_BURST
+        self._last_model = model or self._last_model or ""
 
 
 class RouteHistory:
@@ -44,6 +78,7 @@ class RouteHistory:
         self.name = name
         self.seconds: float | None = None
         self.has_state = False
+        self.model_sampler = ModelSampler()
 
     @property
     def is_quick(self) -> bool:
@@ -72,7 +107,7 @@ class RouteHistory:
 
 
 class RouteHistories:
-    """One service's unlisted routes.
+    """One service's routes. Those that a profile lists use only `model_sampler`.
 
     Attributes:
         has_other_work: whether there is inference besides quick GETs. If not, those are what runs the model.

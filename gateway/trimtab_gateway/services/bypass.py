@@ -98,6 +98,8 @@ class Bypass:
             return "its servers hold sessions or tasks"
         if pool.models.servers_differ or any(profile.swaps_models for profile in pool.models.profiles):
             return "its servers have different models or adapters"
+        if pool.swaps_models and service.balancer is Balancing.AUTO:
+            return "its servers load models on demand"
         if not (self._directory.is_ready and service.is_running) or pool.are_all_servers_asleep:
             return _NOT_RUNNING
         unasked = set(pool.models.unasked())

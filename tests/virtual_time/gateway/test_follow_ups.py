@@ -103,8 +103,10 @@ def test_a_service_that_has_shown_state_is_logged_once_and_stays_with_the_picker
 def test_a_route_is_searched_within_a_budget_until_one_of_its_ids_returns(envoy):
     service = envoy.add()
     envoy.call("POST /submit", {}, {"id": ID})
+    history = service.pool.routes.histories.named("POST /submit")
     for _ in range(int(SEARCH_BURST)):
-        service.pool.routes.histories.named("POST /submit").take_search(envoy.clock.monotonic())
+        history.take_search(envoy.clock.monotonic())
+        history.model_sampler.take_read(envoy.clock.monotonic(), swaps_models=False)
     skipped = envoy.call("POST /submit", {}, {"id": OTHER_ID})
     assert (skipped.was_request_read, skipped.was_response_read) == (False, False)
     envoy.call(f"GET /tasks/{ID}")

@@ -65,6 +65,7 @@ def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
         has_final_errors=arguments.jobs_final_errors,
         max_backlog=_parse_backlog(arguments.jobs_max_backlog or "100000"),
         kept_headers=_parse_header_names(arguments.jobs_headers or ""),
+        model_field_routes=shared.profiles.model_field_routes,
         webhook_urls=webhook_urls,
         webhook_secret=_read_webhook_secret(arguments.jobs_webhook_secret_file) if webhook_urls else b"",
     )

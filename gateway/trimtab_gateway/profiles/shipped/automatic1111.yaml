@@ -11,6 +11,7 @@ state: { clientIds: [force_task_id, id_task] }
 routes:
   - class: inference
     session: false
+    modelField: override_settings.sd_model_checkpoint
     match:
       - POST /sdapi/v1/(txt2img|img2img|extra-single-image|extra-batch-images|interrogate)
   - class: command
