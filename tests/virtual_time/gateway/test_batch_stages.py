@@ -14,8 +14,8 @@ from support.job_server import jsonl
 
 from trimtab_common.settings import Settings
 from trimtab_gateway.envoy_config.job_routes import ADMIN_HEADER
+from trimtab_gateway.jobs.batches import order, validation
 from trimtab_gateway.jobs.batches import store as store_module
-from trimtab_gateway.jobs.batches import validation
 from trimtab_gateway.jobs.batches.api import BatchApi
 from trimtab_gateway.jobs.batches.contents import Contents
 from trimtab_gateway.jobs.batches.runner import RETRY_SECONDS, BatchRunner
@@ -76,14 +76,14 @@ class Rig:
             document = await response.json()
             return document if response.ok else document["error"]["code"]
 
-    async def upload(self, bodies, fields=(), **options):
+    async def upload(self, bodies, fields=(), endpoint="/v1/embeddings", **options):
         form = FormData(fields)
-        form.add_field("file", jsonl(bodies), filename="in.jsonl")
+        form.add_field("file", jsonl(bodies, endpoint), filename="in.jsonl")
         return await self.call("POST", "files", data=form, **options)
 
-    async def create(self, bodies, tenant="ann", headers=(), **fields):
-        file = await self.upload(bodies, tenant=tenant, headers=headers)
-        fields |= {"input_file_id": file["id"], "endpoint": "/v1/embeddings"}
+    async def create(self, bodies, tenant="ann", headers=(), endpoint="/v1/embeddings", **fields):
+        file = await self.upload(bodies, endpoint=endpoint, tenant=tenant, headers=headers)
+        fields |= {"input_file_id": file["id"], "endpoint": endpoint}
         return await self.call("POST", "batches", tenant, headers, json=fields)
 
     async def advance(self, batch):
@@ -310,11 +310,65 @@ async def test_each_line_runs_and_is_cancelled_in_the_queue_of_its_model(rig):
 async def test_a_cancelled_line_is_an_error_and_is_not_enqueued_again_after_a_crash(rig):
     batch = await rig.start([A, A])
     await rig.storage.jobs("serve/a").cancel(f"{batch['id']}.1")
-    await rig.store.set_fields(batch["id"], "in_progress", enqueued_line=0, is_enqueued=False)
+    await rig.store.set_fields(batch["id"], "in_progress", enqueued_line=0, position_by_order={}, is_enqueued=False)
     await rig.advance(batch)
     assert [await rig.answer(), await rig.answer()] == [A, None]
     batch = await rig.advance(batch)
     assert (batch["status"], await rig.error_codes(batch)) == ("completed", ["request_cancelled"])
+
+
+@in_loop
+async def test_extending_a_lock_renews_its_expiry(rig):
+    batch = await rig.create([A])
+    lock = rig.storage.key("batch_lock", batch["id"])
+    await rig.redis.set(lock, "")
+    await rig.store.extend_lock(batch["id"])
+    assert await rig.redis.ttl(lock) != -1
+
+
+QUESTIONS = [{**A, "prompt": document * 2000, "seed": number} for number, document in enumerate("xyzxyzx", 1)]
+
+
+@with_files
+@pytest.mark.parametrize("window_bytes", [1, order.WINDOW_BYTES])
+@in_loop
+async def test_lines_run_grouped_by_prefix(rig, clock, monkeypatch, window_bytes):
+    async def tick(_batch_id):
+        clock.advance(0.01)  # the queue orders separate calls by their times
+
+    monkeypatch.setattr(rig.store, "extend_lock", tick)
+    monkeypatch.setattr(order, "WINDOW_BYTES", window_bytes)
+    await rig.start(QUESTIONS, endpoint="/v1/completions")
+    assert [(await rig.answer())["seed"] for _ in QUESTIONS] == [1, 4, 7, 2, 5, 3, 6]
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        pytest.param({}, [5, 3, 6], id="the same release"),
+        pytest.param({"position_by_order": {"other": 6}}, [4, 7, 5, 3, 6], id="a release with another order"),
+        pytest.param({"enqueued_line": 5}, [6], id="release 0.6.0 went on meanwhile"),
+    ],
+)
+@in_loop
+async def test_interrupted_enqueueing_continues_with_the_missing_lines(rig, monkeypatch, change, expected):
+    enqueued = []
+
+    async def enqueue(_batch, texts, _due_seconds):
+        enqueued.extend(texts)
+        if enqueued == [1, 4, 7, 2, 5]:
+            raise InterruptedError
+
+    monkeypatch.setattr(order, "WINDOW_BYTES", 1)
+    monkeypatch.setattr(rig.runner, "_enqueue_lines", enqueue)
+    batch = await rig.create(QUESTIONS, endpoint="/v1/completions")
+    with pytest.raises(InterruptedError):
+        await rig.advance(batch)
+    assert (await rig.store.read("batch", batch["id"]))["enqueued_line"] == 2
+    await rig.store.set_fields(batch["id"], "in_progress", is_enqueued=False, **change)
+    enqueued.clear()
+    await rig.advance(batch)
+    assert enqueued == expected
 
 
 @with_files

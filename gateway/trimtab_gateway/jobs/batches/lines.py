@@ -61,7 +61,7 @@ class Line:
     body: bytes
 
 
-def _parse_object(text: str) -> dict[str, Any]:
+def parse_object(text: str) -> dict[str, Any]:
     """Parse a line as a JSON object. May raise `BadLine`."""
     try:
         fields = json.loads(text.encode())
@@ -78,7 +78,7 @@ def _parse_object(text: str) -> dict[str, Any]:
 
 def parse_line(text: str, endpoint: str) -> Line:
     """Parse a line of a batch for this endpoint. May raise `BadLine`."""
-    fields = _parse_object(text)
+    fields = parse_object(text)
     custom_id, body = fields.get("custom_id"), fields.get("body")
     if type(custom_id) not in (str, int) or not 0 < len(str(custom_id)) <= MAX_CUSTOM_ID_CHARACTERS:
         raise BadLine(

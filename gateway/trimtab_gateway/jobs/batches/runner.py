@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
+from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from redis.exceptions import OutOfMemoryError
@@ -15,6 +16,8 @@ from trimtab_gateway.jobs.batches.collector import CANCELLED, EXPIRED, INPUT_DEL
 from trimtab_gateway.jobs.batches.contents import Contents, InputDeleted
 from trimtab_gateway.jobs.batches.fields import Record, describe_batch
 from trimtab_gateway.jobs.batches.lines import parse_line
+from trimtab_gateway.jobs.batches.order import Order, PrefixSorter, ReorderBuffer
+from trimtab_gateway.jobs.batches.output import CHUNK_BYTES
 from trimtab_gateway.jobs.batches.store import UNFINISHED, BatchStore, lines_by_queue
 from trimtab_gateway.jobs.batches.validation import Validator, request_for
 from trimtab_gateway.jobs.disk import Work
@@ -56,6 +59,7 @@ class BatchRunner:
         self._validator = Validator(store, contents, gateway)
         self._collector = Collector(store, storage)
         self._failures: dict[str, _Failure] = {}
+        self._orders: dict[str, Order] = {}  # kept while a batch's enqueueing is retried
         self.collect = self._collector.collect
 
     async def advance_all(self) -> bool:
@@ -71,6 +75,7 @@ class BatchRunner:
             except (ApiError, UnknownFormat, QueueFull, IdReused, OutOfMemoryError) as error:
                 failures[batch_id] = _Failure(f"{batch_id}: {error}", self._clock.monotonic() + RETRY_SECONDS)
         self._failures = failures
+        self._orders = {batch_id: order for batch_id, order in self._orders.items() if batch_id in failures}
         if failures:
             raise unavailable(next(iter(failures.values())).message)
         return has_advanced
@@ -142,17 +147,44 @@ class BatchRunner:
         await self._store.set_fields(batch["id"], "validating", status="in_progress", **fields)
 
     async def _enqueue(self, batch: Record) -> None:
-        """Enqueue the lines that are not in a queue yet."""
+        """Enqueue the lines that are not in a queue yet, grouped by their prefixes.
+
+        A gateway of release 0.6.0 knows only `enqueued_line`, and continues behind it in the order of the file.
+        """
         due_seconds = batch["expires_at"] - self._clock.time()  # the same for all lines, which keeps their order
         try:
-            async for lines in self._contents.read_lines(batch):
-                if texts := {number: text for number, text in lines if number > batch["enqueued_line"]}:
-                    await self._enqueue_lines(batch, texts, due_seconds)
-                    if not await self._store.set_fields(batch["id"], "in_progress", enqueued_line=max(texts)):
-                        return
+            order = self._orders[batch["id"]] = self._orders.get(batch["id"]) or await self._find_order(batch)
+            digest = order.digest
+            buffer = ReorderBuffer(order, batch.get("position_by_order", {}).get(digest, 0))
+            async for texts in self._read_in_order(batch, buffer):
+                new_texts = {number: text for number, text in texts.items() if number > batch["enqueued_line"]}
+                await self._enqueue_lines(batch, new_texts, due_seconds)
+                progress = {
+                    "position_by_order": {digest: buffer.position},
+                    "enqueued_line": max(buffer.released_through, batch["enqueued_line"]),
+                }
+                if not await self._store.set_fields(batch["id"], "in_progress", **progress):
+                    return
         except InputDeleted:
             await self._collector.collect_all(batch, INPUT_DELETED)
         await self._store.set_fields(batch["id"], "in_progress", is_enqueued=True)
+
+    async def _find_order(self, batch: Record) -> Order:
+        """Read a batch's file, and return the order of its lines."""
+        sorter = PrefixSorter(batch["endpoint"])
+        async for lines in self._contents.read_lines(batch):
+            sorter.add(lines)
+            await self._store.extend_lock(batch["id"])
+        return sorter.order()
+
+    async def _read_in_order(self, batch: Record, buffer: ReorderBuffer) -> AsyncIterator[dict[int, str]]:
+        """Yield the lines that a buffer has yet to release, in groups."""
+        while not buffer.is_finished:
+            async for lines in self._contents.read_lines(batch):
+                buffer.add(lines)
+                while texts := buffer.release(MAX_BATCH, CHUNK_BYTES):
+                    yield texts
+                await self._store.extend_lock(batch["id"])
 
     async def _enqueue_lines(self, batch: Record, texts: dict[int, str], due_seconds: float) -> None:
         """Put each line into its model's queue, unless an interrupted attempt has already led to its outcome."""

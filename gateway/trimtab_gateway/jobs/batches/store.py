@@ -195,6 +195,10 @@ class BatchStore:
             if is_locked:
                 await self._redis.delete(self._key("batch_lock", batch_id))
 
+    async def extend_lock(self, batch_id: str) -> None:
+        """Keep a batch's lock during work that stores nothing."""
+        await self.update(batch_id, " ".join(UNFINISHED), "extend")
+
     async def set_fields(self, batch_id: str, expected_statuses: str, **fields: Any) -> bool:
         """Change a batch if it has one of the expected statuses, and return whether it had."""
         return await self.update(batch_id, expected_statuses, "set", *_encode(fields))

@@ -17,6 +17,10 @@ function verbs.lock()
   return call('SET', lock, '', 'NX', 'EX', LOCK_SECONDS)
 end
 
+function verbs.extend()
+  call('EXPIRE', lock, LOCK_SECONDS)
+end
+
 -- Keeps gateways of release 0.6.0 from advancing the batch.
 function verbs.reserve()
   call('HSETNX', home .. 'open_batches', id, call('HGET', home .. 'active_batches', id) or 0)
@@ -26,13 +30,13 @@ end
 -- Arguments: field, value, ...
 function verbs.set(...)
   call('HSET', batch, ...)
-  call('EXPIRE', lock, LOCK_SECONDS)
+  verbs.extend()
 end
 
 -- Marks lines as pending. Arguments: number, custom_id, ...
 function verbs.register(...)
   call('HSET', pending, ...)
-  call('EXPIRE', lock, LOCK_SECONDS)
+  verbs.extend()
 end
 
 -- Adds lines to the output files, and ignores those that are not pending.
