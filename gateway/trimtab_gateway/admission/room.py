@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
+from trimtab.balancer.shared_state import BYTES_PER_TOKEN
 from trimtab.contract import Admission
 from trimtab_gateway.admission.refusal import first_token_slo_seconds
 from trimtab_gateway.admission.sweep import Sweep
@@ -30,6 +31,8 @@ JOBS = Limits(queue=0.3, itl=inf, slots=1.0, kv_cache=inf, growth=1.25, forbids_
 """Jobs fill an engine's batch but not its queue, in which the next interactive request would wait behind them."""
 BACKGROUND_JOBS = BACKGROUND._replace(forbids_queue=True)
 """The same beside interactive traffic."""
+BURST_CACHE_SHARE = 0.25
+"""A burst may fill this part of a KV cache. More evicts its prefixes before the requests that share them can follow."""
 
 
 def find_shortage(state: EngineState, limits: Limits | PredictionLimits, rules: Admission, now: float) -> Gate | None:
@@ -37,11 +40,11 @@ def find_shortage(state: EngineState, limits: Limits | PredictionLimits, rules: 
     if isinstance(limits, PredictionLimits):
         return _find_slot_shortage(state, limits, now)
     requests = state.requests
-    if requests < 1.0 or (limits is THROUGHPUT and not state.is_capacity_reported):
+    if requests < 1.0 or (limits is THROUGHPUT and not (state.is_capacity_reported or state.expects_reading)):
         return None
     queue_seconds = limits.queue * first_token_slo_seconds(rules)
     is_prefill_bound = state.reading.waiting and requests < state.capacity.batch.count
-    unconfirmed_seconds = 0.0 if is_prefill_bound else limits.burst_bytes / state.backlog.bytes_per_second
+    unconfirmed_seconds = 0.0 if is_prefill_bound else _burst_bytes(state, limits) / state.backlog.bytes_per_second
     if state.backlog.seconds(now) > max(queue_seconds, unconfirmed_seconds):
         return Gate.PREFILL_TIME
     if requests >= _largest_batch(state, limits, queue_seconds, rules.inter_token_seconds or inf):
@@ -57,6 +60,12 @@ def job_capacity(state: EngineState, stated_slots: float, *, is_prediction: bool
     if is_prediction or not state.reports_batch:
         return state.capacity.backlog_slots(stated_slots, has_foreground=has_foreground)
     return _largest_batch(state, JOBS, 0.0, inf)
+
+
+def _burst_bytes(state: EngineState, limits: Limits) -> float:
+    """Return the prompt text that may queue in an engine whose prefill rate is unconfirmed."""
+    cache_bytes = BYTES_PER_TOKEN * (state.cache_tokens or inf)
+    return min(limits.burst_bytes, BURST_CACHE_SHARE * cache_bytes)
 
 
 def _find_slot_shortage(state: EngineState, limits: PredictionLimits, now: float) -> Gate | None:

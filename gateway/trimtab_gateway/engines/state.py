@@ -68,6 +68,7 @@ class EngineState:
         cache_tokens: the size of its KV cache; None if that is unknown.
         reading: the reading in force; `NO_READING` if the metrics are missing, old or frozen.
         last_reading: the latest one, in force or not.
+        expects_reading: whether a reading of its queue should come soon. An unused service has none in force.
         is_frozen: whether the metrics have stopped changing, and contradict the gateways' counts.
         direct_requests: the requests that no known gateway has sent.
         service_seconds: the mean time for which a request holds a slot; None before the first response.
@@ -99,6 +100,7 @@ class EngineState:
         self.tasks = Tasks(self.capacity.claims)
         self.cache_tokens: int | None = None
         self.reading = NO_READING
+        self.expects_reading = False
         self.is_frozen = False
         self.direct_requests = 0.0
         self.service_seconds: float | None = None
@@ -313,7 +315,7 @@ class EngineState:
             self.reading = NO_READING
             self.direct_requests = 0.0
             self._has_standing_queue = False
-        if self.reading.waiting is None:  # first tokens stand in for the gauge
+        if self.reading.waiting is None and not self.expects_reading:  # first tokens stand in for the gauge
             unstarted = len(self._unstarted)
             self.backlog.record_queue(max(unstarted - 1, 0), unstarted, now, is_batch_full=False)
         self.capacity.batch.expire(now)

@@ -167,7 +167,10 @@ class Poller:
             elif profile.poll_path:
                 client = self._page_client(server.upstream, profile.poll_path)
                 self._targets[server] = _Target(server, server.upstream, profile, client)
+                _expect_readings(server, is_expected=profile.is_llm)
         for target in previous.values():
+            if target.server not in self._targets:
+                _expect_readings(target.server, is_expected=False)
             if target.paused_until < inf:  # otherwise `_poll` closes it
                 target.client.close()
 
@@ -205,6 +208,9 @@ class Poller:
         else:
             target.problem = ""
             target.backoff_seconds = 0.0
+        is_unanswered = failure is not None and failure[0] is Fault.UNANSWERED
+        may_report_queue = is_unanswered or any(engine.waiting is not None for engine in reading.engines)
+        _expect_readings(target.server, is_expected=target.profile.is_llm and may_report_queue and not target.problem)
         target.paused_until = now if reading.is_asleep else now + target.backoff_seconds
 
     async def _fetch(self, target: _Target) -> tuple[bytes, tuple[Fault, str] | None]:
@@ -228,6 +234,12 @@ class Poller:
             message = "%s: cannot read the load of %s, so routing uses the gateway's own counts: %s"
             log.warning(message, self._pool.policy, target.server.endpoint, target.problem)
         self._fault_seen_at[fault] = now
+
+
+def _expect_readings(server: Server, *, is_expected: bool) -> None:
+    """Tell admission whether a burst should wait for a server's next reading, or cannot be paced at all."""
+    for engine in server.engines:
+        engine.state.expects_reading = is_expected
 
 
 def _record_tasks(target: _Target, reading: EngineReading) -> None:

@@ -2,8 +2,9 @@
 
 from dataclasses import replace
 
-from bench.admission.jobs import DESKTOP, H100_8B, JOBS, run_job
+from bench.admission.jobs import DESKTOP, H100_8B, JOBS, Job, run_job
 from bench.admission.testbed import Deployment
+from lab.llm.profile import ENGINE
 
 HALF_SIZE = {"groups": 80, "deployment": Deployment(replace(H100_8B, kv_cache_tokens=H100_8B.kv_cache_tokens // 2))}
 
@@ -11,6 +12,11 @@ HALF_SIZE = {"groups": 80, "deployment": Deployment(replace(H100_8B, kv_cache_to
 def test_shuffled_questions_finish_twice_as_fast_as_with_least_connections():
     job = JOBS["shuffled"]._replace(**HALF_SIZE)
     assert run_job(job, "trimtab") <= 0.5 * run_job(job, "least-connections")
+
+
+def test_shuffled_questions_on_small_caches_take_about_as_long_as_sorted_ones():
+    job = Job(Deployment(replace(ENGINE, kv_cache_tokens=45_000)), 64, 2610, (10, 30), group_size=6)
+    assert run_job(job._replace(is_shuffled=True), "trimtab") <= 1.2 * run_job(job, "trimtab")
 
 
 def test_a_job_does_not_wait_for_the_slowest_one_slot_server():

@@ -20,7 +20,8 @@ TEN_SECONDS = Admission(first_token_seconds=10.0, inter_token_seconds=0.1)
 
 def state(requests=2.0, *, backlog_seconds=0.0, slots=inf, usage=None, running=None, waiting=0.0, **more):
     """Return an engine's state. It prefills 100 kB a second, and `batch_at_itl` requests would reach the ITL target."""
-    values = {"service_seconds": None, "is_capacity_reported": True, "batch_at_itl": inf, **more}
+    values = {"service_seconds": None, "is_capacity_reported": True, "batch_at_itl": inf}
+    values |= {"cache_tokens": None, "expects_reading": False, **more}
     return SimpleNamespace(
         requests=requests,
         reading=EngineReading(running, waiting),
@@ -57,6 +58,8 @@ def test_an_idle_engine_has_room_whatever_its_readings_say(limits):
         pytest.param(BACKGROUND, {}, 0.5, id="background"),
         pytest.param(THROUGHPUT, {"waiting": 1.0}, 10.0, id="no SLO, and requests queue for prefills"),
         pytest.param(THROUGHPUT, {}, 10.48576, id="no SLO, and no queue confirms the rate: 1 MiB"),
+        pytest.param(THROUGHPUT, {"cache_tokens": 1_020_000}, 10.2, id="or a quarter of the cache"),
+        pytest.param(THROUGHPUT, {"is_capacity_reported": False, "expects_reading": True}, 10.48576, id="not read yet"),
         pytest.param(THROUGHPUT, {"waiting": 1.0, "slots": 2.0}, 10.48576, id="a queue for slots confirms nothing"),
         pytest.param(THROUGHPUT, {"waiting": 1.0, "slots": 1.9}, 10.48576, id="nor does a longer one"),
     ],

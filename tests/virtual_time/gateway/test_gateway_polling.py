@@ -7,6 +7,8 @@ import pytest
 from support.gateway_pools import MODEL, Pools, answer, number_of
 
 from lab.clock import VirtualEventLoop
+from trimtab_gateway.admission.room import THROUGHPUT, find_shortage
+from trimtab_gateway.admission.terms import PACING
 from trimtab_gateway.pool.client import ClientError, NoAnswer, TooLarge
 from trimtab_gateway.pool.load import load_of
 from trimtab_gateway.pool.models import parse_cards
@@ -150,6 +152,32 @@ def test_unusable_metrics_leave_the_own_counts_and_are_reported_once(run, clock,
         await asyncio.sleep(35)
         assert gateway.load() == (8, 2)
         assert not gateway.service.poller.problem_of(gateway.server)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("owner", "reply", "idle_seconds", "is_paced"),
+    [
+        pytest.param("vllm", page(0, 0), 0.001, True, id="before the first reading"),
+        pytest.param("vllm", page(0, 0), 60, True, id="the last reading has expired"),
+        pytest.param("vllm", NoAnswer("no answer"), 0.5, True, id="one reading was late"),
+        pytest.param("vllm", NoAnswer("no answer"), 8, False, id="several were"),
+        pytest.param("vllm", ClientError("status 404"), 0.5, False, id="no metrics"),
+        pytest.param("someone", b"", 60, False, id="never read"),
+    ],
+)
+def test_a_burst_without_a_reading_is_paced_if_one_is_expected(run, clock, owner, reply, idle_seconds, is_paced):
+    async def scenario():
+        gateway = Gateway(clock, lambda _: reply, owner=owner)
+        gateway.service.poller.on_request()
+        await asyncio.sleep(idle_seconds)
+        gateway.send(2)
+        state = gateway.server.engines[0].state
+        state.backlog.add("prompts", 2 << 20, clock.monotonic())
+        state.refresh(clock.monotonic())
+        assert not state.is_capacity_reported
+        assert bool(find_shortage(state, THROUGHPUT, PACING, clock.monotonic())) is is_paced
 
     run(scenario)
 
