@@ -32,6 +32,7 @@ SCENARIOS = {
     "job-list": ("http_jobs.listing", "a page of the list of jobs, with 1,000 and 100,000 stored"),
     "job-crashes": ("http_jobs.crashes", "jobs over HTTP on a real model, while each process is killed twice"),
     "batch-size": ("http_jobs.batch_size", "the time and memory of batches of 5,000 and 50,000 lines"),
+    "prefix-order": ("http_jobs.prefix_order", "shuffled and sorted questions on shared documents, in real time"),
     "queue": ("request_queue.cpu", "the request queue's CPU time per job, beside BullMQ and Celery"),
     "queue-outages": ("request_queue.outages", "a worker's backoff beside its absence, in random outages"),
     "job-backlog": ("plain_fleets.job_backlog", "throughput of `serve --jobs`, and interactive waits beside it"),

@@ -18,6 +18,7 @@ from lab.llm.api import CHAT_PATH, ApiServer, ResponseStream, WholeResponse, wri
 from lab.llm.profile import ENGINE
 from lab.llm.prompts import BLOCK_BYTES, BLOCK_WORDS, MODEL, WORD_BYTES, chain_blocks
 from lab.sim.engine import Request
+from lab.sim.engine_profile import EngineProfile
 
 DEFAULT_OUTPUT_TOKENS = 16
 MIN_TIMER_SECONDS = 0.001
@@ -36,8 +37,8 @@ class LlmSpec:
 class RealTimeServer(ApiServer):
     """A simulated server whose engine follows the real clock."""
 
-    def __init__(self) -> None:
-        super().__init__(replace(ENGINE, block_tokens=BLOCK_WORDS))
+    def __init__(self, profile: EngineProfile = ENGINE) -> None:
+        super().__init__(replace(profile, block_tokens=BLOCK_WORDS))
         self._timer: asyncio.TimerHandle | None = None
         self._is_failing = False
         self.advance = self._advance
