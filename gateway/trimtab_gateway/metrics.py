@@ -33,6 +33,7 @@ from trimtab_gateway.scheduling.metrics import Histogram, ServerMetrics, metrics
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.jobs import describe_services
 from trimtab_gateway.services.service import Service
+from trimtab_gateway.swap_metrics import swap_metrics
 
 PREFIX = "trimtab_gateway_"
 MAX_SERVERS = 200
@@ -72,6 +73,7 @@ def _service_metrics(directory: Directory) -> Iterator[Metric]:
     buffers = directory.proxy_buffers
     yield from _routing_metrics(services)
     yield from _admission_metrics(services, buffers)
+    yield from swap_metrics(PREFIX, services, MAX_SERVERS)
     yield _buffered_bytes(services, buffers)
     text = "Requests for no known service: unknown_model, unknown_service or no_model."
     unrouted = CounterMetricFamily(f"{PREFIX}unrouted_total", text, labels=["reason"])

@@ -27,6 +27,7 @@ class Bottleneck(StrEnum):
     DECODE = "decode"
     CACHE = "cache"
     SLOTS = "slots"
+    MODELS = "models"
     NONE = "none"
     UNKNOWN = "unknown"
 
@@ -67,6 +68,10 @@ def diagnose(engines: Sequence[EngineLoad], held: Counter[Gate | None], itl_targ
     gate = max(held, key=held.__getitem__, default=None)
     if held and gate is None:
         return Diagnosis(Bottleneck.SLOTS, "Slots are the bottleneck: requests wait for the concurrency limit.")
+    if gate is Gate.LOADED_MODEL:
+        return Diagnosis(
+            Bottleneck.MODELS, "Model loads are the bottleneck: requests wait for a server with their model."
+        )
     counts = Counter(_find_bottleneck(engine, gate, itl_target_seconds or DEFAULT_ITL_SECONDS) for engine in engines)
     del counts[Bottleneck.NONE]
     if not counts:

@@ -17,6 +17,7 @@ from trimtab_gateway.admission.waiter import Gate, Need, Waiter, YieldReason
 from trimtab_gateway.dashboard.bottleneck import Bottleneck, Diagnosis, EngineLoad, diagnose
 from trimtab_gateway.dashboard.fleet import is_unidentified
 from trimtab_gateway.dashboard.jobs import JobFigures
+from trimtab_gateway.dashboard.model_loads import ModelLoads, describe_loads
 from trimtab_gateway.dashboard.traffic import QUANTILE, EngineWork, Sample, Traffic, measure_traffic, read_work
 from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.pool.health import HealthState
@@ -92,6 +93,11 @@ class DashboardData:
             failures=service.scheduler.metrics.failures.copy(),
             wait_seconds=service.hold_queue.counters.wait_seconds.copy(),
             ttft_seconds=service.scheduler.metrics.ttft_seconds.copy(),
+            model_loads={
+                server: ModelLoads(cache.loads, cache.load_seconds)
+                for server in totals
+                if (cache := server.model_cache).loads
+            },
         )
 
     def _counted_since(self, index: int, service: Service, present: Sample) -> tuple[Sample, float]:
@@ -115,7 +121,7 @@ class DashboardData:
             traffic = measure_traffic(latest, latest_seconds)
             pool = service.pool
             models = sorted(pool.models.cards())
-            servers = _describe_servers(service, counted, self._clock.monotonic())
+            servers = _describe_servers(service, counted, window_seconds, self._clock.monotonic())
             yield {
                 "policy": service.policy,
                 "window_seconds": window_seconds,
@@ -124,6 +130,7 @@ class DashboardData:
                 "asleep": pool.is_asleep,
                 "models": models[:MAX_MODELS],
                 "model_count": len(models),
+                "swaps": {"load_seconds": pool.load_time.seconds} if pool.swaps_models else None,
                 "slo": _describe_slo(service.hold_queue.terms.stated_rules),
                 "problems": service.describe()[1],
                 "queue": _describe_queue(service.hold_queue, counted),
@@ -247,7 +254,7 @@ def _row_order(server: Server) -> tuple[bool, str]:
     return _is_well(server), re.sub(r"\d+", lambda number: number[0].zfill(5), server.endpoint)
 
 
-def _describe_servers(service: Service, counted: Sample, now: float) -> list[dict[str, Any]]:
+def _describe_servers(service: Service, counted: Sample, window_seconds: float, now: float) -> list[dict[str, Any]]:
     """Describe a service's servers and their recent traffic, with the unhealthy ones first."""
     servers = sorted(filterfalse(is_unidentified, service.pool.members.values()), key=_row_order)
     recent = {server: counted.servers.get(server, NO_REQUESTS) for server in servers}
@@ -267,6 +274,7 @@ def _describe_servers(service: Service, counted: Sample, now: float) -> list[dic
             "load": _describe_load(load_of(server, now)),
             "engines": [_describe_load(load_of_engine(e.state)) for e in server.engines if service.pool.settings.llm],
             "capacity": [engine.state.slot_usage._asdict() for engine in server.engines],
+            "swaps": describe_loads(server, counted.model_loads.get(server, ModelLoads()), window_seconds),
             "load_problem": service.poller.problem_of(server),
             "requests": metrics.requests,
             "share": metrics.requests / total_requests if total_requests else None,

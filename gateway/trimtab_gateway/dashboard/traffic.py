@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from trimtab.balancer.shared_state import BYTES_PER_TOKEN
 from trimtab_gateway.admission.counters import WAIT_SECONDS_BUCKETS
+from trimtab_gateway.dashboard.model_loads import ModelLoads
 from trimtab_gateway.pool.pool import Engine, Server
 from trimtab_gateway.scheduling.metrics import NO_REQUESTS, RESPONSE_SECONDS_BUCKETS, Failure, Histogram, ServerMetrics
 
@@ -38,6 +39,7 @@ class Sample:
     failures: Mapping[Failure, int] = field(default_factory=dict)
     wait_seconds: Histogram = field(default_factory=lambda: Histogram(WAIT_SECONDS_BUCKETS))
     ttft_seconds: Histogram = field(default_factory=lambda: Histogram(RESPONSE_SECONDS_BUCKETS))
+    model_loads: Mapping[Server, ModelLoads] = field(default_factory=dict)
 
     def since(self, earlier: Sample) -> Sample:
         """Return what has been counted since an earlier sample, for the servers that are still there."""
@@ -51,6 +53,10 @@ class Sample:
             {failure: count - earlier.failures.get(failure, 0) for failure, count in self.failures.items()},
             self.wait_seconds.since(earlier.wait_seconds),
             self.ttft_seconds.since(earlier.ttft_seconds),
+            {
+                server: ModelLoads(*map(sub, total, earlier.model_loads.get(server, ModelLoads())))
+                for server, total in self.model_loads.items()
+            },
         )
 
     def latency_seconds(self) -> Histogram:

@@ -128,6 +128,7 @@ class Service:
         ignores_slots: whether `--slots` does not apply to it.
         is_bypassed: whether Envoy balances it without the picker.
         overloads: the periods in which the picker could not keep up.
+        model_labels: the names of the models that its metrics have shown.
     """
 
     def __init__(self, state: SharedState, redis: Any, shared: Shared) -> None:
@@ -140,6 +141,8 @@ class Service:
         self.ignores_slots = False
         self.is_bypassed = False
         self.overloads = 0
+        self.model_labels: set[str] = set()
+        self._has_announced_swaps = False
         self.pool = pool = Pool(state, clock, shared.upstreams, shared.profiles)
         self.bindings = Bindings(self.policy, shared.bindings, redis, shared.redis_timeout_seconds, clock)
         self.scheduler = Scheduler(pool, shared.assignments, shared.random, clock)
@@ -308,6 +311,15 @@ class Service:
                 "in a policy, or use --slo"
             )
         return problems
+
+    def take_swap_notice(self) -> str:
+        """Return a line for the log the first time that the servers are known to swap models; otherwise empty."""
+        if self._has_announced_swaps or not self.pool.swaps_models:
+            return ""
+        self._has_announced_swaps = True
+        seconds = self.pool.load_time.seconds
+        duration = "" if seconds is None else f", in about {seconds:.2f} s each"
+        return f"its servers load models on demand{duration}, so requests are routed and grouped by their model"
 
     def summarize_refusals(self) -> str:
         """Return a line for the log on the latest refusals; empty if none is due."""

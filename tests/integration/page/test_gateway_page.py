@@ -205,3 +205,18 @@ def test_the_page_says_when_the_gateway_stops_answering(gateway, render, monkeyp
     assert message in page
     assert '<main id="main" class="old">' in page
     assert len(cells(page, "server")) == answers
+
+
+def test_a_server_that_swaps_shows_its_model_as_text(gateway, render):
+    pool = gateway.add("images", [1, 2]).pool
+    pool.load_time.seconds = 1.5
+    cache = pool.members[endpoint(1)].model_cache
+    cache.record_use_elsewhere(MARKUP, 0.0)
+    cache.loads = 2
+    cache.load_seconds = 3.0
+    gateway.pass_time(30)
+    page = render()
+    assert "model load time 1.50 s" in text_of(page)
+    assert cells(page, "time loading") == ["10 %", "0 %"]
+    assert "&lt;img" in page
+    assert "<img" not in page

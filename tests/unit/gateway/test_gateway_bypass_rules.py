@@ -194,3 +194,9 @@ def test_only_a_request_that_envoy_would_now_balance_leaves_the_backlog_unrouted
     assert not gateway.bypass.may_skip(request)
     gateway.wait()
     assert gateway.bypass.may_skip(request) is may_skip
+
+
+def test_an_overload_does_not_leave_servers_that_swap_models_to_envoy(gateway):
+    gateway.add("images", [1, 2]).pool.load_time.seconds = 1.0
+    gateway.wait()
+    assert gateway.direct() == []

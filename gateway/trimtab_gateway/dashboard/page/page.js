@@ -116,6 +116,11 @@ const SLOT_COLUMNS = [
   ["slots in use", "n", perEngine(({ in_use: used, slots }) => (known(slots) ? `${count(used)} of ${count(slots)}` : count(used)), "capacity")],
   ["source", "", perEngine(({ source }) => source ?? MISSING, "capacity")],
 ];
+const SWAP_COLUMNS = [
+  ["loaded models", "long", ({ swaps }) => swaps.models.join(", ") || MISSING],
+  ["loads", "n", ({ swaps }) => count(swaps.loads)],
+  ["time loading", "n", ({ swaps }) => percent(swaps.time_share)],
+];
 const ENGINE_COLUMNS = [
   ["queue", "n", perEngine((engine) => count(engine.waiting))],
   ["KV cache", "", perEngine((engine) => bar(engine.kv_usage))],
@@ -181,6 +186,7 @@ function serverColumns(service) {
     ["share of requests", "", (server) => bar(server.share)],
     ["in flight", "n", (server) => count(server.in_flight)],
     ...SLOT_COLUMNS,
+    ...(service.swaps ? SWAP_COLUMNS : []),
     ...(service.llm ? ENGINE_COLUMNS : []),
     ...(service.prefix_aware ? [["est. cache hits", "n", (server) => percent(server.cache_hit_rate)]] : []),
     ...(service.llm ? durationColumns("TTFT", "ttft_seconds") : []),
@@ -234,7 +240,8 @@ function serviceSection(service) {
     h("p", { class: "models soft" }, modelsLine(service), label(service.prefill_policy && `Prefill service: ${service.prefill_policy}`)),
     bottleneckLine(service),
     service.problems.length ? h("ul", { class: "notes" }, service.problems.map((problem) => h("li", {}, problem))) : null,
-    h("section", { class: "panel figures" }, serversFigure(service), sloFigures(service), loadFigures(service), failedFigure(service)),
+    h("section", { class: "panel figures" }, serversFigure(service), sloFigures(service), loadFigures(service), failedFigure(service),
+      service.swaps ? figure("model load time", seconds(service.swaps.load_seconds)) : null),
     charts(service),
     yieldingPanel(service),
     serversPanel(service));
