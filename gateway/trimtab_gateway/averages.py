@@ -30,4 +30,4 @@ class DecayingRatio:
 
     def _decay(self, now: float) -> float:
         """Return the part of the sums that remains since the last term."""
-        return exp(min(self._updated_at - now, 0.0) / self._memory_seconds)
+        return exp((self._updated_at - now) / self._memory_seconds) if now > self._updated_at else 1.0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import signal
 from collections.abc import Callable
@@ -30,6 +31,8 @@ POLL_SECONDS = 0.2
 """Interval for checking the deadlines of cold starts. New servers and acknowledgements are handled at once."""
 STARTUP_SECONDS = 1.0
 """How long the gateway waits for the servers to be known before it listens."""
+GC_THRESHOLD = 3000
+"""New objects between garbage collections. With the default of 700, a few open requests cause one. More frees later."""
 _LOOPBACK_FOR = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "[::1]"}  # noqa: S104 - not bound here
 
 log = logging.getLogger("gateway")
@@ -80,6 +83,8 @@ class PickerServer:
         self._stack.push_async_callback(self.tasks.stop)
 
     async def __aenter__(self) -> Self:
+        self._stack.callback(gc.set_threshold, *gc.get_threshold())
+        gc.set_threshold(GC_THRESHOLD)
         return self
 
     async def __aexit__(self, *_: object) -> None:

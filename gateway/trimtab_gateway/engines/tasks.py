@@ -40,7 +40,7 @@ class Tasks:
     @property
     def count(self) -> float:
         """The load, in requests."""
-        return max(self._reported, self._followed)
+        return max(self._reported, self._followed) if self._followed else self._reported
 
     def submitted(self, now: float) -> float:
         """Return the load without new sessions, which may never submit anything."""

@@ -95,6 +95,8 @@ class Body:
         if self.is_read:
             return
         service = destination.service
+        if not (service.reads_prompts or service.prefill or self.prompts):
+            return
         is_wanted = service.reads_prompts and self._check_proxy() and service.needs_body(self._request)
         if is_wanted and (fallback := service.scheduler.suggest(self._request)):
             try:
@@ -113,9 +115,8 @@ class Body:
         classification = pool.routes.classify(request)
         if not (classification.is_inference and request.content_length):
             return
-        sampler = (
-            classification.history or pool.routes.histories.of_request(request.method, request.path)
-        ).model_sampler
+        history = classification.history or pool.routes.histories.of_request(request.method, request.path)
+        sampler = history.model_sampler
         is_due = sampler.take_read(self._clock.monotonic(), swaps_models=pool.swaps_models)
         if not self.is_read:
             if not (is_due and self._can_use_checkpoint(pool) and (address := service.scheduler.suggest(request))):

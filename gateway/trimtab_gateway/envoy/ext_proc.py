@@ -6,7 +6,7 @@ raises `Answered`. If the client disconnects, the coroutine is closed, and each 
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import nullcontext
 
 from trimtab_gateway.admission.leases import is_verified
 from trimtab_gateway.admission.passage import Passage, check_priority
@@ -28,6 +28,7 @@ from trimtab_gateway.services.fleet_commands import check_command
 from trimtab_gateway.services.jobs import name_service
 
 PATH = b"/envoy.service.ext_proc.v3.ExternalProcessor/Process"
+_NO_LEASE = nullcontext()
 
 
 async def handle(picker: Picker, call: Call) -> None:
@@ -41,7 +42,7 @@ async def handle(picker: Picker, call: Call) -> None:
         if proxy.may_route_alone and not request.is_application:
             return
         try:
-            with BodyTransfer(proxy) as transfer, ExitStack() as held:
+            with BodyTransfer(proxy) as transfer:
                 body = Body(proxy, transfer)
                 destination = await ServiceFinder(picker.directory, picker.model_search, request, body).find()
                 service = destination.service
@@ -53,31 +54,31 @@ async def handle(picker: Picker, call: Call) -> None:
                 body.reserve_memory(service)
                 follow_up = service.follow_up(request)
                 await body.find_holder(destination, follow_up)
-                if LEASE_HEADER in request.headers and await is_verified(
-                    held.enter_context(service.leases.use(request))
-                ):
-                    request.traffic = LEASED
 
-                with Passage(service.hold_queue, request, transfer) as passage:
-                    proxy.facts.arrived_at = passage.waiter.arrived_at
-                    service.refresh_models_if_old()
-                    await passage.wait_for_cold_start()
-                    if passage.waiter.had_cold_start:  # its servers may have been recognised only now
-                        request.classification = None
-                        check_route(service, request)
-                        follow_up = service.follow_up(request)
-                    await body.read_prompt(destination, may_be_skipped=passage.is_exempt)
-                    await body.find_holder(destination, follow_up)
-                    await body.read_checkpoint(destination, passage)
-                    await follow_up.join_session()
-                    prefill = body.take_prefill_plan(service, passage)
-                    await body.wait_for_previous_response()
-                    prompt = body.prompts.get(service.pool)
-                    engine = await passage.admit(prompt, sees_first_token=proxy.sees_first_token)
+                lease = service.leases.use(request) if LEASE_HEADER in request.headers else _NO_LEASE
+                with lease as verification:
+                    if verification is not None and await is_verified(verification):
+                        request.traffic = LEASED
+                    with Passage(service.hold_queue, request, transfer) as passage:
+                        proxy.facts.arrived_at = passage.waiter.arrived_at
+                        service.refresh_models_if_old()
+                        await passage.wait_for_cold_start()
+                        if passage.waiter.had_cold_start:  # its servers may have been recognised only now
+                            request.classification = None
+                            check_route(service, request)
+                            follow_up = service.follow_up(request)
+                        await body.read_prompt(destination, may_be_skipped=passage.is_exempt)
+                        await body.find_holder(destination, follow_up)
+                        await body.read_checkpoint(destination, passage)
+                        await follow_up.join_session()
+                        prefill = body.take_prefill_plan(service, passage)
+                        await body.wait_for_previous_response()
+                        prompt = body.prompts.get(service.pool)
+                        engine = await passage.admit(prompt, sees_first_token=proxy.sees_first_token)
 
-                    with route(proxy, destination, body, passage, engine, prefill) as response:
-                        transfer.return_to_proxy()
-                        await response.track(reset, follow_up)
+                        with route(proxy, destination, body, passage, engine, prefill) as response:
+                            transfer.return_to_proxy()
+                            await response.track(reset, follow_up)
         except Answered as answered:
             proxy.answer(answered.answer)
         await proxy.pass_on_all()

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple, NoReturn, Self
 
 from trimtab_gateway import http_status
 from trimtab_gateway.envoy import replies
-from trimtab_gateway.envoy.body_modes import BodyModes
+from trimtab_gateway.envoy.body_modes import BodyModes, announced_modes
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.protos import (
     ProcessingRequest,
@@ -112,13 +112,15 @@ class Proxy:
             self.pass_on(message)
         if message.HasField("protocol_config"):
             config = message.protocol_config
-            self.modes = BodyModes(config.request_body_mode, config.response_body_mode, are_announced=True)
+            self.modes = announced_modes(config.request_body_mode, config.response_body_mode)
             self.call.must_drain = bool(self.modes.request or self.modes.response)  # bodies pass through this call
-        headers = header_map(message.request_headers.headers)
-        upload = namespace_of(message.metadata_context, UPLOAD_NAMESPACE)
-        may_have_hint = len(message.metadata_context.filter_metadata) > bool(upload)
+        head = message.request_headers  # each access to a submessage builds an object
+        metadata = message.metadata_context
+        headers = header_map(head.headers)
+        upload = namespace_of(metadata, UPLOAD_NAMESPACE)
+        may_have_hint = len(metadata.filter_metadata) > bool(upload)
         subset = _subset_hint(message) if may_have_hint else None
-        self.request = request = Request(headers, not message.request_headers.end_of_stream, subset)
+        self.request = request = Request(headers, not head.end_of_stream, subset)
         request.pool_ips = self.picker.directory.inference_pools.ips_for(self.call.authority)
         if "id" in upload and not request.content_length:
             self.upload_id = upload["id"].string_value
@@ -141,10 +143,11 @@ class Proxy:
 
     def read_response_headers(self, message: ProcessingRequest) -> ResponseHeaders:
         """Parse the response's headers, and note whether this proxy reports the server."""
-        headers = header_map(message.response_headers.headers)
+        head = message.response_headers
+        headers = header_map(head.headers)
         status = as_integer(headers.get(":status", ""))
         served_by = metadata_string(message.metadata_context, "envoy.lb", SERVED)
-        if served_by:
+        if served_by and self.call.connection not in self.picker.reporting_servers:
             self.picker.reporting_servers.add(self.call.connection)
         # If a gateway normally reports the server but does not here, it generated the error itself.
         is_own_error = (
@@ -152,7 +155,7 @@ class Proxy:
             and not served_by
             and self.call.connection in self.picker.reporting_servers
         )
-        return ResponseHeaders(headers, status, served_by, not is_own_error, not message.response_headers.end_of_stream)
+        return ResponseHeaders(headers, status, served_by, not is_own_error, not head.end_of_stream)
 
     # Replying
 

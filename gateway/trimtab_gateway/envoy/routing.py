@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
+from typing import Self
 
 from trimtab_gateway import http_status
 from trimtab_gateway.admission.passage import Passage
@@ -43,11 +43,10 @@ SMALL_RESPONSE_BYTES = 1 << 16
 """A response of this size fits into a socket's buffer, so its server has finished when the headers arrive."""
 
 
-@contextmanager
 def route(  # noqa: PLR0917 - the results of the earlier stages
     proxy: Proxy, destination: Destination, body: Body, passage: Passage, engine: str, prefill: PrefillPlan | None
-) -> Iterator[RoutedRequest]:
-    """Send the proxy a server for the request, on which it counts as in flight during the block.
+) -> RoutedRequest:
+    """Send the proxy a server for the request, and return the context in which it counts as in flight there.
 
     Args:
         engine: the name of the engine that admission has chosen; empty if any will do.
@@ -56,9 +55,10 @@ def route(  # noqa: PLR0917 - the results of the earlier stages
     routed = RoutedRequest(proxy, destination, passage, assignment, prefill)
     try:
         routed.start(body.prompts)
-        yield routed
-    finally:
+    except BaseException:
         routed.close()
+        raise
+    return routed
 
 
 def _assign(service: Service, request: Request, body: Body, engine: str, shared: Shared) -> Assignment:
@@ -107,6 +107,12 @@ class RoutedRequest:
         self._response = ResponseTracker(
             assignment, proxy.modes, is_llm=settings.llm, tracks_id=self._tracks_id, awaits_token=request.is_streaming
         )
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
     def start(self, prompts: Prompts) -> None:
         """Send the route, with what the proxy should report about the response."""

@@ -30,6 +30,7 @@ class TrafficMeter:
     """The requests since the last report, and the open ones. Times are monotonic.
 
     Attributes:
+        is_enabled: whether a controller reads the reports. If not, new requests are not counted.
         on_activity: called when there is something new to report.
     """
 
@@ -46,11 +47,12 @@ class TrafficMeter:
         self._longest = defaultdict[float, float](float)
         self._longest_seconds = 0.0
         self._reported_at = now
+        self.is_enabled = True
         self.on_activity: Callable[[], None] = lambda: None
 
     def record_arrival(self, key: Hashable, request: Request) -> None:
         """Note any request. The caller must call `record_end` with the same key."""
-        if self._pool.routes.classify(request).is_inference:
+        if self.is_enabled and self._pool.routes.classify(request).is_inference:
             self._waiting[key] = request
             self._counts["arrivals"] += not request.is_retry
             self.on_activity()
@@ -58,6 +60,8 @@ class TrafficMeter:
     def record_start(self, key: Hashable, request: Request, assignment: Assignment) -> None:
         """Note that a request has a server."""
         self._waiting.pop(key, None)
+        if not self.is_enabled:
+            return
         if self._pool.routes.classify(request).is_inference:
             self._running[key] = request, assignment
         elif request.holder is not None:
@@ -111,11 +115,6 @@ class TrafficMeter:
         activity = self._activity[assignment.engine.endpoint]
         activity.busy_seconds += now - max(started_at, self._reported_at)
         return activity
-
-    def discard(self) -> None:
-        """Drop what is kept by endpoint, in place of a report."""
-        self._activity.clear()
-        self._state_used_at.clear()
 
     def take_report(self, now: float, task_observers: int = 1) -> tuple[GatewayReport, dict[str, float]]:
         """Return the current state, and by how much each total has grown since the last call.

@@ -52,6 +52,7 @@ class TrafficReporter:
         self._gap = ""
         self._gap_at = -inf
         self.error = ""
+        meter.is_enabled = redis is not None and state.expects_ranking
         meter.on_activity = self._has_news.set
 
     def record_gap(self, cause: str) -> None:
@@ -63,11 +64,9 @@ class TrafficReporter:
         self._gap_at = now
 
     async def run(self) -> None:
-        """Report until cancelled, and then sign off. Without a controller, only let the meter drop its old data."""
-        while self._redis is None or not self._state.expects_ranking:
-            await wait_for_event(self._has_news, None)
-            await asyncio.sleep(IDLE_SECONDS)
-            self._meter.discard()
+        """Report until cancelled, and then sign off. Without a controller, return at once."""
+        if not self._meter.is_enabled:
+            return
         script = self._redis.register_script(SCRIPT)
         try:
             while not is_cancelled():

@@ -42,7 +42,7 @@ RETRY_COUNT_HEADER = "x-stainless-retry-count"
 PRIORITY_NAMES = {"high": 1, "normal": 0, "low": -1, "": 0}
 
 _KEY_SALT = token_bytes(16)
-_CONTENT_LENGTH = re.compile(r"[0-9]{1,18}")
+_MAX_LENGTH_DIGITS = 18
 _INTEGER = re.compile(r"[+-]?[0-9]{1,9}")
 
 
@@ -132,7 +132,7 @@ class Request:
 
     def __post_init__(self) -> None:
         length = self.headers.get("content-length")
-        is_valid = length is None or bool(_CONTENT_LENGTH.fullmatch(length))
+        is_valid = length is None or (length.isascii() and length.isdecimal() and len(length) <= _MAX_LENGTH_DIGITS)
         self.content_length = int(length) if length and is_valid else 0
         self.is_body_readable = is_valid and self.content_length <= MAX_BODY_BYTES and not self._is_compressed
         self.method = self.headers.get(":method", "")
@@ -173,7 +173,9 @@ class Request:
     @property
     def priority(self) -> int | None:
         """The priority for admission control, where higher goes first; None if the header is invalid."""
-        text = self.headers.get(PRIORITY_HEADER, "").strip().lower()
+        if PRIORITY_HEADER not in self.headers:
+            return 0
+        text = self.headers[PRIORITY_HEADER].strip().lower()
         return int(text) if _INTEGER.fullmatch(text) else PRIORITY_NAMES.get(text)
 
     @property
@@ -182,7 +184,7 @@ class Request:
         if name := self.headers.get(TENANT_HEADER, "").strip():
             return name[:MAX_TENANT_CHARACTERS].lower()
         for header in KEY_HEADERS:
-            if words := self.headers.get(header, "").split():
+            if header in self.headers and (words := self.headers[header].split()):
                 digest = blake2b(words[-1].encode(errors="replace"), key=_KEY_SALT, digest_size=6)
                 return f"API key {digest.hexdigest()}"
         return ""
@@ -201,7 +203,7 @@ class Request:
     @property
     def is_retry(self) -> bool:
         """Whether the client says that it has sent this request before."""
-        return self.retry_count > 0
+        return RETRY_COUNT_HEADER in self.headers and self.retry_count > 0
 
     @property
     def retry_count(self) -> int:
@@ -223,7 +225,8 @@ class Request:
     @property
     def _is_compressed(self) -> bool:
         """Whether the body has a content encoding."""
-        return self.headers.get("content-encoding", "").strip().lower() not in ("", "identity")
+        encoding = self.headers.get("content-encoding")
+        return encoding is not None and encoding.strip().lower() not in ("", "identity")
 
     @property
     def creates_response(self) -> bool:

@@ -14,7 +14,7 @@ from trimtab_gateway.grpc.stream import UNAVAILABLE, GrpcError
 from trimtab_gateway.pool.discovery import MIN_REFRESH_SECONDS, REFRESH_SECONDS
 from trimtab_gateway.request.answer import Answer, Answered
 from trimtab_gateway.request.document import Excerpt
-from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.headers import MODELS_HEADER, Request
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.services import access, lookup
 from trimtab_gateway.services.by_state import find_by_state
@@ -73,7 +73,8 @@ class ServiceFinder:
         directory = self._directory
         request = self._request
         request.prompt_api = lookup.find_prompt_api(directory.shared.profiles, directory, request)
-        await self._answer_limited_list()
+        if MODELS_HEADER in request.headers:
+            await self._answer_limited_list()
         may_use_alias = directory.aliases and request.target.startswith(PATH_PREFIX)
         only = None if may_use_alias else directory.only()
         found = await (self._among_all() if only is None else self._with_only_service(only))

@@ -131,9 +131,11 @@ def for_native_list(directory: Directory, request: Request) -> Destination | Ans
 
 def may_name_new_model(service: Service, request: Request) -> bool:
     """Return whether a request may name a model that only one of a service's servers has just downloaded."""
+    if not (request.calls_generation_api and request.is_body_readable):
+        return False
     pool = service.pool
     swaps_models = len(pool.members) > 1 and any(profile.swaps_models for profile in pool.models.profiles)
-    return swaps_models and _may_have_more_models(service) and request.calls_generation_api and request.is_body_readable
+    return swaps_models and _may_have_more_models(service)
 
 
 def for_any_model(directory: Directory, request: Request) -> list[Service]:

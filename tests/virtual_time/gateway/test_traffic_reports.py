@@ -288,3 +288,9 @@ def test_a_damaged_total_makes_only_the_traffic_unknown(world):
     view = world.view()
     assert "delete the key" in view.traffic.reason
     assert not isinstance(view.published, Unknown)
+
+
+def test_a_gateway_without_a_controller_counts_nothing(envoy, clock):
+    meter = envoy.add().hold_queue.meter
+    envoy.call("POST /predict", {}, seconds=1.0)
+    assert meter.take_report(clock.monotonic())[1] == {}

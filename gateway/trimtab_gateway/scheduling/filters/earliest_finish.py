@@ -18,11 +18,13 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     finishes = {}
     for engine in engines:
         if not engine.is_failing:
-            predictions = engine.state.predictions
+            state = engine.state
+            slowdown = own_slowdown = state.predictions.slowdown
             requests = engine.stats.fleet_requests() if uses_peer_load else engine.stats.in_flight
-            requests += engine.state.tasks.count
+            requests += state.tasks.count
             # A low weight, as for a pod that is warming up, counts only once the server has a request.
-            slowdown = max(predictions.slowdown, slowdowns_by_weight.get(engine.endpoint, 0.0))
-            finishes[engine] = (requests + engine.state.capacity.claims.pending) * slowdown + predictions.slowdown
+            if slowdowns_by_weight:
+                slowdown = max(own_slowdown, slowdowns_by_weight.get(engine.endpoint, 0.0))
+            finishes[engine] = (requests + state.capacity.claims.pending) * slowdown + own_slowdown
     earliest = min(finishes.values(), default=0.0)
     return [engine for engine in engines if finishes.get(engine, earliest) == earliest]
