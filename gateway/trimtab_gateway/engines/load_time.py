@@ -99,6 +99,12 @@ class LoadTime:
         """Return the mean time of a request that finds its model loaded."""
         return self._request_seconds.get(model, self._typical_seconds)
 
+    def record_request(self, model: str) -> None:
+        """Note a request. A saturated server may give no usable response time until its requests are grouped."""
+        if len(self._sums) <= 1 and self.recent_models and model != self.recent_models[-1]:
+            self.is_undecided = True
+        self.recent_models.append(model)
+
     def record(self, model: str, distance: int, seconds: float) -> None:
         """Learn from the time for which a server worked on a request."""
         by_distance = self._sums[model] = self._sums.pop(model, {})

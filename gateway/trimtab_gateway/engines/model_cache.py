@@ -153,7 +153,7 @@ class ModelCache:
             self._loading.add(use)
         self._uses[use] = None
         _touch(self.sent_at, model, now, self._load_time.models_per_server + 1)
-        self._load_time.recent_models.append(model)
+        self._load_time.record_request(model)
         self._in_use[model] = self._in_use.pop(model, 0) + 1
         return use
 

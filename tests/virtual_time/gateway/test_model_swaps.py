@@ -69,6 +69,11 @@ def test_a_server_with_several_slots_gets_one_model_at_a_time():
     assert play(burst("abc" * 3), Admission(slots=4), slots=4).order == "aaabbbccc"
 
 
+def test_a_saturated_server_with_several_slots_is_learned():
+    scene = Scene(1, 1, 0.6, [call._replace(seconds=0.2) for call in burst("abcde" * 40)], slots=4)
+    assert measure(Gateway(scene, Admission(slots=4))).longest < 0.5 * measure(Fifo(scene)).longest
+
+
 def test_the_order_is_kept_if_a_change_costs_nothing():
     assert play(burst("abc" * 3), held=0).order == "abc" * 3
 
