@@ -2,8 +2,9 @@
 -- The backlog itself stays complete, so clients without lanes can share the queue.
 -- KEYS: the queue's prefix and the limit; docs/queue-protocol.md lists all keys.
 -- ARGV: a verb, and then
---   list, count: reply {now_us, unfinished requests, {lane, queued, position_us, priority, 1 if deferred}, ...}, with
---     the figures of each lane's first request. The lanes that have waited longest for a start come first
+--   list, count: reply {now_us, unfinished requests, earliest deadline_ms, row, ...}. A row is {lane, queued,
+--     position_us, priority, 1 if deferred}, with the figures of the lane's first request. The lanes that
+--     have waited longest for a start come first
 --   unassigned, rank, count: reply the ids that are in no lane, among `count` at this rank and at both ends
 --   assign, id, lane, id, lane, ...: reply how many of these were still queued
 local call = redis.call
@@ -30,7 +31,8 @@ local function list(count)
   for _, key in ipairs({waiting, due, own .. 'delayed', own .. 'leases'}) do
     unfinished = unfinished + call('ZCARD', key)
   end
-  local reply = {now_us, unfinished}
+  local deadline_ms = call('ZRANGE', own .. 'deadlines', 0, 0, 'WITHSCORES')[2] or 'inf'
+  local reply = {now_us, unfinished, deadline_ms}
   for _, lane in ipairs(call('ZRANGE', lanes, 0, count - 1)) do
     local key = own .. 'lane:' .. lane
     local id, position = first_queued(key)

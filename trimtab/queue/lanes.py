@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from math import inf
 from typing import Any
 
 from trimtab.queue.protocol import Script, script
@@ -29,10 +30,15 @@ class LaneState:
 
 @dataclass(frozen=True, slots=True)
 class Backlog:
-    """A queue's lanes, and the number of all its requests that are queued, delayed or running."""
+    """A queue's lanes, and the number of all its requests that are queued, delayed or running.
+
+    Attributes:
+        deadline_seconds: from now to the earliest deadline of a waiting request.
+    """
 
     lanes: tuple[LaneState, ...] = ()
     unfinished: int = 0
+    deadline_seconds: float = inf
 
 
 class LaneIndex:
@@ -43,12 +49,13 @@ class LaneIndex:
 
     async def read(self) -> Backlog:
         """Return the lanes, starting with the one that has waited longest for a start."""
-        now_us, unfinished, *rows = await self._run_script(script("lanes"), [b"list", b"%d" % MAX_LISTED_LANES])
+        reply = await self._run_script(script("lanes"), [b"list", b"%d" % MAX_LISTED_LANES])
+        now_us, unfinished, deadline_ms, *rows = reply
         lanes = (
             LaneState(name.decode(), queued, (float(position_us) - int(now_us)) / 1e6, int(priority), bool(is_deferred))
             for name, queued, position_us, priority, is_deferred in rows
         )
-        return Backlog(tuple(lanes), unfinished)
+        return Backlog(tuple(lanes), unfinished, float(deadline_ms) / 1e3 - int(now_us) / 1e6)
 
     async def find_unassigned(self, rank: int, count: int) -> list[str]:
         """Return the ids without a lane, among `count` queued requests at this rank and at each end of the backlog."""

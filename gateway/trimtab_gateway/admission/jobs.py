@@ -6,6 +6,7 @@ queue behind all other requests.
 
 from __future__ import annotations
 
+from functools import partial
 from math import ceil, inf
 from operator import attrgetter
 
@@ -13,7 +14,7 @@ from trimtab.contract import Admission
 from trimtab_gateway.admission.room import job_capacity
 from trimtab_gateway.admission.tally import Tally
 from trimtab_gateway.admission.waiter import Waiter
-from trimtab_gateway.pool.pool import Pool, Tier
+from trimtab_gateway.pool.pool import Engine, Pool, Tier
 from trimtab_gateway.request.traffic import (
     JOB,
 )
@@ -47,14 +48,15 @@ class Jobs:
             return 0
         if engines[0].tier >= Tier.DOWN:
             return 1  # so that the forwarder notices the outage, and its end
+        fleet_slots = min(sum(self.slots_by_engine(rules).values()), limit or inf)
+        return int(max(fleet_slots - self.running_elsewhere, 0))
+
+    def slots_by_engine(self, rules: Admission) -> dict[Engine, int]:
+        """Return how many jobs each serving engine can have, from all gateways."""
         are_predictions = self.are_predictions or not self._pool.settings.llm
         stated = self._pool.stated_slots(rules) if are_predictions else inf
-        capacities = (
-            job_capacity(each.state, stated, is_prediction=are_predictions, has_foreground=self.has_foreground)
-            for each in engines
-        )
-        fleet_slots = min(sum(map(ceil, capacities)), limit or inf)
-        return int(max(fleet_slots - self.running_elsewhere, 0))
+        capacity = partial(job_capacity, is_prediction=are_predictions, has_foreground=self.has_foreground)
+        return {engine: ceil(capacity(engine.state, stated)) for engine in self._pool.serving_engines()}
 
     def find_surplus(self, rules: Admission, limit: int | None, now: float) -> list[Waiter]:
         """Return the jobs that would wait here until the backlog is gone, because other gateways fill the servers."""

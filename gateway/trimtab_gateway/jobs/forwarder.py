@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter, deque
+from collections import Counter
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -15,7 +15,7 @@ import aiohttp
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.queue import Job
 from trimtab.queue.lanes import Backlog, LaneState
-from trimtab.queue.protocol import MAX_BATCH, completion, failed_result, release
+from trimtab.queue.protocol import completion, failed_result, release
 from trimtab_gateway.jobs.backlog import BacklogReader
 from trimtab_gateway.jobs.bodies import BodyLost
 from trimtab_gateway.jobs.errors import STORAGE_ERRORS, ApiError
@@ -29,13 +29,9 @@ from trimtab_gateway.jobs.outages import Action, Attempt, Outages
 from trimtab_gateway.jobs.retries import Kind, Outcome, classify, with_error_text
 from trimtab_gateway.jobs.settler import Settler
 from trimtab_gateway.jobs.storage import Storage
-from trimtab_gateway.jobs.turns import Turns
+from trimtab_gateway.jobs.window import Window
 from trimtab_gateway.tasks import wait_for_event
 
-PREFETCH_SHARE = 0.5
-"""The part of the last second's completions that waits in the gateway, to hide the round trip to Redis."""
-DURATION_WEIGHT = 0.2
-"""The last job's weight in the mean duration. A higher one follows a change sooner, and is noisier."""
 MODEL_HAS_GONE = "no listed server has the model; list one, or cancel the jobs"
 
 log = logging.getLogger("gateway")
@@ -67,12 +63,9 @@ class Forwarder:
         self._outages = Outages(options.outage_seconds)
         self._notice = OutageNotice(policy, self._queue)
         self._settler = Settler(self._queue)
-        self._turns = Turns()
+        self._window = Window(policy, self._services)
         self._random = Random(policy)  # noqa: S311 - chooses trials
         self._tasks: set[asyncio.Task[None]] = set()
-        self._open_jobs: Counter[Lane] = Counter()
-        self._completed_at: deque[float] = deque()
-        self._mean_seconds = 0.0
         self._slot_freed = asyncio.Event()
         self._isolation = asyncio.Lock()
 
@@ -82,11 +75,8 @@ class Forwarder:
         await self._report(backlog)
         now = self._clock.monotonic()
         lanes = {state.name: state for state in backlog.lanes if self._has_service(parse_lane(state.name))}
-        models = {lane.model for lane in (*map(parse_lane, lanes), *self._open_jobs)}
-        window = self._window(models) if self._bodies.may_start_jobs else 0
-        room = min(window - self._open_jobs.total(), MAX_BATCH)
         allowed = {name: self._outages.allowed_starts(parse_lane(name), now) for name in lanes}
-        starts = self._turns.assign(list(lanes.values()), allowed, room, self._mean_seconds / max(window, 1))
+        starts = self._window.plan_starts(backlog, allowed, now) if self._bodies.may_start_jobs else {}
         started = [await self._start(lanes[name], count) for name, count in starts.items()]
         if not any(started):
             await self._wait(backlog)
@@ -99,13 +89,6 @@ class Forwarder:
     def _has_service(self, lane: Lane) -> bool:
         """Return whether a lane's jobs have anywhere to go."""
         return bool(self._services.find(self._policy, lane.model))
-
-    def _window(self, models: set[str]) -> int:
-        """Return how many jobs for these models should be open."""
-        while self._completed_at and self._completed_at[0] < self._clock.monotonic() - 1:
-            self._completed_at.popleft()
-        slots = self._services.capacity(self._policy, models).job_slots
-        return slots + min(slots, int(PREFETCH_SHARE * len(self._completed_at)))
 
     async def _wait(self, backlog: Backlog) -> None:
         """Wait for a slot or a job. Any call to take jobs also requeues those whose delay or lease has ended."""
@@ -127,7 +110,7 @@ class Forwarder:
         if now < self._notice.due_at:
             return
         queued = {parse_lane(state.name) for state in backlog.lanes}
-        self._outages.forget_lanes_except({*queued, *self._open_jobs}, now)
+        self._outages.forget_lanes_except({*queued, *self._window.open_jobs}, now)
         reasons = {lane: MODEL_HAS_GONE for lane in queued if not self._has_service(lane)}
         await self._notice.update(self._outages.describe() | reasons, now)
 
@@ -141,7 +124,7 @@ class Forwarder:
         jobs = await self._queue.take_from(state.name, count, rank=rank)
         state.queued -= count
         for job in jobs:
-            self._open_jobs[lane] += 1
+            self._window.open_jobs[lane] += 1
             task = asyncio.create_task(self._run(job, lane))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
@@ -153,7 +136,7 @@ class Forwarder:
         job.interrupt = partial(asyncio.get_running_loop().call_soon_threadsafe, sending.cancel)
         await asyncio.wait([sending])
         job.interrupt = None
-        self._open_jobs -= Counter([lane])
+        self._window.open_jobs -= Counter([lane])
         self._slot_freed.set()
         if sending.cancelled():
             await self._settler.settle(release(job))
@@ -200,13 +183,12 @@ class Forwarder:
         attempt = Attempt(job.id, lane, job.attempt, run.server, enqueued_at, run.sent_at, now)
         if run.outcome.kind is Kind.SUCCESS:
             self._outages.record_success(attempt)
-            self._completed_at.append(now)
-            self._mean_seconds += DURATION_WEIGHT * (now - run.sent_at - self._mean_seconds)
+            self._window.record_success(run.sent_at, now)
             await self._store(job, lane, run)
             return
         unfinished = self._backlog.count_unfinished(lane.model)
         verdict = self._outages.record_failure(
-            attempt, run.outcome, unfinished=unfinished, running=self._open_jobs[lane]
+            attempt, run.outcome, unfinished=unfinished, running=self._window.open_jobs[lane]
         )
         if verdict.action is Action.RELEASE:
             await self._settler.settle(release(job, verdict.delay_seconds))

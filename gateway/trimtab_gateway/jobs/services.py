@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
@@ -24,6 +24,21 @@ class Capacity:
     def has_unhealthy_servers(self) -> bool:
         """Whether a server is down, so that its models may be unknown."""
         return self.healthy_servers < self.servers
+
+
+@dataclass(frozen=True, slots=True)
+class Swapping:
+    """Servers that have to load a model when the jobs change to it.
+
+    Attributes:
+        load_seconds: the time of a load; 0 while it is uncertain that loads take any.
+        models_per_server: how many fit into each.
+        servers: each one's latest model, if it has any, and its slots for jobs.
+    """
+
+    load_seconds: float
+    models_per_server: int
+    servers: Sequence[tuple[str | None, int]]
 
 
 class Presence(Enum):
@@ -64,8 +79,19 @@ class Services:
 
     def capacity(self, queue: str, models: Collection[str] = ("",)) -> Capacity:
         """Return the servers for a queue's jobs with these models."""
-        services = [self.by_policy[policy] for policy in {p for model in models for p in self.find(queue, model)}]
+        services = self._find_all(queue, models)
         return Capacity(*(sum(service[name] for service in services) for name in Capacity.__slots__))
+
+    def swapping(self, queue: str, models: Collection[str]) -> Swapping | None:
+        """Return the servers that a queue's jobs share, unless they can change between these models at no cost."""
+        services = self._find_all(queue, models)
+        if len(services) != 1 or not services[0].get("swapping"):
+            return None
+        swapping = Swapping(**services[0]["swapping"])
+        return swapping if len(models) > swapping.models_per_server else None
+
+    def _find_all(self, queue: str, models: Collection[str]) -> list[Mapping[str, Any]]:
+        return [self.by_policy[policy] for policy in {p for model in models for p in self.find(queue, model)}]
 
     def find(self, queue: str, model: str) -> Collection[str]:
         """Return the services that may get a job. Another model's never does, since a server may ignore the name."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from http import HTTPStatus
+from math import inf
 from typing import Any
 
 from trimtab_gateway.pool.pool import Tier
@@ -33,5 +34,23 @@ def _describe(service: Service, directory: Directory) -> dict[str, Any]:
         "healthy_servers": sum(server.tier < Tier.DOWN for server in pool.servers),
         "models": directory.models_of(service),
         "job_slots": service.hold_queue.job_slots,
+        "swapping": describe_swapping(service),
         "needs_key": any(model_client.needs_key(server.upstream) for server in pool.servers),
+    }
+
+
+def describe_swapping(service: Service) -> dict[str, Any] | None:
+    """Return the fields of `jobs.services.Swapping`; None if no server has to evict a model for another."""
+    pool = service.pool
+    if not pool.may_swap_models:
+        return None
+    queue = service.hold_queue
+    slots = queue.jobs.slots_by_engine(queue.terms.round_rules)
+    models_per_server = min((engine.server.model_cache.size for engine in slots), default=inf)
+    if models_per_server == inf:
+        return None
+    return {
+        "load_seconds": pool.load_time.expected_seconds if pool.swaps_models else 0.0,
+        "models_per_server": int(models_per_server),
+        "servers": [(next(iter(engine.server.model_cache.held), None), count) for engine, count in slots.items()],
     }
