@@ -86,12 +86,13 @@ class JobScene:
     async def hget(self, key, field):
         return self._client.hget(key, field)
 
-    async def submit(self, count=1, *, tenant="", window=None, priority=0, has_lane=True, **body):
+    async def submit(self, count=1, *, tenant="", window=None, priority=0, deadline=None, has_lane=True, **body):
         """Enqueue jobs, or with a window the lines of a batch, and return their ids."""
         stored = StoredRequest("/generate", {"x-trimtab-tenant": tenant}, json.dumps(body).encode())
         lane = lane_of(stored, f"batch_{window}" if window else "") if has_lane else ""
         ids = [f"job_{next(self.numbers):05}" for _ in range(count)]
-        await self.queue.enqueue_many(Request(stored.pack(), each, priority, due=window, lane=lane) for each in ids)
+        requests = (Request(stored.pack(), each, priority, deadline, due=window, lane=lane) for each in ids)
+        await self.queue.enqueue_many(requests)
         self.clock.step_wall_clock(count * 2e-6)
         return ids
 

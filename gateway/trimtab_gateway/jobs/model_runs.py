@@ -79,7 +79,7 @@ class ModelRuns:
         return self._now >= run.started_at + self._run_seconds and run.jobs_per_slot >= MIN_RUN_JOBS
 
     def choose_lane(self, lanes: Sequence[LaneState], ended: ModelRun) -> LaneState:
-        """Return the first lane whose model no other server runs, or else the one with the most jobs for each server."""
+        """Return the first lane whose model no other server runs, or else the one with the most jobs per server."""
         servers = Counter(run.model for run in self.runs if run is not ended)
         jobs_per_server = []
         for lane in lanes:

@@ -46,9 +46,8 @@ class Window:
         models = {lane.model for lane in (*map(parse_lane, allowed), *self.open_jobs)}
         swapping = self._services.swapping(self._policy, models)
         slots = self._services.capacity(self._policy, models).job_slots
-        prefetched = min(slots, int(PREFETCH_SHARE * len(self._completed_at)))
-        if swapping and prefetched < slots:  # a server without a waiting job of its own would take another model's
-            prefetched = 0
+        # A waiting job would take the next free server, whichever model that holds.
+        prefetched = 0 if swapping else min(slots, int(PREFETCH_SHARE * len(self._completed_at)))
         size = slots + prefetched
         room = min(size - self.open_jobs.total(), MAX_BATCH)
         if room <= 0:
