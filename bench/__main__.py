@@ -27,6 +27,7 @@ SCENARIOS = {
     "plain-fleets": ("plain_fleets.comparison", "latency on random fleets of plain servers, beside HAProxy and nginx"),
     "model-swaps": ("model_swaps.comparison", "servers that swap models, beside one FIFO queue and a hash"),
     "ollama-swaps": ("model_swaps.real_servers", "bursts for three models on real Ollama and llama.cpp, beside none"),
+    "model-backlogs": ("model_swaps.backlogs", "stored jobs on such servers, beside one FIFO queue and a hash"),
     "busy-servers": ("plain_fleets.busy_servers", "whether stated slots are exact, behind one gateway and three"),
     "job-storage": ("http_jobs.large_results", "memory and restart time with 10 GB of results, or a full disk"),
     "job-list": ("http_jobs.listing", "a page of the list of jobs, with 1,000 and 100,000 stored"),
