@@ -11,7 +11,7 @@ from trimtab_gateway.reporting.reporter import LEFT_TO_ENVOY
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.services.direct import DirectService, find_direct_paths
 from trimtab_gateway.services.directory import ANY_POOL, Directory
-from trimtab_gateway.services.overload import Overload
+from trimtab_gateway.services.overload import LONG_WAIT_SECONDS, Overload
 from trimtab_gateway.services.service import Service
 
 QUIET_SECONDS = 60.0
@@ -100,10 +100,20 @@ class Bypass:
             return "its servers have different models or adapters"
         if pool.swaps_models and service.balancer is Balancing.AUTO:
             return "its servers load models on demand"
+        if self._keeps_burst(service):
+            return "a burst of prompts finishes sooner with cache-aware routing"
         if not (self._directory.is_ready and service.is_running) or pool.are_all_servers_asleep:
             return _NOT_RUNNING
         unasked = set(pool.models.unasked())
         return _NOT_RUNNING if any(server.endpoint in unasked for server in pool.serving()) else ""
+
+    def _keeps_burst(self, service: Service) -> bool:
+        """Return whether a service's LLM servers are so slow that a burst would only wait there, in a worse order."""
+        pool = service.pool
+        if service.balancer is not Balancing.AUTO or service.is_bypassed or not self._overload.may_be_burst:
+            return False
+        response_seconds = (engine.state.service_seconds or inf for engine in pool.serving_engines())
+        return pool.settings.llm and min(response_seconds, default=0.0) > LONG_WAIT_SECONDS
 
     def _route_to(self, service: Service) -> DirectService:
         """Describe how Envoy recognizes a service's requests, and finds its servers."""

@@ -36,6 +36,11 @@ class Overload:
         """Return whether the picker counts as overloaded."""
         return now < self._ends_at
 
+    @property
+    def may_be_burst(self) -> bool:
+        """Whether the last overload has yet to outlast its first period."""
+        return self._period_seconds == FIRST_PERIOD_SECONDS
+
     def record_wait(self, seconds: float, now: float) -> bool:
         """Note how long a request has waited for the picker, and return whether that begins a period."""
         if seconds <= MAX_WAIT_SECONDS or self.is_active(now):

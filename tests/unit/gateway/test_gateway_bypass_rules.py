@@ -91,6 +91,24 @@ def test_a_service_that_needs_the_picker_waits_for_it(gateway, fields, caplog):
     assert "models/guarded waits" in caplog.text
 
 
+@pytest.mark.parametrize("response_seconds", [None, 0.3], ids=["no response yet", "slow responses"])
+def test_an_llm_keeps_the_picker_in_a_burst_but_not_in_a_lasting_overload(gateway, clock, response_seconds):
+    gateway.add("llm", [1], llm=True).pool.engines[0].state.service_seconds = response_seconds
+    for calm_seconds, direct in [(0, []), (2, ["llm"]), (60, [])]:
+        clock.advance(calm_seconds)
+        gateway.bypass.update()
+        gateway.wait()
+        assert gateway.direct() == direct
+
+
+def test_a_fast_llm_is_left_to_envoy_at_once_even_if_the_lag_then_slows_its_responses(gateway):
+    state = gateway.add("llm", [1], llm=True).pool.engines[0].state
+    state.service_seconds = 0.2
+    gateway.wait()
+    state.service_seconds = 1.0
+    assert gateway.direct() == ["llm"]
+
+
 def load_adapter(pool):
     pool.models.record(endpoint(1), parse_cards([{"id": MODEL}, {"id": "adapter"}]))
 
@@ -189,7 +207,7 @@ def test_only_a_request_that_envoy_would_now_balance_leaves_the_backlog_unrouted
     gateway, headers, has_several_services, may_skip
 ):
     gateway.shared.routes_by_model = has_several_services
-    gateway.add("llm", [1, 2], llm=True)
+    gateway.add("llm", [1, 2], llm=True).pool.engines[0].state.service_seconds = 0.01
     request = Request({":path": "/v1/completions", "content-length": "9", **headers}, has_body=True)
     assert not gateway.bypass.may_skip(request)
     gateway.wait()
