@@ -26,6 +26,7 @@ SCENARIOS = {
     "jobs": ("admission.jobs", "how soon a job finishes without an SLO, beside least connections"),
     "plain-fleets": ("plain_fleets.comparison", "latency on random fleets of plain servers, beside HAProxy and nginx"),
     "model-swaps": ("model_swaps.comparison", "servers that swap models, beside one FIFO queue and a hash"),
+    "model-swaps-live": ("model_swaps.live", "a few of those scenes in real time, beside HAProxy"),
     "ollama-swaps": ("model_swaps.real_servers", "bursts for three models on real Ollama and llama.cpp, beside none"),
     "model-backlogs": ("model_swaps.backlogs", "stored jobs on such servers, beside one FIFO queue and a hash"),
     "busy-servers": ("plain_fleets.busy_servers", "whether stated slots are exact, behind one gateway and three"),
