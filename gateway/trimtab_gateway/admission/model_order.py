@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
+from math import inf
 
 from trimtab_gateway.admission.room_finder import RoomFinder
 from trimtab_gateway.admission.shared_models import shares_models
@@ -65,11 +66,12 @@ class ModelOrder:
             return
         holders = [engine for engine in eligible if self._holds(engine, model)]
         while free := self._free_among(eligible, waiter):
-            usable = [engine for engine in free if not self._is_blocked(engine, model)]
+            usable = [engine for engine in free if not self._is_blocked(engine, model, waiter)]
             targets = [engine for engine in free if engine not in holders]
             if not targets or self._is_wait_sooner(waiter, model, holders, targets):
                 if with_model := [engine for engine in usable if engine in holders]:
-                    yield from self._offer(waiter, model, with_model if self._pool.swaps_models else usable)
+                    needs_holder = self._pool.swaps_models or _keeps_models_apart(waiter, with_model[0])
+                    yield from self._offer(waiter, model, with_model if needs_holder else usable)
                     return
                 self._ahead[model] += 1
                 break
@@ -112,11 +114,13 @@ class ModelOrder:
             return self._claimed[engine] == model
         return engine.has_loaded(model)
 
-    def _is_blocked(self, engine: Engine, model: str) -> bool:
+    def _is_blocked(self, engine: Engine, model: str, waiter: Waiter) -> bool:
         """Return whether a request would evict a model that is in use."""
         cache = engine.server.model_cache
+        if not cache.swaps:
+            return _keeps_models_apart(waiter, engine) and cache.would_evict_in_use(model)
         is_claimed_by_other = cache.size == 1 and self._claimed.get(engine, model) != model
-        return cache.swaps and (is_claimed_by_other or cache.would_evict_in_use(model))
+        return is_claimed_by_other or cache.would_evict_in_use(model)
 
     def _is_urgent(self, waiter: Waiter, model: str) -> bool:
         """Return whether one more request and a load could take a request past its deadline."""
@@ -143,7 +147,7 @@ class ModelOrder:
         if cache.size > len(cache.held) and engine not in self._claimed:  # the load would evict nothing
             return None
         for model in dict.fromkeys((self._claimed.get(engine, ""), *cache.held)):
-            if model and self._holds(engine, model) and not self._is_blocked(engine, model):
+            if model and self._holds(engine, model) and not self._is_blocked(engine, model, waiter):
                 for other in islice(self._by_model.get(model, ()), MAX_VISITS):
                     is_bound = other.request.holder is not None or other.request.failed_on
                     if not is_bound and self._may_overtake(other, waiter) and self._is_open_to(engine, other):
@@ -155,3 +159,8 @@ class ModelOrder:
         if later.priority < earlier.priority or later.tenant.open_requests > earlier.tenant.open_requests:
             return False
         return later.arrived_at <= earlier.arrived_at + self._patience_seconds
+
+
+def _keeps_models_apart(waiter: Waiter, engine: Engine) -> bool:
+    """Return whether a request is a job for stated slots. Those stay full, so mixed models would hide the load time."""
+    return not waiter.traffic.has_caller and engine.state.capacity.stated < inf

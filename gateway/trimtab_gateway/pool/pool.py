@@ -176,9 +176,16 @@ class Engine:
         overdue_seconds = now - oldest.sent_at - 2.0 * self.prefill_seconds(oldest.uncached_bytes, now)
         return MIN_STALL_SECONDS < overdue_seconds < MAX_STALL_SECONDS
 
+    @property
+    def keeps_its_models(self) -> bool:
+        """Whether it is an LLM engine that loads its model once. Its adapters are routed by their lists."""
+        profile = self.server.profile
+        is_known_engine = self.state.reports_batch or (profile.is_llm and not profile.swaps_models)
+        return is_known_engine and self.server.model_cache.reported is None
+
     def has_loaded(self, model: str) -> bool:
         """Return whether a model is in memory, or is being loaded for another request."""
-        return self.state.reports_batch or model in self.server.model_cache.held
+        return self.keeps_its_models or model in self.server.model_cache.held
 
     def wait_seconds(self, now: float) -> float:
         """Estimate how long one more request would wait for a slot, by its models' times."""

@@ -125,7 +125,7 @@ class Assignment:
         if is_measured or is_backlog:
             self._sample = engine.state.start_sample(now, is_prediction=is_prediction, is_backlog=is_backlog)
         self._model_use: ModelUse | None = None
-        if is_measured and (model or self._request.checkpoint) and not engine.state.reports_batch:
+        if is_measured and (model or self._request.checkpoint) and not engine.keeps_its_models:
             has_free_slot = engine.stats.in_flight < engine.state.parallel_requests
             needed_model = server.pool.model_of(self._request)
             self._model_use = server.model_cache.record_sent(needed_model, now, has_free_slot=has_free_slot)

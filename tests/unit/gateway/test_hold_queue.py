@@ -300,7 +300,7 @@ def behind_its_prefix(count=1, *, other_requests=0, **ranking):
     desk = Desk(2, **{"admission": Admission(first_token_seconds=600.0), **ranking})
     home, other = desk.engines
     scheduler = desk.service.scheduler
-    scheduler.choose = lambda *_, with_room=(home,): home if home in with_room else other
+    scheduler.choose = lambda *_, with_room=None: home if with_room is None or home in with_room else other
     for engine, text, requests in ((home, LONG, 3), (other, "y", other_requests)):
         for _ in range(requests):
             client = desk.arrive(text)

@@ -63,7 +63,7 @@ PAGES = {
     "another prefix": (NIM, LMDEPLOY_RANKS, Reading()),
     "one invalid rank": (NIM, b'num_requests_running{a="0"} 1\nnum_requests_running{a="1"} NaN', Reading()),
     "llama.cpp": (LLAMACPP, b'{"total_slots": 2}', Reading((EngineReading(slots=2),))),
-    "router": (LLAMACPP_ROUTER, ROUTER, Reading((), frozenset("a"), 4)),
+    "router": (LLAMACPP_ROUTER, ROUTER, Reading((), frozenset("a"), 4, load_ends_requests=True)),
     "ollama": (OLLAMA, b'{"models": [{"name": "a"}]}', Reading((), frozenset("a"), 1)),
     "idle ollama": (OLLAMA, b'{"models": []}', Reading((), frozenset(), 1)),
     "silent ollama": (OLLAMA, b"", Reading((), None, 1)),

@@ -19,6 +19,7 @@ JOBS = 240
         pytest.param(2, 1, 1, False, 1.0, id="no stated slots"),
         pytest.param(2, 1, 1, True, 0.1, id="short jobs"),
         pytest.param(2, 1, 4, False, 1.0, id="four learned slots"),
+        pytest.param(2, 1, 4, True, 1.0, id="four stated slots"),
     ],
 )
 def test_jobs_that_alternate_between_five_models_rarely_need_a_load(servers, held_models, slots, is_stated, seconds):
