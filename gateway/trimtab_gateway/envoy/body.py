@@ -129,13 +129,13 @@ class Body:
         sampler.record(request.checkpoint)
 
     def _can_use_checkpoint(self, pool: Pool) -> bool:
-        """Return whether the body could show a model that matters. An engine that reports its batch swaps none."""
+        """Return whether the body could show a model that a server may have to load."""
         if self._request.model or not may_have_fields(self._request):
             return False
         is_available = (
             self._proxy.modes.are_announced and self._transfer.is_possible and self._transfer.has_spare_memory
         )
-        return is_available and not all(engine.state.reports_batch for engine in pool.engines)
+        return is_available and not all(engine.keeps_its_models for engine in pool.engines)
 
     def _new_scanner(self) -> CheckpointScanner:
         routes = self._proxy.picker.directory.shared.profiles.model_field_routes
