@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from math import inf
 
 from trimtab_gateway.admission.room_finder import RoomFinder
 from trimtab_gateway.admission.shared_models import shares_models
@@ -70,7 +69,7 @@ class ModelOrder:
             targets = [engine for engine in free if engine not in holders]
             if not targets or self._is_wait_sooner(waiter, model, holders, targets):
                 if with_model := [engine for engine in usable if engine in holders]:
-                    needs_holder = self._pool.swaps_models or _keeps_models_apart(waiter, with_model[0])
+                    needs_holder = self._pool.swaps_models or not waiter.traffic.has_caller
                     yield from self._offer(waiter, model, with_model if needs_holder else usable)
                     return
                 self._ahead[model] += 1
@@ -117,8 +116,8 @@ class ModelOrder:
     def _is_blocked(self, engine: Engine, model: str, waiter: Waiter) -> bool:
         """Return whether a request would evict a model that is in use."""
         cache = engine.server.model_cache
-        if not cache.swaps:
-            return _keeps_models_apart(waiter, engine) and cache.would_evict_in_use(model)
+        if not cache.swaps:  # jobs keep a server full, so mixing their models would hide the load time
+            return not waiter.traffic.has_caller and cache.would_evict_in_use(model)
         is_claimed_by_other = cache.size == 1 and self._claimed.get(engine, model) != model
         return is_claimed_by_other or cache.would_evict_in_use(model)
 
@@ -159,8 +158,3 @@ class ModelOrder:
         if later.priority < earlier.priority or later.tenant.open_requests > earlier.tenant.open_requests:
             return False
         return later.arrived_at <= earlier.arrived_at + self._patience_seconds
-
-
-def _keeps_models_apart(waiter: Waiter, engine: Engine) -> bool:
-    """Return whether a request is a job for stated slots. Those stay full, so mixed models would hide the load time."""
-    return not waiter.traffic.has_caller and engine.state.capacity.stated < inf
