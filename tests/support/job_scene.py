@@ -77,6 +77,8 @@ class JobScene:
         capacity = {"servers": count, "healthy_servers": count, "job_slots": count * self.slots}
         self.services.update([{"policy": policy, "accepts_jobs": True, "models": models, **capacity}])
 
+    lane_of = staticmethod(lane_of)
+
     def jobs(self, _policy):
         return self.queue
 

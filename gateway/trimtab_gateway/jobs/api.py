@@ -27,7 +27,6 @@ from trimtab_gateway.jobs.caller import caller_of
 from trimtab_gateway.jobs.errors import ApiError, invalid, not_found
 from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, StoredRequest, StoredResponse
 from trimtab_gateway.jobs.gateway import Gateway
-from trimtab_gateway.jobs.lanes import lane_of
 from trimtab_gateway.jobs.operator_api import OperatorApi, open_operations, result_url
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.status import describe_job
@@ -101,7 +100,7 @@ class JobApi:
             following = self._webhooks.follow(*job, operations.public_id(job), stored.webhook)
             with self._storage.bodies.writing() as writer:
                 payload = await writer.pack(*job, stored)
-                lane = lane_of(stored, model_field_routes=self._options.model_field_routes)
+                lane = self._storage.lane_of(stored)
                 entry = QueueRequest(payload, queue_id, priority, deadline, lane=lane, digest=stored.digest)
                 async with following if stored.webhook else nullcontext():
                     await self._storage.index(job.policy).enqueue([entry], owner)

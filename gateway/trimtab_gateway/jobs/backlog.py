@@ -9,7 +9,7 @@ from trimtab._clock import Clock
 from trimtab.queue.lanes import Backlog
 from trimtab_gateway.jobs.errors import ApiError
 from trimtab_gateway.jobs.formats import StoredRequest, UnknownFormat
-from trimtab_gateway.jobs.lanes import Lane, lane_of, parse_lane
+from trimtab_gateway.jobs.lanes import Lane, parse_lane
 from trimtab_gateway.jobs.storage import Storage
 
 MAX_AGE_SECONDS = 0.05
@@ -26,6 +26,7 @@ class BacklogReader:
         self._queue = storage.jobs(policy)
         self._redis = storage.client(policy)
         self._bodies = storage.bodies
+        self._lane_of = storage.lane_of
         self._clock = clock
         self._backlog = Backlog()
         self._read_at = -inf
@@ -65,5 +66,5 @@ class BacklogReader:
         payload = await self._redis.hget(self._queue.protocol.keys.requests, job_id)
         batch_id = job_id.rpartition(".")[0] if job_id.startswith("batch_") else ""
         with suppress(UnknownFormat, ApiError):  # the job's attempt reports that
-            return lane_of(await self._bodies.load(StoredRequest.unpack(payload or b"")), batch_id)
+            return self._lane_of(await self._bodies.load(StoredRequest.unpack(payload or b"")), batch_id)
         return Lane(batch="unreadable").name

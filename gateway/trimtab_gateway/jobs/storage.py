@@ -10,6 +10,8 @@ from trimtab_common.jobs.index import JobIndex
 from trimtab_common.redis_connection import build_topology
 from trimtab_gateway.jobs.bodies import Bodies
 from trimtab_gateway.jobs.disk import Usage, read_usage
+from trimtab_gateway.jobs.formats import StoredRequest
+from trimtab_gateway.jobs.lanes import lane_of
 from trimtab_gateway.jobs.options import JobOptions
 
 MAX_ATTEMPTS = 5
@@ -86,6 +88,10 @@ class Storage:
         if policy not in self._indexes:
             self._indexes[policy] = JobIndex(self.jobs(policy), self.client(policy))
         return self._indexes[policy]
+
+    def lane_of(self, request: StoredRequest, batch_id: str = "") -> str:
+        """Return the name of the lane in which a job belongs. The request must have its body."""
+        return lane_of(request, batch_id, self._options.model_field_routes)
 
     async def list_queues(self) -> list[str]:
         """Return every queue that `serve` has had on this storage."""

@@ -24,7 +24,6 @@ from trimtab_gateway.jobs.disk import Work
 from trimtab_gateway.jobs.errors import ApiError, unavailable
 from trimtab_gateway.jobs.formats import UnknownFormat, to_json
 from trimtab_gateway.jobs.gateway import Gateway
-from trimtab_gateway.jobs.lanes import lane_of
 from trimtab_gateway.jobs.storage import Storage
 from trimtab_gateway.jobs.webhooks import Webhooks
 
@@ -189,19 +188,15 @@ class BatchRunner:
     async def _enqueue_lines(self, batch: Record, texts: dict[int, str], due_seconds: float) -> None:
         """Put each line into its model's queue, unless an interrupted attempt has already led to its outcome."""
         requests_by_queue = defaultdict(list)
-        lane_by_model = {}
         with self._storage.bodies.writing(Work.LINE) as writer:
             for number in await self._store.read_custom_ids(batch["id"], list(texts)):
                 line = parse_line(texts[number], batch["endpoint"])
                 policy = batch.get("other_queues", {}).get(line.model, batch["policy"])
                 job_id = f"{batch['id']}.{number}"
                 stored = request_for(batch, line.body)
-                if line.model not in lane_by_model:
-                    lane_by_model[line.model] = lane_of(stored, batch["id"])
+                lane = self._storage.lane_of(stored, batch["id"])
                 payload = await writer.pack(policy, job_id, stored)
-                request = Request(
-                    payload, job_id, due=due_seconds, lane=lane_by_model[line.model], digest=stored.digest
-                )
+                request = Request(payload, job_id, due=due_seconds, lane=lane, digest=stored.digest)
                 requests_by_queue[policy].append(request)
             for policy, requests in requests_by_queue.items():
                 await self._storage.index(policy).enqueue(requests, batch["owner"])
