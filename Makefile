@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 # Demo, benches and tests start many processes: each module is compiled once, whatever the machine's settings say.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help env tools cluster demo example test-tools test test-slow test-integration test-cluster test-servers test-realtime test-client test-all mutation e2e check format reference docs docs-serve docs-words bench clean lock
+.PHONY: help env tools cluster demo example test-tools test test-slow test-integration test-cluster test-servers test-realtime test-client test-all mutation e2e soak check format reference docs docs-serve docs-words bench clean lock
 .DEFAULT_GOAL := help
 
 help:  ## this list
@@ -106,6 +106,11 @@ $(MUTATION_VENV)/.ready: hack/constraints/mutation.txt
 e2e: env cluster  ## the image on a real node, with the gateway beside a Service, and CPU- and GPU-like models under an HPA (as root; E2E_ARGS=--help)
 	@hack/e2e.sh
 	@$(BIN)/python -m lab.e2e $(E2E_ARGS)
+
+SEED ?= 1
+
+soak: env tools $(if $(findstring serve,$(ARGS)),,cluster)  ## the whole product under random faults: SEED=N, ARGS="--mode serve" or ARGS=--help
+	@$(BIN)/python -m lab.soak --seed $(SEED) $(ARGS)
 
 check: env  ## lint (Python and Lua), types, import contracts
 	@$(BIN)/ruff format --check .

@@ -31,13 +31,15 @@ class Hooks:
     """Pod lifecycle callbacks. They run in the kubelet's thread and should return quickly.
 
     `on_start` returns the pod's IP address; if it raises, the pod stays Pending and the call is retried. `on_stop` is
-    called once per started pod. `is_ready` is polled once `ready_after_seconds` have passed.
+    called once per started pod. `is_ready` is polled once `ready_after_seconds` have passed. A pod stays unscheduled
+    while `is_schedulable` returns false.
     """
 
     on_start: Callable[[Pod], str] | None = None
     on_stop: Callable[[Pod], None] | None = None
     is_ready: Callable[[Pod], bool] | None = None
     ready_after_seconds: float | Callable[[Pod], float] = 0.0
+    is_schedulable: Callable[[Pod], bool] | None = None
 
 
 @dataclass
@@ -124,6 +126,10 @@ class Kubelet:
             self._api.delete(path, {"gracePeriodSeconds": 0, "preconditions": {"uid": uid}})
             return
         if not pod["spec"].get("nodeName"):
+            if self.hooks.is_schedulable and not self.hooks.is_schedulable(pod):
+                condition = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
+                self._api.merge(f"{path}/status", {"status": {"conditions": [condition]}})
+                return
             binding = {"metadata": {"name": meta["name"]}, "target": {"kind": "Node", "name": NODE}}
             self._api.post(f"{path}/binding", binding)
         elif pod["spec"]["nodeName"] != NODE:

@@ -1,0 +1,102 @@
+"""The promises to users. Each check takes what a run has recorded, and describes every violation."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from http import HTTPStatus
+
+from lab.soak.faults import KINDS
+from lab.soak.plan import Fault
+from lab.soak.traffic import PATIENCE_SECONDS, Call
+
+RECOVERY_SECONDS = 15.0
+"""How long a fault's effects may outlast it. A killed gateway's jobs start again after 10 s."""
+
+_COUNTS = re.compile(
+    r"trimtab_gateway_(buffered_bytes|waiting_requests|server_in_flight_requests|server_slots_in_use"
+    r'|job_queue_paused|job_storage_full|jobs(?=\{.*"(queued|waiting|running)"))\b'
+)
+
+
+@dataclass
+class Episode:
+    """A fault as it ran, with the log line or metric that named it."""
+
+    fault: Fault
+    started_at: float
+    ended_at: float = math.inf
+    evidence: str = ""
+
+    def excuses(self, call: Call) -> bool:
+        """Return whether this fault may have failed or delayed the call."""
+        due_at = min(call.ended_at or math.inf, call.started_at + PATIENCE_SECONDS)
+        if due_at < self.started_at or call.started_at > self.ended_at + RECOVERY_SECONDS:
+            return False
+        is_same_service = call.service == self.fault.service.name
+        return {
+            "none": False,
+            "tenant": is_same_service and call.is_stored and call.tenant == self.fault.tenant,
+            "service": is_same_service,
+            "jobs": call.is_stored,
+            "all": True,
+        }[KINDS[self.fault.kind].scope]
+
+
+def misdelivered(calls: Iterable[Call]) -> list[str]:
+    """Find responses that belong to another call, service or tenant, and results that another tenant could read."""
+    return [
+        str(call)
+        for call in calls
+        if call.is_leaked
+        or set(re.findall(r"token-\d+", call.response)) - {call.token}
+        or set(re.findall(r'"served": "(.*?)"', call.response)) - {f"{call.service}/{call.tenant}"}
+    ]
+
+
+def lost_jobs(calls: Iterable[Call]) -> list[str]:
+    """Find accepted jobs and batch lines that have not ended with their own result. No fault excuses that."""
+    return [str(call) for call in calls if call.location and not _has_result(call)]
+
+
+def bystanders(calls: Iterable[Call], episodes: Sequence[Episode]) -> list[Call]:
+    """Return the calls that must succeed in time, because no fault concerned them."""
+    return [call for call in calls if call.kind != "impatient" and not any(each.excuses(call) for each in episodes)]
+
+
+def failed_or_late(calls: Iterable[Call]) -> list[str]:
+    """Find calls that did not get their result within the SLO."""
+    return [
+        str(call)
+        for call in calls
+        if not _has_result(call) or (call.ended_at or math.inf) - call.started_at > PATIENCE_SECONDS
+    ]
+
+
+def leftover_counts(samples: dict[str, list[str]], urls: Iterable[str]) -> list[str]:
+    """Find counts of open work among the samples that are not zero. Missing metrics are a violation too."""
+    missing = [f"no metrics at {url}" for url in urls if not samples.get(url)]
+    return missing + [line for lines in samples.values() for line in lines if _COUNTS.match(line)]
+
+
+def unnamed_faults(episodes: Iterable[Episode]) -> list[str]:
+    """Find lasting faults that no log line or metric has named."""
+    return [str(each.fault) for each in episodes if KINDS[each.fault.kind].evidence and not each.evidence]
+
+
+def tracebacks(log_lines: Iterable[str]) -> list[str]:
+    """Find unexpected exceptions in the product's logs."""
+    return [line for line in log_lines if "Traceback (most recent" in line or '"exception":' in line]
+
+
+def _has_result(call: Call) -> bool:
+    if call.kind == "cancelled job" and call.location and call.status in (HTTPStatus.GONE, HTTPStatus.NOT_FOUND):
+        return True  # DELETE erases a job that has already ended
+    if f'"{call.token}"' not in call.response:
+        return False
+    if call.is_poison:
+        return call.status == HTTPStatus.INTERNAL_SERVER_ERROR
+    is_whole = call.is_padded == ('"(padding)"' in call.response)
+    return call.status == HTTPStatus.OK and is_whole and (call.kind != "stream" or "[DONE]" in call.response)

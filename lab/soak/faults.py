@@ -1,0 +1,141 @@
+"""The kinds of fault: how each is injected, whose calls it may fail, and how the product must name it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Literal
+
+from lab.soak.plan import Fault
+from lab.soak.server import State
+from lab.soak.system import System
+from lab.soak.traffic import Traffic
+
+STALL_SECONDS = 30.0
+"""A hang lasts this much longer than other faults, because until then it looks like a slow request."""
+IMPATIENT_RPS = 5
+POISON_JOBS = 2
+"""More would wait for minutes, by design, unless other jobs of their tenant succeed in between."""
+FLOOD_JOBS = 80
+"""A backlog of about the length of a fault."""
+
+
+@dataclass(frozen=True)
+class Injection:
+    """One fault, and the running system that it acts on."""
+
+    fault: Fault
+    system: System
+    traffic: Traffic
+
+
+@dataclass(frozen=True)
+class Kind:
+    """A kind of fault.
+
+    Attributes:
+        inject: causes the fault, and returns once it is over.
+        scope: the calls that it may fail or delay. `tenant` means one tenant's stored jobs in one service.
+        evidence: a pattern for a new log line or a changed metric, where SERVICE stands for the service's name.
+        target: faults with the same target run one after the other, because one would undo or hide the other.
+    """
+
+    inject: Callable[[Injection], Awaitable[None]]
+    scope: Literal["none", "tenant", "service", "jobs", "all"]
+    evidence: str = ""
+    target: str = "SERVICE"
+
+
+async def _set_state(state: State, count: int | None, at: Injection) -> None:
+    servers = at.system.replicas(at.fault.service)[:count]
+    for server in servers:
+        server.state = state
+    await asyncio.sleep(at.fault.seconds)
+    for server in servers:
+        server.state = "healthy"
+
+
+async def _hang_server(at: Injection) -> None:
+    longer = replace(at.fault, seconds=at.fault.seconds + STALL_SECONDS)
+    await _set_state("hanging", 1, replace(at, fault=longer))
+
+
+async def _crash_servers(count: int | None, at: Injection) -> None:
+    servers = at.system.replicas(at.fault.service)[:count]
+    for server in servers:
+        await server.stop()
+    await asyncio.sleep(at.fault.seconds)
+    for server in servers:
+        if server in at.system.servers:  # its pod may have been deleted meanwhile
+            await server.start()
+
+
+async def _abandon_requests(at: Injection) -> None:
+    for number in range(int(at.fault.seconds * IMPATIENT_RPS)):
+        at.traffic.send("impatient", at.fault.service, at.fault.tenant, stream=bool(number % 2))
+        await asyncio.sleep(1 / IMPATIENT_RPS)
+
+
+async def _submit_jobs(count: int, at: Injection, **fields: object) -> None:
+    for _ in range(count):
+        at.traffic.send("job", at.fault.service, at.fault.tenant, **fields)
+    await asyncio.sleep(at.fault.seconds)
+
+
+async def _take_down(component: str, at: Injection) -> None:
+    async with at.system.outage(component):
+        await asyncio.sleep(at.fault.seconds)
+
+
+async def _freeze_redis(at: Injection) -> None:
+    pid = at.system.pids()["redis"]
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        await asyncio.sleep(at.fault.seconds)
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+async def _fill_storage(at: Injection) -> None:
+    with at.system.redis_client() as redis:
+        limit = redis.config_get("maxmemory")["maxmemory"]
+        redis.config_set("maxmemory", redis.info("memory")["used_memory"] // 2)
+        await asyncio.sleep(at.fault.seconds)
+        redis.config_set("maxmemory", str(limit))
+
+
+def _warning(topic: str) -> str:
+    return rf'(?i)^(?=.*"level": ?"(warning|error)").*({topic})'
+
+
+_ERRORS = r"^trimtab_gateway_failures_total(?=.*SERVICE).*server_error"
+_STALLED = r'^trimtab_gateway_(servers|failures_total)(?=.*SERVICE).*"(stalled|timeout|unanswered)"'
+_UNHEALTHY = r'^trimtab_gateway_(servers(?!.*"healthy")|failures_total(?=.*no_server)).*SERVICE'
+
+SERVE_KINDS = {
+    "server-fails": Kind(partial(_set_state, "failing", 1), "service", _ERRORS),
+    "service-fails": Kind(partial(_set_state, "failing", None), "service", _ERRORS),
+    "server-hangs": Kind(_hang_server, "service", _STALLED),
+    "service-loads": Kind(partial(_set_state, "loading", None), "service", _UNHEALTHY),
+    "server-leaves": Kind(partial(_crash_servers, 1), "service", _UNHEALTHY),
+    "service-leaves": Kind(partial(_crash_servers, None), "service", _UNHEALTHY),
+    "rollout": Kind(lambda at: at.system.roll_out(at.fault.service), "none"),
+    "impatient-clients": Kind(_abandon_requests, "none"),
+    "poison-jobs": Kind(partial(_submit_jobs, POISON_JOBS, poison=True), "tenant", _ERRORS),
+    "job-flood": Kind(partial(_submit_jobs, FLOOD_JOBS), "tenant"),
+    "redis-killed": Kind(partial(_take_down, "redis"), "jobs", _warning("redis"), "gateway"),
+    "redis-hangs": Kind(_freeze_redis, "jobs", _warning("redis"), "gateway"),
+    "storage-full": Kind(_fill_storage, "jobs", "^trimtab_gateway_job_storage_full", "gateway"),
+    "gateway-restarts": Kind(lambda at: at.system.restart_gateway(kill=False), "all", target="gateway"),
+    "gateway-killed": Kind(lambda at: at.system.restart_gateway(kill=True), "all", target="gateway"),
+}
+KINDS = SERVE_KINDS | {
+    "prometheus-down": Kind(partial(_take_down, "prometheus"), "none", _warning("prometheus"), "controller"),
+    "api-server-hangs": Kind(partial(_take_down, "api"), "none", _warning("kubernetes|api server"), "controller"),
+    "controller-killed": Kind(partial(_take_down, "controller"), "none", target="controller"),
+    "node-lost": Kind(partial(_take_down, "node"), "all", target="controller"),
+}

@@ -1,0 +1,136 @@
+"""Take a system through its traffic and faults, let it recover, and apply the checks."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import time
+from collections import Counter, defaultdict
+from dataclasses import asdict
+
+from lab.soak import checks, resources
+from lab.soak.checks import RECOVERY_SECONDS, Episode
+from lab.soak.faults import KINDS, Injection
+from lab.soak.plan import Fault, Service
+from lab.soak.system import POLL_SECONDS, System, wait_for
+from lab.soak.traffic import Traffic
+
+SETTLE_SECONDS = 100.0
+"""The time for jobs to end, and for fleets to shrink. Two bad jobs are retried for 90 s."""
+RESOURCE_SAMPLES = 30
+EVIDENCE_POLL_SECONDS = 2.0
+BACKLOG_SECONDS = 12
+"""The final backlog, in jobs of one second for each slot. It must outlast `MAX_IDLE_SECONDS` on fewer servers."""
+MAX_IDLE_SECONDS = 6.0
+"""How long a slot may stay free beside that backlog. This covers the discovery of a new pod."""
+
+
+class Runner:
+    """One run against a system that has started."""
+
+    def __init__(self, system: System, group: asyncio.TaskGroup) -> None:
+        self._system = system
+        self._traffic = Traffic(system, group)
+        self._episodes: list[Episode] = []
+        self._usage: list[dict[str, float]] = []
+        self._targets: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._started_at = time.monotonic()
+
+    async def run(self, rps: float) -> dict[str, list[str]]:
+        """Return the violations of each promise."""
+        system = self._system
+        plan = system.plan
+        loads = [self._traffic.run(service, rps) for service in plan.services]
+        await asyncio.gather(*loads, *map(self._inject, plan.faults), self._sample_resources())
+        last_fault_at = max((episode.ended_at for episode in self._episodes), default=0.0)
+        await asyncio.sleep(last_fault_at + RECOVERY_SECONDS - time.monotonic())
+        self._report("queueing a backlog in each service")
+        idle_slots = await asyncio.gather(*map(self._find_idle_slots, plan.services))
+        await wait_for(lambda: not self._traffic.clients, SETTLE_SECONDS)
+        for client in self._traffic.clients:
+            client.cancel()
+        leftovers = await self._find_leftover_counts()
+        await wait_for(lambda: not system.oversized_fleets(), SETTLE_SECONDS)
+
+        calls = self._traffic.calls
+        records = [json.dumps(asdict(record)) for record in self._episodes + calls]
+        (system.folder / "records.jsonl").write_text("\n".join(records), encoding="utf-8")
+        bystanders = checks.bystanders(calls, self._episodes)
+        self._report(f"calls: {dict(Counter(call.kind for call in calls))}; no fault excuses {len(bystanders)}")
+        verdict = {
+            "no response goes to the wrong caller": checks.misdelivered(calls),
+            "every accepted job ends with its own result": checks.lost_jobs(calls),
+            "a fault does not stop other services or tenants": checks.failed_or_late(bystanders),
+            "no slot idles beside waiting work": [line for lines in idle_slots for line in lines],
+            "counts return to zero, and idle fleets shrink": leftovers + system.oversized_fleets(),
+            "each lasting fault is named": checks.unnamed_faults(self._episodes),
+            "no log has a traceback": checks.tracebacks(system.log_lines()),
+        }
+        if not plan.faults:
+            verdict["resources level off"] = resources.growing(self._usage)
+        return verdict
+
+    async def _inject(self, fault: Fault) -> None:
+        kind = KINDS[fault.kind]
+        await asyncio.sleep(fault.start_seconds)
+        target = kind.target.replace("SERVICE", fault.service.name)
+        async with self._targets[target]:
+            baseline = await self._read_signals()
+            episode = Episode(fault, time.monotonic())
+            self._episodes.append(episode)
+            self._report(f"{fault.kind} begins ({target})")
+            injection = asyncio.ensure_future(kind.inject(Injection(fault, self._system, self._traffic)))
+            pattern = re.compile(kind.evidence.replace("SERVICE", fault.service.name))
+            while kind.evidence and not episode.evidence and not injection.done():
+                await asyncio.wait([injection], timeout=EVIDENCE_POLL_SECONDS)
+                signals = await self._read_signals()
+                episode.evidence = min(filter(pattern.search, signals - baseline), default="")
+                baseline &= signals  # a gauge may return to the value that an earlier fault gave it
+            await injection
+            episode.ended_at = time.monotonic()
+            self._report(f"{fault.kind} ends {episode.evidence[:200]}")
+            await asyncio.sleep(EVIDENCE_POLL_SECONDS)
+
+    async def _read_signals(self) -> set[str]:
+        samples = await self._system.scrape()
+        return set(self._system.log_lines()).union(*samples.values())
+
+    async def _sample_resources(self) -> None:
+        for number in range(1, RESOURCE_SAMPLES + 1):
+            due_at = self._started_at + self._system.plan.seconds * number / RESOURCE_SAMPLES
+            await asyncio.sleep(due_at - time.monotonic())
+            usage = await asyncio.to_thread(resources.measure, self._system)
+            self._usage.append(usage)
+            self._report("usage: " + ", ".join(f"{name} {value:g}" for name, value in usage.items()))
+
+    async def _find_idle_slots(self, service: Service) -> list[str]:
+        """Queue a backlog, and watch the servers until they have received all of it."""
+        slots = 1 if service.is_llm else service.slots  # an LLM's batch size is the gateway's choice
+        count = BACKLOG_SECONDS * slots * max(1, len(self._system.replicas(service)))
+        tenant = self._system.plan.tenants[0]
+        waiting = {
+            self._traffic.send("job", service, tenant, seconds=1, model=service.name).token for _ in range(count)
+        }
+        busy_at: dict[str, float] = {}
+        deadline = time.monotonic() + SETTLE_SECONDS
+        while waiting and (now := time.monotonic()) < deadline:
+            for server in self._system.replicas(service):
+                waiting -= server.received
+                if server.in_flight >= slots:
+                    busy_at[server.address] = now
+                if now - busy_at.setdefault(server.address, now) > MAX_IDLE_SECONDS:
+                    return [f"{service.name}: {server.address} runs {server.in_flight} of {slots}; {len(waiting)} wait"]
+            await asyncio.sleep(POLL_SECONDS)
+        return [f"{service.name}: {len(waiting)} jobs reached no server"] if waiting else []
+
+    async def _find_leftover_counts(self) -> list[str]:
+        deadline = time.monotonic() + RECOVERY_SECONDS
+        while True:
+            leftovers = checks.leftover_counts(await self._system.scrape(), self._system.metrics_urls)
+            if not leftovers or time.monotonic() > deadline:
+                return leftovers
+            await asyncio.sleep(EVIDENCE_POLL_SECONDS)
+
+    def _report(self, text: str) -> None:
+        print(f"{time.strftime('%X')} {time.monotonic() - self._started_at:5.0f} s  {text}", flush=True)  # noqa: T201

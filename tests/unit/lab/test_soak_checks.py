@@ -1,0 +1,71 @@
+"""The soak test's plan is reproducible, and its checks notice a broken promise."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from lab.soak import checks, resources
+from lab.soak.faults import KINDS
+from lab.soak.plan import Fault, draw_plan
+from lab.soak.traffic import Call
+
+IMAGES = draw_plan(1, 60, []).services[0]
+ANSWER = json.dumps({"token": "token-1", "served": "images/red"})
+JOB = Call("job", "images", "red", "token-1", started_at=105, ended_at=106, location="/j", status=200, response=ANSWER)
+
+
+def episode(kind):
+    return checks.Episode(Fault(kind, 100, 20, IMAGES, "red"), 100, 120)
+
+
+def test_a_shorter_run_has_the_first_faults_of_the_same_seed():
+    short = draw_plan(7, 100, list(KINDS)).faults
+    assert short
+    assert short == draw_plan(7, 300, list(KINDS)).faults[: len(short)]
+
+
+@pytest.mark.parametrize(
+    ("check", "change"),
+    [
+        pytest.param(checks.misdelivered, {"token": "token-10"}, id="another call's response"),
+        pytest.param(checks.misdelivered, {"tenant": "blue"}, id="another tenant's response"),
+        pytest.param(checks.misdelivered, {"service": "chat"}, id="another service's response"),
+        pytest.param(checks.misdelivered, {"is_leaked": True}, id="readable by another tenant"),
+        pytest.param(checks.lost_jobs, {"status": 404}, id="erased"),
+        pytest.param(checks.lost_jobs, {"status": 500}, id="failed by an outage"),
+        pytest.param(checks.lost_jobs, {"is_padded": True}, id="truncated"),
+        pytest.param(checks.failed_or_late, {"ended_at": 140}, id="late"),
+        pytest.param(checks.failed_or_late, {"kind": "stream"}, id="cut stream"),
+    ],
+)
+def test_a_wrong_outcome_is_a_violation(check, change):
+    assert not check([JOB])
+    assert check([replace(JOB, **change)])
+
+
+@pytest.mark.parametrize(
+    ("kind", "change"),
+    [
+        pytest.param("service-fails", {"service": "chat"}, id="another service"),
+        pytest.param("poison-jobs", {"tenant": "blue"}, id="another tenant"),
+        pytest.param("redis-hangs", {"kind": "request"}, id="not stored"),
+        pytest.param("gateway-killed", {"started_at": 140, "ended_at": 141}, id="after the recovery"),
+        pytest.param("gateway-killed", {"started_at": 10, "ended_at": None}, id="late before the fault"),
+    ],
+)
+def test_a_fault_excuses_only_the_calls_in_its_scope(kind, change):
+    bystander = replace(JOB, **change)
+    assert checks.bystanders([JOB, bystander], [episode(kind)]) == [bystander]
+
+
+def test_open_work_and_missing_metrics_are_leftovers():
+    queued = 'trimtab_gateway_jobs{status="queued"} 1.0'
+    samples = {"a": [queued, 'trimtab_gateway_jobs{status="succeeded"} 9.0']}
+    assert checks.leftover_counts(samples, ["a", "b"]) == ["no metrics at b", queued]
+
+
+def test_steady_growth_is_a_leak_and_a_warm_up_is_not():
+    assert resources.growing([{"redis keys": 10 * step} for step in range(30)])
+    assert not resources.growing([{"redis keys": 10 * min(step, 10)} for step in range(30)])
+    assert resources.growing([])
