@@ -53,5 +53,6 @@ def test_the_tutorial_balances_queues_and_scales_the_model():
     assert sum(map(float, weights.values())) == pytest.approx(1)
     assert re.search(r"^\[-?0\.\d+,", printed, re.MULTILINE), "the job's result is an embedding"
     assert " 2000 202\n" in printed
-    assert re.search(r"^minReplicas 2 -> 3 \(\d+ requests wait", printed, re.MULTILINE)
+    # The reason depends on whether a request's duration has been measured when the backlog is first seen.
+    assert re.search(r"^minReplicas 2 -> 3 \(.*\d (needed|open requests need|requests wait)", printed, re.MULTILINE)
     assert 'trimtab_hpa_replicas{of="min",policy="example/embeddings"} 3.0' in printed
