@@ -21,8 +21,9 @@ jobs:
           - { target: test, python: "3.11" }
           - { target: test, python: "3.12" }
           - { target: test, python: "3.13" }
+          - { target: test, python: "3.14" }
           - { target: test-slow, python: "3.11" }
-          - { target: test-integration, python: "3.11" }
+          - { target: test-integration, python: "3.13" } # the image's version
           - { target: test-cluster, python: "3.11", shard: 1/2 }
           - { target: test-cluster, python: "3.11", shard: 2/2 }
           - { target: test-servers, python: "3.11" }

@@ -7,6 +7,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import tomllib
 import zipfile
 from fnmatch import fnmatch
 from pathlib import Path
@@ -125,6 +126,11 @@ def test_the_image_has_the_versions_that_the_tests_ran_with():
 @pytest.mark.parametrize("name", ["all", "image", "build"])
 def test_the_locks_name_no_index(name):
     assert not re.search(r"https?://|^--", (ROOT / f"hack/constraints/{name}.txt").read_text(), re.MULTILINE)
+
+
+def test_the_serve_extra_includes_the_gateway_extra():
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    assert set(extras["gateway"]) < set(extras["serve"])
 
 
 def test_the_example_policies_are_valid():

@@ -49,6 +49,11 @@ def test_every_claimed_python_version_is_tested(project, targets):
     assert {job["python"] for job in MATRIX if job["target"] in targets} == claimed_versions(project)
 
 
+def test_the_integration_tier_runs_on_the_python_of_the_image():
+    (version,) = (job["python"] for job in MATRIX if job["target"] == "test-integration")
+    assert f"PYTHON=python:{version}-slim" in (ROOT / "Dockerfile").read_text()
+
+
 def test_nothing_is_published_before_the_tests_have_passed():
     jobs = RELEASE["jobs"]
     assert jobs["ci"]["uses"] == "./.github/workflows/ci.yaml"
