@@ -19,6 +19,9 @@ from trimtab_common.errors import ConfigError
 
 # Kubernetes puts such variables into every pod for each Service, one named `trimtab` among them.
 _SERVICE_LINK = re.compile(r"_SERVICE_(HOST|PORT)|_PORT(_|$)")
+# A Base64 key can start with a slash too, but has capitals.
+_OBVIOUS_PATH = re.compile(r"[~.]*/[a-z0-9_./-]*")
+HIDDEN_VALUE = "***"
 
 
 class Url(str):
@@ -57,6 +60,12 @@ def redact_url(text: str) -> str:
     """Strip the credentials, query and fragment from a possibly malformed URL, so that it can be displayed."""
     scheme, separator, rest = text.rpartition("://")
     return f"{scheme.rpartition('@')[2]}{separator}{re.split('[?#]', rest.rpartition('@')[2])[0]}"
+
+
+def hide_credentials(text: str) -> str:
+    """Return a valid URL with a placeholder for its credentials, if it has a password."""
+    url = Url(text)
+    return url.replace("://", f"://{HIDDEN_VALUE}@", 1) if url.secrets.keys() - {"username"} else text
 
 
 def setting(default: Any, doc: str, choices: tuple[str, ...] = ()) -> Any:
@@ -146,12 +155,29 @@ def flag_name(name: str) -> str:
     return f"--{name.replace('_', '-')}"
 
 
+def may_be_secret(path: str) -> bool:
+    """Return whether what was given as a secret's file may be the secret itself, as in `--api-key KEY`."""
+    if not path or _OBVIOUS_PATH.fullmatch(path):
+        return False
+    # Unlike pathlib, these functions do not raise for a name that is too long.
+    path = os.path.expanduser(path)  # noqa: PTH111
+    folder = path.rpartition("/")[0].rstrip("/")
+    return not (os.path.lexists(path) or os.path.lexists(folder))
+
+
+def check_secret_path(flag: str, path: str) -> None:
+    """Raise a `ConfigError` that does not quote `path`, if that names no file and may be a secret."""
+    if may_be_secret(path):
+        raise ConfigError(f"{flag} {HIDDEN_VALUE}: No such file; expected the path of a file, not the secret itself")
+
+
 def read_secret(path: str, setting_name: str) -> str:
     """Read a one-line secret from a file, stripping surrounding whitespace and a byte order mark.
 
     Raises:
         ConfigError: the file cannot be read, or holds more than one line.
     """
+    check_secret_path(flag_name(setting_name), path)
     try:
         text = Path(path).read_text(encoding="utf-8-sig").strip()
     except (OSError, UnicodeDecodeError) as error:

@@ -15,8 +15,10 @@ from pathlib import Path
 
 from trimtab import __version__
 from trimtab_common.errors import ConfigError, PolicyError, TrimtabError
-from trimtab_common.settings import Settings, env_var_name, flag_name
+from trimtab_common.settings import Settings, check_secret_path, env_var_name, flag_name, hide_credentials
 from trimtab_common.terminal import print_safe
+from trimtab_controller.commands.help_layout import arrange_help
+from trimtab_controller.commands.parser import Parser
 from trimtab_controller.commands.queue.arguments import add_queue_command
 from trimtab_controller.commands.replay.arguments import add_replay_command
 from trimtab_gateway.commands.gateway.arguments import add_gateway_arguments
@@ -142,8 +144,12 @@ def _init(arguments: argparse.Namespace) -> int:
     from trimtab_controller.commands.init.command import init
 
     given = {f.name: getattr(arguments, f.name) for f in fields(Settings) if f.name != "policies"}
+    for name in ("redis_password_file", "prometheus_password_file", "prometheus_token_file", "prometheus_key_file"):
+        check_secret_path(flag_name(name), given[name] or "")  # init repeats its flags in the commands that it prints
+    settings = Settings.load(given)
+    given |= {name: hide_credentials(given[name]) for name in ("prometheus_url", "redis_url") if given[name]}
     return init(
-        Settings.load(given),
+        settings,
         Path(arguments.folder or arguments.policies or INIT_FOLDER),
         given,
         only=arguments.namespace,
@@ -233,7 +239,7 @@ def _version(_arguments: argparse.Namespace) -> int:
 
 def _build_parser() -> argparse.ArgumentParser:
     """Build the argument parser with all subcommands."""
-    parser = argparse.ArgumentParser(
+    parser: argparse.ArgumentParser = Parser(
         prog="trimtab", description="Load balancer and autoscaling controller for AI model servers."
     )
     parser.add_argument("--version", action="version", version=VERSION_TEXT, help="print the version")
@@ -307,6 +313,8 @@ def _build_parser() -> argparse.ArgumentParser:
     schema.add_argument("of", nargs="?", choices=("policy", "budget"), default="policy", help=argparse.SUPPRESS)
     schema.set_defaults(run=_schema)
     commands.add_parser("version", help="print the version").set_defaults(run=_version)
+    for name, command in commands.choices.items():
+        arrange_help(name, command)
     return parser
 
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from hack.reference.markdown import inline, paragraphs, table
 from trimtab_controller.cli import _build_parser
+from trimtab_controller.commands.help_layout import format_values
 
 _HEAD = """# Commands
 
@@ -42,7 +43,7 @@ def _command(name: str, summary: str, parser: argparse.ArgumentParser) -> str:
     """Describe one command."""
     own = list(_arguments(parser, settings=False))
     shared = ", ".join(f"`{action.option_strings[0]}`" for action in _arguments(parser, settings=True))
-    usage = " ".join(["trimtab", name, *(_positional(action) for action in own if not action.option_strings)])
+    usage = " ".join(["trimtab", name, *(format_values(action) for action in own if not action.option_strings)])
     return paragraphs(
         f"## {name}",
         f"`{usage}`: {inline(summary)}.",
@@ -65,11 +66,6 @@ def _placeholder(action: argparse.Action) -> str:
     return str(action.metavar or action.dest.upper())
 
 
-def _positional(action: argparse.Action) -> str:
-    """Format an argument's values as in a usage line."""
-    return {"?": "[{}]", "*": "[{}...]", "+": "{}..."}.get(str(action.nargs), "{}").format(_placeholder(action))
-
-
 def _row(action: argparse.Action) -> tuple[str, str]:
     """Return an argument's names and its help text."""
     text = re.sub(r"\[(TRIMTAB_\w+)\]", r"(`\1`)", inline((action.help or "").replace("%%", "%")))
@@ -78,4 +74,4 @@ def _row(action: argparse.Action) -> tuple[str, str]:
     if not action.option_strings:
         return f"`{_placeholder(action)}`", text
     flags = ", ".join(action.option_strings)
-    return f"`{flags}`" if action.nargs == 0 else f"`{flags} {_positional(action)}`", text
+    return f"`{flags}`" if action.nargs == 0 else f"`{flags} {format_values(action)}`", text

@@ -39,6 +39,8 @@ async def handle(picker: Picker, call: Call) -> None:
         job_step, _, request.failed_on = job_header.partition(" ")
         if job_step == "run":
             request.traffic = JOB
+        if request.prefers_async and picker.directory.shared.jobs is None:
+            picker.warn_once("requests with Prefer: respond-async go straight to a server; add --jobs to queue them")
         if proxy.may_route_alone and not request.is_application:
             return
         try:

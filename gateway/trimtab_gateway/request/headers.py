@@ -150,6 +150,11 @@ class Request:
         return self.method in ("GET", "HEAD", "OPTIONS")
 
     @property
+    def prefers_async(self) -> bool:
+        """Whether it asks to become a job."""
+        return "prefer" in self.headers and self.method == "POST" and "respond-async" in self.headers["prefer"].lower()
+
+    @property
     def session(self) -> str | None:
         """The session affinity key, if the client sent one."""
         return self.headers.get(SESSION_HEADER)

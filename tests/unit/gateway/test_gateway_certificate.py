@@ -39,6 +39,16 @@ def test_error_names_the_unusable_certificate_files(files, monkeypatch, capsys, 
     assert told in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("flags", "warns"),
+    [("--tls-cert=both.pem", True), ("--tls-cert=both.pem --listener-tls-cert=both.pem", False), ("--tls", False)],
+)
+def test_a_certificate_for_the_picker_alone_causes_a_warning(files, tmp_path, monkeypatch, capsys, flags, warns):
+    monkeypatch.chdir(files)
+    assert main(["gateway", "--render-only", f"--envoy-dir={tmp_path}", *flags.split()]) == 0
+    assert ("the clients' listener has no TLS" in capsys.readouterr().out) == warns
+
+
 def test_rotated_certificate_is_loaded_and_a_broken_one_is_ignored(files, tmp_path, caplog):
     files = shutil.copytree(files, tmp_path / "copy")  # other tests share the originals
     shown = certificate(False, str(files / "one.crt"), str(files / "one.key"))

@@ -11,7 +11,7 @@ TEXT = "red sk-red\nblue sk-blue==\n"
     ("command", "problem"),
     [
         ("serve 127.0.0.1:1 --api-keys-file=", "--api-keys-file is empty"),
-        ("serve 127.0.0.1:1 --api-keys-file=absent", "cannot read absent"),
+        ("serve 127.0.0.1:1 --api-keys-file=./absent", "cannot read absent"),
         ("serve 127.0.0.1:1 --tls-key=keys", "--tls-key needs --tls-cert"),
         ("serve 127.0.0.1:1 --tls-cert=keys", "PEM"),
         ("gateway a/b --api-keys-file=keys", "--api-keys-file needs --envoy-dir"),

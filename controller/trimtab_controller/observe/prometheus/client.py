@@ -40,7 +40,7 @@ from trimtab_common.http_limits import (
     track_connections,
     translate_http_error,
 )
-from trimtab_common.settings import Settings, Url, read_secret, redact_url
+from trimtab_common.settings import Settings, Url, check_secret_path, read_secret, redact_url
 from trimtab_common.terminal import printable
 from trimtab_controller.observe.prometheus.response import Labels, QueryResult, decode_vector
 
@@ -170,6 +170,7 @@ class PrometheusServer:
         session.trust_env = False
         if self._is_default_server and settings.prometheus_cert_file:
             key = settings.prometheus_key_file
+            check_secret_path("--prometheus-key-file", key)
             session.cert = (settings.prometheus_cert_file, key) if key else settings.prometheus_cert_file
         session.headers["Accept-Encoding"] = "identity"
         if self._is_default_server and settings.prometheus_tenant:

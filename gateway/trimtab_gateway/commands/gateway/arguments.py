@@ -51,7 +51,12 @@ def add_gateway_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="DIR",
         help="the policy files, with which the gateway needs no ranking [TRIMTAB_POLICIES]; default: none",
     )
-    parser.add_argument("--listen", metavar="HOST:PORT", default="127.0.0.1:9002", help="default: 127.0.0.1:9002")
+    parser.add_argument(
+        "--listen",
+        metavar="HOST:PORT",
+        default="127.0.0.1:9002",
+        help="the picker's gRPC port; default: 127.0.0.1:9002",
+    )
     parser.add_argument(
         "--fallback",
         metavar="URL",
@@ -77,8 +82,12 @@ def add_gateway_arguments(parser: argparse.ArgumentParser) -> None:
             "--envoy-config", metavar="FILE", help="the envoy.yaml to start from; default: the shipped one"
         )
     parser.add_argument("--render-only", action="store_true", help="exit after writing --envoy-dir")
-    parser.add_argument("--tls", action="store_true", help="also accept TLS, with a self-signed certificate")
-    parser.add_argument("--tls-cert", metavar="FILE", default="", help="also accept TLS, with this certificate (PEM)")
+    parser.add_argument(
+        "--tls", action="store_true", help="also accept TLS on --listen, with a self-signed certificate"
+    )
+    parser.add_argument(
+        "--tls-cert", metavar="FILE", default="", help="also accept TLS on --listen, with this certificate (PEM)"
+    )
     parser.add_argument(
         "--tls-key", metavar="FILE", default="", help="the private key, if it is not in the certificate file"
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import logging
 import os
 import re
 from collections.abc import Iterable
@@ -16,7 +17,7 @@ from trimtab.balancer.shared_state import SharedState
 from trimtab_common.errors import ConfigError, TrimtabError
 from trimtab_common.logs import configure
 from trimtab_common.redis_connection import asyncio_connector
-from trimtab_common.settings import env_var_name
+from trimtab_common.settings import check_secret_path, env_var_name
 from trimtab_gateway.commands.gateway.cluster import find_cluster
 from trimtab_gateway.commands.gateway.job_options import find_supervisor
 from trimtab_gateway.commands.gateway.picker import (
@@ -36,6 +37,8 @@ from trimtab_gateway.services.supervisor import Sources
 
 _NAMESPACE = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
 
+log = logging.getLogger("gateway")
+
 
 def run(arguments: argparse.Namespace) -> None:
     """Serve the policies and namespaces that the arguments name.
@@ -53,6 +56,7 @@ def run(arguments: argparse.Namespace) -> None:
         raise ConfigError(
             "--fallback needs exactly one POLICY and no --namespace, as its servers belong to one service"
         )
+    check_secret_path("--tls-key", arguments.tls_key)
     try:
         tls_certificate = certificate(arguments.tls, arguments.tls_cert, arguments.tls_key)
     except ValueError as error:
@@ -102,6 +106,7 @@ def _render_envoy_config(arguments: argparse.Namespace, features: Features) -> N
         flags += [arguments.envoy_config and "--envoy-config", arguments.render_only and "--render-only"]
         if flag := next(filter(None, flags), None):
             raise ConfigError(f"{flag} needs --envoy-dir DIR, and an Envoy that runs with DIR/envoy.yaml")
+        _warn_if_only_picker_has_tls(arguments, "clients use HTTPS only if the proxy's own configuration says so")
         return
     shipped = read_envoy_config(arguments.envoy_config)
     folder = Path(arguments.envoy_dir).absolute()
@@ -113,12 +118,20 @@ def _render_envoy_config(arguments: argparse.Namespace, features: Features) -> N
         listen_on_both_families(config)
         features.finish(config)
         config.save()
+        if not all("transport_socket" in chain for chain in config.listener["filter_chains"]):
+            _warn_if_only_picker_has_tls(arguments, "the clients' listener has no TLS")
     except OSError as error:
         raise ConfigError(f"--envoy-dir {folder}: {error.strerror}") from error
     except (LookupError, TypeError, AttributeError) as error:
         raise ConfigError(
             f"--envoy-config {arguments.envoy_config}: a part of the shipped envoy.yaml is missing ({error})"
         ) from error
+
+
+def _warn_if_only_picker_has_tls(arguments: argparse.Namespace, consequence: str) -> None:
+    """Warn that `--tls-cert` does not secure the clients' listener, as it does in `serve`."""
+    if arguments.tls_cert:
+        log.warning("--tls-cert secures only the picker's gRPC port, and %s; see --listener-tls-cert", consequence)
 
 
 def _split_names(values: Iterable[str]) -> list[str]:

@@ -15,20 +15,21 @@ import yaml
 
 from trimtab_common.errors import ConfigError
 from trimtab_common.manifests import manifests_folder
-from trimtab_common.settings import Settings, read_secret
+from trimtab_common.settings import Settings, check_secret_path, flag_name, read_secret
 from trimtab_gateway.admission.hold_queue import WAIT_SECONDS
 from trimtab_gateway.commands.gateway.arguments import FEATURE_OPTIONS
 from trimtab_gateway.envoy_config.feature import Features
 from trimtab_gateway.services.service import Shared
 
 _SWITCH_VALUES = {"true": True, "1": True, "false": False, "0": False, "": False}
+_SECRET_FILES = ("api_keys_file", "server_keys_file", "models_key_file", "jobs_webhook_secret_file")
 
 
 def load_settings(arguments: argparse.Namespace) -> Settings:
     """Fill the options that have their defaults from the environment, and return the settings.
 
     Raises:
-        ConfigError: a variable is unknown, or has an invalid value.
+        ConfigError: a variable is unknown, or has an invalid value, or a secret stands in place of its file.
     """
     environ = dict(os.environ)
     for name, action in arguments.variables.items():
@@ -41,6 +42,9 @@ def load_settings(arguments: argparse.Namespace) -> Settings:
         if choices and text not in choices:
             raise ConfigError(f"{name} is {text!r}; expected one of {', '.join(filter(None, choices))}")
         setattr(arguments, action.dest, _SWITCH_VALUES[text] if is_switch else text)
+    for name in _SECRET_FILES:
+        check_secret_path(flag_name(name), getattr(arguments, name) or "")
+    check_secret_path(f"{arguments.listener_tls_prefix}-key", arguments.listener_tls_key or "")
     return Settings.load(vars(arguments), environ)
 
 
