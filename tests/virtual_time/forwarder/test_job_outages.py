@@ -5,6 +5,8 @@ from random import Random
 
 import pytest
 
+from trimtab_gateway.jobs import forwarder
+
 FAULTS = (500, 401, 404, 409, "reset", "hang")
 
 
@@ -41,7 +43,10 @@ def random_outages(seed, max_seconds):
         *(pytest.param(seed, 3600, marks=pytest.mark.slow) for seed in (6, 8, 9, 10, 11, 103)),
     ],
 )
-def test_good_jobs_survive_random_outages_and_bad_ones_end(play, seed, max_seconds):
+@pytest.mark.timeout(600)
+def test_good_jobs_survive_random_outages_and_bad_ones_end(play, seed, max_seconds, monkeypatch):
+    if max_seconds > 60:  # idle polls would be most of the calls to Redis
+        monkeypatch.setattr(forwarder, "POLL_SECONDS", 2.0)
     story, settings = random_outages(seed, max_seconds)
     play(story, **settings)
 
