@@ -109,15 +109,14 @@ class Runner:
         slots = 1 if service.is_llm else service.slots  # an LLM's batch size is the gateway's choice
         count = BACKLOG_SECONDS * slots * max(1, len(self._system.replicas(service)))
         tenant = self._system.plan.tenants[0]
-        waiting = {
-            self._traffic.send("job", service, tenant, seconds=1, model=service.name).token for _ in range(count)
-        }
+        waiting = [self._traffic.send("job", service, tenant, seconds=1, model=service.name) for _ in range(count)]
         busy_at: dict[str, float] = {}
         deadline = time.monotonic() + SETTLE_SECONDS
         while waiting and (now := time.monotonic()) < deadline:
             for server in self._system.replicas(service):
-                waiting -= server.received
-                if server.in_flight >= slots:
+                waiting = [job for job in waiting if job.token not in server.received]
+                is_any_accepted = any(job.location for job in waiting)
+                if server.in_flight >= slots or not is_any_accepted:
                     busy_at[server.address] = now
                 if now - busy_at.setdefault(server.address, now) > MAX_IDLE_SECONDS:
                     return [f"{service.name}: {server.address} runs {server.in_flight} of {slots}; {len(waiting)} wait"]
