@@ -19,3 +19,8 @@ settings.register_profile(
     "explore", max_examples=2000, deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True
 )
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "steady"))
+
+
+def pytest_configure(config):
+    # The first property looks for references to Hypothesis's own generator, which `gc.freeze` in isolation.py hides.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
