@@ -42,6 +42,10 @@ class ModelListError(Exception):
     """The list could not be read this time. The message says why."""
 
 
+class HandlerFailed(ModelListError):
+    """The server has answered 500, as an app does that passes every path to its model."""
+
+
 class KeyRefused(ModelListError):
     """The server needs an API key that the gateway does not have."""
 
@@ -95,16 +99,23 @@ class ModelClient:
 
     async def read_page(self, upstream: Upstream, path: str) -> bytes:
         """Return a server's page; empty if it has none. Raise `ModelListError` if it does not answer."""
+        status, body = await self._get(upstream, path)
+        return body if status == HTTPStatus.OK else b""
+
+    async def _get(self, upstream: Upstream, path: str) -> tuple[int, bytes]:
+        """Return a page's status and content. A server that does not speak HTTP/1 has no pages."""
         with suppress(NoModelList), _translated_errors(), closing(Page(upstream, path, TIMEOUT_SECONDS)) as page:
             response = await page.get(self.key_of(upstream))
-            if response.status == HTTPStatus.OK:
-                return response.body
-        return b""
+            return response.status, response.body
+        return HTTPStatus.NOT_FOUND, b""
 
     async def recognise(self, upstream: Upstream, paths: Iterable[str]) -> Profile | None:
         """Return the profile that one of these pages identifies. Raise `ModelListError` if there is no answer."""
         for path in paths:
-            if profile := self.profiles.recognise_page(path, await self.read_page(upstream, path)):
+            status, body = await self._get(upstream, path)
+            if status not in (HTTPStatus.OK, HTTPStatus.SERVICE_UNAVAILABLE):  # the latter while it is starting
+                continue
+            if profile := self.profiles.recognise_page(path, body, is_error=status != HTTPStatus.OK):
                 return profile
         return None
 
@@ -150,6 +161,8 @@ class ModelClient:
             status = response.status
             if status == HTTPStatus.OK:
                 return key, response.body
+            if status == HTTPStatus.INTERNAL_SERVER_ERROR:
+                raise HandlerFailed(f"status {status}")
             is_server_error = status >= HTTPStatus.INTERNAL_SERVER_ERROR and status != HTTPStatus.NOT_IMPLEMENTED
             if is_server_error or status == HTTPStatus.TOO_MANY_REQUESTS:
                 raise ModelListError(f"status {status}")

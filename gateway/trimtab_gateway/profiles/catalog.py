@@ -69,10 +69,11 @@ class Profiles:
         """Return the pages that may identify a server without `GET /v1/models`."""
         return list(dict.fromkeys(page.path for profile in self if not profile.lists_models for page in profile.pages))
 
-    def recognise_page(self, path: str, content: bytes) -> Profile | None:
-        """Return the profile of a server that has this page, if there is one."""
+    def recognise_page(self, path: str, content: bytes, *, is_error: bool = False) -> Profile | None:
+        """Return the profile of a server that has this page, if there is one. An error counts only by its text."""
         for profile in self if content else ():
-            if any(page.path == path and page.pattern.search(content) for page in profile.pages):
+            pages = (page for page in profile.pages if page.pattern.pattern or not is_error)
+            if any(page.path == path and page.pattern.search(content) for page in pages):
                 return profile
         return None
 

@@ -2,21 +2,33 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from trimtab_gateway.engines.readers.parsing import read_object
+from trimtab_gateway.engines.readers.parsing import read_entries, read_object
 
 OPENAPI_PATH = "/openapi.json"
 MAX_QUOTED_CHARACTERS = 80
+_MODELS_ROUTE = re.compile(r"(/[\w.-]+)*/models", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
 class App:
-    """What replicas have in common. That excludes the version, which differs during an upgrade."""
+    """What replicas have in common. That excludes the version, which differs during an upgrade.
+
+    Attributes:
+        models: those that it lists at `models_path`; empty if they are unknown. Requests are not routed by them.
+    """
 
     description: str
     routes: frozenset[str] = frozenset()
+    models: frozenset[str] = frozenset()
+
+    @property
+    def models_path(self) -> str:
+        """The route that may list its models, such as Infinity's `/models`; empty if it has none."""
+        return min(filter(_MODELS_ROUTE.fullmatch, sorted(self.routes)), key=len, default="")
 
 
 GRPC_APP = App("a gRPC server")
@@ -32,9 +44,25 @@ def parse_app(page: bytes) -> App:
     return UNDESCRIBED_APP
 
 
+def parse_models(page: bytes) -> frozenset[str]:
+    """Return the names in a list of models in OpenAI's format."""
+    return frozenset(read_entries(page, "data", "id") or ())
+
+
 def describe_mixture(apps: Mapping[str, App]) -> str:
     """Return a warning if the applications at these endpoints differ, and otherwise empty text."""
-    examples = {app: endpoint for endpoint, app in apps.items()}
+    difference = _compare_apis(apps) or _compare_models(apps)
+    if not difference:
+        return ""
+    return (
+        f"requests are spread over different {difference}; "
+        "to keep them apart, name a service for each, as in `trimtab serve a=URL,URL b=URL`"
+    )
+
+
+def _compare_apis(apps: Mapping[str, App]) -> str:
+    """Describe a difference in protocol, title or routes, if there is one."""
+    examples = {App(app.description, app.routes): endpoint for endpoint, app in apps.items()}
     if len(examples) <= 1:
         return ""
     first, second, *_ = examples
@@ -43,7 +71,14 @@ def describe_mixture(apps: Mapping[str, App]) -> str:
         route = min(first.routes ^ second.routes)[:MAX_QUOTED_CHARACTERS]
         difference = f"only one of {examples[first]} and {examples[second]} has the route {route!r}"
     what = "protocols" if GRPC_APP in (first, second) else "apps"
-    return (
-        f"requests are spread over different {what}: {difference}; "
-        "to keep them apart, name a service for each, as in `trimtab serve a=URL,URL b=URL`"
-    )
+    return f"{what}: {difference}"
+
+
+def _compare_models(apps: Mapping[str, App]) -> str:
+    """Describe a difference between the known lists of models, if there is one."""
+    examples = {app.models: endpoint for endpoint, app in apps.items() if app.models}
+    if len(examples) <= 1:
+        return ""
+    first, second, *_ = examples
+    model = min(first ^ second)[:MAX_QUOTED_CHARACTERS]
+    return f"models: only one of {examples[first]} and {examples[second]} has the model {model!r}"

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from trimtab_gateway.pool.client import NotHttp
-from trimtab_gateway.pool.model_client import ModelClient, ModelListError, NoModelList
+from trimtab_gateway.pool.model_client import HandlerFailed, ModelClient, ModelListError, NoModelList
 from trimtab_gateway.pool.models import ModelList
 from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.profiles.profile import METRICS_PATH, Profile
-from trimtab_gateway.standalone.apps import GRPC_APP, MODEL_APP, OPENAPI_PATH, App, parse_app
+from trimtab_gateway.standalone.apps import GRPC_APP, MODEL_APP, OPENAPI_PATH, App, parse_app, parse_models
 
 _METRIC_NAME = re.compile(r"^[a-zA-Z_:][\w:]*", re.MULTILINE)
 
@@ -73,7 +73,7 @@ class Inspector:
         self._llm_kinds = llm_kinds
 
     async def inspect(self, upstream: Upstream, last: Identity) -> Identity:
-        """Return what a server is. `last` is the previous result, or a blank one if the server has been down."""
+        """Return what a server is. `last` is the previous result, or only its error if it is not identified."""
         cards = None
         error = ""
         try:
@@ -81,6 +81,11 @@ class Inspector:
         except NoModelList as failure:
             if isinstance(failure.__cause__, NotHttp):
                 return Identity(models=(), app=GRPC_APP)
+        except HandlerFailed as failure:
+            error = str(failure)
+            is_new_failure = error != last.error and not last.llm_kind  # each page may log a traceback in the app
+            if is_new_failure and (identity := await self._identify_by_pages(upstream)):
+                return identity
         except ModelListError as failure:
             error = str(failure)
         base_models = tuple(sorted(name for name, card in (cards or {}).items() if not card.get("parent")))
@@ -111,13 +116,30 @@ class Inspector:
             profile=None if profile.is_generic or profile.is_llm else profile,
         )
 
+    async def _identify_by_pages(self, upstream: Upstream) -> Identity | None:
+        """Identify a server whose `GET /v1/models` fails, or return None if no profile matches its pages."""
+        try:
+            profile = await self._model_client.recognise(upstream, self._model_client.profiles.app_paths())
+        except ModelListError as failure:
+            return Identity(error=str(failure))
+        if profile is None:
+            return None
+        return Identity(models=(), app=await self._read_app(upstream), profile=profile)
+
     async def _read_app(self, upstream: Upstream) -> App | None:
         """Return the application of a plain HTTP server, or None if it does not answer."""
         try:
             page = await self._model_client.read_page(upstream, OPENAPI_PATH)
         except ModelListError:
             return None
-        return await asyncio.to_thread(parse_app, page)
+        app = await asyncio.to_thread(parse_app, page)
+        if not app.models_path:
+            return app
+        try:
+            page = await self._model_client.read_page(upstream, app.models_path)
+        except ModelListError:
+            return app
+        return replace(app, models=await asyncio.to_thread(parse_models, page))
 
     async def _recognise(
         self, upstream: Upstream, cards: ModelList | None, known_path: str

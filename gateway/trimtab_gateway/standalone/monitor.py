@@ -114,7 +114,8 @@ class ServerMonitor:
             server.awaits_inspection = True
             return
         if self._is_down or self._shared.clock.monotonic() >= self._inspect_at:
-            last = self.identity if self.is_identified else Identity()
+            last_error = "" if self._is_down else self.identity.error
+            last = self.identity if self.is_identified else Identity(error=last_error)
             self._record(await self._inspect(upstream, last))
         if self._is_down:
             self._is_down = False

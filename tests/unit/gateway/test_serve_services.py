@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import json
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,10 +13,10 @@ from trimtab_controller.cli import main
 from trimtab_gateway.commands.serve.arguments import add_serve_arguments
 from trimtab_gateway.commands.serve.balancer import check_balancer
 from trimtab_gateway.commands.serve.policy import Listing, service_settings
-from trimtab_gateway.pool.client import NotHttp
+from trimtab_gateway.pool.client import Connection, NoAnswer, NotHttp
 from trimtab_gateway.pool.model_client import ModelClient, ModelListError, NoModelList
 from trimtab_gateway.pool.upstream import Upstream
-from trimtab_gateway.profiles.catalog import shipped_profiles
+from trimtab_gateway.profiles.catalog import Profiles
 from trimtab_gateway.standalone.apps import GRPC_APP, describe_mixture, parse_app
 from trimtab_gateway.standalone.inspection import Identity, Inspector
 from trimtab_gateway.standalone.names import split_entries
@@ -166,16 +167,89 @@ def test_apps_differ_by_title_or_routes(page, difference):
     ids=["http", "grpc", "too busy"],
 )
 def test_an_inspection_finds_a_servers_app(cause, page, app):
-    class Client:
-        profiles = shipped_profiles()
-        recognise = ModelClient.recognise
-
+    class Client(ModelClient):
         async def fetch(self, _upstream):
             raise NoModelList from cause
 
-        async def read_page(self, _upstream, path):
+        async def _get(self, _upstream, path):
             if page is None:
                 raise ModelListError
-            return page if path == "/openapi.json" else b""
+            return (200, page) if path == "/openapi.json" else (404, b"")
 
     assert asyncio.run(Inspector(Client(), {}).inspect(Upstream("127.0.0.1:1"), Identity())).app == app
+
+
+@pytest.fixture
+def inspect_pages(monkeypatch):
+    """Inspect a server whose pages are a body, a status with a body, or None for a timeout."""
+
+    def inspect(pages, other_status=404, last=None, profiles=()):
+        async def request(_self, _method, path, **_options):
+            page = pages.get(path, (other_status, b"error"))
+            if page is None:
+                raise NoAnswer("no answer")
+            status, body = page if isinstance(page, tuple) else (200, page)
+            return SimpleNamespace(status=status, body=body)
+
+        monkeypatch.setattr(Connection, "request", request)
+        client = ModelClient()
+        if profiles:
+            client.profiles = Profiles(profiles)
+        return asyncio.run(Inspector(client, {}).inspect(Upstream("127.0.0.1:1"), last or Identity()))
+
+    return inspect
+
+
+@pytest.mark.parametrize("path", ["/models", "/embed/v2/models"])
+@pytest.mark.parametrize(
+    ("page", "difference"),
+    [
+        pytest.param(b'{"data": [{"id": "e5"}]}', f"only one of {A} and {B} has the model 'bge'", id="another model"),
+        pytest.param(b'{"data": [{"id": "bge"}, {"id": "e5"}]}', "has the model 'e5'", id="one more"),
+        pytest.param(b'{"data": [{"id": "bge", "created": 2}]}', "", id="replica"),
+        pytest.param(b'["e5"]', "", id="another format"),
+        pytest.param(b"", "", id="needs a key"),
+        pytest.param(None, "", id="too busy"),
+    ],
+)
+def test_servers_of_one_app_differ_by_the_models_that_they_list(inspect_pages, path, page, difference):
+    document = openapi(routes=("/embeddings", "/{a}/models", path))
+    lists = {A: b'{"data": [{"id": "bge"}]}', B: page}
+    apps = {endpoint: inspect_pages({"/openapi.json": document, path: each}).app for endpoint, each in lists.items()}
+    warning = describe_mixture(apps)
+    assert difference in warning
+    assert bool(warning) is bool(difference)
+
+
+RAY_ROUTES = b'{"/":"default"}'
+
+
+@pytest.mark.parametrize(
+    ("routes", "other_status", "last", "description"),
+    [
+        pytest.param(RAY_ROUTES, 404, None, "Ray Serve", id="with FastAPI"),
+        pytest.param(RAY_ROUTES, 500, None, "Ray Serve", id="the model gets every path"),
+        pytest.param((503, b"Route table is not populated yet."), 404, None, "Ray Serve", id="starting"),
+        pytest.param(b"{}", 200, None, "HTTP server", id="another app that answers every path"),
+        pytest.param((500, RAY_ROUTES), 500, None, "not identified yet", id="a broken server"),
+        pytest.param(None, 500, None, "not identified yet", id="too busy"),
+        pytest.param(RAY_ROUTES, 503, None, "not identified yet", id="an LLM that is loading"),
+        pytest.param(RAY_ROUTES, 500, Identity("vllm", ("m",)), "not identified yet", id="an LLM that fails once"),
+        pytest.param(RAY_ROUTES, 500, Identity(error="status 500"), "not identified yet", id="searched only once"),
+    ],
+)
+def test_ray_serve_is_recognised_by_its_route_table(inspect_pages, routes, other_status, last, description):
+    assert inspect_pages({"/-/routes": routes}, other_status, last).describe() == description
+
+
+@pytest.mark.parametrize("status", [200, 503])
+def test_an_error_does_not_prove_that_a_server_has_a_page(inspect_pages, status):
+    mine = {"name": "mine", "recognise": {"pages": [{"path": "/about"}]}}
+    identity = inspect_pages({"/about": (status, b"text")}, profiles=[mine])
+    assert (identity.profile is not None) is (status == 200)
+
+
+def test_routes_added_to_the_http_profile_apply_to_ray_serve():
+    profiles = Profiles([{"name": "http", "routes": [{"class": "command", "match": ["/reload"]}]}])
+    table = profiles.routes_for(frozenset({profiles["ray-serve"]}))
+    assert table.find("POST", "/reload").route.needs_admin
