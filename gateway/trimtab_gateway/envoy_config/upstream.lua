@@ -3,6 +3,7 @@
 -- luacheck: read globals KEYS HAS_API_KEYS
 
 local SERVER_HEADER = 'x-trimtab-upstream' -- "TLS_VERSION=HOST|BASE_PATH|KEY_OWNER|...", from the endpoint's metadata
+local KEY_PREFIX = 'x-api-key:' -- marks a key that goes into that header, as in pool/client.py
 
 local function read_server(headers)
   local text = headers:get(SERVER_HEADER) or ''
@@ -13,12 +14,13 @@ end
 
 -- Filter state holds the client's values, because dynamic metadata would take its key to the access log service.
 local function read_original(state)
-  return (state:get('trimtab.original') or ''):match('^(.-)\n(.-)\n(.-)\n(.-)\n(.*)$')
+  return (state:get('trimtab.original') or ''):match('^(.-)\n(.-)\n(.-)\n(.-)\n(.-)\n(.*)$')
 end
 
 local function save_original(state, headers)
   local values = {}
-  for position, name in ipairs({ ':scheme', ':authority', ':path', 'x-forwarded-host', 'authorization' }) do
+  local names = { ':scheme', ':authority', ':path', 'x-forwarded-host', 'authorization', 'x-api-key' }
+  for position, name in ipairs(names) do
     values[position] = headers:get(name) or ''
   end
   state:set('trimtab.original', 'envoy.string', table.concat(values, '\n'))
@@ -41,12 +43,18 @@ function envoy_on_request(request)
   local is_anonymous = HAS_API_KEYS and headers:get(':method') == 'OPTIONS' and not headers:get('x-trimtab-tenant')
   local key = not is_anonymous and find_key(owners)
   local state = request:streamInfo():filterState()
-  local _, authority, path, forwarded_host, authorization = read_original(state)
+  local _, authority, path, forwarded_host, authorization, api_key = read_original(state)
   if not authority then
     if not owners then return end -- a plain server
-    _, authority, path, forwarded_host, authorization = save_original(state, headers)
+    _, authority, path, forwarded_host, authorization, api_key = save_original(state, headers)
   end
-  set_header(headers, 'authorization', key and 'Bearer ' .. key or authorization)
+  if key and key:sub(1, #KEY_PREFIX):lower() == KEY_PREFIX then
+    api_key = key:sub(#KEY_PREFIX + 1)
+  elseif key then
+    authorization = 'Bearer ' .. key
+  end
+  set_header(headers, 'authorization', authorization)
+  set_header(headers, 'x-api-key', api_key)
   set_header(headers, 'x-forwarded-host', host ~= '' and forwarded_host == '' and authority or forwarded_host)
   headers:replace(':authority', host ~= '' and host or authority)
   headers:replace(':path', base_path .. path)

@@ -161,6 +161,12 @@ async def request(
         return await connection.request(method, target, body, headers)
 
 
+def server_key_header(key: str) -> dict[str, str]:
+    """Return the header for a key of `--server-keys-file`: a bearer token, unless it is `X-Api-Key:KEY`."""
+    name, colon, value = key.partition(":")
+    return {"X-Api-Key": value} if colon and name.lower() == "x-api-key" else bearer(key)
+
+
 def bearer(api_key: str) -> dict[str, str]:
     """Return the header for an API key, or none for an empty one."""
     return {"Authorization": f"Bearer {api_key}"} if api_key else {}
@@ -209,7 +215,7 @@ def _format_head(upstream: Upstream, method: str, target: str, body_bytes: int, 
     """Serialize a request's line and headers. Raise `ClientError` if it cannot be sent."""
     if not upstream.address:
         raise NoAnswer("no address")
-    fields = {name.title(): value for name, value in headers.items()} | bearer(upstream.api_key)
+    fields = {name.title(): value for name, value in headers.items()} | server_key_header(upstream.api_key)
     fields["Host"] = upstream.authority or upstream.address
     fields.setdefault("User-Agent", "trimtab")  # some ingresses refuse a request without one
     if body_bytes or method not in ("GET", "HEAD"):

@@ -34,9 +34,10 @@ class Ingress(Handler):
 
     def parse_request(self):
         is_valid = super().parse_request()
-        self.server.keys.add(self.headers["Authorization"])
+        key = self.headers["X-Api-Key"] or self.headers["Authorization"]
+        self.server.keys.add(key)
         if self.command == "POST":
-            self.server.posts.add((self.headers["Host"], self.path, self.headers["Authorization"]))
+            self.server.posts.add((self.headers["Host"], self.path, key))
         self.path = self.path.removeprefix(self.server.base)
         return is_valid
 
@@ -92,12 +93,19 @@ def fleet(tmp_path_factory):
         yield fleet
 
 
-def test_each_server_gets_only_its_own_host_path_and_key_also_on_retries_and_without_the_picker(fleet, tmp_path):
+@pytest.mark.parametrize(
+    ("key", "sent"),
+    [("secret-pod", "Bearer secret-pod"), ("X-API-Key:secret-pod", "secret-pod")],
+    ids=["bearer", "header"],
+)
+def test_each_server_gets_only_its_own_host_path_and_key_also_on_retries_and_without_the_picker(
+    fleet, tmp_path, key, sent
+):
     pod = start(fleet, "pod", "https://127.0.0.1:{}/pod", "good")
     named = start(fleet, "named", "http://llm.test:{}/named?ip=127.0.0.1")
     plain = start(fleet, "plain", "http://127.0.0.1:{}")
     wrong = [start(fleet, name, "https://localhost:{}", name) for name in ("misnamed", "untrusted")]
-    (tmp_path / "keys").write_text(f"{pod.url}/v1 secret-pod\n{named.url.partition('?')[0]} secret-named\n")
+    (tmp_path / "keys").write_text(f"{pod.url}/v1 {key}\n{named.url.partition('?')[0]} secret-named\n")
     (tmp_path / "policies").mkdir()
     spec = {"instances": {"selector": {"app": "llm"}}, "routing": {"serverName": "llm.models.svc"}}
     spec |= {"mode": "enforce", "signals": {"preset": "fastapi"}}
@@ -126,7 +134,7 @@ def test_each_server_gets_only_its_own_host_path_and_key_also_on_retries_and_wit
     await_answers(gateway, pod, named, plain)
 
     own = f"127.0.0.1:{gateway.port}"
-    assert pod.posts == {(own, "/pod/v1/chat/completions", "Bearer secret-pod")}
+    assert pod.posts == {(own, "/pod/v1/chat/completions", sent)}
     assert named.posts == {(f"llm.test:{named.server_port}", "/named/v1/chat/completions", "Bearer secret-named")}
     assert plain.posts == {(own, "/v1/chat/completions", "Bearer client")}
     assert plain.keys <= {None, "Bearer client"}

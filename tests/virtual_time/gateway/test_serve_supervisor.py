@@ -379,3 +379,22 @@ def test_the_gateway_is_ready_only_once_a_slow_app_is_recognised_with_its_models
 
     monkeypatch.setattr(World, "inspect", inspect)
     play({A: KSERVE, B: KSERVE}, scene)
+
+
+def test_an_inspection_knows_the_previous_error_until_the_server_restarts(play, monkeypatch):
+    errors = []
+
+    async def inspect(_self, _upstream, last):
+        errors.append(last.error)
+        return LOADING
+
+    async def scene(world):
+        await world.after(6)
+        world.servers[A] = None
+        await world.after(2)
+        world.servers[A] = LOADING
+        await world.after(2)
+        assert errors == ["", LOADING.error, ""]
+
+    monkeypatch.setattr(World, "inspect", inspect)
+    play({A: LOADING}, scene)
