@@ -39,7 +39,7 @@ def can_name(owner: Owner) -> bool:
 
 
 def parse_name(name: str) -> tuple[str, Owner] | None:
-    """Return the arguments of `new_name`, or None for somebody else's file."""
+    """Return the arguments of `new_name`, or None for a file that it did not name."""
     match = _NAME.fullmatch(name)
     return (match[1], Owner(unquote(match[2]), unquote(match[3]))) if match else None
 

@@ -155,7 +155,7 @@ class Outages:
         return outage.outcome.kind not in (Kind.NO_SERVER, Kind.NO_ROOM)
 
     def describe(self) -> dict[Lane, str]:
-        """Return why each paused lane is paused. A wait for a slot is no fault."""
+        """Return why each paused lane is paused. Waits for a slot are left out."""
         paused = {lane: outage.outcome for lane, outage in self.lanes.items() if outage.pace}
         return {lane: outcome.reason for lane, outcome in paused.items() if outcome.kind is not Kind.NO_ROOM}
 

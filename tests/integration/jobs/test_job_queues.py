@@ -22,6 +22,8 @@ def test_a_job_waits_for_its_model_across_a_restart_and_delays_no_other(serve, s
     large.statuses += [503] * 10_000
     client = serve(f"--url-file={urls}")
     eventually(lambda: len(client.call("GET", "/v1/models").json().get("data", ())) == 2)
+    for name in ("serve/large", "serve/small"):
+        eventually(lambda name=name: name in client.call("GET", "/trimtab/jobs/queues").text)
     waiting = client.submit(json={"model": "large"})
     eventually(lambda: len(large.requests) > 1)
     client.gateway.process.stop()
