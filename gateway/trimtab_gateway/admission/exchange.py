@@ -130,7 +130,7 @@ class PermitExchange:
             now = self._clock.monotonic()
             deadline = min((waiter.deadline for waiter in self._queue.waiters if waiter.deadline > now), default=inf)
             return min(RECHECK_SECONDS, deadline - now)
-        if self._queue.jobs.running or self._queue.jobs.running_elsewhere:
+        if self._queue.jobs.running or self._queue.jobs.running_elsewhere or self._queue.ledger.has_slots_elsewhere:
             return RENEW_SECONDS
         is_in_use = len(self._queue) or self._queue.ledger.held or self._state.own_in_flight
         return RENEW_SECONDS if is_in_use and (self._queue.terms.rules or self._queue.decode_queues) else None

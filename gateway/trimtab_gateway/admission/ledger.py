@@ -43,6 +43,11 @@ class Ledger:
         """The slots that this gateway holds, by the engine's name."""
         return {engine.name: count for engine in self._pool.engines if (count := engine.state.capacity.claims.granted)}
 
+    @property
+    def has_slots_elsewhere(self) -> bool:
+        """Whether other gateways held any slot in the last round. Only another round shows that they have freed it."""
+        return any(self._granted_elsewhere.values())
+
     def limits_for(self, waiter: Waiter, *, has_foreground: bool) -> tuple[float, float]:
         """Return the slots that may be held with a claim: on its engine, and on all engines together.
 

@@ -130,6 +130,21 @@ def test_a_service_without_a_limit_reports_its_low_priority_requests_apart(run):
     run(scenario, llm=True, limit=None, admission=Admission(first_token_seconds=9.0))
 
 
+def test_an_idle_gateway_learns_that_another_has_freed_its_slot(run):
+    async def scenario(desk, redis, advance):
+        (engine,) = desk.service.pool.engines
+        redis.servers = {SERVER: 1}
+        desk.queue.on_change(False)
+        await advance()
+        assert engine.state.slot_usage.in_use == 1
+        redis.servers = {}
+        await advance(10.0)
+        assert engine.state.slot_usage.in_use == 0
+        assert redis.times(since=0.5) == [exchange.RENEW_SECONDS]
+
+    run(scenario)
+
+
 def test_rounds_repeat_quickly_while_requests_wait_slowly_while_slots_are_held_and_never_when_idle(run):
     async def scenario(desk, redis, advance):
         await advance(5.0)
