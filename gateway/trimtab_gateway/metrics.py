@@ -187,7 +187,7 @@ def _routing_metrics(services: Sequence[Service]) -> Iterator[Metric]:
     text = (
         "Failed requests and attempts: no_server, retried (the first server refused or was unreachable), "
         "refused (429, 503), server_error, client_error, error_event, cut_stream, timeout, "
-        "or unanswered (an LLM client left before the first byte)."
+        "or unanswered (the client left before the first byte)."
     )
     yield _labelled("failures", text, "class", services, lambda s: s.scheduler.metrics.failures)
     text = "Size of the prompts routed by prefix."

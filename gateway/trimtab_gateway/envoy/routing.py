@@ -102,6 +102,7 @@ class RoutedRequest:
         self._prefill = prefill
         self._issued: IssuedNames | None = None  # while the response's body is searched
         self._timeout: asyncio.TimerHandle | None = None
+        self._has_timed_out = False
         settings = self._service.pool.settings
         self._tracks_id = settings.prefix_aware and request.creates_response
         self._response = ResponseTracker(
@@ -149,6 +150,7 @@ class RoutedRequest:
     def _time_out(self, seconds: float) -> None:
         """End the request with 504. Envoy accepts an immediate response at any time."""
         self._service.scheduler.metrics.failures[Failure.TIMEOUT] += 1
+        self._has_timed_out = True
         self._proxy.call.interrupt(Answered(timed_out(seconds)))
 
     def _cancel_timeout(self) -> None:
@@ -295,5 +297,8 @@ class RoutedRequest:
         self._picker.awaiting_response_id.discard(self._assignment.id)
         if self._prefill is not None:
             self._prefill.close(self._assignment)
+        has_client_left = self._assignment.awaits_response and not self._has_timed_out
+        if has_client_left and not self._service.pool.settings.llm:  # `ResponseTracker` counts those of an LLM
+            self._service.scheduler.metrics.failures[Failure.UNANSWERED] += 1
         self._passage.busy_seconds = self._assignment.abandon()
         release_later(self._passage.busy_seconds, self._response.on_closed)

@@ -236,6 +236,11 @@ class Assignment:
             self.ticket.release(None, seconds=0.0)
 
     @property
+    def awaits_response(self) -> bool:
+        """Whether it is an inference request whose response has not begun."""
+        return self._attempt is not None
+
+    @property
     def engine(self) -> Engine:
         """The engine that has the request."""
         return self._engine

@@ -94,6 +94,28 @@ def test_the_timeout_ends_inference_whose_response_has_not_begun(line, policy_se
     run(scenario)
 
 
+@pytest.mark.parametrize(
+    ("line", "seconds", "has_begun", "failures"),
+    [
+        pytest.param(PREDICT, 1, False, {"unanswered": 1}, id="the client gives up"),
+        pytest.param(PREDICT, 3, False, {"timeout": 1}, id="the gateway gives up"),
+        pytest.param(PREDICT, 1, True, {}, id="a response that has begun"),
+        pytest.param("GET /metrics", 1, False, {}, id="no inference"),
+    ],
+)
+def test_a_request_that_was_given_up_counts_as_one_failure(line, seconds, has_begun, failures):
+    async def scenario(clock):
+        gateway = Gateway(clock, [None], 1, timeout_seconds=2.0)
+        exchange = await hold(gateway, seconds, line)
+        if has_begun:
+            exchange.respond(chunks=[b"audio"])
+        exchange.end()
+        await asyncio.sleep(10)
+        assert +gateway.app.scheduler.metrics.failures == failures
+
+    run(scenario)
+
+
 HANG = Scene(1, speeds=(1.0,) * 3, job_seconds=1.0, load=0.6, fault="hanging", fault_at_share=0.1, patience_seconds=4.0)
 
 
