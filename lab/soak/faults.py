@@ -115,6 +115,7 @@ def _warning(topic: str) -> str:
 _ERRORS = r"^trimtab_gateway_failures_total(?=.*SERVICE).*server_error"
 _STALLED = r'^trimtab_gateway_(servers|failures_total)(?=.*SERVICE).*"(stalled|timeout|unanswered)"'
 _UNHEALTHY = r'^trimtab_gateway_(servers(?!.*"healthy")|failures_total(?=.*no_server)).*SERVICE'
+_UNHEALTHY += r'|"removed": \["SERVICE-|kubectl describe pod SERVICE-'  # in a cluster, the controller names the pod
 
 SERVE_KINDS = {
     "server-fails": Kind(partial(_set_state, "failing", 1), "service", _ERRORS),

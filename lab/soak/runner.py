@@ -17,13 +17,15 @@ from lab.soak.system import POLL_SECONDS, System, wait_for
 from lab.soak.traffic import Traffic
 
 SETTLE_SECONDS = 100.0
-"""The time for jobs to end, and for fleets to shrink. Two bad jobs are retried for 90 s."""
+"""The time for jobs to end. Two bad jobs are retried for 90 s."""
+SHRINK_SECONDS = 140.0
+"""The gateways' rate window of up to 70 s, 20 s until their next report, `idleAfter`, and four ticks."""
 RESOURCE_SAMPLES = 30
 EVIDENCE_POLL_SECONDS = 2.0
 BACKLOG_SECONDS = 12
 """The final backlog, in jobs of one second for each slot. It must outlast `MAX_IDLE_SECONDS` on fewer servers."""
 MAX_IDLE_SECONDS = 6.0
-"""How long a slot may stay free beside that backlog. This covers the discovery of a new pod."""
+"""How long a service may have a free slot beside that backlog. This covers the discovery of a new pod."""
 
 
 class Runner:
@@ -51,7 +53,7 @@ class Runner:
         for client in self._traffic.clients:
             client.cancel()
         leftovers = await self._find_leftover_counts()
-        await wait_for(lambda: not system.oversized_fleets(), SETTLE_SECONDS)
+        await wait_for(lambda: not system.oversized_fleets(), SHRINK_SECONDS)
 
         calls = self._traffic.calls
         records = [json.dumps(asdict(record)) for record in self._episodes + calls]
@@ -110,16 +112,20 @@ class Runner:
         count = BACKLOG_SECONDS * slots * max(1, len(self._system.replicas(service)))
         tenant = self._system.plan.tenants[0]
         waiting = [self._traffic.send("job", service, tenant, seconds=1, model=service.name) for _ in range(count)]
-        busy_at: dict[str, float] = {}
-        deadline = time.monotonic() + SETTLE_SECONDS
+        full_at = time.monotonic()
+        deadline = full_at + SETTLE_SECONDS
+        known: set[str] = set()
         while waiting and (now := time.monotonic()) < deadline:
-            for server in self._system.replicas(service):
-                waiting = [job for job in waiting if job.token not in server.received]
-                is_any_accepted = any(job.location for job in waiting)
-                if server.in_flight >= slots or not is_any_accepted:
-                    busy_at[server.address] = now
-                if now - busy_at.setdefault(server.address, now) > MAX_IDLE_SECONDS:
-                    return [f"{service.name}: {server.address} runs {server.in_flight} of {slots}; {len(waiting)} wait"]
+            servers = self._system.replicas(service)
+            waiting = [job for job in waiting if not any(job.token in server.received for server in servers)]
+            in_flight = {server.address: server.in_flight for server in servers}
+            is_full = all(requests >= slots for requests in in_flight.values())
+            is_any_accepted = any(job.location for job in waiting)
+            if is_full or not is_any_accepted or in_flight.keys() - known:
+                full_at = now
+            known.update(in_flight)
+            if now - full_at > MAX_IDLE_SECONDS:
+                return [f"{service.name}: {len(waiting)} jobs wait, and servers with {slots} slots run {in_flight}"]
             await asyncio.sleep(POLL_SECONDS)
         return [f"{service.name}: {len(waiting)} jobs reached no server"] if waiting else []
 
