@@ -73,6 +73,11 @@ class ClusterSystem(System):
         """Connect to the shared Redis."""
         return self._redis.client()
 
+    def ready_replicas(self, service: Service) -> list[Server]:
+        """Return a service's servers whose pods are ready."""
+        ready = [self._pods.get(name) for name in self._cluster.kubelet.ready_pods(NAMESPACE)]
+        return [server for server in self.replicas(service) if server in ready]
+
     def oversized_fleets(self) -> list[str]:
         """Describe each fleet that has not scaled to zero."""
         sizes = {service.name: len(self.replicas(service)) for service in self.plan.services}

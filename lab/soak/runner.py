@@ -15,6 +15,7 @@ from lab.soak.faults import KINDS, Injection
 from lab.soak.plan import Fault, Service
 from lab.soak.system import POLL_SECONDS, System, wait_for
 from lab.soak.traffic import Traffic
+from trimtab_common.traffic_report import SILENT_SECONDS
 
 SETTLE_SECONDS = 100.0
 """The time for jobs to end. Two bad jobs are retried for 90 s."""
@@ -53,7 +54,7 @@ class Runner:
         for client in self._traffic.clients:
             client.cancel()
         leftovers = await self._find_leftover_counts()
-        await wait_for(lambda: not system.oversized_fleets(), SHRINK_SECONDS)
+        await wait_for(lambda: not system.oversized_fleets(), self._hold_seconds() + SHRINK_SECONDS)
 
         calls = self._traffic.calls
         records = [json.dumps(asdict(record)) for record in self._episodes + calls]
@@ -72,6 +73,11 @@ class Runner:
         if not plan.faults:
             verdict["resources level off"] = resources.growing(self._usage)
         return verdict
+
+    def _hold_seconds(self) -> float:
+        """Return how much longer the controller must keep all replicas, because a killed gateway does not report."""
+        ends = [each.started_at + SILENT_SECONDS for each in self._episodes if each.fault.kind == "gateway-killed"]
+        return max(max(ends, default=0.0) - time.monotonic(), 0.0)
 
     async def _inject(self, fault: Fault) -> None:
         kind = KINDS[fault.kind]
@@ -116,7 +122,8 @@ class Runner:
         deadline = full_at + SETTLE_SECONDS
         known: set[str] = set()
         while waiting and (now := time.monotonic()) < deadline:
-            servers = self._system.replicas(service)
+            servers = self._system.ready_replicas(service)
+            waiting = [job for job in waiting if job.ended_at is None]  # its server may have left since
             waiting = [job for job in waiting if not any(job.token in server.received for server in servers)]
             in_flight = {server.address: server.in_flight for server in servers}
             is_full = all(requests >= slots for requests in in_flight.values())

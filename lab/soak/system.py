@@ -82,6 +82,10 @@ class System(ABC):
         """Return a service's servers that accept connections."""
         return [server for server in self.servers if server.service == service and server.is_listening]
 
+    def ready_replicas(self, service: Service) -> list[Server]:
+        """Return a service's servers that may get requests."""
+        return self.replicas(service)
+
     def log_lines(self) -> list[str]:
         """Return everything that the product has logged."""
         return [line for log in self.folder.glob("*.log") for line in log.read_text(errors="replace").splitlines()]
