@@ -138,6 +138,7 @@ OF_THEIR_OWN |= {"docs/gitops.md"}  # test_gitops_recipes.py
 OF_THEIR_OWN |= {"docs/serve.md", "docs/quickstart-fastapi.zh.md"}  # tests/integration/gateway
 OF_THEIR_OWN |= {"docs/tutorial.md"}  # tests/integration/examples
 OF_THEIR_OWN |= {"docs/profiles.md"}  # test_validate_profiles.py
+OF_THEIR_OWN |= {"docs/job-operations.md"}  # test_job_operators.py
 OF_THEIR_OWN |= {"lab/e2e/README.md"}  # needs the node of `make e2e`
 OF_THEIR_OWN |= {"docs/results.md"}  # benchmarks, which take minutes
 """Pages that have another test for their commands, or another place in this one."""

@@ -1,10 +1,13 @@
 """An operator finds and retries another tenant's job through Envoy, and a tenant cannot pose as one."""
 
 import json
+import shlex
 
 import pytest
+from support.daemon import trimtab
 from support.eventually import eventually
 from support.job_server import JobClient
+from support.pages import commands
 
 from trimtab_gateway.envoy_config.key_file import VERSION_LINE
 
@@ -38,3 +41,16 @@ def test_only_an_admin_finds_and_retries_another_tenants_job(serve, server, tmp_
         return [(line["job_id"], line["status"]) for line in lines if line["job_id"]]
 
     eventually(lambda: logged_attempts() == [(job_id, 422), (job_id, 200)])
+
+
+def test_the_manuals_commands_retry_a_failed_job_and_leave_its_queue_running(serve, server, tmp_path):
+    client = serve(f"images={server.url}")
+    eventually(lambda: "serve/images" in client.call("GET", "/trimtab/jobs/queues").text)
+    server.statuses.append(422)
+    location = client.submit()
+    eventually(lambda: client.status("/trimtab/jobs?status=failed")["data"])
+    for program, *arguments in map(shlex.split, commands("docs/job-operations.md")):
+        if program == "trimtab":
+            ended = trimtab(*arguments, f"--state-dir={tmp_path / 'state'}")
+            assert ended.returncode == 0, ended.stderr
+    assert client.wait(location)["status"] == client.wait(client.submit())["status"] == "succeeded"
