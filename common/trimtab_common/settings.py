@@ -160,7 +160,7 @@ def may_be_secret(path: str) -> bool:
     if not path or _OBVIOUS_PATH.fullmatch(path):
         return False
     # Unlike pathlib, these functions do not raise for a name that is too long.
-    path = os.path.expanduser(path)  # noqa: PTH111
+    path = os.path.expanduser(path)  # noqa: PTH111 - unlike Path.expanduser, it never raises
     folder = path.rpartition("/")[0].rstrip("/")
     return not (os.path.lexists(path) or os.path.lexists(folder))
 

@@ -1,4 +1,4 @@
-"""Jobs can be listed and changed by those who cover them, and by nobody else."""
+"""Only a job's tenant and an administrator can list or change it."""
 
 import asyncio
 import json
