@@ -18,6 +18,8 @@ from typing import Any, Self, TypeVar
 
 T = TypeVar("T")
 
+ACCEPT_ITERATIONS = 4
+"""The iterations of the event loop between accepting a socket without TLS and starting its handler."""
 CHUNK_BYTES = 65536
 
 
@@ -157,19 +159,27 @@ class FaultProxy:
 
     async def _behave(self, fault: Fault) -> None:
         before, self._fault = self._fault, fault
-        if isinstance(fault, Refuse) and self._server is not None:
-            self._server.close()
-            self._server = None
-        elif not isinstance(fault, Refuse) and self._server is None:
+        if isinstance(fault, Refuse):
+            await self._stop_listening()
+        elif self._server is None:
             await self._listen()
         # A new fault takes over healthy connections, but connections that an earlier fault affected are dropped.
         if not isinstance(before, Pass) or isinstance(fault, Refuse):
             await self._drop_all()
 
+    async def _stop_listening(self) -> None:
+        """Close the listener once every accepted socket is in `_open`. asyncio would leak the others."""
+        server, self._server = self._server, None
+        if server is None:
+            return
+        for listener in server.sockets:
+            self._loop.remove_reader(listener.fileno())
+        for _ in range(ACCEPT_ITERATIONS):
+            await asyncio.sleep(0)
+        server.close()
+
     async def _shut_down(self) -> None:
-        if self._server is not None:
-            self._server.close()
-            self._server = None
+        await self._stop_listening()
         await self._drop_all()
 
     async def _drop_all(self) -> None:

@@ -107,11 +107,15 @@ class Server:
             self._accept, sock=self._listener, limit=self._limits.request_bytes, backlog=2 * self._limits.connections
         )
         await self._stopping.wait()
+        # asyncio sets up an accepted socket in the next iteration, and leaks it if the server has closed by then.
+        self._loop.remove_reader(self._listener)
+        await asyncio.sleep(0)
         server.close()
         while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
+        await asyncio.sleep(0)  # the transport of a task that has just ended closes its socket one iteration later
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Start a connection's task, closing the oldest connection if the limit is reached."""
