@@ -68,7 +68,7 @@ class Gateway:
     """
 
     def __init__(self, options: JobOptions, storage: Storage) -> None:
-        self._registry = Registry(options, storage)
+        self.registry = Registry(options, storage)
         self.services = Services(is_standalone=options.is_standalone)
         self._options = options
         self._picker = aiohttp.ClientSession(timeout=_QUERY_TIMEOUT)
@@ -94,7 +94,7 @@ class Gateway:
             services = (await response.json())["services"]
         self._needs_key = {service["policy"]: service["needs_key"] for service in services}
         self.services.update(services)
-        self.queues = {queue: self.services.capacity(queue) for queue in await self._registry.exchange(self.services)}
+        self.queues = {queue: self.services.capacity(queue) for queue in await self.registry.exchange(self.services)}
 
     def check_server_keys(self) -> None:
         """Raise `ApiError` if no job could run, because all servers need a key that the gateway lacks."""

@@ -93,7 +93,8 @@ class JobService:
         """Start the tasks that belong to no queue."""
         self._start("read the services and their queues", self._follow_services)
         self._start("advance the batches", self._batches.advance_all)
-        self._group.create_task(self._webhooks.deliver(self._stop))
+        for home in self._gateway.registry.webhook_homes:
+            self._group.create_task(self._webhooks.deliver(home, self._stop))
         if self._storage.bodies.has_files:
             self._start("measure the storage", self._storage.bodies.watch_disk)
             self._start("delete unused files", self._storage.bodies.collect_garbage)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import logging
 import re
 
+from trimtab_gateway.jobs import webhooks
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.services import Services
 from trimtab_gateway.jobs.storage import Storage
 
 _KEY_OF_A_HOME = re.compile(rb"trimtab:\{([^{}]+/jobs)\}:(.*)", re.DOTALL)
 _BATCH_KEYS = (b"file", b"chunks", b"batch", b"active_batches", b"webhook:")
+_WEBHOOK_QUEUE_KEYS = f"queue:{webhooks.QUEUE_NAME}:".encode()
 # Both scripts start with a write that needs no memory, so that a full Redis accepts them.
 _ADD_MEMBERS = """
 redis.call('SREM', KEYS[1], '')
@@ -32,12 +34,17 @@ log = logging.getLogger("gateway")
 
 
 class Registry:
-    """Keeps two sets in Redis: `queues` and `models`."""
+    """Keeps two sets in Redis: `queues` and `models`.
+
+    Attributes:
+        webhook_homes: the names under which webhook calls may wait. It is complete after the first `exchange`.
+    """
 
     def __init__(self, options: JobOptions, storage: Storage) -> None:
         self._options = options
         self._storage = storage
         self._stored_models: set[str] | None = None
+        self.webhook_homes = {options.home}
 
     async def exchange(self, services: Services) -> list[str]:
         """Store the new queues and models, and return the queues to serve. May raise `RedisError`."""
@@ -67,7 +74,7 @@ class Registry:
     async def _adopt_other_homes(self) -> None:
         """Take over what 0.6.0 has stored in a private Redis under the name of a `--policy`. This can be repeated.
 
-        Its queue keeps its name. Each of its files, batches and subscriptions moves in one atomic step.
+        Its queues keep their name. Each of its files, batches and subscriptions moves in one atomic step.
         """
         redis = self._storage.redis
         homes = set()
@@ -79,5 +86,7 @@ class Registry:
                 homes.add(home)
                 await self._add("queues", {home})
                 log.info("jobs: also serving what was stored as %s", home)
+            if match[2].startswith(_WEBHOOK_QUEUE_KEYS):
+                self.webhook_homes.add(home)
             if match[2].startswith(_BATCH_KEYS):
                 await redis.eval(_MERGE_KEY, 2, key, self._storage.key("").encode() + match[2])

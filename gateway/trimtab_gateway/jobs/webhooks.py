@@ -17,7 +17,7 @@ import aiohttp
 
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab.errors import IdReused, QueueFull
-from trimtab.queue import Job, Reject, Retry
+from trimtab.queue import AsyncRequestQueue, Job, Reject, Retry
 from trimtab_common.jobs.summary import PENDING_STATES
 from trimtab_gateway.jobs.errors import ApiError, invalid
 from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, StoredRequest, UnknownFormat, to_json
@@ -50,8 +50,12 @@ class Webhooks:
     def __init__(self, options: JobOptions, storage: Storage) -> None:
         self._options = options
         self._storage = storage
-        self._queue = storage.open_queue(
-            options.home,
+        self._queue = self._open_queue(options.home)
+
+    def _open_queue(self, home: str) -> AsyncRequestQueue:
+        """Create the queue of the calls that are stored under a name."""
+        return self._storage.open_queue(
+            home,
             QUEUE_NAME,
             default_limit=CONCURRENCY,
             max_length=None,
@@ -124,13 +128,13 @@ class Webhooks:
         with suppress(IdReused):
             await self._queue.enqueue(StoredRequest(url, {}, to_json(event)).pack(), id=message_id)
 
-    async def deliver(self, stop: asyncio.Event) -> None:
-        """Make the calls until stopped. A gateway without webhooks leaves them to the others."""
+    async def deliver(self, home: str, stop: asyncio.Event) -> None:
+        """Make the calls stored under `home` until stopped. A gateway without webhooks leaves them to the others."""
         if not self._options.webhook_urls:
             return
         timeout = aiohttp.ClientTimeout(total=TIMEOUT_SECONDS)
         async with aiohttp.ClientSession(timeout=timeout, cookie_jar=aiohttp.DummyCookieJar()) as session:
-            await self._queue.work(
+            await self._open_queue(home).work(
                 lambda job: self._call(session, job), concurrency=CONCURRENCY, stop=stop, signals=False
             )
 

@@ -1,9 +1,14 @@
 """Webhooks, verified with the library of Standard Webhooks."""
 
 import pytest
+from redis import Redis
 from standardwebhooks import Webhook
 from support.eventually import eventually
 from support.job_server import JobServer, error_of
+
+from trimtab import RequestQueue
+from trimtab_common.state_dir import private_redis_url
+from trimtab_gateway.jobs.formats import StoredRequest
 
 SECRET = "whsec_MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="
 
@@ -14,9 +19,13 @@ def receiver(stack):
 
 
 @pytest.fixture
-def client(serve, server, receiver, tmp_path):
+def flags(receiver, tmp_path):
     (tmp_path / "secret").write_text(f"{SECRET}\n")
-    flags = [f"--jobs-webhook-urls={receiver.url}/hooks", f"--jobs-webhook-secret-file={tmp_path / 'secret'}"]
+    return [f"--jobs-webhook-urls={receiver.url}/hooks", f"--jobs-webhook-secret-file={tmp_path / 'secret'}"]
+
+
+@pytest.fixture
+def client(serve, server, flags):
     return serve(server.url, "--slots=1", *flags)
 
 
@@ -48,3 +57,15 @@ def test_each_way_to_end_is_reported_once(client, server, receiver):
     eventually(lambda: "job.failed" in [event["type"] for event in events(receiver)])
     kinds = sorted(event["type"] for event in events(receiver))
     assert kinds == ["job.cancelled", "job.expired", "job.failed", "job.succeeded"]
+
+
+def test_a_call_that_was_stored_under_a_policys_name_is_made_without_it(serve, server, receiver, flags, tmp_path):
+    client = serve(server.url, *flags)
+    client.wait(client.submit())
+    call = StoredRequest(f"{receiver.url}/hooks", {}, b'{"type": "job.succeeded"}')
+    with Redis.from_url(private_redis_url(tmp_path / "state")) as redis:
+        RequestQueue("images/jobs", redis, name="webhooks").enqueue(call.pack(), id="msg_1")
+    client.gateway.process.stop()
+    serve(server.url, *flags)
+    eventually(lambda: receiver.requests)
+    assert events(receiver) == [{"type": "job.succeeded"}]
