@@ -48,6 +48,7 @@ from trimtab_controller.observe.diagnosis.instance_warnings import (
     warn_multiple_addresses,
     warn_unrouted_pods,
 )
+from trimtab_controller.observe.diagnosis.metrics_diagnoser import expected_problems
 from trimtab_controller.observe.diagnosis.role_warnings import describe_wrong_roles
 from trimtab_controller.observe.gateway_signals import with_gateway_signals
 from trimtab_controller.observe.kubernetes.membership import Membership, lacks_namespace_pods
@@ -154,14 +155,18 @@ class Observer:
         self._add_namespace_pods(policies, views, evidence, reader_deadline)
         self.membership.learn_scale_targets(policies, views)
         warnings: list[Problem] = []
+        expected: set[Problem] = set()
         services = {}
         for policy in policies:
             key = policy.key
+            own_metrics = metrics.policies[key]  # building the snapshot removes it
             answers = metrics, views[key], published[key]
             services[key] = self._build_service_snapshot(
                 policy, at, *answers, evidence=evidence[key], problems=warnings
             )
-        problems = dict.fromkeys([*metrics.problems, *warnings, *kube_problems, *redis_problems])
+            expected |= expected_problems(policy, own_metrics, services[key].ready_pods)
+        metrics_problems = [problem for problem in metrics.problems if problem not in expected]
+        problems = dict.fromkeys([*metrics_problems, *warnings, *kube_problems, *redis_problems])
         systems = (*((PROMETHEUS,) if scraped else ()), REDIS, *((KUBERNETES,) if uses_kubernetes else ()))
         states = read_only({key: view.state for key, view in published.items()})
         return Snapshot(at, read_only(services), tuple(problems), systems, states)

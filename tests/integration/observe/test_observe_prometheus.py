@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import closing
 
 import pytest
 from support.eventually import PATIENCE_SECONDS, eventually
@@ -10,18 +11,24 @@ from support.remote_write import sample, staleness_marker, write
 
 from lab.prometheus import PrometheusServer, Target
 from trimtab_common.deadline import Deadline
+from trimtab_common.kubernetes.pods import Pod
 from trimtab_common.policy.presets import preset_names
 from trimtab_common.settings import Settings
 from trimtab_common.signals import Signal
 from trimtab_controller.model.sample import Absent, Fresh, Invalid, Stale
+from trimtab_controller.model.snapshot import Known
+from trimtab_controller.observe import observer
+from trimtab_controller.observe.kubernetes.reader import KubeView
 from trimtab_controller.observe.metrics_reader import MetricsReader
 from trimtab_controller.observe.prometheus.series_matching import classify_samples
+from trimtab_controller.observe.redis import RedisView
 
 pytestmark = pytest.mark.integration
 
 NOW = 1_750_000_000.0
 """In the past, because Prometheus refuses samples from the future."""
 REMOTE_WRITE = "--web.enable-remote-write-receiver"
+SLEEPS = {"minReplicas": 0, "idleAfter": "1m"}
 
 NASTY = ['say "hi"', "back\\slash", "a|b.*", "two\nlines", "{}[]()^$+?", "größe-\u65e5\u672c", "a.b", "axb", "\ufffd'`"]
 
@@ -138,6 +145,28 @@ def test_mismatched_preset_is_reported(url, policy, read):
     (problem,) = answer.problems
     assert problem.startswith(f"Prometheus: policy models/svc: {text}")
     assert "no native histogram either" in problem
+
+
+@pytest.mark.parametrize(
+    ("scaling", "ready", "is_reported"),
+    [
+        pytest.param(SLEEPS, (), False, id="scaled to zero"),
+        pytest.param(SLEEPS, (False,), False, id="cold start"),
+        pytest.param(SLEEPS, (True,), True, id="awake"),
+        pytest.param({}, (), True, id="never scales to zero"),
+    ],
+)
+def test_missing_series_are_no_problem_at_zero_replicas(url, policy, monkeypatch, scaling, ready, is_reported):
+    made = policy(signals={"preset": "fastapi"}, routing={}, scaling={"scaleTargetRef": {"name": "svc"}, **scaling})
+    pods = tuple(Pod("a", "u", "10.0.0.1", is_ready, False, workload="Deployment/svc") for is_ready in ready)
+    view = KubeView(pods=Known(pods), selected=True)
+    monkeypatch.setattr(observer, "read_kubernetes", lambda *_, **__: ({made.key: view}, []))
+    monkeypatch.setattr(observer, "read_pods", lambda *_, **__: {})
+    monkeypatch.setattr(observer, "read_redis", lambda *_, **__: ({made.key: RedisView(Known(None))}, []))
+    settings = Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS)
+    with closing(observer.Observer(settings, kube=object(), redis=None)) as reader:
+        snapshot = reader.observe([made], NOW, Deadline.after(PATIENCE_SECONDS))
+    assert any("has no series" in problem for problem in snapshot.problems) is is_reported
 
 
 def test_targets_that_refuse_the_scrape_are_named_as_such(serve, policy, tmp_path):

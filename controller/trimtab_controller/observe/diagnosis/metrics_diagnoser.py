@@ -103,6 +103,13 @@ def _renew_diagnosis(runner: QueryRunner, policy: LoadPolicy, previous: _Diagnos
     return _Diagnosis(previous.since, runner.at + ttl_seconds, cause, selector_hint)
 
 
+def expected_problems(policy: LoadPolicy, metrics: PolicyMetrics, ready_pods: int | None) -> set[Problem]:
+    """Return the problems that are normal for a service while it is scaled to zero or starts again."""
+    if not policy.spec.sleeps or ready_pods != 0:
+        return set()
+    return {Problem(SYSTEM, _explain_missing_metrics(policy, metrics), policy=policy.key)}
+
+
 def _explain_missing_metrics(policy: LoadPolicy, metrics: PolicyMetrics) -> str:
     """Say why there are no request metrics, or which of the preset's are missing; empty if neither applies."""
     if metrics.cause:
