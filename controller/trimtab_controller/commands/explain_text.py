@@ -213,11 +213,11 @@ def _format_inline(value: object) -> str:
 
 
 def _weights_section(record: Row, style: Style) -> str:
-    """Render how each endpoint's weight was derived from capacity, errors, memory, slow start, backlog and bounds."""
+    """Render how each endpoint's weight was derived from speed, errors, memory, slow start, backlog and bounds."""
     endpoints = record.get("endpoints") or []
     if not endpoints:
         return ""
-    steps = ("CAPACITY", "ERRORS", "MEMORY", "START", "SHARE", "BACKLOG", "FLOOR", "MAX")
+    steps = ("SPEED", "ERRORS", "MEMORY", "START", "SHARE", "BACKLOG", "FLOOR", "MAX")
     rows = [
         (
             row["instance"],

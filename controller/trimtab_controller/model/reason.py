@@ -217,8 +217,8 @@ class Code(Enum):
     NoScaling = "the policy has no scaling section"
 
     # Weights.
-    Capacity = "capacity {rate:.3g}/s"
-    MedianCapacity = "capacity {rate:.3g}/s, the fleet's median: no data yet"
+    Capacity = "speed {rate:.3g}/s"
+    MedianCapacity = "speed {rate:.3g}/s, the fleet's median: no data yet"
     PerRequestInFlight = "per request in flight, not a limit: no utilisation is known"
     TokenSpeed = "speed {share:.0%} of a healthy server's"
     MedianTokenSpeed = "speed {share:.0%} of a healthy server's, the fleet's median: no data yet"

@@ -36,7 +36,7 @@ def test_narrow_terminal_gets_one_block_per_instance(settings, capsys):
     shown = run(settings, capsys, as_json=True)
     lines = format_explanation(shown, Style(width=60)).splitlines()
     assert "  b" in lines
-    assert any(line.startswith("    capacity: ") for line in lines)
+    assert any(line.startswith("    speed: ") for line in lines)
     assert "\x1b[1mWEIGHTS\x1b[0m" in format_explanation(shown, Style(60, colour=True))
 
 

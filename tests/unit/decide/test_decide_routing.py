@@ -164,7 +164,7 @@ def test_failed_first_tick_does_not_trigger_slow_start():
 def test_high_memory_use_reduces_weight():
     plan = run([[instance("a", extra={Signal.MEMORY: 0.95}), instance("b", extra={Signal.MEMORY: 0.85})]])[0]
     assert weights(plan) == pytest.approx({"a": 0.75 / 1.75, "b": 1 / 1.75})
-    assert row(plan, "a").why == "capacity 20/s; memory 95% full"
+    assert row(plan, "a").why == "speed 20/s; memory 95% full"
 
 
 def test_backlog_reduces_weight():

@@ -36,16 +36,14 @@ def why(instances, memory=NOTHING, policy=ROUTED):
 @pytest.mark.parametrize(
     ("signals", "expected"),
     [
-        pytest.param({"rate": 10, "cpu": 0.5}, "capacity 20/s", id="rate over cpu"),
+        pytest.param({"rate": 10, "cpu": 0.5}, "speed 20/s", id="rate over cpu"),
+        pytest.param({"rate": 10, "cpu": 0.2, "extra": {Signal.UTILISATION: 0.8}}, "speed 12.5/s", id="fullest counts"),
+        pytest.param({"rate": 10, "cpu": 0.5, "errors": 0.5}, "speed 5/s; errors 50%", id="errors are a penalty"),
+        pytest.param({"rate": 0, "cpu": 0.01}, "speed 20/s, the fleet's median: no data yet", id="idle is unknown"),
+        pytest.param({"rate": None, "cpu": 0.5}, "speed 20/s, the fleet's median: no data yet", id="no rate"),
+        pytest.param({"rate": Invalid("NaN")}, "speed 20/s, the fleet's median: no data yet", id="no number"),
         pytest.param(
-            {"rate": 10, "cpu": 0.2, "extra": {Signal.UTILISATION: 0.8}}, "capacity 12.5/s", id="fullest counts"
-        ),
-        pytest.param({"rate": 10, "cpu": 0.5, "errors": 0.5}, "capacity 5/s; errors 50%", id="errors are a penalty"),
-        pytest.param({"rate": 0, "cpu": 0.01}, "capacity 20/s, the fleet's median: no data yet", id="idle is unknown"),
-        pytest.param({"rate": None, "cpu": 0.5}, "capacity 20/s, the fleet's median: no data yet", id="no rate"),
-        pytest.param({"rate": Invalid("NaN")}, "capacity 20/s, the fleet's median: no data yet", id="no number"),
-        pytest.param(
-            {"rate": 10, "cpu": 0.0}, "capacity 20/s, the fleet's median: no data yet", id="zero utilisation is unknown"
+            {"rate": 10, "cpu": 0.0}, "speed 20/s, the fleet's median: no data yet", id="zero utilisation is unknown"
         ),
     ],
 )
@@ -73,7 +71,7 @@ def test_instance_with_twice_the_unloaded_latency_has_half_the_capacity(rate, cp
 
 def test_a_slow_instance_whose_requests_all_fail_has_no_capacity():
     fleet = [instance("a", rate=0.1), instance("b", rate=0.1, latency=0.2, errors=1.0)]
-    assert why(fleet)["b"].startswith("capacity 0/s")
+    assert why(fleet)["b"].startswith("speed 0/s")
 
 
 def test_instances_without_data_get_equal_weights():
@@ -84,8 +82,8 @@ def test_instances_without_data_get_equal_weights():
 def test_slot_occupancy_substitutes_for_missing_utilisation():
     fleet = [instance(n, cpu=None, extra={Signal.IN_FLIGHT: f}) for n, f in (("a", 2.0), ("b", 4.0))]
     assert why(fleet, policy=policy(routing={}, concurrency={"perInstance": 8})) == {
-        "a": "capacity 40/s",
-        "b": "capacity 20/s",
+        "a": "speed 40/s",
+        "b": "speed 20/s",
     }
 
 
@@ -97,12 +95,12 @@ def test_littles_law_estimates_capacity_without_utilisation_or_slots():
 
 def test_a_capacity_from_latency_alone_is_not_presented_as_a_limit():
     fleet = [instance(n, cpu=None, extra={Signal.IN_FLIGHT: 2.0}) for n in "ab"]
-    assert why(fleet)["a"] == "capacity 5/s; per request in flight, not a limit: no utilisation is known"
+    assert why(fleet)["a"] == "speed 5/s; per request in flight, not a limit: no utilisation is known"
 
 
 def test_littles_law_estimates_are_not_mixed_with_measured_capacities():
     mixed = [instance("a", cpu=None, extra={Signal.IN_FLIGHT: 2.0}), instance("b")]
-    assert why(mixed)["a"] == "capacity 20/s, the fleet's median: no data yet"
+    assert why(mixed)["a"] == "speed 20/s, the fleet's median: no data yet"
 
 
 @pytest.mark.parametrize(
@@ -154,7 +152,7 @@ def test_demand_floor_of_a_new_fleet_waits_for_utilisation():
 
 def test_capacity_is_carried_through_a_gap():
     memory = remember(instances={"a": InstanceState(uid="uid-a", capacity=40.0)})
-    assert why([instance("a", rate=Absent("gone")), instance("b")], memory)["a"].startswith("capacity 40/s")
+    assert why([instance("a", rate=Absent("gone")), instance("b")], memory)["a"].startswith("speed 40/s")
 
 
 def test_recreated_pod_with_the_same_name_does_not_inherit_capacity():
@@ -179,7 +177,7 @@ def test_new_instance_gets_the_median_capacity_until_its_rate_windows_fill():
     fleet = [instance("a", rate=0.5, cpu=0.4, ready_at=950.0), *(instance(n, ready_at=0.0) for n in "bc")]
     _, after = decide(ROUTED, snapshot(fleet), NOTHING)
     assert after.instances["a"].capacity is None
-    assert why(fleet)["a"].startswith("capacity 20/s")
+    assert why(fleet)["a"].startswith("speed 20/s")
 
 
 def test_partial_prometheus_response_does_not_update_capacity():
