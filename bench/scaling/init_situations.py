@@ -32,7 +32,7 @@ from bench.scaling.profiles import (
 from bench.scaling.scene import HOUR, Load, Mix, Result, Scene, ramp, tick_times
 from bench.scaling.service import SYNC_SECONDS
 from lab.sim.profile import ServerProfile
-from trimtab_common.policy.schema import Scaling
+from trimtab_common.policy.scaling_section import Scaling
 
 
 class Check(NamedTuple):

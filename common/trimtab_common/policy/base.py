@@ -23,6 +23,8 @@ class Section(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
 
+WithDefaults = BeforeValidator(lambda value: {} if value is None else value)
+"""Treats a blank section (`routing:`) as present with its defaults, like `routing: {}`."""
 LabelName = Annotated[str, Field(pattern=LABEL_NAME)]
 
 

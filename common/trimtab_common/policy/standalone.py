@@ -6,9 +6,9 @@ from typing import Annotated
 
 from pydantic import BeforeValidator, Field
 
-from trimtab_common.policy.base import Instances
+from trimtab_common.policy.base import Instances, WithDefaults
 from trimtab_common.policy.cross_validation import PolicySource
-from trimtab_common.policy.schema import LoadPolicy, Routing, Spec, WithDefaults
+from trimtab_common.policy.schema import LoadPolicy, Routing, Spec
 from trimtab_common.signals import Signal
 
 

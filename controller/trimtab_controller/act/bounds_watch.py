@@ -15,7 +15,8 @@ from trimtab_common.deadline import Deadline
 from trimtab_common.errors import DependencyError, Rejected
 from trimtab_common.kubernetes.client import SYSTEM, KubeApi
 from trimtab_common.kubernetes.watch import WatchEvent
-from trimtab_common.policy.schema import LoadPolicy, Scaling
+from trimtab_common.policy.scaling_section import Scaling
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.scaler_kinds import BOUNDS, ScalerKind
 from trimtab_controller.act.events import RESTORED, EventRecorder
 from trimtab_controller.act.hpa import HpaWriter, Written

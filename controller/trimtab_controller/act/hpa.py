@@ -10,7 +10,7 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import Conflict, NotFound, Rejected
 from trimtab_common.kubernetes.client import FIELD_MANAGER, FieldConflict, KubeApi, resource_path
-from trimtab_common.policy.schema import Scaling
+from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.scaler_kinds import HPA, ScalerKind
 from trimtab_controller.act.conflict_backoff import ConflictBackoff
 from trimtab_controller.model.fence import Fence

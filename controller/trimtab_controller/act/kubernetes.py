@@ -9,7 +9,8 @@ from functools import partial
 from trimtab._clock import Clock
 from trimtab_common.deadline import Deadline
 from trimtab_common.kubernetes.client import KubeApi
-from trimtab_common.policy.schema import LoadPolicy, Scaling
+from trimtab_common.policy.scaling_section import Scaling
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.scaler_kinds import ScalerKind
 from trimtab_controller.act.events import ADOPTED, HELD, RELEASED, RESCALED, RESTORED, EventRecorder
 from trimtab_controller.act.hpa import HpaWriter, Written

@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import ceil, isnan
 
-from trimtab_common.policy.schema import LoadPolicy, Scaling
+from trimtab_common.policy.scaling_section import Scaling
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.decide.replicas.effective_spec import resolve_scaling
 from trimtab_controller.decide.replicas.warmup import DEFAULT_WARM_UP_SECONDS
 from trimtab_controller.model.metric_history import Column, MetricHistory

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from trimtab_common.policy.schema import LoadPolicy, Scaling
+from trimtab_common.policy.scaling_section import Scaling
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.schedule import schedule_floor

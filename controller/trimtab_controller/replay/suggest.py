@@ -8,7 +8,7 @@ from math import ceil, isnan
 from typing import Any
 
 from trimtab_common.policy.scaling import ReplicaRange
-from trimtab_common.policy.schema import Scaling, Schedule
+from trimtab_common.policy.scaling_section import Scaling, Schedule
 from trimtab_controller.replay.backtest import BacktestResult, effective_scaling, stated_scaling
 from trimtab_controller.replay.capacity_fit import Capacity
 from trimtab_controller.replay.policy_scaler import PolicyScaler

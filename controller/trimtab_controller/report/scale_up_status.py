@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Literal, TypedDict
 
-from trimtab_common.policy.schema import Mode, Scaling, Spec
+from trimtab_common.policy.scaling_section import Scaling
+from trimtab_common.policy.schema import Mode, Spec
 from trimtab_controller.decide.replicas.guards import MAX, MIN
 from trimtab_controller.decide.replicas.scale_to_zero import REPLICAS
 from trimtab_controller.model.plan import Actuator, Change, Hold

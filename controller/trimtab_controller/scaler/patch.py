@@ -6,7 +6,7 @@ import json
 from dataclasses import replace
 from typing import Any
 
-from trimtab_common.policy.schema import Scaling
+from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.scaler_kinds import FIELDS, HPA
 from trimtab_controller.model.plan import HpaWrite
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget

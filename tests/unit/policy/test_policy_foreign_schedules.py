@@ -4,7 +4,7 @@ import pytest
 from pydantic import ValidationError
 
 from trimtab_common.policy.error_messages import describe_error
-from trimtab_common.policy.schema import Scaling
+from trimtab_common.policy.scaling_section import Scaling
 
 
 def said(**schedule):

@@ -7,7 +7,7 @@ import yaml
 
 from trimtab_common.policy.files import PolicyFile
 from trimtab_common.policy.load import load_files, load_paths
-from trimtab_common.policy.schema import Bound
+from trimtab_common.policy.scaling_section import Bound
 
 EARLIER = Path(__file__).parent / "earlier"
 """What each release had in `policies/` and in its examples."""

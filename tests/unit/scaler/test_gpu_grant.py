@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from test_ownership import entry, ours
 
-from trimtab_common.policy.schema import Scaling
+from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.model.plan import HpaWrite
 from trimtab_controller.scaler import give_back, patch
 from trimtab_controller.scaler.ownership import restricted_to

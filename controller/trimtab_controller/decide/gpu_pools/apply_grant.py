@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from trimtab_common.policy.schema import Bound, Mode
+from trimtab_common.policy.scaling_section import Bound
+from trimtab_common.policy.schema import Mode
 from trimtab_common.scaler_kinds import HPA
 from trimtab_controller.decide.gpu_pools.member import Decision, Member
 from trimtab_controller.decide.replicas.guards import MAX, MIN

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
-from trimtab_common.policy.schema import Scaling
+from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.replicas import admission_load, hit_rate, warmup
 from trimtab_controller.decide.replicas.bounds import (
     ScalingSignals,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from trimtab_common.policy.schema import Bound, Scaling
+from trimtab_common.policy.scaling_section import Bound, Scaling
 from trimtab_controller.decide.proposal import Move
 from trimtab_controller.decide.replicas.floor import Floor
 from trimtab_controller.decide.replicas.guards import MAX, MIN

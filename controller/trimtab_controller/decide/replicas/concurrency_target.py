@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from math import ceil, fsum
 
-from trimtab_common.policy.schema import Scaling
+from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.proposal import Move, TargetMove
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code

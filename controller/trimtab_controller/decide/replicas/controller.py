@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from trimtab_common.policy.schema import Scaling
+from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.replicas import admission_load, hpa_plan, preconditions, warmup
 from trimtab_controller.decide.replicas.assessment import assess_by_capacity, assess_by_slots
 from trimtab_controller.decide.replicas.concurrency_target import current_requests_target, propose_requests_target

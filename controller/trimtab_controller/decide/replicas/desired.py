@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from trimtab_common.policy.schema import Scaling
+from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.scaler_kinds import HPA
 from trimtab_controller.decide.replicas.demand import DemandEstimate
 from trimtab_controller.decide.replicas.floor import Floor

@@ -9,7 +9,8 @@ from __future__ import annotations
 from typing import Any
 
 from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT, CpuTarget, ReplicaRange, Steps
-from trimtab_common.policy.schema import Demand, Scaling, Spec
+from trimtab_common.policy.scaling_section import Demand, Scaling
+from trimtab_common.policy.schema import Spec
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaView

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from trimtab_common.policy.schema import Bound, Scaling
+from trimtab_common.policy.scaling_section import Bound, Scaling
 from trimtab_controller.decide.proposal import Move
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ReplicasState

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from trimtab_common.policy.schema import Scaling
+from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.proposal import Move, TargetMove, with_moves
 from trimtab_controller.decide.replicas import preconditions, protection
 from trimtab_controller.decide.replicas.bounds import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from trimtab_common.policy.schema import Scaling
+from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.outliers import failing_error_ratio
 from trimtab_controller.decide.replicas import preconditions, protection, warmup
 from trimtab_controller.decide.replicas.arrival_rate import count_arrivals, record_work

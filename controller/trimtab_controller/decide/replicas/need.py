@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from trimtab_common.policy.schema import Scaling
+from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.replicas import preconditions
 from trimtab_controller.decide.replicas.bounds import ScalingSignals
 from trimtab_controller.decide.replicas.demand import DemandEstimate

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from trimtab_common.policy.schema import Scaling
+from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.scaler_kinds import HPA
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.slots.scope import reports_own_rate

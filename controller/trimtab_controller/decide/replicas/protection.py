@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from trimtab_common.policy.schema import Scaling
+from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.proposal import Move
 from trimtab_controller.decide.replicas.bounds import ScalingSignals
 from trimtab_controller.decide.replicas.guards import MAX, MIN, GuardContext

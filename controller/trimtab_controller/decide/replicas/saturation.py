@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import ceil, fsum
 
-from trimtab_common.policy.schema import Scaling
+from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.replicas.admission_load import overload_reason
 from trimtab_controller.decide.replicas.arrival_rate import arrival_rps
 from trimtab_controller.decide.replicas.effective_spec import why_minimum_is_not_managed

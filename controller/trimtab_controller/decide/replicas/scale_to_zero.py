@@ -12,7 +12,8 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from math import fsum
 
-from trimtab_common.policy.schema import Mode, Scaling
+from trimtab_common.policy.scaling_section import Scaling
+from trimtab_common.policy.schema import Mode
 from trimtab_common.scaler_kinds import HPA
 from trimtab_controller.decide.replicas import due_jobs, preconditions, schedule
 from trimtab_controller.decide.replicas.effective_spec import effective_scaling

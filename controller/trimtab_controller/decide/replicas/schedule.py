@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from math import ceil
 
 from trimtab_common.policy.scaling import Steps
-from trimtab_common.policy.schema import Scaling, Schedule
+from trimtab_common.policy.scaling_section import Scaling, Schedule
 from trimtab_controller.decide.replicas.floor import Floor, highest_floor
 from trimtab_controller.model.reason import Code
 

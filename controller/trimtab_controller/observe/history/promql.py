@@ -10,7 +10,8 @@ from trimtab_common.policy.instance_labels import is_keyed_by_pod
 from trimtab_common.policy.presets import Preset
 from trimtab_common.policy.roles import Role
 from trimtab_common.policy.scaling import ScaleTarget
-from trimtab_common.policy.schema import LoadPolicy, Scaling
+from trimtab_common.policy.scaling_section import Scaling
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.policy.scrape_defaults import SCRAPES_PER_WINDOW
 from trimtab_common.scaler_kinds import HPA
 from trimtab_common.signals import Signal

@@ -14,7 +14,8 @@ from trimtab_common.kubernetes.client import KubeApi, resource_path
 from trimtab_common.kubernetes.pods import Pod
 from trimtab_common.policy.gpu_pool import GpuPool, PoolMember
 from trimtab_common.policy.instance_labels import template_labels
-from trimtab_common.policy.schema import LoadPolicy, Scaling
+from trimtab_common.policy.scaling_section import Scaling
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.scaler_kinds import HPA, KINDS
 from trimtab_controller.model.gpu_pool import GpuQuota, GpuUsage
 from trimtab_controller.model.problem import Problem
