@@ -15,6 +15,8 @@ from trimtab_gateway.pool.progress import Progress
 
 STALL_MEMORY_SECONDS = 2.0
 """How long a report of an overdue first token applies. Admission repeats it every second while it holds."""
+TRIAL_SECONDS = 10.0
+"""The time from a failure until a job may try the server again. Less finds a recovery sooner, and wastes attempts."""
 NOT_PROBED = "not probed yet"
 
 

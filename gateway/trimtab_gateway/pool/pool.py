@@ -25,7 +25,7 @@ from trimtab_gateway.lag import Lag
 from trimtab_gateway.pool.address import NO_UPSTREAM, AddressBook
 from trimtab_gateway.pool.advice import advise
 from trimtab_gateway.pool.dns import Resolver
-from trimtab_gateway.pool.health import NOT_PROBED, STALL_MEMORY_SECONDS, Health, HealthState
+from trimtab_gateway.pool.health import NOT_PROBED, STALL_MEMORY_SECONDS, TRIAL_SECONDS, Health, HealthState
 from trimtab_gateway.pool.membership import Member, MembershipSource
 from trimtab_gateway.pool.models import ModelCatalog
 from trimtab_gateway.pool.progress import MIN_OVERDUE_SECONDS, Progress
@@ -154,6 +154,19 @@ class Engine:
     def is_failing(self) -> bool:
         """Whether its requests fail. It then looks empty, but is no alternative to a full engine."""
         return self.health.state is HealthState.FAILING
+
+    def is_worth_trying(self, request: Request, now: float) -> bool:
+        """Return whether a request should go here instead of waiting for a full engine.
+
+        For a caller, a wait is better than an error. A job is retried, so it can test whether a server has recovered.
+        """
+        if not self.is_failing:
+            return True
+        stats = self.server.stats
+        if request.traffic.has_caller or now < stats.last_failure_at + TRIAL_SECONDS:
+            return False
+        is_idle = not (stats.in_flight or self.state.capacity.claims.pending)
+        return is_idle or stats.last_success_at > stats.last_failure_at
 
     @property
     def has_claimed_trial(self) -> bool:
