@@ -17,7 +17,6 @@ from typing import Any
 from uuid import uuid4
 
 from trimtab._clock import Clock
-from trimtab._redis_topology import describe_error
 from trimtab._subscription import PROBE_AFTER_SECONDS, AsyncSubscription
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Keys
@@ -25,6 +24,7 @@ from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.admission.ledger import SLOTS
 from trimtab_gateway.admission.shared_models import list_uses, record_uses, shares_models
 from trimtab_gateway.admission.waiter import Waiter
+from trimtab_gateway.redis_errors import explain_error
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
 
 SCRIPT = files("trimtab_gateway.admission").joinpath("permits.lua").read_text(encoding="utf-8")
@@ -216,11 +216,10 @@ class PermitExchange:
         """Switch to local decisions, and say so once."""
         self._queue.ledger.record_other_gateways({})
         self._queue.jobs.running_elsewhere = 0
-        cause = f"no reply within {self.call_seconds:g} s" if isinstance(error, TimeoutError) else describe_error(error)
+        cause = f"no reply within {self.call_seconds:g} s" if isinstance(error, TimeoutError) else explain_error(error)
         if not self.error:
             log.warning(
-                "%s: admission control cannot use Redis, so this gateway keeps to its own share of the limit: %s; "
-                "if Redis has an ACL, see the user `gateway` in manifests/redis/users.acl",
+                "%s: admission control cannot use Redis, so this gateway keeps to its own share of the limit: %s",
                 self._keys.policy,
                 cause,
             )
@@ -251,10 +250,9 @@ class PermitExchange:
             except Exception as error:  # noqa: BLE001 - the periodic rounds still find free permits
                 if not has_warned:
                     log.warning(
-                        "cannot subscribe to %s, so waiting requests poll for permits until that succeeds: %s; "
-                        "if Redis has an ACL, see the user `gateway` in manifests/redis/users.acl",
+                        "cannot subscribe to %s, so waiting requests poll for permits until that succeeds: %s",
                         self._keys.admission_changed,
-                        describe_error(error),
+                        explain_error(error),
                     )
                 has_warned = True
             await asyncio.sleep(0 if is_cancelled() else RENEW_SECONDS)

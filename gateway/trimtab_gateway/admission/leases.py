@@ -16,11 +16,11 @@ from itertools import count
 from typing import Any
 from urllib.parse import unquote_to_bytes
 
-from trimtab._redis_topology import describe_error
 from trimtab.contract import Keys
 from trimtab_gateway.admission.exchange import PermitExchange
 from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.grpc.call import OutOfMemory
+from trimtab_gateway.redis_errors import explain_error
 from trimtab_gateway.request.answer import NO_ROOM_FOR_BODY, Answered
 from trimtab_gateway.request.headers import LEASE_HEADER, Request
 
@@ -86,10 +86,9 @@ class Leases:
         except Exception as error:  # noqa: BLE001 - the request goes on whatever the client raises
             if not self._has_warned:
                 log.warning(
-                    "%s: cannot verify a worker's lease, so its request takes a second slot: %s; "
-                    "if Redis has an ACL, see the user `gateway` in manifests/redis/users.acl",
+                    "%s: cannot verify a worker's lease, so its request takes a second slot: %s",
                     self._keys.policy,
-                    describe_error(error) or "no reply",
+                    explain_error(error) or "no reply",
                 )
             self._has_warned = True
             return False

@@ -10,10 +10,10 @@ from math import inf
 from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab._redis_topology import describe_error
 from trimtab.contract import Keys
 from trimtab_gateway.pool.models import parse_cards
 from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.redis_errors import explain_error
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
 
 CALL_SECONDS = 2.0
@@ -60,7 +60,7 @@ class ModelStore:
                 async with asyncio.timeout(CALL_SECONDS):
                     await (self._load() if is_loading else self._store())
             except Exception as error:  # noqa: BLE001 - the gateway goes on without Redis
-                self.error = describe_error(error) or f"no reply within {CALL_SECONDS:g} s"
+                self.error = explain_error(error) or f"no reply within {CALL_SECONDS:g} s"
             else:
                 self.error = ""
             self.has_loaded = True

@@ -9,10 +9,10 @@ from math import inf
 from typing import Any
 
 from trimtab._clock import Clock
-from trimtab._redis_topology import describe_error
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Keys
 from trimtab_common.traffic_report import GATEWAY_PREFIX, KEY_TTL_SECONDS, SILENT_SECONDS
+from trimtab_gateway.redis_errors import explain_error
 from trimtab_gateway.reporting.meter import WINDOW_SECONDS, TrafficMeter
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
 
@@ -96,7 +96,7 @@ class TrafficReporter:
             async with asyncio.timeout(self._timeout_seconds):
                 self._task_observers = max(await script(keys=[Keys(self._state.policy).traffic], args=arguments), 1)
         except Exception as error:  # noqa: BLE001 - routing goes on whatever the client raises
-            self.error = describe_error(error) or "no reply"
+            self.error = explain_error(error) or "no reply"
             if counts:
                 self.record_gap(LOST_COUNTS)
             return min(seconds, RETRY_SECONDS)

@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab._redis_topology import describe_error
 from trimtab.contract import policy_index_key
+from trimtab_gateway.redis_errors import explain_error
 from trimtab_gateway.tasks import is_cancelled
 
 POLL_SECONDS = 2.0
@@ -57,7 +57,7 @@ class PolicyIndex:
                 async with asyncio.timeout(POLL_SECONDS):
                     rows = await self._redis.zrevrange(key, 0, MAX_POLICIES - 1, withscores=True)
             except Exception as error:  # noqa: BLE001 - the gateway goes on without Redis
-                self._report(f"cannot read {key}: {describe_error(error) or 'no reply'}")
+                self._report(f"cannot read {key}: {explain_error(error) or 'no reply'}")
                 self.has_failed = True
             else:
                 self.update(dict(rows))

@@ -281,14 +281,10 @@ class Service:
         if self._model_store.error:
             problems.append(f"cannot keep the model names in Redis: {self._model_store.error}")
         if self.reporter.error:
-            problems.append(
-                f"cannot report the requests to the controller: {self.reporter.error}; "
-                "if Redis has an ACL, see the user `gateway` in manifests/redis/users.acl"
-            )
+            problems.append(f"cannot report the requests to the controller: {self.reporter.error}")
         if self.bindings.error:
             problems.append(
-                f"cannot share sessions and ids through Redis, so other gateways lack them: {self.bindings.error}; "
-                "if Redis has an ACL, see the user `gateway` in manifests/redis/users.acl"
+                f"cannot share sessions and ids through Redis, so other gateways lack them: {self.bindings.error}"
             )
         return problems
 

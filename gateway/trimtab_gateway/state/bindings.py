@@ -16,9 +16,9 @@ from math import inf
 from typing import Any, NamedTuple
 
 from trimtab._clock import Clock
-from trimtab._redis_topology import describe_error
 from trimtab.contract import Keys
 from trimtab_gateway.lag import timeout_without_lag
+from trimtab_gateway.redis_errors import explain_error
 
 SCRIPT = files("trimtab_gateway.state").joinpath("bindings.lua").read_text(encoding="utf-8")
 MAX_NAMES = 100_000
@@ -135,7 +135,7 @@ class Bindings:
             async with timeout_without_lag(self._timeout_seconds):
                 values = await self._script([table, f"{table}:old"], [MAX_NAMES // 2, 1000 * TTL_SECONDS, *fields])
         except Exception as error:  # noqa: BLE001 - the gateway goes on without Redis
-            self.error = describe_error(error) or f"no reply within {self._timeout_seconds:g} s"
+            self.error = explain_error(error) or f"no reply within {self._timeout_seconds:g} s"
             self._retry_at = self._clock.monotonic() + RETRY_SECONDS
             return {}
         self.error = ""

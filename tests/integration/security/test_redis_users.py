@@ -26,6 +26,7 @@ from trimtab.balancer.base import selector_of
 from trimtab.contract import Admission, Endpoint, Keys, parse_ranking, ranking_document
 from trimtab_common.settings import Settings
 from trimtab_controller.app import build
+from trimtab_gateway.redis_errors import explain_error
 
 pytestmark = pytest.mark.integration
 
@@ -346,3 +347,17 @@ def test_a_gateway_that_may_not_subscribe_warns_and_still_serves_waiting_request
             eventually(lambda: f"cannot subscribe to {KEYS.admission_changed}" in gateway.picker.log.read_text())
             fleet.gate.set()
             assert all(reply.result().ok for reply in replies)
+
+
+@pytest.mark.parametrize(
+    ("command", "is_denied"),
+    [
+        pytest.param(("GET", "foreign"), True, id="a denied key"),
+        pytest.param(("EVAL", "return redis.call('GET', 'foreign')", 0), True, id="a denied key in a script"),
+        pytest.param(("EVAL", "return redis.error_reply('OOM command not allowed')", 0), False, id="full"),
+    ],
+)
+def test_the_gateway_points_to_its_acl_only_when_that_is_the_cause(redis, command, is_denied):
+    with Redis.from_url(url(redis, "gateway")) as client, pytest.raises(ResponseError) as raised:
+        client.execute_command(*command)
+    assert ("users.acl" in explain_error(raised.value)) is is_denied
