@@ -6,12 +6,14 @@
         assert old.wait(name) == "did a payload"
 
 `releases/COMMIT.zip` is `git archive COMMIT trimtab`. The release "today" is this checkout's.
+The last release also has `COMMIT.tar.xz`, which adds `common controller gateway manifests/components/gateway`.
 """
 
 import json
 import os
 import subprocess
 import sys
+import tarfile
 import threading
 from concurrent.futures import Future
 from pathlib import Path
@@ -19,8 +21,8 @@ from pathlib import Path
 from support.eventually import PATIENCE_SECONDS
 
 FOLDER = Path(__file__).parent / "releases"
-EARLIER = ("c0f410a", "95a846f", "864f028", "8760708", "2843da6", "0ed1141a", "7c6d0f69")
-SAME_FORMAT = ("864f028", "8760708", "2843da6", "0ed1141a", "7c6d0f69")
+EARLIER = ("c0f410a", "95a846f", "864f028", "8760708", "2843da6", "0ed1141a", "7c6d0f69", "50e483d6")
+SAME_FORMAT = ("864f028", "8760708", "2843da6", "0ed1141a", "7c6d0f69", "50e483d6")
 """The earlier releases that store requests as today's does, and know cancelled requests."""
 TODAY = "today"
 
@@ -30,6 +32,13 @@ def environment(release: str) -> dict[str, str]:
     path = "" if release == TODAY else str(FOLDER / f"{release}.zip")
     python_path = os.pathsep.join(part for part in (path, os.environ.get("PYTHONPATH", "")) if part)
     return {**os.environ, "PYTHONPATH": python_path}
+
+
+def unpack_last_release(folder: Path) -> Path:
+    """Unpack the source of the last release's controller and gateway, and return its root."""
+    with tarfile.open(FOLDER / f"{EARLIER[-1]}.tar.xz") as archive:
+        archive.extractall(folder, filter="data")
+    return folder
 
 
 class Raised(Exception):

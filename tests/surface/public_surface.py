@@ -1,4 +1,4 @@
-"""Lists Trimtab's public surface: names, arguments, flags, policy fields, Redis keys, metrics, manifests, chart values.
+"""Lists Trimtab's public surface: names, flags, fields, Redis keys, metrics, routes, manifests and chart values.
 
     .venv/bin/python tests/surface/public_surface.py
 
@@ -155,6 +155,14 @@ def policies() -> Entries:
     yield from below("GpuPool", shared.get("GpuPool", {}), shared)
 
 
+def profiles() -> Entries:
+    """List each field of a server's profile, and the shipped profiles, which users extend by name."""
+    schema = import_module("trimtab_gateway.profiles.schema").ServerProfile.model_json_schema()
+    yield from below("ServerProfile", schema, schema["$defs"])
+    shipped = ROOT.glob("gateway/trimtab_gateway/profiles/shipped/*.yaml")
+    yield from ((f"profile {file.stem}", "profile") for file in shipped)
+
+
 def below(path: str, node: Mapping[str, Any], shared: Mapping[str, Any]) -> Entries:
     """The fields and choices under one part of the schema."""
     if "$ref" in node:
@@ -238,6 +246,34 @@ def reported() -> Entries:
         yield f"reason {code.name}", f"values {', '.join(numbers) or 'none'}"
 
 
+def gateway_telemetry() -> Entries:
+    """List the gateway's metrics with their labels, and the fields of its access log."""
+    page = import_module("hack.reference.metrics").metrics_page().replace("`", "")
+    yield from re.findall(r"^\| (trimtab_gateway_\w+) \| (.+?) \|", page, re.MULTILINE)
+    for name in import_module("trimtab_gateway.envoy_config.request_log").FIELDS:
+        yield f"access log {name}", "field"
+
+
+def gateway_routes() -> Entries:
+    """List the routes that the gateway answers itself, and the prefix that names a service."""
+    for api in (
+        import_module("trimtab_gateway.jobs.api").JobApi,
+        import_module("trimtab_gateway.jobs.batches.api").BatchApi,
+    ):
+        for route in api.routes(mock.Mock()):
+            path = re.sub(r"{(\w+):.*}", r"{\1}", route.path.removesuffix("{slash:/?}"))
+            yield f"gateway {route.method} {path}", "route"
+    dashboard = import_module("trimtab_gateway.dashboard.http")
+    with (
+        mock.patch.object(dashboard, "bind_sockets", return_value=[None]),
+        mock.patch.object(dashboard.Server, "__init__", return_value=None),
+    ):
+        documents = dashboard.HttpServer("", 0, mock.Mock(), dict)._documents
+    yield from ((f"gateway GET {dashboard.PREFIX}{name}", "route") for name in ("", *documents))
+    for path, kind in literals(r"/metrics|/services/|/v1/models", "trimtab_gateway", "route"):
+        yield f"gateway {path}", kind
+
+
 def literals(pattern: str, package: str, kind: str, within: str = "**/*.py") -> Entries:
     """Whole texts of this form in a package's source."""
     for path in sorted(Path(import_module(package).__file__ or "").parent.glob(within)):
@@ -278,7 +314,7 @@ def files() -> Entries:
 
 def surface() -> dict[str, str]:
     """All of it, by name."""
-    parts = (library, commands, settings, policies, redis, reported, files)
+    parts = (library, commands, settings, policies, profiles, redis, reported, gateway_telemetry, gateway_routes, files)
     return dict(sorted(entry for part in parts for entry in part()))
 
 

@@ -1,4 +1,4 @@
-"""A controller continues from what the releases 2843da6, 0ed1141a and 7c6d0f69 stored for an LLM service.
+"""A controller continues from what the releases since 2843da6 stored for an LLM service.
 
 The files in each release's folder were written by that release and must never be regenerated.
 
@@ -6,7 +6,7 @@ The files in each release's folder were written by that release and must never b
 - `envoy.yaml`: the configuration that users may have copied. `test_gateway_upgrade.py` runs the picker behind it.
 - `permits.lua`: the gateways' admission script. `test_admission_script.py` runs it beside today's.
 - `state.json`: the controller's state after two hours on the scaling benchmark's `cache` servers. It ends at
-  24 requests/s, with a measured capacity.
+  24 requests/s, with a measured capacity. That of 50e483d6 belongs to `test_stored_slots.py`.
 """
 
 import json
@@ -41,7 +41,7 @@ class Release:
     commit: str
     ranking_seq: int
     ports: tuple[int, int]
-    replicas: int
+    replicas: int | None = None
 
     @property
     def folder(self) -> Path:
@@ -55,6 +55,7 @@ RELEASES = (
     Release("2843da6", ranking_seq=24, ports=(15759, 15760), replicas=9),
     Release("0ed1141a", ranking_seq=80, ports=(15968, 15969), replicas=8),
     Release("7c6d0f69", ranking_seq=54, ports=(18525, 18526), replicas=8),
+    Release("50e483d6", ranking_seq=3, ports=(19207, 19208)),
 )
 
 
@@ -164,6 +165,7 @@ def test_a_measured_capacity_and_every_other_field_of_a_stored_state_are_kept(co
     assert stored_data.changed_paths(text) == removed
 
 
+@pytest.mark.parametrize("release", [each for each in RELEASES if each.replicas], ids=lambda release: release.commit)
 def test_a_steady_fleet_neither_drops_nor_spikes_in_the_ten_minutes_after_an_upgrade(release):
     controller = UpgradedController(release)
     upgraded_at = controller.stored["at"]

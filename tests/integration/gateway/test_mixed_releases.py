@@ -1,0 +1,135 @@
+"""A controller of the last release, or of this one, steers a gateway of each, as in the middle of an upgrade."""
+
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+import yaml
+from integration.gateway.model_fleet import NAMESPACE, Fleet, Handler, be_patient, post
+from support.eventually import PATIENCE_SECONDS, eventually
+from support.releases import unpack_last_release
+
+from lab.gateway import ROOT, Gateway, environment_for
+from lab.ports import free_port
+from lab.process import Process
+from lab.prometheus import PrometheusServer, Target
+from trimtab.contract import Keys
+
+POLICIES = {
+    "plain": {},
+    "slots": {"concurrency": {"perInstance": 1}},
+    "admitted": {"concurrency": {"perInstance": 1}, "admission": {"maxWait": "60s"}},
+}
+SERVERS = ("a", "b")
+BURST = 6
+
+
+class ScrapedHandler(Handler):
+    def do_GET(self):  # noqa: N802 - named by http.server
+        if self.path != "/metrics":
+            super().do_GET()
+            return
+        self.send_response(200)
+        self.send_header("Content-Type", "text/plain")
+        self.send_header("Content-Length", "0")
+        self.end_headers()
+
+
+@pytest.fixture(scope="module")
+def sources(tmp_path_factory):
+    return {"old": unpack_last_release(tmp_path_factory.mktemp("release")), "new": ROOT}
+
+
+@pytest.fixture(scope="module", params=["old", "new"], ids="{} controller".format)
+def controller_release(request):
+    return request.param
+
+
+def write_policies(folder):
+    folder.mkdir()
+    for name, sections in POLICIES.items():
+        instances = {"selector": {"service": name}, "key": "instance", "endpoint": "http://{instance}"}
+        spec = {"mode": "enforce", "interval": "1s", "instances": instances, "routing": {}, **sections}
+        spec["signals"] = {"preset": "fastapi"}
+        metadata = {"name": name, "namespace": NAMESPACE}
+        policy = {"apiVersion": "trimtab/v1", "kind": "LoadPolicy", "metadata": metadata, "spec": spec}
+        (folder / f"{name}.yaml").write_text(yaml.safe_dump(policy))
+
+
+@pytest.fixture(scope="module")
+def fleet(sources, controller_release, tmp_path_factory):
+    """Two servers for each policy, which a running controller finds in Prometheus."""
+    folder = tmp_path_factory.mktemp("mixed")
+    write_policies(folder / "policies")
+    with Fleet(folder) as fleet:
+        targets = [
+            Target(fleet.server(name, handler=ScrapedHandler).url.removeprefix("http://"), {"service": service})
+            for service in POLICIES
+            for name in SERVERS
+        ]
+        prometheus = fleet.enter_context(PrometheusServer.start(folder / "prometheus", targets=targets))
+        command = [sys.executable, "-m", "controller", "run", f"--policies={folder / 'policies'}", "--kubernetes=off"]
+        command += [f"--prometheus-url={prometheus.url}", f"--redis-url={fleet.redis_server.url}"]
+        command += [f"--listen=127.0.0.1:{free_port()}"]
+        environment = environment_for(sources[controller_release])
+
+        def has_ranked_all():
+            return all(fleet.redis.zcard(Keys(f"{NAMESPACE}/{name}").weights) == len(SERVERS) for name in POLICIES)
+
+        with Process.start("controller", command, log=folder / "run.log", env=environment) as controller:
+            controller.wait_ready(has_ranked_all, PATIENCE_SECONDS)
+            yield fleet
+
+
+@pytest.fixture(scope="module")
+def gateways(fleet, sources):
+    gateways = {}
+    for release, source in sources.items():
+        port = free_port()
+        flags = [f"--redis-timeout-seconds={PATIENCE_SECONDS}", f"--metrics-listen=127.0.0.1:{port}"]
+        arguments = (fleet.folder / release, f"--namespace={NAMESPACE}", fleet.redis_server.url)
+        gateways[release] = fleet.enter_context(Gateway(*arguments, change=be_patient, flags=flags, source=source))
+        fleet.metrics_ports[gateways[release]] = port
+    eventually(lambda: all(predict(gateway, name).ok for gateway in gateways.values() for name in POLICIES))
+    return gateways
+
+
+def predict(gateway, service):
+    return post(gateway, f"/services/{service}/predict")
+
+
+@contextmanager
+def burst(fleet, service, *gateways):
+    """Keep requests open for the length of the block, and then require that all succeed."""
+    fleet.gate.clear()
+    fleet.most_running = 0
+    with ThreadPoolExecutor(BURST) as pool:
+        replies = [pool.submit(predict, gateways[number % len(gateways)], service) for number in range(BURST)]
+        try:
+            yield
+        finally:
+            fleet.gate.set()
+    assert [reply.result().status_code for reply in replies] == [200] * BURST
+    assert {reply.result().json()["server"] for reply in replies} == set(SERVERS)
+
+
+def test_both_gateways_balance_a_service_without_limits_and_add_to_its_traffic(fleet, gateways):
+    with burst(fleet, "plain", *gateways.values()):
+        eventually(lambda: fleet.running == BURST)
+    traffic = Keys(f"{NAMESPACE}/plain").traffic
+    eventually(lambda: int(fleet.redis.hget(traffic, "completions") or 0) >= BURST + len(gateways))
+
+
+def test_both_gateways_share_the_slots_of_a_policy_with_admission(fleet, gateways):
+    with burst(fleet, "admitted", *gateways.values()):
+        eventually(lambda: fleet.running == len(SERVERS))
+        fleet.await_waiting(BURST - len(SERVERS), *gateways.values())
+    assert fleet.most_running == len(SERVERS)
+
+
+@pytest.mark.parametrize("gateway_release", ["old", "new"], ids="{} gateway".format)
+def test_stated_slots_without_admission_refuse_nothing(fleet, gateways, gateway_release):
+    gateway = gateways[gateway_release]
+    with burst(fleet, "slots", gateway):
+        eventually(lambda: fleet.running + fleet.metric(gateway, "waiting_requests") == BURST)
