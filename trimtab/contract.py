@@ -446,12 +446,15 @@ class GatewaySettings:
     jobs: Admission | None = None
     timeout_seconds: float | None = None
     response_seconds: float | None = None
+    slots: int | None = None
+    sticky: str | None = None
 
     def as_document(self) -> dict[str, Any]:
         """Return the fields of a ranking document. Those that are off or unset are left out."""
         return {name: value for name, value in asdict(self).items() if value is not None and value is not False}
 
 
+_MAX_SLOTS = 10_000
 _SETTING_NAMES = tuple(field.name for field in fields(GatewaySettings))
 
 
@@ -500,6 +503,10 @@ class Ranking:
     """How long a server may take to begin its response; None for the gateway's default."""
     response_seconds: float | None = None
     """The SLO by which gateways count late requests if `admission` is None."""
+    slots: int | None = None
+    """The most predictions that gateways send to one server, even if `admission` is None; None if none are stated."""
+    sticky: str | None = None
+    """How gateways keep each client on one server: by `cookie` or by `address`; None if they do not."""
 
     @property
     def gateway_settings(self) -> GatewaySettings:
@@ -645,6 +652,8 @@ def parse_ranking(text: str | bytes) -> Ranking:
         jobs=_parse_admission(document.get("jobs"), "jobs"),
         timeout_seconds=_number_field(document, "timeout_seconds", optional=True),
         response_seconds=_number_field(document, "response_seconds", optional=True),
+        slots=_count_field(document, "slots", 1, _MAX_SLOTS),
+        sticky=document.get("sticky") if document.get("sticky") in ("cookie", "address") else None,
     )
 
 

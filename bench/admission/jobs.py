@@ -6,6 +6,7 @@ The gateway with its default flags runs beside itself with --no-admission, and b
 from __future__ import annotations
 
 import argparse
+from dataclasses import replace
 from functools import partial
 from random import Random
 from statistics import fmean
@@ -78,7 +79,8 @@ def run_job(job: Job, router: str, seed: int = 1) -> float:
     """Return the seconds until a job's last response. Raise `LabError` if a request is refused or never ends."""
     testbed = Testbed(job.deployment, PACING if router == "trimtab" else None, seed)
     for service in testbed.gateways.services:
-        service.pool.has_stated_slo = False
+        service.pool.policy_settings = replace(service.pool.policy_settings, has_stated_slo=False)
+        service.pool.update()
     send = partial(send_to_least_loaded, testbed) if router == "least-connections" else testbed.send
     calls = job.generate_calls(Random(seed))
     for number, call in enumerate(calls):

@@ -12,9 +12,10 @@ from zlib import crc32
 from bench.model_swaps.scenes import Call, Scene, touch
 from bench.simulated_gateway.gateways import Timeline
 from trimtab.balancer.shared_state import SharedState
-from trimtab.contract import Admission, GatewaySettings
+from trimtab.contract import Admission
 from trimtab_gateway.admission.exchange import RECHECK_SECONDS
 from trimtab_gateway.pool.membership import Member, StaticMembership
+from trimtab_gateway.pool.settings import ServiceSettings
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.traffic import INTERACTIVE, TrafficClass
 from trimtab_gateway.services.service import Service, Shared
@@ -112,7 +113,7 @@ class Gateway(ByHash):
         state._selector._random = Random(1).random  # noqa: SLF001 - for repeatable results
         self.service = service = Service(state, None, Shared(clock=self.timeline, random=Random(0)))
         service.pool.sources = (StaticMembership("the scene", [Member(f"http://{each}") for each in self.by_address]),)
-        service.pool.policy_settings = GatewaySettings(admission=rules)
+        service.pool.policy_settings = ServiceSettings(admission=rules)
         service.pool.update()
         self._rounds_due: set[float] = set()
         service.hold_queue.on_change = lambda _: self._schedule_round(0.0)

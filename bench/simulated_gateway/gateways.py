@@ -11,12 +11,13 @@ from math import inf
 from random import Random
 
 from trimtab.balancer.shared_state import SharedState
-from trimtab.contract import Admission, GatewaySettings
+from trimtab.contract import Admission
 from trimtab_gateway.admission.exchange import RECHECK_SECONDS
 from trimtab_gateway.engines.reading import Reading
 from trimtab_gateway.pool import poll_schedule
 from trimtab_gateway.pool.membership import Member, StaticMembership
 from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.settings import ServiceSettings
 from trimtab_gateway.services.service import Service, Shared
 
 ROUND_SECONDS = 0.002
@@ -123,7 +124,7 @@ class Gateways:
         shared = Shared(clock=self._timeline, random=random)
         service = Service(SharedState("models/llm", clock=self._timeline), None, shared)
         service.pool.sources = (StaticMembership("the scene", members),)
-        service.pool.policy_settings = GatewaySettings(llm=True, prefix_aware=True, admission=rules)
+        service.pool.policy_settings = ServiceSettings(llm=True, prefix_aware=True, admission=rules)
         service.pool.update()
         service.hold_queue.on_change = lambda _: self._schedule_round(ROUND_SECONDS)
         return service

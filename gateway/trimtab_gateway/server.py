@@ -22,8 +22,8 @@ from trimtab_gateway.grpc.tls import Certificate
 from trimtab_gateway.hangup import handle_hangups
 from trimtab_gateway.services.access import find_guarded_routes
 from trimtab_gateway.services.directory import Directory
+from trimtab_gateway.services.policy_services import PolicyServices, Sources
 from trimtab_gateway.services.service import Shared
-from trimtab_gateway.services.supervisor import Sources, Supervisor
 from trimtab_gateway.shutdown import drain
 from trimtab_gateway.tasks import BackgroundTasks, wait_for_event
 
@@ -202,7 +202,7 @@ async def serve(
         features = features or Features()
         server.tasks.start(features.follow_files)
         handle_hangups(server.tasks, features.reload, stop.set)
-        with Supervisor(sources, server.directory, server.tasks):
+        with PolicyServices(sources, server.directory, server.tasks):
             await server.wait_for_servers()
             status_port = server.serve_metrics(metrics_listen) if metrics_listen else None
             async with server.listener(listen, certificate):

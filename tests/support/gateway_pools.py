@@ -1,5 +1,6 @@
 """A gateway's services without any I/O. The test plays the controller, Kubernetes, the servers and the proxy."""
 
+from dataclasses import replace
 from random import Random
 
 from trimtab.balancer.shared_state import SharedState
@@ -88,3 +89,9 @@ class Pools:
 def answer(assignment, status=200):
     assignment.on_response(status, assignment.address, 1)
     assignment.finish()
+
+
+def change_settings(pool, **changes):
+    """Change settings that no ranking carries."""
+    pool.policy_settings = replace(pool.policy_settings, **changes)
+    pool.settings = replace(pool.settings, **changes)

@@ -7,9 +7,9 @@ from random import Random
 from bench.plain_fleets.scenes import Job
 from bench.simulated_gateway.gateways import Timeline
 from trimtab.balancer.shared_state import SharedState
-from trimtab.contract import GatewaySettings
 from trimtab_gateway.admission.exchange import RECHECK_SECONDS
 from trimtab_gateway.pool.membership import Member, StaticMembership
+from trimtab_gateway.pool.settings import ServiceSettings
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.traffic import INTERACTIVE, JOB
 from trimtab_gateway.services.service import Service, Shared
@@ -133,7 +133,7 @@ class Gateway(Proxy):
         state._selector._random = Random(1).random
         self.service = service = Service(state, None, Shared(clock=self.timeline, random=Random(0)))
         service.pool.sources = (StaticMembership("the scene", members),)
-        service.pool.policy_settings = GatewaySettings(admission=rules)
+        service.pool.policy_settings = ServiceSettings(admission=rules)
         service.pool.update()
         self._rounds_due = set()
         service.hold_queue.on_change = lambda _: self._schedule_round(0.0)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from trimtab_common.policy.schema import Concurrency
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from trimtab_common.policy.schema import Concurrency
 
 
 def base_limit(rules: Concurrency, ready: int) -> int:

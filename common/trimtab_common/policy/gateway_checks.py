@@ -70,6 +70,7 @@ def _fields_that_need_picker(spec: Spec) -> list[str]:
         "jobs": spec.jobs is not None,
         "routing.prefill": routing.prefill is not None,
         "routing.timeout": routing.timeout is not None,
+        "routing.sticky": routing.sticky is not None,
         "routing.prefixAware": routing.prefixAware is True,
         "routing.dataParallelSize": (routing.dataParallelSize or 1) > 1,
         "routing.offloadedCacheTokens": bool(routing.offloadedCacheTokens),

@@ -2,28 +2,45 @@
 
 from __future__ import annotations
 
+from dataclasses import fields
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
 from trimtab.contract import Admission, GatewaySettings
-from trimtab_common.policy.schema import Spec
+
+if TYPE_CHECKING:  # the schema loads slowly, and a gateway that has only rankings does not need it
+    from trimtab_common.policy.schema import Routing, Spec
+
+
+@cache
+def published_routing_fields(routing: type[Routing]) -> dict[str, str]:
+    """Map each field of `routing` to the setting of the same name, such as `timeout` to `timeout_seconds`."""
+    settings = {field.name.removesuffix("_seconds").replace("_", ""): field.name for field in fields(GatewaySettings)}
+    return {name: settings[name.lower()] for name in routing.model_fields if name.lower() in settings}
 
 
 def gateway_settings(spec: Spec) -> GatewaySettings:
     """Return what the policy says about the routing and admission of its requests."""
-    names = None if spec.routing is None else spec.routing.models
+    values: dict[str, Any] = {}
+    if (routing := spec.routing) is not None:
+        values = {setting: getattr(routing, name) for name, setting in published_routing_fields(type(routing)).items()}
+        values["prefix_aware"] = spec.is_prefix_aware
+        values["models"] = routing.models and tuple(dict.fromkeys(routing.models))
+        values["offloaded_cache_tokens"] = routing.offloadedCacheTokens or None
     return GatewaySettings(
         llm=spec.is_llm,
-        prefix_aware=spec.is_prefix_aware,
-        models=None if names is None else tuple(dict.fromkeys(names)),
         admission=admission_settings(spec),
-        data_parallel_size=None if spec.routing is None else spec.routing.dataParallelSize,
-        offloaded_cache_tokens=None if spec.routing is None else spec.routing.offloadedCacheTokens or None,
-        prefill=None if spec.routing is None else spec.routing.prefill,
-        prefill_min_bytes=None if spec.routing is None else spec.routing.prefillMinBytes,
-        prefill_sidecar=spec.routing is not None and spec.routing.prefillSidecar,
-        balancer=None if spec.routing is None else spec.routing.balancer,
         jobs=_job_settings(spec),
-        timeout_seconds=None if spec.routing is None else spec.routing.timeout,
         response_seconds=spec.slo.latency if spec.admission is None and spec.slo.sets("latency") else None,
+        slots=spec.stated_slots,
+        **values,
     )
+
+
+def slots_at_gateways(spec: Spec) -> int | None:
+    """Return the slots of each server to which gateways keep, for requests or for jobs; None if they learn them."""
+    applies_limit = spec.admission is not None or spec.jobs is not None
+    return spec.stated_slots or (_slots_per_server(spec) if applies_limit else None)
 
 
 def _job_settings(spec: Spec) -> Admission | None:
@@ -52,6 +69,6 @@ def admission_settings(spec: Spec) -> Admission | None:
 def _slots_per_server(spec: Spec) -> int | None:
     """Return `perInstance`, unless the limit may give a server more. An LLM's predictions get their share of that."""
     rules = spec.concurrency
-    if rules is None or spec.is_llm or rules.adaptive or rules.min > rules.perInstance:
+    if rules is None or spec.is_llm or rules.may_exceed_per_instance:
         return None
     return rules.perInstance

@@ -134,6 +134,9 @@ class Routing(Section):
         description="How long a server may take to begin its response to an inference request or a job's attempt, "
         "before the gateway answers 504. Default: the gateway's --timeout.",
     )
+    sticky: Literal["cookie", "address"] | None = Field(
+        None, description="Keep each client of the gateway on one server, by a cookie or by its IP address."
+    )
 
 
 MAX_WAIT_SECONDS = 3500.0
@@ -164,7 +167,11 @@ class Concurrency(Section):
     queue: Annotated[str, Field(min_length=1, max_length=200, pattern=QUEUE_NAME)] = Field(
         "model_requests", description="Name of the request queue in Redis."
     )
-    perInstance: Annotated[int, Field(ge=1, le=10_000)] = Field(5, description="Requests in flight per ready instance.")
+    perInstance: Annotated[int, Field(ge=1, le=10_000)] = Field(
+        5,
+        description="Requests in flight per ready instance. If stated, the gateway also limits each server's "
+        "predictions to it, unless `queue`, `adaptive` or a higher `min` is set.",
+    )
     min: Annotated[int, Field(ge=1, le=MAX_LIMIT)] = Field(1, description="Lower bound of the limit.")
     max: Annotated[int, Field(ge=1, le=MAX_LIMIT)] = Field(
         MAX_LIMIT,
@@ -179,6 +186,11 @@ class Concurrency(Section):
         ),
     )
     output: Output | None = Field(None, description="Also apply the limit to an existing BullMQ queue.")
+
+    @property
+    def may_exceed_per_instance(self) -> bool:
+        """Whether the limit may give a server more than `perInstance`."""
+        return self.adaptive or self.min > self.perInstance
 
     @model_validator(mode="after")
     def _ordered(self) -> Concurrency:
@@ -249,6 +261,17 @@ class Spec(Section):
     def queues_at_gateways(self) -> bool:
         """Whether gateways hold requests while these servers are full."""
         return self.admission is not None or self._role is not None
+
+    @property
+    def stated_slots(self) -> int | None:
+        """The predictions that gateways let each server run; None if `perInstance` only sizes a limit for workers."""
+        rules = self.concurrency
+        if rules is None or self.routing is None or self.routing.balancer == "envoy":
+            return None
+        is_for_workers = "queue" in rules.model_fields_set or rules.output is not None
+        if "perInstance" not in rules.model_fields_set or is_for_workers or rules.may_exceed_per_instance:
+            return None
+        return rules.perInstance
 
     def with_role(self, role: Role, *, shares_series: bool) -> Spec:
         """Return the spec without the preset's signals and the targets that concern only the other role."""

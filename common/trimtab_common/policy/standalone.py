@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from pydantic import BeforeValidator, Field
+from pydantic import BeforeValidator, Field, PrivateAttr
 
 from trimtab_common.policy.base import Instances, WithDefaults
 from trimtab_common.policy.cross_validation import PolicySource
@@ -24,10 +24,24 @@ class StandaloneSpec(Spec):
     urls: Annotated[list[str], BeforeValidator(_as_texts)] = Field(default_factory=list)
     instances: Instances = Field(default_factory=lambda: Instances.model_construct(selector={}))
     routing: Annotated[Routing | None, WithDefaults] = Field(default_factory=Routing.model_construct)
+    _are_llms: bool | None = PrivateAttr(None)
+
+    def for_servers(self, *, are_llms: bool) -> StandaloneSpec:
+        """Return the spec once it is known whether the servers are LLMs, which takes the place of a preset."""
+        spec = self.model_copy()
+        spec._are_llms = are_llms  # noqa: SLF001 - its own copy
+        return spec
+
+    @property
+    def _has_llm_preset(self) -> bool:
+        """Whether the servers or the preset are those of an LLM."""
+        return self._are_llms or super()._has_llm_preset
 
     @property
     def is_llm(self) -> bool:
         """Whether all servers count as LLMs. As with `--slo`, a token target alone does not make them so."""
+        if self._are_llms is not None:
+            return self._are_llms
         return super().is_llm if self.has_signals else self.is_prefix_aware
 
     @property

@@ -21,7 +21,8 @@ EXAMPLES = {
     "validate": "fleet",
 }
 _TOPICS = {
-    "routing and admission": "--no-admission --wait-* --timeout --balancer --no-id-affinity --prefix-* --forward-*",
+    "routing and admission": "--no-admission --sticky --wait-* --timeout --balancer "
+    "--no-id-affinity --prefix-* --forward-*",
     "monitoring": "--metrics-listen --access-log --server-header",
     "servers": "--server-* --host-header --models-key-file --profiles --fallback",
     "jobs": "--jobs-* --state-dir",
@@ -30,7 +31,7 @@ _TOPICS = {
 _CLIENT_FLAGS = "--api-keys-file --allow-origin --trusted-proxies"
 GROUPS = {
     "serve": {
-        "common options": "--help --url-file --listen --slo --slots --policy --jobs",
+        "common options": "--help --url-file --listen --slo --slots --policy --jobs --replace",
         "clients": f"{_CLIENT_FLAGS} --tls-*",
         **_TOPICS,
         "prefill and decode": "--prefill* --decode",

@@ -8,7 +8,7 @@ import sys
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_common.deadline import Deadline
 from trimtab_common.logs import configure
-from trimtab_common.policy.schema import Mode
+from trimtab_common.policy.schema import Spec
 from trimtab_common.settings import Settings
 from trimtab_common.terminal import print_safe
 from trimtab_controller.app import App, build
@@ -45,8 +45,8 @@ def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> i
         }
         print_safe(json.dumps(document, indent=2, ensure_ascii=False))
     else:
-        modes = {policy.key: policy.spec.mode for policy in app.store.policies}
-        blocks = [*(_format_plan(p, modes[p.policy]) for p in report.plans), *map(format_gpu_pool, pools)]
+        specs = {policy.key: policy.spec for policy in app.store.policies}
+        blocks = [*(_format_plan(p, specs[p.policy]) for p in report.plans), *map(format_gpu_pool, pools)]
         print_safe("\n\n".join(blocks))
     for problem in (*warnings, *problems, *(f"a bug in Trimtab: {bug!r}" for bug in report.bugs)):
         print_safe(f"trimtab: {problem}", sys.stderr)
@@ -65,9 +65,9 @@ def _warnings_about_pods(app: App, snapshot: Snapshot) -> list[str]:
     return [*observer.notices.values(), *describe_unused_prefill_pods(rosters, pods), *shutdown]
 
 
-def _format_plan(plan: Plan, mode: Mode) -> str:
+def _format_plan(plan: Plan, spec: Spec) -> str:
     """Render one policy's planned and blocked changes as a table, followed by its SLO."""
-    lines = [f"{plan.policy} ({mode})"]
+    lines = [f"{plan.policy} ({spec.mode})"]
     rows = [
         (change.field, f"{format_value(change.before)} -> {format_value(change.after)}", str(change.reason))
         for change in plan.changes
@@ -75,4 +75,11 @@ def _format_plan(plan: Plan, mode: Mode) -> str:
     rows += [(hold.field, "held", str(hold.reason)) for hold in plan.holds]
     lines.append(table(("WHAT", "OLD -> NEW", "WHY"), rows, indent="  ") if rows else "  no change")
     lines += [f"  SLO: {line}" for line in format_slo(slo_report(plan.level))]
+    if spec.stated_slots:
+        lines.append(
+            f"  slots: gateways limit direct requests to {spec.stated_slots} at a time on each server, apart from "
+            "an LLM's generations (concurrency.perInstance)"
+        )
+        if spec.admission is None:
+            lines.append("         to limit only queue workers, name their queue in concurrency.queue")
     return "\n".join(lines)

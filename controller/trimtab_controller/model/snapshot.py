@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from types import MappingProxyType
 from typing import Any, Generic, TypeVar
 
-from trimtab.contract import Admission
+from trimtab.contract import Admission, GatewaySettings
 from trimtab_common.scaler_kinds import HPA, ScalerKind
 from trimtab_common.signals import Signal
 from trimtab_controller.model.gpu_pool import GpuQuota, GpuUsage
@@ -313,6 +313,12 @@ class Published:
     balancer: str | None = None
     jobs: Admission | None = None
     timeout_seconds: float | None = None
+    slots: int | None = None
+    sticky: str | None = None
+
+
+AMENDED_SETTINGS = tuple(setting.name for setting in fields(GatewaySettings) if hasattr(Published, setting.name))
+"""The settings for gateways that take effect even while the ranking cannot be renewed."""
 
 
 @dataclass(frozen=True, slots=True)

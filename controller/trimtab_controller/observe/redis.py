@@ -23,6 +23,7 @@ from trimtab_controller.clients.state_codec import MAX_BYTES
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.sample import MAX_SAMPLE_VALUE
 from trimtab_controller.model.snapshot import (
+    AMENDED_SETTINGS,
     AdmissionCounters,
     Callers,
     DueWork,
@@ -43,15 +44,7 @@ RANKING_MAX_BYTES = 2 << 20
 TEXT_MAX_BYTES = 1000
 MAX_SAFE_INTEGER = 1 << 53
 """The largest integer that Redis' Lua scripts represent exactly."""
-GATEWAY_SETTING_KEYS = (
-    '"models":',
-    '"admission":',
-    '"data_parallel_size":',
-    '"offloaded_cache_tokens":',
-    '"prefill',
-    '"balancer":',
-    '"jobs":',
-)
+GATEWAY_SETTING_KEYS = tuple(f'"{name}":' for name in AMENDED_SETTINGS)
 RANK_SUFFIX = re.compile(r"#[0-9]+$")
 """Ends the names under which a gateway repeats a server's load rank by rank."""
 
@@ -230,6 +223,7 @@ def _parse_published(
         return Known(None)
     published_at, weights, llm_rows = _parse_ranking(policy, ranking, problems)
     for_gateways = _parse_gateway_settings(ranking)
+    settings = {name: getattr(for_gateways, name) for name in AMENDED_SETTINGS if for_gateways}
     return Known(
         Published(
             seq=_integer_or_problem(policy, "the fence's seq", fence[1], problems) or 0,
@@ -241,20 +235,11 @@ def _parse_published(
             hpa=fence[3] or "",
             cache_tokens=read_only({name: int(size) for name, size in _column(llm_rows, "cache_tokens").items()}),
             serving_since=read_only(_column(llm_rows, "serving_since")),
-            models=None if for_gateways is None else for_gateways.models,
-            admission=None if for_gateways is None else for_gateways.admission,
             admission_limit=for_gateways.limit
             if for_gateways and (for_gateways.admission or for_gateways.jobs)
             else None,
             engines=read_only({name: int(count) for name, count in _column(llm_rows, "engines").items()}),
-            data_parallel_size=None if for_gateways is None else for_gateways.data_parallel_size,
-            offloaded_cache_tokens=None if for_gateways is None else for_gateways.offloaded_cache_tokens,
-            prefill=None if for_gateways is None else for_gateways.prefill,
-            prefill_min_bytes=None if for_gateways is None else for_gateways.prefill_min_bytes,
-            prefill_sidecar=for_gateways is not None and for_gateways.prefill_sidecar,
-            balancer=None if for_gateways is None else for_gateways.balancer,
-            jobs=None if for_gateways is None else for_gateways.jobs,
-            timeout_seconds=None if for_gateways is None else for_gateways.timeout_seconds,
+            **settings,
         )
     )
 

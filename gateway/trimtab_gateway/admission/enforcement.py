@@ -8,12 +8,7 @@ from trimtab_gateway.pool.pool import Pool
 
 def describe_unenforced(stated: Admission | None, pool: Pool) -> list[str]:
     """Return a sentence for each target that has no effect on a pool's servers, with the remedy."""
-    if stated is None:
-        return []
-    if not pool.settings.llm:
-        applied = pool.settings.admission or Admission()
-        if (stated.first_token_seconds or stated.inter_token_seconds) and not applied.latency_target_seconds:
-            return ["ttft and itl are not enforced, because its servers are not LLMs; state a latency target"]
+    if stated is None or not pool.settings.llm:
         return []
     problems = []
     for profile in sorted(pool.models.profiles, key=lambda each: each.name):

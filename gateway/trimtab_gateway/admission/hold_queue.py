@@ -78,8 +78,8 @@ class HoldQueue:
         self.cold_start_seconds = seconds
         self.decode_queues: list[HoldQueue] = []
         self.ledger = Ledger(self.pool)
-        self.terms = Terms(self.pool)
         self.tally = Tally()
+        self.terms = Terms(self.pool, self.tally)
         self.meter = TrafficMeter(self.pool, clock.monotonic())
         self.jobs = Jobs(self.pool, self.tally)
         self.counters = self.tally.counters
@@ -105,7 +105,8 @@ class HoldQueue:
     @property
     def job_slots(self) -> int:
         """How many jobs this gateway should have open so that no server idles."""
-        return self.jobs.slots(self.terms.round_rules, self.terms.limit)
+        rules = self.terms.job_rules
+        return self.jobs.slots(rules, self.terms.limit_under(rules))
 
     def protects_requests(self, now: float) -> bool:
         """Return whether this gateway has recently had a request that is not of low priority."""
@@ -332,7 +333,8 @@ class HoldQueue:
         self._standing_queue.update(self.waiters, now)
         self.is_backed_up = any(not waiter.traffic.yields for waiter in self.waiters)
         for waiter in [each for each in self.waiters if each.deadline <= started_at]:
-            if reason := self._standing_queue.refusal_of(waiter, rules, started_at):
+            has_slots = bool(self.pool.settings.slots)
+            if reason := self._standing_queue.refusal_of(waiter, rules, started_at, has_slots=has_slots):
                 self.refuse(waiter, reason)
         for waiter in self.jobs.find_surplus(rules, self.terms.limit, now):
             self.refuse(waiter, Refusal.YIELDED)

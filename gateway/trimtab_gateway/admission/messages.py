@@ -66,7 +66,7 @@ class RefusalSummary:
             remedies.append("raise --wait-requests")
         if rules is None:
             remedies.append("send fewer requests of low priority at once")
-        else:
+        elif _purpose(rules):
             remedies.append("relax the SLO (--slo, or the policy's slo and admission.maxWait)")
             remedies.append("turn admission control off (serve --no-admission, or remove the policy's admission)")
         return f"refused {requests} with status 429{_purpose(rules)}: {causes}; {', or '.join(remedies)}"

@@ -20,7 +20,7 @@ STANDING_SECONDS = 5.0
 LASTING_SHARE = 0.3
 """An overload lasts while requests use this part of their slack. With less, it would outlast its cause."""
 PATIENT_WAIT_SECONDS = 300.0
-"""The longest wait of a request without a latency target. It leaves OpenAI's client as long for the response."""
+"""The longest wait of a generation without a latency target. It leaves OpenAI's client as long for the response."""
 DEFAULT_SLO_SECONDS = 10.0
 """Bounds the engines' queues if a policy has admission control but no target. It refuses no request."""
 EVICTED_WAIT_SECONDS = 60.0
@@ -53,9 +53,10 @@ class StandingQueue:
         elif self.is_overloaded:
             self._is_standing = any(waited >= LASTING_SHARE * slack for waited, slack in waits)
 
-    def refusal_of(self, waiter: Waiter, rules: Admission, now: float) -> Refusal | None:
+    def refusal_of(self, waiter: Waiter, rules: Admission, now: float, *, has_slots: bool = False) -> Refusal | None:
         """Return why a request's wait ends now, or None if it goes on. A wait for the limit or `maxWait` is strict."""
-        awaits_limit = waiter.gate is None or (waiter.need is Need.SLOT and rules.queue is not None)
+        awaits_server = has_slots and waiter.is_prediction
+        awaits_limit = waiter.gate is None or (waiter.need is Need.SLOT and rules.queue and not awaits_server)
         is_strict = awaits_limit or not waiter.has_slo or rules.max_wait_seconds is not None
         if now < waiter.deadline or not (is_strict or self.is_overloaded):
             return None
@@ -78,7 +79,7 @@ def allowed_wait_seconds(waiter: Waiter, rules: Admission) -> float:
     if rules.max_wait_seconds is not None:
         return rules.max_wait_seconds
     if not (waiter.has_slo and rules.latency_target_seconds):
-        return PATIENT_WAIT_SECONDS
+        return inf if waiter.is_prediction and waiter.need is Need.SLOT else PATIENT_WAIT_SECONDS
     is_evicted = waiter.session.is_running and waiter.gate is Gate.WORKING_SET
     return max(waiter.slack_seconds, EVICTED_WAIT_SECONDS) if is_evicted else waiter.slack_seconds
 

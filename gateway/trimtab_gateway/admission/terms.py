@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import lru_cache
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.needs import find_need
+from trimtab_gateway.admission.tally import Tally
 from trimtab_gateway.admission.waiter import Gate, Need, Waiter
 from trimtab_gateway.pool.pool import Pool
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.traffic import (
     INTERACTIVE,
+    JOB,
     LOWERED,
     TrafficClass,
 )
@@ -22,53 +25,92 @@ PACING = Admission(first_token_seconds=2.0, inter_token_seconds=0.1)
 _JOB_PRIORITY = -(10**9)  # below any that a header can give
 
 
+@lru_cache
+def _paced_within(queue: str | None, slots: int | None) -> Admission:
+    """Return the default targets with a policy's limits."""
+    return replace(PACING, queue=queue, slots=slots)
+
+
 class Terms:
     """What one service's settings mean for its requests."""
 
-    def __init__(self, pool: Pool) -> None:
+    def __init__(self, pool: Pool, tally: Tally) -> None:
         self._pool = pool
+        self._waiting_jobs = tally.waiting[JOB]
+        self._running_jobs = tally.in_flight[JOB]
 
     @property
     def rules(self) -> Admission | None:
-        """The admission settings; None if no request waits. Prefill servers and inferred slots need no policy."""
+        """The admission settings; None if no request waits."""
+        settings = self._pool.settings
+        return settings.admission or settings.slot_rules or self._pacing
+
+    @property
+    def _pacing(self) -> Admission | None:
+        """The rules for waits that need no policy: for prefill servers, a learned slot or a model."""
         pool = self._pool
         is_paced = pool.holds_requests or (pool.settings.prefill and pool.state.expects_ranking)
-        return pool.settings.admission or (PACING if is_paced else None)
+        return PACING if is_paced else None
+
+    @property
+    def job_rules(self) -> Admission:
+        """The settings for jobs, which wait even where nothing else does, and keep to the policy's limits."""
+        settings = self._pool.settings
+        if settings.admission is not None:
+            return settings.admission
+        limits = settings.jobs or PACING
+        return _paced_within(limits.queue, limits.slots or settings.slots)
 
     @property
     def round_rules(self) -> Admission:
-        """The settings of a round. Jobs wait even where nothing else does, and keep to the policy's limits."""
+        """The settings of a round. Without `admission`, the concurrency limit counts only while there are jobs."""
         settings = self._pool.settings
-        if settings.admission is None and settings.jobs is not None:
-            return replace(PACING, queue=settings.jobs.queue, slots=settings.jobs.slots)
-        return settings.admission or PACING
+        if settings.admission is None and settings.slots and not (self._waiting_jobs or self._running_jobs):
+            return _paced_within(None, settings.slots)
+        return self.job_rules
 
     @property
     def has_priorities(self) -> bool:
         """Whether the user has turned on anything that orders requests."""
-        return self.rules is not None and (self._pool.settings.admission is not None or self._pool.settings.llm)
+        settings = self._pool.settings
+        return bool(settings.admission or (self._pacing if settings.llm else settings.slots))
 
     @property
     def has_stated_slo(self) -> bool:
         """Whether requests of normal priority may be refused."""
-        return self._pool.has_stated_slo and (self._pool.settings.admission is not None or self.rules is None)
+        settings = self._pool.settings
+        return settings.has_stated_slo and (settings.admission is not None or self.rules is None)
 
     @property
     def stated_rules(self) -> Admission | None:
         """Those settings, unless they are defaults that only pace requests of low priority."""
-        return self.rules if self.has_stated_slo else None
+        return self.rules if self.has_stated_slo else self._pool.settings.slot_rules
 
     @property
     def limit(self) -> int | None:
         """The last known concurrency limit; None if there is none."""
-        rules = self.round_rules
+        return self.limit_under(self.round_rules)
+
+    def limit_under(self, rules: Admission) -> int | None:
+        """Return the concurrency limit that these rules imply."""
         if rules.queue is None and rules.slots:
-            return rules.slots * len(self._pool.serving_engines())
+            return rules.slots * len(self._pool.serving())
         return self._pool.limit
 
     def rules_for(self, request: Request) -> Admission | None:
         """Return the settings by which a request waits; None if it does not."""
-        return self.rules if request.traffic.has_caller else self.round_rules
+        if not request.traffic.has_caller:
+            return self.job_rules
+        settings = self._pool.settings
+        if settings.admission is None and settings.slots and self._is_generation(request):
+            return self._pacing
+        return self.rules
+
+    def _is_generation(self, request: Request) -> bool:
+        """Return whether an LLM engine batches a request, so that it takes none of the stated slots."""
+        pool = self._pool
+        is_engine = pool.settings.llm or any(profile.is_llm for profile in pool.routes.profiles)
+        return is_engine and request.calls_generation_api
 
     def need_of(self, request: Request, *, sees_first_token: bool) -> Need:
         """Return what a request that is subject to admission control has to wait for."""
@@ -78,8 +120,9 @@ class Terms:
         return find_need(request, self._pool, rules, has_slo=self.has_stated_slo, sees_first_token=sees_first_token)
 
     def is_exempt(self, waiter: Waiter) -> bool:
-        """Return whether a request may not be refused for load, because no SLO is configured."""
-        return not (self.has_stated_slo or waiter.traffic.yields)
+        """Return whether a request may not be refused for load, because neither an SLO nor slots are stated."""
+        needs_stated_slot = waiter.is_prediction and self._pool.settings.slots
+        return not (self.has_stated_slo or waiter.traffic.yields or needs_stated_slot)
 
     def must_forward(self, waiter: Waiter, reason: Refusal, now: float) -> bool:
         """Return whether a request goes to a server instead of being refused for this reason."""

@@ -91,7 +91,8 @@ class Capacity:
         return stated if stated < inf else self.learner.backlog_window(has_foreground=has_foreground)
 
 
-def stated_slots(rules: Admission, limit: int | None, engines: int) -> float:
+def stated_slots(rules: Admission, limit: int | None, servers: int, engines: int) -> float:
     """Return the most predictions that one engine may have: its share of the limit, and no more than its slots."""
     share = ceil(limit / max(engines, 1)) if rules.queue and limit else inf
-    return min(share, rules.slots or inf)
+    ranks = engines / servers if servers else 1.0
+    return min(share, ceil(rules.slots / ranks)) if rules.slots else share

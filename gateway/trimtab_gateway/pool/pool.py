@@ -13,7 +13,8 @@ from math import inf
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.shared_state import EndpointStats, SharedState
-from trimtab.contract import Admission, Endpoint, GatewaySettings
+from trimtab.contract import Admission, Endpoint
+from trimtab_common.policy.concurrency_limit import base_limit
 from trimtab_gateway.capacity.record import stated_slots
 from trimtab_gateway.engines.load_time import LoadTime
 from trimtab_gateway.engines.model_cache import ModelCache
@@ -30,6 +31,7 @@ from trimtab_gateway.pool.membership import Member, MembershipSource
 from trimtab_gateway.pool.models import ModelCatalog
 from trimtab_gateway.pool.progress import MIN_OVERDUE_SECONDS, Progress
 from trimtab_gateway.pool.routes import ServiceRoutes
+from trimtab_gateway.pool.settings import ServiceSettings
 from trimtab_gateway.pool.upstream import Upstream, Upstreams
 from trimtab_gateway.profiles.catalog import Profiles
 from trimtab_gateway.profiles.profile import Profile
@@ -215,13 +217,10 @@ class Pool:
     Attributes:
         sources: the membership sources. The first one that knows the servers decides.
         source: that source; None while none does.
-        settings: those of the ranking, or else `policy_settings`.
-        policy_settings: the settings in the policy's file.
-        has_stated_slo: whether the user chose the admission targets. If not, they only pace requests of low priority.
-        may_infer_slots: whether to infer each server's slots if none are configured, and hold requests for them.
-        has_inferred_slots: whether they do, because a server has been seen to queue or to refuse.
+        settings: `policy_settings`, updated with those of any ranking.
+        policy_settings: the settings from the flags or the policy's file.
+        has_inferred_slots: whether requests wait because a server has been seen to queue or to refuse.
         has_had_trials: whether a stalled server has ever been due for a trial. Until then, routing skips that check.
-        limit_for: returns the policy's concurrency limit for a number of servers, in place of a ranking's.
         members: all servers by endpoint.
         servers: those that have an address, and so can get requests.
         engines: the engines of those servers.
@@ -257,12 +256,9 @@ class Pool:
         self.policy = state.policy
         self.sources: Sequence[MembershipSource] = ()
         self.source: MembershipSource | None = None
-        self.settings = self.policy_settings = GatewaySettings()
-        self.has_stated_slo = True
+        self.settings = self.policy_settings = ServiceSettings()
         self.has_had_trials = False
-        self.may_infer_slots = True
         self.has_inferred_slots = False
-        self.limit_for: Callable[[int], int | None] = lambda _: None
         self.members: dict[str, Server] = {}
         self.servers: list[Server] = []
         self.engines: list[Engine] = []
@@ -275,7 +271,7 @@ class Pool:
         self.addresses = AddressBook(self.resolver, upstreams or Upstreams())
         self.models = ModelCatalog(profiles)
         self._routes = ServiceRoutes(self.models.all_profiles)
-        self._routes_basis = (-1, False)
+        self._routes_basis = (-1, False, False)
         self.is_asleep = False
         self.lag = Lag()
         self.on_update: Callable[[], None] = lambda: None
@@ -298,7 +294,7 @@ class Pool:
     @property
     def holds_requests(self) -> bool:
         """Whether requests may wait in the gateway without any stated limit: for a learned slot, or for their model."""
-        return self.has_inferred_slots or (self.may_infer_slots and self.swaps_models)
+        return self.has_inferred_slots or (self.settings.may_infer_slots and self.swaps_models)
 
     def model_of(self, request: Request) -> str:
         """Return the model that a request needs in memory; empty if it names none."""
@@ -315,13 +311,17 @@ class Pool:
     @property
     def limit(self) -> int | None:
         """The concurrency limit of all gateways together; None if there is none."""
-        ranking = self.state.ranking
-        return self.limit_for(len(self.serving())) if ranking is None else ranking.limit
+        if (ranking := self.state.ranking) is not None:
+            return ranking.limit
+        rules = self.settings.concurrency
+        return None if rules is None else base_limit(rules, len(self.serving()))
 
     def update(self) -> None:
         """Rebuild the pool from its membership source and the ranking."""
         ranking = self.state.ranking
-        self.settings = self.policy_settings if ranking is None else ranking.gateway_settings
+        self.settings = self.policy_settings
+        if ranking is not None:
+            self.settings = self.settings.updated_with(ranking.gateway_settings)
         members = self._without_sleeping(self._read_members())
         rows = advise(members, ranking, self.settings, have_weights_expired=self.state.have_weights_expired)
         if self.addresses.resolver is self.resolver:
@@ -356,9 +356,10 @@ class Pool:
     @property
     def routes(self) -> ServiceRoutes:
         """The routes that the servers' profiles describe."""
-        if (basis := (self.models.version, self.settings.llm)) != self._routes_basis:
+        settings = self.settings
+        if (basis := (self.models.version, settings.llm, settings.has_openai_api)) != self._routes_basis:
             self._routes_basis = basis
-            self._routes.set_profiles(self.models.profiles, is_llm=self.settings.llm)
+            self._routes.set_profiles(self.models.profiles, is_llm=settings.llm, has_openai_api=settings.has_openai_api)
         return self._routes
 
     def _expand_names(self, members: Sequence[Member], rows: list[Endpoint]) -> tuple[list[Member], list[Endpoint]]:
@@ -458,12 +459,12 @@ class Pool:
 
     def stated_slots(self, rules: Admission) -> float:
         """Return the most predictions that one engine may have by these rules."""
-        return stated_slots(rules, self.limit, len(self.serving_engines()))
+        return stated_slots(rules, self.limit, len(self.serving()), len(self.serving_engines()))
 
     def _update_capacities(self) -> None:
         """Record the stated slots, and whether learned ones matter: a wait must offer a choice, or avoid a refusal."""
         settings = self.settings
-        rules = settings.admission or settings.jobs
+        rules = settings.admission or settings.slot_rules or settings.jobs
         stated = inf if rules is None else self.stated_slots(rules)
         has_choice = not settings.llm and len(self.engines) > 1
         is_worth_waiting = False
@@ -476,7 +477,7 @@ class Pool:
             is_worth_waiting |= (
                 learner.bounds_requests and runs_predictions and (has_choice or learner.refuses_when_busy)
             )
-        self.has_inferred_slots = self.may_infer_slots and is_worth_waiting
+        self.has_inferred_slots = self.settings.may_infer_slots and is_worth_waiting
 
     def update_health(self, server: Server, now: float) -> None:
         """Derive a server's health state and tier from the latest evidence."""

@@ -37,14 +37,15 @@ class ServiceRoutes:
         self.state = catalog.http.state
         self.histories = RouteHistories()
 
-    def set_profiles(self, profiles: Collection[Profile], *, is_llm: bool) -> None:
+    def set_profiles(self, profiles: Collection[Profile], *, is_llm: bool, has_openai_api: bool = False) -> None:
         """Take the routes of these profiles. The policy may say that servers are LLMs before they are recognised."""
         catalog = self._catalog
         self._is_llm = is_llm
         self.profiles = frozenset(profiles) or self.profiles
-        applied = self.profiles | {catalog.openai} if is_llm else self.profiles or frozenset({catalog.http})
+        lists_models = is_llm or has_openai_api
+        applied = self.profiles | {catalog.openai} if lists_models else self.profiles or frozenset({catalog.http})
         self.table = catalog.routes_for(applied)
-        self.has_allowlist = is_llm or any(profile.has_allowlist for profile in applied)
+        self.has_allowlist = lists_models or any(profile.has_allowlist for profile in applied)
         by_precedence = sorted(applied, key=lambda profile: (profile.is_generic, profile.name))
         self.state = next((each.state for each in by_precedence if each.state != StateRules()), StateRules())
 

@@ -45,7 +45,7 @@ def describe_swapping(service: Service) -> dict[str, Any] | None:
     if not pool.may_swap_models:
         return None
     queue = service.hold_queue
-    slots = queue.jobs.slots_by_engine(queue.terms.round_rules)
+    slots = queue.jobs.slots_by_engine(queue.terms.job_rules)
     models_per_server = min((engine.server.model_cache.size for engine in slots), default=inf)
     if models_per_server == inf:
         return None

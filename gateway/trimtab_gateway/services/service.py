@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.shared_state import SharedState
-from trimtab.contract import Admission, Balancing
+from trimtab.contract import Balancing
 from trimtab_gateway.admission.cold_start import ColdStart
 from trimtab_gateway.admission.enforcement import describe_unenforced
 from trimtab_gateway.admission.exchange import PermitExchange
@@ -124,8 +124,6 @@ class Service:
     Attributes:
         on_change: called when the servers or their models may have changed.
         prefill: the link to its prefill servers, if it has the decode role.
-        wanted_targets: the SLO of `serve`, of which only a part may apply to this service.
-        ignores_slots: whether `--slots` does not apply to it.
         is_bypassed: whether Envoy balances it without the picker.
         overloads: the periods in which the picker could not keep up.
         model_labels: the names of the models that its metrics have shown.
@@ -137,8 +135,6 @@ class Service:
         self.policy = state.policy
         self.on_change: Callable[[], None] = lambda: None
         self.prefill: PrefillLink | None = None
-        self.wanted_targets: Admission | None = None
-        self.ignores_slots = False
         self.is_bypassed = False
         self.overloads = 0
         self.model_labels: set[str] = set()
@@ -218,8 +214,9 @@ class Service:
         """Return whether a request's body holds a prompt to read, or a model on which the choice of server depends."""
         if self.reads_prompts and request.calls_generation_api and request.is_body_readable:
             return True
+        settings = self.pool.settings
         is_guarded = self.prefill is not None and request.is_body_readable  # any route may carry transfer parameters
-        return (is_guarded or self.pool.models.servers_differ) and self.pool.settings.llm and request.may_name_model
+        return (is_guarded or self.pool.models.servers_differ) and settings.lists_models and request.may_name_model
 
     def refresh_models_if_old(self) -> None:
         """Have the servers' models read again if that is due, because clients are using the gateway."""
@@ -290,7 +287,7 @@ class Service:
 
     def find_unenforced(self) -> list[str]:
         """Describe each stated target or limit that has no effect on this service's servers."""
-        stated = self.wanted_targets or self.hold_queue.terms.stated_rules
+        stated = self.hold_queue.terms.stated_rules
         problems = [] if self.discovery.is_recognising else describe_unenforced(stated, self.pool)
         kinds = sorted(
             profile.name for profile in self.pool.models.profiles if profile.is_llm and profile.name != "vllm"
@@ -301,12 +298,7 @@ class Service:
                 "put llm-d's sidecar before them and pass --prefill-sidecar (routing.prefillSidecar), "
                 "or list no prefill servers"
             )
-        if self.ignores_slots:
-            problems.append(
-                "--slots does not apply to an LLM engine, which batches; state its slots as concurrency.perInstance "
-                "in a policy, or use --slo"
-            )
-        return problems
+        return [*problems, *self.pool.settings.notices]
 
     def take_swap_notice(self) -> str:
         """Return a line for the log the first time that the servers are known to swap models; otherwise empty."""
@@ -332,7 +324,9 @@ class Service:
     def _needs_models(self) -> bool:
         """Return whether routing depends on the servers' models."""
         settings = self.pool.settings
-        return self._shared.routes_by_model or settings.llm or settings.prefix_aware or self.names_model_in_path
+        return (
+            self._shared.routes_by_model or settings.lists_models or settings.prefix_aware or self.names_model_in_path
+        )
 
     def _on_availability(self) -> None:
         """Have the name of a server that is down looked up again."""

@@ -18,7 +18,8 @@ from trimtab_gateway.server import ListenError, PickerServer
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.standalone.envoy_config import Addresses, adapt_config
 from trimtab_gateway.standalone.envoy_process import Envoy
-from trimtab_gateway.standalone.supervisor import ListedServers, ServiceSettings, StaticSupervisor
+from trimtab_gateway.standalone.fleet import Fleet
+from trimtab_gateway.standalone.listed_services import ListedServers, ListedServices
 from trimtab_gateway.standalone.urls import LOOPBACK, Address
 
 MAX_FOLDER_CHARACTERS = 70
@@ -31,7 +32,7 @@ class Options:
 
     Attributes:
         envoy_config: the shipped `envoy.yaml`, parsed.
-        reread_settings: returns the settings after a SIGHUP, or None to keep them.
+        reload_fleet: returns the fleet's description after a SIGHUP.
         listen: as `check_address` has returned it.
         metrics_listen: HOST:PORT for the metrics and the dashboard; None to serve them at `listen`.
         names_server: whether responses get a header that names their server.
@@ -41,7 +42,7 @@ class Options:
     envoy_workers: int
     envoy_config: Any
     features: Features
-    reread_settings: Callable[[], ServiceSettings | None]
+    reload_fleet: Callable[[], Fleet]
     listen: Address
     metrics_listen: str | None = None
     names_server: bool = False
@@ -84,8 +85,8 @@ async def serve(listed: ListedServers, shared: Shared, options: Options, on_read
             PickerServer(shared, names_server=options.names_server) as picker,
             picker.listener(f"{LOOPBACK}:0") as listener,
         ):
-            supervisor = StaticSupervisor(listed, picker.directory, picker.tasks)
-            supervisor.start()
+            services = ListedServices(listed, picker.directory, picker.tasks)
+            services.start()
             status_port = picker.serve_metrics(options.metrics_listen or f"{LOOPBACK}:0")
             proxied_port = None if options.metrics_listen else status_port
             addresses = Addresses(options.listen, f"{folder}/admin", listener.port, proxied_port)
@@ -94,7 +95,7 @@ async def serve(listed: ListedServers, shared: Shared, options: Options, on_read
             for feature in options.features.enabled:
                 if feature.output:
                     picker.tasks.start(partial(envoy.watch_output, feature.output))
-            handle_hangups(picker.tasks, partial(_reload, options, supervisor, picker, envoy), stop.set)
+            handle_hangups(picker.tasks, partial(_reload, options, services, picker, envoy), stop.set)
             dashboard_port = status_port if options.metrics_listen else options.listen.port
             picking = asyncio.create_task(_run_picker(picker))
             try:
@@ -114,12 +115,11 @@ def _enforces_all(picker: PickerServer) -> bool:
     return not any(service.find_unenforced() for service in picker.directory)
 
 
-def _reload(options: Options, supervisor: StaticSupervisor, picker: PickerServer, envoy: Envoy) -> None:
+def _reload(options: Options, services: ListedServices, picker: PickerServer, envoy: Envoy) -> None:
     """Handle SIGHUP. The file of URLs needs nothing, because it is polled."""
     options.features.reload()
     picker.tasks.start(envoy.reopen_logs)
-    if settings := options.reread_settings():
-        supervisor.apply_settings(settings)
+    services.apply_fleet(options.reload_fleet())
 
 
 async def _run_picker(picker: PickerServer) -> None:

@@ -9,7 +9,7 @@ import pytest
 from support.admission_fleet import Fleet
 from support.browser import shown, text_of
 from support.gateway_dashboard import running_dashboard
-from support.gateway_pools import answer, endpoint
+from support.gateway_pools import answer, change_settings, endpoint
 
 from trimtab.contract import Admission, Endpoint, GatewaySettings, ranking_document
 from trimtab_gateway.admission.counters import Refusal
@@ -134,7 +134,7 @@ def test_an_idle_fleet_shows_its_roles_and_nothing_red(gateway, render):
 @pytest.mark.parametrize("has_slo", [True, False])
 def test_an_overload_is_red_only_against_a_stated_slo(gateway, render, has_slo):
     fleet = Fleet(pools=gateway)
-    fleet.service.pool.has_stated_slo = has_slo
+    change_settings(fleet.service.pool, has_stated_slo=has_slo)
     fleet.change_engines(slots=4)
     gateway.play_fleet(fleet, 20, 6, input_tokens=200, output_tokens=100)
     for _ in range(10):

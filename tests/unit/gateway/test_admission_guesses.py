@@ -1,7 +1,8 @@
 """No request is refused against a guessed speed, and a target that cannot be enforced is reported."""
 
 import pytest
-from support.admission_desk import SLO, Desk
+from support.admission_desk import Desk
+from support.serve_flags import PLAIN, fleet_for
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission.counters import Refusal
@@ -88,8 +89,8 @@ def test_a_target_that_an_llm_server_does_not_report_is_named(owner, ranking, pr
     assert [text[: len(start)] for text, start in zip(found, problems, strict=True)] == problems
 
 
-@pytest.mark.parametrize(("admission", "count"), [(None, 1), (Admission(response_seconds=5.0), 0)])
-def test_token_targets_alone_are_reported_as_unenforced_on_other_servers(admission, count):
-    service = Desk(llm=False, admission=admission).service
-    service.wanted_targets = SLO
+@pytest.mark.parametrize(("slo", "count"), [("ttft=2s", 1), ("ttft=2s,latency=5s", 0)])
+def test_token_targets_alone_are_reported_as_unenforced_on_other_servers(slo, count):
+    service = Desk(llm=False, admission=None).service
+    service.pool.settings = fleet_for("--slo", slo).common[PLAIN]
     assert len(service.find_unenforced()) == count

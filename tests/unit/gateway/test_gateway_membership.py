@@ -5,12 +5,13 @@ import json
 import pytest
 from support.gateway_pools import Pools, namespace_with, number_of, pod
 
-from trimtab.contract import Admission, Endpoint, GatewaySettings, Ranking
+from trimtab.contract import Admission, Endpoint, Ranking
 from trimtab_gateway.commands.gateway.policies import PolicyFolder
 from trimtab_gateway.pool.advice import OBSERVATION_LAG_SECONDS
 from trimtab_gateway.pool.cluster import LOAD_SECONDS, Namespace
 from trimtab_gateway.pool.pod_membership import VERDICT_SECONDS, PodMembership, PodRule
 from trimtab_gateway.pool.pool import SLEEP_SECONDS
+from trimtab_gateway.pool.settings import ServiceSettings
 
 BY_SERVICE = {"namespace": "models", "service": "llm"}
 BY_JOB = {"job": "models/llm"}
@@ -258,7 +259,7 @@ def test_policy_files_give_the_settings_of_the_policies_that_gateways_serve(tmp_
     write_policy(tmp_path, slo={"ttft": "2s"}, admission={}, routing={"models": ["m"]})
     write_policy(tmp_path, "observed", mode="observe")
     folder = PolicyFolder(tmp_path)
-    expected = {"models/llm": GatewaySettings(True, True, ("m",), Admission(first_token_seconds=2.0))}
+    expected = {"models/llm": ServiceSettings(True, True, ("m",), Admission(first_token_seconds=2.0))}
     assert {key: file.settings for key, file in folder.read().items()} == expected
     write_policy(tmp_path, slo={"ttft": "soon"})
     assert {key: file.settings for key, file in folder.read().items()} == expected

@@ -1,20 +1,20 @@
 """What `trimtab serve` makes of its flags and its policy, and the one line with which it refuses them."""
 
-import argparse
 import socket
 import subprocess
 import sys
 
 import pytest
 import yaml
+from support.serve_flags import ENGINE, PLAIN, fleet_for
 
 from trimtab.contract import Admission
 from trimtab_common.errors import ConfigError
 from trimtab_common.manifests import manifests_folder
+from trimtab_common.policy.concurrency_limit import base_limit
 from trimtab_controller.cli import main
-from trimtab_gateway.commands.serve.arguments import add_serve_arguments
+from trimtab_gateway.commands.serve.banner import describe_admission
 from trimtab_gateway.commands.serve.memory import raise_memory_limits
-from trimtab_gateway.commands.serve.policy import describe_admission, service_settings
 
 SERVER = "127.0.0.1:8000"
 POLICY = """\
@@ -28,9 +28,7 @@ spec:
 
 
 def settings_for(*flags):
-    parser = argparse.ArgumentParser()
-    add_serve_arguments(parser)
-    return service_settings(parser.parse_args([SERVER, *flags]))
+    return fleet_for(SERVER, *flags).common
 
 
 def policy_flag(folder, preset, *lines):
@@ -52,25 +50,37 @@ def policy_flag(folder, preset, *lines):
 )
 def test_llm_servers_get_only_the_stated_targets_and_other_servers_only_a_latency(flags, admission):
     settings = settings_for(*flags)
-    assert settings.llm.admission == admission
-    assert settings.llm.prefix_aware
+    assert settings[ENGINE].admission == admission
+    assert settings[ENGINE].prefix_aware
     has_latency = admission is not None and admission.response_seconds
-    assert (settings.other.llm, settings.other.admission) == (False, admission if has_latency else None)
-    assert settings.may_infer_slots is (admission is not None)
+    assert (settings[PLAIN].llm, settings[PLAIN].admission) == (False, admission if has_latency else None)
+    assert settings[PLAIN].may_infer_slots is (admission is not None)
 
 
 @pytest.mark.parametrize(
     ("flags", "admission", "banner"),
     [
-        (["--slots=2"], Admission(slots=2), "with 2 at a time on each but an LLM engine; to shed load"),
-        (["--slots", " 02 ", "--slo=ttft=1s"], Admission(slots=2), "LLM engine; under overload"),
-        (["--slots=1", "--slo=latency=5s"], Admission(response_seconds=5.0, slots=1), "would miss latency=5s"),
+        (
+            ["--slots=2"],
+            Admission(queue="model_requests", slots=2),
+            "with 2 at a time on each but an LLM engine; to shed load",
+        ),
+        (
+            ["--slots", " 02 ", "--slo=ttft=1s"],
+            Admission(queue="model_requests", slots=2),
+            "LLM engine; under overload",
+        ),
+        (
+            ["--slots=1", "--slo=latency=5s"],
+            Admission(response_seconds=5.0, queue="model_requests", slots=1),
+            "would miss latency=5s",
+        ),
     ],
     ids=str,
 )
 def test_slots_apply_only_to_servers_that_are_not_llms(flags, admission, banner):
     settings = settings_for(*flags)
-    assert (settings.other.admission, settings.llm.admission.slots) == (admission, None)
+    assert (settings[PLAIN].admission, settings[ENGINE].admission.slots) == (admission, None)
     assert banner in describe_admission(settings)
 
 
@@ -97,7 +107,7 @@ def test_the_banner_promises_no_refusals_where_a_target_cannot_be_enforced():
 
 def test_a_policys_default_latency_refuses_no_request(tmp_path):
     settings = settings_for(policy_flag(tmp_path, "fastapi", "concurrency: {perInstance: 2}"))
-    assert settings.other.admission == Admission(queue="model_requests", slots=2)
+    assert settings[PLAIN].admission == Admission(queue="model_requests", slots=2)
 
 
 @pytest.mark.parametrize(
@@ -115,7 +125,7 @@ def test_a_policys_default_latency_refuses_no_request(tmp_path):
 def test_normal_requests_are_refused_only_if_a_flag_or_the_policy_asks_for_it(tmp_path, flags, section, is_stated):
     policy = [policy_flag(tmp_path, "vllm", "routing: {}", section)] if section else []
     settings = settings_for(*flags, *policy)
-    assert settings.has_stated_slo is is_stated
+    assert settings[ENGINE].has_stated_slo is is_stated
     assert ("429" in describe_admission(settings)) is is_stated
     assert describe_admission(settings).startswith("requests may wait") is not is_stated
 
@@ -130,16 +140,17 @@ def test_envoy_may_hold_more_request_bodies_on_a_larger_machine(memory_gb, buffe
 def test_a_policy_gives_the_remaining_settings_and_slo_overrides_it(tmp_path):
     lines = ("slo: {ttft: 5s, itl: 200ms}", "admission: {maxWait: 9s}", "concurrency: {perInstance: 16, max: 40}")
     settings = settings_for(policy_flag(tmp_path, "vllm", *lines, "routing: {prefixAware: false}"), "--slo=ttft=1s")
-    assert settings.llm.admission == Admission(1.0, None, 9.0, "model_requests", 0.2)
-    assert not settings.llm.prefix_aware
-    assert settings.other == settings.llm
-    assert [settings.limit_for(servers) for servers in (2, 3)] == [32, 40]
+    assert settings[ENGINE].admission == Admission(1.0, None, 9.0, "model_requests", 0.2)
+    assert not settings[ENGINE].prefix_aware
+    assert settings[PLAIN].llm
+    assert settings[PLAIN].admission == settings[ENGINE].admission
+    assert [base_limit(settings[ENGINE].concurrency, servers) for servers in (2, 3)] == [32, 40]
 
 
 def test_a_concurrency_limit_also_applies_to_servers_that_are_not_llms(tmp_path):
     settings = settings_for(policy_flag(tmp_path, "fastapi", "concurrency: {}"), "--slo=latency=3s")
-    assert not settings.other.llm
-    assert settings.other.admission == Admission(response_seconds=3.0, queue="model_requests", slots=5)
+    assert not settings[PLAIN].llm
+    assert settings[PLAIN].admission == Admission(response_seconds=3.0, queue="model_requests", slots=5)
 
 
 def test_a_member_of_a_gpu_pool_is_served_without_the_pools_file(tmp_path, caplog):
@@ -195,10 +206,10 @@ def test_a_busy_port_gives_one_line_even_if_its_owner_would_share_it(flag):
     assert f"{flag} {address}: cannot listen there: Address already in use" in result.stderr
 
 
-def test_serve_imports_neither_kubernetes_nor_the_policy_schema():
+def test_serve_imports_neither_kubernetes_nor_prometheus():
     code = "import sys, trimtab_controller.cli, trimtab_gateway.commands.serve.command; print(*sys.modules)"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=100, check=True)
-    assert not {"kubernetes", "prometheus_api_client", "pydantic"} & set(result.stdout.split())
+    assert not {"kubernetes", "prometheus_api_client"} & set(result.stdout.split())
 
 
 def test_the_help_lists_serve(capsys):

@@ -1,25 +1,21 @@
 """Named services in `trimtab serve`: their syntax, their policies, and the comparison of their servers."""
 
-import argparse
 import asyncio
 import json
 from types import SimpleNamespace
 
 import pytest
+from support.serve_flags import ENGINE, PLAIN, fleet_for
 
 from trimtab_common.errors import ConfigError
 from trimtab_common.policy.load import load_paths
 from trimtab_controller.cli import main
-from trimtab_gateway.commands.serve.arguments import add_serve_arguments
-from trimtab_gateway.commands.serve.balancer import check_balancer
-from trimtab_gateway.commands.serve.policy import Listing, service_settings
 from trimtab_gateway.pool.client import Connection, NoAnswer, NotHttp
 from trimtab_gateway.pool.model_client import ModelClient, ModelListError, NoModelList
 from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.profiles.catalog import Profiles
 from trimtab_gateway.standalone.apps import GRPC_APP, describe_mixture, parse_app
 from trimtab_gateway.standalone.inspection import Identity, Inspector
-from trimtab_gateway.standalone.names import split_entries
 from trimtab_gateway.standalone.url_file import UrlFile
 
 A, B = "http://127.0.0.1:1", "http://127.0.0.1:2"
@@ -67,12 +63,7 @@ def write_policies(folder, specs):
 
 def settings_for(folder, specs, *flags):
     write_policies(folder, specs)
-    parser = argparse.ArgumentParser()
-    add_serve_arguments(parser)
-    arguments = parser.parse_args([*flags, f"--policy={folder}"])
-    settings = service_settings(arguments, Listing(tuple(split_entries(" ".join(arguments.urls)))))
-    check_balancer(arguments, settings)
-    return settings
+    return fleet_for(*flags, f"--policy={folder}")
 
 
 SLO = "slo: {latency: 5s}"
@@ -92,20 +83,23 @@ SLOTS = "concurrency: {perInstance: 2}"
 )
 def test_each_service_gets_the_slots_and_slo_of_its_policy(tmp_path, specs, flags, slots_and_latencies):
     settings = settings_for(tmp_path, specs, *flags)
-    rules = [settings.for_service([name]).other.admission for name in "ab"]
+    rules = [settings.settings_of([name])[PLAIN].admission for name in "ab"]
     assert [(each.slots, each.response_seconds) for each in rules] == slots_and_latencies
     assert [entry.name for entry in settings.entries] == ["a", "b"]
 
 
 def test_a_token_target_without_signals_applies_only_to_llm_servers(tmp_path):
     settings = settings_for(tmp_path, {"team": "slo: {ttft: 3s}, admission: {maxWait: 9s}"}, A)
-    assert (settings.llm.admission.first_token_seconds, settings.llm.admission.max_wait_seconds) == (3, 9)
-    assert (settings.other.llm, settings.other.admission) == (False, None)
+    assert (
+        settings.common[ENGINE].admission.first_token_seconds,
+        settings.common[ENGINE].admission.max_wait_seconds,
+    ) == (3, 9)
+    assert (settings.common[PLAIN].llm, settings.common[PLAIN].admission) == (False, None)
 
 
 def test_the_models_of_a_common_policy_do_not_select_a_named_service(tmp_path):
     settings = settings_for(tmp_path, {"team": "routing: {models: [m]}"}, "1 a=2")
-    assert [settings.for_service(names).other.models for names in ([], ["a"])] == [("m",), None]
+    assert [settings.settings_of(names)[PLAIN].models for names in ([], ["a"])] == [("m",), None]
 
 
 @pytest.mark.parametrize(

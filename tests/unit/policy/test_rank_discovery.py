@@ -1,17 +1,16 @@
 """The presets and `trimtab serve` count the same data-parallel ranks, and the policy can state ranks and caches."""
 
-import argparse
 from pathlib import Path
 
 import pytest
 import yaml
 from presets_world import filled, needs_promtool, promtool
 from prometheus_client.parser import text_string_to_metric_families
+from support.serve_flags import ENGINE, fleet_for
 
 from trimtab_common.errors import PolicyError
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.signals import Signal
-from trimtab_gateway.commands.serve.policy import service_settings
 from trimtab_gateway.profiles.catalog import shipped_profiles
 
 CAPTURED = Path(__file__).parent / "captured"
@@ -92,8 +91,7 @@ def served(folder, routing):
         "  instances: {selector: {service: llm}, endpoint: 'http://{instance}'}\n"
         f"  signals: {{preset: vllm}}\n  routing:\n    {routing}\n"
     )
-    flags = {"slo": [], "no_admission": False, "prefill": [], "prefill_min_bytes": None, "prefill_sidecar": False}
-    return service_settings(argparse.Namespace(policy=str(folder / "policy.yaml"), slots=None, **flags)).llm
+    return fleet_for("--policy", str(folder / "policy.yaml")).common[ENGINE]
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.admission_fleet import PROFILE, SLO, Fleet
+from support.gateway_pools import change_settings
 
 RECOVERY_SECONDS = 120
 ORDINARY_RPS = 3
@@ -78,7 +79,7 @@ def test_equal_tenants_get_equal_shares_of_an_overloaded_engine():
 @pytest.mark.parametrize("has_metrics", [True, False], ids=["metrics", "no metrics"])
 def test_without_an_slo_an_overload_refuses_nothing(has_metrics):
     fleet = Fleet(has_metrics=has_metrics)
-    fleet.service.pool.has_stated_slo = False
+    change_settings(fleet.service.pool, has_stated_slo=False)
     calls = fleet.play(20, OVERLOAD_RPS)
     fleet.wait(40)
     assert not any(call.refusal or call.is_open for call in calls)
@@ -166,7 +167,7 @@ def test_two_minutes_after_an_overload_a_burst_loses_no_request(incident, has_me
 @given(random=st.randoms(use_true_random=True), has_slo=st.booleans())
 def test_hang_ups_leak_no_slot_or_tenant_count_whatever_happens_during_an_admission(reaction, random, has_slo):
     fleet = Fleet(2, admission=replace(SLO, queue="jobs"), limit=3)
-    fleet.service.pool.has_stated_slo = has_slo
+    change_settings(fleet.service.pool, has_stated_slo=has_slo)
 
     def send():
         priority = random.choice(["low", "", "high"])

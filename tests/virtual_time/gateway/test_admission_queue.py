@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.ext_proc import STREAMING, ProxyPeer, header_list
+from support.gateway_pools import change_settings
 
 from lab.clock import VirtualClock, VirtualEventLoop
 from lab.http2 import grpc_message
@@ -170,7 +171,7 @@ def run(scenario, **ranking):
         pytest.param(Admission(response_seconds=4.0, queue="q"), 8.0, 2.4, id="an SLO that no request meets"),
         pytest.param(Admission(response_seconds=4.0, max_wait_seconds=20.0, queue="q"), 2.0, 20.0, id="maxWait"),
         pytest.param(Admission(first_token_seconds=2.0, queue="q"), 8.0, 1.2, id="only a TTFT target"),
-        pytest.param(Admission(queue="q"), 2.0, 300.0, id="no target"),
+        pytest.param(Admission(queue="q"), 2.0, 3500.0, id="no target"),
     ],
 )
 def test_a_request_is_refused_when_it_can_no_longer_meet_the_slo(admission, service_seconds, wait_seconds):
@@ -272,7 +273,7 @@ def test_a_prefill_whose_end_cannot_be_seen_does_not_block_a_server_without_metr
 @pytest.mark.parametrize("has_slo", [True, False], ids=["SLO", "no SLO"])
 def test_requests_get_an_engine_by_priority_and_then_by_arrival_whether_they_stream_or_not(has_slo):
     async def scenario(proxy):
-        proxy.service.pool.has_stated_slo = has_slo
+        change_settings(proxy.service.pool, has_stated_slo=has_slo)
         proxy.report(slots=1)
         running = await proxy.request()
         priorities = ["low", "normal", "0", "high", "5"]
@@ -299,7 +300,7 @@ def test_within_a_priority_the_tenant_with_the_least_work_in_flight_is_next(prio
 )
 def test_without_an_slo_a_cached_prompt_overtakes_only_recent_requests(gap_seconds, first):
     async def scenario(proxy):
-        proxy.service.pool.has_stated_slo = False
+        change_settings(proxy.service.pool, has_stated_slo=False)
         proxy.report(slots=1)
         document = "d" * 40_000
         running = await proxy.request(prompt=document + "first question")
@@ -471,7 +472,7 @@ def test_every_request_is_decided_exactly_once_whatever_happens(steps, ranking):
 @pytest.mark.parametrize("stream", [True, False], ids=["streamed", "whole"])
 def test_without_an_slo_or_metrics_no_ordinary_request_waits(stream):
     async def scenario(proxy):
-        proxy.service.pool.has_stated_slo = False
+        change_settings(proxy.service.pool, has_stated_slo=False)
         numbers = [await proxy.request(100, stream=stream) for _ in range(1100)]
         assert set(proxy.state(*numbers)) == {"sent"}
 
@@ -482,7 +483,7 @@ def test_without_an_slo_or_metrics_no_ordinary_request_waits(stream):
 @pytest.mark.parametrize("stream", [True, False], ids=["streamed", "whole"])
 def test_without_an_slo_or_metrics_only_low_priority_waits_for_a_busy_server(stream):
     async def scenario(proxy):
-        proxy.service.pool.has_stated_slo = False
+        change_settings(proxy.service.pool, has_stated_slo=False)
         numbers = [await proxy.request(stream=stream) for _ in range(300)]
         low = await proxy.request(priority="low", stream=stream)
         await proxy.advance(10.0)
@@ -498,7 +499,7 @@ def test_without_an_slo_or_metrics_only_low_priority_waits_for_a_busy_server(str
 @pytest.mark.parametrize("cause", ["full queue", "shutdown", "long wait"])
 def test_without_an_slo_the_oldest_request_is_forwarded_when_its_wait_must_end(cause):
     async def scenario(proxy):
-        proxy.service.pool.has_stated_slo = False
+        change_settings(proxy.service.pool, has_stated_slo=False)
         proxy.waiting._max_requests = 2
         proxy.report(slots=1)
         _, oldest, _ = [await proxy.request() for _ in range(3)]
@@ -519,7 +520,7 @@ def test_without_an_slo_the_oldest_request_is_forwarded_when_its_wait_must_end(c
 @pytest.mark.parametrize("shortage", ["collected bodies", "buffers", "buffers during a slow upload"])
 def test_a_memory_shortage_refuses_with_an_slo_and_otherwise_forwards_the_whole_body(monkeypatch, shortage, has_slo):
     async def scenario(proxy):
-        proxy.service.pool.has_stated_slo = has_slo
+        change_settings(proxy.service.pool, has_stated_slo=has_slo)
         proxy.report(slots=1)
         for _ in range(2):
             await proxy.request()

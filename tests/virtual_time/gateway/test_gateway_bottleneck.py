@@ -3,6 +3,7 @@
 import pytest
 from support.admission_fleet import SLO, Fleet
 from support.gateway_dashboard import running_dashboard
+from support.gateway_pools import change_settings
 
 from trimtab.contract import Admission
 from trimtab_gateway.engines.reading import EngineReading, Reading
@@ -27,7 +28,7 @@ def gateway(clock):
 def test_the_bottleneck_is_named_for_as_long_as_it_lasts(gateway, kind, mode):
     profile, rps, input_tokens, output_tokens = SCENES[kind]
     fleet = Fleet(pools=gateway, admission=None if mode == "no admission" else SLO)
-    fleet.service.pool.has_stated_slo = mode == "slo"
+    change_settings(fleet.service.pool, has_stated_slo=mode == "slo")
     fleet.change_engines(**profile)
     (engine,) = fleet.service.pool.engines
     engine.state.cache_tokens = fleet.engines[engine.address].profile.kv_cache_tokens

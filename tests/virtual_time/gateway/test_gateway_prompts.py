@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.ext_proc import STREAMING, ProxyPeer
+from support.gateway_pools import change_settings
 
 from lab.clock import VirtualClock, VirtualEventLoop
 from trimtab.balancer.base import RESPONSE_RECORD_WAIT_SECONDS, selector_of
@@ -205,7 +206,7 @@ def test_without_a_stated_slo_a_prompt_that_the_picker_has_no_memory_for_is_left
     monkeypatch.setattr(writer, "MAX_BUFFERED_BYTES", MAX_FRAME_BYTES)
 
     async def scenario(proxy, _):
-        proxy.service.pool.has_stated_slo = False
+        change_settings(proxy.service.pool, has_stated_slo=False)
         proxy.open(headers(BUNDLED))
         proxy.send(chunk(LARGE_BODY, last=True))
         assert proxy.kinds() == ["request_headers"]

@@ -24,8 +24,8 @@ from trimtab_gateway.grpc import listener
 from trimtab_gateway.grpc.frames import FRAME_HEADER, PREFACE, Flag, FrameKind, frame
 from trimtab_gateway.grpc.tls import Certificate
 from trimtab_gateway.server import serve
+from trimtab_gateway.services.policy_services import Sources
 from trimtab_gateway.services.service import Shared
-from trimtab_gateway.services.supervisor import Sources
 
 POLICY = "models/llm"
 STREAMED_BODIES = {"request_body_mode": FULL_DUPLEX_STREAMED, "response_body_mode": FULL_DUPLEX_STREAMED}

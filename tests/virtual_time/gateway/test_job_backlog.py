@@ -5,10 +5,12 @@ from random import Random
 
 import pytest
 from support.admission_fleet import Fleet
+from support.gateway_pools import change_settings
 from support.plain_fleet import Forwarder, Gateway
 
 from bench.plain_fleets.scenes import Job, Scene
 from trimtab.contract import Admission
+from trimtab_common.policy.schema import Concurrency
 from trimtab_gateway.admission.terms import PACING
 from trimtab_gateway.request.traffic import INTERACTIVE, JOB
 
@@ -62,7 +64,7 @@ def test_learned_slots_shrink_when_the_server_loses_some():
 )
 def test_interactive_requests_wait_for_one_running_job_and_no_server_idles(rules, limit):
     gateway = Gateway(Scene(1, slots=2), rules)
-    gateway.service.pool.limit_for = lambda _: limit
+    change_settings(gateway.service.pool, concurrency=limit and Concurrency(min=limit, max=limit))
     forwarder = forward(gateway, 80.0)
     gateway.play([Job(30.0 + 1.37 * number, 0.1) for number in range(36)], 80.0)
     assert gateway.count(200) == 36

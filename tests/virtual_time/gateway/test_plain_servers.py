@@ -5,12 +5,13 @@ from statistics import fmean, geometric_mean
 
 import pytest
 from support.admission_desk import Desk
-from support.gateway_pools import Pools
+from support.gateway_pools import Pools, change_settings
 from support.plain_fleet import Gateway, LeastConnections
 
 from bench.plain_fleets.scenes import Job, Scene, draw_scene
 from lab.clock import VirtualClock
 from trimtab.contract import Admission
+from trimtab_common.policy.schema import Concurrency
 
 ONE_SLOT = Scene(1, speeds=(1.0,) * 4, job_sigma=0.5, load=0.8)
 UNEQUAL = Scene(1, speeds=(1.0, 1.0, 0.25, 0.25), load=0.6)
@@ -36,7 +37,7 @@ def inferred_slots(gateway):
 )
 def test_no_server_gets_more_than_its_stated_slots(rules, limit, slots):
     gateway = Gateway(ONE_SLOT, rules)
-    gateway.service.pool.limit_for = lambda _: limit
+    change_settings(gateway.service.pool, concurrency=limit and Concurrency(min=limit, max=limit))
     play(gateway, ONE_SLOT, 20.0, burst=40)
     assert max(server.most_requests for server in gateway.servers) == slots
     assert gateway.count(200) == len(gateway.results)
@@ -130,7 +131,7 @@ def test_no_request_waits_for_a_server_that_is_too_fast_to_wait_for_the_gateway(
 def test_no_request_waits_for_inferred_slots_without_a_choice_of_servers_or_against_the_users_wish(speeds, may_infer):
     scene = Scene(1, speeds=speeds, load=0.95, max_burst_size=6)
     gateway = Gateway(scene)
-    gateway.service.pool.may_infer_slots = may_infer
+    change_settings(gateway.service.pool, may_infer_slots=may_infer)
     play(gateway, scene, 30.0, burst=20)
     assert min(server.most_requests for server in gateway.servers) >= 10
 
@@ -194,7 +195,7 @@ def test_the_limit_of_an_slo_is_lifted_after_the_overload():
 @pytest.mark.parametrize(("has_stated_slo", "outcome"), [(True, "waits"), (False, "sent")], ids=["an SLO", "none"])
 def test_the_slo_applies_to_embeddings_on_an_llm_server(has_stated_slo, outcome):
     desk = Desk(admission=Admission(response_seconds=3.0))
-    desk.service.pool.has_stated_slo = has_stated_slo
+    change_settings(desk.service.pool, has_stated_slo=has_stated_slo)
     clients = [desk.send(path="/v1/embeddings") for _ in range(12)]
     for client in clients[:8]:
         desk.clock.advance(1.0)

@@ -5,9 +5,10 @@ from dataclasses import replace
 from random import Random
 
 import pytest
+from support.serve_flags import fleet_for
 
 from lab.clock import VirtualEventLoop
-from trimtab.contract import GatewaySettings
+from trimtab_common.policy.schema import Concurrency
 from trimtab_gateway.pool.model_client import NoModelList
 from trimtab_gateway.pool.probe import ProbeResult
 from trimtab_gateway.profiles.catalog import shipped_profiles
@@ -16,10 +17,11 @@ from trimtab_gateway.services import lookup
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.standalone.apps import GRPC_APP, App
+from trimtab_gateway.standalone.fleet import Fleet
 from trimtab_gateway.standalone.inspection import Identity
+from trimtab_gateway.standalone.listed_services import ListedServers, ListedServices
 from trimtab_gateway.standalone.monitor import FULL_RATE_SERVERS, INSPECT_SECONDS
 from trimtab_gateway.standalone.names import parse_entry, split_entries
-from trimtab_gateway.standalone.supervisor import ListedServers, ServiceSettings, StaticSupervisor
 from trimtab_gateway.tasks import BackgroundTasks
 
 A, B, C = (f"127.0.0.{number}:8000" for number in (2, 3, 4))
@@ -29,7 +31,13 @@ PLAIN = Identity("", ())
 WEB = Identity("", (), app=App("web"))
 GRPC = Identity("", (), app=GRPC_APP)
 LOADING = Identity(error="status 503")
-SETTINGS = ServiceSettings(llm=GatewaySettings(llm=True, prefix_aware=True), limit_for=lambda servers: 4 * servers)
+
+
+def limited_by(**concurrency):
+    return {kind: replace(each, concurrency=Concurrency(**concurrency)) for kind, each in fleet_for().common.items()}
+
+
+SETTINGS = Fleet(limited_by(perInstance=4))
 
 
 class World:
@@ -42,13 +50,13 @@ class World:
         self.tasks = BackgroundTasks()
         self.directory = Directory(Shared(clock=clock, send_probe=self.probe, model_client=self, random=Random(1)))
         listed = ListedServers(urls or [f"http://{address}" for address in servers], self.inspect, SETTINGS)
-        self.supervisor = StaticSupervisor(listed, self.directory, self.tasks)
+        self.supervisor = ListedServices(listed, self.directory, self.tasks)
         self.supervisor.start()
 
     def name(self, text, **settings):
         """Name services as on the command line."""
         entries = tuple(parse_entry(entry, "") for entry in split_entries(text))
-        self.supervisor.apply_settings(replace(SETTINGS, entries=entries, **settings))
+        self.supervisor.apply_fleet(replace(SETTINGS, entries=entries, **settings))
 
     async def probe(self, upstream, _path):
         self.probes += 1
@@ -281,7 +289,7 @@ def test_each_given_name_selects_its_service_until_it_is_removed(play):
 
 def test_a_service_with_a_policy_has_its_own_limit(play):
     async def scene(world):
-        world.name(f"a={A} b={B}", by_service={"a": ServiceSettings(limit_for=lambda _: 1)})
+        world.name(f"a={A} b={B}", by_service={"a": limited_by(max=1)})
         await world.after(1)
         assert [world.directory.by_name(name).pool.limit for name in "ab"] == [1, 4]
 

@@ -6,20 +6,7 @@ from dataclasses import replace
 
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Plan
-
-AMENDED_SETTINGS = (
-    "models",
-    "admission",
-    "data_parallel_size",
-    "offloaded_cache_tokens",
-    "prefill",
-    "prefill_min_bytes",
-    "prefill_sidecar",
-    "balancer",
-    "jobs",
-    "timeout_seconds",
-)
-"""The fields of `GatewaySettings` that take effect even while the ranking cannot be renewed."""
+from trimtab_controller.model.snapshot import AMENDED_SETTINGS
 
 
 def amend_outdated_settings(view: ServiceView, plan: Plan) -> Plan:

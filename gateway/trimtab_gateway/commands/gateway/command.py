@@ -33,7 +33,7 @@ from trimtab_gateway.envoy_config.dual_stack import listen_on_both_families
 from trimtab_gateway.envoy_config.feature import Features
 from trimtab_gateway.grpc.tls import certificate
 from trimtab_gateway.server import ListenError, serve
-from trimtab_gateway.services.supervisor import Sources
+from trimtab_gateway.services.policy_services import Sources
 
 _NAMESPACE = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
 

@@ -8,14 +8,14 @@ from functools import partial
 from pathlib import Path
 
 from trimtab_common.endpoints import render_pod_endpoint, service_name
-from trimtab_common.policy.gateway_settings import gateway_settings
 from trimtab_common.policy.instance_labels import INSTANCE_KEY_LABELS, is_keyed_by_pod, template_labels
 from trimtab_common.policy.roles import ROLE_LABEL
 from trimtab_common.policy.schema import LoadPolicy, Mode
 from trimtab_common.policy.store import PolicyStore
 from trimtab_gateway.pool.cluster import Pod
 from trimtab_gateway.pool.pod_membership import PodRule
-from trimtab_gateway.services.supervisor import PolicyFile
+from trimtab_gateway.pool.settings import ServiceSettings
+from trimtab_gateway.services.policy_services import PolicyFile
 
 NAMESPACE_LABELS = ("namespace", "kubernetes_namespace")
 TARGET_LABELS = frozenset({*NAMESPACE_LABELS, "cluster", "job", "container", "endpoint"})
@@ -40,9 +40,7 @@ class PolicyFolder:
             for fault in current.faults:
                 log.warning("%s", fault)
             self._files = {
-                p.key: PolicyFile(
-                    gateway_settings(p.spec), pod_rule(p, current.policies), p.spec.routing.serverName or ""
-                )
+                p.key: PolicyFile(ServiceSettings.from_policy(p.spec), pod_rule(p, current.policies))
                 for p in current.policies
                 if p.spec.mode is Mode.ENFORCE and p.spec.routing is not None
             }

@@ -62,6 +62,15 @@ def add_serve_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--no-admission", action="store_true", help="never hold or refuse a request, not even one of low priority"
     )
+    parser.add_argument(
+        "--sticky",
+        type=str.lower,
+        choices=("cookie", "address"),
+        help="keep each client on one server, by a cookie or by its IP address",
+    )
+    parser.add_argument(
+        "--replace", action="store_true", help="take over --listen from a running `serve`, which finishes its requests"
+    )
     for role, work in (("prefill", "processes long prompts"), ("decode", "generates the answers")):
         text = f"a vLLM server with NIXL that {work}; may be repeated"
         parser.add_argument(f"--{role}", metavar="URL", action="extend", nargs="+", default=[], help=text)

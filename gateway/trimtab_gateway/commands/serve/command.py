@@ -31,20 +31,21 @@ from trimtab_gateway.commands.gateway.picker import (
     read_envoy_config,
     read_prefix_key,
 )
-from trimtab_gateway.commands.serve import balancer
 from trimtab_gateway.commands.serve.arguments import DEFAULT_PORT
+from trimtab_gateway.commands.serve.banner import describe_mode
+from trimtab_gateway.commands.serve.from_files import FleetReader
 from trimtab_gateway.commands.serve.memory import raise_memory_limits, read_memory_bytes
-from trimtab_gateway.commands.serve.policy import Listing, describe_admission, reread_settings, service_settings
 from trimtab_gateway.commands.serve.workers import default_workers
 from trimtab_gateway.server import ListenError
 from trimtab_gateway.services.directory import PATH_PREFIX
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.standalone.envoy_config import DASHBOARD_PATH, METRICS_PATH
 from trimtab_gateway.standalone.envoy_process import EnvoyError
+from trimtab_gateway.standalone.fleet import Fleet, SettingsByKind
 from trimtab_gateway.standalone.inspection import Inspector
+from trimtab_gateway.standalone.listed_services import ListedServers
 from trimtab_gateway.standalone.names import Entry, name_services, parse_entry, split_entries
 from trimtab_gateway.standalone.server import Options, check_address, serve
-from trimtab_gateway.standalone.supervisor import ListedServers, ServiceSettings
 from trimtab_gateway.standalone.url_file import UrlFile
 from trimtab_gateway.standalone.urls import Address, parse_listen_address
 
@@ -72,21 +73,20 @@ def run(arguments: argparse.Namespace) -> None:
         raise ConfigError(f"--listen {arguments.gateway_listen!r}: {error}") from error
     entries, prefill_urls = _parse_roles(arguments, listen.url)
     file = UrlFile(Path(arguments.url_file), listen.url) if arguments.url_file else None
-    listing = Listing(tuple(entries), file.current.entries if file else (), listen.url)
-    stated = service_settings(arguments, listing)
-    if not (stated.entries or file):
+    reader = FleetReader(arguments, entries, file, listen.url)
+    fleet = reader.current
+    if not (fleet.entries or file):
         raise ConfigError(
             "name the servers, as in `trimtab serve http://gpu1:8000 http://gpu2:8000`, "
             "or use --url-file or a policy's `urls`"
         )
     arguments.urls = urls = [entry.url for entry in entries]  # the features depend on the servers of all roles
-    arguments.server_urls = bool(stated.by_service)  # a reloaded policy may list any URL
+    arguments.server_urls = bool(arguments.policy)  # a reloaded policy may list any URL
     shared = build_shared(arguments, settings, routes_by_model=False)
     features = build_features(arguments, shared)
     inspector = Inspector(shared.model_client, _llm_kinds())
-    listed = ListedServers(urls, inspector.inspect, stated, file, prefix_key=read_prefix_key(arguments))
-    balancer.check_balancer(arguments, listed.settings)
-    listed = replace(listed, prefill_urls=prefill_urls)
+    listed = ListedServers(urls, inspector.inspect, fleet, file, prefix_key=read_prefix_key(arguments))
+    listed = replace(listed, prefill_urls=prefill_urls, refresh_fleet=reader.refresh if arguments.policy else None)
     has_redis = bool(arguments.redis_url or os.environ.get(env_var_name("redis_url")))
     if has_redis:
         listed = replace(listed, connect=_redis_connector(settings))
@@ -95,20 +95,20 @@ def run(arguments: argparse.Namespace) -> None:
         listen = check_address(listen)
     except ListenError as error:
         raise TrimtabError(f"--listen {error.address}: {error}; choose another address with --listen") from error
-    jobs_line = _prepare_jobs(arguments, shared, settings, listed.settings.namespace, has_redis=has_redis)
+    jobs_line = _prepare_jobs(arguments, shared, settings, fleet.namespace, has_redis=has_redis)
     _warn_if_exposed(arguments, listen)
     options = Options(
         envoy_program=program,
         envoy_workers=_count_workers(arguments.envoy_workers),
         envoy_config=_read_envoy_config(),
         features=features,
-        reread_settings=partial(reread_settings, arguments, listing, listed.settings.namespace),
+        reload_fleet=reader.reload,
         listen=listen,
         metrics_listen=arguments.metrics_listen,
         names_server=arguments.server_header,
     )
     scheme = "https" if arguments.listener_tls_cert else "http"
-    describe_services = partial(_describe_services, arguments, stated, listing)
+    describe_services = partial(_describe_services, arguments, fleet, file)
     on_ready = partial(_print_ready, options, scheme, describe_services, jobs_line=jobs_line)
     try:
         uvloop.run(serve(listed, shared, options, on_ready))
@@ -224,26 +224,25 @@ def _read_envoy_config() -> Any:
 
 
 def _describe_services(
-    arguments: argparse.Namespace, settings: ServiceSettings, listing: Listing, is_enforced: bool
+    arguments: argparse.Namespace, fleet: Fleet, file: UrlFile | None, is_enforced: bool
 ) -> list[str]:
     """Return the banner's last lines: the named services, and what happens to a request."""
-    entries = (*settings.entries, *listing.in_file)
+    entries = fleet.entries + (file.current.entries if file else ())
     named = name_services(entries)
     lines = []
     for name, given_names in named.given_names.items():
         lines.append(f"service    {PATH_PREFIX}{name}, or the model {' or '.join(given_names)}")
-        if settings.by_service:
-            lines.append(f"  {_describe_mode(arguments, settings.for_service(given_names), is_enforced)}")
-    if not settings.by_service or any(entry.url not in named.service_of for entry in entries):
-        lines.append(_describe_mode(arguments, settings, is_enforced))
+        if fleet.by_service:
+            lines.append(f"  {_describe_mode(arguments, fleet.settings_of(given_names), is_enforced)}")
+    if not fleet.by_service or any(entry.url not in named.service_of for entry in entries):
+        lines.append(_describe_mode(arguments, fleet.common, is_enforced))
     return lines
 
 
-def _describe_mode(arguments: argparse.Namespace, settings: ServiceSettings, is_enforced: bool) -> str:
+def _describe_mode(arguments: argparse.Namespace, settings: SettingsByKind, is_enforced: bool) -> str:
     """Return the banner's line that says what happens to a request."""
-    if balancer.is_left_to_envoy(arguments, settings):
-        return f"balancer   {balancer.DESCRIPTION}"
-    return f"admission  {describe_admission(settings, is_enforced=is_enforced)}"
+    label, text = describe_mode(settings, arguments.balancer, is_enforced=is_enforced)
+    return f"{label:<11}{text}"
 
 
 def _print_ready(

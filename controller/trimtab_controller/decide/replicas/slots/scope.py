@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from math import sqrt
 
+from trimtab_common.policy.gateway_settings import slots_at_gateways
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.slots import history
 from trimtab_controller.decide.replicas.slots.speed import has_known_slots, measure_speed, slots_per_replica
@@ -30,10 +31,12 @@ def track_traffic(view: ServiceView, before: SlotsState | None) -> SlotsState | 
     reading = history.take_reading(view, traffic, None if before is None else before.reading)
     before = before or SlotsState(reading, working_replicas=len(view.serving))
     complete_since = view.now if before.complete_since is None or not view.watched else before.complete_since
+    # Gateways report their share of the concurrency limit, which lags behind the replicas.
+    slots = slots_at_gateways(view.policy.spec) or traffic.slots
     state = replace(
         before,
         reading=reading,
-        slots=max(traffic.slots, 1.0) if traffic.slots else before.slots,
+        slots=max(float(slots), 1.0) if slots else before.slots,
         complete_since=complete_since if traffic.is_complete else None,
     )
     latest = history.counts_between(view, before.reading, reading, slots_per_replica(state))
