@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from http import HTTPStatus
@@ -44,6 +45,10 @@ class HttpServer(Server):
         super().__init__(listener, self._route, LIMITS)
         self._metrics_app = make_wsgi_app(registry)
         self._documents = {"services": read_services, "api/jobs": read_jobs}
+
+    def mirror(self, listener: socket.socket) -> Server:
+        """Return a server for the same routes on another socket, which starts and stops independently."""
+        return Server(listener, self._route, LIMITS)
 
     async def _route(self, request: Request) -> Response:
         """Answer a request to the metrics or the dashboard."""

@@ -6,6 +6,7 @@ import asyncio
 import socket
 from collections.abc import Callable, Coroutine
 from contextlib import ExitStack, suppress
+from functools import partial
 from logging import getLogger
 from typing import Any, Self
 
@@ -98,16 +99,17 @@ async def _peek_first_byte(peer: socket.socket) -> bytes:
         loop.remove_reader(peer)
 
 
-def bind_sockets(host: str, port: int) -> list[socket.socket]:
+def bind_sockets(host: str, port: int, *, reuse_port: bool = False) -> list[socket.socket]:
     """Open a listening socket on each address of `host`. A wildcard host gets one dual-stack socket if possible."""
+    create_server = partial(socket.create_server, backlog=BACKLOG, reuse_port=reuse_port)
     if host in ("0.0.0.0", "::") and socket.has_dualstack_ipv6():  # noqa: S104 - requested by the user
         with suppress(OSError):
-            return [socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=BACKLOG)]
+            return [create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True)]
     sockets = []
     last_error = OSError(f"{host} has no address")
     for family, _, _, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM):
         try:
-            sockets.append(socket.create_server((str(address[0]), port), family=family, backlog=BACKLOG))
+            sockets.append(create_server((str(address[0]), port), family=family))
         except OSError as error:  # a host may resolve ::1 without supporting IPv6
             last_error = error
     if not sockets:

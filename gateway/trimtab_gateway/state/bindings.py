@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from importlib.resources import files
 from math import inf
@@ -49,10 +49,32 @@ class Binding(NamedTuple):
     is_task: bool = False
 
 
-Memory = OrderedDict[tuple[str, str], Binding]
-"""The bindings of all services by policy and key, the least recently used first."""
+Replica = Callable[[tuple[str, str], Binding], None]
+"""Sends a changed binding, with its policy and key, to another gateway."""
 Change = tuple[Binding | None, Binding | None]
 """The binding that may be replaced, and the one to store."""
+
+
+class Memory(OrderedDict[tuple[str, str], Binding]):
+    """The bindings of all services by policy and key, the least recently used first.
+
+    Attributes:
+        replicas: the gateways that run beside this one during a `--replace`.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.replicas: list[Replica] = []
+
+    def store(self, name: tuple[str, str], binding: Binding, source: Replica | None = None) -> None:
+        """Make a binding the most recently used, and send a change to each replica other than its source."""
+        for replica in self.replicas:
+            if replica != source and self.get(name) != binding:
+                replica(name, binding)
+        self[name] = binding
+        self.move_to_end(name)
+        while len(self) > MAX_NAMES:
+            self.popitem(last=False)
 
 
 class Bindings:
@@ -120,15 +142,12 @@ class Bindings:
 
     def _remember(self, bindings: Mapping[str, Binding]) -> None:
         for key, binding in bindings.items():
-            self._memory[self._policy, key] = binding
-            self._memory.move_to_end((self._policy, key))
-        while len(self._memory) > MAX_NAMES:
-            self._memory.popitem(last=False)
+            self._memory.store((self._policy, key), binding)
 
     async def _call(self, changes: Mapping[str, Change]) -> dict[str, Binding]:
         """Run the script, and return its bindings; none if that fails."""
         table = Keys(self._policy).bindings
-        fields = [text for key, change in changes.items() for text in (key, *map(_encode, change))]
+        fields = [text for key, change in changes.items() for text in (key, *map(encode_binding, change))]
         if self.error:  # one request at a time tests a Redis that has failed
             self._retry_at = self._clock.monotonic() + RETRY_SECONDS
         try:
@@ -140,16 +159,19 @@ class Bindings:
             return {}
         self.error = ""
         self._retry_at = -inf
-        shared = {key: binding for key, value in zip(changes, values, strict=True) if (binding := _decode(value))}
+        shared = {
+            key: binding for key, value in zip(changes, values, strict=True) if (binding := decode_binding(value))
+        }
         self._remember(shared)
         return shared
 
 
-def _encode(binding: Binding | None) -> str:
+def encode_binding(binding: Binding | None) -> str:
+    """Return a binding's stored form."""
     return "" if binding is None else json.dumps(binding, separators=(",", ":"))
 
 
-def _decode(value: str | bytes) -> Binding | None:
+def decode_binding(value: str | bytes) -> Binding | None:
     """Parse a stored binding; None if it is missing or malformed. A later release may append fields."""
     with suppress(ValueError, TypeError, RecursionError):
         holders, owner, route, binds_work, is_task, *_ = json.loads(value)
