@@ -35,6 +35,7 @@ class Kind:
 KINDS = {
     "fastapi": Kind("web", "-m uvicorn fastapi_app:app --host 127.0.0.1 --port {port}", "/openapi.json"),
     "gradio": Kind("web", "-m gradio_app", "/config"),
+    "mounted-gradio": Kind("web", "-m uvicorn mounted_gradio_app:app --host 127.0.0.1 --port {port}", "/ui/config"),
     "bentoml": Kind("web", "-m bentoml serve bentoml_app:Model --host 127.0.0.1 --port {port}", "/readyz"),
     "cog": Kind("web", "-m cog.server.http --host 127.0.0.1", "/health-check", "READY"),
     "mlserver": Kind("kserve", "-m mlserver.cli.main start .", "/v2/health/ready"),

@@ -197,6 +197,8 @@ def _endpoint_metadata(upstream: Upstream) -> dict[str, dict[str, str]]:
     """Return what Envoy's filters and logs need to know about a server, by namespace."""
     metadata = {"trimtab": {"server": upstream.name}}
     host = upstream.authority if upstream.rewrites_host else ""
+    if upstream.keeps_page_host:
+        host += "?"  # see upstream.lua
     if host or upstream.base_path or upstream.key_owners or upstream.server_name:
         metadata["trimtab"]["upstream"] = f"{host}|{upstream.base_path}|{'|'.join(upstream.key_owners)}"
     if upstream.server_name:

@@ -2,14 +2,14 @@
 -- It runs for each attempt, on headers that all attempts share, so it always starts from the client's values.
 -- luacheck: read globals KEYS HAS_API_KEYS
 
-local SERVER_HEADER = 'x-trimtab-upstream' -- "TLS_VERSION=HOST|BASE_PATH|KEY_OWNER|...", from the endpoint's metadata
+local SERVER_HEADER = 'x-trimtab-upstream' -- "TLS_VERSION=HOST[?]|BASE_PATH|KEY_OWNER|...", the endpoint's metadata
 local KEY_PREFIX = 'x-api-key:' -- marks a key that goes into that header, as in pool/client.py
 
 local function read_server(headers)
   local text = headers:get(SERVER_HEADER) or ''
   headers:remove(SERVER_HEADER)
-  local host, base_path, owners = text:match('=([^|]*)|([^|]*)|(.*)$')
-  return host or '', base_path or '', owners, text:find('^TLS')
+  local host, mark, base_path, owners = text:match('=([^|?]*)(%??)|([^|]*)|(.*)$')
+  return host or '', base_path or '', owners, text:find('^TLS'), mark == '?'
 end
 
 -- Filter state holds the client's values, because dynamic metadata would take its key to the access log service.
@@ -37,9 +37,19 @@ local function find_key(owners)
   end
 end
 
+local function without_default_port(authority)
+  return (authority:lower():gsub(':80$', ''):gsub(':443$', ''))
+end
+
+-- Web apps refuse a request whose Origin and Host differ, so a HOST with "?" does not apply to their own pages.
+local function is_same_origin(headers, authority)
+  local origin = (headers:get('origin') or ''):match('^%a+://(.+)$')
+  return origin and without_default_port(origin) == without_default_port(authority)
+end
+
 function envoy_on_request(request)
   local headers = request:headers()
-  local host, base_path, owners = read_server(headers)
+  local host, base_path, owners, _, keeps_page_host = read_server(headers)
   local is_anonymous = HAS_API_KEYS and headers:get(':method') == 'OPTIONS' and not headers:get('x-trimtab-tenant')
   local key = not is_anonymous and find_key(owners)
   local state = request:streamInfo():filterState()
@@ -56,12 +66,9 @@ function envoy_on_request(request)
   set_header(headers, 'authorization', authorization)
   set_header(headers, 'x-api-key', api_key)
   set_header(headers, 'x-forwarded-host', host ~= '' and forwarded_host == '' and authority or forwarded_host)
+  if keeps_page_host and is_same_origin(headers, authority) then host = '' end
   headers:replace(':authority', host ~= '' and host or authority)
   headers:replace(':path', base_path .. path)
-end
-
-local function without_default_port(authority)
-  return (authority:lower():gsub(':80$', ''):gsub(':443$', ''))
 end
 
 function envoy_on_response(response)

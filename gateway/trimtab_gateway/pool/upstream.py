@@ -58,6 +58,7 @@ class Upstream:
         real_addresses: those to try in turn.
         authority: the `Host` for the gateway's own calls; by default, the address.
         rewrites_host: whether clients' requests get that `Host` too.
+        keeps_page_host: whether a request whose `Origin` matches its `Host` keeps that, as web apps compare the two.
         server_name: the name that its certificate must have; empty without TLS.
         key_owners: the names under which its API key may be listed, the most specific first.
     """
@@ -67,6 +68,7 @@ class Upstream:
     url: str = ""
     authority: str = ""
     rewrites_host: bool = False
+    keeps_page_host: bool = False
     server_name: str = ""
     base_path: str = ""
     key_owners: tuple[str, ...] = ()
@@ -120,11 +122,13 @@ class Upstreams:
         # Ollama on loopback checks the client's Host as a protection against DNS rebinding.
         is_named = not is_ip_address(url.host) and url.host != "localhost"
         authority = join_address(tls_name or url.host, url.port)
+        may_be_virtual_host = bool(tls_name or url.base_path) or url.port == DEFAULT_PORTS["http"]
         upstream = Upstream(
             address=addresses[0],
             url=str(url),
             authority=authority.removesuffix(f":{DEFAULT_PORTS[url.scheme]}"),
             rewrites_host=is_named if self.host_header == "auto" else self.host_header == "server",
+            keeps_page_host=is_named and self.host_header == "auto" and not may_be_virtual_host,
             server_name=tls_name,
             base_path=url.base_path,
             key_owners=tuple(filter(None, (str(url), policy, ANY_SERVER))) if self.has_keys else (),

@@ -58,7 +58,11 @@ class ModelListing(NamedTuple):
 
 
 class StateRules(NamedTuple):
-    """The names by which a request refers to what one server holds."""
+    """The names by which a request refers to what one server holds.
+
+    Attributes:
+        sticky: `cookie` or `address`, if that keeps a client on one server on every route, listed or not.
+    """
 
     ids: tuple[str, ...] = ()
     client_ids: tuple[str, ...] = ()
@@ -66,11 +70,23 @@ class StateRules(NamedTuple):
     files: re.Pattern[str] | None = None
     files_collide: bool = False
     may_be_shared: bool = False
+    sticky: str | None = None
 
     @property
     def has_sessions(self) -> bool:
         """Whether a client must stay on one server."""
-        return bool(self.client_ids or self.has_cookie or self.files)
+        return bool(self.client_ids or self.has_cookie or self.files or self.sticky)
+
+    @property
+    def has_session_names(self) -> bool:
+        """Whether a request's URL or body may show its session."""
+        return bool(self.client_ids or self.files)
+
+    def with_affinity(self, sticky: str | None) -> StateRules:
+        """Add a service's `routing.sticky`. A profile whose sessions have only a cookie means `cookie` too."""
+        if not sticky and self.has_cookie and not self.has_session_names:
+            sticky = "cookie"
+        return self._replace(sticky=sticky, has_cookie=self.has_cookie or sticky == "cookie") if sticky else self
 
 
 @dataclass(frozen=True, slots=True, eq=False)

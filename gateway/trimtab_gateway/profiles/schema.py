@@ -121,7 +121,10 @@ class State(Section):
 
     ids: Names = Field([], description="The names under which a request has an id that a server has issued.")
     clientIds: Names = Field([], description="The names of session ids that the client chooses.")
-    cookie: bool = Field(False, description="Whether the gateway sets a cookie that keeps a client on its server.")
+    cookie: bool = Field(
+        False,
+        description="Whether a cookie keeps a client on its server. With `clientIds` or `files`, listed routes set it.",
+    )
     files: Annotated[Regex, AfterValidator(_check_one_group)] | None = Field(
         None, description="A regular expression whose group is a file's name, in a URL or a body."
     )

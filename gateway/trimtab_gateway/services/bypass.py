@@ -83,7 +83,7 @@ class Bypass:
             service.refresh_models_if_old()  # requests no longer prompt this, and a server may load an adapter
         self._log_obstacles({s.policy: text for s, text in obstacles.items() if s.balancer is Balancing.ENVOY})
 
-    def _find_obstacle(self, service: Service) -> str:  # noqa: PLR0911 - one return for each reason
+    def _find_obstacle(self, service: Service) -> str:  # noqa: C901, PLR0911 - one return for each reason
         """Return why a service needs the picker; empty if any of its servers gives a right answer."""
         pool = service.pool
         if self._shared.publish_direct_routes is None:
@@ -94,6 +94,8 @@ class Bypass:
             return "it has a timeout"
         if pool.settings.prefill:
             return "it has prefill servers"
+        if pool.settings.sticky:
+            return "it keeps each client on one server (--sticky or routing.sticky)"
         if service.has_state or find_direct_paths(pool.routes) is None:
             return "its servers hold sessions or tasks"
         if pool.models.servers_differ or any(profile.swaps_models for profile in pool.models.profiles):

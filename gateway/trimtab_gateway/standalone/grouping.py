@@ -2,12 +2,15 @@
 
 Servers of different models differ in speed and in their cache, so they must not share a hold queue or be compared.
 Servers that load models on demand have no base model, and form one service for each kind.
+An unrecognised server may list whatever is on its disk, so those that share any model form one service.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 
+from trimtab_gateway.profiles.catalog import shipped_profiles
 from trimtab_gateway.standalone.inspection import Identity
 from trimtab_gateway.standalone.names import service_name_of
 
@@ -22,16 +25,37 @@ def group_servers(identities: Mapping[str, Identity], *, is_one_service: bool = 
     """
     groups: dict[str, list[str]] = {}
     unknown = []
+    representatives = _find_representatives(identities.values())
     for endpoint, identity in identities.items():
         if is_one_service or identity.models is None:
             unknown.append(endpoint)
         else:
-            groups.setdefault(_group_name(identity), []).append(endpoint)
+            name = _group_name(representatives.get(identity, identity))
+            groups.setdefault(name, []).append(endpoint)
     if unknown:
         is_llm = is_one_service or any(identities[endpoint].llm_kind for endpoint in unknown)
         first = min(groups, default=LLM_GROUP if is_llm else HTTP_GROUP)
         groups.setdefault(first, []).extend(unknown)
     return groups
+
+
+def _find_representatives(identities: Iterable[Identity]) -> dict[Identity, Identity]:
+    """Map each unrecognised server to the one that names its service, whose first model the most servers list."""
+    generic_kind = shipped_profiles().openai.title
+    unrecognised = [each for each in identities if each.llm_kind == generic_kind and not each.swaps_models]
+    models_of = {each: each.models for each in unrecognised if each.models}
+    listings = Counter(model for each in unrecognised for model in each.models or ())
+    families: list[set[str]] = []
+    for models in models_of.values():
+        related = [family for family in families if not family.isdisjoint(models)]
+        families = [family for family in families if family.isdisjoint(models)]
+        families.append(set(models).union(*related))
+    representatives: dict[Identity, Identity] = {}
+    for family in families:
+        members = [each for each, models in models_of.items() if models[0] in family]
+        first = min(members, key=lambda each: (-listings[models_of[each][0]], models_of[each]))
+        representatives |= dict.fromkeys(members, first)
+    return representatives
 
 
 def _group_name(identity: Identity) -> str:

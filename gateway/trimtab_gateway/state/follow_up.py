@@ -7,7 +7,8 @@ from collections.abc import Iterable
 
 from trimtab._clock import Clock
 from trimtab.balancer.shared_state import rendezvous_order
-from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.pool.pool import Engine, Tier
+from trimtab_gateway.profiles.routes import UNKNOWN_ROUTE
 from trimtab_gateway.request.document import MAX_EXCERPT_BYTES, Excerpt
 from trimtab_gateway.request.headers import Holder, Request
 from trimtab_gateway.scheduling.scheduler import Scheduler
@@ -42,11 +43,15 @@ class FollowUp:
         self.clock = clock
         routes = self._pool.routes
         self.rules = routes.state
+        if request.traffic.has_caller:  # all jobs come from one address, and keep no cookies
+            self.rules = self.rules.with_affinity(self._pool.settings.sticky)
         self.classification = routes.classify(request)
         route = self.classification.route
         history = self.classification.history
         self.has_session = self.rules.has_sessions
-        self._starts_session = route.starts_session and (route.is_listed or self.rules.files_collide)
+        is_described = routes.state.has_sessions and (route.is_listed or self.rules.files_collide)
+        self._starts_session = route.starts_session and is_described
+        self._has_moved = False
         may_search = follows_ids and not route.is_listed
         self.is_searched = may_search and (history is None or history.take_search(clock.monotonic()))
         self._searched_body: Excerpt | None = None
@@ -57,7 +62,7 @@ class FollowUp:
     def needs_body(self) -> bool:
         """Whether the request has a JSON body that may name state."""
         request = self.request
-        if self.has_session:  # ComfyUI's own examples send JSON as a URL-encoded form
+        if self.rules.has_session_names:  # ComfyUI's own examples send JSON as a URL-encoded form
             is_upload = request.headers.get("content-type", "").startswith("multipart/")
             return request.may_name_model and request.is_body_readable and not is_upload
         has_named_ids = self.rules.ids and not self.rules.may_be_shared  # an LLM's body is read for its prompt
@@ -84,6 +89,8 @@ class FollowUp:
         ids = self._bindings_of(names.ids)
         check_owner(request, ids)
         session = self._server_of_session()
+        if self.rules.sticky == "address" or (self.rules.sticky and session):  # stated affinity outranks a guessed id
+            ids = [binding for binding in ids if not binding.route or binding.holders == (session,)]
         request.holder = holder_of_ids(self._pool, request, ids, session)
         if request.holder is not None:
             self._record_return(request.holder)
@@ -99,9 +106,11 @@ class FollowUp:
             await self._bind_sessions(request.holder.name, may_move=False)
             return
         server = self._server_of_session()
-        if not (server or self._starts_session or self.names.sessions):
+        # A page announces work, so its session counts as load. Other new clients get their cookie after normal routing.
+        may_be_page = self.rules.sticky and request.is_read and self.classification.route is UNKNOWN_ROUTE
+        if not (server or self._starts_session or self.names.sessions or may_be_page):
             return
-        if not is_up(self._pool, server):
+        if not self._can_keep_session(server):
             if (engine := self._choose_server()) is None:
                 return
             server = engine.endpoint
@@ -109,17 +118,22 @@ class FollowUp:
 
     async def move_session(self, server: str) -> None:
         """Continue the session on the server that has answered in place of an unreachable one."""
+        self._has_moved = self.request.holder is not None
         await self._bind_sessions(server, may_move=True)
 
     def cookie_to_set(self, server: str) -> str:
         """Return the `Set-Cookie` header for a client that has no cookie of a running server; empty for any other."""
-        if not (self._starts_session and self.rules.has_cookie):
+        is_sticky = self.rules.sticky and self.classification.route.starts_session
+        if not (self.rules.has_cookie and (self._starts_session or is_sticky)):
             return ""
-        holder = self.request.holder
-        has_moved = holder is not None and holder.name != server
-        if is_up(self._pool, self._server_of_cookie()) and not has_moved:
+        if self._can_keep_session(self._server_of_cookie()) and not self._has_moved:
             return ""
         return f"{cookie_for(self._pool.policy, server)}; Path=/; HttpOnly; SameSite=Lax"
+
+    def _can_keep_session(self, server: str) -> bool:
+        """Return whether a server is up and awake."""
+        member = self._pool.members.get(server)
+        return is_up(self._pool, server) and (member is None or member.tier is not Tier.ASLEEP)
 
     def _bindings_of(self, keys: Iterable[str]) -> list[Binding]:
         return [self.known[key] for key in keys if key in self.known]
@@ -137,9 +151,10 @@ class FollowUp:
     def _choose_server(self) -> Engine | None:
         """Choose a new session's server: by load, or by its client's address if nothing else will identify it."""
         request = self.request
-        if is_up(self._pool, server := self._server_of_cookie()):
+        if self._can_keep_session(server := self._server_of_cookie()):
             return self._pool.members[server].engines[0]
-        if not request.session and (self.rules.files_collide or self.classification.route.by_address):
+        needs_address = not request.session and (self.rules.files_collide or self.classification.route.by_address)
+        if needs_address or self.rules.sticky == "address":
             engines = {engine.stats: engine for engine in self._pool.serving_engines()}
             order = rendezvous_order(f"{request.owner} {request.client_address}", list(engines))
             return engines[order[0]] if order else None

@@ -58,6 +58,8 @@ def find_names(
         scope = _digest("address", request.owner, request.client_address)
         # A socket must reach its client's work, even if that was submitted in a session.
         sessions.insert(len(sessions) if request.is_read else 0, scope)
+    if rules.sticky == "address":
+        sessions.insert(0, _digest("sticky", request.owner, request.client_address))
     scope = scope if rules.files_collide else ""
     files = file_keys(f"{unquote_plus(request.target)}\n{body.text}", rules, scope)
     return Names(id_keys(ids), tuple(sessions), files, scope)

@@ -143,6 +143,24 @@ def test_each_server_gets_only_its_own_host_path_and_key_also_on_retries_and_wit
     assert not any("secret-" in log.read_text() for log in fleet.folder.glob("gateway-*/*.log"))
 
 
+def test_a_named_server_gets_the_clients_host_only_from_its_own_page(fleet, tmp_path):
+    server = start(fleet, "app", "http://gpu1:{}?ip=127.0.0.1")
+    fleet.publish("app", [server])
+    flags = ["--server-urls", f"--envoy-dir={tmp_path}"]
+    gateway = fleet.gateway("models/app", *flags, change=use_config(tmp_path / "envoy.yaml"))
+    own = f"gpu1:{server.server_port}"
+    for host, origin, expected in [
+        ("app.test:10000", "http://app.test:10000", "app.test:10000"),
+        ("app.test:443", "https://App.test", "app.test:443"),
+        ("app.test:10000", "http://app.test:3000", own),
+        ("app.test:10000", "null", own),
+        ("app.test:10000", None, own),
+    ]:
+        server.posts.clear()
+        assert post(gateway, headers={"Host": host, "Origin": origin}, model="m").ok
+        assert [received for received, *_ in server.posts] == [expected], origin
+
+
 def test_an_envoy_without_the_tls_configuration_is_not_told_of_https_servers(fleet, tmp_path):
     plain = start(fleet, "plain", "http://localhost:{}")
     secure = start(fleet, "secure", "https://localhost:{}")  # without TLS, so that it would record plain text

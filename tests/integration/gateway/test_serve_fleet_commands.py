@@ -42,7 +42,16 @@ def reached(fleet, route):
 
 @pytest.mark.parametrize(
     "route",
-    ["/sleep?level=1", "/wake_up", "/pause/", "/%70ause", "/update_weights_from_disk", "/collective_rpc", "/api/copy"],
+    [
+        "/sleep?level=1",
+        "/wake_up",
+        "/pause/",
+        "/%70ause",
+        "/update_weights_from_disk",
+        "/collective_rpc",
+        "/api/copy",
+        "/v1/unload_lora_adapter",
+    ],
 )
 def test_a_command_that_cannot_be_repeated_is_refused_unless_the_option_forwards_it(fleet, route):
     refusal = post(fleet.strict, route)

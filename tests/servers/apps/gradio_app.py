@@ -21,4 +21,5 @@ with gr.Blocks() as app:
     outputs = [gr.File(elem_id="download"), state]
     gr.Button("Append", elem_id="append").click(append, inputs, outputs, api_name="append")
 
-app.launch()
+if __name__ == "__main__":
+    app.launch()

@@ -16,7 +16,9 @@ ROLES = {
 }
 ROUTES = [
     ("vllm", "POST /v1/audio/speech", "inference"),
+    ("vllm", "POST /v1/systemone", "inference"),
     ("vllm", "GET /v1/audio/voices", "cheap"),
+    ("vllm", "GET /tokenizer_info", "cheap"),
     ("vllm", "GET /v1/videos", "listing"),
     ("vllm", "POST /v1/omni/sleep", "command"),
     ("vllm", "POST /new", "unlisted"),

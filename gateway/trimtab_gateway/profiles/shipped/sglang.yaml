@@ -27,9 +27,9 @@ routes:
     onAnyServer: true
     match:
       - /((pause|continue)_generation|resume_memory_occupation|set_internal_state)
-      - /(destroy_weight*|send_weights*|post_process_weights)
+      - /(destroy_weight*|send_weights*|post_process_weights|unload_lora_adapter)
   - class: command
     onAnyServer: true
     match:
       - /(slow_down|freeze_gc|*hicache*|weight(s)?_checker|get_weights_by_name|get_server_info)
-      - /(configure_logging|*_expert_distribution_record|load_lora_adapter*|unload_lora_adapter)
+      - /(configure_logging|*_expert_distribution_record|load_lora_adapter*)

@@ -12,7 +12,9 @@ models: { aliases: none }
 routes:
   - class: inference
     match:
-      - POST /(inference/v1/generate|cohere/v2/chat)
+      - POST /(inference/v1/generate|cohere/v2/chat|v1/systemone)
+  - class: cheap
+    match: [GET /tokenizer_info]
   - class: command
     fleet: repeat
     clearsPrefixCache: true
@@ -27,6 +29,7 @@ routes:
       - /(sleep|wake_up|pause|resume|abort_request(s)?|collective_rpc|scale_elastic_ep|(start|stop)_profile)
       - /(update_*weight*|init_weight*|*_weight_update|*_weight_transfer_engine|release_*memory*)
       - /v1/omni/(sleep|wakeup|wake_up)
+      - /v1/unload_lora_adapter
   - class: command
     fleet: refuse
     match: [/(init|start|finish|shutdown|destroy|send|post_process)_(draft_)?weight*]
@@ -34,4 +37,4 @@ routes:
     onAnyServer: true
     match:
       - /(reset_*cache|inference/v1/abort_requests|fault_tolerance|adapters|server_info)
-      - /v1/(un)?load_lora_adapter
+      - /v1/load_lora_adapter
