@@ -21,6 +21,7 @@ from lab.ports import free_port
 from trimtab.contract import Endpoint, Keys, ranking_document
 
 RBAC = ROOT / "manifests" / "components" / "gateway" / "rbac.yaml"
+TASK = "0b5d1c7e-53a2-4f0e-9c41-7d2e8a6b3f10"
 POOL_CRD = """
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -43,7 +44,8 @@ class NamedServer(BaseHTTPRequestHandler):
 
     def do_GET(self):
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        body = json.dumps({"data": [{"id": "m"}], "pod": self.server.pod}).encode()
+        issued = {"task": TASK} if self.path == "/tasks" else {}
+        body = json.dumps({"data": [{"id": "m"}], "pod": self.server.pod, **issued}).encode()
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
@@ -136,6 +138,32 @@ def test_a_gateway_without_controller_and_redis_follows_the_ready_pods(site, tar
     eventually(lambda: site.serving() == {None})
     site.cluster.kubelet.set_ready(site.namespace, "second", None)
     eventually(lambda: site.serving() == {"second"})
+
+
+def test_a_terminating_pod_gets_its_follow_ups_also_once_it_is_not_ready(site):
+    site.add_pod("old")
+    site.start_gateway(f"{site.namespace}/llm")
+    eventually(lambda: site.serving() == {"old"})
+    assert requests.post(f"{site.url}/tasks", json={}, timeout=PATIENCE_SECONDS).ok
+
+    def patch(document, *flags):
+        site.cluster.kubectl(
+            "-n", site.namespace, "patch", "pod/old", "--type=merge", "-p", json.dumps(document), *flags
+        )
+
+    def poll():
+        return requests.get(f"{site.url}/tasks/{TASK}", timeout=PATIENCE_SECONDS).json().get("pod")
+
+    patch({"metadata": {"finalizers": ["example.com/keep"]}})
+    site.cluster.api().delete(f"{site.pods}/old")
+    patch({"status": {"conditions": [{"type": "Ready", "status": "False"}]}}, "--subresource=status")
+    eventually(lambda: site.serving() == {None})
+    assert poll() == "old"
+    site.add_pod("new")
+    eventually(lambda: site.serving() == {"new"})
+    assert poll() == "old"
+    patch({"metadata": {"finalizers": None}})
+    eventually(lambda: poll() == "new")
 
 
 def test_another_gateway_gets_only_its_inference_pools_pods_and_the_bundled_envoy_gets_all(site):

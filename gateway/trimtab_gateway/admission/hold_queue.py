@@ -258,7 +258,8 @@ class HoldQueue:
         has_servers = self.pool.engines and not self.pool.are_all_servers_asleep
         if self.terms.rules is None or not has_servers:
             for waiter in [each for each in self.waiters if each.traffic.has_caller or not has_servers]:
-                self._release(waiter)
+                if self.terms.rules is None or not self.pool.draining_holders(waiter.request):
+                    self._release(waiter)
         if not self._awaiting_permits:
             return []
         rules = self.terms.round_rules

@@ -41,7 +41,9 @@ class Ledger:
     @property
     def granted(self) -> dict[str, int]:
         """The slots that this gateway holds, by the engine's name."""
-        return {engine.name: count for engine in self._pool.engines if (count := engine.state.capacity.claims.granted)}
+        return {
+            engine.name: count for engine in self._pool.all_engines if (count := engine.state.capacity.claims.granted)
+        }
 
     @property
     def has_slots_elsewhere(self) -> bool:
@@ -95,7 +97,7 @@ class Ledger:
         """Note the slots that the other gateways hold, by the engine's name, and return whether they have changed."""
         if not (granted or self._granted_elsewhere):
             return False
-        for engine in self._pool.engines:
+        for engine in self._pool.all_engines:
             engine.state.capacity.claims.elsewhere = granted.get(engine.name, 0)
         has_changed = granted != self._granted_elsewhere
         self._granted_elsewhere = granted

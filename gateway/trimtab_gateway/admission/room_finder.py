@@ -73,6 +73,8 @@ class RoomFinder:
 
     def for_class(self, waiter: Waiter) -> Room:
         """Return the engines with room for a request's class. This is cheap, because it does not route the request."""
+        if holders := self._pool.draining_holders(waiter.request):
+            return self.on_engine(waiter, holders[0])
         room = self._under_limits(waiter)
         if waiter not in self.allowed:
             return room

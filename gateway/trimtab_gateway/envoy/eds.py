@@ -20,7 +20,7 @@ from trimtab_gateway.envoy.replies import POOL
 from trimtab_gateway.grpc.stream import WatchStream
 from trimtab_gateway.pool.upstream import Upstream, Upstreams
 from trimtab_gateway.request.headers import as_integer
-from trimtab_gateway.services.directory import ANY_POOL, PREFILL_POOL, WEIGHT_STEPS, Directory
+from trimtab_gateway.services.directory import ANY_POOL, FOLLOW_UP_POOL, PREFILL_POOL, WEIGHT_STEPS, Directory
 
 PATH = b"/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints"
 
@@ -69,8 +69,9 @@ class ServerList:
             self._built_from = directory.version
             only = directory.only()
             if only is not None and only.pool.is_asleep:
-                self.pools = {WAKING: [ANY_POOL]}
-                self._version = SCALED_TO_ZERO_VERSION
+                draining = directory.pools()
+                self.pools = {WAKING: [ANY_POOL], **draining}
+                self._version = " ".join((SCALED_TO_ZERO_VERSION, *draining))
             else:
                 self.pools = directory.pools()
                 upstreams = [repr(directory.shared.upstreams.at(address)) for address in self.pools]
@@ -103,7 +104,7 @@ class EdsStream(WatchStream):
         if request.HasField("node"):
             self._read_node_metadata({field.key: field.value.string_value for field in request.node.metadata.fields})
         only = directory.only()
-        if only is not None and not request.response_nonce and request.version_info == SCALED_TO_ZERO_VERSION:
+        if only is not None and not request.response_nonce and request.version_info.startswith(SCALED_TO_ZERO_VERSION):
             only.hold_queue.cold_start.adopt_proxy_held_requests()  # a previous picker sent this version
         directory.on_change()  # held requests may have been waiting for this acknowledgement
 
@@ -153,6 +154,8 @@ class EdsStream(WatchStream):
 
 def _is_in_cluster(pools: Sequence[str], cluster: str) -> bool:
     """Return whether a cluster lists a server of these pools. If policies overlap, it may have both roles."""
+    if cluster == WAKING and set(pools) == {FOLLOW_UP_POOL}:  # Envoy would choose it for new work
+        return False
     return any((pool == PREFILL_POOL) == (cluster == PREFILL_POOL) for pool in pools)
 
 

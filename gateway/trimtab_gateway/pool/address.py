@@ -42,12 +42,12 @@ class AddressBook:
         self.unusable = {}
         for endpoint in endpoints:
             try:
-                by_endpoint[endpoint] = self._build(endpoint)
+                by_endpoint[endpoint] = self.build(endpoint)
             except ValueError as error:
                 self.unusable[endpoint] = str(error)
         self._by_endpoint = by_endpoint
 
-    def _build(self, endpoint: str) -> Upstream:
+    def build(self, endpoint: str) -> Upstream:
         """Return an endpoint's upstream, or raise `ValueError`."""
         url = parse_url(endpoint)
         if url is None:

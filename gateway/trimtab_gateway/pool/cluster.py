@@ -22,7 +22,7 @@ log = logging.getLogger("gateway")
 
 
 class Pod(NamedTuple):
-    """A pod that is ready.
+    """A pod that is ready or terminating.
 
     Attributes:
         ready_at: the Unix time at which it last became ready.
@@ -35,6 +35,7 @@ class Pod(NamedTuple):
     is_terminating: bool
     workload: str
     labels: Labels
+    is_ready: bool = True
 
     @property
     def role(self) -> str:
@@ -106,7 +107,7 @@ class Mirror(Generic[T]):
 
 
 class Namespace:
-    """The ready pods of a namespace, and the pod selectors of its Services.
+    """The ready or terminating pods of a namespace, and the pod selectors of its Services.
 
     Attributes:
         inference_pools: the pod selectors of those that name this picker. It is empty unless they are watched.

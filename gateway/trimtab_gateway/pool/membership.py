@@ -8,6 +8,7 @@ from operator import attrgetter
 from typing import Protocol
 
 from trimtab.contract import Ranking
+from trimtab_gateway.pool.identify import Inspection
 from trimtab_gateway.profiles.profile import Profile
 
 
@@ -25,6 +26,8 @@ class Member:
         engines: the number of its data-parallel ranks, if the source knows that it has several.
         is_asleep: whether it sleeps when it joins the pool.
         profile: what it is, if the source recognises servers that list no models; `http` if it has no such profile.
+        inspection: what the watcher has found out about a listed URL; None for any other server.
+        is_draining: whether it is a pod that gets only follow-ups.
     """
 
     endpoint: str
@@ -36,6 +39,26 @@ class Member:
     engines: int | None = None
     is_asleep: bool = False
     profile: Profile | None = None
+    inspection: Inspection | None = None
+    is_draining: bool = False
+
+
+def listed_member(endpoint: str, inspection: Inspection, generic: Profile, *, has_identified_peer: bool) -> Member:
+    """Return a listed URL as a member of a pool. It is a last resort while another one is a safer choice."""
+    identity = inspection.identity
+    # A server that has restarted may have fewer ranks, and answers 400 to the others.
+    has_ranks = inspection.is_identified and (identity.engines or 1) > 1
+    return Member(
+        endpoint,
+        ready_at=inspection.came_up_at,
+        is_last_resort=has_identified_peer and not inspection.is_identified,
+        is_asleep=inspection.is_identified and identity.is_asleep,
+        cache_tokens=identity.cache_tokens,
+        description=identity.describe(),
+        engines=identity.engines if has_ranks else None,
+        profile=identity.profile or generic,
+        inspection=inspection,
+    )
 
 
 class MembershipSource(Protocol):
@@ -53,6 +76,10 @@ class MembershipSource(Protocol):
     def is_loading(self) -> bool:
         """Whether its first answer is still outstanding, so that a gateway that is starting should wait."""
 
+    @property
+    def lists_draining(self) -> bool:
+        """Whether it lists a server until that is gone. If not, the pool drains each server that it leaves out."""
+
     def members(self, ranking: Ranking | None) -> Sequence[Member] | None:
         """Return the servers, or None if the next source should be asked."""
 
@@ -62,7 +89,7 @@ class RankingMembership:
 
     name = "the ranking"
     problem = ""
-    is_loading = False
+    is_loading = lists_draining = False
 
     def members(self, ranking: Ranking | None) -> Sequence[Member] | None:
         """Return the ranking's servers, best first."""
@@ -84,6 +111,7 @@ class StaticMembership:
     listed: Sequence[Member] | None = None
     problem: str = ""
     is_loading: bool = False
+    lists_draining = False
 
     def members(self, ranking: Ranking | None) -> Sequence[Member] | None:  # noqa: ARG002 - part of the interface
         """Return the listed servers."""

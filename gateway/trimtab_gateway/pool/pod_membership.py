@@ -66,6 +66,7 @@ class PodMembership:
     """
 
     name = "Kubernetes"
+    lists_draining = True
 
     def __init__(self, namespace: Namespace, rule: PodRule | None) -> None:
         self._namespace = namespace
@@ -75,6 +76,7 @@ class PodMembership:
         self._ranked_roles: dict[str, float] = {}  # when each was last ranked
         self._declined: set[str] = set()  # roles, and names of pods
         self._endpoint_forms: list[EndpointForm] = []
+        self._listed: dict[str, Pod] = {}  # by endpoint
         self._has_matched_labels = False
         self.problem = ""
 
@@ -93,11 +95,12 @@ class PodMembership:
         rule = self._rule
         if rule is None:
             return False
-        ranked = () if self._learned_from is None else {row.instance for row in self._learned_from.endpoints}
-        return any(self._is_candidate(pod, rule) or pod.name in ranked for pod in pods)
+        known = set() if self._learned_from is None else {row.instance for row in self._learned_from.endpoints}
+        known.update(pod.name for pod in self._listed.values())
+        return any(self._is_candidate(pod, rule) or pod.name in known for pod in pods)
 
     def members(self, ranking: Ranking | None) -> Sequence[Member] | None:
-        """Return the ready pods, or None if it is not known which pods are the policy's."""
+        """Return the ready and draining pods, or None if it is not known which pods are the policy's."""
         mirror = self._namespace.pods
         rule = self._rule
         self.problem = ""
@@ -185,16 +188,28 @@ class PodMembership:
         return has_endpoints and bool(self._selector or rule.workload or self._ranked_roles or self._has_matched_labels)
 
     def _as_members(self, pods: list[Pod], rule: PodRule) -> list[Member]:
-        """Convert pods to members. As with a Service, terminating pods are used only while there are no others."""
-        members = {}
-        for pod in [pod for pod in pods if not pod.is_terminating] or pods:
-            if rule.endpoint_of is not None:
-                endpoints = [rule.endpoint_of(pod)]
-            else:
-                endpoints = [_host(pod).join(form) for form in self._endpoint_forms]
-            for endpoint in filter(None, endpoints):
-                members[endpoint] = Member(endpoint, pod.ready_at, pod.is_terminating)
-        return list(members.values())
+        """Convert pods to members. One that is terminating, or no longer selected, drains for as long as it exists.
+
+        As with a Service, terminating pods that are ready still get requests while there are no others.
+        """
+        ready = [pod for pod in pods if pod.is_ready]
+        serving = self._by_endpoint([pod for pod in ready if not pod.is_terminating] or ready, rule)
+        terminating = self._by_endpoint([pod for pod in pods if pod.is_terminating], rule)
+        existing = self._namespace.pods.items or {}
+        earlier = {
+            endpoint: pod
+            for endpoint, pod in self._listed.items()
+            if pod.name in existing and existing[pod.name].ip == pod.ip
+        }
+        self._listed = earlier | terminating | serving
+        members = [Member(endpoint, pod.ready_at, pod.is_terminating) for endpoint, pod in serving.items()]
+        return members + [Member(endpoint, is_draining=True) for endpoint in self._listed if endpoint not in serving]
+
+    def _by_endpoint(self, pods: list[Pod], rule: PodRule) -> dict[str, Pod]:
+        """Return these pods by each of their endpoints."""
+        if rule.endpoint_of is not None:
+            return {endpoint: pod for pod in pods if (endpoint := rule.endpoint_of(pod))}
+        return {_host(pod).join(form): pod for pod in pods for form in self._endpoint_forms}
 
 
 def _with_newer_ranking(members: list[Member], ranking: Ranking, failed_at: float) -> list[Member] | None:

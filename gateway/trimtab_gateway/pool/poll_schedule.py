@@ -36,7 +36,7 @@ def is_in_use(pool: Pool, last_request_at: float, now: float) -> bool:
     """Return whether a service has had requests recently. If not, only `sleep_check_at` applies."""
     if now - last_request_at < ACTIVE_SECONDS:
         return True
-    return any(engine.state.models_in_flight or engine.state.tasks.count for engine in pool.engines)
+    return any(engine.state.models_in_flight or engine.state.tasks.count for engine in pool.all_engines)
 
 
 def is_due(server: Server, last_read_at: float, now: float) -> bool:

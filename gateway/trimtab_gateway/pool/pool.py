@@ -6,6 +6,7 @@ This module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from itertools import islice
@@ -23,16 +24,18 @@ from trimtab_gateway.engines.reading import Reading, combine
 from trimtab_gateway.engines.speed import DEFAULT_SECONDS_PER_BYTE, Speeds, beyond_tolerance
 from trimtab_gateway.engines.state import EngineState
 from trimtab_gateway.lag import Lag
-from trimtab_gateway.pool.address import NO_UPSTREAM, AddressBook
+from trimtab_gateway.pool.address import NO_UPSTREAM, AddressBook, host_and_port
 from trimtab_gateway.pool.advice import advise
 from trimtab_gateway.pool.dns import Resolver
 from trimtab_gateway.pool.health import NOT_PROBED, STALL_MEMORY_SECONDS, TRIAL_SECONDS, Health, HealthState
+from trimtab_gateway.pool.identify import Inspection
+from trimtab_gateway.pool.life_cycle import DRAIN_SECONDS, Drain, PendingResults, Startup
 from trimtab_gateway.pool.membership import Member, MembershipSource
 from trimtab_gateway.pool.models import ModelCatalog
 from trimtab_gateway.pool.progress import MIN_OVERDUE_SECONDS, Progress
 from trimtab_gateway.pool.routes import ServiceRoutes
 from trimtab_gateway.pool.settings import ServiceSettings
-from trimtab_gateway.pool.upstream import Upstream, Upstreams
+from trimtab_gateway.pool.upstream import IP_SUFFIX, Upstream, Upstreams
 from trimtab_gateway.profiles.catalog import Profiles
 from trimtab_gateway.profiles.profile import Profile
 from trimtab_gateway.request.headers import Request
@@ -60,10 +63,11 @@ class Tier(IntEnum):
 
     NORMAL = 0
     STALLED = 1
-    UNWEIGHTED = 2
+    STARTING = 2
+    UNWEIGHTED = 3
     """Ejected by the controller, or terminating."""
-    DOWN = 3
-    ASLEEP = 4
+    DOWN = 4
+    ASLEEP = 5
     """Put to sleep. It gets no inference even as a last resort, because that would hang."""
 
 
@@ -81,8 +85,9 @@ class Server:
         model_cache: the models in its memory.
         reports_sleep: whether its readings say if it has been put to sleep.
         commanded_at: when it last confirmed a command to sleep or wake up.
-        is_inspected: whether its membership source recognises it.
-        awaits_inspection: whether that source has seen it down, and so has to say when it is back.
+        inspection: what is known about a listed URL; None for any other server.
+        awaits_inspection: whether that URL has been down, and must be identified again.
+        drain: None until it is removed.
     """
 
     pool: Pool
@@ -100,8 +105,11 @@ class Server:
     is_asleep: bool = False
     has_slept: bool = False
     commanded_at: float = -inf
-    is_inspected: bool = False
+    inspection: Inspection | None = None
     awaits_inspection: bool = False
+    startup: Startup = field(default_factory=Startup)
+    drain: Drain | None = None
+    results: PendingResults = field(default_factory=PendingResults)
 
     def __post_init__(self) -> None:
         self.model_cache = ModelCache(self.pool.load_time)
@@ -109,7 +117,17 @@ class Server:
     @property
     def profile(self) -> Profile:
         """What it has been recognised as."""
-        return self.pool.models.profile_of(self.endpoint)
+        return self.pool.models.profile_of(self.endpoint) if self.drain is None else self.drain.profile
+
+    @property
+    def location(self) -> object:
+        """What identifies it under any name, and in any service."""
+        upstream = self.upstream
+        return upstream.real_addresses or (upstream.address,), upstream.server_name, upstream.base_path
+
+    def has_awaited_results(self, now: float) -> bool:
+        """Return whether it is draining, and a client may still return for a result."""
+        return self.drain is not None and self.results.are_awaited(now, removed_at=self.drain.deadline - DRAIN_SECONDS)
 
     def record_reading(self, reading: Reading, now: float) -> None:
         """Correct the engines' states. The load of another number of ranks cannot be assigned to them."""
@@ -221,9 +239,11 @@ class Pool:
         policy_settings: the settings from the flags or the policy's file.
         has_inferred_slots: whether requests wait because a server has been seen to queue or to refuse.
         has_had_trials: whether a stalled server has ever been due for a trial. Until then, routing skips that check.
-        members: all servers by endpoint.
-        servers: those that have an address, and so can get requests.
+        members: the servers that are starting or ready, by endpoint.
+        draining: the others, which get only follow-ups.
+        servers: the members that have an address, and so can get requests.
         engines: the engines of those servers.
+        all_engines: the same with those of the draining servers.
         speeds: how fast each server prefills, compared with the others.
         load_time: how long they take to load a model.
         reports_models: whether one has reported which models it has loaded.
@@ -248,6 +268,8 @@ class Pool:
         self._serving: list[Server] | None = None  # caches `serving`
         self._engines_by_name: dict[str, Engine] = {}
         self._stalled: Collection[str] = ()
+        self._listed: Collection[str] = ()  # the endpoints of the last update
+        self._locations: Collection[object] = ()
         self._stalled_at = 0.0
         self._slowdowns_by_weight: Mapping[str, float] = {}
         self._sleep_started_at: float | None = None
@@ -260,8 +282,10 @@ class Pool:
         self.has_had_trials = False
         self.has_inferred_slots = False
         self.members: dict[str, Server] = {}
+        self.draining: dict[str, Server] = {}
         self.servers: list[Server] = []
         self.engines: list[Engine] = []
+        self.all_engines: list[Engine] = []
         self.speeds = Speeds()
         self.load_time = LoadTime()
         self.reports_models = False
@@ -322,13 +346,17 @@ class Pool:
         self.settings = self.policy_settings
         if ranking is not None:
             self.settings = self.settings.updated_with(ranking.gateway_settings)
-        members = self._without_sleeping(self._read_members())
+        listed = self._read_members()
+        members = self._without_sleeping([member for member in listed if not member.is_draining])
         rows = advise(members, ranking, self.settings, have_weights_expired=self.state.have_weights_expired)
         if self.addresses.resolver is self.resolver:
             self.resolver.set_endpoints(member.endpoint for member in members)
             members, rows = self._expand_names(members, rows)
+        previous = [*self.draining.values(), *self.servers]
         all_stats = self.state.install(rows, self.settings)
         self.members = {m.endpoint: self._server_for(m, stats) for m, stats in zip(members, all_stats, strict=True)}
+        self.addresses.set_endpoints(self.members)
+        self._update_draining(previous, listed)
         for row in rows:
             engines = self.members[row.endpoint].engines
             for engine in engines:
@@ -336,13 +364,13 @@ class Pool:
         self.speeds.keep_only(self.members)
         top_weight = max((row.weight for row in rows), default=0.0)
         self._slowdowns_by_weight = beyond_tolerance({r.endpoint: top_weight / r.weight for r in rows if r.weight})
-        self.addresses.set_endpoints(self.members)
         self.models.set_endpoints(list(self.members), self.settings.models)
         for member in members:
-            is_engine = self.models.profile_of(member.endpoint).lists_models  # discovery recognises those
+            is_engine = self.models.profile_of(member.endpoint).lists_models  # its list of models has identified it
             if member.profile is not None and not (is_engine and member.profile.is_generic):
                 self.record_profile(member.endpoint, member.profile)
         self._apply_addresses()
+        self._keep_results(previous)
         self.on_update()
 
     def record_profile(self, endpoint: str, profile: Profile) -> None:
@@ -382,8 +410,10 @@ class Pool:
             self.update_health(server, now)
         self.servers = [server for server in self.members.values() if server.address]
         self.engines = [engine for server in self.servers for engine in server.engines]
+        self.all_engines = self.engines + [engine for server in self.draining.values() for engine in server.engines]
         self._engines_by_name = {engine.name: engine for engine in self.engines}
         self._serving = None
+        self._locations = {server.location for server in self.servers}
         self._by_address = {server.address: server for server in self.servers}
         for server in self.servers:
             if server.health.needs_probe:
@@ -429,12 +459,88 @@ class Pool:
             server.is_asleep = server.has_slept = member.is_asleep
             self.speeds.forget(member.endpoint)
         server.description = member.description
-        server.is_inspected = member.profile is not None
+        server.inspection = member.inspection
+        if member.inspection is not None:
+            server.startup = member.inspection.startup
         rank_stats = self.state.ranks_of(stats)
         if max(len(rank_stats), 1) != len(server.engines):
             ranks = [Engine(server, each, number) for number, each in enumerate(rank_stats)]
             server.engines = ranks or [Engine(server, stats)]
         return server
+
+    # Life cycle
+
+    def record_start(self, server: Server, *, is_starting: bool) -> None:
+        """Note whether a new server says that it is not ready yet."""
+        if is_starting != server.startup.is_starting:
+            server.startup.is_starting = is_starting
+            self.update_health(server, self._clock.monotonic())
+            self.on_availability()
+
+    def _update_draining(self, previous: Sequence[Server], listed: Sequence[Member]) -> None:
+        """Keep the servers that are no longer members for their follow-ups, unless they are known to be gone."""
+        servers = {server.endpoint: server for server in previous}
+        for server in previous:
+            if (endpoint := self._displaced_endpoint(server)) and endpoint not in servers:
+                servers[endpoint] = self._adopt(endpoint, server.upstream)
+                servers[endpoint].results = server.results
+                server.results = PendingResults()
+        for member in listed:
+            if member.is_draining and member.endpoint not in servers and member.endpoint not in self._listed:
+                with suppress(ValueError):  # it has no address
+                    servers[member.endpoint] = pod = self._adopt(member.endpoint, self.addresses.build(member.endpoint))
+                    pod.results.record_use(self._clock.monotonic())  # it had tasks before this gateway started
+        self._listed = {member.endpoint for member in listed}
+        lists_draining = self.source is not None and self.source.lists_draining
+        self.draining = {}
+        for endpoint, server in servers.items():
+            if endpoint not in self.members and (endpoint in self._listed or not lists_draining):
+                server.drain = server.drain or Drain(self._clock.monotonic() + DRAIN_SECONDS, server.profile)
+                self.draining[endpoint] = server
+
+    def _displaced_endpoint(self, server: Server) -> str:
+        """Return a new endpoint for a server whose host name now stands for another; empty for any other server."""
+        old = server.upstream
+        new = self.addresses.upstream(server.endpoint)
+        if new is old or not new.address or old.server_name:  # an HTTPS name stands for one ingress
+            return ""
+        address = (*old.real_addresses, old.address)[0]
+        ip, _ = host_and_port(address) or ("", 0)
+        return "" if address in (new.address, *new.real_addresses) else f"{server.endpoint}{IP_SUFFIX}{ip}"
+
+    def _adopt(self, endpoint: str, upstream: Upstream) -> Server:
+        """Return a record for a draining server that has not been a member under this endpoint."""
+        stats = EndpointStats(endpoint)
+        server = Server(self, endpoint, None, stats, Health(stats, is_proven=True), upstream.address, upstream=upstream)
+        server.engines = [Engine(server, stats)]
+        return server
+
+    def _keep_results(self, previous: Sequence[Server]) -> None:
+        """Let a server that is listed again, or under another name, keep its unfetched tasks."""
+        results = {server.location: server.results for server in previous if server.drain is not None}
+        for server in self.servers if results else ():
+            server.results = results.get(server.location, server.results)
+
+    def forget(self, server: Server) -> None:
+        """End a server's drain."""
+        if self.draining.get(server.endpoint) is server:
+            del self.draining[server.endpoint]
+            self.all_engines = [engine for engine in self.all_engines if engine.server is not server]
+            self.on_availability()
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether a removed server may still have requests or tasks."""
+        return any(server.drain and not server.drain.is_drained for server in self.draining.values())
+
+    def draining_engines(self, name: str) -> Sequence[Engine]:
+        """Return the engines of a draining server, or the one of them that has this name."""
+        engines = self.all_engines[len(self.engines) :]
+        return [engine for engine in engines if name in (engine.name, engine.endpoint)]
+
+    def draining_holders(self, request: Request) -> Sequence[Engine]:
+        """Return the draining engines to which a follow-up is bound; none for any other request."""
+        return () if request.holder is None else self.draining_engines(request.holder.name)
 
     # Health
 
@@ -451,7 +557,7 @@ class Pool:
                 if not progress.is_stalled and progress.silent_seconds(now) > MIN_OVERDUE_SECONDS:
                     progress.check_overdue(self.peers_of(server), now)
                 self.update_health(server, now)
-            for engine in self.engines:
+            for engine in self.all_engines:
                 engine.state.refresh(now)
             self._record_stalls(now)
             compare_speeds([] if self.settings.llm else [engine.state.predictions for engine in self.engines], now)
@@ -489,6 +595,8 @@ class Pool:
             tier = Tier.ASLEEP
         elif not server.stats.weight:
             tier = Tier.UNWEIGHTED
+        elif server.startup.is_starting:
+            tier = Tier.STARTING
         elif health.state is HealthState.STALLED and not health.progress.is_trial_due(now):
             tier = Tier.STALLED
         else:
@@ -596,6 +704,10 @@ class Pool:
     def engine(self, name: str) -> Engine | None:
         """Return the engine with this name, if it can get requests."""
         return self._engines_by_name.get(name)
+
+    def has_member_like(self, server: Server) -> bool:
+        """Return whether a server of any pool is a member of this one, under any name."""
+        return server.location in self._locations
 
     def server_at(self, address: str) -> Server | None:
         """Return the server with this IP:PORT."""

@@ -113,6 +113,8 @@ def _eligible(context: Context, among: Sequence[Engine] | None = None) -> Sequen
     engines: Sequence[Engine] = among or ()
     for pool in context.pools if among is None else ():
         pool.refresh(context.now)
+        if pool.draining and (holders := pool.draining_holders(context.request)):
+            engines = [*engines, *holders]
         engines = [*engines, *pool.engines] if engines else pool.engines
     for keep in _requirements:
         engines = engines and keep(engines, context)

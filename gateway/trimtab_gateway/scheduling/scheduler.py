@@ -99,6 +99,8 @@ class Scheduler:
                 raise UnknownServers(f"no endpoint is known: {pool.state.status().fault}")
             self.metrics.failures[Failure.NO_SERVER] += 1
             return None
+        if request.holder is not None:
+            server.server.results.record_use(started_at)
         assignment = Assignment(
             f"{next(self._ids):016x}",
             server,

@@ -16,7 +16,8 @@ MAX_ASKED_SERVICES = 64
 
 async def find_by_state(directory: Directory, request: Request, body: Excerpt) -> Service | None:
     """Return the only service that knows one of a request's names, or else the only one whose cookie it has."""
-    keys_by_service = {service: keys for service in directory if (keys := _keys_for(service, directory, request, body))}
+    services = (*directory, *directory.retired)
+    keys_by_service = {service: keys for service in services if (keys := _keys_for(service, directory, request, body))}
     holders = [service for service, keys in keys_by_service.items() if service.bindings.remembers(keys)]
     shared = [service for service in keys_by_service if service.bindings.is_shared]
     if shared and not holders:

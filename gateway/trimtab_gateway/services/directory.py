@@ -10,7 +10,7 @@ from enum import StrEnum
 from trimtab.contract import Balancing
 from trimtab_gateway.pool.inference_pool import InferencePools
 from trimtab_gateway.pool.models import merge_cards
-from trimtab_gateway.pool.pool import Tier
+from trimtab_gateway.pool.pool import Server, Tier
 from trimtab_gateway.prefill.link import PrefillLink
 from trimtab_gateway.profiles.profile import ModelCard
 from trimtab_gateway.request.headers import Request
@@ -24,7 +24,7 @@ ANY_POOL = "*"
 PREFILL_POOL = "prefill"
 """The only pool of a prefill server, and the name of Envoy's cluster for it."""
 FOLLOW_UP_POOL = "follow-ups"
-"""Keeps an ejected server known to Envoy, for the sessions and tasks that it has. No request names this pool."""
+"""Keeps an ejected or draining server known to Envoy, for its sessions and tasks. No request names this pool."""
 WEIGHT_STEPS = 10
 """The weight in Envoy of a service's best server. With more steps, noise would keep changing Envoy's endpoints."""
 
@@ -73,7 +73,7 @@ def _sources_of(service: Service) -> object:
     addresses = {endpoint: pool.addresses.address(endpoint) for endpoint in pool.members}
     serving = {server.endpoint for server in pool.serving()}
     flags = (pool.source is not None, pool.is_asleep, service.has_state)
-    return pool.models.version, addresses, serving, flags, _weights_of(service)
+    return pool.models.version, addresses, serving, set(pool.draining), flags, _weights_of(service)
 
 
 class Directory:
@@ -82,6 +82,7 @@ class Directory:
     Attributes:
         version: grows whenever the servers or the models have changed.
         is_complete: whether it is known which services there are. It starts false if they are read from Redis.
+        retired: the services that were removed, but whose servers are draining. Only follow-ups reach them.
         grpc_services: those whose servers are known to speak only gRPC.
         proxy_buffers: the services' shares of the proxy's memory.
         on_change: called when a service has news, and `refresh` should be called soon.
@@ -92,6 +93,7 @@ class Directory:
         self.shared = shared
         self.aliases: dict[str, Service] = {}  # further names, for a path or a header
         self.grpc_services: set[Service] = set()
+        self.retired: set[Service] = set()
         self.version = 0
         self.is_complete = True
         self.unrouted = Counter(dict.fromkeys(Unrouted, 0))
@@ -110,6 +112,11 @@ class Directory:
         self._given_names: dict[Service, tuple[str, ...]] = {}
         self._has_been_ready = False
         self._routes_by_model = shared.routes_by_model  # as of the listings
+        shared.is_listed = self._is_listed
+
+    def _is_listed(self, server: Server) -> bool:
+        """Return whether any service gives a server new work, under any name."""
+        return any(service.pool.has_member_like(server) for service in self._all_services.values())
 
     def __iter__(self) -> Iterator[Service]:
         return iter(list(self._services.values()))
@@ -131,15 +138,23 @@ class Directory:
             self.on_change()
 
         self._all_services[service.policy] = service
+        self.retired.discard(service)
         self._assign_roles()
         service.on_change = mark_changed
         if self._has_been_ready:
             service.hold_queue.cold_start.await_proxies()
         mark_changed()
 
+    def retire(self, service: Service) -> None:
+        """Hide a service from new requests, until it is removed or added again."""
+        self.retired.add(service)
+        self._assign_roles()
+        self.on_change()
+
     def remove(self, service: Service) -> None:
         """Stop routing requests to a service, and refuse those that wait for it."""
         del self._all_services[service.policy]
+        self.retired.discard(service)
         self._assign_roles()
         service.on_change = lambda: None
         service.hold_queue.refuse_all()
@@ -168,7 +183,7 @@ class Directory:
         """Link each decode service to the prefill service that it names, and hide that from clients."""
         services = self._all_services
         self._prefill_policies = {service: service.prefill_policy for service in services.values()}
-        hidden = set(self._prefill_policies.values())
+        hidden = {*self._prefill_policies.values(), *(service.policy for service in self.retired)}
         visible = {policy: service for policy, service in services.items() if policy not in hidden}
         for policy, service in services.items():
             if (policy in visible) != (policy in self._services):
@@ -219,10 +234,14 @@ class Directory:
 
     def by_name(self, name: str) -> Service | None:
         """Return the service for `namespace/name`, or for a name that only one namespace has."""
+        retired = (each for each in self.retired if name in self._own_names(each))
         if "/" in name:
-            return self._services.get(name) or self.aliases.get(name)
+            return self._services.get(name) or self.aliases.get(name) or next(retired, None)
         matches = [service for policy, service in self._services.items() if policy.partition("/")[2] == name]
-        return matches[0] if len(matches) == 1 else self.aliases.get(name)
+        return matches[0] if len(matches) == 1 else self.aliases.get(name) or next(retired, None)
+
+    def _own_names(self, service: Service) -> tuple[str, ...]:
+        return service.policy, service.policy.partition("/")[2], *map(str.lower, self._given_names.get(service, ()))
 
     def names_of(self, service: Service) -> tuple[str, ...]:
         """Return the names that select a service both in a header and in a path, whatever follows them there."""
@@ -287,6 +306,9 @@ class Directory:
     def _list(self, service: Service) -> _Listing:
         """Build a service's listing."""
         pool = service.pool
+        pools: dict[str, tuple[str, ...]] = {server.address: (FOLLOW_UP_POOL,) for server in pool.draining.values()}
+        if service in self.retired:
+            return _Listing({}, [], pools, knows_servers=True, is_asleep=False)
         if service.policy not in self._services:
             addresses = (server.address for server in pool.servers)
             return _Listing({}, [], dict.fromkeys(addresses, (PREFILL_POOL,)), pool.source is not None, pool.is_asleep)
@@ -300,13 +322,12 @@ class Directory:
             whole = [f"service:{service.policy}", f"service:{service.policy.partition('/')[2]}"]
         if _needs_picker(service):
             whole = [f"state:{service.policy}"]
-        pools = {}
         for endpoint, own_names in names.items():
             # An ejected server stays a last resort for a model that no other server has.
             is_serving = endpoint in serving
             own_pools = [f"model:{name}" for name in own_names if is_serving or name not in served]
             own_pools += whole if is_serving else ()
-            if service.has_state and pool.members[endpoint].tier is Tier.UNWEIGHTED:
+            if service.has_state and pool.members[endpoint].tier in (Tier.STARTING, Tier.UNWEIGHTED):
                 own_pools.append(FOLLOW_UP_POOL)
             if own_pools and (address := pool.addresses.address(endpoint)):
                 pools[address] = tuple(sorted(own_pools))

@@ -11,7 +11,7 @@ from http import HTTPStatus
 from typing import Any, Protocol
 
 from trimtab_gateway.grpc.stream import UNAVAILABLE, GrpcError
-from trimtab_gateway.pool.discovery import MIN_REFRESH_SECONDS, REFRESH_SECONDS
+from trimtab_gateway.pool.model_lists import MIN_REFRESH_SECONDS, REFRESH_SECONDS
 from trimtab_gateway.request.answer import Answer, Answered
 from trimtab_gateway.request.document import Excerpt
 from trimtab_gateway.request.headers import MODELS_HEADER, Request

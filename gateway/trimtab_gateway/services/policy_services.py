@@ -130,6 +130,7 @@ class PolicyServices:
     def _prepare(self, service: Service) -> None:
         """Give a new service its pods and its policy's file."""
         policy = service.policy
+        service.pool.sources = service.default_sources
         if namespace := self._namespaces.get(_namespace_of(policy)):
             self._pods_of[policy] = pods = PodMembership(namespace, None)
             service.pool.sources = (pods, *service.pool.sources)

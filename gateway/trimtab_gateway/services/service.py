@@ -22,14 +22,15 @@ from trimtab_gateway.grpc.stream import WatchRegistry
 from trimtab_gateway.lag import Lag
 from trimtab_gateway.pool.adapter_loader import AdapterLoader
 from trimtab_gateway.pool.client import Page
-from trimtab_gateway.pool.discovery import REFRESH_SECONDS, Discovery
+from trimtab_gateway.pool.health_check import Probe, probe
 from trimtab_gateway.pool.membership import RankingMembership, fallback_membership
 from trimtab_gateway.pool.model_client import ModelClient
+from trimtab_gateway.pool.model_lists import REFRESH_SECONDS, ModelLists
 from trimtab_gateway.pool.model_store import ModelStore
 from trimtab_gateway.pool.poller import Poller
-from trimtab_gateway.pool.pool import Pool, Tier
-from trimtab_gateway.pool.probe import Probe, Prober, probe
+from trimtab_gateway.pool.pool import Pool, Server, Tier
 from trimtab_gateway.pool.upstream import Upstream, Upstreams
+from trimtab_gateway.pool.watcher import Watcher
 from trimtab_gateway.prefill.link import PrefillLink
 from trimtab_gateway.profiles.catalog import Profiles
 from trimtab_gateway.profiles.routes import Route
@@ -76,6 +77,7 @@ class Shared:
         fallback: the servers to use until any others are known.
         assignments: the requests in flight, by the id under which the proxy reports them.
         has_bypassed: whether Envoy has ever balanced requests by itself, which are not among those.
+        is_listed: returns whether any service gives a server new work, under any name.
         guarded_routes: see `access.find_guarded_routes`; None until the services are known.
         follows_ids: whether a random id binds requests to the server that has issued it, also without a profile.
         bindings: which server holds which name, for all services.
@@ -104,6 +106,7 @@ class Shared:
     watches: WatchRegistry = field(default_factory=WatchRegistry)
     assignments: dict[str, Assignment] = field(default_factory=dict)
     has_bypassed: bool = False
+    is_listed: Callable[[Server], bool] = lambda _: False
     jobs: JobQueues | None = None
     guarded_routes: tuple[Route, ...] | None = None
     follows_ids: bool = True
@@ -113,6 +116,10 @@ class Shared:
     def profiles(self) -> Profiles:
         """The kinds of server that the gateway knows."""
         return self.model_client.profiles
+
+    def has_requests(self, server: Server) -> bool:
+        """Return whether a request to a server is open."""
+        return any(assignment.address == server.address for assignment in self.assignments.values())
 
 
 class Service:
@@ -148,12 +155,12 @@ class Service:
         self.exchange = PermitExchange(self.hold_queue, state, redis, shared.redis_timeout_seconds, clock)
         self.reporter = TrafficReporter(self.hold_queue.meter, state, redis, shared.redis_timeout_seconds, clock)
         self.leases = Leases(self.policy, self.hold_queue, self.exchange, redis)
-        self.discovery = Discovery(pool, shared.model_client, self._on_discovery, clock)
+        self.discovery = ModelLists(pool, shared.model_client, self._on_discovery, clock)
         self.adapters = AdapterLoader(pool, shared.model_client, self._on_discovery, clock)
         self._model_store = ModelStore(pool, redis if shared.routes_by_model else None, self._report_change, clock)
-        self.prober = Prober(pool, shared.send_probe)
+        self.watcher = Watcher(pool, shared)
         self.poller = Poller(pool, shared.model_client, shared.page_client, clock)
-        pool.sources = (RankingMembership(), fallback_membership(shared.fallback))
+        pool.sources = self.default_sources = (RankingMembership(), fallback_membership(shared.fallback))
         pool.lag = shared.lag
         pool.on_update = self._on_pool_update
         pool.on_availability = self._on_availability
@@ -175,7 +182,7 @@ class Service:
     @property
     def has_state(self) -> bool:
         """Whether any of its routes may get follow-ups."""
-        return self.pool.routes.state.has_sessions or self.bindings.has_shown_state
+        return bool(self.pool.settings.sticky) or self.pool.routes.state.has_sessions or self.bindings.has_shown_state
 
     def follow_up(self, request: Request) -> FollowUp:
         """Return the stages that find the server with a request's state."""
@@ -235,7 +242,7 @@ class Service:
                 tasks.create_task(self.pool.state.start())
                 tasks.create_task(self.discovery.run())
                 tasks.create_task(self.adapters.run())
-                tasks.create_task(self.prober.run())
+                tasks.create_task(self.watcher.run())
                 tasks.create_task(self.poller.run())
                 tasks.create_task(self._model_store.run())
                 tasks.create_task(self.exchange.run())
@@ -318,6 +325,7 @@ class Service:
     def _on_pool_update(self) -> None:
         """Have any new servers discovered."""
         self.pool.models.is_enabled = self._needs_models()
+        self.watcher.on_servers()
         self.discovery.on_members()
         self._report_change()
 
@@ -330,6 +338,7 @@ class Service:
 
     def _on_availability(self) -> None:
         """Have the name of a server that is down looked up again."""
+        self.watcher.on_servers()
         self.discovery.on_availability()
         self._report_change()
 

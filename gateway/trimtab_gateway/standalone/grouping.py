@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
+from trimtab_gateway.pool.identify import Identity
 from trimtab_gateway.profiles.catalog import shipped_profiles
-from trimtab_gateway.standalone.inspection import Identity
 from trimtab_gateway.standalone.names import service_name_of
 
 LLM_GROUP = "llm"

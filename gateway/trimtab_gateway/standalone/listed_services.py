@@ -4,24 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
 from trimtab.balancer.shared_state import SharedState
+from trimtab_gateway.pool.apps import GRPC_APP, describe_mixture
 from trimtab_gateway.pool.dns import Resolver
-from trimtab_gateway.pool.membership import StaticMembership
-from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.identify import Identity, Inspection
+from trimtab_gateway.pool.membership import StaticMembership, listed_member
 from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service
 from trimtab_gateway.services.supervisor import Supervisor
-from trimtab_gateway.standalone.apps import GRPC_APP, describe_mixture
 from trimtab_gateway.standalone.fleet import Fleet, ServerKind
 from trimtab_gateway.standalone.grouping import HTTP_GROUP, LLM_GROUP, group_servers
-from trimtab_gateway.standalone.inspection import Identity
-from trimtab_gateway.standalone.monitor import ServerMonitor
 from trimtab_gateway.standalone.names import NamedServices, name_services, service_name_of
 from trimtab_gateway.standalone.url_file import UrlFile, UrlList
 from trimtab_gateway.tasks import BackgroundTasks, is_cancelled
@@ -71,11 +69,11 @@ class ListedServices:
         self._resolver = Resolver(directory.shared.clock)
         self._url_of: dict[str, str] = {}  # by endpoint
         self._named = NamedServices()
-        self._monitors: dict[str, ServerMonitor] = {}
-        self._monitor_tasks: dict[str, asyncio.Task[None]] = {}
+        self._inspections: dict[str, Inspection] = {}
         clock = directory.shared.clock
         create_state = partial(SharedState, prefix_key=listed.prefix_key, expects_ranking=False, clock=clock)
         self._supervisor = Supervisor(directory, tasks, listed.connect, create_state)
+        self._supervisor.on_drained = self._on_change
         self._services: dict[str, Service] = {}  # by the name within the namespace
         self._mixed: set[str] = set()  # the policies whose servers are known to differ
         self._service_of: dict[str, Service] = {}
@@ -115,57 +113,22 @@ class ListedServices:
                 self.apply_fleet(await asyncio.to_thread(self._listed.refresh_fleet))
 
     def _apply_list(self) -> None:
-        """Monitor the servers that are listed now, and no others."""
+        """Follow the servers that are listed now, and no others."""
         listed = self._listed
         in_file = listed.file.current if listed.file else UrlList()
         self._named = name_services((*listed.fleet.entries, *in_file.entries))
         urls = dict.fromkeys((*listed.urls, *self._named.service_of, *in_file.urls))
         self._resolver.set_endpoints(urls)
-        identities = {url: self._monitors[endpoint].identity for endpoint, url in self._url_of.items()}
+        identities = {url: self._inspections[endpoint].identity for endpoint, url in self._url_of.items()}
         self._url_of = {endpoint: url for url in urls for endpoint in self._resolver.expand(url)}
-        for endpoint in self._monitors.keys() - self._url_of.keys():
-            self._monitor_tasks.pop(endpoint).cancel()
-            if self._monitors.pop(endpoint).is_checked:
-                self._tasks.start(partial(self._log_drain, endpoint, self._find_server(endpoint).address))
+        self._inspections = {each: known for each, known in self._inspections.items() if each in self._url_of}
         for endpoint, url in self._url_of.items():
-            if endpoint not in self._monitors:
-                monitor = ServerMonitor(
-                    endpoint,
-                    self._directory.shared,
-                    self._find_server,
-                    listed.inspect,
-                    self._on_change,
-                    fleet_size=lambda: len(self._monitors),
+            if endpoint not in self._inspections:
+                identity = identities.get(url, Identity())  # so that the name's service goes on
+                self._inspections[endpoint] = Inspection(
+                    listed.inspect, self._on_change, lambda: len(self._url_of), identity
                 )
-                monitor.identity = identities.get(url, monitor.identity)  # so that the name's service goes on
-                self._monitors[endpoint] = monitor
-                self._monitor_tasks[endpoint] = self._tasks.start(monitor.run)
         self._regroup()
-
-    async def _log_drain(self, endpoint: str, address: str) -> None:
-        """Log that a server was removed, and when its last request has ended, unless it is listed again by then."""
-        if self._is_listed(address):  # under another name
-            return
-        log.info("%s is no longer listed, so it gets no more requests", endpoint)
-        assignments = self._directory.shared.assignments
-        while True:
-            await asyncio.sleep(REREAD_SECONDS)
-            if self._is_listed(address):
-                return
-            if not any(assignment.address == address for assignment in assignments.values()):
-                if self._directory.shared.has_bypassed:
-                    log.info("%s may still run requests that Envoy sent by itself; check before you stop it", endpoint)
-                else:
-                    log.info("%s is drained and idle: this gateway has no requests in flight on it", endpoint)
-                return
-
-    def _is_listed(self, address: str) -> bool:
-        """Return whether any service has a server at an address."""
-        return any(service.pool.server_at(address) for service in self._services.values())
-
-    def _find_server(self, endpoint: str) -> Server:
-        """Return a listed server's record."""
-        return self._service_of[endpoint].pool.members[endpoint]
 
     def _on_change(self) -> None:
         """Regroup the servers soon, once for all that change at the same time."""
@@ -190,27 +153,30 @@ class ListedServices:
         for name, endpoints in groups.items():
             policy = f"{self._listed.fleet.namespace}/{name}"
             self._services[name] = service = self._supervisor.ensure_running(policy, self._prepare)
-            monitors = [self._monitors[endpoint] for endpoint in endpoints]
+            inspections = {endpoint: self._inspections[endpoint] for endpoint in endpoints}
             given_names = self._named.given_names.get(name.removesuffix(PREFILL_SUFFIX), ())
             self._service_of.update(dict.fromkeys(endpoints, service))
             self._directory.set_given_names(service, given_names)
-            self._update(service, monitors, given_names, prefill_names.get(name))
-            self._compare_apps(service, monitors)
+            self._update(service, inspections, given_names, prefill_names.get(name))
+            self._compare_apps(service, inspections)
         self._directory.aliases = self._find_aliases()
         stopped = self._supervisor.keep_only({service.policy for service in self._services.values()})
         self._mixed.difference_update(stopped)
-        if all(monitor.is_checked for monitor in self._monitors.values()) and not self._resolver.unresolved():
+        now = self._directory.shared.clock.monotonic()
+        retired = (server for service in self._directory.retired for server in service.pool.draining.values())
+        self._directory.shared.routes_by_model |= any(server.has_awaited_results(now) for server in retired)
+        if all(each.is_checked for each in self._inspections.values()) and not self._resolver.unresolved():
             self._supervisor.mark_complete()
 
     def _group(self) -> dict[str, list[str]]:
         """Return the endpoints of each service. A server without a name never joins a named service."""
         groups: dict[str, list[str]] = {name: [] for name in self._named.given_names}
         unnamed = {}
-        for endpoint, monitor in self._monitors.items():
+        for endpoint, each in self._inspections.items():
             if name := self._named.service_of.get(self._url_of[endpoint]):
                 groups[name].append(endpoint)
             else:
-                unnamed[endpoint] = monitor.identity
+                unnamed[endpoint] = each.identity
         taken = {service_name_of(name) for names in self._named.given_names.values() for name in names}
         has_declared_models = self._listed.fleet.common[ServerKind.LLM_ENGINE].models is not None
         for name, endpoints in group_servers(unnamed, is_one_service=has_declared_models).items():
@@ -221,17 +187,17 @@ class ListedServices:
         """Return the further names by which a path or a header selects a service."""
         aliases = {
             service_name_of(model) or LLM_GROUP: self._service_of[endpoint]
-            for endpoint, monitor in self._monitors.items()
-            for model in (monitor.identity.swaps_models and monitor.identity.models) or ()
+            for endpoint, each in self._inspections.items()
+            for model in (each.identity.swaps_models and each.identity.models) or ()
         }
         for group, names in self._named.given_names.items():
             for name in names:
                 aliases[name.lower()] = aliases[service_name_of(name)] = self._services[group]
         return aliases | {f"{self._listed.fleet.namespace}/{name}": service for name, service in aliases.items()}
 
-    def _compare_apps(self, service: Service, monitors: Sequence[ServerMonitor]) -> None:
+    def _compare_apps(self, service: Service, inspections: Mapping[str, Inspection]) -> None:
         """Note a service's protocol, and warn when its servers begin to differ in that or in their application."""
-        apps = {monitor.endpoint: monitor.identity.app for monitor in monitors if monitor.identity.app}
+        apps = {endpoint: each.identity.app for endpoint, each in inspections.items() if each.identity.app}
         if set(apps.values()) == {GRPC_APP}:
             self._directory.grpc_services.add(service)
         mixture = describe_mixture(apps)
@@ -256,41 +222,45 @@ class ListedServices:
         service.pool.addresses.resolver = self._resolver
 
     def _update(
-        self, service: Service, monitors: Sequence[ServerMonitor], given_names: Sequence[str], prefill: str | None
+        self, service: Service, inspections: Mapping[str, Inspection], given_names: Sequence[str], prefill: str | None
     ) -> None:
         """Give a service its servers, and the settings for their kind."""
         listed = self._listed
-        has_identified = any(monitor.is_identified for monitor in monitors)
-        members = [monitor.member(has_identified_peer=has_identified) for monitor in monitors]
+        has_identified = any(each.is_identified for each in inspections.values())
+        generic = self._directory.shared.profiles.http
+        members = [
+            listed_member(endpoint, each, generic, has_identified_peer=has_identified)
+            for endpoint, each in inspections.items()
+        ]
         file_problem = listed.file.current.problem if listed.file else ""
         if_empty = (
             "no decode server has this model; give both roles the same --served-model-name" if prefill else NO_URLS
         )
-        problem = file_problem or self._named.problem or ("" if monitors else if_empty)
-        kind = ServerKind.LLM_ENGINE if prefill else self._kind_of(monitors)
+        problem = file_problem or self._named.problem or ("" if inspections else if_empty)
+        kind = ServerKind.LLM_ENGINE if prefill else self._kind_of(inspections)
         settings = listed.fleet.settings_of(given_names)[kind]
         notices = settings.notices if has_identified else ()
         pool = service.pool
-        pool.sources = (StaticMembership(self._name_source(monitors), members, problem),)
+        pool.sources = (StaticMembership(self._name_source(inspections), members, problem),)
         pool.policy_settings = replace(settings, prefill=prefill, notices=notices)
         pool.update()
 
-    def _kind_of(self, monitors: Sequence[ServerMonitor]) -> ServerKind:
+    def _kind_of(self, inspections: Mapping[str, Inspection]) -> ServerKind:
         """Return the most specific kind among a service's servers."""
-        titles = {monitor.identity.llm_kind for monitor in monitors if monitor.identity.profile is None} - {""}
+        titles = {each.identity.llm_kind for each in inspections.values() if each.identity.profile is None} - {""}
         if titles - {self._directory.shared.profiles.openai.title}:
             return ServerKind.LLM_ENGINE
         return ServerKind.OPENAI_COMPATIBLE if titles else ServerKind.PLAIN
 
-    def _name_source(self, monitors: Sequence[ServerMonitor]) -> str:
+    def _name_source(self, inspections: Mapping[str, Inspection]) -> str:
         """Say where a service's servers are listed, for the log."""
         in_policies = {entry.url for entry in self._listed.fleet.entries}.difference(self._listed.urls)
-        if any(self._url_of[monitor.endpoint] in in_policies for monitor in monitors):
+        if any(self._url_of[endpoint] in in_policies for endpoint in inspections):
             return "--policy"
         return "the command line" if self._listed.file is None else "--url-file"
 
     def _mark_complete_unless_apps(self) -> None:
         """Stop waiting for the slow servers if others can take their requests."""
-        known = [monitor.identity for monitor in self._monitors.values() if monitor.is_identified]
+        known = [each.identity for each in self._inspections.values() if each.is_identified]
         if known and not any(identity.profile for identity in known):
             self._supervisor.mark_complete()

@@ -13,7 +13,7 @@ from trimtab_gateway.request.document import MAX_EXCERPT_BYTES, Excerpt
 from trimtab_gateway.request.headers import Holder, Request
 from trimtab_gateway.scheduling.scheduler import Scheduler
 from trimtab_gateway.state.bindings import Binding, Bindings
-from trimtab_gateway.state.holders import check_owner, holder_of_files, holder_of_ids, is_up
+from trimtab_gateway.state.holders import check_owner, holder_of_files, holder_of_ids, is_draining, is_up, relocate
 from trimtab_gateway.state.names import Names, cookie_for, find_cookie, find_names
 
 _NO_NAMES = Names()
@@ -86,11 +86,17 @@ class FollowUp:
             return
         self.names = names
         self.known = await self.bindings.read(names.all_keys)
+        if self._pool.draining:
+            self.known = {key: relocate(self._pool, key, binding) for key, binding in self.known.items()}
         ids = self._bindings_of(names.ids)
         check_owner(request, ids)
         session = self._server_of_session()
         if self.rules.sticky == "address" or (self.rules.sticky and session):  # stated affinity outranks a guessed id
-            ids = [binding for binding in ids if not binding.route or binding.holders == (session,)]
+            ids = [
+                each
+                for each in ids
+                if not each.route or each.holders == (session,) or is_draining(self._pool, each.holders[0])
+            ]
         request.holder = holder_of_ids(self._pool, request, ids, session)
         if request.holder is not None:
             self._record_return(request.holder)
@@ -110,11 +116,21 @@ class FollowUp:
         may_be_page = self.rules.sticky and request.is_read and self.classification.route is UNKNOWN_ROUTE
         if not (server or self._starts_session or self.names.sessions or may_be_page):
             return
-        if not self._can_keep_session(server):
+        if self.classification.route.awaits_task:
+            self._record_fetch(server, self.names.sessions)
+        if not (self._can_keep_session(server) or (is_draining(self._pool, server) and self._may_fetch_result)):
             if (engine := self._choose_server()) is None:
                 return
             server = engine.endpoint
         request.holder = Holder(await self._bind_sessions(server, may_move=True))
+
+    @property
+    def _may_fetch_result(self) -> bool:
+        """Whether a session's request is about earlier work. An upload or a new socket belongs with the next work."""
+        route = self.classification.route
+        if route.is_listed:
+            return route.awaits_task
+        return self.request.is_read or not self.classification.is_inference
 
     async def move_session(self, server: str) -> None:
         """Continue the session on the server that has answered in place of an unreachable one."""
@@ -124,7 +140,7 @@ class FollowUp:
     def cookie_to_set(self, server: str) -> str:
         """Return the `Set-Cookie` header for a client that has no cookie of a running server; empty for any other."""
         is_sticky = self.rules.sticky and self.classification.route.starts_session
-        if not (self.rules.has_cookie and (self._starts_session or is_sticky)):
+        if not (self.rules.has_cookie and (self._starts_session or is_sticky)) or server in self._pool.draining:
             return ""
         if self._can_keep_session(self._server_of_cookie()) and not self._has_moved:
             return ""
@@ -146,7 +162,10 @@ class FollowUp:
     def _server_of_cookie(self) -> str:
         policy = self._pool.policy
         cookie = self.rules.has_cookie and find_cookie(self.request, policy)
-        return next((each for each in self._pool.members if cookie_for(policy, each) == cookie), "") if cookie else ""
+        if not cookie:
+            return ""
+        endpoints = (*self._pool.members, *self._pool.draining)
+        return next((each for each in endpoints if cookie_for(policy, each) == cookie), "")
 
     def _choose_server(self) -> Engine | None:
         """Choose a new session's server: by load, or by its client's address if nothing else will identify it."""
@@ -178,6 +197,7 @@ class FollowUp:
 
     def _record_return(self, holder: Holder) -> None:
         """Count a polled task as load, and note which routes have state."""
+        self._record_fetch(holder.name, self.names.ids)
         engine = self._pool.engine(holder.name)
         for key in filter(self.known.__contains__, self.names.ids):
             binding = self.known[key]
@@ -185,6 +205,13 @@ class FollowUp:
                 engine.state.tasks.record_poll(key, self.clock.monotonic())
             if binding.route and binding.holders == (holder.name,):
                 self._record_state(binding.route)
+
+    def _record_fetch(self, holder: str, names: Iterable[str]) -> None:
+        """Note that a client has returned for the tasks of these names."""
+        engine = self._pool.engine(holder) or next(iter(self._pool.draining_engines(holder)), None)
+        if engine is not None:
+            for name in names:
+                engine.server.results.record_fetch(name)
 
     def _record_state(self, issuing_route: str) -> None:
         self._pool.routes.histories.named(issuing_route).has_state = True

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from http import HTTPStatus
 
 from trimtab_gateway.pool.pool import Pool, Tier
+from trimtab_gateway.pool.upstream import IP_SUFFIX
 from trimtab_gateway.request.answer import Answered, error
 from trimtab_gateway.request.headers import Holder, Request
 from trimtab_gateway.state.bindings import Binding
@@ -29,9 +30,31 @@ _NOT_FOUND = error(HTTPStatus.NOT_FOUND, "Nothing with this id exists for this A
 
 
 def is_up(pool: Pool, holder: str) -> bool:
-    """Return whether an engine or a server can be reached."""
+    """Return whether an engine or a server can take new work."""
     found = pool.engine(holder) or pool.members.get(holder)
     return found is not None and bool(found.address) and found.tier is not Tier.DOWN
+
+
+def _is_reachable(pool: Pool, holder: str) -> bool:
+    """Return whether an engine or a server can answer a follow-up."""
+    return is_up(pool, holder) or is_draining(pool, holder)
+
+
+def is_draining(pool: Pool, holder: str) -> bool:
+    """Return whether an engine or a server can answer follow-ups, but takes no new work."""
+    return any(engine.tier is not Tier.DOWN for engine in pool.draining_engines(holder))
+
+
+def relocate(pool: Pool, key: str, binding: Binding) -> Binding:
+    """Return an id's binding, corrected if its holder's host name has passed to another server since."""
+    successor = pool.members.get(binding.holders[0])
+    if successor is None or len(binding.holders) > 1:
+        return binding
+    for endpoint, server in pool.draining.items():
+        had_name = endpoint.startswith(successor.endpoint + IP_SUFFIX)
+        if had_name and server.results.has_issued(key) and not successor.results.has_issued(key):
+            return binding._replace(holders=(endpoint,))
+    return binding
 
 
 def check_owner(request: Request, ids: Sequence[Binding]) -> None:
@@ -50,13 +73,13 @@ def holder_of_ids(pool: Pool, request: Request, ids: Sequence[Binding], session:
         holder = _common_holder(described, session)
         if not pool.routes.state.may_be_shared:
             return _require(pool, holder)
-        return Holder(holder) if is_up(pool, holder) else None
+        return Holder(holder) if _is_reachable(pool, holder) else None
     # What several servers have issued is a constant or in a shared database, so it binds nothing.
     unique = [binding for binding in ids if len(binding.holders) == 1]
     is_work = pool.routes.classify(request).is_inference
     binding_ids = [binding for binding in unique if binding.binds_work] or ([] if is_work else unique)
     holders = {binding.holders[0] for binding in binding_ids}
-    if len(holders) == 1 and is_up(pool, holder := holders.pop()):
+    if len(holders) == 1 and _is_reachable(pool, holder := holders.pop()):
         return Holder(holder)
     return None
 
@@ -67,7 +90,11 @@ def holder_of_files(pool: Pool, files: Sequence[Binding], session: str) -> Holde
         common = _common_holders(files)
         if files and not common:
             raise Answered(_AMBIGUOUS)
-        return _require(pool, max(common, key=lambda each: (is_up(pool, each), each == session))) if files else None
+        return (
+            _require(pool, max(common, key=lambda each: (_is_reachable(pool, each), each == session)))
+            if files
+            else None
+        )
     if files or session:
         return _require(pool, _common_holder(files, session) if files else session)
     if len(pool.members) > 1:
@@ -92,6 +119,7 @@ def _common_holder(bindings: Sequence[Binding], session: str) -> str:
 
 def _require(pool: Pool, holder: str) -> Holder:
     """Return the only server that may answer, or raise `Answered` if it is lost."""
-    if is_up(pool, holder):
+    if _is_reachable(pool, holder):
         return Holder(holder, is_required=True)
-    raise Answered(HOLDER_DOWN if pool.engine(holder) or holder in pool.members else HOLDER_GONE)
+    exists = pool.engine(holder) or holder in pool.members or pool.draining_engines(holder)
+    raise Answered(HOLDER_DOWN if exists else HOLDER_GONE)

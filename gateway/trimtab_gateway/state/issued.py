@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from http import HTTPStatus
 
 from trimtab.integrations.streams import is_event_stream
@@ -117,13 +117,19 @@ class IssuedNames:
         route = self._history.name
         return {key: Binding(holders, "", route, key in created, is_task) for key in keys if key not in known}
 
-    def _count_task(self, keys: Iterable[str], *, is_certain: bool) -> None:
+    def _count_task(self, keys: Collection[str], *, is_certain: bool) -> None:
+        results = self._engine.server.results
+        now = self._follow_up.clock.monotonic()
+        if keys and (is_certain or self._may_be_task or self._route.issues):
+            results.record_ids(keys, now)
         if is_certain and not self._is_counted:
             self._is_counted = True
+            names = (*keys, *self._follow_up.names.sessions) if keys else ()
+            results.record_submission(names, now)
             engine = self._engine
-            is_blocking = engine.pool.models.profile_of(engine.endpoint).reader.refuses_when_busy
+            is_blocking = engine.server.profile.reader.refuses_when_busy
             key = next(iter(keys), object())
-            engine.state.tasks.record_submission(key, self._follow_up.clock.monotonic(), is_blocking=is_blocking)
+            engine.state.tasks.record_submission(key, now, is_blocking=is_blocking)
 
     def _bind_files(self, text: str) -> dict[str, Binding]:
         follow_up = self._follow_up

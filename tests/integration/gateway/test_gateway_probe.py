@@ -7,7 +7,7 @@ from integration.gateway.model_fleet import Fleet, post
 from support.eventually import eventually
 
 from lab.ports import free_port
-from trimtab_gateway.pool.probe import PATH, ProbeResult, probe
+from trimtab_gateway.pool.health_check import PATH, ProbeResult, probe
 from trimtab_gateway.pool.upstream import Upstream
 
 pytestmark = pytest.mark.integration

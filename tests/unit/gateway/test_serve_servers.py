@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trimtab_gateway.pool.identify import Identity
 from trimtab_gateway.profiles.catalog import shipped_profiles
 from trimtab_gateway.standalone.grouping import group_servers
-from trimtab_gateway.standalone.inspection import Identity
 from trimtab_gateway.standalone.url_file import MAX_BYTES, UrlFile
 from trimtab_gateway.standalone.urls import MAX_SERVERS, parse_listen_address, parse_server_url, split_urls
 

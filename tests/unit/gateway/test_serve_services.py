@@ -10,12 +10,12 @@ from support.serve_flags import ENGINE, PLAIN, fleet_for
 from trimtab_common.errors import ConfigError
 from trimtab_common.policy.load import load_paths
 from trimtab_controller.cli import main
+from trimtab_gateway.pool.apps import GRPC_APP, describe_mixture, parse_app
 from trimtab_gateway.pool.client import Connection, NoAnswer, NotHttp
+from trimtab_gateway.pool.identify import Identity, Recogniser
 from trimtab_gateway.pool.model_client import ModelClient, ModelListError, NoModelList
 from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.profiles.catalog import Profiles
-from trimtab_gateway.standalone.apps import GRPC_APP, describe_mixture, parse_app
-from trimtab_gateway.standalone.inspection import Identity, Inspector
 from trimtab_gateway.standalone.url_file import UrlFile
 
 A, B = "http://127.0.0.1:1", "http://127.0.0.1:2"
@@ -170,7 +170,7 @@ def test_an_inspection_finds_a_servers_app(cause, page, app):
                 raise ModelListError
             return (200, page) if path == "/openapi.json" else (404, b"")
 
-    assert asyncio.run(Inspector(Client(), {}).inspect(Upstream("127.0.0.1:1"), Identity())).app == app
+    assert asyncio.run(Recogniser(Client(), {}).inspect(Upstream("127.0.0.1:1"), Identity())).app == app
 
 
 @pytest.fixture
@@ -189,7 +189,7 @@ def inspect_pages(monkeypatch):
         client = ModelClient()
         if profiles:
             client.profiles = Profiles(profiles)
-        return asyncio.run(Inspector(client, {}).inspect(Upstream("127.0.0.1:1"), last or Identity()))
+        return asyncio.run(Recogniser(client, {}).inspect(Upstream("127.0.0.1:1"), last or Identity()))
 
     return inspect
 

@@ -11,6 +11,7 @@ from support.gateway_pools import Pools, endpoint
 
 from trimtab.balancer.prompt import MEDIA_BYTES
 from trimtab_gateway.engines.reading import EngineReading, Reading
+from trimtab_gateway.pool.identify import Identity, Recogniser
 from trimtab_gateway.pool.model_client import ModelListError
 from trimtab_gateway.pool.models import parse_cards
 from trimtab_gateway.pool.upstream import Upstream
@@ -19,7 +20,6 @@ from trimtab_gateway.request.document import ModelScanner, read_body
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.services import lookup
 from trimtab_gateway.standalone.grouping import group_servers
-from trimtab_gateway.standalone.inspection import Identity, Inspector
 
 PROFILES = shipped_profiles()
 VLLM, SGLANG, OLLAMA, GENERIC = (PROFILES[name] for name in ("vllm", "sglang", "ollama", "openai"))
@@ -150,7 +150,7 @@ class Pages:
 
     def inspect(self, last):
         self.paths.clear()
-        return asyncio.run(Inspector(self, {}).inspect(Upstream("127.0.0.1:1"), last))
+        return asyncio.run(Recogniser(self, {}).inspect(Upstream("127.0.0.1:1"), last))
 
 
 @pytest.mark.parametrize(

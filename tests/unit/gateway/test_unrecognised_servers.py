@@ -4,9 +4,9 @@ from itertools import permutations
 
 import pytest
 
+from trimtab_gateway.pool.identify import Identity
 from trimtab_gateway.pool.upstream import Credentials, Upstreams, parse_url
 from trimtab_gateway.standalone.grouping import group_servers
-from trimtab_gateway.standalone.inspection import Identity
 
 GENERIC = "OpenAI-compatible"
 

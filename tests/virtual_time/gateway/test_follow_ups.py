@@ -237,6 +237,8 @@ def test_a_lost_holder_ends_follow_ups_at_once_and_new_work_goes_on(envoy, code)
     envoy.call(f"GET /history/{ID}", None, HISTORY)
     if code == "state_lost":
         envoy.set_servers(service, "comfyui", sorted(ALL - {holder}))
+        assert envoy.call(f"GET /history/{ID}").server == envoy.call(VIEW).server == holder
+        service.pool.forget(service.pool.draining[endpoint(holder)])
     else:
         set_down(service, holder)
     assert envoy.call("POST /prompt", {}).server in ALL - {holder}

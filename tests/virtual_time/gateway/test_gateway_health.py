@@ -6,9 +6,10 @@ import pytest
 from support.gateway_pools import Pools, answer, namespace_with, number_of, pod
 
 from lab.clock import VirtualEventLoop
+from trimtab_gateway.pool.health_check import ProbeResult
 from trimtab_gateway.pool.pod_membership import PodMembership
 from trimtab_gateway.pool.pod_membership import PodRule as Rule
-from trimtab_gateway.pool.probe import INTERVAL_SECONDS, ProbeResult
+from trimtab_gateway.pool.watcher import INTERVAL_SECONDS
 
 REFUSED = ProbeResult("Connection refused", is_connected=False)
 HANGS = ProbeResult("no answer within 3 s")
@@ -42,21 +43,21 @@ class Fleet(Pools):
 
 @pytest.fixture
 def run(clock):
-    async def with_prober(scenario):
+    async def with_watcher(scenario):
         fleet = Fleet(clock)
-        prober = asyncio.create_task(fleet.service.prober.run())
+        watcher = asyncio.create_task(fleet.service.watcher.run())
         await scenario(fleet)
-        assert not prober.done()
-        prober.cancel()
+        assert not watcher.done()
+        watcher.cancel()
 
     with asyncio.Runner(loop_factory=lambda: VirtualEventLoop(clock)) as runner:
-        yield lambda scenario: runner.run(with_prober(scenario))
+        yield lambda scenario: runner.run(with_watcher(scenario))
 
 
-def test_healthy_servers_are_never_probed(run):
+def test_healthy_servers_are_probed_only_when_they_are_new(run):
     async def scenario(fleet):
         assert set(await fleet.send(60)) == {1, 2, 3}
-        assert fleet.probes == []
+        assert fleet.probes == [(number, "/health") for number in (1, 2, 3)]
 
     run(scenario)
 
@@ -124,6 +125,6 @@ def test_a_new_pod_gets_requests_once_it_accepts_a_connection(run):
         fleet.publish(fleet.service, [1, 2, 3])
         await asyncio.sleep(0.01)
         assert set(await fleet.send(10)) == {1, 2, 3, 4}
-        assert {path for _, path in fleet.probes} == {None}
+        assert {path for number, path in fleet.probes if number == 5} == {None}
 
     run(scenario)

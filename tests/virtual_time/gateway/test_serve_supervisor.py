@@ -9,18 +9,17 @@ from support.serve_flags import fleet_for
 
 from lab.clock import VirtualEventLoop
 from trimtab_common.policy.schema import Concurrency
+from trimtab_gateway.pool.apps import GRPC_APP, App
+from trimtab_gateway.pool.health_check import ProbeResult
+from trimtab_gateway.pool.identify import FULL_RATE_SERVERS, INSPECT_SECONDS, Identity
 from trimtab_gateway.pool.model_client import NoModelList
-from trimtab_gateway.pool.probe import ProbeResult
 from trimtab_gateway.profiles.catalog import shipped_profiles
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.services import lookup
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Shared
-from trimtab_gateway.standalone.apps import GRPC_APP, App
 from trimtab_gateway.standalone.fleet import Fleet
-from trimtab_gateway.standalone.inspection import Identity
 from trimtab_gateway.standalone.listed_services import ListedServers, ListedServices
-from trimtab_gateway.standalone.monitor import FULL_RATE_SERVERS, INSPECT_SECONDS
 from trimtab_gateway.standalone.names import parse_entry, split_entries
 from trimtab_gateway.tasks import BackgroundTasks
 
@@ -254,6 +253,36 @@ def test_a_removed_server_is_logged_as_idle_only_after_its_last_request(play, dn
     play(dict.fromkeys((A, B, C), LLAMA), scene, ["http://llm:8000"])
 
 
+def test_a_removed_service_stays_only_until_its_last_server_is_drained(play, caplog):
+    async def scene(world):
+        world.name(f"old={B}")
+        await world.after(1)
+        service = world.directory.by_name("old")
+        assignment = service.scheduler.assign(Request({}, has_body=False), {})
+        world.name("")
+        assert await world.after(10) == {"http": [A]}
+        assert world.directory.by_name("old") is service
+        assignment.finish()
+        await world.after(3)
+        assert world.directory.all_services == [world.directory.only()]
+        assert f"{B} is drained and idle" in caplog.text
+
+    caplog.set_level("INFO")
+    play({A: PLAIN, B: PLAIN}, scene, [f"http://{A}"])
+
+
+def test_a_server_that_moves_to_the_service_of_its_model_is_not_reported_as_removed(play, caplog):
+    async def scene(world):
+        await world.after(1)
+        world.servers[B] = QWEN
+        assert await world.after(10) == {"llama": [A], "qwen": [B]}
+        assert not world.directory.by_name("llama").pool.draining
+        assert "no longer listed" not in caplog.text
+
+    caplog.set_level("INFO")
+    play({A: LLAMA, B: LOADING}, scene)
+
+
 @pytest.mark.parametrize(
     ("names", "third", "services"),
     [
@@ -354,7 +383,7 @@ def readiness(monkeypatch):
     async def read_listing(_self, upstream, _listing):
         return {f"of {upstream.address}": {"state": "LOADING" if upstream.address in errors else "READY"}}
 
-    monkeypatch.setattr("trimtab_gateway.pool.probe.ask_readiness", ask_readiness)
+    monkeypatch.setattr("trimtab_gateway.pool.watcher.ask_readiness", ask_readiness)
     monkeypatch.setattr(World, "read_listing", read_listing, raising=False)
     return errors
 

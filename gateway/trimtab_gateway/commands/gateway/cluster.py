@@ -51,7 +51,7 @@ class Cluster:
         """Keep a namespace's objects current from background threads, for the running event loop."""
         name = namespace.name
         with ExitStack() as stack:
-            stack.callback(self._reflect("pods", name, _parse_ready_pod, namespace.pods).stop)
+            stack.callback(self._reflect("pods", name, _parse_serving_pod, namespace.pods).stop)
             stack.callback(self._reflect("services", name, _parse_selector, namespace.services).stop)
             if os.environ.get("POD_NAMESPACE", name) == name:  # a pool can name only a picker of its own namespace
                 pools = namespace.inference_pools
@@ -153,12 +153,12 @@ class _MirrorUpdater(Generic[T]):
             self._loop.call_soon_threadsafe(method, *arguments)
 
 
-def _parse_ready_pod(raw: Mapping[str, Any]) -> Pod | None:
-    """Convert a pod from the API, or return None if it cannot take requests."""
+def _parse_serving_pod(raw: Mapping[str, Any]) -> Pod | None:
+    """Convert a pod from the API, or return None if it can take neither requests nor follow-ups."""
     pod = parse_pod(raw)
-    if pod is None or not pod.ready or pod.ip is None:
+    if pod is None or not (pod.ready or pod.terminating) or pod.ip is None:
         return None
-    return Pod(pod.name, pod.ip, pod.last_ready_at or 0.0, pod.terminating, pod.workload, pod.labels)
+    return Pod(pod.name, pod.ip, pod.last_ready_at or 0.0, pod.terminating, pod.workload, pod.labels, pod.ready)
 
 
 def _parse_selector(raw: Mapping[str, Any]) -> Labels | None:

@@ -36,13 +36,13 @@ from trimtab_gateway.commands.serve.banner import describe_mode
 from trimtab_gateway.commands.serve.from_files import FleetReader
 from trimtab_gateway.commands.serve.memory import raise_memory_limits, read_memory_bytes
 from trimtab_gateway.commands.serve.workers import default_workers
+from trimtab_gateway.pool.identify import Recogniser
 from trimtab_gateway.server import ListenError
 from trimtab_gateway.services.directory import PATH_PREFIX
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.standalone.envoy_config import DASHBOARD_PATH, METRICS_PATH
 from trimtab_gateway.standalone.envoy_process import EnvoyError
 from trimtab_gateway.standalone.fleet import Fleet, SettingsByKind
-from trimtab_gateway.standalone.inspection import Inspector
 from trimtab_gateway.standalone.listed_services import ListedServers
 from trimtab_gateway.standalone.names import Entry, name_services, parse_entry, split_entries
 from trimtab_gateway.standalone.server import Options, check_address, serve
@@ -84,8 +84,8 @@ def run(arguments: argparse.Namespace) -> None:
     arguments.server_urls = bool(arguments.policy)  # a reloaded policy may list any URL
     shared = build_shared(arguments, settings, routes_by_model=False)
     features = build_features(arguments, shared)
-    inspector = Inspector(shared.model_client, _llm_kinds())
-    listed = ListedServers(urls, inspector.inspect, fleet, file, prefix_key=read_prefix_key(arguments))
+    recogniser = Recogniser(shared.model_client, _llm_kinds())
+    listed = ListedServers(urls, recogniser.inspect, fleet, file, prefix_key=read_prefix_key(arguments))
     listed = replace(listed, prefill_urls=prefill_urls, refresh_fleet=reader.refresh if arguments.policy else None)
     has_redis = bool(arguments.redis_url or os.environ.get(env_var_name("redis_url")))
     if has_redis:

@@ -92,6 +92,7 @@ function failedFigure({ failures }) {
 function healthCell(server) {
   if (!known(server.health)) return [h("span", { class: "bad" }, "no address"), label("its host name is not resolved")];
   const [word, tone] = HEALTH[server.health] ?? [server.health, "wait"];
+  if (server.starting) return [h("span", { class: "wait" }, "starting"), label("GET /health answers 503")];
   if (server.unweighted) return [h("span", { class: "wait" }, "ejected or terminating"), label(word)];
   return [h("span", { class: tone }, word), label(server.probe_error || server.load_problem)];
 }

@@ -1,19 +1,34 @@
-"""Finds out what kind of server listens at an address, from its list of models and its metrics."""
+"""Finds out what kind of server listens at an address, from its list of models and its pages.
+
+A listed URL is inspected in full, because its identity decides its service. For any other server, the policy says
+whether it is an LLM, so only its profile is searched for.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from dataclasses import dataclass, field, replace
+from math import inf
 
+from trimtab._clock import Clock
+from trimtab_gateway.pool.apps import GRPC_APP, MODEL_APP, OPENAPI_PATH, App, parse_app, parse_models
 from trimtab_gateway.pool.client import NotHttp
+from trimtab_gateway.pool.life_cycle import Startup
 from trimtab_gateway.pool.model_client import HandlerFailed, ModelClient, ModelListError, NoModelList
 from trimtab_gateway.pool.models import ModelList
 from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.profiles.profile import METRICS_PATH, Profile
-from trimtab_gateway.standalone.apps import GRPC_APP, MODEL_APP, OPENAPI_PATH, App, parse_app, parse_models
 
+INSPECT_SECONDS = 15.0
+"""Interval for reading an LLM server's metrics and models, as Prometheus would. Others are asked until they answer."""
+RETRY_SECONDS = 4.0
+"""The same for a server that has not answered. A longer one gives it traffic later, and fills its log less."""
+FULL_RATE_SERVERS = 64
+"""A larger fleet shares as many checks as this one gets. Failed requests and readings still reveal a server's fault."""
+SIGNATURE_ATTEMPTS = 3
+"""Unanswered attempts to recognise a server by its pages. Each one delays a refresh of the models by its timeout."""
 _METRIC_NAME = re.compile(r"^[a-zA-Z_:][\w:]*", re.MULTILINE)
 
 
@@ -43,6 +58,11 @@ class Identity:
     app: App | None = None
     profile: Profile | None = None
 
+    @property
+    def is_conclusive(self) -> bool:
+        """Whether it says what the server is."""
+        return self.models is not None or bool(self.llm_kind)
+
     def describe(self) -> str:
         """Return a few words for the log and the dashboard."""
         if self.app == GRPC_APP:
@@ -61,7 +81,83 @@ class Identity:
         return ", ".join(parts)
 
 
-class Inspector:
+@dataclass(slots=True, eq=False)
+class Inspection:
+    """What is known about one listed URL. It moves with the server from one pool to another.
+
+    Attributes:
+        inspect: returns the identity of a server, given the last one since it came up.
+        on_change: called when `summary` has changed.
+        fleet_size: returns the number of listed servers.
+        identity: the last one, which stays while the server is down so that its models remain known.
+        is_checked: whether the first attempt to reach the server has ended.
+        is_identified: whether it has said what it is since it came up. Another model may have taken over its port.
+        came_up_at: the Unix time at which its last outage ended.
+    """
+
+    inspect: Callable[[Upstream, Identity], Awaitable[Identity]]
+    on_change: Callable[[], None]
+    fleet_size: Callable[[], int]
+    identity: Identity = field(default_factory=Identity)
+    startup: Startup = field(default_factory=Startup)
+    is_checked: bool = False
+    is_identified: bool = False
+    is_down: bool = False
+    came_up_at: float | None = None
+    due_at: float = -inf
+
+    @property
+    def summary(self) -> object:
+        """All that decides the server's service and its place there."""
+        return self.identity, self.is_checked, self.is_identified, self.came_up_at
+
+    @property
+    def interval_factor(self) -> float:
+        """How many times longer the intervals are, for a known server of a large fleet."""
+        return max(self.fleet_size() / FULL_RATE_SERVERS, 1.0) if self.is_identified else 1.0
+
+    async def ask(self, upstream: Upstream) -> Identity:
+        """Return what the server says about itself now."""
+        last_error = "" if self.is_down else self.identity.error
+        last = self.identity if self.is_identified else Identity(error=last_error)
+        return await self.inspect(upstream, last)
+
+    def record_outage(self) -> None:
+        """Note that the server accepts no connections, so that it counts as new when it does again."""
+        self.is_down = True
+        self.is_identified = self.startup.is_checked = False
+        self.due_at = -inf
+
+    def record(self, identity: Identity, clock: Clock) -> None:
+        """Take in the server's answer, and schedule the next inspection."""
+        last = self.identity
+        if self.is_down:
+            self.is_down = False
+            self.came_up_at = clock.time()  # which gives it a new record, with an empty cache
+        if not identity.is_conclusive:
+            self.due_at = clock.monotonic() + RETRY_SECONDS
+            self.identity = replace(last, error=identity.error)
+            return
+        if identity.models in (None, last.models):  # a busy server may answer only one of the two calls
+            identity = replace(identity, models=last.models, cache_tokens=identity.cache_tokens or last.cache_tokens)
+            if self.is_identified and last.swaps_models:
+                identity = replace(identity, llm_kind=last.llm_kind, swaps_models=True)
+            if self.is_identified and identity.engines is None:
+                identity = replace(identity, engines=last.engines)
+        self.identity = identity
+        self.is_identified = True
+        self.due_at = clock.monotonic() + INSPECT_SECONDS * self.interval_factor if identity.llm_kind else inf
+
+
+@dataclass(slots=True)
+class ProfileSearch:
+    """The progress of the search for one server's profile."""
+
+    attempts_left: int = SIGNATURE_ATTEMPTS
+    error: str = ""
+
+
+class Recogniser:
     """Reads a server's models, and then only pages that are safe for its profile.
 
     Args:
@@ -116,6 +212,22 @@ class Inspector:
             profile=None if profile.is_generic or profile.is_llm else profile,
         )
 
+    async def find_profile(
+        self, upstream: Upstream, search: ProfileSearch, cards: ModelList | None, *, is_llm: bool
+    ) -> Profile | None:
+        """Return the profile whose signature a server's pages have, if any. `search` says whether they were read."""
+        profiles = self._model_client.profiles
+        paths = profiles.engine_paths(cards) if is_llm else profiles.app_paths()
+        search.attempts_left -= 1
+        try:
+            profile = await self._model_client.recognise(upstream, paths)
+        except ModelListError as failure:
+            search.error = f"GET {' or '.join(paths)}: {failure}"
+            return None
+        search.error = ""
+        search.attempts_left = 0
+        return profile
+
     async def _identify_by_pages(self, upstream: Upstream) -> Identity | None:
         """Identify a server whose `GET /v1/models` fails, or return None if no profile matches its pages."""
         try:
@@ -154,7 +266,7 @@ class Inspector:
                 pages[path] = page = await self._model_client.read_page(upstream, path)
                 if (profile.is_generic or profile.is_llm) and (signed := profiles.recognise_page(path, page)):
                     return signed, path, page
-        except ModelListError:  # the monitor keeps what it knows, and asks again
+        except ModelListError:  # `Inspection` keeps what it knows, and asks again
             return profile, own_path, pages.get(METRICS_PATH, b"")
         path = own_path or METRICS_PATH
         return profile, path, pages[path]

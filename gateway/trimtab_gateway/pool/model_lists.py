@@ -1,4 +1,4 @@
-"""The task that finds out about one service's servers: the addresses of their host names, their models and profiles.
+"""Reads the lists of models of one service's servers, in the API that each server's profile names.
 
 A server is asked for its models when it appears. After that it is asked only while requests arrive, because some
 servers count the call as a request, which would keep an idle service from scaling to zero.
@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_gateway.pool.identify import SIGNATURE_ATTEMPTS, ProfileSearch, Recogniser
 from trimtab_gateway.pool.model_client import KeyRefused, ModelClient, ModelListError, NoModelList
+from trimtab_gateway.pool.models import ModelList
 from trimtab_gateway.pool.pool import Pool
 from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
@@ -23,8 +25,6 @@ MIN_REFRESH_SECONDS = 1.0
 """The least time between two calls to a server, however many requests name unknown models."""
 MAX_RETRY_SECONDS = 60.0
 """Once the backoff after failed calls has reached this, only requests prompt another call."""
-SIGNATURE_ATTEMPTS = 3
-"""Unanswered attempts to recognise a server by its pages. Each one delays a refresh of the models by its timeout."""
 CALLS_PER_SERVICE = 4
 """New servers of one service that are asked at once, and as many known ones. More would delay requests."""
 
@@ -40,8 +40,7 @@ class _ServerState:
     error: str = ""
     failures: int = 0
     has_answered: bool = False
-    signature_attempts_left: int = SIGNATURE_ATTEMPTS
-    signature_error: str = ""
+    search: ProfileSearch = field(default_factory=ProfileSearch)
     api_key: str | None = ""  # None: it needs one that the gateway does not have
 
     def record_attempt(self, now: float, *, has_failed: bool) -> None:
@@ -56,11 +55,11 @@ class _ServerState:
         return self.asked_at + delay_seconds if self.failures and delay_seconds < MAX_RETRY_SECONDS else inf
 
 
-class Discovery:
-    """Keeps a pool's address book and model catalog current.
+class ModelLists:
+    """Keeps a pool's model catalog current.
 
     Args:
-        on_change: called after each lookup or answer.
+        on_change: called after each answer.
 
     Attributes:
         refreshed_at: the monotonic time at which the last completed pass over all servers began.
@@ -71,6 +70,7 @@ class Discovery:
     ) -> None:
         self._pool = pool
         self._client = client
+        self._recogniser = Recogniser(client, {})
         self._on_change = on_change
         self._clock = clock
         self._servers: dict[str, _ServerState] = {}
@@ -91,8 +91,8 @@ class Discovery:
         """Look again at the servers that could not be recognised, or whose models were still loading."""
         self.on_members()
         for endpoint, server in self._servers.items():
-            if server.signature_error and not self._pool.members[endpoint].health.probe_error:
-                server.signature_attempts_left = SIGNATURE_ATTEMPTS
+            if server.search.error and not self._pool.members[endpoint].health.probe_error:
+                server.search.attempts_left = SIGNATURE_ATTEMPTS
                 server.failures = 1
                 self._may_be_due.set()
         if any(profile.listing and profile.ready for profile in self._pool.models.profiles):
@@ -116,14 +116,14 @@ class Discovery:
     def is_recognising(self) -> bool:
         """Whether a server that counts as generic may still turn out to be a known engine."""
         profile_of = self._pool.models.profile_of
-        pending = (name for name, each in self._servers.items() if each.has_answered and each.signature_attempts_left)
+        pending = (name for name, each in self._servers.items() if each.has_answered and each.search.attempts_left)
         return self._pool.settings.llm and any(profile_of(name).is_generic for name in pending)
 
     @property
     def awaits_first_look(self) -> bool:
         """Whether it is not known yet what the servers of a service that is not an LLM are."""
         pool = self._pool
-        if pool.settings.llm or not (self._is_running and pool.servers) or pool.servers[0].is_inspected:
+        if pool.settings.llm or not (self._is_running and pool.servers) or pool.servers[0].inspection:
             return False
         return not (self._has_looked or pool.routes.profiles)
 
@@ -143,24 +143,22 @@ class Discovery:
             more = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
             problems.append(f"cannot read the models of {endpoint}{more}: {error}")
         for endpoint, server in servers.items():
-            if server.signature_error:
-                problems.append(f"cannot identify {endpoint}, so its profile does not apply: {server.signature_error}")
+            if server.search.error:
+                problems.append(f"cannot identify {endpoint}, so its profile does not apply: {server.search.error}")
                 break
         return problems
 
     async def run(self) -> None:
-        """Discover servers until cancelled. A new one never waits for a call to a known one that hangs."""
+        """Ask the servers until cancelled. A new one never waits for a call to a known one that hangs."""
         self._is_running = True
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._ask_known_servers())
             while not is_cancelled():
-                await self._pool.resolver.resolve_due(self._pool.down_endpoints(), self._pool.update)
                 if new := self._find_new_servers():
                     self._servers |= new
                     tasks.create_task(self._ask_new_servers(new))
                 self._on_change()
-                lookup_at = min(self._pool.resolver.due_times(self._pool.down_endpoints()).values(), default=inf)
-                await wait_for_event(self._has_new_members, self._seconds_until(lookup_at))
+                await wait_for_event(self._has_new_members, None)
 
     def _find_new_servers(self) -> dict[str, _ServerState]:
         """Return the servers that have not been looked at, or whose models were not needed at that time."""
@@ -222,9 +220,9 @@ class Discovery:
         """Find out what one server is, and read its models into the catalog if routing needs them."""
         pool = self._pool
         member = pool.members.get(endpoint)
-        if member is not None and member.address and not (pool.settings.llm or member.is_inspected):
+        if member is not None and member.address and not (pool.settings.llm or member.inspection):
             async with calls:
-                await self._recognise(endpoint, member.upstream, server, self._client.profiles.app_paths())
+                await self._recognise(endpoint, member.upstream, server.search, None)
         profile = pool.models.profile_of(endpoint)
         server.lists_only_natively = profile.lists_only_natively
         if pool.models.is_enabled and not profile.lists_only_natively:
@@ -236,7 +234,7 @@ class Discovery:
             async with calls:
                 await self._read_native_list(endpoint, pool.addresses.upstream(endpoint), server)
             pool.models.record(endpoint, None)
-        server.record_attempt(self._clock.monotonic(), has_failed=bool(server.error or server.signature_error))
+        server.record_attempt(self._clock.monotonic(), has_failed=bool(server.error or server.search.error))
         self._on_change()
 
     async def _ask_for_models(self, endpoint: str, server: _ServerState, calls: asyncio.Semaphore) -> None:
@@ -261,7 +259,7 @@ class Discovery:
                 server.api_key = None
             else:
                 is_reachable = False
-                server.signature_attempts_left = SIGNATURE_ATTEMPTS  # another program may take over the port
+                server.search.attempts_left = SIGNATURE_ATTEMPTS  # another program may take over the port
         server.error = error
         server.record_attempt(self._clock.monotonic(), has_failed=bool(error or not upstream.address))
         self._pool.models.record(endpoint, cards)
@@ -269,21 +267,17 @@ class Discovery:
         if upstream.address and is_reachable:
             async with calls:
                 if self._pool.settings.llm and (cards is None or cards.profile.is_generic):
-                    await self._recognise(endpoint, upstream, server, self._client.profiles.engine_paths(cards))
+                    await self._recognise(endpoint, upstream, server.search, cards)
                 await self._read_native_list(endpoint, upstream, server)
 
-    async def _recognise(self, endpoint: str, upstream: Upstream, server: _ServerState, paths: list[str]) -> None:
-        """Look once for a profile's signature in these pages."""
-        if not server.signature_attempts_left:
+    async def _recognise(
+        self, endpoint: str, upstream: Upstream, search: ProfileSearch, cards: ModelList | None
+    ) -> None:
+        """Record a server's profile, unless the search for it has ended."""
+        if not search.attempts_left:
             return
-        server.signature_attempts_left -= 1
-        try:
-            profile = await self._client.recognise(upstream, paths)
-        except ModelListError as failure:
-            server.signature_error = f"GET {' or '.join(paths)}: {failure}"
-        else:
-            server.signature_error = ""
-            server.signature_attempts_left = 0
+        profile = await self._recogniser.find_profile(upstream, search, cards, is_llm=self._pool.settings.llm)
+        if not search.error:
             profiles = self._client.profiles
             unrecognised = profiles.openai if self._pool.models.has_list(endpoint) else profiles.http
             self._pool.record_profile(endpoint, profile or unrecognised)
