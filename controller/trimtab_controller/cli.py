@@ -21,8 +21,7 @@ from trimtab_controller.commands.help_layout import arrange_help
 from trimtab_controller.commands.parser import Parser
 from trimtab_controller.commands.queue.arguments import add_queue_command
 from trimtab_controller.commands.replay.arguments import add_replay_command
-from trimtab_gateway.commands.gateway.arguments import add_gateway_arguments
-from trimtab_gateway.commands.serve.arguments import add_serve_arguments
+from trimtab_gateway.commands.options import add_gateway_arguments, add_serve_arguments
 
 EXIT_OK = 0
 EXIT_FAILED = 1

@@ -2,7 +2,7 @@
 
 import argparse
 
-from trimtab_gateway.commands.serve.arguments import add_serve_arguments
+from trimtab_gateway.commands.options import add_serve_arguments
 from trimtab_gateway.commands.serve.from_files import FleetReader
 from trimtab_gateway.standalone.fleet import ServerKind
 from trimtab_gateway.standalone.names import split_entries

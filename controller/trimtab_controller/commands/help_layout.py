@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 import argparse
-from fnmatch import fnmatchcase
 
 EXAMPLES = {
     "serve": "http://gpu1:8000 http://gpu2:8000 --slo latency=5s",
@@ -20,47 +19,18 @@ EXAMPLES = {
     "uninstall": "trimtab --dry-run",
     "validate": "fleet",
 }
-_TOPICS = {
-    "routing and admission": "--no-admission --sticky --wait-* --timeout --balancer "
-    "--no-id-affinity --prefix-* --forward-*",
-    "monitoring": "--metrics-listen --access-log --server-header",
-    "servers": "--server-* --host-header --models-key-file --profiles --fallback",
-    "jobs": "--jobs-* --state-dir",
-    "Envoy": "--envoy* --render-only",
-}
-_CLIENT_FLAGS = "--api-keys-file --allow-origin --trusted-proxies"
-GROUPS = {
-    "serve": {
-        "common options": "--help --url-file --listen --slo --slots --policy --jobs --replace",
-        "clients": f"{_CLIENT_FLAGS} --tls-*",
-        **_TOPICS,
-        "prefill and decode": "--prefill* --decode",
-    },
-    "gateway": {
-        "common options": "--help --namespace --policies --listen --envoy-dir --jobs",
-        "clients": f"{_CLIENT_FLAGS} --listener-tls-*",
-        **_TOPICS,
-        "TLS between the proxy and the picker": "--tls*",
-    },
-}
-"""For the commands with many options, the patterns of each heading's flags. The first match wins."""
+COMMON_HEADING = "common options"
 
 
 def arrange_help(name: str, parser: argparse.ArgumentParser) -> None:
-    """Give a command's finished parser a short usage line, its example, and its groups."""
+    """Give a command's finished parser a short usage line and its example."""
     if name in EXAMPLES:
         positionals = [format_values(action) for action in parser._get_positional_actions()]
         usage = " ".join(["%(prog)s", *positionals, "[OPTIONS]"])
         parser.usage = f"{usage}\nexample: %(prog)s {EXAMPLES[name]}"
-    ungrouped = parser._optionals._group_actions
-    for title, patterns in GROUPS.get(name, {}).items():
-        group = parser.add_argument_group(title)
-        parser._action_groups.remove(group)
-        parser._action_groups.insert(parser._action_groups.index(parser._optionals), group)
-        for action in list(ungrouped):
-            if any(fnmatchcase(action.option_strings[-1], pattern) for pattern in patterns.split()):
-                ungrouped.remove(action)
-                group._group_actions.append(action)
+    for group in parser._action_groups:
+        if group.title == COMMON_HEADING:  # so that --help needs no heading of its own
+            group._group_actions.insert(0, parser._optionals._group_actions.pop(0))
 
 
 def format_values(action: argparse.Action) -> str:

@@ -75,11 +75,16 @@ def _format_plan(plan: Plan, spec: Spec) -> str:
     rows += [(hold.field, "held", str(hold.reason)) for hold in plan.holds]
     lines.append(table(("WHAT", "OLD -> NEW", "WHY"), rows, indent="  ") if rows else "  no change")
     lines += [f"  SLO: {line}" for line in format_slo(slo_report(plan.level))]
-    if spec.stated_slots:
-        lines.append(
-            f"  slots: gateways limit direct requests to {spec.stated_slots} at a time on each server, apart from "
-            "an LLM's generations (concurrency.perInstance)"
-        )
-        if spec.admission is None:
-            lines.append("         to limit only queue workers, name their queue in concurrency.queue")
+    lines += [f"  slots: {line}" for line in describe_slots(spec)]
     return "\n".join(lines)
+
+
+def describe_slots(spec: Spec) -> list[str]:
+    """Say how the policy's `perInstance` limits direct requests, if it does."""
+    if not spec.stated_slots:
+        return []
+    requests = "direct requests other than generations" if spec.is_llm else "direct requests"
+    lines = [f"gateways limit {requests} to {spec.stated_slots} at a time on each server (concurrency.perInstance)"]
+    if spec.admission is None:
+        lines.append("to limit only queue workers, name their queue in concurrency.queue")
+    return lines

@@ -211,3 +211,12 @@ def test_a_surges_replicas_stay_only_if_they_came_too_late(slo_seconds: float, s
         lambda at: 1.5 if 600 <= at < 900 else 0.3, 5.0, slo_seconds, hours=0.6, startup_seconds=startup
     )
     assert (Run(scene).sizes[-1] >= 8) is is_kept
+
+
+@pytest.mark.parametrize("reported", [None, 2.0], ids=["no slots", "a share of the limit"])
+def test_the_policys_slots_size_the_fleet_whatever_the_gateways_report(reported: float | None) -> None:
+    scene = steady(slots=4)
+    stated = {"concurrency": {"perInstance": 4}}
+    run = Run(scene, lambda seen, _: with_traffic(seen, slots=reported), **stated)
+    assert run.sizes == Run(scene, **stated).sizes
+    assert Code.SlotsNotKnown not in run.holds

@@ -8,7 +8,7 @@ from support.gateway_pools import MODEL, Pools, endpoint, number_of
 
 from lab.http2 import Peer
 from trimtab_controller.cli import main
-from trimtab_gateway.commands.gateway.arguments import add_gateway_arguments
+from trimtab_gateway.commands.options import add_gateway_arguments
 from trimtab_gateway.envoy import eds
 from trimtab_gateway.envoy.protos import DiscoveryRequest
 from trimtab_gateway.pool.models import parse_cards

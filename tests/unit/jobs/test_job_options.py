@@ -6,7 +6,7 @@ import pytest
 
 from trimtab_common.errors import ConfigError
 from trimtab_gateway.commands.gateway import job_options
-from trimtab_gateway.commands.serve.arguments import add_serve_arguments
+from trimtab_gateway.commands.options import add_serve_arguments
 from trimtab_gateway.services.service import Shared
 
 

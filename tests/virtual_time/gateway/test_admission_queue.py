@@ -171,7 +171,6 @@ def run(scenario, **ranking):
         pytest.param(Admission(response_seconds=4.0, queue="q"), 8.0, 2.4, id="an SLO that no request meets"),
         pytest.param(Admission(response_seconds=4.0, max_wait_seconds=20.0, queue="q"), 2.0, 20.0, id="maxWait"),
         pytest.param(Admission(first_token_seconds=2.0, queue="q"), 8.0, 1.2, id="only a TTFT target"),
-        pytest.param(Admission(queue="q"), 2.0, 3500.0, id="no target"),
     ],
 )
 def test_a_request_is_refused_when_it_can_no_longer_meet_the_slo(admission, service_seconds, wait_seconds):

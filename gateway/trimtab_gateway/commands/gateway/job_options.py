@@ -1,4 +1,4 @@
-"""The options for jobs over HTTP."""
+"""Applies the options for jobs over HTTP."""
 
 from __future__ import annotations
 
@@ -26,23 +26,6 @@ _DEPENDENT_OPTIONS = (
     *("jobs_keep", "jobs_max_backlog", "jobs_headers", "jobs_webhook_urls", "jobs_webhook_secret_file"),
     *("jobs_outage_time", "jobs_final_errors", "jobs_dir", "state_dir"),
 )
-
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options to `serve` or `gateway`."""
-    add = parser.add_argument
-    add("--jobs", action="store_true", help="queue each POST that has Prefer: respond-async, and serve /v1/batches")
-    add("--jobs-keep", metavar="DURATION", help="how long results, files and batches are kept; default: 24h")
-    add("--jobs-max-backlog", metavar="NUMBER", help="the most queued jobs, and lines of batches; default: 100000")
-    add("--jobs-outage-time", metavar="DURATION", help="how long a backlog waits while all its jobs fail; default: 6h")
-    add("--jobs-final-errors", action="store_true", help="do not retry a server's errors, except 429, 502 and 503")
-    add("--jobs-headers", metavar="NAMES", help="further request headers to store with a job, separated by commas")
-    add("--jobs-webhook-urls", metavar="URLS", help="allow webhooks at or below these URLs, separated by commas")
-    add("--jobs-webhook-secret-file", metavar="FILE", help="the secret that signs webhooks: whsec_ and then Base64")
-    if parser.prog.endswith("serve"):
-        add("--state-dir", metavar="DIR", help="the data of jobs, without --redis-url; default: ~/.local/state/trimtab")
-    else:
-        add("--jobs-dir", metavar="DIR", help="a private folder for two sockets to Envoy; default: --envoy-dir")
 
 
 def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:

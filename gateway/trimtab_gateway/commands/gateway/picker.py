@@ -1,4 +1,4 @@
-"""Builds what `trimtab gateway` and `trimtab serve` share from the options of `add_picker_arguments`.
+"""Builds what `trimtab gateway` and `trimtab serve` share from their common options.
 
 `serve` imports this module, so it must not import the Kubernetes client.
 """
@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import argparse
+import logging
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -17,12 +18,31 @@ from trimtab_common.errors import ConfigError
 from trimtab_common.manifests import manifests_folder
 from trimtab_common.settings import Settings, check_secret_path, flag_name, read_secret
 from trimtab_gateway.admission.hold_queue import WAIT_SECONDS
-from trimtab_gateway.commands.gateway.arguments import FEATURE_OPTIONS
+from trimtab_gateway.commands.gateway import (
+    job_options,
+    listener_options,
+    routing_options,
+    telemetry_options,
+    upstream_options,
+)
 from trimtab_gateway.envoy_config.feature import Features
 from trimtab_gateway.services.service import Shared
 
+FEATURE_OPTIONS = (
+    routing_options.configure,
+    upstream_options.configure,
+    routing_options.configure_prefill,
+    job_options.configure,
+    routing_options.configure_balancer,
+    telemetry_options.configure,
+    listener_options.configure,
+)
+"""Prefill copies the finished cluster, jobs edit the routes before the balancer moves them into files, and the key
+check goes before all."""
 _SWITCH_VALUES = {"true": True, "1": True, "false": False, "0": False, "": False}
 _SECRET_FILES = ("api_keys_file", "server_keys_file", "models_key_file", "jobs_webhook_secret_file")
+
+log = logging.getLogger("gateway")
 
 
 def load_settings(arguments: argparse.Namespace) -> Settings:
@@ -58,6 +78,8 @@ def build_shared(
     fallback: Sequence[str] = (),
 ) -> Shared:
     """Return what all services of the picker have in common."""
+    if "TRIMTAB_LISTEN" in os.environ:
+        log.warning("TRIMTAB_LISTEN applies only to the controller; use --listen")
     return Shared(
         routes_by_model=routes_by_model,
         has_public_model_list=has_public_model_list,
@@ -70,7 +92,7 @@ def build_shared(
 
 def build_features(arguments: argparse.Namespace, shared: Shared) -> Features:
     """Return the features that are turned on, and set their fields of `shared`. May raise `ConfigError`."""
-    return Features([feature for options in FEATURE_OPTIONS for feature in options.configure(arguments, shared)])
+    return Features([feature for configure in FEATURE_OPTIONS for feature in configure(arguments, shared)])
 
 
 def read_envoy_config(path: str | None = None) -> Any:

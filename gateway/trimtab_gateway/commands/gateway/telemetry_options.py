@@ -1,4 +1,4 @@
-"""The options for the access log and traces."""
+"""Applies the options for the access log and traces."""
 
 from __future__ import annotations
 
@@ -6,29 +6,18 @@ import argparse
 import logging
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from trimtab_common.errors import ConfigError
-
-if TYPE_CHECKING:
-    from trimtab_gateway.envoy_config.feature import Feature
-    from trimtab_gateway.services.service import Shared
+from trimtab_gateway.envoy_config.feature import Feature
+from trimtab_gateway.envoy_config.request_log import STDOUT, AccessLog, Metering
+from trimtab_gateway.envoy_config.tracing import Tracing, is_tracing_on
+from trimtab_gateway.services.service import Shared
 
 log = logging.getLogger("gateway")
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options to `serve` or `gateway`."""
-    parser.add_argument(
-        "--access-log", metavar="FILE", default="", help="append a line of JSON for each request; - is standard output"
-    )
-
-
 def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
     """Set the fields of `shared`, and return the features that are turned on. May raise `ConfigError`."""
-    from trimtab_gateway.envoy_config.request_log import STDOUT, AccessLog, Metering
-    from trimtab_gateway.envoy_config.tracing import Tracing, is_tracing_on
-
     features: list[Feature] = []
     if arguments.access_log in (STDOUT, "stdout", "/dev/stdout"):
         features.append(AccessLog(STDOUT))

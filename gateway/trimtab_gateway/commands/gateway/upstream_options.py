@@ -1,50 +1,30 @@
-"""The options for how the gateway connects to the servers."""
+"""Applies the options for how the gateway connects to the servers."""
 
 from __future__ import annotations
 
 import argparse
 import re
-from typing import TYPE_CHECKING
 
 from trimtab_common.errors import ConfigError
-
-if TYPE_CHECKING:
-    from trimtab_gateway.envoy_config.feature import Feature
-    from trimtab_gateway.pool.upstream import Upstreams
-    from trimtab_gateway.services.service import Shared
+from trimtab_gateway.commands.gateway.server_credentials import (
+    ModelKeys,
+    ServerCas,
+    ServerKeys,
+    SharedKey,
+    read_system_cas,
+)
+from trimtab_gateway.envoy_config.feature import Feature
+from trimtab_gateway.envoy_config.upstream import ServerUrls
+from trimtab_gateway.pool.upstream import Upstreams
+from trimtab_gateway.services.service import Shared
+from trimtab_gateway.standalone.urls import is_plain_address, split_urls
 
 _OPTIONS = ("server_urls", "server_ca_file", "server_keys_file", "server_name", "host_header")
 _HOST_HEADERS = ("auto", "client", "server")
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options to `serve` or `gateway`."""
-    if not parser.prog.endswith("serve"):
-        parser.add_argument(
-            "--server-urls",
-            action="store_true",
-            help="use the HTTPS, host names and base paths of endpoints; the next four options imply this",
-        )
-    parser.add_argument("--server-ca-file", metavar="FILE", help="the CAs of HTTPS servers; default: the system's")
-    parser.add_argument(
-        "--server-keys-file", metavar="FILE", help="API keys to send to the servers; each line is `URL KEY` or `* KEY`"
-    )
-    parser.add_argument(
-        "--server-name",
-        metavar="NAME",
-        help="the DNS name in the certificates of HTTPS servers that are given by IP address",
-    )
-    parser.add_argument(
-        "--host-header",
-        choices=_HOST_HEADERS,
-        help="whose Host a server gets; default: auto, its own if it is given by name",
-    )
-
-
 def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
     """Set the fields of `shared`, and return the features that are turned on. May raise `ConfigError`."""
-    from trimtab_gateway.commands.gateway.server_credentials import ModelKeys
-
     try:
         features = _configure_upstreams(arguments, shared.upstreams)
         if arguments.models_key_file:
@@ -56,10 +36,6 @@ def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
 
 def _configure_upstreams(arguments: argparse.Namespace, upstreams: Upstreams) -> list[Feature]:
     """Turn on server URLs if an option or a server needs them, or a file may list one. May raise `ValueError`."""
-    from trimtab_gateway.commands.gateway.server_credentials import ServerCas, ServerKeys, SharedKey, read_system_cas
-    from trimtab_gateway.envoy_config.upstream import ServerUrls
-    from trimtab_gateway.standalone.urls import is_plain_address, split_urls
-
     options = vars(arguments)
     credentials = upstreams.credentials
     files: list[Feature] = []

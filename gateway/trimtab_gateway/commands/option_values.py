@@ -1,0 +1,45 @@
+"""Parses the values of options while argparse reads the command line."""
+
+from __future__ import annotations
+
+import argparse
+
+MAX_SLOTS = 10_000
+"""As for a policy's `concurrency.perInstance`."""
+
+
+class AppendToList(argparse.Action):
+    """Joins the values of a repeated option with commas, which is also how its variable lists them."""
+
+    def __call__(self, _parser: object, namespace: argparse.Namespace, values: object, _option: object = None) -> None:
+        """Add one value."""
+        setattr(namespace, self.dest, f"{getattr(namespace, self.dest) or ''},{values}")
+
+
+def parse_slots(text: str) -> int:
+    """Return the value of `--slots`."""
+    digits = text.strip()
+    if not (digits.isdecimal() and len(digits) < 10 and 1 <= int(digits) <= MAX_SLOTS):
+        raise argparse.ArgumentTypeError(f"expected a whole number from 1 to {MAX_SLOTS}, found {text[:40]!r}")
+    return int(digits)
+
+
+def parse_wait_seconds(text: str) -> float:
+    """Parse `--wait-seconds` as a number or a duration of at most 3500 s, which is just under Envoy's timeout."""
+    from trimtab_common.policy.quantity import duration_seconds  # noqa: PLC0415 - it loads slowly
+
+    try:
+        seconds = duration_seconds(f"{text}s" if text.replace(".", "", 1).isdecimal() else text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
+    if not 0.0 <= seconds <= 3500.0:
+        raise argparse.ArgumentTypeError(f"{text!r} is not between 0 and 3500 seconds")
+    return seconds
+
+
+def parse_address(text: str) -> str:
+    """Return a listening address if it has the form HOST:PORT; raise `ArgumentTypeError` otherwise."""
+    host, _, port = text.strip().rpartition(":")
+    if not (host and port.isdecimal() and int(port) <= 65535):
+        raise argparse.ArgumentTypeError(f"{text!r} is not HOST:PORT, such as 0.0.0.0:9003")
+    return text.strip()
