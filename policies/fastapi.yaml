@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=./policy.schema.json
 # A model behind FastAPI, with prometheus-fastapi-instrumentator. Most values are the defaults, spelled
-# out because they are the ones that you are most likely to change. docs/policies.md lists every field.
+# out because they are the ones that you are most likely to change. docs/policy-reference.md lists every field.
 apiVersion: trimtab/v1
 kind: LoadPolicy
 metadata: {name: model-service, namespace: models}

@@ -131,6 +131,7 @@ def fleet(scaling_cluster, namespace, tmp_path):
 
 INSTALL = "docs/install.md"
 QUICK_START = ("Generate the policies", "Install the controller and the gateway", "Enforce a policy", "Send a request")
+OUTCOME = "Read the ranking and the HPA"
 OTHER_INSTALLS = ("Install with Helm", "Install without `init`")
 OF_THEIR_OWN = {INSTALL, "docs/quickstart-vllm.zh.md", "docs/queue-protocol.md"}
 OF_THEIR_OWN |= {"docs/replay.md"}  # this Prometheus has no past
@@ -145,7 +146,7 @@ OF_THEIR_OWN |= {"docs/results.md"}  # benchmarks, which take minutes
 
 
 def test_no_section_of_the_installation_page_has_untested_commands():
-    assert sorted(commands(INSTALL, *QUICK_START, *OTHER_INSTALLS, "Components", "Uninstall")) == sorted(
+    assert sorted(commands(INSTALL, *QUICK_START, OUTCOME, *OTHER_INSTALLS, "Components", "Uninstall")) == sorted(
         commands(INSTALL)
     )
 
@@ -207,6 +208,9 @@ def test_every_documented_getting_started_command_succeeds(scaling_cluster, name
                 person.types(command, **(node.environ if inside else {}))
         path = f"{Paths(namespace).hpas}/llm"
         eventually(lambda: api.get(path)["metadata"]["annotations"].get("trimtab/policy") == f"{namespace}/llm")
+        ranking, autoscaler = map(person.types, commands(INSTALL, OUTCOME))
+        assert ranking.count("http://") == 2
+        assert "Min replicas" in autoscaler
     for command in commands(INSTALL, "Uninstall"):
         person.types(command)
     with redis.client() as client:

@@ -11,6 +11,7 @@ import yaml
 from support.pages import NOT_RUN, PAGES, RELEASED_LINKS, ROOT, shown
 
 from lab.manual import BLOCK
+from trimtab import __version__
 from trimtab_common.policy.files import PolicyFile
 from trimtab_common.policy.load import load_strict
 from trimtab_common.policy.schema import Spec
@@ -139,3 +140,11 @@ def test_the_navigation_and_the_index_list_every_page():
     pages = {page.name for page in ROOT.glob("docs/*.md")} - {"README.md"}
     assert set(re.findall(r"[\w.-]+\.md", str(SITE["nav"]))) - {"README.md"} == pages
     assert set(re.findall(r"\]\(([\w.-]+\.md)\)", (ROOT / "docs" / "README.md").read_text())) == pages
+
+
+def test_every_version_in_a_command_is_the_current_one():
+    version = re.compile(r"(?:trimtab[\w-]*(?::|==|-)|--version[ =]|@v)(\d+\.\d+\.\d+)")
+    manual = [page for page in PAGES if page.name != "CHANGELOG.md"]
+    found = {(page.name, number) for page in manual for command in shown(page) for number in version.findall(command)}
+    assert found
+    assert found == {(name, __version__) for name, _ in found}

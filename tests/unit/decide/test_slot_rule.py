@@ -216,7 +216,7 @@ def test_a_surges_replicas_stay_only_if_they_came_too_late(slo_seconds: float, s
 @pytest.mark.parametrize("reported", [None, 2.0], ids=["no slots", "a share of the limit"])
 def test_the_policys_slots_size_the_fleet_whatever_the_gateways_report(reported: float | None) -> None:
     scene = steady(slots=4)
-    stated = {"concurrency": {"perInstance": 4}}
+    stated = {"routing": {}, "concurrency": {"perInstance": 4}}
     run = Run(scene, lambda seen, _: with_traffic(seen, slots=reported), **stated)
     assert run.sizes == Run(scene, **stated).sizes
     assert Code.SlotsNotKnown not in run.holds
