@@ -533,6 +533,12 @@ class Pool:
         """Whether a removed server may still have requests or tasks."""
         return any(server.drain and not server.drain.is_drained for server in self.draining.values())
 
+    @property
+    def has_awaited_results(self) -> bool:
+        """Whether a client may still return to a removed server."""
+        now = self._clock.monotonic()
+        return any(server.has_awaited_results(now) for server in self.draining.values())
+
     def draining_engines(self, name: str) -> Sequence[Engine]:
         """Return the engines of a draining server, or the one of them that has this name."""
         engines = self.all_engines[len(self.engines) :]

@@ -234,7 +234,7 @@ class Directory:
 
     def by_name(self, name: str) -> Service | None:
         """Return the service for `namespace/name`, or for a name that only one namespace has."""
-        retired = (each for each in self.retired if name in self._own_names(each))
+        retired = (each for each in self.retired if name in self._own_names(each) and each.pool.has_awaited_results)
         if "/" in name:
             return self._services.get(name) or self.aliases.get(name) or next(retired, None)
         matches = [service for policy, service in self._services.items() if policy.partition("/")[2] == name]

@@ -73,8 +73,7 @@ class Supervisor:
         service.hold_queue.refuse_all()
         pool.sources = (StaticMembership("its removed policy", ()),)
         pool.update()
-        now = shared.clock.monotonic()
-        if all(shared.is_listed(each) and not each.has_awaited_results(now) for each in pool.draining.values()):
+        if not pool.has_awaited_results and all(map(shared.is_listed, pool.draining.values())):
             self._stop(service)
             return
         self._retired[service.policy] = service

@@ -162,9 +162,7 @@ class ListedServices:
         self._directory.aliases = self._find_aliases()
         stopped = self._supervisor.keep_only({service.policy for service in self._services.values()})
         self._mixed.difference_update(stopped)
-        now = self._directory.shared.clock.monotonic()
-        retired = (server for service in self._directory.retired for server in service.pool.draining.values())
-        self._directory.shared.routes_by_model |= any(server.has_awaited_results(now) for server in retired)
+        self._directory.shared.routes_by_model |= any(each.pool.has_awaited_results for each in self._directory.retired)
         if all(each.is_checked for each in self._inspections.values()) and not self._resolver.unresolved():
             self._supervisor.mark_complete()
 

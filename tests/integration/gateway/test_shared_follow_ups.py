@@ -79,5 +79,10 @@ def test_a_users_profile_applies_to_ranked_servers(task_fleet, tmp_path):
     assert sorted(name.partition("-")[0] for name in response.cookies.get_dict()) == ["own", "trimtab"]
     assert {poll(gateway, task).json()["server"] for _ in range(9)} == {task["server"]}
     fleet.publish("app", [server for server in servers if server.name != task["server"]])
+    eventually(lambda: fleet.metric(gateway, "servers", 'health="healthy"') == len(servers) - 1)
+    assert {poll(gateway, task).json()["server"] for _ in range(9)} == {task["server"]}
+    holder = next(server for server in servers if server.name == task["server"])
+    holder.shutdown()
+    holder.server_close()
     eventually(lambda: poll(gateway, task).status_code == 410)
     assert poll(gateway, submit(gateway).json()).status_code == 200

@@ -7,7 +7,7 @@ from support.gateway_pools import endpoint, namespace_with, number_of, pod
 from support.played_envoy import PlayedEnvoy
 
 from lab.clock import VirtualEventLoop
-from trimtab.contract import Admission
+from trimtab.contract import Admission, GatewaySettings
 from trimtab_gateway.engines.tasks import MAX_POLL_GAP_SECONDS
 from trimtab_gateway.envoy.eds import ServerList
 from trimtab_gateway.pool.health_check import PATH, ProbeResult
@@ -220,7 +220,7 @@ def test_a_sticky_client_reads_from_its_draining_server_until_it_sends_new_work(
         poll = site.call(POLL, cookie=moved.cookie)
         assert (moved.server, poll.server, poll.cookie) == (2, 1, "")
 
-    run(scene, sticky="cookie")
+    run(scene, settings=GatewaySettings(sticky="cookie"))
 
 
 def test_a_follow_up_needs_no_cold_start_after_a_scale_to_zero(run):

@@ -261,7 +261,7 @@ def test_a_removed_service_stays_only_until_its_last_server_is_drained(play, cap
         assignment = service.scheduler.assign(Request({}, has_body=False), {})
         world.name("")
         assert await world.after(10) == {"http": [A]}
-        assert world.directory.by_name("old") is service
+        assert world.directory.retired == {service}
         assignment.finish()
         await world.after(3)
         assert world.directory.all_services == [world.directory.only()]
