@@ -155,7 +155,8 @@ class Poller:
     def _update_targets(self) -> None:
         """Keep one target for each server whose profile reports its load."""
         self._have_servers_changed = False
-        draining = [each for each in self._pool.draining.values() if each.drain and not each.drain.is_drained]
+        with_tasks = () if self._pool.settings.llm else self._pool.draining.values()
+        draining = [each for each in with_tasks if each.drain and not each.drain.is_drained]
         previous = self._targets
         self._targets = {}
         for server in (*self._pool.servers, *draining):

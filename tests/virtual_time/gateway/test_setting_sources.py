@@ -19,8 +19,8 @@ from trimtab_common.policy.gateway_settings import gateway_settings
 from trimtab_common.policy.load import load_paths
 from trimtab_gateway.commands.gateway.policies import PolicyFolder
 from trimtab_gateway.pool.client import Connection
+from trimtab_gateway.pool.identify import Recogniser
 from trimtab_gateway.services.policy_services import PolicyServices, Sources
-from trimtab_gateway.standalone.inspection import Inspector
 from trimtab_gateway.standalone.listed_services import ListedServers, ListedServices
 from trimtab_gateway.tasks import BackgroundTasks
 
@@ -60,7 +60,7 @@ class Gateway(PlayedEnvoy):
 
     def serve(self, *flags):
         reader = reader_for(*flags)
-        inspect = Inspector(self.pools.shared.model_client, {}).inspect
+        inspect = Recogniser(self.pools.shared.model_client, {}).inspect
         listed = ListedServers(URLS, inspect, reader.current, refresh_fleet=reader.refresh)
         ListedServices(listed, self.directory, self.tasks).start()
 
