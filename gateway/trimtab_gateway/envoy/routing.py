@@ -166,6 +166,11 @@ class RoutedRequest:
                 f"{pool.policy}: its servers give different files the same name, so each client address keeps to one "
                 "server. To use all, send an X-Session-Id header that is the same for all requests of one flow"
             )
+        if pool.settings.sticky == "address" and request.traffic.has_caller and not request.client_address:
+            self._picker.warn_once(
+                f"{pool.policy}: the proxy does not report its clients' addresses, so they all share one server; "
+                "use the current envoy.yaml, have the proxy set X-Forwarded-For, or set routing.sticky to cookie"
+            )
         if request.prompt_api is not None and request.prompt_api.ignores_rank and self._assignment.rank is not None:
             self._picker.warn_once(
                 f"{pool.policy}: its servers choose the data-parallel rank themselves on their own route for "

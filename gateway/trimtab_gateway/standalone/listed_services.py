@@ -188,6 +188,9 @@ class ListedServices:
             for endpoint, each in self._inspections.items()
             for model in (each.identity.swaps_models and each.identity.models) or ()
         }
+        for endpoint, each in self._inspections.items():  # a shared model may have put it into another's service
+            if each.identity.models and self._url_of[endpoint] not in self._named.service_of:
+                aliases.setdefault(service_name_of(each.identity.models[0]) or LLM_GROUP, self._service_of[endpoint])
         for group, names in self._named.given_names.items():
             for name in names:
                 aliases[name.lower()] = aliases[service_name_of(name)] = self._services[group]

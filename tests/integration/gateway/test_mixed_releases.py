@@ -129,7 +129,12 @@ def test_both_gateways_share_the_slots_of_a_policy_with_admission(fleet, gateway
 
 
 @pytest.mark.parametrize("gateway_release", ["old", "new"], ids="{} gateway".format)
-def test_stated_slots_without_admission_refuse_nothing(fleet, gateways, gateway_release):
+def test_stated_slots_without_admission_refuse_nothing_and_hold_once_both_are_upgraded(
+    fleet, gateways, controller_release, gateway_release
+):
     gateway = gateways[gateway_release]
+    running = len(SERVERS) if controller_release == gateway_release == "new" else BURST
     with burst(fleet, "slots", gateway):
-        eventually(lambda: fleet.running + fleet.metric(gateway, "waiting_requests") == BURST)
+        eventually(lambda: fleet.running == running)
+        fleet.await_waiting(BURST - running, gateway)
+    assert fleet.most_running == running

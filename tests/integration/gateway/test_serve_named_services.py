@@ -106,3 +106,9 @@ def test_http_and_grpc_clients_reach_their_ports_without_naming_a_service(fleet)
     with grpc.insecure_channel(f"127.0.0.1:{gateway.port}") as channel:
         reply = health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=PATIENCE_SECONDS)
     assert reply.status == health_pb2.HealthCheckResponse.SERVING
+
+
+def test_unrecognised_servers_that_share_a_model_get_unlisted_models_and_keep_their_names(fleet):
+    gateway = serve(fleet, 2, fleet.server("a", ["chat"]).url, fleet.server("b", ["able", "chat"]).url)
+    assert post(gateway, "/v1/audio/speech", json={"model": "unlisted"}).ok
+    assert arrival(post(gateway, "/services/able/v1/completions", json={"model": "able"})) == "b /v1/completions"

@@ -164,3 +164,11 @@ def test_a_gateway_that_defaults_to_envoy_says_why_the_picker_routes(play, stick
     service = envoy.add(settings=GatewaySettings(sticky=sticky, balancer="envoy"))
     envoy.picker.bypass.update()
     assert (service.is_bypassed, caplog.text.count("routing.sticky")) == (False, 1)
+
+
+def test_a_proxy_that_reports_no_addresses_is_logged_once(envoy, caplog):
+    envoy.add(settings=GatewaySettings(sticky="address"))
+    Client(envoy).burst()
+    assert "X-Forwarded-For" not in caplog.text
+    servers = {envoy.call("POST /step", {}).server for _ in range(6)}
+    assert (len(servers), caplog.text.count("X-Forwarded-For")) == (1, 1)
