@@ -33,6 +33,7 @@ SCENARIOS = {
     "job-storage": ("http_jobs.large_results", "memory and restart time with 10 GB of results, or a full disk"),
     "job-list": ("http_jobs.listing", "a page of the list of jobs, with 1,000 and 100,000 stored"),
     "job-crashes": ("http_jobs.crashes", "jobs over HTTP on a real model, while each process is killed twice"),
+    "replace": ("replacement", "failed requests and lost jobs while `serve --replace` takes over under load"),
     "batch-size": ("http_jobs.batch_size", "the time and memory of batches of 5,000 and 50,000 lines"),
     "prefix-order": ("http_jobs.prefix_order", "shuffled and sorted questions on shared documents, in real time"),
     "queue": ("request_queue.cpu", "the request queue's CPU time per job, beside BullMQ and Celery"),

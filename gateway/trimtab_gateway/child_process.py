@@ -9,8 +9,9 @@ import signal
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 POLL_SECONDS = 0.05
 RESTART_SECONDS = 1.0
@@ -20,9 +21,23 @@ MAX_BACKOFF_SECONDS = 15.0
 """A supervised child's pause before a restart doubles between these. A longer one logs less, and delays a recovery."""
 STABLE_SECONDS = 120.0
 """A run of this length resets the pause. It must exceed the time that Redis takes to find damage in a large file."""
+UNKNOWN_EXIT = 256
+"""The return code of a process that another one has started. No real one is this high."""
 _PR_SET_PDEATHSIG = 1
 
 log = logging.getLogger("gateway")
+
+
+class Child(Protocol):
+    """The part of `subprocess.Popen` that an adopted process has too."""
+
+    returncode: int | None
+
+    def poll(self) -> int | None:
+        """Return the return code, or None while the process runs."""
+
+    def send_signal(self, number: int, /) -> None:
+        """Signal the process, unless it has ended."""
 
 
 def start_child(command: list[str], **options: Any) -> subprocess.Popen[bytes]:
@@ -40,6 +55,8 @@ def start_child(command: list[str], **options: Any) -> subprocess.Popen[bytes]:
 
 def describe_exit(code: int) -> str:
     """Say how a process with this return code ended."""
+    if code == UNKNOWN_EXIT:
+        return "has ended"
     return f"was ended by signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exited with status {code}"
 
 
@@ -49,6 +66,7 @@ class SupervisedChild:
     Args:
         start: starts the process.
         explain: returns what is known about the last exit, if the process does not log that itself.
+        adopted: a process that is already running, in place of the first start.
     """
 
     def __init__(
@@ -56,12 +74,13 @@ class SupervisedChild:
         name: str,
         start: Callable[[], subprocess.Popen[bytes]],
         explain: Callable[[], Awaitable[str]] | None = None,
+        adopted: Child | None = None,
     ) -> None:
         self.name = name
         self._start = start
         self._explain = explain
         self._is_stopping = False
-        self.process = start()
+        self.process: Child = adopted or start()
 
     async def supervise(self) -> None:
         """Keep the process running until `stop`."""
@@ -80,7 +99,7 @@ class SupervisedChild:
     async def _log_exit(self, pause_seconds: float) -> None:
         """Log an unexpected end."""
         if not self._is_stopping:
-            ending = describe_exit(self.process.returncode)
+            ending = describe_exit(self.process.returncode or 0)
             details = f". {await self._explain()}" if self._explain else ""
             log.error("%s %s; restarting it in %g s%s", self.name, ending, pause_seconds, details)
 
@@ -96,13 +115,15 @@ class SupervisedChild:
     async def stop(self) -> None:
         """Ask the process to end, and wait until it has."""
         self._is_stopping = True
-        self.process.terminate()
+        self.process.send_signal(signal.SIGTERM)
         await self._wait()
 
     def kill(self) -> None:
         """End the process at once."""
-        with self.process:
-            self.process.kill()
+        with ExitStack() as stack:
+            if isinstance(self.process, subprocess.Popen):
+                stack.enter_context(self.process)  # closes its pipes, and reaps it
+            self.process.send_signal(signal.SIGKILL)
 
     async def _wait(self) -> None:
         """Wait until the process has ended."""

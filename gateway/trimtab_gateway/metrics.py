@@ -301,8 +301,8 @@ def _histogram(name: str, text: str, services: Sequence[Service], read: Callable
 
 
 @contextmanager
-def serve_metrics(directory: Directory, host: str, port: int) -> Iterator[int]:
-    """Serve the metrics, and the dashboard at `/trimtab/`, until the block ends. Yield the bound port.
+def serve_metrics(directory: Directory, host: str, port: int) -> Iterator[HttpServer]:
+    """Serve the metrics, and the dashboard at `/trimtab/`, until the block ends.
 
     Call this on the event loop that runs the directory's services.
 
@@ -334,6 +334,6 @@ def serve_metrics(directory: Directory, host: str, port: int) -> Iterator[int]:
     server.start()
     try:
         with data.sampling():
-            yield server.port
+            yield server
     finally:
         server.stop()

@@ -9,7 +9,7 @@ import signal
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 from trimtab_gateway.envoy import access_log, eds, ext_proc, first_token, health, prefill, upload_size
 from trimtab_gateway.envoy.picker import Picker
@@ -26,6 +26,9 @@ from trimtab_gateway.services.policy_services import PolicyServices, Sources
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.shutdown import drain
 from trimtab_gateway.tasks import BackgroundTasks, wait_for_event
+
+if TYPE_CHECKING:
+    from trimtab_gateway.dashboard.http import HttpServer
 
 POLL_SECONDS = 0.2
 """Interval for checking the deadlines of cold starts. New servers and acknowledgements are handled at once."""
@@ -69,7 +72,10 @@ class PickerServer:
 
     Attributes:
         tasks: the supervisor's background tasks, which end with the context.
+        status_server: that of the metrics and the dashboard, after `serve_metrics`.
     """
+
+    status_server: HttpServer
 
     def __init__(self, shared: Shared, *, names_server: bool = False) -> None:
         self._news = asyncio.Event()
@@ -103,9 +109,10 @@ class PickerServer:
 
         host, _, port = address.rpartition(":")
         try:
-            return self._stack.enter_context(serve_metrics(self.directory, host.strip("[]"), int(port)))
+            self.status_server = self._stack.enter_context(serve_metrics(self.directory, host.strip("[]"), int(port)))
         except OSError as error:
             raise ListenError(address, error) from error
+        return self.status_server.port
 
     async def start_jobs(self, status_address: str | None, status_port: int | None) -> None:
         """Start the processes of `--jobs`, given where any metrics are served."""

@@ -56,7 +56,7 @@ def running_dashboard(clock):
     loop = dashboard.loop
 
     async def start():
-        return stack.enter_context(serve_metrics(dashboard.directory, "127.0.0.1", 0))
+        return stack.enter_context(serve_metrics(dashboard.directory, "127.0.0.1", 0)).port
 
     try:
         with ExitStack() as stack:

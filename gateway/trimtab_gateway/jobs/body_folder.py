@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 import re
 import secrets
 from collections.abc import AsyncIterator, Iterable
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote, unquote
@@ -15,6 +15,7 @@ from urllib.parse import quote, unquote
 from trimtab_gateway.jobs.formats import BodyFile
 
 FOLDER_NAME = "bodies"
+LOCK_NAME = "bodies.lock"
 CHUNK_BYTES = 1 << 20
 """What a download holds in memory. Smaller chunks need more switches between threads."""
 MAX_NAME_BYTES = 255
@@ -49,12 +50,25 @@ class BodyFolder:
 
     def __init__(self, state_dir: str) -> None:
         self.path = Path(state_dir) / FOLDER_NAME
+        self._lock: int | None = None
 
-    async def list_names(self) -> list[str]:
-        """Return the names of all files."""
-        with suppress(FileNotFoundError):
-            return await asyncio.to_thread(os.listdir, self.path)
-        return []
+    async def join(self) -> list[str] | None:
+        """Register this process as a writer until it ends. Return all files' names, or None if it is not alone."""
+        return await asyncio.to_thread(self._join)
+
+    def _join(self) -> list[str] | None:
+        """Do the blocking part of `join`. Each writer holds a shared lock, which only a lone one can upgrade."""
+        if self._lock is None:
+            self._lock = os.open(self.path.with_name(LOCK_NAME), os.O_CREAT | os.O_RDWR, 0o600)
+        try:
+            fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return [path.name for path in self.path.iterdir()]
+        except BlockingIOError:
+            return None
+        except FileNotFoundError:
+            return []
+        finally:
+            fcntl.lockf(self._lock, fcntl.LOCK_SH)
 
     async def write(self, name: str, data: bytes, offset: int, *, is_last: bool) -> None:
         """Write a part of a file. After the last part, the file and its name survive a power failure."""

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import signal
 from dataclasses import dataclass, field
 
 from trimtab_common.settings import Settings
 from trimtab_gateway.profiles.routes import Route
+
+STANDBY_SIGNALS = {True: signal.SIGUSR1, False: signal.SIGUSR2}
+"""The signals that set `is_standby` in a running process."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -17,6 +21,7 @@ class JobOptions:
         home: the name, in the form of a policy's, under which files, batches and webhooks are stored.
         is_standalone: whether this is `serve`. A job's id then names no service, and `home` has a queue for the jobs
             whose service is unknown.
+        is_standby: whether to answer calls but start no work, because a predecessor or successor does that.
         outage_seconds: how long all jobs of a lane may fail before their failures become final.
         has_final_errors: whether a server's error is the result at once, unless it is 429, 502 or 503.
         has_api_keys: whether Envoy authenticates the tenants.
@@ -32,6 +37,7 @@ class JobOptions:
     settings: Settings = field(default_factory=Settings)
     home: str = ""
     is_standalone: bool = False
+    is_standby: bool = False
     outage_seconds: float = 21_600.0
     has_final_errors: bool = False
     has_api_keys: bool = False

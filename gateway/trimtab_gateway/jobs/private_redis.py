@@ -12,12 +12,14 @@ import subprocess
 from collections import deque
 from contextlib import suppress
 from pathlib import Path
+from tempfile import mkdtemp
 from threading import Thread
+from zlib import crc32
 
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab_common.errors import ConfigError
 from trimtab_common.state_dir import SOCKET_NAME, private_redis_url
-from trimtab_gateway.child_process import start_child
+from trimtab_gateway.jobs.shared_child import AdoptedChild, start_shared_child
 
 MEMORY_SHARE = 0.25
 """The part of the machine's memory that it may take. Rewriting its file can double that."""
@@ -42,11 +44,17 @@ _DAMAGE = re.compile("Bad file format|Unexpected end of file|Unknown command|Err
 class PrivateRedis:
     """Prepares a folder, and starts Redis on it. It has no TCP port, and syncs each write before it replies.
 
+    Args:
+        predecessor_dir: the resolved folder of the Redis of a gateway that this one replaces.
+
+    Attributes:
+        is_borrowed: whether another gateway holds the folder's lock, and runs Redis.
+
     Raises:
         ConfigError: Redis is not installed, or the folder cannot be used.
     """
 
-    def __init__(self, state_dir: Path, memory_bytes: int) -> None:
+    def __init__(self, state_dir: Path, memory_bytes: int, predecessor_dir: str = "") -> None:
         program = _find_program(_PROGRAMS)
         if program is None:
             raise ConfigError(
@@ -57,6 +65,7 @@ class PrivateRedis:
         self._memory_bytes = memory_bytes
         self._last_lines: deque[str] = deque()
         self._log_reader: Thread | None = None
+        self._pipes: list[int] = []  # the lifeline and the output of the last process
         self.folder = state_dir.expanduser().absolute()
         self._socket = self.folder / SOCKET_NAME
         try:
@@ -64,7 +73,9 @@ class PrivateRedis:
             self._lock = os.open(self.folder / "lock", os.O_CREAT | os.O_WRONLY, 0o600)
         except OSError as error:
             raise ConfigError(f"--state-dir {self.folder}: {error.strerror}") from error
-        self._acquire_lock()
+        self.is_borrowed = str(self.folder.resolve()) == predecessor_dir
+        if not self.is_borrowed:
+            self._acquire_lock()
 
     def _acquire_lock(self) -> None:
         """Lock the folder, because two servers would corrupt its files."""
@@ -76,11 +87,55 @@ class PrivateRedis:
         raise ConfigError(f"--state-dir {self.folder} is in use by another gateway or its Redis; give each its own")
 
     def prepare_socket(self, short_folder: Path) -> str:
-        """Return Redis's URL. If the folder's path is too long for a socket, link to one in `short_folder`."""
-        self._socket.unlink(missing_ok=True)
-        if len(os.fsencode(self._socket.resolve())) > MAX_SOCKET_BYTES:
-            self._socket.symlink_to(short_folder / SOCKET_NAME)
+        """Return Redis's URL. If the folder's path is too long for a socket, link to one below `short_folder`."""
+        if not (self.is_borrowed or self._has_socket_folder()):
+            self._socket.unlink(missing_ok=True)
+            if len(os.fsencode(self._socket.resolve())) > MAX_SOCKET_BYTES:
+                self._socket.symlink_to(Path(mkdtemp(prefix=self._socket_folder_prefix, dir=short_folder), SOCKET_NAME))
         return private_redis_url(self.folder)
+
+    @property
+    def _socket_folder_prefix(self) -> str:
+        """The start of that folder's name, which differs for a copy of the state folder."""
+        return f"redis-{crc32(bytes(self.folder.resolve())):08x}"
+
+    def _has_socket_folder(self) -> bool:
+        """Return whether the link of a killed gateway is still valid. Its predecessor may be using that address."""
+        with suppress(OSError):
+            folder = self._socket.readlink().parent
+            return folder.name.startswith(self._socket_folder_prefix) and folder.lstat().st_uid == os.geteuid()
+        return False
+
+    def remove_socket_folder(self) -> None:
+        """Remove any folder that `prepare_socket` has made, once Redis has ended."""
+        with suppress(OSError):  # the socket is no link
+            target = self._socket.readlink()
+            target.unlink(missing_ok=True)
+            target.parent.rmdir()
+
+    @property
+    def descriptors(self) -> list[int]:
+        """What a successor passes to `adopt`."""
+        return [self._lock, *self._pipes]
+
+    async def adopt(self, descriptors: list[int]) -> AdoptedChild | None:
+        """Take the predecessor's lock and process, or only the lock if it has stopped. May raise `ConfigError`."""
+        self.is_borrowed = False
+        if not descriptors:
+            await asyncio.to_thread(self._acquire_lock)
+            if self._socket.is_symlink() and not self._has_socket_folder():
+                self._socket.readlink().parent.mkdir(mode=0o700)
+            return None
+        os.close(self._lock)
+        self._lock, lifeline, output, *_ = descriptors
+        self._follow(lifeline, output)
+        return AdoptedChild(lifeline)
+
+    def disown(self) -> None:
+        """Leave the lock and the process to the successor that has adopted them."""
+        self.is_borrowed = True
+        for descriptor in self.descriptors:
+            os.close(descriptor)
 
     def start(self) -> subprocess.Popen[bytes]:
         """Start the process, which holds the lock too."""
@@ -103,14 +158,24 @@ class PrivateRedis:
         self._program = _find_program(_PROGRAMS[::-1] if self._is_from_valkey() else _PROGRAMS) or self._program
         command = [self._program, *(word for name, value in settings.items() for word in (f"--{name}", str(value)))]
         reader, writer = os.pipe()  # a file would lose the message that the disk is full
-        self._last_lines = deque(maxlen=KEPT_LINES)
-        self._log_reader = Thread(target=self._copy_log, args=(reader, self._last_lines), name="redis", daemon=True)
-        self._log_reader.start()
         try:
             streams = {"stdin": subprocess.DEVNULL, "stdout": writer, "stderr": writer}
-            return start_child(command, cwd=self.folder, umask=0o077, pass_fds=[self._lock], **streams)
+            process, lifeline = start_shared_child(command, [self._lock], cwd=self.folder, umask=0o077, **streams)
+            self._follow(lifeline, os.dup(reader))
+            return process
         finally:
+            os.close(reader)
             os.close(writer)
+
+    def _follow(self, lifeline: int, output: int) -> None:
+        """Keep a process's pipes in place of the last one's, and start copying its output."""
+        for pipe in self._pipes:
+            os.close(pipe)
+        self._pipes = [lifeline, output]
+        self._last_lines = deque(maxlen=KEPT_LINES)
+        arguments = (os.dup(output), self._last_lines)
+        self._log_reader = Thread(target=self._copy_log, args=arguments, name="redis", daemon=True)
+        self._log_reader.start()
 
     def _is_from_valkey(self) -> bool:
         """Return whether Valkey wrote the data, which Redis may be unable to read."""

@@ -30,7 +30,7 @@ from trimtab_gateway.jobs.forwarder import Forwarder
 from trimtab_gateway.jobs.gateway import Gateway
 from trimtab_gateway.jobs.index_upkeep import IndexUpkeep
 from trimtab_gateway.jobs.loops import repeat
-from trimtab_gateway.jobs.options import JobOptions
+from trimtab_gateway.jobs.options import STANDBY_SIGNALS, JobOptions
 from trimtab_gateway.jobs.storage import Storage
 from trimtab_gateway.jobs.webhooks import Webhooks
 
@@ -52,6 +52,7 @@ class JobService:
     def __init__(self, options: JobOptions, stop: asyncio.Event) -> None:
         self._options = options
         self._stop = stop
+        self._is_standby = options.is_standby
         self._availability = Availability(stop)
         self._storage = Storage(options)
         self._gateway = Gateway(options, self._storage)
@@ -79,6 +80,14 @@ class JobService:
         await runner.cleanup()
         await self._gateway.close()
 
+    def set_standby(self, is_standby: bool) -> None:
+        """Stop or resume starting jobs and batches. Those that are running go on."""
+        self._is_standby = is_standby
+
+    async def _unless_standby(self, step: Callable[[], Awaitable[bool]]) -> bool:
+        """Take a step that starts work, unless another gateway does that."""
+        return not self._is_standby and await step()
+
     def _start(self, purpose: str, step: Callable[[], Awaitable[bool]]) -> None:
         """Repeat a step until the process stops."""
         self._loops.append(self._group.create_task(repeat(purpose, step)))
@@ -92,7 +101,7 @@ class JobService:
     def _start_tasks(self) -> None:
         """Start the tasks that belong to no queue."""
         self._start("read the services and their queues", self._follow_services)
-        self._start("advance the batches", self._batches.advance_all)
+        self._start("advance the batches", partial(self._unless_standby, self._batches.advance_all))
         for home in self._gateway.registry.webhook_homes:
             self._group.create_task(self._webhooks.deliver(home, self._stop))
         if self._storage.bodies.has_files:
@@ -117,7 +126,7 @@ class JobService:
         await self._gateway.refresh()
         for policy in self._gateway.queues.keys() - self._forwarders.keys():
             self._forwarders[policy] = forwarder = Forwarder(policy, self._storage, self._gateway, self._options)
-            self._start(f"take the jobs of {policy} from Redis", forwarder.take)
+            self._start(f"take the jobs of {policy} from Redis", partial(self._unless_standby, forwarder.take))
             self._start(f"read the ended jobs of {policy} from Redis", partial(self._pass_on_endings, policy))
             self._start(f"index the jobs of {policy}", IndexUpkeep(self._storage, policy).step)
         return False
@@ -168,7 +177,10 @@ async def _serve(options: JobOptions) -> None:
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, stop.set)
     loop.add_reader(sys.stdin.fileno(), os._exit, 1)
-    await JobService(options, stop).run()
+    service = JobService(options, stop)
+    for is_standby, number in STANDBY_SIGNALS.items():
+        loop.add_signal_handler(number, service.set_standby, is_standby)
+    await service.run()
 
 
 if __name__ == "__main__":

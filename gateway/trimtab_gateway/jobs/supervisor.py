@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import IO, Any, cast
 
 from trimtab_common.settings import Url
-from trimtab_gateway.child_process import POLL_SECONDS, SupervisedChild, start_child
+from trimtab_gateway.child_process import POLL_SECONDS, Child, SupervisedChild, start_child
 from trimtab_gateway.envoy_config.job_routes import API_SOCKET, ENVOY_SOCKET, JobRoutes
 from trimtab_gateway.jobs.monitor import JobMonitor
-from trimtab_gateway.jobs.options import JobOptions
+from trimtab_gateway.jobs.options import STANDBY_SIGNALS, JobOptions
 from trimtab_gateway.jobs.private_redis import PrivateRedis
 from trimtab_gateway.jobs.storage import Storage
 from trimtab_gateway.shutdown import DRAIN_SECONDS
@@ -50,6 +50,13 @@ class JobSupervisor:
         self._monitor: JobMonitor | None = None
         self._process: SupervisedChild | None = None
         self._list_policies: Callable[[], Iterable[str]] = tuple
+        self._redis: SupervisedChild | None = None
+        self._redis_tasks: list[asyncio.Task[None]] = []
+
+    @property
+    def is_listening(self) -> bool:
+        """Whether the jobs process has started."""
+        return Path(self.options.api_socket).is_socket()
 
     async def inspect(self) -> dict[str, Any]:
         """Describe the queues, batches, failures and storage as JSON. May raise `QueueError`."""
@@ -76,22 +83,54 @@ class JobSupervisor:
             services_url=status_url + SERVICES_PATH,
         )
         if self.private_redis:
-            url = Url(self.private_redis.prepare_socket(folder))
+            url = Url(self.private_redis.prepare_socket(folder.parent))
             self.options = replace(self.options, settings=replace(self.options.settings, redis_url=url))
             self.options = replace(self.options, state_dir=str(self.private_redis.folder))
         self._monitor = JobMonitor(self.options, Storage(self.options))
         async with AsyncExitStack() as stack:
-            if self.private_redis:
-                stack.callback(tasks.start(self.private_redis.keep_reserve).cancel)
-                redis = SupervisedChild("the private Redis", self.private_redis.start, self.private_redis.explain_exit)
-                stack.push_async_callback(_stop, redis)
-                tasks.start(redis.supervise)
+            stack.push_async_callback(self._stop_redis)
+            if self.private_redis and not self.private_redis.is_borrowed:
+                self._supervise_redis(self.private_redis, tasks)
             Path(self.options.api_socket).unlink(missing_ok=True)  # noqa: ASYNC240 - a local folder
             self._process = SupervisedChild("the jobs process", self._start_process)
             stack.callback(self._process.kill)
             stack.callback(tasks.start(self._process.supervise).cancel)
             await _wait_until_listening(self._process.process, Path(self.options.api_socket))
             yield
+
+    async def take_over(self, redis_descriptors: list[int], tasks: BackgroundTasks) -> None:
+        """Start running jobs in a predecessor's place, and adopt its Redis if that is shared."""
+        if self.private_redis and self.private_redis.is_borrowed:
+            adopted = await self.private_redis.adopt(redis_descriptors)
+            self._supervise_redis(self.private_redis, tasks, adopted)
+        self.set_standby(False)
+
+    def disown_redis(self) -> None:
+        """Leave the private Redis to the successor that has adopted it."""
+        for task in self._redis_tasks:
+            task.cancel()
+        self._redis = None
+        if self.private_redis:
+            self.private_redis.disown()
+
+    def set_standby(self, is_standby: bool) -> None:
+        """Stop or resume starting jobs. Submissions are accepted in both states."""
+        self.options = replace(self.options, is_standby=is_standby)
+        if self._process:
+            self._process.process.send_signal(STANDBY_SIGNALS[is_standby])
+
+    def _supervise_redis(self, redis: PrivateRedis, tasks: BackgroundTasks, adopted: Child | None = None) -> None:
+        """Keep the private Redis running."""
+        self._redis = SupervisedChild("the private Redis", redis.start, redis.explain_exit, adopted)
+        self._redis_tasks = [tasks.start(redis.keep_reserve), tasks.start(self._redis.supervise)]
+
+    async def _stop_redis(self) -> None:
+        """End the private Redis, if this gateway runs it."""
+        for task in self._redis_tasks:
+            task.cancel()
+        if self._redis and self.private_redis:
+            await _stop(self._redis)
+            self.private_redis.remove_socket_folder()
 
     async def drain(self) -> None:
         """Take no more jobs, and return when the running ones have been stored."""
@@ -117,7 +156,7 @@ class JobSupervisor:
         return process
 
 
-async def _wait_until_listening(process: subprocess.Popen[bytes], socket: Path) -> None:
+async def _wait_until_listening(process: Child, socket: Path) -> None:
     """Return once the jobs process listens, has ended, or has taken too long."""
     try:
         async with asyncio.timeout(START_SECONDS):

@@ -57,6 +57,9 @@ class Sweeper:
 
     A file's name starts with a random id that Redis stores. If Redis's data is moved away for a repair, the id
     changes, and the files stay until that data is back.
+
+    During a `--replace`, the other process may be writing a file to which Redis does not refer yet. A sweeper
+    therefore adopts the files that it has not written only once it is alone.
     """
 
     def __init__(self, database: Database, folder: BodyFolder, holders: list[Holder]) -> None:
@@ -64,6 +67,7 @@ class Sweeper:
         self._folder = folder
         self._holders = holders
         self._database_id = ""
+        self._adopted_id = ""
         self._names: dict[Owner, set[str]] = {}
         self._pinned: set[str] = set()
         self._changed: set[Owner] = set()
@@ -148,13 +152,14 @@ class Sweeper:
         key = self._database.key("database_id")
         database_id: str = (await self._database.redis.eval(_READ_DATABASE_ID, 1, key, secrets.token_hex(4))).decode()
         async with self._listing:
-            if database_id != self._database_id:
-                self._adopt(database_id, await self._folder.list_names())
+            if database_id != self._adopted_id and (names := await self._folder.join()) is not None:
+                self._adopt(database_id, names)
+            self._database_id = database_id
         return database_id
 
     def _adopt(self, database_id: str, names: list[str]) -> None:
         """Note the owners of the files that belong to this data, and report the others."""
-        self._database_id = database_id
+        self._adopted_id = database_id
         other_ids = set()
         for name in names:
             match parse_name(name):

@@ -22,12 +22,14 @@ class Addresses:
     Attributes:
         admin_socket: a Unix socket in a private folder, so that other users of the machine cannot drain Envoy.
         status_port: the loopback port of the metrics and the dashboard, if Envoy is to pass their paths on.
+        is_shared: whether a successor can bind `listen` too.
     """
 
     listen: Address
     admin_socket: str
     picker_port: int
     status_port: int | None
+    is_shared: bool = False
 
 
 def adapt_config(config: EnvoyConfig, addresses: Addresses) -> None:
@@ -35,7 +37,8 @@ def adapt_config(config: EnvoyConfig, addresses: Addresses) -> None:
     config.root["admin"] = {"address": {"pipe": {"path": addresses.admin_socket}}}
     listener = config.listener
     listener["address"] = _socket_address(addresses.listen)
-    listener["enable_reuse_port"] = False  # or a second gateway would share the port instead of failing
+    listener["enable_reuse_port"] = addresses.is_shared
+    listener["traffic_direction"] = "INBOUND"  # lets it close while the listener for jobs stays open
     named(config.clusters, "picker")["load_assignment"] = _on_loopback("picker", addresses.picker_port)
     if addresses.status_port is not None:
         assignment = _on_loopback(_STATUS_CLUSTER, addresses.status_port)

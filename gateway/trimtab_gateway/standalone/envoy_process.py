@@ -7,10 +7,10 @@ import logging
 import re
 import subprocess
 from collections import deque
-from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 from threading import Thread
+from urllib.parse import quote
 
 from trimtab_gateway.child_process import RESTART_SECONDS, describe_exit, start_child
 from trimtab_gateway.envoy_config.feature import Output
@@ -29,6 +29,11 @@ OUTPUT_CHECK_SECONDS = 5.0
 """Interval for checking that the access log is written and the spans are exported."""
 EXIT_SECONDS = 2.0
 """Time for Envoy to flush its access log before it is killed."""
+KEEP_ALIVE_SECONDS = 10.0
+"""How long a replaced Envoy keeps idle connections. Closing one fails a request that is sent at that moment, whereas
+a response moves its client safely. A longer time covers slower clients, and keeps the old process for longer."""
+CONNECTION_POLL_SECONDS = 0.5
+_CONNECTION_STATS = r"listener\.[^/]*_[0-9]{1,5}\.downstream_(pre_)?cx_active"
 _BUSY_STATS = r"http\.gateway\.downstream_(rq_active|cx_tx_bytes_buffered)"
 
 log = logging.getLogger("gateway")
@@ -54,24 +59,35 @@ class Envoy:
         self._last_lines: deque[str] = deque(maxlen=1)
         self._is_ready = False
 
-    async def run(self, on_ready: Callable[[], None]) -> None:
-        """Keep Envoy running until cancelled, and call `on_ready` when it first is. May raise `EnvoyError`."""
-        await self._start()
-        on_ready()
+    async def supervise(self) -> None:
+        """Keep Envoy running after `start`, until cancelled. May raise `EnvoyError`."""
         while True:
             await asyncio.gather(self._exited.wait(), asyncio.sleep(RESTART_SECONDS))
             log.error("Envoy %s, which cut its connections; restarting it", self._describe_exit())
-            await self._start()
+            await self.start()
             log.info("Envoy is running again")
 
-    async def drain(self) -> None:
-        """Stop accepting connections, and return when all responses have been sent."""
+    async def stop_accepting(self) -> None:
+        """Close the clients' port, and have each connection end after its next response."""
+        for target in ("/drain_listeners?inboundonly", "/healthcheck/fail"):
+            with suppress(OSError):  # Envoy has ended, or will act late
+                await self._call_admin("POST", target)
+
+    async def wait_for_clients_to_leave(self) -> None:
+        """Return when no client is connected, or after `KEEP_ALIVE_SECONDS`."""
+        with suppress(OSError):  # Envoy has ended, or the time is over
+            async with asyncio.timeout(KEEP_ALIVE_SECONDS):
+                while True:
+                    await asyncio.sleep(CONNECTION_POLL_SECONDS)
+                    if not await self._sum_stats(_CONNECTION_STATS):
+                        return
+
+    async def drain(self, notice: str = "") -> None:
+        """Return when all responses have been sent, and log any notice if that takes a wait."""
         with suppress(OSError):  # Envoy has ended, or the time is over
             async with asyncio.timeout(DRAIN_SECONDS):
-                await self._call_admin("POST", "/healthcheck/fail")  # ends each connection after its response
-                await self._call_admin("POST", "/drain_listeners")
-                if await self._is_busy():
-                    log.info("waiting for responses in progress to end; send the signal again to stop now")
+                if notice and await self._is_busy():
+                    log.info(notice)
                 while await self._is_busy():  # noqa: ASYNC110 - Envoy has no event for this
                     await asyncio.sleep(5 * POLL_SECONDS)
 
@@ -88,7 +104,7 @@ class Envoy:
         is_failing = False
         while True:
             await asyncio.sleep(OUTPUT_CHECK_SECONDS)
-            with suppress(OSError):  # `run` reports an Envoy that has ended
+            with suppress(OSError):  # `supervise` reports an Envoy that has ended
                 failures = await self._sum_stats(output.failure_stats)
                 successes = await self._sum_stats(output.success_stats)
                 if failures > last_failures:
@@ -110,8 +126,8 @@ class Envoy:
             self._process.kill()
             self._process.wait()
 
-    async def _start(self) -> None:
-        """Start the process, and wait until it accepts requests."""
+    async def start(self) -> None:
+        """Start the process, and wait until it accepts requests. May raise `EnvoyError`."""
         command = [self._program, "--config-path", str(self._config_file), "--concurrency", str(self._workers)]
         command += ["--disable-hot-restart", "--drain-strategy", "immediate", "--log-level", "error"]
         command += ["--log-format", "%v", "--file-flush-interval-msec", str(LOG_FLUSH_MS)]
@@ -168,7 +184,7 @@ class Envoy:
 
     async def _sum_stats(self, pattern: str) -> int:
         """Return the sum of the counters and gauges whose names match a regular expression. May raise `OSError`."""
-        stats = await self._call_admin("GET", f"/stats?filter=^{pattern}$")
+        stats = await self._call_admin("GET", "/stats?filter=" + quote(f"^{pattern}$"))
         return sum(map(int, re.findall(r": (\d+)", stats)))
 
     async def _call_admin(self, method: str, target: str) -> str:

@@ -1,10 +1,10 @@
-"""Runs the picker and its Envoy until a signal arrives."""
+"""Runs the picker and its Envoy until a signal arrives or a successor takes over."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import signal
-import socket
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
@@ -14,16 +14,23 @@ from typing import Any
 
 from trimtab_gateway.envoy_config.feature import Features
 from trimtab_gateway.hangup import handle_hangups
-from trimtab_gateway.server import ListenError, PickerServer
+from trimtab_gateway.server import PickerServer
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.standalone.envoy_config import Addresses, adapt_config
 from trimtab_gateway.standalone.envoy_process import Envoy
 from trimtab_gateway.standalone.fleet import Fleet
+from trimtab_gateway.standalone.handover.ports import CAN_REPLACE, PortClaim
+from trimtab_gateway.standalone.handover.succession import Succession
+from trimtab_gateway.standalone.handover.systemd import notify_ready
 from trimtab_gateway.standalone.listed_services import ListedServers, ListedServices
 from trimtab_gateway.standalone.urls import LOOPBACK, Address
+from trimtab_gateway.tasks import wait_for_event
 
 MAX_FOLDER_CHARACTERS = 70
 """The path of a Unix socket has at most 104 bytes on macOS, and 108 on Linux."""
+_DRAIN_NOTICE = "waiting for responses in progress to end; send the signal again to stop now"
+
+log = logging.getLogger("gateway")
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +40,6 @@ class Options:
     Attributes:
         envoy_config: the shipped `envoy.yaml`, parsed.
         reload_fleet: returns the fleet's description after a SIGHUP.
-        listen: as `check_address` has returned it.
         metrics_listen: HOST:PORT for the metrics and the dashboard; None to serve them at `listen`.
         names_server: whether responses get a header that names their server.
     """
@@ -43,29 +49,18 @@ class Options:
     envoy_config: Any
     features: Features
     reload_fleet: Callable[[], Fleet]
-    listen: Address
+    claim: PortClaim
     metrics_listen: str | None = None
     names_server: bool = False
 
-
-def check_address(address: Address) -> Address:
-    """Return the IP address and port that Envoy is to bind, where port 0 stands for a free one.
-
-    Raises:
-        ListenError: it cannot be bound.
-    """
-    try:
-        family, *_, resolved = min(socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM))
-        with socket.socket(family) as trial:
-            trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            trial.bind(resolved)
-            return Address(*trial.getsockname()[:2])
-    except OSError as error:
-        raise ListenError(str(address), error) from error
+    @property
+    def listen(self) -> Address:
+        """The address that clients connect to."""
+        return self.claim.address
 
 
 async def serve(listed: ListedServers, shared: Shared, options: Options, on_ready: Callable[[int, bool], None]) -> None:
-    """Serve the listed servers until SIGTERM, SIGINT or the end of the terminal.
+    """Serve the listed servers until SIGTERM, SIGINT, the end of the terminal, or a `--replace`.
 
     A second signal does not wait for running responses. SIGHUP rereads the files.
 
@@ -75,6 +70,7 @@ async def serve(listed: ListedServers, shared: Shared, options: Options, on_read
     Raises:
         ListenError: the address of the metrics cannot be bound.
         EnvoyError: Envoy does not start.
+        HandoverError: the running gateway cannot be replaced.
     """
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -87,27 +83,78 @@ async def serve(listed: ListedServers, shared: Shared, options: Options, on_read
         ):
             services = ListedServices(listed, picker.directory, picker.tasks)
             services.start()
-            status_port = picker.serve_metrics(options.metrics_listen or f"{LOOPBACK}:0")
+            status_port = picker.serve_metrics(f"{LOOPBACK}:0")
             proxied_port = None if options.metrics_listen else status_port
-            addresses = Addresses(options.listen, f"{folder}/admin", listener.port, proxied_port)
+            addresses = Addresses(options.listen, f"{folder}/admin", listener.port, proxied_port, CAN_REPLACE)
             envoy = _prepare_envoy(options, addresses, Path(folder))
             picker.tasks.start(options.features.follow_files)
             for feature in options.features.enabled:
                 if feature.output:
                     picker.tasks.start(partial(envoy.watch_output, feature.output))
             handle_hangups(picker.tasks, partial(_reload, options, services, picker, envoy), stop.set)
-            dashboard_port = status_port if options.metrics_listen else options.listen.port
+            succession = Succession(options.claim, picker)
             picking = asyncio.create_task(_run_picker(picker))
             try:
-                await _until_first(picking, picker.start_jobs(options.metrics_listen, status_port), stop.wait())
-                proxying = envoy.run(lambda: on_ready(dashboard_port, _enforces_all(picker)))
-                await _until_first(picking, proxying, picker.drain_jobs_after(stop))
-                await _until_first(picking, envoy.drain(), stop.wait())
+                if options.metrics_listen:
+                    succession.publish_metrics(options.metrics_listen)
+                await _until_first(picking, _start(picker, succession, envoy), stop.wait())
+                if not stop.is_set():
+                    await succession.take_over()
+                    notify_ready()
+                    on_ready(succession.metrics_port or options.listen.port, _enforces_all(picker))
+                await _until_first(picking, envoy.supervise(), _wait_for_end(picker, succession, stop))
+                if succession.is_replaced:
+                    await _until_first(picking, _retire(shared, succession, envoy), _wait_for_two_signals(stop))
+                else:
+                    await _until_first(picking, _shut_down(succession, envoy), stop.wait())
             finally:
+                succession.close()
                 picking.cancel()
                 envoy.kill()
                 for connection in list(picker.grpc.connections):
                     connection.abort()
+
+
+async def _start(picker: PickerServer, succession: Succession, envoy: Envoy) -> None:
+    """Start the child processes. Envoy is last, because it gets a share of any predecessor's clients at once."""
+    await picker.start_jobs(f"{LOOPBACK}:0", picker.status_server.port)
+    await succession.prepare()
+    await envoy.start()
+
+
+async def _wait_for_end(picker: PickerServer, succession: Succession, stop: asyncio.Event) -> None:
+    """Return when the port is to close: after a handover, or after a signal and the running jobs."""
+    if not stop.is_set():
+        await _until_first(None, succession.wait_for_successor(), stop.wait())
+    succession.refuse_successors()
+    if not succession.is_replaced:
+        await picker.drain_jobs_after(stop)
+
+
+async def _shut_down(succession: Succession, envoy: Envoy) -> None:
+    """Close the port, and finish the requests in progress."""
+    await envoy.stop_accepting()
+    await envoy.drain(_DRAIN_NOTICE)
+    await succession.wait_for_predecessor()
+
+
+async def _retire(shared: Shared, succession: Succession, envoy: Envoy) -> None:
+    """Leave the ports to the successor, and finish the requests and jobs in progress."""
+    await envoy.stop_accepting()
+    succession.close()
+    await envoy.wait_for_clients_to_leave()
+    await envoy.drain()
+    envoy.kill()  # first, or a submission on an idle connection would be refused by a jobs process that is stopping
+    if shared.jobs:
+        await shared.jobs.drain()
+    await succession.wait_for_predecessor()
+
+
+async def _wait_for_two_signals(stop: asyncio.Event) -> None:
+    """Return after the second signal, so that the first cuts no response of a replaced gateway either."""
+    await wait_for_event(stop, None)
+    log.info(_DRAIN_NOTICE)
+    await stop.wait()
 
 
 def _enforces_all(picker: PickerServer) -> bool:
@@ -142,11 +189,15 @@ def _prepare_envoy(options: Options, addresses: Addresses, folder: Path) -> Envo
     )
 
 
-async def _until_first(background: asyncio.Task[None], *coroutines: Coroutine[Any, Any, object]) -> None:
+async def _until_first(background: asyncio.Task[None] | None, *coroutines: Coroutine[Any, Any, object]) -> None:
     """Run coroutines until one of them or the background task ends, and raise that one's error, if any."""
     tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
-    done, _ = await asyncio.wait([background, *tasks], return_when=asyncio.FIRST_COMPLETED)
-    for task in tasks:
-        task.cancel()
+    watched = [background, *tasks] if background else tasks
+    try:
+        done, _ = await asyncio.wait(watched, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
     for task in done:
         task.result()

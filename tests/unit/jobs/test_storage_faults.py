@@ -134,7 +134,7 @@ def test_data_of_valkey_is_not_taken_for_damage_and_goes_to_valkey_if_that_is_in
     (tmp_path / "appendonlydir").mkdir()
     (tmp_path / "appendonlydir/appendonly.aof.1.base.rdb").write_bytes(b"VALKEY080")
     assert "install that version of valkey-server" in redis.advise("Bad file format reading the append only file")
-    monkeypatch.setattr(private_redis, "start_child", lambda command, **_: command)
+    monkeypatch.setattr(private_redis, "start_shared_child", lambda command, _, **__: (command, -1))
     command = redis.start()
     assert (command[0], "--appenddirname" in command) == ("/bin/valkey-server", True)
     assert asyncio.run(redis.explain_exit()) == "It logged nothing"

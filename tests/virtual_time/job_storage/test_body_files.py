@@ -4,6 +4,8 @@ import asyncio
 import errno
 import os
 import shutil
+import subprocess
+import sys
 import threading
 from contextlib import suppress
 from functools import wraps
@@ -184,7 +186,9 @@ async def test_a_file_and_its_folders_are_synced_off_the_event_loop(rig, monkeyp
     synced = {}
     monkeypatch.setattr(os, "fsync", lambda file: synced.update({os.fstat(file).st_ino: threading.current_thread()}))
     await rig.submit()
-    assert synced.keys() == {path.stat().st_ino for path in (rig.folder, *rig.folder.rglob("*"))}
+    assert synced.keys() == {
+        path.stat().st_ino for path in (rig.folder, rig.folder / "bodies", *rig.folder.glob("bodies/*"))
+    }
     assert threading.current_thread() not in synced.values()
 
 
@@ -263,3 +267,21 @@ async def test_no_job_starts_while_the_servers_outpace_the_disk(rig, monkeypatch
     monkeypatch.setattr(os, "fsync", lambda _: may_start.append(rig.bodies.may_start_jobs))
     await rig.finish()
     assert (set(may_start), rig.bodies.may_start_jobs) == ({False}, True)
+
+
+@in_rig
+async def test_the_files_of_another_process_are_swept_only_after_it_has_ended(rig):
+    code = (
+        "import asyncio, sys; from trimtab_gateway.jobs.body_folder import BodyFolder\n"
+        "asyncio.run(BodyFolder(sys.argv[1]).join()); print(flush=True); sys.stdin.read()"
+    )
+    command = [sys.executable, "-c", code, rig.folder]
+    other = await asyncio.create_subprocess_exec(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    await other.stdout.readline()
+    with rig.bodies.writing() as writer:
+        await writer.pack(POLICY, JOB, REQUEST)
+    await rig.restart()
+    assert await rig.swept_files() == [b"q"]
+    other.stdin.close()
+    await other.communicate()
+    assert await rig.swept_files() == []

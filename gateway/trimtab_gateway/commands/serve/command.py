@@ -43,9 +43,10 @@ from trimtab_gateway.services.service import Shared
 from trimtab_gateway.standalone.envoy_config import DASHBOARD_PATH, METRICS_PATH
 from trimtab_gateway.standalone.envoy_process import EnvoyError
 from trimtab_gateway.standalone.fleet import Fleet, SettingsByKind
+from trimtab_gateway.standalone.handover.ports import PortClaim, claim_port
 from trimtab_gateway.standalone.listed_services import ListedServers
 from trimtab_gateway.standalone.names import Entry, name_services, parse_entry, split_entries
-from trimtab_gateway.standalone.server import Options, check_address, serve
+from trimtab_gateway.standalone.server import Options, serve
 from trimtab_gateway.standalone.url_file import UrlFile
 from trimtab_gateway.standalone.urls import Address, parse_listen_address
 
@@ -91,19 +92,16 @@ def run(arguments: argparse.Namespace) -> None:
     if has_redis:
         listed = replace(listed, connect=_redis_connector(settings))
     program = _find_envoy(arguments.envoy)
-    try:
-        listen = check_address(listen)
-    except ListenError as error:
-        raise TrimtabError(f"--listen {error.address}: {error}; choose another address with --listen") from error
-    jobs_line = _prepare_jobs(arguments, shared, settings, fleet.namespace, has_redis=has_redis)
-    _warn_if_exposed(arguments, listen)
+    claim = claim_port(listen, replace=arguments.replace)
+    jobs_line = _prepare_jobs(arguments, shared, settings, fleet.namespace, claim, has_redis=has_redis)
+    _warn_if_exposed(arguments, claim.address)
     options = Options(
         envoy_program=program,
         envoy_workers=_count_workers(arguments.envoy_workers),
         envoy_config=_read_envoy_config(),
         features=features,
         reload_fleet=reader.reload,
-        listen=listen,
+        claim=claim,
         metrics_listen=arguments.metrics_listen,
         names_server=arguments.server_header,
     )
@@ -119,7 +117,13 @@ def run(arguments: argparse.Namespace) -> None:
 
 
 def _prepare_jobs(
-    arguments: argparse.Namespace, shared: Shared, settings: Settings, namespace: str, *, has_redis: bool
+    arguments: argparse.Namespace,
+    shared: Shared,
+    settings: Settings,
+    namespace: str,
+    claim: PortClaim,
+    *,
+    has_redis: bool,
 ) -> str:
     """Choose where jobs are stored, and return the banner's text about them; empty without `--jobs`."""
     if (jobs := find_supervisor(shared)) is None:
@@ -132,7 +136,9 @@ def _prepare_jobs(
         raise ConfigError("--state-dir has no effect with --redis-url or TRIMTAB_REDIS_URL; leave out one of them")
     place = str(settings.redis_url)
     if not has_redis:
-        jobs.private_redis = PrivateRedis(Path(arguments.state_dir or default_state_dir()), read_memory_bytes())
+        state_dir = Path(arguments.state_dir or default_state_dir())
+        predecessor_dir = claim.predecessor.offer.state_dir if claim.predecessor else ""
+        jobs.private_redis = PrivateRedis(state_dir, read_memory_bytes(), predecessor_dir)
         place = str(jobs.private_redis.folder)
     return f"POST with the header Prefer: respond-async, or /v1/batches; stored in {place}"
 

@@ -1,0 +1,1 @@
+"""`serve --replace`: a successor takes over from a running gateway, its predecessor."""
