@@ -7,7 +7,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from lab.process import Process
@@ -41,7 +41,8 @@ def throttle_process(process: Process, factor: float, run_seconds: float) -> Ite
         while not end.wait(run_seconds):
             for number, pause in ((signal.SIGSTOP, (factor - 1) * run_seconds), (signal.SIGCONT, 0.0)):
                 for pid in pids:
-                    os.kill(pid, number)
+                    with suppress(ProcessLookupError):  # it has been killed meanwhile
+                        os.kill(pid, number)
                 time.sleep(pause)
 
     with run_in_background(pause_periodically):

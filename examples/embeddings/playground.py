@@ -8,7 +8,8 @@ from pathlib import Path
 
 import requests
 
-from examples.embeddings.replicas import HERE, NAMESPACE, SERVICE, Replicas, deployment
+from examples.embeddings.play import install_commands
+from examples.embeddings.replicas import CONTROLS, HERE, NAMESPACE, SERVICE, Replicas, deployment
 from lab.emulator.emulator import Emulator
 from lab.gateway import CONFIG
 from lab.ports import free_port
@@ -31,6 +32,7 @@ def playground(folder):
         prometheus = stack.enter_context(PrometheusServer.start(folder / "prometheus"))
         redis = stack.enter_context(RedisServer.start(folder / "redis"))
         replicas = Replicas(folder, prometheus)
+        install_commands(folder / CONTROLS)
         cluster = stack.enter_context(Emulator.start(folder / "cluster", hooks=replicas.hooks()))
         cluster.metrics.set(NAMESPACE, "*", POD_CPU_CORES, POD_MEMORY_BYTES)
         cluster.api().post("/api/v1/namespaces", {"metadata": {"name": NAMESPACE}})
@@ -41,7 +43,7 @@ def playground(folder):
         # Do not inherit settings that are meant for the reader's own installation.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("TRIMTAB_")}
         environment |= {
-            "PATH": f"{PROGRAMS}{os.pathsep}{os.environ['PATH']}",
+            "PATH": os.pathsep.join([str(PROGRAMS), str(folder / CONTROLS), os.environ["PATH"]]),
             "TRIMTAB_POLICIES": str(folder / "policies"),
             "TRIMTAB_PROMETHEUS_URL": prometheus.url,
             "TRIMTAB_REDIS_URL": redis.url,

@@ -7,7 +7,9 @@ import sys
 import tempfile
 from pathlib import Path
 
+from examples.embeddings.play import HELP
 from examples.embeddings.playground import playground
+from examples.embeddings.summary import summarise
 from lab.manual import find_commands
 from lab.process import LabError
 
@@ -31,11 +33,15 @@ def main():
     with tempfile.TemporaryDirectory(prefix="trimtab-example-") as folder, playground(Path(folder)) as environment:
         print(f"The controller's dashboard is at {environment['CONTROLLER']}", flush=True)
         if arguments.shell:
-            print("Type the commands of docs/tutorial.md here. `exit` stops everything.", flush=True)
+            print(f"Type the commands of docs/tutorial.md here, or:\n{HELP}", flush=True)
             subprocess.run(["bash", "--norc"], cwd=folder, env=environment | {"PS1": "example$ "}, check=False)
             return 0
         command = ["bash", "-c", tutorial_script()]
-        return subprocess.run(command, cwd=folder, env=environment, timeout=TIMEOUT_SECONDS, check=False).returncode
+        status = subprocess.run(command, cwd=folder, env=environment, timeout=TIMEOUT_SECONDS, check=False).returncode
+        if not status:
+            print("\nWhat the controller did:", *summarise(Path(folder, "controller.log")), sep="\n  ")
+            print("To add load, slow or kill a replica, and edit the policy yourself: make example ARGS=--shell")
+        return status
 
 
 if __name__ == "__main__":

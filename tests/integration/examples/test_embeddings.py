@@ -56,3 +56,7 @@ def test_the_tutorial_balances_queues_and_scales_the_model():
     # The reason depends on whether a request's duration has been measured when the backlog is first seen.
     assert re.search(r"^minReplicas 2 -> 3 \(.*\d (needed|open requests need|requests wait)", printed, re.MULTILINE)
     assert 'trimtab_hpa_replicas{of="min",policy="example/embeddings"} 3.0' in printed
+    summary = printed.partition("What the controller did:")[2]
+    assert summary.count("weight of") == 3
+    assert re.search(r"the queue's limit: .*2 -> 3", summary)
+    assert "minimum replicas: 2 -> 3 -> 2" in summary
