@@ -28,6 +28,7 @@ from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.job_metrics import job_metrics
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.load import load_of, slots_of
+from trimtab_gateway.pool.pool import Server, Tier
 from trimtab_gateway.request.proxy_buffers import UNKNOWN_SERVICE, ProxyBuffers
 from trimtab_gateway.scheduling.metrics import Histogram, ServerMetrics, metrics_of
 from trimtab_gateway.services.directory import Directory
@@ -212,11 +213,16 @@ def _routing_metrics(services: Sequence[Service]) -> Iterator[Metric]:
     yield _histogram("ttft_seconds", text, llms, lambda s: s.scheduler.metrics.ttft_seconds)
 
 
+def _health_of(server: Server) -> HealthState:
+    """Return a server's state. One that is starting fails the probe, and so counts as down."""
+    return HealthState.DOWN if server.tier is Tier.STARTING else server.health.state
+
+
 def _servers_by_health(services: Sequence[Service]) -> Metric:
     """Build the gauge of each service's servers by their health state."""
     family = GaugeMetricFamily(f"{PREFIX}servers", "Servers, by health.", labels=["policy", "health"])
     for service in services:
-        counts = Counter(server.health.state for server in service.pool.servers)
+        counts = Counter(map(_health_of, service.pool.servers))
         for state in HealthState:
             family.add_metric([service.policy, state], counts[state])
     return family

@@ -47,6 +47,7 @@ class NamedServer(BaseHTTPRequestHandler):
         issued = {"task": TASK} if self.path == "/tasks" else {}
         body = json.dumps({"data": [{"id": "m"}], "pod": self.server.pod, **issued}).encode()
         self.send_response(200)
+        self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)

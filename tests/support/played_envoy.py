@@ -17,7 +17,7 @@ class PlayedEnvoy(ProxyPeer):
         self.pools = Pools(clock, has_authenticated_tenants=True, **options)
         super().__init__(clock, self.pools.shared)
         self.pools.shared.routes_by_model = routes_by_model
-        self.pools.shared.fallback = ()
+        self.pools.shared.fallback = options.get("fallback", ())
         self.pools.directory = self.directory
         self._last_stream = -1
         self.grant_window(1 << 30)

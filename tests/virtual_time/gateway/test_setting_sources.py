@@ -11,7 +11,6 @@ import yaml
 from support.gateway_pools import endpoint
 from support.played_envoy import PlayedEnvoy
 from support.serve_flags import reader_for
-from trimtab_gateway.standalone.inspection import Inspector
 
 from lab.clock import VirtualEventLoop
 from trimtab.balancer.shared_state import SharedState

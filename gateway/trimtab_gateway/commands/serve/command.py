@@ -31,7 +31,7 @@ from trimtab_gateway.commands.gateway.picker import (
     read_envoy_config,
     read_prefix_key,
 )
-from trimtab_gateway.commands.serve.arguments import DEFAULT_PORT
+from trimtab_gateway.commands.options import DEFAULT_PORT
 from trimtab_gateway.commands.serve.banner import describe_mode
 from trimtab_gateway.commands.serve.from_files import FleetReader
 from trimtab_gateway.commands.serve.memory import raise_memory_limits, read_memory_bytes
