@@ -44,6 +44,8 @@ class ModelServer(Handler, BaseHTTPRequestHandler):
             self.reply(401, {})
         elif self.path == "/v1/models":
             self.reply(200, {"data": server.cards})
+        elif self.path == "/health":
+            self.reply(200, {})
         elif self.path == "/metrics":
             self.reply(404, {})
         elif stored := re.match(r"/v1/responses/(\w+)", self.path):
