@@ -15,7 +15,7 @@ import pytest
 import requests
 import yaml
 from support.eventually import PATIENCE_SECONDS, eventually
-from support.job_server import ASYNC, JobClient, JobServer
+from support.job_server import ASYNC, JobClient, JobServer, jsonl
 
 from lab.ports import free_port
 from lab.process import Process
@@ -193,3 +193,28 @@ def test_the_commands_of_the_compose_example_run_a_job(start, client, stack, tmp
     gateway = start(*(flag.replace("redis:6379", f"127.0.0.1:{redis_port}") for flag in flags))
     assert client.result(client.submit(data=b"job")).content == b"job"
     assert "appendonly" not in gateway.output()
+
+
+def test_a_replaced_process_starts_no_queued_job(start, jobs, server, client):
+    old = start(*jobs)
+    client.submit("/hold", data=b"running")
+    eventually(lambda: server.requests)
+    queued = client.submit(data=b"queued")
+    start("--replace")
+    server.gate.set()
+    wait_for_exit(old)
+    assert [request.body for request in server.requests] == [b"running"]
+    start(*jobs)
+    assert client.result(queued).content == b"queued"
+
+
+def test_a_batch_that_spans_a_replacement_runs_each_line_once(start, jobs, server, client):
+    old = start(*jobs)
+    file = client.call("POST", "/v1/files", files={"file": jsonl([{"input": "hold"}] * 20)}).json()["id"]
+    batch = client.call("POST", "/v1/batches", json={"input_file_id": file, "endpoint": "/v1/embeddings"}).json()["id"]
+    eventually(lambda: server.requests)
+    start(*jobs)
+    server.gate.set()
+    wait_for_exit(old)
+    eventually(lambda: client.status(f"/v1/batches/{batch}")["status"] == "completed")
+    assert client.status(f"/v1/batches/{batch}")["request_counts"]["completed"] == len(server.requests) == 20
