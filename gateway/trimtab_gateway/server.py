@@ -13,19 +13,19 @@ from typing import TYPE_CHECKING, Self
 
 from trimtab_gateway.envoy import access_log, eds, ext_proc, first_token, health, prefill, upload_size
 from trimtab_gateway.envoy.picker import Picker
+from trimtab_gateway.envoy.shutdown import drain
 from trimtab_gateway.envoy_config.feature import Features
 from trimtab_gateway.grpc.call import Call
 from trimtab_gateway.grpc.connection import GrpcServer
 from trimtab_gateway.grpc.listener import Listener
 from trimtab_gateway.grpc.stream import GrpcStream
 from trimtab_gateway.grpc.tls import Certificate
-from trimtab_gateway.hangup import handle_hangups
+from trimtab_gateway.runtime.hangup import handle_hangups
+from trimtab_gateway.runtime.tasks import BackgroundTasks, wait_for_event
 from trimtab_gateway.services.access import find_guarded_routes
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.policy_services import PolicyServices, Sources
 from trimtab_gateway.services.service import Shared
-from trimtab_gateway.shutdown import drain
-from trimtab_gateway.tasks import BackgroundTasks, wait_for_event
 
 if TYPE_CHECKING:
     from trimtab_gateway.dashboard.http import HttpServer
@@ -105,7 +105,7 @@ class PickerServer:
 
     def serve_metrics(self, address: str) -> int:
         """Serve the metrics and the dashboard at HOST:PORT, and return the port. May raise `ListenError`."""
-        from trimtab_gateway.metrics import serve_metrics  # noqa: PLC0415 - a picker without metrics saves the memory
+        from trimtab_gateway.metrics.collector import serve_metrics  # noqa: PLC0415 - a picker without metrics saves the memory
 
         host, _, port = address.rpartition(":")
         try:

@@ -11,7 +11,7 @@ from prometheus_client.core import Metric
 
 from hack.reference.markdown import inline, paragraphs, table
 from trimtab_controller.report.metrics import MAX_ENDPOINT_SERIES, Metrics
-from trimtab_gateway.metrics import MAX_SERVERS, Collector
+from trimtab_gateway.metrics.collector import MAX_SERVERS, Collector
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Shared
 

@@ -9,7 +9,7 @@ from support.eventually import PATIENCE_SECONDS
 from support.gateway_pools import Pools
 
 from lab.clock import VirtualEventLoop
-from trimtab_gateway.metrics import serve_metrics
+from trimtab_gateway.metrics.collector import serve_metrics
 
 
 class Dashboard(Pools):

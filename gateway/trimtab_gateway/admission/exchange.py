@@ -24,8 +24,8 @@ from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.admission.ledger import SLOTS
 from trimtab_gateway.admission.shared_models import list_uses, record_uses, shares_models
 from trimtab_gateway.admission.waiter import Waiter
-from trimtab_gateway.redis_errors import explain_error
-from trimtab_gateway.tasks import is_cancelled, wait_for_event
+from trimtab_gateway.runtime.redis_errors import explain_error
+from trimtab_gateway.runtime.tasks import is_cancelled, wait_for_event
 
 SCRIPT = files("trimtab_gateway.admission").joinpath("permits.lua").read_text(encoding="utf-8")
 TIMEOUT_SHARE = 0.5

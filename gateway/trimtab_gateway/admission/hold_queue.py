@@ -25,10 +25,10 @@ from trimtab_gateway.admission.tenants import FLOOD_FACTOR, Tenant, Tenants
 from trimtab_gateway.admission.terms import Terms
 from trimtab_gateway.admission.wait_plan import expected_server_seconds, plan_wait
 from trimtab_gateway.admission.waiter import Gate, HeldRequest, Need, Permit, Room, Waiter
-from trimtab_gateway.averages import DecayingRatio
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.reporting.meter import TrafficMeter
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.runtime.averages import DecayingRatio
 from trimtab_gateway.scheduling.scheduler import Scheduler
 
 WAIT_REQUESTS = 1000

@@ -20,9 +20,9 @@ from trimtab.contract import Keys
 from trimtab_gateway.admission.exchange import PermitExchange
 from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.grpc.call import OutOfMemory
-from trimtab_gateway.redis_errors import explain_error
 from trimtab_gateway.request.answer import NO_ROOM_FOR_BODY, Answered
 from trimtab_gateway.request.headers import LEASE_HEADER, Request
+from trimtab_gateway.runtime.redis_errors import explain_error
 
 SCRIPT = files("trimtab_gateway.admission").joinpath("leases.lua").read_text(encoding="utf-8")
 MAX_HEADER_CHARACTERS = 4096

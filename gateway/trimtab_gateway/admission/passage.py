@@ -6,16 +6,16 @@ from functools import partial
 from typing import NoReturn, Protocol, Self
 
 from trimtab.balancer.prompt import Prompt
-from trimtab_gateway import http_status
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.admission.messages import describe_refusal
 from trimtab_gateway.admission.waiter import Need, Waiter
 from trimtab_gateway.grpc.call import OutOfMemory
-from trimtab_gateway.promise import Promise
 from trimtab_gateway.request.answer import NO_ROOM_FOR_BODY, Answer, Answered, WaitExpired, error, still_starting
 from trimtab_gateway.request.headers import PRIORITY_HEADER, Request
-from trimtab_gateway.tasks import release_later
+from trimtab_gateway.runtime import http_status
+from trimtab_gateway.runtime.promise import Promise
+from trimtab_gateway.runtime.tasks import release_later
 
 
 class HeldBody(Protocol):

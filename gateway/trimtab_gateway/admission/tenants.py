@@ -9,7 +9,7 @@ from collections import OrderedDict
 from dataclasses import dataclass, field
 from functools import partial
 
-from trimtab_gateway.averages import DecayingRatio
+from trimtab_gateway.runtime.averages import DecayingRatio
 
 ACTIVE_SECONDS = 10.0
 """The time constant of a tenant's demand, and how long it counts after its last request."""

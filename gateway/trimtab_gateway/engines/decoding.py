@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import deque
 from math import inf
 
-from trimtab_gateway.averages import DecayingRatio
 from trimtab_gateway.engines.reading import EngineReading
+from trimtab_gateway.runtime.averages import DecayingRatio
 
 THROUGHPUT_SECONDS = 3.0
 """The time constant of the throughput. A longer one is steadier, and lets the batch grow more slowly."""

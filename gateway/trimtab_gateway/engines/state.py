@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from math import inf
 
 from trimtab.balancer.shared_state import BYTES_PER_TOKEN, EndpointStats
-from trimtab_gateway.averages import DecayingRatio
 from trimtab_gateway.capacity.estimate import Sample
 from trimtab_gateway.capacity.record import Capacity, SlotUsage
 from trimtab_gateway.engines.backlog import PrefillBacklog
@@ -19,6 +18,7 @@ from trimtab_gateway.engines.decoding import DecodeSpeed
 from trimtab_gateway.engines.predictions import Predictions
 from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.engines.tasks import Tasks
+from trimtab_gateway.runtime.averages import DecayingRatio
 
 VALID_SECONDS = 10.0
 """A reading applies for this long, unless it changes. With less, a long engine step would look like frozen metrics."""

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple, NoReturn, Self
 
-from trimtab_gateway import http_status
 from trimtab_gateway.envoy import replies
 from trimtab_gateway.envoy.body_modes import BodyModes, announced_modes
 from trimtab_gateway.envoy.picker import Picker
@@ -23,6 +22,7 @@ from trimtab_gateway.grpc.stream import INTERNAL, GrpcError
 from trimtab_gateway.request.answer import NO_ROOM_FOR_BODY, Answer, WaitExpired
 from trimtab_gateway.request.headers import TENANT_HEADER, Request, as_integer
 from trimtab_gateway.request.proxy_buffers import UNKNOWN_SERVICE
+from trimtab_gateway.runtime import http_status
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.services.lookup import Destination
 

@@ -9,9 +9,9 @@ from typing import Literal, NamedTuple
 
 from trimtab_gateway.envoy.body_modes import STREAMED
 from trimtab_gateway.envoy.protos import HeadersResponse, HttpStatus, ImmediateResponse, ProcessingResponse
-from trimtab_gateway.http_status import BAD_REQUEST
 from trimtab_gateway.request.answer import Answer
 from trimtab_gateway.request.headers import LEASE_HEADER
+from trimtab_gateway.runtime.http_status import BAD_REQUEST
 
 DESTINATION = "x-gateway-destination-endpoint"
 SERVER_HEADER = "x-trimtab-server"

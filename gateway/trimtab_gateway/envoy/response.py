@@ -6,14 +6,14 @@ from collections.abc import Mapping
 
 from trimtab.integrations.responses_api import ResponseIdScanner
 from trimtab.integrations.streams import ErrorEventScanner, is_event_stream
-from trimtab_gateway import http_status
 from trimtab_gateway.envoy.body_modes import BodyModes
 from trimtab_gateway.envoy.protos import ProcessingRequest, header_map
 from trimtab_gateway.envoy.token_events import FirstTokenScanner
 from trimtab_gateway.request.headers import as_integer
+from trimtab_gateway.runtime import http_status
+from trimtab_gateway.runtime.tasks import release_later
 from trimtab_gateway.scheduling.assignment import Assignment, failure_of
 from trimtab_gateway.scheduling.metrics import Failure
-from trimtab_gateway.tasks import release_later
 
 LOG_GRACE_SECONDS = 0.02
 """Time for which a finished request stays in flight if its access log entry may arrive just after."""

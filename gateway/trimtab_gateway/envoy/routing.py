@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Mapping
 from typing import Self
 
-from trimtab_gateway import http_status
 from trimtab_gateway.admission.passage import Passage
 from trimtab_gateway.envoy import replies
 from trimtab_gateway.envoy.body import Body
@@ -25,6 +24,8 @@ from trimtab_gateway.request.answer import (
 )
 from trimtab_gateway.request.cors import ALLOW_ORIGIN
 from trimtab_gateway.request.headers import Request, as_integer
+from trimtab_gateway.runtime import http_status
+from trimtab_gateway.runtime.tasks import release_later
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.scheduling.filters.context_length import estimate_tokens
@@ -37,7 +38,6 @@ from trimtab_gateway.services.service import Service, Shared
 from trimtab_gateway.state.follow_up import FollowUp
 from trimtab_gateway.state.holders import HOLDER_DOWN, HOLDER_GONE
 from trimtab_gateway.state.issued import IssuedNames
-from trimtab_gateway.tasks import release_later
 
 SMALL_RESPONSE_BYTES = 1 << 16
 """A response of this size fits into a socket's buffer, so its server has finished when the headers arrive."""

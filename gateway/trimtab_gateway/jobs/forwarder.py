@@ -30,7 +30,7 @@ from trimtab_gateway.jobs.retries import Kind, Outcome, classify, with_error_tex
 from trimtab_gateway.jobs.settler import Settler
 from trimtab_gateway.jobs.storage import Storage
 from trimtab_gateway.jobs.window import Window
-from trimtab_gateway.tasks import wait_for_event
+from trimtab_gateway.runtime.tasks import wait_for_event
 
 MODEL_HAS_GONE = "no listed server has the model; list one, or cancel the jobs"
 

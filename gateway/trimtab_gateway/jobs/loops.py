@@ -11,7 +11,7 @@ import aiohttp
 from trimtab.errors import QueueError
 from trimtab_gateway.jobs.errors import STORAGE_ERRORS, ApiError
 from trimtab_gateway.jobs.formats import UnknownFormat
-from trimtab_gateway.tasks import is_cancelled
+from trimtab_gateway.runtime.tasks import is_cancelled
 
 POLL_SECONDS = 0.2
 """The pause of a task that has nothing to do. It delays webhooks and the counts of batches by as much."""

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from trimtab_gateway.child_process import UNKNOWN_EXIT
+from trimtab_gateway.runtime.child_process import UNKNOWN_EXIT
 
 
 def start_shared_child(

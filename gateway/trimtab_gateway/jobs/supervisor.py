@@ -15,14 +15,14 @@ from pathlib import Path
 from typing import IO, Any, cast
 
 from trimtab_common.settings import Url
-from trimtab_gateway.child_process import POLL_SECONDS, Child, SupervisedChild, start_child
+from trimtab_gateway.envoy.shutdown import DRAIN_SECONDS
 from trimtab_gateway.envoy_config.job_routes import API_SOCKET, ENVOY_SOCKET, JobRoutes
 from trimtab_gateway.jobs.monitor import JobMonitor
 from trimtab_gateway.jobs.options import STANDBY_SIGNALS, JobOptions
 from trimtab_gateway.jobs.private_redis import PrivateRedis
 from trimtab_gateway.jobs.storage import Storage
-from trimtab_gateway.shutdown import DRAIN_SECONDS
-from trimtab_gateway.tasks import BackgroundTasks
+from trimtab_gateway.runtime.child_process import POLL_SECONDS, Child, SupervisedChild, start_child
+from trimtab_gateway.runtime.tasks import BackgroundTasks
 
 SERVICES_PATH = "/trimtab/api/jobs"
 START_SECONDS = 30.0

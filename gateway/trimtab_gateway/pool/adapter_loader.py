@@ -16,7 +16,7 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_gateway.pool.model_client import ModelClient, ModelListError, NoModelList
 from trimtab_gateway.pool.models import is_valid_name
 from trimtab_gateway.pool.pool import Pool, Server, Tier
-from trimtab_gateway.tasks import is_cancelled
+from trimtab_gateway.runtime.tasks import is_cancelled
 
 SERVERS_PER_ROUND = 4
 """Servers that are asked to load an adapter at once. More would fill a large fleet with rarely used adapters."""

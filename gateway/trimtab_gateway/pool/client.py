@@ -17,8 +17,8 @@ from string import punctuation
 from typing import NamedTuple
 from urllib.parse import quote
 
-from trimtab_gateway.lag import timeout_without_lag
 from trimtab_gateway.pool.upstream import TLS_CONNECT_SECONDS, Upstream, tls_context
+from trimtab_gateway.runtime.lag import timeout_without_lag
 
 TIMEOUT_SECONDS = 3.0
 """Default time for a whole response. A later one would no longer describe the server's load."""

@@ -17,7 +17,7 @@ from trimtab_gateway.pool.model_client import KeyRefused, ModelClient, ModelList
 from trimtab_gateway.pool.models import ModelList
 from trimtab_gateway.pool.pool import Pool
 from trimtab_gateway.pool.upstream import Upstream
-from trimtab_gateway.tasks import is_cancelled, wait_for_event
+from trimtab_gateway.runtime.tasks import is_cancelled, wait_for_event
 
 REFRESH_SECONDS = 10.0
 """Age at which a list of models is read again while requests arrive."""

@@ -13,8 +13,8 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.contract import Keys
 from trimtab_gateway.pool.models import parse_cards
 from trimtab_gateway.pool.pool import Pool
-from trimtab_gateway.redis_errors import explain_error
-from trimtab_gateway.tasks import is_cancelled, wait_for_event
+from trimtab_gateway.runtime.redis_errors import explain_error
+from trimtab_gateway.runtime.tasks import is_cancelled, wait_for_event
 
 CALL_SECONDS = 2.0
 """Timeout of a Redis call."""

@@ -21,7 +21,7 @@ from trimtab_gateway.pool.poll_schedule import BUSY_SECONDS, TICK_SECONDS, is_du
 from trimtab_gateway.pool.pool import Pool, Server, Tier
 from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.profiles.profile import Profile
-from trimtab_gateway.tasks import is_cancelled, wait_for_event
+from trimtab_gateway.runtime.tasks import is_cancelled, wait_for_event
 
 FIRST_BACKOFF_SECONDS = 1.0
 """The pause after a failed reading. It doubles with each further one."""

@@ -23,7 +23,6 @@ from trimtab_gateway.engines.predictions import compare_speeds
 from trimtab_gateway.engines.reading import Reading, combine
 from trimtab_gateway.engines.speed import DEFAULT_SECONDS_PER_BYTE, Speeds, beyond_tolerance
 from trimtab_gateway.engines.state import EngineState
-from trimtab_gateway.lag import Lag
 from trimtab_gateway.pool.address import NO_UPSTREAM, AddressBook, host_and_port
 from trimtab_gateway.pool.advice import advise
 from trimtab_gateway.pool.dns import Resolver
@@ -39,6 +38,7 @@ from trimtab_gateway.pool.upstream import IP_SUFFIX, Upstream, Upstreams
 from trimtab_gateway.profiles.catalog import Profiles
 from trimtab_gateway.profiles.profile import Profile
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.runtime.lag import Lag
 
 SLEEP_SECONDS = 60.0
 """How long the pods that were running at a scale to zero get no requests.

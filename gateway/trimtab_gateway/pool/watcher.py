@@ -13,13 +13,13 @@ from math import inf
 from typing import Protocol
 
 from trimtab._clock import Clock
-from trimtab_gateway.lag import timeout_without_lag
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.health_check import PATH, REFUSED, UNAVAILABLE, Probe, ask_readiness
 from trimtab_gateway.pool.identify import Inspection
 from trimtab_gateway.pool.life_cycle import DRAIN_SECONDS, START_SECONDS, Drain
 from trimtab_gateway.pool.pool import Pool, Server
-from trimtab_gateway.tasks import is_cancelled, wait_for_event
+from trimtab_gateway.runtime.lag import timeout_without_lag
+from trimtab_gateway.runtime.tasks import is_cancelled, wait_for_event
 
 INTERVAL_SECONDS = 1.0
 """The pause between two checks of a server. A longer one notices a change later."""

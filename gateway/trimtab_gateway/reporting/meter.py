@@ -9,11 +9,11 @@ from statistics import median_low
 
 from trimtab.balancer.shared_state import REFUSAL_STATUSES
 from trimtab_common.traffic_report import Activity, GatewayReport, ServerReport
-from trimtab_gateway import http_status
 from trimtab_gateway.capacity.record import Source
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.pool import Pool, Server
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.runtime import http_status
 from trimtab_gateway.scheduling.assignment import Assignment
 
 WINDOW_SECONDS = 60.0

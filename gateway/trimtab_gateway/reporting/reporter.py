@@ -12,9 +12,9 @@ from trimtab._clock import Clock
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Keys
 from trimtab_common.traffic_report import GATEWAY_PREFIX, KEY_TTL_SECONDS, SILENT_SECONDS
-from trimtab_gateway.redis_errors import explain_error
 from trimtab_gateway.reporting.meter import WINDOW_SECONDS, TrafficMeter
-from trimtab_gateway.tasks import is_cancelled, wait_for_event
+from trimtab_gateway.runtime.redis_errors import explain_error
+from trimtab_gateway.runtime.tasks import is_cancelled, wait_for_event
 
 SCRIPT = files("trimtab_gateway.reporting").joinpath("report.lua").read_text(encoding="utf-8")
 BUSY_SECONDS = 1.0

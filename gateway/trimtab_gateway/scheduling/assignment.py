@@ -8,7 +8,6 @@ from math import inf
 from trimtab._clock import Clock
 from trimtab.balancer.prompt import least_uncached_bytes
 from trimtab.balancer.shared_state import REFUSAL_STATUSES
-from trimtab_gateway import http_status
 from trimtab_gateway.capacity.estimate import Sample
 from trimtab_gateway.engines.model_cache import ModelUse
 from trimtab_gateway.engines.state import SentRequest
@@ -16,6 +15,7 @@ from trimtab_gateway.pool.host_check import warn_of_refused_host
 from trimtab_gateway.pool.pool import Engine, Pool, Server, Tier
 from trimtab_gateway.pool.progress import Attempt
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.runtime import http_status
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.scheduling.costs.prefix_cache import prefix_key
 from trimtab_gateway.scheduling.filters.context_length import is_last_resort

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from trimtab_gateway.pool.model_client import LOAD_SECONDS, TIMEOUT_SECONDS
 from trimtab_gateway.pool.model_lists import MIN_REFRESH_SECONDS
-from trimtab_gateway.promise import Promise
 from trimtab_gateway.request.answer import Answered, still_starting
+from trimtab_gateway.runtime.promise import Promise
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service
 

@@ -10,8 +10,8 @@ from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.contract import policy_index_key
-from trimtab_gateway.redis_errors import explain_error
-from trimtab_gateway.tasks import is_cancelled
+from trimtab_gateway.runtime.redis_errors import explain_error
+from trimtab_gateway.runtime.tasks import is_cancelled
 
 POLL_SECONDS = 2.0
 """Interval for reading the list, and the timeout of that call."""

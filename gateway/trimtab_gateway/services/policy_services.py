@@ -15,11 +15,11 @@ from trimtab.contract import policy_index_key
 from trimtab_gateway.pool.cluster import Namespace, Pod
 from trimtab_gateway.pool.pod_membership import PodMembership, PodRule
 from trimtab_gateway.pool.settings import ServiceSettings
+from trimtab_gateway.runtime.tasks import BackgroundTasks, is_cancelled
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.policy_index import PolicyIndex
 from trimtab_gateway.services.service import Service
 from trimtab_gateway.services.supervisor import Supervisor
-from trimtab_gateway.tasks import BackgroundTasks, is_cancelled
 
 REREAD_SECONDS = 5.0
 """Interval for reading the policy files. A mounted ConfigMap takes up to a minute to change anyway."""

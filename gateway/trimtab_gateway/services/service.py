@@ -19,7 +19,6 @@ from trimtab_gateway.admission.hold_queue import WAIT_REQUESTS, WAIT_SECONDS, Ho
 from trimtab_gateway.admission.leases import Leases
 from trimtab_gateway.admission.messages import RefusalSummary
 from trimtab_gateway.grpc.stream import WatchRegistry
-from trimtab_gateway.lag import Lag
 from trimtab_gateway.pool.adapter_loader import AdapterLoader
 from trimtab_gateway.pool.client import Page
 from trimtab_gateway.pool.health_check import Probe, probe
@@ -36,12 +35,13 @@ from trimtab_gateway.profiles.catalog import Profiles
 from trimtab_gateway.profiles.routes import Route
 from trimtab_gateway.reporting.reporter import TrafficReporter
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.runtime.lag import Lag
+from trimtab_gateway.runtime.tasks import BackgroundTasks
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.scheduler import Scheduler
 from trimtab_gateway.services.direct import DirectService
 from trimtab_gateway.state.bindings import Bindings, Memory
 from trimtab_gateway.state.follow_up import FollowUp
-from trimtab_gateway.tasks import BackgroundTasks
 
 
 class JobQueues(Protocol):

@@ -11,9 +11,9 @@ from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Keys
 from trimtab_gateway.pool.membership import StaticMembership
 from trimtab_gateway.pool.watcher import INTERVAL_SECONDS
+from trimtab_gateway.runtime.tasks import BackgroundTasks
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service
-from trimtab_gateway.tasks import BackgroundTasks
 
 
 class Supervisor:

@@ -12,9 +12,9 @@ from pathlib import Path
 from threading import Thread
 from urllib.parse import quote
 
-from trimtab_gateway.child_process import RESTART_SECONDS, describe_exit, start_child
+from trimtab_gateway.envoy.shutdown import DRAIN_SECONDS
 from trimtab_gateway.envoy_config.feature import Output
-from trimtab_gateway.shutdown import DRAIN_SECONDS
+from trimtab_gateway.runtime.child_process import RESTART_SECONDS, describe_exit, start_child
 
 POLL_SECONDS = 0.02
 START_SECONDS = 30.0

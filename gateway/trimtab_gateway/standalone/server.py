@@ -13,7 +13,8 @@ from tempfile import TemporaryDirectory, gettempdir
 from typing import Any
 
 from trimtab_gateway.envoy_config.feature import Features
-from trimtab_gateway.hangup import handle_hangups
+from trimtab_gateway.runtime.hangup import handle_hangups
+from trimtab_gateway.runtime.tasks import wait_for_event
 from trimtab_gateway.server import PickerServer
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.standalone.envoy_config import Addresses, adapt_config
@@ -24,7 +25,6 @@ from trimtab_gateway.standalone.handover.succession import Succession
 from trimtab_gateway.standalone.handover.systemd import notify_ready
 from trimtab_gateway.standalone.listed_services import ListedServers, ListedServices
 from trimtab_gateway.standalone.urls import LOOPBACK, Address
-from trimtab_gateway.tasks import wait_for_event
 
 MAX_FOLDER_CHARACTERS = 70
 """The path of a Unix socket has at most 104 bytes on macOS, and 108 on Linux."""

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 from trimtab._clock import Clock
 from trimtab.contract import Keys
-from trimtab_gateway.lag import timeout_without_lag
-from trimtab_gateway.redis_errors import explain_error
+from trimtab_gateway.runtime.lag import timeout_without_lag
+from trimtab_gateway.runtime.redis_errors import explain_error
 
 SCRIPT = files("trimtab_gateway.state").joinpath("bindings.lua").read_text(encoding="utf-8")
 MAX_NAMES = 100_000

@@ -26,7 +26,7 @@ from trimtab.balancer.base import selector_of
 from trimtab.contract import Admission, Endpoint, Keys, parse_ranking, ranking_document
 from trimtab_common.settings import Settings
 from trimtab_controller.app import build
-from trimtab_gateway.redis_errors import explain_error
+from trimtab_gateway.runtime.redis_errors import explain_error
 
 pytestmark = pytest.mark.integration
 

@@ -4,10 +4,10 @@ import pytest
 from support.gateway_pools import MODEL, Pools, endpoint
 
 from trimtab.contract import Admission, Balancing
-from trimtab_gateway.lag import Lag
 from trimtab_gateway.pool.models import parse_cards
 from trimtab_gateway.profiles.catalog import shipped_profiles
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.runtime.lag import Lag
 from trimtab_gateway.services.bypass import Bypass
 
 

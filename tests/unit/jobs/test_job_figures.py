@@ -9,8 +9,8 @@ from trimtab.queue import Counters, Inspection, Status
 from trimtab_common.jobs.summary import STATUS_BYTES, summarize
 from trimtab_common.queue_summary import QueueMeter
 from trimtab_gateway.dashboard.jobs import HISTORY_POINTS, JobFigures, hide_other_tenants
-from trimtab_gateway.job_metrics import job_metrics
 from trimtab_gateway.jobs.formats import BodyFile, StoredResponse
+from trimtab_gateway.metrics.jobs import job_metrics
 
 SEEN = Inspection(0.0, 10, 850, 3, 2, 2, 4, 0.0, Counters(), outage="all jobs get 500")
 READING = {

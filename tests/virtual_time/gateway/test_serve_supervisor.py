@@ -15,13 +15,13 @@ from trimtab_gateway.pool.identify import FULL_RATE_SERVERS, INSPECT_SECONDS, Id
 from trimtab_gateway.pool.model_client import NoModelList
 from trimtab_gateway.profiles.catalog import shipped_profiles
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.runtime.tasks import BackgroundTasks
 from trimtab_gateway.services import lookup
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.standalone.fleet import Fleet
 from trimtab_gateway.standalone.listed_services import ListedServers, ListedServices
 from trimtab_gateway.standalone.names import parse_entry, split_entries
-from trimtab_gateway.tasks import BackgroundTasks
 
 A, B, C = (f"127.0.0.{number}:8000" for number in (2, 3, 4))
 LLAMA = Identity("vllm", ("llama",), 16_000)

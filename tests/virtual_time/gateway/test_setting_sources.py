@@ -20,9 +20,9 @@ from trimtab_common.policy.load import load_paths
 from trimtab_gateway.commands.gateway.policies import PolicyFolder
 from trimtab_gateway.pool.client import Connection
 from trimtab_gateway.pool.identify import Recogniser
+from trimtab_gateway.runtime.tasks import BackgroundTasks
 from trimtab_gateway.services.policy_services import PolicyServices, Sources
 from trimtab_gateway.standalone.listed_services import ListedServers, ListedServices
-from trimtab_gateway.tasks import BackgroundTasks
 
 URLS = [endpoint(1), endpoint(2)]
 ON_KUBERNETES = ["policy file", "ranking"]

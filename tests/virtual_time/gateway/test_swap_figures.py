@@ -6,10 +6,10 @@ import pytest
 from support.gateway_dashboard import running_dashboard
 from support.gateway_pools import endpoint
 
-from trimtab_gateway import swap_metrics
 from trimtab_gateway.admission.waiter import Gate
 from trimtab_gateway.dashboard.bottleneck import Bottleneck, EngineLoad, diagnose
 from trimtab_gateway.engines.reading import EngineReading
+from trimtab_gateway.metrics import model_loads as swap_metrics
 
 
 @pytest.fixture

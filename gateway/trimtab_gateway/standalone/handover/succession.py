@@ -9,13 +9,13 @@ import socket
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, cast
 
+from trimtab_gateway.envoy.shutdown import DRAIN_SECONDS
+from trimtab_gateway.runtime.tasks import wait_for_event
 from trimtab_gateway.server import PickerServer
-from trimtab_gateway.shutdown import DRAIN_SECONDS
 from trimtab_gateway.standalone.handover.binding_link import BindingLink
 from trimtab_gateway.standalone.handover.channel import Channel
 from trimtab_gateway.standalone.handover.ports import PortClaim, bind_metrics
 from trimtab_gateway.standalone.handover.protocol import REPLY_SECONDS, HandoverError, Incumbent, Offer
-from trimtab_gateway.tasks import wait_for_event
 
 if TYPE_CHECKING:
     from trimtab_gateway.jobs.supervisor import JobSupervisor

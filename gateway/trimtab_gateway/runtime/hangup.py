@@ -7,7 +7,7 @@ import os
 import signal
 from collections.abc import Callable
 
-from trimtab_gateway.tasks import BackgroundTasks
+from trimtab_gateway.runtime.tasks import BackgroundTasks
 
 TERMINAL_CHECKS = 50
 TERMINAL_CHECK_SECONDS = 0.2

@@ -25,7 +25,8 @@ from trimtab_gateway.dashboard.http import HttpServer
 from trimtab_gateway.dashboard.jobs import JobFigures
 from trimtab_gateway.dashboard.loop_reader import read_on_loop
 from trimtab_gateway.engines.reading import EngineReading
-from trimtab_gateway.job_metrics import job_metrics
+from trimtab_gateway.metrics.jobs import job_metrics
+from trimtab_gateway.metrics.model_loads import swap_metrics
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.load import load_of, slots_of
 from trimtab_gateway.pool.pool import Server, Tier
@@ -34,7 +35,6 @@ from trimtab_gateway.scheduling.metrics import Histogram, ServerMetrics, metrics
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.jobs import describe_services
 from trimtab_gateway.services.service import Service
-from trimtab_gateway.swap_metrics import swap_metrics
 
 PREFIX = "trimtab_gateway_"
 MAX_SERVERS = 200

@@ -1,0 +1,1 @@
+"""Small parts that every layer uses: tasks, timers, signals and child processes."""
