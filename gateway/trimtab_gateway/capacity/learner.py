@@ -100,15 +100,11 @@ class Learner:
 
     @property
     def request_bound(self) -> float:
-        """The load from which a direct request is better off waiting in the gateway."""
-        accepted = self._accepted_load(is_backlog=False) if self.refuses_when_busy else inf
-        slots = self._estimate.slots
-        is_too_fast = self._min_load > GROWTH * slots  # holding its requests would cost more than it saves
-        if not self._has_queued or is_too_fast:
-            return accepted
-        is_testing = self._responses % (SAMPLES // 2) < 2 * MIN_QUEUED or not self._estimate.throughput_rps
-        bound = self._trial_load if is_testing else 2 * slots - 1
-        return min(max(bound, 2 * self.parallel - 1, self._min_load), accepted)
+        """The load from which the server would refuse a direct request.
+
+        Latency sets no bound, because longer requests look like a queue, and holding them would hide the mistake.
+        """
+        return self._accepted_load(is_backlog=False) if self.refuses_when_busy else inf
 
     def has_just_answered(self, now: float) -> bool:
         """Return whether the server may still be releasing the slot of its last response."""

@@ -91,13 +91,13 @@ def test_a_backlog_fills_a_pipeline_that_batches_only_behind_five_other_passes()
     assert fmean(map(len, passes)) >= 5
 
 
-def test_a_burst_that_ends_out_of_order_proves_no_slots_but_raises_the_bound():
+def test_a_burst_that_ends_out_of_order_proves_no_slots():
     learner = Learner()
     samples = [learner.record_sent(0.0) for _ in range(6)]
     for now, position in enumerate((0, 3, 1, 2, 4, 5), start=1):
         learner.record_end(samples[position], now, succeeded=True)
     learner.update()
-    assert (learner.slots, learner.request_bound) == (1, 5)
+    assert learner.slots == 1
 
 
 def test_a_tiny_request_that_ends_right_after_a_job_has_not_run_beside_it():

@@ -78,18 +78,6 @@ def test_a_server_that_has_been_silent_for_long_gets_no_more_requests_than_its_s
     assert sum(seconds > 100.0 for seconds in gateway.latencies()) == 1
 
 
-@pytest.mark.parametrize(("job_seconds", "bounds"), [(0.1, {2, 3}), (0.3, {1, 3})], ids=["short jobs", "long jobs"])
-def test_a_server_with_short_jobs_keeps_one_in_its_queue_and_every_bound_is_tested(job_seconds, bounds):
-    scene = Scene(1, job_seconds=job_seconds, load=0.95, max_burst_size=6)
-    gateway = Gateway(scene)
-    learner = gateway.service.pool.engines[0].state.capacity.learner
-    seen = set()
-    for step in range(50, 100):
-        gateway.timeline.call_later(step * job_seconds, lambda: seen.add(learner.request_bound))
-    play(gateway, scene, 100 * job_seconds)
-    assert seen == bounds
-
-
 def test_under_load_the_requests_in_flight_follow_the_controllers_weights():
     pools = Pools(VirtualClock())
     pool = pools.add("images", {1: 0.8, 2: 0.2}).pool
@@ -118,45 +106,28 @@ def test_slots_are_inferred_only_where_more_requests_have_raised_the_latency_and
     scene = replace(scene, max_burst_size=6)
     gateway = play(Gateway(scene), scene, 30.0 * scene.job_seconds)
     assert inferred_slots(gateway) == slots
-    assert gateway.service.pool.has_inferred_slots is any(slots)
+    assert gateway.service.hold_queue.counters.wait_seconds.total == 0.0
 
 
-def test_no_request_waits_for_a_server_that_is_too_fast_to_wait_for_the_gateway():
-    scene = Scene(1, job_seconds=0.03, load=0.95, max_burst_size=6)
-    gateway = play(Gateway(scene), scene, 0.9)
-    assert (inferred_slots(gateway), gateway.service.pool.has_inferred_slots) == ([1, 1], False)
+def test_longer_requests_do_not_throttle_servers_that_never_queue():
+    short = [Job(0.25 * number, 0.2) for number in range(16)]
+    long = [Job(4.0 + 0.25 * number, 3.0) for number in range(60)]
+    gateway = Gateway(Scene(1, slots=500)).play(short + long, 0.0)
+    assert max(gateway.latencies()) == pytest.approx(3.0)
 
 
-@pytest.mark.parametrize(("speeds", "may_infer"), [((1.0,), True), ((1.0, 1.0), False)], ids=["one", "--no-admission"])
-def test_no_request_waits_for_inferred_slots_without_a_choice_of_servers_or_against_the_users_wish(speeds, may_infer):
-    scene = Scene(1, speeds=speeds, load=0.95, max_burst_size=6)
+def test_without_admission_no_request_waits_for_a_server_that_refuses():
+    scene = Scene(1, load=0.95, max_burst_size=6, is_refusing=True)
     gateway = Gateway(scene)
-    change_settings(gateway.service.pool, may_infer_slots=may_infer)
-    play(gateway, scene, 30.0, burst=20)
-    assert min(server.most_requests for server in gateway.servers) >= 10
-
-
-def test_inferred_slots_keep_a_burst_off_a_slow_server():
-    scene = replace(UNEQUAL, load=0.9, max_burst_size=16)
-    ours, peer = (play(proxy(scene), scene, burst=100) for proxy in (Gateway, LeastConnections))
-    assert ours.results[-1][2] <= 0.5 * peer.results[-1][2]
-
-
-def test_a_bound_is_lifted_when_the_servers_begin_to_run_requests_in_parallel():
-    scene = Scene(1, load=0.95, max_burst_size=6)
-    gateway = Gateway(scene)
-    for server in gateway.servers:
-        gateway.timeline.call_later(40.0, lambda each=server: setattr(each, "scene", replace(scene, slots=100)))
-    more = [Job(40.0 + number / 10, 1.0) for number in range(1200)]
-    gateway.play(scene.draw_jobs(30.0) + more, 30.0)
-    assert fmean(seconds for _, _, seconds in gateway.results[-100:]) == pytest.approx(1.0, abs=0.05)
+    change_settings(gateway.service.pool, may_infer_slots=False)
+    assert max(play(gateway, scene, 30.0, burst=20).latencies()) == pytest.approx(1.0)
 
 
 @pytest.mark.parametrize(
     "rules", [None, Admission(max_wait_seconds=1.0), Admission(response_seconds=200.0)], ids=["none", "maxWait", "SLO"]
 )
 def test_inferred_slots_refuse_nothing_however_long_or_full_the_queue(rules):
-    scene = Scene(1, load=0.95, max_burst_size=6)
+    scene = Scene(1, load=0.95, max_burst_size=6, is_refusing=True)
     gateway = Gateway(scene, rules)
     gateway.service.hold_queue._max_requests = 5
     play(gateway, scene, 30.0, burst=80)
