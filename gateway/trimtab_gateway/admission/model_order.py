@@ -60,7 +60,7 @@ class ModelOrder:
     def _visit(self, waiter: Waiter, model: str) -> Iterator[Waiter]:
         """Yield the requests that overtake one, and then that one unless it should wait."""
         request = waiter.request
-        eligible = [each for each in self._scheduler.eligible(request) if each.is_worth_trying(request, self._now)]
+        eligible = self._scheduler.eligible(request)
         if not (model and eligible) or self._is_urgent(waiter, model):
             yield from self._offer(waiter, model, waiter.room.engines)
             return

@@ -16,9 +16,11 @@ from trimtab_gateway.capacity.learner import Learner
 
 SPEED_SAMPLES = 16
 """The service times that are kept. More tell speeds apart more finely, and notice a change later."""
+MIN_SAMPLES = 3
+"""The service times from which a speed counts, without the longest, which may be a warm-up or one long input."""
 FORGET_SECONDS = 30.0
 """How long a measured speed stays valid without a new sample. Less sends more requests to a slow server."""
-FORGET_RESPONSES = 20.0
+FORGET_RESPONSES = 10.0
 """The minimum of that period in service times, so that a server of long jobs is not retried after each one."""
 TOLERATED_SLOWDOWN = 1.25
 """Servers whose speeds differ by less count as equal, so that their weights decide."""
@@ -103,10 +105,15 @@ class Predictions:
         self.limit = target_seconds / self._gap_seconds if is_saturated else inf
 
     def recent_log_seconds(self, now: float) -> Sequence[float]:
-        """Return the logarithms of the service times; none if they are old, so that a slow server is tried again."""
-        if now - self._sampled_at > max(FORGET_SECONDS, FORGET_RESPONSES * self.service_seconds):
-            self._log_seconds.clear()
-        return self._log_seconds
+        """Return the logarithms of the service times; none if they are old, so that a slow server gets a trial."""
+        if len(self._log_seconds) < MIN_SAMPLES:
+            return ()
+        samples = sorted(self._log_seconds)[:-1]
+        if now - self._sampled_at <= max(FORGET_SECONDS, FORGET_RESPONSES * exp(median_low(samples))):
+            return samples
+        while len(self._log_seconds) >= MIN_SAMPLES:
+            self._log_seconds.popleft()
+        return ()
 
 
 def compare_speeds(engines: Sequence[Predictions], now: float) -> None:

@@ -1,22 +1,23 @@
 """A server's health: one state, derived from request outcomes and probes. This module does no I/O.
 
-Outcomes come in as the failure score that all clients share through Redis. It counts 5xx, 429, cut streams, error
-events, and the 4xx and unanswered requests that set a server apart from the others. The score decays, so only requests
-can show that such a server has recovered. One that also fails the probe is down, and needs no requests for that.
+Errors and hangs open its breaker, so only requests can show that it has recovered. One that also fails the probe is
+down, and needs no requests for that.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from enum import StrEnum
 from math import inf
 
-from trimtab.balancer.shared_state import MIN_FAILURES, EndpointStats
-from trimtab_gateway.pool.progress import Progress
+from trimtab.balancer.shared_state import EndpointStats
+from trimtab_gateway.pool.breaker import FAULTS_TO_OPEN, Breaker
+from trimtab_gateway.pool.progress import MIN_OVERDUE_SECONDS, Attempt, Progress
 
 STALL_MEMORY_SECONDS = 2.0
 """How long a report of an overdue first token applies. Admission repeats it every second while it holds."""
-TRIAL_SECONDS = 10.0
-"""The time from a failure until a job may try the server again. Less finds a recovery sooner, and wastes attempts."""
+REPEATED_FAILURES = 1.0
+"""The failure score of all clients above which others are preferred. One failure alone never exceeds it."""
 NOT_PROBED = "not probed yet"
 
 
@@ -27,7 +28,7 @@ class HealthState(StrEnum):
     IMPLAUSIBLY_FAST = "implausibly_fast"
     """It ends requests so fast that it may not be serving them, and gets no more than an equal share."""
     FAILING = "failing"
-    """Its requests have failed recently, which multiplies its cost."""
+    """Its last requests have all failed. It gets only trials, unless they fail on its peers too."""
     STALLED = "stalled"
     """A first token is overdue, or only its peers answer. It gets only trials, unless all servers are stalled."""
     DOWN = "down"
@@ -41,16 +42,29 @@ class Health:
         is_proven: whether the server is known to have accepted connections. If not, it is down until a probe passes.
 
     Attributes:
+        has_recent_failures: whether several of its requests have failed lately, for any client. This decays.
         probe_error: why the last probe failed; empty if it passed or none was needed.
         needs_probe: whether something has happened that the next probe should look into.
     """
 
-    __slots__ = ("_stalled_until", "_stats", "is_proven", "needs_probe", "probe_error", "progress", "state")
+    __slots__ = (
+        "_stalled_until",
+        "_stats",
+        "breaker",
+        "has_recent_failures",
+        "is_proven",
+        "needs_probe",
+        "probe_error",
+        "progress",
+        "state",
+    )
 
     def __init__(self, stats: EndpointStats, *, is_proven: bool) -> None:
         self._stats = stats
         self._stalled_until = -inf
         self.progress = Progress()
+        self.breaker = Breaker()
+        self.has_recent_failures = False
         self.is_proven = is_proven
         self.needs_probe = not is_proven
         self.probe_error = "" if is_proven else NOT_PROBED
@@ -60,9 +74,54 @@ class Health:
         """Apply a probe's result. A server that comes back starts without its earlier failures."""
         if self.probe_error and not error:
             self._stats.forgive_failures()
-            self.progress.record_restart()
+            self.breaker.allow_trial()
         self.probe_error = error
         self.is_proven = self.is_proven or not error
+
+    def record_sent(self, route: object, now: float) -> Attempt:
+        """Note an inference request. The caller must report it as answered, abandoned or ended."""
+        attempt = self.progress.record_sent(route, now)
+        if self.breaker.is_open:
+            self.breaker.record_sent(attempt, now)
+        return attempt
+
+    def record_answer(self, attempt: Attempt, now: float) -> None:
+        """Note that a successful response has begun."""
+        self.progress.record_answer(attempt, now)
+        if self.breaker.is_open:
+            self.breaker.record_answer()
+            self.progress.forget_open_requests()
+
+    def record_end(self, attempt: Attempt, now: float, *, is_fault: bool) -> None:
+        """Note that a request has ended without an answer."""
+        self.progress.record_failure(attempt, now)
+        self.breaker.record_end(attempt, now, has_failed=is_fault)
+
+    def record_success(self) -> None:
+        """Note a complete response, which restores a server in full."""
+        if self.breaker.faults >= FAULTS_TO_OPEN:
+            self._stats.forgive_failures()
+        self.breaker.record_success()
+
+    def record_fault(self, peers: Sequence[Health], now: float) -> None:
+        """Note an error for which the server may be to blame."""
+        usual_seconds = next(filter(None, (each.progress.usual_seconds for each in (*peers, self))), 0.0)
+        self.breaker.record_fault([peer.breaker for peer in peers], usual_seconds, now)
+
+    def record_abandoned(self, attempt: Attempt, peers: Sequence[Health], now: float) -> float:
+        """Note that a request was given up, and return the seconds for which the server at least goes on with it."""
+        others = [peer.progress for peer in peers]
+        self.breaker.record_end(attempt, now, has_failed=True)
+        if self.progress.record_abandoned(attempt, others, now) and not self.breaker.is_open:
+            self.breaker.open(attempt.seconds, now, is_hung=True)
+        return self.progress.remaining_seconds(attempt, others)
+
+    def check_silence(self, peers: Callable[[], Sequence[Health]], now: float) -> None:
+        """Open the breaker if a client has waited far longer than any response has taken."""
+        seconds = self.progress.silent_seconds(now)
+        is_suspect = seconds > MIN_OVERDUE_SECONDS and not self.breaker.is_open
+        if is_suspect and self.progress.is_overdue([peer.progress for peer in peers()], now):
+            self.breaker.open(seconds, now, is_hung=True)
 
     def record_stall(self, *, is_stalled: bool, now: float) -> None:
         """Note whether a request's first token is overdue."""
@@ -70,11 +129,12 @@ class Health:
 
     def update(self, now: float, *, is_implausibly_fast: bool) -> None:
         """Derive the state from all evidence."""
+        self.has_recent_failures = self._stats.fleet_failures(now) > REPEATED_FAILURES
         if self.probe_error:
             self.state = HealthState.DOWN
-        elif now < self._stalled_until or self.progress.is_stalled:
+        elif now < self._stalled_until or self.breaker.is_hung:
             self.state = HealthState.STALLED
-        elif self._stats.fleet_failures(now) >= MIN_FAILURES:
+        elif self.breaker.faults >= FAULTS_TO_OPEN:
             self.state = HealthState.FAILING
         elif is_implausibly_fast:
             self.state = HealthState.IMPLAUSIBLY_FAST

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
+from functools import partial
 from itertools import islice
 from math import inf
 
@@ -26,12 +27,11 @@ from trimtab_gateway.engines.state import EngineState
 from trimtab_gateway.pool.address import NO_UPSTREAM, AddressBook, host_and_port
 from trimtab_gateway.pool.advice import advise
 from trimtab_gateway.pool.dns import Resolver
-from trimtab_gateway.pool.health import NOT_PROBED, STALL_MEMORY_SECONDS, TRIAL_SECONDS, Health, HealthState
+from trimtab_gateway.pool.health import NOT_PROBED, STALL_MEMORY_SECONDS, Health, HealthState
 from trimtab_gateway.pool.identify import Inspection
 from trimtab_gateway.pool.life_cycle import DRAIN_SECONDS, Drain, PendingResults, Startup
 from trimtab_gateway.pool.membership import Member, MembershipSource
 from trimtab_gateway.pool.models import ModelCatalog
-from trimtab_gateway.pool.progress import MIN_OVERDUE_SECONDS, Progress
 from trimtab_gateway.pool.routes import ServiceRoutes
 from trimtab_gateway.pool.settings import ServiceSettings
 from trimtab_gateway.pool.upstream import IP_SUFFIX, Upstream, Upstreams
@@ -150,9 +150,22 @@ class Engine:
         rank: its number; None if the server has no others.
         name: the endpoint, followed by `#` and the number for a rank.
         health: that of its server.
+        turn: its place among equally good engines, where the lowest goes first.
     """
 
-    __slots__ = ("__weakref__", "endpoint", "health", "name", "pool", "rank", "server", "state", "stats", "tier")
+    __slots__ = (
+        "__weakref__",
+        "endpoint",
+        "health",
+        "name",
+        "pool",
+        "rank",
+        "server",
+        "state",
+        "stats",
+        "tier",
+        "turn",
+    )
 
     def __init__(self, server: Server, stats: EndpointStats, rank: int | None = None) -> None:
         self.server = server
@@ -163,6 +176,7 @@ class Engine:
         self.stats = stats
         self.name = stats.name
         self.rank = rank
+        self.turn = 0.0
         self.state = EngineState(stats)
 
     @property
@@ -172,26 +186,13 @@ class Engine:
 
     @property
     def is_failing(self) -> bool:
-        """Whether its requests fail. It then looks empty, but is no alternative to a full engine."""
-        return self.health.state is HealthState.FAILING
-
-    def is_worth_trying(self, request: Request, now: float) -> bool:
-        """Return whether a request should go here instead of waiting for a full engine.
-
-        For a caller, a wait is better than an error. A job is retried, so it can test whether a server has recovered.
-        """
-        if not self.is_failing:
-            return True
-        stats = self.server.stats
-        if request.traffic.has_caller or now < stats.last_failure_at + TRIAL_SECONDS:
-            return False
-        is_idle = not (stats.in_flight or self.state.capacity.claims.pending)
-        return is_idle or stats.last_success_at > stats.last_failure_at
+        """Whether its requests have been failing, so that looking empty is no reason to prefer it."""
+        return self.health.has_recent_failures
 
     @property
     def has_claimed_trial(self) -> bool:
-        """Whether its server is stalled, and admission is about to send it a request."""
-        return self.health.progress.is_stalled and self.state.capacity.claims.pending > 0
+        """Whether its server's breaker is open, and admission is about to send it a request."""
+        return self.health.breaker.is_open and self.state.capacity.claims.pending > 0
 
     def prefill_seconds(self, uncached_bytes: float, now: float, *, may_guess: bool = True) -> float:
         """Estimate how long it takes to process this much prompt text. Without a measured speed or a guess, it is 0."""
@@ -238,7 +239,7 @@ class Pool:
         settings: `policy_settings`, updated with those of any ranking.
         policy_settings: the settings from the flags or the policy's file.
         has_inferred_slots: whether requests wait because a server has been seen to queue or to refuse.
-        has_had_trials: whether a stalled server has ever been due for a trial. Until then, routing skips that check.
+        has_had_trials: whether a failing server has ever been due for a trial. Until then, routing skips that check.
         members: the servers that are starting or ready, by endpoint.
         draining: the others, which get only follow-ups.
         servers: the members that have an address, and so can get requests.
@@ -271,6 +272,7 @@ class Pool:
         self._listed: Collection[str] = ()  # the endpoints of the last update
         self._locations: Collection[object] = ()
         self._stalled_at = 0.0
+        self._current_turn = 0.0
         self._slowdowns_by_weight: Mapping[str, float] = {}
         self._sleep_started_at: float | None = None
         self._put_to_sleep: frozenset[tuple[str, float | None]] = frozenset()
@@ -559,9 +561,7 @@ class Pool:
         """Bring the statistics and the health of all servers up to date, if that is due."""
         if self.state.refresh_if_due(now):
             for server in self.servers:
-                progress = server.health.progress
-                if not progress.is_stalled and progress.silent_seconds(now) > MIN_OVERDUE_SECONDS:
-                    progress.check_overdue(self.peers_of(server), now)
+                server.health.check_silence(partial(self.peers_of, server), now)
                 self.update_health(server, now)
             for engine in self.all_engines:
                 engine.state.refresh(now)
@@ -603,11 +603,11 @@ class Pool:
             tier = Tier.UNWEIGHTED
         elif server.startup.is_starting:
             tier = Tier.STARTING
-        elif health.state is HealthState.STALLED and not health.progress.is_trial_due(now):
+        elif (health.breaker.is_open or health.state is HealthState.STALLED) and not health.breaker.is_trial_due(now):
             tier = Tier.STALLED
         else:
             tier = Tier.NORMAL
-            self.has_had_trials |= health.progress.is_stalled
+            self.has_had_trials |= health.breaker.is_open
         if tier is not server.tier:
             server.tier = tier
             self._serving = None
@@ -615,10 +615,10 @@ class Pool:
             is_stalled = engine.name in self._stalled and now < self._stalled_at + STALL_MEMORY_SECONDS
             engine.tier = max(tier, Tier.STALLED) if is_stalled else tier
 
-    def peers_of(self, server: Server) -> list[Progress]:
-        """Return the progress of some other servers that work."""
-        others = (each.health.progress for each in self.serving() if each is not server)
-        return list(islice((progress for progress in others if not progress.is_stalled), MAX_PEERS))
+    def peers_of(self, server: Server) -> list[Health]:
+        """Return the health of some other servers that work, also in other services that have the same model."""
+        others = (each.health for pool in (self, *self.neighbours) for each in pool.serving() if each is not server)
+        return list(islice((health for health in others if not health.breaker.is_open), MAX_PEERS))
 
     def suspect(self, server: Server) -> None:
         """Have a server probed, because a request has failed in a way that a dead server would cause."""
@@ -671,8 +671,12 @@ class Pool:
                 by_state.setdefault(f"down ({server.health.probe_error})", []).append(server.endpoint)
             elif server.is_asleep:
                 by_state.setdefault("asleep", []).append(server.endpoint)
-            elif server.health.progress.is_stalled:
+            elif server.health.breaker.is_hung:
                 by_state.setdefault("stalled (it finishes no requests while others do)", []).append(server.endpoint)
+            elif server.health.state is HealthState.FAILING:
+                by_state.setdefault("failing (its last requests have all failed; see its log)", []).append(
+                    server.endpoint
+                )
         for state, (first, *others) in by_state.items():
             more = f", and so are {len(others)} more" if others else ""
             problems.append(f"{first} is {state}{more}")
@@ -706,6 +710,11 @@ class Pool:
         """Return the factor by which each slow server is slower. Without any first tokens, the weights tell."""
         measured = self.speeds.slowdowns(now)
         return measured if self.speeds.seconds_per_byte else self._slowdowns_by_weight
+
+    def take_turn(self, engine: Engine) -> None:
+        """Move an engine back in line by the inverse of its weight, as in start-time fair queueing."""
+        self._current_turn = max(self._current_turn, engine.turn)
+        engine.turn = self._current_turn + engine.server.stats.inverse_weight
 
     def engine(self, name: str) -> Engine | None:
         """Return the engine with this name, if it can get requests."""

@@ -10,12 +10,12 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from math import inf
-from statistics import fmean
+from statistics import fmean, median_low
 
 SAMPLES = 32
 """The requests that are kept for each server. More describe rare lengths better, and follow a change later."""
 MAX_GUESS_SECONDS = 60.0
-"""The longest remaining time that is assumed without a response that took so long. More idles a server that stops."""
+"""The longest remaining time that is assumed before the first response. More idles a server that stops."""
 SIMILAR_SHARE = 0.5
 """A request that took this part of another's time was about as long. Less finds a hang later."""
 UNPROVEN_SIMILAR_SHARE = 0.25
@@ -29,10 +29,6 @@ MIN_PROBABILITY = 0.03
 OVERDUE_FACTOR = 10.0
 MIN_OVERDUE_SECONDS = 30.0
 """A request whose client keeps waiting stalls a silent server after this time, and that multiple of the longest."""
-FIRST_TRIAL_WAITS = 4.0
-"""The time until the first trial, relative to what a client has waited in vain. Less loses more requests to a hang."""
-MAX_TRIAL_SECONDS = 300.0
-"""The longest time between two trials, for which a server that has recovered may stay unused."""
 
 
 @dataclass(slots=True, eq=False)
@@ -55,7 +51,6 @@ class Progress:
 
     Attributes:
         answered_at: when its last successful response began.
-        is_stalled: whether it answers nothing while its peers do.
     """
 
     def __init__(self) -> None:
@@ -65,14 +60,12 @@ class Progress:
         self._probability = 1.0  # of the requests that were given up since the last answer, on a healthy server
         self._suspected_since = inf
         self._judged_at = -inf
-        self._trial: Attempt | None = None
-        self._trial_at = self._trial_interval_seconds = 0.0
         self.answered_at = -inf
-        self.is_stalled = False
 
-    def is_trial_due(self, now: float) -> bool:
-        """Return whether the server is stalled, and may get one request."""
-        return self.is_stalled and self._trial is None and now >= self._trial_at
+    @property
+    def usual_seconds(self) -> float:
+        """The median time of its recent responses; 0 if there are none."""
+        return median_low(each.seconds for each in self._answered) if self._answered else 0.0
 
     def silent_seconds(self, now: float) -> float:
         """Return how long a client has been waiting without the server answering anyone."""
@@ -83,17 +76,14 @@ class Progress:
         return [each.seconds for each in self._answered if each.route is route]
 
     def remaining_seconds(self, attempt: Attempt, peers: Sequence[Progress]) -> float:
-        """Estimate the rest of a request's work from the responses that took longer. Without any, it is half done."""
-        samples = self.response_seconds(attempt.route) or _response_seconds(peers, attempt.route)
-        longer = [seconds for seconds in samples if seconds > attempt.seconds]
-        return fmean(longer) - attempt.seconds if longer else min(attempt.seconds, MAX_GUESS_SECONDS)
+        """Return a lower bound of a request's remaining work. More would make the next client give up too."""
+        samples = _response_seconds([self, *peers], attempt.route)
+        return max(min(samples) - attempt.seconds, 0.0) if samples else min(attempt.seconds, MAX_GUESS_SECONDS)
 
     def record_sent(self, route: object, now: float) -> Attempt:
         """Note a request. The caller must report it as answered, abandoned or failed."""
         attempt = Attempt(route, now)
         self._open[attempt] = None
-        if self.is_trial_due(now):
-            self._trial = attempt
         return attempt
 
     def record_answer(self, attempt: Attempt, now: float) -> None:
@@ -105,45 +95,38 @@ class Progress:
         self.answered_at = now
         self._probability = 1.0
         self._suspected_since = inf
-        self._trial = None
-        if self.is_stalled:
-            self._open.clear()  # a request that is stuck on a working server must not stall it again
-        self.is_stalled = False
 
     def record_failure(self, attempt: Attempt, now: float) -> None:
         """Note an error. It proves nothing, because a server whose model hangs still validates and refuses."""
         self._close(attempt, now)
 
-    def record_abandoned(self, attempt: Attempt, peers: Sequence[Progress], now: float) -> None:
-        """Note that a request was given up, which counts against the server the more, the rarer such a wait is."""
-        if attempt is self._trial:
-            self._trial_interval_seconds = min(2.0 * self._trial_interval_seconds, MAX_TRIAL_SECONDS)
+    def record_abandoned(self, attempt: Attempt, peers: Sequence[Progress], now: float) -> bool:
+        """Note that a request was given up, and return whether the server hangs. A rarer wait counts for more."""
         self._close(attempt, now)
         self._recent.append(attempt)
         # Requests that overlap may all have waited behind one long request, so only the first of them counts.
-        if self.is_stalled or attempt.route is None or attempt.sent_at < max(self.answered_at, self._judged_at):
-            return
+        if attempt.route is None or attempt.sent_at < max(self.answered_at, self._judged_at):
+            return False
         probability = self._probability_of(attempt, peers)
         if probability > ORDINARY_PROBABILITY:
-            return
+            return False
         self._judged_at = now
         self._probability *= probability
         self._suspected_since = min(self._suspected_since, attempt.sent_at)
-        if self._probability < STALL_PROBABILITY and any(peer.answered_at > self._suspected_since for peer in peers):
-            self._stall(FIRST_TRIAL_WAITS * attempt.seconds, now)
+        has_working_peer = any(peer.answered_at > self._suspected_since for peer in peers)
+        return self._probability < STALL_PROBABILITY and has_working_peer
 
-    def check_overdue(self, peers: Sequence[Progress], now: float) -> None:
-        """Stall the server if its oldest request has outlasted all others by far. It must have an open request."""
+    def is_overdue(self, peers: Sequence[Progress], now: float) -> bool:
+        """Return whether its oldest request has outlasted all others by far. It must have an open request."""
         route = next(iter(self._open)).route
         silent_seconds = self.silent_seconds(now)
         if route is None or not any(peer.answered_at > now - silent_seconds / 2 for peer in peers):
-            return
-        if silent_seconds > OVERDUE_FACTOR * max(_response_seconds([self, *peers], route), default=inf):
-            self._stall(silent_seconds, now)
+            return False
+        return silent_seconds > OVERDUE_FACTOR * max(_response_seconds([self, *peers], route), default=inf)
 
-    def record_restart(self) -> None:
-        """Allow a trial at once, because the server has been down and is back."""
-        self._trial_at = -inf
+    def forget_open_requests(self) -> None:
+        """Stop waiting for the open requests, so that one that is stuck on a working server counts only once."""
+        self._open.clear()
 
     def _probability_of(self, attempt: Attempt, peers: Sequence[Progress]) -> float:
         """Estimate how often a healthy server takes as long. This one may always have been slower than its peers."""
@@ -155,17 +138,9 @@ class Progress:
         own = [seconds >= similar_seconds for seconds in own_seconds]
         return max((long + 1) / (long + short + 1), fmean(own) if own else 0.0, MIN_PROBABILITY)
 
-    def _stall(self, trial_interval_seconds: float, now: float) -> None:
-        self.is_stalled = True
-        self._trial_interval_seconds = min(trial_interval_seconds, MAX_TRIAL_SECONDS)
-        self._trial_at = now + self._trial_interval_seconds
-
     def _close(self, attempt: Attempt, now: float) -> None:
         self._open.pop(attempt, None)
         attempt.seconds = now - attempt.sent_at
-        if attempt is self._trial:
-            self._trial = None
-            self._trial_at = now + self._trial_interval_seconds
 
 
 def _response_seconds(servers: Iterable[Progress], route: object) -> list[float]:

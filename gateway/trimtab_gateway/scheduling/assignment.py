@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from http import HTTPStatus
 from math import inf
 
 from trimtab._clock import Clock
@@ -21,6 +22,7 @@ from trimtab_gateway.scheduling.costs.prefix_cache import prefix_key
 from trimtab_gateway.scheduling.filters.context_length import is_last_resort
 from trimtab_gateway.scheduling.metrics import Failure, Histogram, PickerMetrics, metrics_of
 
+BUSY_STATUSES = frozenset({*REFUSAL_STATUSES, HTTPStatus.CONFLICT})
 ABORTED_STATUS = 499
 """Status recorded for a response that ends early for an unknown reason. Like any 4xx, it only blames outliers."""
 
@@ -113,10 +115,11 @@ class Assignment:
         is_minor = history is not None and server.pool.routes.histories.is_minor(history)
         self._measures_speed = is_inference and not (is_minor or route.starts_task)
         self._attempt: Attempt | None = None
-        if self._measures_speed:
-            progress = server.health.progress
-            self._attempt = progress.record_sent((history or route) if is_prediction else None, now)
-            if progress.is_stalled:
+        if is_inference:
+            server.pool.take_turn(engine)
+            timed_route = (history or route) if is_prediction and self._measures_speed else None
+            self._attempt = server.health.record_sent(timed_route, now)
+            if server.health.breaker.is_open:
                 self._update_health()
         # A request without a body may be a WebSocket, whose time says nothing about the model.
         is_measured = self._request.has_body and self._measures_speed
@@ -163,7 +166,7 @@ class Assignment:
             chosen.pool.suspect(chosen)
         self._record_status(status, was_retried=attempts > 1 and served_by not in ("", self.address))
         if served_by in ("", self.address):
-            self._end_attempt()
+            self._judge_response()
             if self._sent is not None:
                 self._sent.answered_at = self._clock.monotonic()
             elif status == http_status.OK:
@@ -173,6 +176,8 @@ class Assignment:
             self._release_if_cheap()
             return
         # The chosen server refused or was unreachable, or the proxy does not know it yet.
+        is_fault = attempts > 1 and self._is_fault(http_status.TOO_MANY_REQUESTS)
+        self._end_attempt(is_fault=is_fault)
         self._leave_engine(succeeded=False)
         self.ticket.release(ok=False if attempts > 1 else None)
         self._update_health()
@@ -181,7 +186,7 @@ class Assignment:
         if server := _find_server(chosen.pool, served_by):
             rank = self.rank or 0
             self._start_on(server.engines[rank if rank < len(server.engines) else 0])
-            self._end_attempt()
+            self._judge_response()
             self._release_if_cheap()
 
     def _record_status(self, status: int, *, was_retried: bool) -> None:
@@ -191,21 +196,53 @@ class Assignment:
         if self._sample is not None and capacity.learner.record_status(self._sample, own_status):
             self.was_excess = self._sample.is_backlog and capacity.stated == inf and not was_retried
 
-    def _end_attempt(self, *, has_response: bool = True) -> None:
-        """Tell the server's health that the wait for its response is over."""
+    def _is_fault(self, status: int) -> bool:
+        """Return whether a status counts against the server. A refusal beside other work only says that it is busy."""
+        stats = self._server.stats
+        if status in BUSY_STATUSES:
+            is_idle = stats.fleet_requests() <= 1 and not self._engine.state.tasks.count
+            return is_idle and status in REFUSAL_STATUSES
+        is_outlier = status >= http_status.BAD_REQUEST and stats.rejections_counted > 0
+        return status >= http_status.INTERNAL_SERVER_ERROR or is_outlier
+
+    def _judge_response(self) -> None:
+        """Tell the server's health about the response's status."""
+        if not 0 < self.status < http_status.BAD_REQUEST:
+            self._end_attempt(is_fault=self._is_fault(self.status))
+            return
         attempt, self._attempt = self._attempt, None
         if attempt is None:
             return
-        progress = self._server.health.progress
-        was_stalled = progress.is_stalled
+        health = self._server.health
+        was_open = health.breaker.is_open
         if not self._is_timed:
             attempt.route = None
-        if has_response and 0 < self.status < http_status.BAD_REQUEST:
-            progress.record_answer(attempt, self._clock.monotonic())
+        if self._proves_health:
+            health.record_answer(attempt, self._clock.monotonic())
         else:
-            progress.record_failure(attempt, self._clock.monotonic())
-        if was_stalled:
+            health.record_end(attempt, self._clock.monotonic(), is_fault=False)
+        if was_open:
             self._update_health()
+
+    @property
+    def _proves_health(self) -> bool:
+        """Whether a success shows that the model works. A server whose model hangs still answers quick routes."""
+        return self._measures_speed or self._classification.route.starts_task
+
+    def _end_attempt(self, *, is_fault: bool) -> None:
+        """Tell the server's health that the request gets no answer there."""
+        attempt, self._attempt = self._attempt, None
+        if attempt is not None:
+            self._server.health.record_end(attempt, self._clock.monotonic(), is_fault=is_fault)
+            if is_fault:
+                self._record_fault()
+            self._update_health()
+
+    def _record_fault(self) -> None:
+        """Count an error against the server, unless the same job has already failed elsewhere."""
+        server = self._server
+        if self._classification.is_inference and not self._request.failed_on:
+            server.health.record_fault(server.pool.peers_of(server), self._clock.monotonic())
 
     def abandon(self) -> float:
         """Note that nobody waits for the response any more, and return the seconds until the server should be done.
@@ -216,12 +253,10 @@ class Assignment:
         if attempt is None:
             return 0.0
         server = self._server
-        peers = server.pool.peers_of(server)
-        server.health.progress.record_abandoned(attempt, peers, self._clock.monotonic())
+        seconds = server.health.record_abandoned(attempt, server.pool.peers_of(server), self._clock.monotonic())
         self._update_health()
-        if server.profile.stops_on_disconnect or not self._classification.is_prediction:
-            return 0.0
-        return server.health.progress.remaining_seconds(attempt, peers)
+        goes_on = self._measures_speed and self._classification.is_prediction and not server.profile.stops_on_disconnect
+        return seconds if goes_on else 0.0
 
     def _record_recovery(self) -> None:
         """Take a successful response for more proof than a probe. A server that is loading answers cheap ones too."""
@@ -280,6 +315,7 @@ class Assignment:
             self.outcome = status
             self.ticket.release_with_status(status)
             if status >= http_status.INTERNAL_SERVER_ERROR:
+                self._record_fault()
                 self._server.pool.suspect(self._server)
 
     def on_unanswered(self) -> None:
@@ -300,7 +336,10 @@ class Assignment:
         """Stop counting the request as in flight, and report its outcome unless that has been done."""
         self._assignments.pop(self.id, None)
         is_success = http_status.OK <= self.status < http_status.MULTIPLE_CHOICES
-        self._leave_engine(succeeded=is_complete and self.ticket.open and is_success)
+        has_succeeded = is_complete and self.ticket.open and is_success
+        self._leave_engine(succeeded=has_succeeded)
+        if has_succeeded and self._proves_health:
+            self._server.health.record_success()
         history = self._classification.history
         if history is not None and is_complete and is_success:
             seconds = self._clock.monotonic() - self.ticket.started
@@ -325,7 +364,7 @@ class Assignment:
 
     def _leave_engine(self, *, succeeded: bool) -> None:
         """Take the request out of its engine's state."""
-        self._end_attempt(has_response=False)
+        self._end_attempt(is_fault=False)
         use, self._model_use = self._model_use, None
         if use is not None:
             is_serial = self._engine.state.parallel_requests == 1

@@ -82,7 +82,8 @@ def test_response_that_hides_the_end_of_its_prefill_does_not_count(service, trai
 
 
 def test_pending_prefill_does_not_send_a_prompt_to_a_failing_server(service):
-    answer(send(service, text("failed", 2000), to=DECODING), status=500)
+    for _ in range(2):
+        answer(send(service, text("failed", 2000), to=DECODING), status=500)
     send(service, text("long", 200_000), to=PREFILLING)
     assert server_for(service, text("new", 8000)) == PREFILLING
 

@@ -2,7 +2,8 @@
 
 import pytest
 
-from trimtab_gateway.pool.progress import Progress
+from trimtab.balancer.shared_state import EndpointStats
+from trimtab_gateway.pool.health import Health
 
 ROUTE = "POST /predict"
 
@@ -13,7 +14,7 @@ def answer(server, seconds, now):
 
 def abandon(*, count=3, wait=3.0, gap=10.0, own=(1.0,), peer_seconds=(1.0,), peer_answers_at=11.0, route=ROUTE):
     """Return a server whose clients have given up from the tenth second on, and its peer."""
-    server, peer = Progress(), Progress()
+    server, peer = (Health(EndpointStats(name), is_proven=True) for name in "ab")
     for seconds in own:
         answer(server, seconds, 0.0)
     for seconds in peer_seconds * 32:
@@ -39,22 +40,23 @@ def abandon(*, count=3, wait=3.0, gap=10.0, own=(1.0,), peer_seconds=(1.0,), pee
     ],
 )
 def test_only_repeated_and_unusual_waits_stall_a_server(facts, is_stalled):
-    assert abandon(**facts)[0].is_stalled is is_stalled
+    assert abandon(**facts)[0].breaker.is_hung is is_stalled
 
 
 def test_a_restart_allows_a_trial_and_an_error_does_not_pass_it():
     server, _ = abandon()
-    assert not server.is_trial_due(34.0)
-    server.record_restart()
-    assert server.is_trial_due(34.0)
-    server.record_failure(server.record_sent(ROUTE, 34.0), 34.0)
-    assert [server.is_trial_due(now) for now in (45.0, 46.0)] == [False, True]
+    assert not server.breaker.is_trial_due(34.0)
+    server.record_probe("Connection refused")
+    server.record_probe("")
+    assert server.breaker.is_trial_due(34.0)
+    server.record_end(server.record_sent(ROUTE, 34.0), 34.0, is_fault=True)
+    assert [server.breaker.is_trial_due(now) for now in (39.0, 40.0)] == [False, True]
 
 
 def test_a_request_that_is_stuck_on_a_working_server_stalls_it_only_once():
     server, peer = abandon(count=0, peer_answers_at=39.0)
     server.record_sent(ROUTE, 1.0)
-    server.check_overdue([peer], 40.0)
-    assert server.is_stalled
+    server.check_silence(lambda: [peer], 40.0)
+    assert server.breaker.is_hung
     answer(server, 1.0, 90.0)
-    assert (server.is_stalled, server.silent_seconds(200.0)) == (False, 0.0)
+    assert (server.breaker.is_hung, server.progress.silent_seconds(200.0)) == (False, 0.0)

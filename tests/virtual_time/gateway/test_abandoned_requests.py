@@ -12,6 +12,7 @@ from support.impatient_fleet import Gateway, Haproxy, play, run
 from bench.plain_fleets.scenes import Scene, draw_hard_scene
 from bench.plain_fleets.servers import build_servers
 from trimtab.contract import Balancing
+from trimtab_gateway.pool.breaker import LONGEST_PAUSE_SECONDS
 from trimtab_gateway.pool.health import HealthState
 
 INSTANT = 2**-6
@@ -28,9 +29,9 @@ async def hold(gateway, seconds, line=PREDICT):
     ("profile", "history", "line", "leaves_after", "has_begun", "busy_seconds"),
     [
         pytest.param("http", [4], PREDICT, 1, False, 3, id="the rest of the usual time"),
-        pytest.param("http", [1, 1, 5, 7], PREDICT, 2, False, 4, id="only longer responses count"),
+        pytest.param("http", [9, 3, 5, 7], PREDICT, 2, False, 1, id="only the shortest response counts"),
         pytest.param("http", [], PREDICT, 2, False, 2, id="no response yet"),
-        pytest.param("http", [1], PREDICT, 500, False, 60, id="a guess is limited"),
+        pytest.param("http", [], PREDICT, 500, False, 60, id="a guess is limited"),
         pytest.param("http", [9], "POST /other", 1, False, 1, id="another route"),
         pytest.param("http", [4], PREDICT, 1, True, 0, id="a stream that has begun"),
         pytest.param("vllm", [4], PREDICT, 1, False, 0, id="a server that stops"),
@@ -124,13 +125,13 @@ HANG = Scene(1, speeds=(1.0,) * 3, job_seconds=1.0, load=0.6, fault="hanging", f
     [(HANG, True), (HANG, False), (replace(HANG, slots=4, max_burst_size=12, load=0.2), True)],
     ids=["one slot", "nothing stated", "bursts on four slots"],
 )
-def test_a_server_that_hangs_is_named_and_gets_single_trials_at_growing_intervals(scene, states_slots):
+def test_a_server_that_hangs_is_named_and_gets_single_trials(scene, states_slots):
     gateway, _ = play(scene, seconds=300.0, states_slots=states_slots)
     assert gateway.stalled == {0}
     assert "127.0.0.1:8000 is stalled" in gateway.app.pool.problems()[0]
     times = [at for at, server in gateway.sent if server == 0]
     earlier, later = (end - start for start, end in pairwise(times[-3:]))
-    assert 16.0 < earlier < 0.75 * later
+    assert min(earlier, later) > LONGEST_PAUSE_SECONDS
 
 
 def test_a_stalled_server_returns_after_a_successful_trial():

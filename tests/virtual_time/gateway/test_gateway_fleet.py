@@ -87,9 +87,11 @@ def test_a_request_that_is_retried_in_another_service_counts_there(pools):
 @pytest.mark.parametrize(("status", "expected"), [(200, {1: 2, 2: 8}), (500, {1: 10})], ids=["healthy", "failing"])
 def test_a_service_at_its_limit_yields_to_a_healthy_one_with_room(pools, status, expected):
     large = pools.add("large", [2], limit=100, admission=Admission(queue="q"))
-    for _ in range(5):
-        answer(pools.route(), status)
+    earlier = [pools.route() for _ in range(5)]
     small = pools.add("small", [1], limit=2, admission=Admission(queue="q"))
+    assert len(pools.directory.by_model("m")) == 2
+    for assignment in earlier:
+        answer(assignment, status)
     assert large.pool.members.keys().isdisjoint(small.pool.members)
     assert Counter(number_of(pools.route().address) for _ in range(10)) == expected
 
@@ -101,7 +103,7 @@ def test_a_service_without_servers_gets_no_request_while_another_has_some(pools)
     assert set(pools.play(20)) == {2}
 
 
-@KINDS
+@pytest.mark.parametrize("kind", [{"llm": True}, {"llm": True, "prefix_aware": True}], ids=["by load", "by prefix"])
 def test_a_new_cost_term_and_a_new_filter_steer_requests(pools, monkeypatch, kind):
     def prefer_second(servers, _context):
         return [1.0 if number_of(server.address) == 2 else 100.0 for server in servers]

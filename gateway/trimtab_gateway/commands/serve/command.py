@@ -8,6 +8,7 @@ import os
 import shutil
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
@@ -63,6 +64,12 @@ def run(arguments: argparse.Namespace) -> None:
         ConfigError: an argument is invalid, or there is no Envoy.
         TrimtabError: an address cannot be bound, or Envoy does not start.
     """
+    with ExitStack() as cleanup:
+        _run(arguments, cleanup)
+
+
+def _run(arguments: argparse.Namespace, cleanup: ExitStack) -> None:
+    """Check the arguments, claim the port, and serve."""
     settings = load_settings(arguments)
     # People read this log, also in a file. JSON is for those who ask for it.
     if settings.log_format == "auto":
@@ -93,6 +100,8 @@ def run(arguments: argparse.Namespace) -> None:
         listed = replace(listed, connect=_redis_connector(settings))
     program = _find_envoy(arguments.envoy)
     claim = claim_port(listen, replace=arguments.replace)
+    if claim.control is not None:
+        cleanup.enter_context(claim.control)
     jobs_line = _prepare_jobs(arguments, shared, settings, fleet.namespace, claim, has_redis=has_redis)
     _warn_if_exposed(arguments, claim.address)
     options = Options(

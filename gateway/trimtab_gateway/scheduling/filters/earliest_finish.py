@@ -9,7 +9,7 @@ from trimtab_gateway.scheduling.context import Context
 
 
 def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
-    """Keep the servers with the earliest finish. Failing ones stay too, so that their cost decides on a new trial."""
+    """Keep the server with the earliest finish. Equals go in turn, after those without repeated recent failures."""
     pool = context.pools[0]
     if len(engines) == 1 or len(context.pools) > 1 or pool.settings.llm:
         return engines
@@ -17,14 +17,13 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     slowdowns_by_weight = pool.slowdowns(context.now)
     finishes = {}
     for engine in engines:
-        if not engine.is_failing:
-            state = engine.state
-            slowdown = own_slowdown = state.predictions.slowdown
-            requests = engine.stats.fleet_requests() if uses_peer_load else engine.stats.in_flight
-            requests += state.tasks.count
-            # A low weight, as for a pod that is warming up, counts only once the server has a request.
-            if slowdowns_by_weight:
-                slowdown = max(own_slowdown, slowdowns_by_weight.get(engine.endpoint, 0.0))
-            finishes[engine] = (requests + state.capacity.claims.pending) * slowdown + own_slowdown
-    earliest = min(finishes.values(), default=0.0)
-    return [engine for engine in engines if finishes.get(engine, earliest) == earliest]
+        state = engine.state
+        slowdown = own_slowdown = state.predictions.slowdown
+        requests = engine.stats.fleet_requests() if uses_peer_load else engine.stats.in_flight
+        requests += state.tasks.count + state.capacity.claims.pending
+        # A low weight, as for a pod that is warming up, counts only once the server has a request.
+        if slowdowns_by_weight:
+            slowdown = max(own_slowdown, slowdowns_by_weight.get(engine.endpoint, 0.0))
+        finishes[engine] = (requests * slowdown + own_slowdown, engine.is_failing, engine.turn)
+    earliest = min(finishes.values())
+    return [engine for engine in engines if finishes[engine] == earliest]

@@ -1,4 +1,4 @@
-"""Keeps requests away from servers that are stalled, ejected, terminating, down or asleep, while there are others."""
+"""Keeps requests away from servers that are failing, ejected, starting, down or asleep, while there are others."""
 
 from __future__ import annotations
 

@@ -14,12 +14,11 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     pool = context.pools[0]
     if not pool.may_swap_models or not (model := pool.model_of(context.request)):
         return engines
-    working = [engine for engine in engines if not engine.is_failing]
-    holders = [engine for engine in working if engine.has_loaded(model)]
+    holders = [engine for engine in engines if engine.has_loaded(model)]
     if not pool.swaps_models:  # only a tie goes to the model, which shows whether that is faster
         fewest = min(engine.state.requests for engine in engines)
         return [engine for engine in holders if engine.state.requests <= fewest] or engines
-    costs = {engine: load_cost_seconds(engine, context.now) for engine in working if engine not in holders}
+    costs = {engine: load_cost_seconds(engine, context.now) for engine in engines if engine not in holders}
     lowest_cost = min(costs.values(), default=inf)
     if sooner := [engine for engine in holders if engine.wait_seconds(context.now) <= lowest_cost]:
         return sooner

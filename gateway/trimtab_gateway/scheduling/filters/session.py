@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from trimtab.balancer.shared_state import endpoint_for_key
-from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import Context
 
@@ -15,6 +14,6 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     session = None if context.is_by_prompt else context.request.session
     if not session:
         return engines
-    healthy = {e.stats: e for e in engines if e.stats.weight and e.health.state is not HealthState.FAILING}
+    healthy = {e.stats: e for e in engines if e.stats.weight and not e.is_failing}
     home = endpoint_for_key(session, list(healthy), 1)
     return engines if home is None else [healthy[home]]

@@ -1,0 +1,37 @@
+"""How plain servers share requests by their turns and their measured speeds."""
+
+from collections import Counter
+
+import pytest
+from support.gateway_pools import Pools
+
+
+@pytest.fixture
+def pools(clock):
+    return Pools(clock)
+
+
+def test_equal_servers_take_turns(pools):
+    pools.add("app", [1, 2, 3])
+    servers = pools.play(30, lambda _: (200, 0.05))
+    assert all(set(servers[start : start + 3]) == {1, 2, 3} for start in range(0, 30, 3))
+
+
+def test_turns_follow_the_weights(pools):
+    pools.add("app", {1: 0.75, 2: 0.25})
+    assert Counter(pools.play(40, lambda _: (200, 0.05))) == {1: 30, 2: 10}
+
+
+@pytest.mark.parametrize("position", [0, 2, 5])
+@pytest.mark.parametrize("seconds", [0.001, 0.95], ids=["a cache hit", "a warm-up or a long input"])
+def test_one_unusual_response_does_not_change_a_servers_share(pools, position, seconds):
+    pools.add("app", [1, 2])
+    lengths = iter([0.02] * position + [seconds] + [0.02] * 20)
+    assert Counter(pools.play(20, lambda _: (200, next(lengths)), gap_seconds=1.0)) == {1: 10, 2: 10}
+
+
+def test_a_slow_server_gets_only_trials_and_returns_once_it_is_fast(pools):
+    pools.add("app", [1, 2])
+    slow = pools.play(100, lambda server: (200, 0.8 if server == 1 else 0.1), gap_seconds=1.0)
+    assert 2 <= slow[6:].count(1) <= 3
+    assert pools.play(120, lambda _: (200, 0.1), gap_seconds=1.0)[-30:].count(1) == 15
