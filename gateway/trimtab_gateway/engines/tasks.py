@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Hashable
 from math import inf
+from statistics import median_low
 
 from trimtab_gateway.capacity.record import Claims
 
@@ -13,6 +15,10 @@ SESSION_SECONDS = 10.0
 """How long a new session counts. With less, clients that connect together all get the same idle server."""
 MAX_POLL_GAP_SECONDS = 60.0
 """A task that is polled less often than this counts only briefly after each poll."""
+OVERDUE_FACTOR = 2.0
+"""A poll is overdue after this multiple of the last gap. Less loses the tasks of clients that back off."""
+POLL_GAPS = 16
+"""The gaps between polls that are kept. More follow a change of clients later."""
 REPORT_SECONDS = 10.0
 """How long a server's report of its queue applies."""
 MAX_TASKS = 1000
@@ -32,6 +38,7 @@ class Tasks:
 
     def __init__(self, claims: Claims) -> None:
         self._seen: dict[Hashable, tuple[float, float]] = {}  # when each was last seen, and until when it counts
+        self._poll_gaps: deque[float] = deque(maxlen=POLL_GAPS)
         self._followed = self._sessions_since_report = 0
         self._reported = 0.0
         self._reported_at = self._submitted_at = -inf
@@ -50,10 +57,11 @@ class Tasks:
         return max(self._reported - self._sessions_since_report, followed)
 
     def record_submission(self, key: Hashable, now: float, *, is_blocking: bool = False) -> None:
-        """Count a task that the server has accepted."""
+        """Count a task that the server has accepted, until its first poll is overdue."""
         self._submitted_at = now
         self._claims.tasks += is_blocking
-        self._add(key, now, TASK_SECONDS)
+        usual_gap_seconds = median_low(self._poll_gaps) if self._poll_gaps else 0.0
+        self._add(key, now, max(TASK_SECONDS, OVERDUE_FACTOR * usual_gap_seconds))
 
     def record_session(self, now: float) -> None:
         """Count a new session, whose work is yet to come."""
@@ -63,7 +71,9 @@ class Tasks:
     def record_poll(self, key: Hashable, now: float) -> None:
         """Count a task until its next poll is overdue."""
         seen_at, _ = self._seen.get(key, (now, now))
-        self._follow(key, now, max(TASK_SECONDS, 2.0 * (now - seen_at)))
+        if seen_at < now:
+            self._poll_gaps.append(now - seen_at)
+        self._follow(key, now, max(TASK_SECONDS, OVERDUE_FACTOR * (now - seen_at)))
 
     def record_report(self, count: float, asked_at: float) -> None:
         """Take the server's own count. One that was asked for before the last submission may lack that."""

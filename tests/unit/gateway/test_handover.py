@@ -25,7 +25,7 @@ def running():
         yield claim
 
 
-async def hand_over(running, state_dir):
+async def hand_over(running, state_dir, is_ready=lambda: True):
     """Return the number of Redis's descriptors that a successor gets."""
     incumbent = Incumbent(running.control, Offer(1, None, "/state"), socket.socket.close, lambda: [2])
 
@@ -37,6 +37,8 @@ async def hand_over(running, state_dir):
         claim = await asyncio.to_thread(claim_port, running.address, replace=True)
         stack.enter_context(claim.control)
         stack.enter_context(claim.predecessor.link)
+        while not is_ready():  # noqa: ASYNC110 - the log has no event
+            await asyncio.sleep(0)
         descriptors = await claim.predecessor.take_over(state_dir)
     for descriptor in descriptors:
         os.close(descriptor)
@@ -49,10 +51,10 @@ def test_redis_passes_only_to_a_successor_with_the_same_folder(running, state_di
     assert asyncio.run(hand_over(running, state_dir)) == descriptors
 
 
-def test_a_successor_that_starts_too_late_is_refused(running, monkeypatch):
+def test_a_successor_that_starts_too_late_is_refused(running, monkeypatch, caplog):
     monkeypatch.setattr(protocol, "START_SECONDS", 0)
     with pytest.raises(TrimtabError, match="did not start within 0 s"):
-        asyncio.run(hand_over(running, "/state"))
+        asyncio.run(hand_over(running, "/state", is_ready=lambda: "has failed to start" in caplog.text))
 
 
 def test_a_second_gateway_fails_even_before_the_first_one_listens(running):

@@ -5,6 +5,9 @@ from collections import Counter
 import pytest
 from support.gateway_pools import Pools
 
+from trimtab_gateway.capacity.record import Claims
+from trimtab_gateway.engines.tasks import Tasks
+
 
 @pytest.fixture
 def pools(clock):
@@ -35,3 +38,15 @@ def test_a_slow_server_gets_only_trials_and_returns_once_it_is_fast(pools):
     slow = pools.play(100, lambda server: (200, 0.8 if server == 1 else 0.1), gap_seconds=1.0)
     assert 2 <= slow[6:].count(1) <= 3
     assert pools.play(120, lambda _: (200, 0.1), gap_seconds=1.0)[-30:].count(1) == 15
+
+
+def test_a_task_counts_as_load_until_its_first_poll_is_overdue():
+    tasks = Tasks(Claims())
+    tasks.record_submission("first", 0.0)
+    tasks.record_poll("first", 20.0)
+    tasks.record_submission("second", 100.0)
+    counts = []
+    for now in (139.0, 141.0):
+        tasks.refresh(now)
+        counts.append(tasks.count)
+    assert counts == [1, 0]
