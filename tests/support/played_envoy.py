@@ -60,7 +60,8 @@ class Exchange:
             **described,
             **{k.replace("_", "-"): v for k, v in headers.items()},
         }
-        self._send(request_headers={**header_list(fields), "end_of_stream": not data}, protocol_config={})
+        is_complete = not (data or fields.pop("upgrade", ""))
+        self._send(request_headers={**header_list(fields), "end_of_stream": is_complete}, protocol_config={})
         self.was_request_read = any(reply.mode_override.request_body_mode for reply in self._replies())
         if self.was_request_read:
             self._send(request_body={"body": data, "end_of_stream": True})

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 from weakref import WeakSet
 
+from trimtab_gateway.pool.pool import Pool
 from trimtab_gateway.request.body import BodyBudget
 from trimtab_gateway.request.cors import AllowedOrigins
 from trimtab_gateway.services.bypass import Bypass
@@ -61,9 +62,20 @@ class Picker:
         for service in self.directory.all_services:
             service.pool.check_sleep()
             service.hold_queue.poll()
+            if service.pool.routes.open_streams:
+                self._warn_about_streams(service.pool)
         self.bypass.update()
         self.model_search.poll()
         self._expire_waits()
+
+    def _warn_about_streams(self, pool: Pool) -> None:
+        """Name each route whose streams keep all other requests waiting."""
+        slots = sum(engine.state.capacity.stated for engine in pool.serving_engines())
+        for route in pool.routes.open_streams.find_blocking_routes(slots, self.directory.shared.clock.monotonic()):
+            self.warn_once(
+                f"{pool.policy}: open streams of {route} hold all slots. "
+                "If that route does not run the model, give it the class cheap in a profile (--profiles)"
+            )
 
     def _expire_waits(self) -> None:
         """Refuse the requests whose waits in several stages add up to the proxy's timeout."""

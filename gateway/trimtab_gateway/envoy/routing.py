@@ -24,6 +24,8 @@ from trimtab_gateway.request.answer import (
 )
 from trimtab_gateway.request.cors import ALLOW_ORIGIN
 from trimtab_gateway.request.headers import Request, as_integer
+from trimtab_gateway.request.open_streams import OpenStream
+from trimtab_gateway.request.route_history import RouteHistory
 from trimtab_gateway.runtime import http_status
 from trimtab_gateway.runtime.tasks import release_later
 from trimtab_gateway.scheduling.assignment import Assignment
@@ -103,6 +105,9 @@ class RoutedRequest:
         self._issued: IssuedNames | None = None  # while the response's body is searched
         self._timeout: asyncio.TimerHandle | None = None
         self._has_timed_out = False
+        self._slot_history: RouteHistory | None = None  # of an unlisted GET that holds a stated slot
+        if request.is_read and passage.holds_server_slot:
+            self._slot_history = self._service.pool.routes.classify(request).history
         settings = self._service.pool.settings
         self._tracks_id = settings.prefix_aware and request.creates_response
         self._response = ResponseTracker(
@@ -227,6 +232,9 @@ class RoutedRequest:
         if response.awaits_id_report:
             self._picker.awaiting_response_id.add(assignment.id)
         self._learn_models(head.status)
+        if self._slot_history is not None and head.has_body and "content-length" not in head.headers:
+            stream = OpenStream(self._slot_history.name, self._picker.directory.shared.clock.monotonic())
+            self._service.pool.routes.open_streams[assignment.id] = stream
         if head.is_from_server and self._request.origin:
             self._learn_cors(head.headers)
 
@@ -302,6 +310,10 @@ class RoutedRequest:
         self._picker.awaiting_response_id.discard(self._assignment.id)
         if self._prefill is not None:
             self._prefill.close(self._assignment)
+        self._service.pool.routes.open_streams.pop(self._assignment.id, None)
+        if self._slot_history is not None and self._response.is_success:
+            now = self._picker.directory.shared.clock.monotonic()
+            self._slot_history.record_slot_use(self._assignment.engine.server, self._assignment.ticket.started, now)
         has_client_left = self._assignment.awaits_response and not self._has_timed_out
         if has_client_left and not self._service.pool.settings.llm:  # `ResponseTracker` counts those of an LLM
             self._service.scheduler.metrics.failures[Failure.UNANSWERED] += 1

@@ -9,6 +9,7 @@ from trimtab_gateway.profiles.profile import Profile, StateRules
 from trimtab_gateway.profiles.routes import UNKNOWN_ROUTE, Route, RouteClass
 from trimtab_gateway.request.headers import Classification, Request
 from trimtab_gateway.request.ids import ids_in_url
+from trimtab_gateway.request.open_streams import OpenStreams
 from trimtab_gateway.request.route_history import RouteHistories
 
 
@@ -36,6 +37,7 @@ class ServiceRoutes:
         self.has_allowlist = False
         self.state = catalog.http.state
         self.histories = RouteHistories()
+        self.open_streams = OpenStreams()
 
     def set_profiles(self, profiles: Collection[Profile], *, is_llm: bool, has_openai_api: bool = False) -> None:
         """Take the routes of these profiles. The policy may say that servers are LLMs before they are recognised."""
@@ -67,7 +69,9 @@ class ServiceRoutes:
         history = self.histories.of_request(method, path) if route is UNKNOWN_ROUTE else None
         is_inference = may_run_model(route, method, is_llm=self._is_llm)
         if history is not None and method in ("GET", "DELETE"):
-            is_inference = is_inference and not (self.histories.is_poll(history) or ids_in_url(request.target))
+            # A plain GET's id may be a seed or a voice, so `FollowUp` first looks it up.
+            names_state = (method == "DELETE" or request.is_websocket) and ids_in_url(request.target)
+            is_inference = is_inference and not (self.histories.is_poll(history) or names_state)
         elif is_inference:
             self.histories.has_other_work = True
         is_prediction = is_inference and not (self._is_llm and request.calls_generation_api)

@@ -150,6 +150,11 @@ class Request:
         return self.method in ("GET", "HEAD", "OPTIONS")
 
     @property
+    def is_websocket(self) -> bool:
+        """Whether it opens a WebSocket. Envoy does not forward `Upgrade`, but leaves such a request open."""
+        return self.method == "GET" and self.has_body and not self.content_length
+
+    @property
     def prefers_async(self) -> bool:
         """Whether it asks to become a job."""
         return "prefer" in self.headers and self.method == "POST" and "respond-async" in self.headers["prefer"].lower()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from urllib.parse import unquote
 
@@ -35,6 +36,20 @@ def ids_in_url(target: str) -> list[str]:
 def ids_in_json(text: str) -> list[str]:
     """Return the ids that are a whole value, or a part of a link."""
     return _keep_random(_IN_JSON.findall(text))
+
+
+def ids_outside_lists(text: str) -> list[str]:
+    """Return the ids of a JSON document that are not only in a list of records, such as the results of a search."""
+    try:
+        return ids_in_json(json.dumps(_drop_lists(json.loads(text))))
+    except (ValueError, RecursionError):  # it may have been cut off
+        return ids_in_json(text.partition("[")[0])
+
+
+def _drop_lists(value: object) -> object:
+    if isinstance(value, dict):
+        return {name: _drop_lists(field) for name, field in value.items()}
+    return [item for item in value if isinstance(item, str)] if isinstance(value, list) else value
 
 
 def is_random(token: str) -> bool:

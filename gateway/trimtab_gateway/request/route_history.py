@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import deque
 from functools import lru_cache
+from weakref import WeakKeyDictionary
 
 from trimtab_gateway.request.ids import is_random
 
@@ -18,6 +19,8 @@ QUICK_SHARE = 0.25
 """A quick route also takes at most this part of a slower one's time, or two fast models would be told apart."""
 SAMPLES = 8
 """The response times that are kept. A quarter of them may be slow, as when a poll meets a blocked event loop."""
+MAX_CACHE_HITS = 100
+"""The quick responses in a row after which a route that has run the model may be a poll. More prolongs a mistake."""
 SEARCH_BURST = 1000.0
 """The requests of a route that are searched for ids before one has returned. A larger backlog of tasks loses ids."""
 SEARCHES_PER_SECOND = 2.0
@@ -75,6 +78,8 @@ class RouteHistory:
         self._searches_left = SEARCH_BURST
         self._searched_at = 0.0
         self._has_issued_ids = False
+        self._slow_since: WeakKeyDictionary[object, float] = WeakKeyDictionary()
+        self._cache_hits_left = 0
         self.name = name
         self.seconds: float | None = None
         self.has_state = False
@@ -83,12 +88,28 @@ class RouteHistory:
     @property
     def is_quick(self) -> bool:
         """Whether it is known to answer at once."""
-        return self.seconds is not None and self.seconds < QUICK_SECONDS
+        return self.seconds is not None and self.seconds < QUICK_SECONDS and not self._cache_hits_left
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether more than one response has shown that it takes time."""
+        return len(self._samples) > 1 and not self.is_quick
 
     def record_response(self, seconds: float) -> None:
         """Learn from a successful response."""
         self._samples.append(seconds)
         self.seconds = sorted(self._samples)[-1 - len(self._samples) // 4]
+        self._cache_hits_left = max(self._cache_hits_left - 1, 0)
+
+    def record_slot_use(self, server: object, started_at: float, now: float) -> None:
+        """Learn from a success that had a stated slot, and so has not waited behind other work.
+
+        A route that is slow twice in a row on one server is not warming up: it runs the model.
+        """
+        if now - started_at < QUICK_SECONDS:
+            self._slow_since.pop(server, None)
+        elif self._slow_since.setdefault(server, now) <= started_at or self._cache_hits_left:
+            self._cache_hits_left = MAX_CACHE_HITS
 
     def record_search(self, *, has_ids: bool) -> None:
         """Give the whole budget only to a route whose responses have had an id."""
@@ -116,6 +137,7 @@ class RouteHistories:
     def __init__(self) -> None:
         self._by_name: dict[str, RouteHistory] = {}
         self._slowest: RouteHistory | None = None
+        self._quick_streak = 0
         self.has_other_work = False
 
     def of_request(self, method: str, path: str) -> RouteHistory:
@@ -134,8 +156,11 @@ class RouteHistories:
     def record_response(self, history: RouteHistory, seconds: float) -> None:
         """Learn from a successful response."""
         history.record_response(seconds)
+        self._quick_streak = self._quick_streak + 1 if history.is_quick else 0
         if not history.is_quick:
             self._slowest = history
+        elif self._quick_streak >= MAX_CACHE_HITS and self._slowest and not self._slowest.is_slow:
+            self._slowest = None  # its only slow response was a warm-up
 
     def is_minor(self, history: RouteHistory) -> bool:
         """Return whether a route is so much quicker than another that its time says nothing about the model."""

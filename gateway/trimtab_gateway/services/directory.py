@@ -72,7 +72,7 @@ def _sources_of(service: Service) -> object:
     pool = service.pool
     addresses = {endpoint: pool.addresses.address(endpoint) for endpoint in pool.members}
     serving = {server.endpoint for server in pool.serving()}
-    flags = (pool.source is not None, pool.is_asleep, service.has_state)
+    flags = (pool.source is not None, pool.is_asleep, service.has_state, service.bindings.has_names)
     return pool.models.version, addresses, serving, set(pool.draining), flags, _weights_of(service)
 
 
@@ -327,7 +327,8 @@ class Directory:
             is_serving = endpoint in serving
             own_pools = [f"model:{name}" for name in own_names if is_serving or name not in served]
             own_pools += whole if is_serving else ()
-            if service.has_state and pool.members[endpoint].tier in (Tier.STARTING, Tier.UNWEIGHTED):
+            may_hold_state = service.has_state or service.bindings.has_names
+            if may_hold_state and pool.members[endpoint].tier in (Tier.STARTING, Tier.UNWEIGHTED, Tier.DOWN):
                 own_pools.append(FOLLOW_UP_POOL)
             if own_pools and (address := pool.addresses.address(endpoint)):
                 pools[address] = tuple(sorted(own_pools))

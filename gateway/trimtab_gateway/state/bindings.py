@@ -48,6 +48,11 @@ class Binding(NamedTuple):
     binds_work: bool = True
     is_task: bool = False
 
+    @property
+    def names_result(self) -> bool:
+        """Whether a server has created the name or accepted work under it, so that a GET with it only fetches."""
+        return self.binds_work or (self.is_task and not self.route.startswith("GET "))
+
 
 Replica = Callable[[tuple[str, str], Binding], None]
 """Sends a changed binding, with its policy and key, to another gateway."""
@@ -82,6 +87,7 @@ class Bindings:
 
     Attributes:
         error: why the last call to Redis failed; empty if it did not.
+        has_names: whether a server has issued any name through this gateway.
         has_shown_state: whether an id has returned to a route that no profile lists.
     """
 
@@ -94,6 +100,7 @@ class Bindings:
         self._retry_at = -inf
         self._calls: set[asyncio.Task[Any]] = set()  # the event loop keeps only weak references
         self.error = ""
+        self.has_names = False
         self.has_shown_state = False
 
     @property
@@ -111,6 +118,7 @@ class Bindings:
 
     async def add(self, issued: Mapping[str, Binding]) -> None:
         """Record names that a server has issued. One that another server has issued too gets both as holders."""
+        self.has_names |= bool(issued)
         changes: dict[str, Change] = {}
         for key, known in (await self.replace({key: (None, each) for key, each in issued.items()})).items():
             holders = tuple(dict.fromkeys((*known.holders, *issued[key].holders)))[-MAX_HOLDERS:]

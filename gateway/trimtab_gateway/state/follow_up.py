@@ -97,7 +97,11 @@ class FollowUp:
                 for each in ids
                 if not each.route or each.holders == (session,) or is_draining(self._pool, each.holders[0])
             ]
-        request.holder = holder_of_ids(self._pool, request, ids, session)
+        url_ids = self._bindings_of(names.url_ids)
+        if request.is_read and any(binding.names_result for binding in url_ids):
+            self.classification = self.classification._replace(is_inference=False, is_prediction=False)
+            request.classification = self.classification
+        request.holder = holder_of_ids(self._pool, request, ids, url_ids, session)
         if request.holder is not None:
             self._record_return(request.holder)
         elif names.files and self._starts_session and (request.is_read or not (session or self.rules.files_collide)):

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from http import HTTPStatus
 
+from trimtab_gateway.pool.health_check import REFUSED
 from trimtab_gateway.pool.pool import Pool, Tier
 from trimtab_gateway.pool.upstream import IP_SUFFIX
 from trimtab_gateway.request.answer import Answered, error
 from trimtab_gateway.request.headers import Holder, Request
+from trimtab_gateway.request.ids import ids_in_url
 from trimtab_gateway.state.bindings import Binding
 
 HOLDER_GONE = error(
@@ -63,10 +65,13 @@ def check_owner(request: Request, ids: Sequence[Binding]) -> None:
         raise Answered(_NOT_FOUND)
 
 
-def holder_of_ids(pool: Pool, request: Request, ids: Sequence[Binding], session: str) -> Holder | None:
+def holder_of_ids(
+    pool: Pool, request: Request, ids: Sequence[Binding], url_ids: Sequence[Binding], session: str
+) -> Holder | None:
     """Return the server that has issued a request's ids, or None if any may answer. Raise `Answered` if none may.
 
     Args:
+        url_ids: those in its URL, which outrank those in its body.
         session: the server of the request's session; empty if it has none.
     """
     if described := [binding for binding in ids if not binding.route]:
@@ -76,12 +81,28 @@ def holder_of_ids(pool: Pool, request: Request, ids: Sequence[Binding], session:
         return Holder(holder) if _is_reachable(pool, holder) else None
     # What several servers have issued is a constant or in a shared database, so it binds nothing.
     unique = [binding for binding in ids if len(binding.holders) == 1]
-    is_work = pool.routes.classify(request).is_inference
-    binding_ids = [binding for binding in unique if binding.binds_work] or ([] if is_work else unique)
-    holders = {binding.holders[0] for binding in binding_ids}
-    if len(holders) == 1 and _is_reachable(pool, holder := holders.pop()):
-        return Holder(holder)
-    return None
+    is_work = _is_work(pool, request)
+    usable = [binding for binding in unique if binding.binds_work or not is_work]
+    usable = [binding for binding in usable if binding in url_ids] or usable
+    usable = [binding for binding in usable if binding.binds_work] or usable
+    holders = {binding.holders[0] for binding in usable}
+    if len(holders) != 1:
+        return None
+    holder = holders.pop()
+    engine = pool.engine(holder)
+    if engine is not None and is_work and engine.is_failing:
+        return None
+    # A task that blocks its server's event loop also fails the probe. If Envoy cannot connect, it tries another.
+    is_worth_waiting = engine is not None and not is_work and engine.server.health.probe_error != REFUSED
+    return Holder(holder) if is_worth_waiting or _is_reachable(pool, holder) else None
+
+
+def _is_work(pool: Pool, request: Request) -> bool:
+    """Return whether a request starts new work. A GET with an id in its path may be a slow download."""
+    classification = pool.routes.classify(request)
+    if not (classification.is_inference and request.is_read):
+        return classification.is_inference
+    return classification.history is not None and classification.history.is_slow and not ids_in_url(request.path)
 
 
 def holder_of_files(pool: Pool, files: Sequence[Binding], session: str) -> Holder | None:

@@ -10,7 +10,7 @@ from trimtab.integrations.streams import is_event_stream
 from trimtab_gateway.engines.readers.parsing import read_object
 from trimtab_gateway.request.document import MAX_EXCERPT_BYTES
 from trimtab_gateway.request.headers import as_integer
-from trimtab_gateway.request.ids import ids_in_json, ids_in_url
+from trimtab_gateway.request.ids import ids_in_json, ids_in_url, ids_outside_lists
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.state.bindings import Binding
 from trimtab_gateway.state.follow_up import FollowUp
@@ -44,6 +44,11 @@ class IssuedNames:
         seconds = follow_up.clock.monotonic() - assignment.ticket.started
         self._may_be_task = history is not None and is_inference and seconds < SUBMISSION_SECONDS
         self._is_counted = False
+        request = follow_up.request
+        is_upload = request.headers.get("content-type", "").startswith("multipart/")
+        # A list that follows an upload, a task or a run of the model holds their results, which only one server has.
+        has_results = is_upload or request.holder is not None or seconds >= SUBMISSION_SECONDS
+        self._may_be_search = assignment.status == HTTPStatus.OK and not has_results
         is_json = headers.get("content-type", "").lower().partition(";")[0].strip().endswith(("/json", "+json"))
         is_small_json = is_json and as_integer(headers.get("content-length", "")) <= MAX_EXCERPT_BYTES
         self.is_body_small = is_small_json and "content-length" in headers
@@ -75,7 +80,9 @@ class IssuedNames:
             body = self._decode_body()
             text = body.decode(errors="replace")
             ids = ids_in_json(text) if self._history is not None else self._read_named_ids(body)
-            issued = self._bind_ids(ids) | self._bind_files(text)
+            may_list_ids = ids and self._may_be_search and "[" in text
+            listed = set(ids).difference(ids_outside_lists(text)) if may_list_ids else ()
+            issued = self._bind_ids(ids, listed) | self._bind_files(text)
         else:
             return
         await self._follow_up.bindings.add(issued)
@@ -97,8 +104,8 @@ class IssuedNames:
         document = read_object(body) if self._route.issues else {}
         return [str(document[name]) for name in self._route.issues if type(document.get(name)) in (str, int)]
 
-    def _bind_ids(self, ids: Iterable[str]) -> dict[str, Binding]:
-        """Return the bindings of the new ids, and count the task that they name."""
+    def _bind_ids(self, ids: Iterable[str], listed: Iterable[str] = ()) -> dict[str, Binding]:
+        """Return the bindings of the new ids, and count the task that they name. Listed ids bind no work."""
         follow_up = self._follow_up
         request = follow_up.request
         holders = (self._engine.name,)
@@ -110,12 +117,13 @@ class IssuedNames:
             return issued
         self._history.record_search(has_ids=bool(keys))
         # A GET that follows up on nothing lists what all servers have, such as voices.
-        may_create = not request.is_read or request.holder is not None
+        may_create = not request.is_read or (request.holder is not None and not follow_up.classification.is_inference)
         created = [key for key in keys if may_create and key not in follow_up.names.ids]
         self._count_task(created, is_certain=self._is_task or (is_task and bool(created) and self._history.has_state))
         known = follow_up.known if request.holder is not None else ()
         route = self._history.name
-        return {key: Binding(holders, "", route, key in created, is_task) for key in keys if key not in known}
+        for_work = set(created).difference(id_keys(listed))
+        return {key: Binding(holders, "", route, key in for_work, is_task) for key in keys if key not in known}
 
     def _count_task(self, keys: Collection[str], *, is_certain: bool) -> None:
         results = self._engine.server.results

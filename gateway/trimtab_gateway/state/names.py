@@ -25,12 +25,14 @@ class Names(NamedTuple):
         ids: what a server may have issued.
         sessions: what the client has chosen, the one that decides first.
         file_scope: the session within which a file's name is unique; empty if it is so everywhere.
+        url_ids: the random ids among `ids` that are in the URL.
     """
 
     ids: tuple[str, ...] = ()
     sessions: tuple[str, ...] = ()
     files: tuple[str, ...] = ()
     file_scope: str = ""
+    url_ids: tuple[str, ...] = ()
 
     @property
     def all_keys(self) -> tuple[str, ...]:
@@ -45,10 +47,11 @@ def find_names(
     query = parse_qsl(request.target.partition("?")[2]) if rules.ids or rules.client_ids else ()
     pairs = [*path_values.items(), *query, *body.fields.items()]
     ids = [value for name, value in pairs if name in rules.ids][:MAX_IDS]
+    url_ids = ids_in_url(request.target) if has_random_ids else []
     if has_random_ids:
-        ids += ids_in_url(request.target) + ids_in_json(body.text)
+        ids += url_ids + ids_in_json(body.text)
     if not rules.has_sessions:
-        return Names(id_keys(ids))
+        return Names(id_keys(ids), url_ids=id_keys(url_ids))
     sessions = [_digest("client", request.owner, value) for name, value in pairs if name in rules.client_ids][:MAX_IDS]
     scope = ""
     if request.session:
@@ -62,7 +65,7 @@ def find_names(
         sessions.insert(0, _digest("sticky", request.owner, request.client_address))
     scope = scope if rules.files_collide else ""
     files = file_keys(f"{unquote_plus(request.target)}\n{body.text}", rules, scope)
-    return Names(id_keys(ids), tuple(sessions), files, scope)
+    return Names(id_keys(ids), tuple(sessions), files, scope, id_keys(url_ids))
 
 
 def id_keys(ids: Iterable[str]) -> tuple[str, ...]:

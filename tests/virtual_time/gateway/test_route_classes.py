@@ -59,6 +59,8 @@ ROUTES = [
 
 
 def send(envoy, line, **headers):
+    if line.startswith("GET /ws"):
+        headers["upgrade"] = "websocket"
     return envoy.start(line, None if line.startswith("GET") else {}, **headers)
 
 
