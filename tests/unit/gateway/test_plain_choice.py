@@ -50,3 +50,12 @@ def test_a_task_counts_as_load_until_its_first_poll_is_overdue():
         tasks.refresh(now)
         counts.append(tasks.count)
     assert counts == [1, 0]
+
+
+def test_no_server_idles_for_a_model_whose_load_time_is_unknown(pools):
+    service = pools.add("app", [1, 2, 3])
+    counts = Counter()
+    for _ in range(30):
+        service.pool.load_time.is_undecided = True
+        counts.update(pools.play(1, lambda _: (200, 0.05)))
+    assert min(counts[number] for number in (1, 2, 3)) >= 7

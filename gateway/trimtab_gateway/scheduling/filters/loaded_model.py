@@ -8,6 +8,9 @@ from math import inf
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import Context
 
+MAX_MISSED_TURNS = 4
+"""How often a server is passed over while loads are not known to take time. Fewer cause more loads meanwhile."""
+
 
 def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     """Keep the engines that have the model, or else those on which loading it costs least."""
@@ -17,7 +20,9 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     holders = [engine for engine in engines if engine.has_loaded(model)]
     if not pool.swaps_models:  # only a tie goes to the model, which shows whether that is faster
         fewest = min(engine.state.requests for engine in engines)
-        return [engine for engine in holders if engine.state.requests <= fewest] or engines
+        tied = [engine for engine in engines if engine.state.requests <= fewest]
+        oldest_turn = min(engine.turn + MAX_MISSED_TURNS * engine.stats.inverse_weight for engine in tied)
+        return [engine for engine in tied if engine in holders and engine.turn <= oldest_turn] or engines
     costs = {engine: load_cost_seconds(engine, context.now) for engine in engines if engine not in holders}
     lowest_cost = min(costs.values(), default=inf)
     if sooner := [engine for engine in holders if engine.wait_seconds(context.now) <= lowest_cost]:
