@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 # Demo, benches and tests start many processes: each module is compiled once, whatever the machine's settings say.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help env tools cluster demo example test-tools test test-slow test-integration test-cluster test-servers test-realtime test-client test-all mutation e2e soak check format reference docs docs-serve docs-words bench clean lock
+.PHONY: help env tools cluster demo example test-tools test test-slow test-integration test-cluster test-servers test-realtime test-client test-all mutation e2e soak simulate check format reference docs docs-serve docs-words bench clean lock
 .DEFAULT_GOAL := help
 
 help:  ## this list
@@ -111,6 +111,9 @@ SEED ?= 1
 
 soak: env tools $(if $(findstring serve,$(ARGS)),,cluster)  ## the whole product under random faults: SEED=N, ARGS="--mode serve" or ARGS=--help
 	@$(BIN)/python -m lab.soak --seed $(SEED) $(ARGS)
+
+simulate: env  ## the gateway beside a model of HAProxy on 100 random scenes, in virtual time; ARGS=--help
+	@$(BIN)/python -m lab.simulator $(ARGS)
 
 check: env  ## lint (Python and Lua), types, import contracts
 	@$(BIN)/ruff format --check .

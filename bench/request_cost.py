@@ -26,12 +26,12 @@ import uvloop
 from bench.llm_routing.cpu import answer_at_once, cpu_seconds, make_bodies
 from bench.llm_routing.routers import Site, start_envoys
 from bench.llm_routing.servers import HttpServer
-from bench.plain_fleets.http1 import CONNECTION_ERRORS, encode_message, read_message
 from bench.plain_fleets.servers import JOB_PATH, QueueingServer
 from bench.real.clients import own_cpu_seconds
 from bench.report import Report
 from bench.revisions import ROOT, extract_revision, trimtab_command
 from lab.connections import Client
+from lab.http1 import CONNECTION_ERRORS, encode_message, read_message
 from lab.llm.api import CHAT_PATH
 from lab.process import LabError, Process, wait_until
 from lab.serve import Serve

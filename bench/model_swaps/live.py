@@ -18,12 +18,12 @@ from statistics import fmean, geometric_mean
 
 from bench.model_swaps.comparison import MAX_RATIOS
 from bench.model_swaps.scenes import HOLDS, Call, Scene, draw_scene, touch
-from bench.plain_fleets.http1 import Client
 from bench.plain_fleets.proxies import HAPROXY_SLOTS, TRIMTAB, TRIMTAB_SLOTS, run_contender
 from bench.plain_fleets.scenes import PATIENT_SECONDS
 from bench.plain_fleets.servers import JOB_PATH, QueueingServer
 from bench.plain_fleets.testbed import SETTLE_SECONDS, start_proxy
 from bench.report import Report
+from lab.http1 import Client
 from lab.latency import percentile
 from lab.process import LabError
 

@@ -19,11 +19,11 @@ from pathlib import Path
 from random import Random
 
 from bench.arguments import positive
-from bench.plain_fleets.http1 import Client
 from bench.plain_fleets.proxies import run_trimtab
 from bench.plain_fleets.servers import RefusingServer
 from bench.plain_fleets.testbed import RETRY_PAUSE_SECONDS, post_job, start_proxy
 from bench.report import Report
+from lab.http1 import Client
 from lab.redis import RedisServer
 
 SERVERS = 4

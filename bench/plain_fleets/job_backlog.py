@@ -21,12 +21,12 @@ from pathlib import Path
 from random import Random
 
 from bench.arguments import positive
-from bench.plain_fleets.http1 import Client
 from bench.plain_fleets.proxies import run_trimtab
 from bench.plain_fleets.scenes import Scene
 from bench.plain_fleets.servers import JOB_PATH, Server, build_servers
 from bench.plain_fleets.testbed import post_job, start_proxy
 from bench.report import Report
+from lab.http1 import Client
 from lab.process import LabError
 from lab.redis import RedisServer
 

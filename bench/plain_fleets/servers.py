@@ -10,8 +10,8 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Sequence
 from http import HTTPStatus
 
-from bench.plain_fleets.http1 import CONNECTION_ERRORS, encode_message, read_message
 from bench.plain_fleets.scenes import Scene
+from lab.http1 import CONNECTION_ERRORS, encode_message, read_message
 
 JOB_PATH = "/predict"
 HEALTH_PATH = "/health"

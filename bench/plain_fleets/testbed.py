@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
 
-from bench.plain_fleets.http1 import Client
 from bench.plain_fleets.proxies import run_contender
 from bench.plain_fleets.scenes import Job, Scene
 from bench.plain_fleets.servers import JOB_PATH, Server, apply_fault, build_servers
+from lab.http1 import Client
 from lab.latency import percentile
 
 RETRY_PAUSE_SECONDS = 0.5

@@ -38,8 +38,12 @@ class Client:
         self._idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
 
     async def post(self, path: str, body: str, *headers: str) -> int | None:
+        """Send a POST, as `request` does."""
+        return await self.request("POST", path, body, *headers)
+
+    async def request(self, method: str, path: str, body: str, *headers: str) -> int | None:
         """Send a request once, and return the response's status, or None if the connection failed."""
-        start = "\r\n".join((f"POST {path} HTTP/1.1", f"Host: {self._url.netloc}", *headers))
+        start = "\r\n".join((f"{method} {path} HTTP/1.1", f"Host: {self._url.netloc}", *headers))
         with contextlib.suppress(*CONNECTION_ERRORS), contextlib.ExitStack() as cleanup:
             reader, writer = await self._connect()
             cleanup.callback(writer.close)

@@ -1,0 +1,78 @@
+"""What clients, load balancers and servers exchange."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Protocol
+
+GENERATE_PATH = "/generate"
+COMPLETIONS_PATH = "/v1/completions"
+QUICK_PATH = "/voices"
+PROMPT = "word " * 300
+HOP_SECONDS = 0.001
+"""From a client to any load balancer."""
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """A request.
+
+    Attributes:
+        at_seconds: when it is sent, from the start of the traffic.
+        seconds: how long it takes alone on a server of speed 1; 0 for a cache hit.
+        status: what a healthy server answers.
+        is_poll: whether it reads a task's state or a quick page, and is no inference.
+        holder: the address of the server with the polled task. Only the baseline reads it, as a sticky cookie.
+    """
+
+    at_seconds: float = 0.0
+    seconds: float = 0.0
+    model: str = ""
+    headers: tuple[tuple[str, str], ...] = ()
+    number: int = 0
+    method: str = "POST"
+    path: str = GENERATE_PATH
+    status: int = 200
+    stream: bool = False
+    is_poll: bool = False
+    holder: str = ""
+
+    def encode(self) -> str:
+        """Return the JSON from which a server can tell what to do."""
+        document: dict[str, Any] = {"number": self.number, "seconds": self.seconds, "status": self.status}
+        if self.model:
+            document["model"] = self.model
+        if self.path == COMPLETIONS_PATH:
+            document |= {"stream": self.stream, "prompt": f"{self.number} {PROMPT}"}
+        return json.dumps(document)
+
+    @classmethod
+    def decode(cls, path: str, body: bytes) -> Call:
+        """Read what `encode` has written."""
+        document = json.loads(body)
+        fields = {name: document[name] for name in ("number", "seconds", "status", "model") if name in document}
+        return cls(path=path, is_poll=path == QUICK_PATH, **fields)
+
+
+class Reply(NamedTuple):
+    """A complete response.
+
+    Attributes:
+        server: the address of the last server that was tried.
+        first_token_at: the loop's time at a stream's first token.
+        cause: why the load balancer has answered by itself; empty for a server's response.
+    """
+
+    status: int
+    document: dict[str, Any] | None = None
+    server: str = ""
+    first_token_at: float | None = None
+    cause: str = ""
+
+
+class Balancer(Protocol):
+    """A load balancer, as its clients see it."""
+
+    async def send(self, call: Call) -> Reply:
+        """Send a request. Cancelling this closes the client's connection."""
