@@ -32,16 +32,16 @@ def _returning(value: object) -> Callable[..., object]:
 
 RULES = {
     "failing": Rule(
-        {"trimtab_gateway.pool.health.MIN_FAILURES": 99},
+        {"trimtab_gateway.pool.breaker.FAULTS_TO_OPEN": 10**9},
         _with_any("bad_share", "invalid_share", "fail_at", "outage_at", "restart_at", "hang_at", "refuse"),
     ),
     "learned-refusals": Rule(
         {"trimtab_gateway.capacity.learner.Learner.refuses_when_busy": False},
         _with_any("refuse", "restart_at", "has_jobs"),
     ),
-    "stalls": Rule(
-        {"trimtab_gateway.pool.progress.Progress._stall": _returning(None)},
-        _with_any("hang_at", "slow_at", "patience", "timeout", "longer_at", "warmup"),
+    "breaker": Rule(
+        {"trimtab_gateway.pool.breaker.Breaker.open": _returning(None)},
+        _with_any("fail_at", "hang_at", "slow_at", "patience", "timeout", "longer_at", "warmup"),
     ),
     "kept-slots": Rule(
         {"trimtab_gateway.pool.progress.Progress.remaining_seconds": _returning(0.0)},
