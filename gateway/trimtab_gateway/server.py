@@ -231,7 +231,7 @@ def _log_changes(picker: Picker, logged: dict[str, str]) -> dict[str, str]:
             log.log(logging.WARNING if problems else logging.INFO, "%s: %s", service.policy, line)
         for problem in service.find_unenforced():
             picker.warn_once(f"{service.policy}: {problem}")
-        if notice := service.take_swap_notice():
+        for notice in filter(None, (service.take_swap_notice(), service.take_slots_advice())):
             log.info("%s: %s", service.policy, notice)
         if refusals := service.summarize_refusals():
             log.warning("%s: %s", service.policy, refusals)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from math import ceil, exp, inf, sqrt
-from statistics import fmean, median
+from statistics import StatisticsError, correlation, fmean, median
 from typing import NamedTuple
 
 MIN_QUEUED = 3
@@ -21,7 +21,13 @@ PRIOR_VARIANCE = 0.25
 STANDARD_ERRORS = 2.5
 """The margin by which a difference in latency must be certain. Less leaves slots and servers idle by chance."""
 MIN_GAIN = 0.1
-"""The share of a lone request's throughput that a place in a batch must add, or half of what a slot must add."""
+"""The share of a lone request's throughput that a place in a batch must add."""
+MIN_SLOT_GAIN = 0.5
+"""The same for a slot. Less piles jobs on threads that share a GPU, and more takes noise for such sharing."""
+OUTLIER_FACTOR = 4.0
+"""A latency this many times the next longest is a warm-up or a rare input. Less cuts off an ordinary tail."""
+QUEUE_CORRELATION = 0.8
+"""How closely latency must follow the load before the user is told of a queue. Less gives wrong advice more often."""
 
 
 @dataclass(slots=True, eq=False)
@@ -72,18 +78,18 @@ def estimate_slots(recent: Collection[Sample], unqueued: Collection[Sample], sol
 
     Args:
         unqueued: responses that probably did not wait, also from before `recent`. There must be one.
-        solo_seconds: the latencies of jobs that had the server to themselves.
+        solo_seconds: the latencies of jobs that found the server idle.
     """
     samples = dict.fromkeys((*unqueued, *recent))
     may_sort = median(each.batch for each in recent) > 1  # a server may sort its queue by length to form its batches
     parallel = max(each.batch if may_sort else each.parallel for each in recent)
     prior = PRIOR_VARIANCE if any(each.overtaken for each in recent) else 0.0
     is_batching = _is_batching(recent, [each.seconds for each in samples if each.worst_load <= parallel])
-    lowest_load = min(each.worst_load for each in samples)
+    lowest_load = 1 if solo_seconds else min(each.worst_load for each in samples)
     worthwhile = max(_worthwhile_slots(recent, solo_seconds, prior, is_batching=is_batching), lowest_load)
     slots = round(min(max(parallel, lowest_load), worthwhile))
     while len(queued := [each for each in recent if each.load > 2 * slots]) >= MIN_QUEUED:
-        direct_seconds = [each.seconds for each in samples if each.worst_load <= slots]
+        direct_seconds = without_outlier([each.seconds for each in samples if each.worst_load <= slots] or solo_seconds)
         throughput_rps = measure_throughput(queued)
         busy_slots = throughput_rps * fmean(direct_seconds)
         margin = _margin(direct_seconds, prior, len(queued))
@@ -93,14 +99,36 @@ def estimate_slots(recent: Collection[Sample], unqueued: Collection[Sample], sol
         if is_conclusive and round(busy_slots / _margin(direct_seconds, 0.0, len(queued))) <= parallel <= slots:
             return Estimate(parallel, parallel, throughput_rps)
         if round(min(busy_slots, worthwhile)) <= slots:
-            return Estimate(slots, min(round(slots * margin), 2 * slots), throughput_rps)
+            is_shared = parallel > slots > 1  # its throughput may still rise slowly
+            headroom = 2.0 if is_shared else min(margin, 2.0)
+            return Estimate(slots, round(slots * headroom), throughput_rps)
         slots = min(round(busy_slots), ceil(1.5 * slots))  # in steps, because each adds samples that did not wait
     return Estimate(slots, slots)
 
 
 def measure_throughput(samples: Collection[Sample]) -> float:
     """Return the throughput that these requests have met."""
-    return sum(each.served for each in samples) / sum(each.seconds for each in samples)
+    longest_seconds = max(without_outlier([each.seconds for each in samples]))
+    usual = [each for each in samples if each.seconds <= longest_seconds]
+    return sum(each.served for each in usual) / sum(each.seconds for each in usual)
+
+
+def without_outlier(seconds: Collection[float]) -> list[float]:
+    """Return these latencies, without the longest if it is far beyond all others."""
+    ordered = sorted(seconds)
+    has_outlier = len(ordered) > 1 and ordered[-1] > OUTLIER_FACTOR * ordered[-2]
+    return ordered[:-1] if has_outlier else ordered
+
+
+def is_queue_evident(recent: Collection[Sample], slots: float) -> bool:
+    """Return whether callers beyond the slots have waited in step with the load, unlike requests that are just long."""
+    queued = [each for each in recent if each.load > slots and not each.is_backlog]
+    if len(queued) < 2 * CONCLUSIVE_SAMPLES:
+        return False
+    try:
+        return correlation([each.load for each in queued], [each.seconds for each in queued]) > QUEUE_CORRELATION
+    except StatisticsError:  # the load or the latency is constant
+        return False
 
 
 def _is_batching(recent: Collection[Sample], direct_seconds: Sequence[float]) -> bool:
@@ -117,13 +145,19 @@ def _worthwhile_slots(
 ) -> float:
     """Return the most slots that the throughput justifies. Threads that share one GPU run at once, and gain nothing."""
     jobs = [each for each in recent if each.is_backlog]
-    if not solo_seconds or 2 * len(jobs) < len(recent):
+    if not solo_seconds or len(jobs) < MIN_QUEUED:
         return inf
+    solo_seconds = without_outlier(solo_seconds)
     margin = _margin(solo_seconds, prior, len(recent))
     if is_batching and margin > 1.0 + MIN_GAIN:  # threads would not finish unequal requests together
         return inf
-    gain = measure_throughput(jobs) * fmean(solo_seconds) * sqrt(margin)
-    return 1.0 + (gain - 1.0) / (MIN_GAIN if is_batching else 2 * MIN_GAIN)
+    # Few requests end beside a job if the others are longer, and its load is too low if it began a burst.
+    concurrency = max(fmean(each.served for each in jobs), fmean(each.load for each in jobs))
+    slowdown = fmean(without_outlier([each.seconds for each in jobs])) / fmean(solo_seconds)
+    gain = concurrency / slowdown * sqrt(margin)
+    # Responses that keep their order may come from small batches that have not been recognised yet.
+    min_slot_gain = MIN_SLOT_GAIN if any(each.overtaken for each in recent) else 2 * MIN_GAIN
+    return 1.0 + (gain - 1.0) / (MIN_GAIN if is_batching else min_slot_gain)
 
 
 def _margin(seconds: Sequence[float], prior: float, compared_with: int) -> float:

@@ -21,8 +21,11 @@ from trimtab_gateway.capacity.estimate import (
     Estimate,
     Sample,
     estimate_slots,
+    is_queue_evident,
     measure_throughput,
+    without_outlier,
 )
+from trimtab_gateway.capacity.usual_time import UsualTime
 
 SAMPLES = 64
 """The responses that are kept. More give a steadier estimate, which follows a change later."""
@@ -40,6 +43,11 @@ PIPELINE_SECONDS = 2.5
 """The most work that fills a pipeline. Infinity forms batches only once each of its stages has a request."""
 REST_TURNS = 1024
 """The responses for each slot between a backlog's trials. Fewer find a change sooner, and delay more requests."""
+SHARED_REST_TURNS = 128
+"""The same if more requests run at once than the throughput justifies, which longer jobs can also cause."""
+RETEST_RESPONSES = 256
+RETEST_SECONDS = 300.0
+"""Callers test a refusal limit at the latest when both have passed. Less finds new slots sooner, and fails more."""
 CHANGE_FACTOR = 1.6
 """A backlog whose throughput changes by this factor is measured again. Less does that more often by chance."""
 
@@ -63,8 +71,11 @@ class Learner:
         self._unqueued: deque[Sample] = deque(maxlen=SAMPLES)
         self._idle_seconds: deque[float] = deque(maxlen=SAMPLES)
         self._solo_seconds: deque[float] = deque(maxlen=SAMPLES)
-        self._responses = self._ended = 0
+        self._usual_time = UsualTime()
+        self._usual_job_time = UsualTime()
+        self._ended = 0
         self._answered_at = -inf
+        self._last_new_response_at: float | None = None  # since `update`
         self._has_news = self._has_queued = False
         self._estimate = Estimate()
         self.parallel = 1
@@ -76,6 +87,12 @@ class Learner:
         self._refusal_limit = inf
         self._confirmations = 0
         self._responses_at_limit = 0
+        self._confirmed_at = -inf
+
+    @property
+    def has_evident_queue(self) -> bool:
+        """Whether direct requests clearly wait inside the server."""
+        return self._has_queued and is_queue_evident(self._recent, self._estimate.slots)
 
     @property
     def slots(self) -> float:
@@ -89,14 +106,9 @@ class Learner:
         return self._confirmations > 1
 
     @property
-    def bounds_requests(self) -> bool:
-        """Whether any direct request is better off waiting in the gateway."""
-        return self.request_bound < inf
-
-    @property
     def idle_seconds(self) -> float:
         """The mean time of the requests that found the server idle; 0 if there were none."""
-        return fmean(self._idle_seconds) if self._idle_seconds else 0.0
+        return fmean(without_outlier(self._idle_seconds)) if self._idle_seconds else 0.0
 
     @property
     def request_bound(self) -> float:
@@ -126,6 +138,11 @@ class Learner:
         return int(max(min(window, MAX_WINDOW, self._accepted_load(is_backlog=True), *self._refused_beside), 1))
 
     @property
+    def _is_shared(self) -> bool:
+        """Whether more requests run at once than the throughput justifies, as on threads that share a GPU."""
+        return self.parallel > self._estimate.slots and not self._estimate.is_batching
+
+    @property
     def _min_load(self) -> int:
         return ceil(MIN_WORK_SECONDS * self._estimate.throughput_rps)
 
@@ -133,7 +150,7 @@ class Learner:
     def _trial_load(self) -> int:
         """The load that confirms an estimate, or that raises a lower bound quickly."""
         slots = self._estimate.slots
-        return 2 * slots + 1 if self._estimate.throughput_rps else GROWTH * slots
+        return 2 * slots + 1 if self._estimate.throughput_rps or self._is_shared else GROWTH * slots
 
     @property
     def _deep_trial_load(self) -> int:
@@ -155,11 +172,19 @@ class Learner:
         """Return the limit that refusals have shown, plus one if a trial is due. Those become rare very quickly."""
         rest = GROWTH ** (2 * self._confirmations - 2)
         if is_backlog:  # a refused job is only run again, so jobs take the trials before any caller does
-            rest = min(rest / 2, REST_TURNS)
+            rest = min(rest / 2, SAMPLES)
+        elif self._answered_at > self._confirmed_at + RETEST_SECONDS:
+            rest = min(rest, RETEST_RESPONSES)
         is_trial_due: bool = self._responses_at_limit >= rest and not self._refused_beside
         return self._refusal_limit + is_trial_due
 
     # Observations
+
+    def record_outage(self) -> None:
+        """Have a refusal limit tested at once, because the server may come back with more slots."""
+        if self.refuses_when_busy:
+            self._responses_at_limit = RETEST_RESPONSES
+            self._confirmed_at = -inf
 
     def record_sent(self, now: float, *, elsewhere: int = 0, is_backlog: bool = False) -> Sample:
         """Follow a request, given those of other gateways on the server. The caller must call `record_end`."""
@@ -182,12 +207,8 @@ class Learner:
             status in REFUSAL_STATUSES or status == HTTPStatus.CONFLICT or has_crashed
         ):
             return False
-        for later in takewhile(lambda each: each is not sample, reversed(self._in_flight)):
-            later.load -= 1
-            later.held -= 1
-            later.worst_load -= 1
         others = max(sample.load, len(self._in_flight)) - 1
-        del self._in_flight[sample]
+        self._discard(sample)
         accepted = max([1, *(each.held for each in self._recent)])
         is_excess = others >= accepted
         may_be_releasing = others + 1 >= accepted and self.has_just_answered(sample.sent_at)
@@ -197,18 +218,30 @@ class Learner:
             self._forget_refusals()
         return is_excess
 
+    def _discard(self, sample: Sample) -> None:
+        """Stop following a request that has used no slot, and take it out of the later ones' loads."""
+        for later in takewhile(lambda each: each is not sample, reversed(self._in_flight)):
+            later.load -= 1
+            later.held -= 1
+            later.worst_load -= 1
+        del self._in_flight[sample]
+
     def record_end(self, sample: Sample, now: float, *, succeeded: bool) -> None:
         """Stop following a request, and learn from it if it has succeeded."""
         if sample not in self._in_flight:  # it was refused
             return
+        sample.seconds = now - sample.sent_at
+        if succeeded:
+            self._record_service_time(sample, now)
+            if not self._usual_time_of(sample).is_work(sample.seconds):
+                self._discard(sample)
+                return
         del self._in_flight[sample]
         self._ended += 1
         sample.served += self._ended
         if not succeeded or now <= sample.sent_at:
             return
-        sample.seconds = now - sample.sent_at
         self._record_order(sample, now)
-        self._responses += 1
         self._recent.append(sample)
         slots = self._estimate.slots
         if sample.load == 1:
@@ -220,12 +253,39 @@ class Learner:
         if sample.is_backlog:
             self._advance_cycle(sample)
 
+    def _usual_time_of(self, sample: Sample) -> UsualTime:
+        """Return what a response is compared with. Short jobs must find their window even beside long requests."""
+        return self._usual_job_time if sample.is_backlog else self._usual_time
+
+    def _service_seconds(self, sample: Sample, now: float) -> float:
+        """Return a request's time so far, without its estimated wait."""
+        return (now - sample.sent_at) / max(sample.load / self._estimate.slots, 1.0)
+
+    def _record_service_time(self, sample: Sample, now: float) -> None:
+        seconds = self._service_seconds(sample, now)
+        self._last_new_response_at = now
+        self._usual_time.record(seconds)
+        if sample.is_backlog:
+            self._usual_job_time.record(seconds)
+
+    def _update_usual_times(self, now: float) -> None:
+        """Recompute the usual times, and start over if the baseline turns out to have had only cache hits."""
+        open_jobs = [self._service_seconds(each, now) for each in self._in_flight if each.is_backlog]
+        open_seconds = median_low(open_jobs) if len(open_jobs) > 1 else 0.0
+        self._usual_time.update(open_seconds)
+        self._usual_job_time.update(open_seconds)
+        if self._solo_seconds and not self._usual_job_time.is_work(max(self._solo_seconds)):
+            self._measure_again(keeps_estimate=False)
+
     def update(self) -> None:
         """Revise the estimate by the new responses. Call this regularly."""
+        if self._last_new_response_at is not None:
+            self._update_usual_times(self._last_new_response_at)
+            self._last_new_response_at = None
         if not (self._has_news and self._unqueued):
             return
         self._has_news = False
-        # The order within a burst may be the proxy's. It proves no slot, but is reason enough not to hold callers back.
+        # The order within a burst may be the proxy's. It proves no slot, but the server may not be serial.
         in_bursts = (each.load - each.served + 1 for each in self._recent if not each.is_backlog)
         self.parallel = max(chain(in_bursts, (each.parallel for each in self._recent)))
         estimate = estimate_slots(self._recent, self._unqueued, self._solo_seconds)
@@ -243,10 +303,11 @@ class Learner:
 
     def _record_order(self, sample: Sample, now: float) -> None:
         """Note which requests have run beside one that has just ended."""
-        for other in self._in_flight:
-            if other.sent_at >= sample.sent_at - JITTER_SECONDS:
-                break
-            sample.overtaken += 1
+        if self._usual_time_of(sample).proves_slot(sample.seconds):
+            for other in self._in_flight:
+                if other.sent_at >= sample.sent_at - JITTER_SECONDS:
+                    break
+                sample.overtaken += 1
         jitter_seconds = min(JITTER_SECONDS, sample.seconds / sample.load / 2)  # less than the usual gap between ends
         for other in reversed(self._in_flight):
             if other.sent_at <= now - jitter_seconds:
@@ -274,6 +335,7 @@ class Learner:
         if median_low(self._refused_beside) >= accepted:
             was_tested = not self.refuses_when_busy or self._responses_at_limit > GROWTH
             self._confirmations += was_tested
+            self._confirmed_at = self._answered_at
             self._refusal_limit = accepted
             self._responses_at_limit = 0
         self._refused_beside.clear()
@@ -288,8 +350,11 @@ class Learner:
         slots = self._estimate.slots
         self._phase_responses += self._phase is not _Phase.TRIAL or sample.load > min(slots, MAX_WINDOW - 1)
         saturating_load = self._estimate.saturating_load
+        rest_turns = SHARED_REST_TURNS if self._is_shared else REST_TURNS
         if self._phase is _Phase.BASELINE:
-            if sample.load == 1 and not self._in_flight:
+            # Beside callers, no job may find the server idle. Any baseline is then better than none.
+            is_substitute = len(self._solo_seconds) < MIN_QUEUED and not all(each.is_backlog for each in self._recent)
+            if sample.worst_load == 1 or is_substitute:
                 self._solo_seconds.append(sample.seconds)
             if self._phase_responses >= self._rest_load - 1 + MIN_QUEUED:
                 self._start(_Phase.TRIAL)
@@ -299,12 +364,22 @@ class Learner:
                 CONCLUSIVE_SAMPLES if is_exact else SAMPLES
             ):
                 self._start(_Phase.REST)
-        elif self._phase_responses >= REST_TURNS * max(slots, self._min_load):
+        elif sample.served > self._phase_responses and self._usual_job_time.is_long(sample.seconds):
+            self._start(_Phase.TRIAL)  # it has hidden a slot from the last one
+        elif self._phase_responses >= rest_turns * max(slots, self._min_load):
             self._start(_Phase.BASELINE)
         elif self._phase_responses % SAMPLES == 0 and self._has_changed():
-            self._solo_seconds.clear()
-            self._unqueued.clear()
-            self._start(_Phase.BASELINE)
+            self._measure_again(keeps_estimate=not self._is_shared)
+
+    def _measure_again(self, *, keeps_estimate: bool) -> None:
+        """Start a new cycle without the latencies of the last one."""
+        if not keeps_estimate:
+            self._estimate = Estimate()
+            self._has_queued = False
+            self._recent.clear()
+        self._solo_seconds.clear()
+        self._unqueued.clear()
+        self._start(_Phase.BASELINE)
 
     def _has_changed(self) -> bool:
         """Return whether the throughput at full load differs from the estimate's, by the server or by its requests."""

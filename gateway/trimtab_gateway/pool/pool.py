@@ -238,7 +238,7 @@ class Pool:
         source: that source; None while none does.
         settings: `policy_settings`, updated with those of any ranking.
         policy_settings: the settings from the flags or the policy's file.
-        has_inferred_slots: whether requests wait because a server has been seen to queue or to refuse.
+        has_inferred_slots: whether requests wait because a server has been seen to refuse them while it is busy.
         has_had_trials: whether a failing server has ever been due for a trial. Until then, routing skips that check.
         members: the servers that are starting or ready, by endpoint.
         draining: the others, which get only follow-ups.
@@ -574,21 +574,17 @@ class Pool:
         return stated_slots(rules, self.limit, len(self.serving()), len(self.serving_engines()))
 
     def _update_capacities(self) -> None:
-        """Record the stated slots, and whether learned ones matter: a wait must offer a choice, or avoid a refusal."""
+        """Record the stated slots, and whether a wait in the gateway would avoid a server's refusal."""
         settings = self.settings
         rules = settings.admission or settings.slot_rules or settings.jobs
         stated = inf if rules is None else self.stated_slots(rules)
-        has_choice = not settings.llm and len(self.engines) > 1
         is_worth_waiting = False
         for engine in self.engines:
             capacity = engine.state.capacity
             runs_predictions = capacity.runs_predictions or not settings.llm
             capacity.stated = stated if runs_predictions else inf
             capacity.has_no_queue = engine.server.profile.reader.refuses_when_busy
-            learner = capacity.learner
-            is_worth_waiting |= (
-                learner.bounds_requests and runs_predictions and (has_choice or learner.refuses_when_busy)
-            )
+            is_worth_waiting |= runs_predictions and capacity.learner.refuses_when_busy
         self.has_inferred_slots = self.settings.may_infer_slots and is_worth_waiting
 
     def update_health(self, server: Server, now: float) -> None:
@@ -597,6 +593,8 @@ class Pool:
         health.update(now, is_implausibly_fast=self.state.is_implausibly_fast(server.stats))
         if health.state is HealthState.DOWN:
             tier = Tier.DOWN
+            for engine in server.engines:
+                engine.state.capacity.learner.record_outage()
         elif server.is_asleep:
             tier = Tier.ASLEEP
         elif not server.stats.weight:

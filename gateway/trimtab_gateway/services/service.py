@@ -18,6 +18,7 @@ from trimtab_gateway.admission.exchange import PermitExchange
 from trimtab_gateway.admission.hold_queue import WAIT_REQUESTS, WAIT_SECONDS, HoldQueue
 from trimtab_gateway.admission.leases import Leases
 from trimtab_gateway.admission.messages import RefusalSummary
+from trimtab_gateway.capacity.record import Source
 from trimtab_gateway.grpc.stream import WatchRegistry
 from trimtab_gateway.pool.adapter_loader import AdapterLoader
 from trimtab_gateway.pool.client import Page
@@ -145,7 +146,7 @@ class Service:
         self.is_bypassed = False
         self.overloads = 0
         self.model_labels: set[str] = set()
-        self._has_announced_swaps = False
+        self._has_announced_swaps = self._has_suggested_slots = False
         self.pool = pool = Pool(state, clock, shared.upstreams, shared.profiles)
         self.bindings = Bindings(self.policy, shared.bindings, redis, shared.redis_timeout_seconds, clock)
         self.scheduler = Scheduler(pool, shared.assignments, shared.random, clock)
@@ -268,7 +269,7 @@ class Service:
         elif pool.settings.prefix_aware:
             routing += " by prompt prefix"
         elif pool.has_inferred_slots and not self.hold_queue.terms.limit:
-            routing += ", and wait in the gateway because those have queued or refused them"
+            routing += ", and wait in the gateway because those refuse them while busy"
         summary = f"ranking {status.state}, {routing}" if pool.state.expects_ranking else routing
         if self._shared.routes_by_model and self.is_discovered:
             model_count = len(pool.models.cards())
@@ -315,6 +316,22 @@ class Service:
         seconds = self.pool.load_time.seconds
         duration = "" if seconds is None else f", in about {seconds:.2f} s each"
         return f"its servers load models on demand{duration}, so requests are routed and grouped by their model"
+
+    def take_slots_advice(self) -> str:
+        """Return a line for the log the first time that stated slots would shorten a queue; otherwise empty."""
+        pool = self.pool
+        has_choice = len(pool.engines) > 1 and pool.settings.may_infer_slots
+        if self._has_suggested_slots or pool.settings.llm or not has_choice:
+            return ""
+        for engine in pool.engines:
+            usage = engine.state.slot_usage
+            if usage.source is not Source.STATED and engine.state.capacity.learner.has_evident_queue:
+                self._has_suggested_slots = True
+                return (
+                    f"requests queue inside {engine.name}, which seems to run {usage.slots:g} at a time; set --slots, "
+                    "or a policy's concurrency.perInstance, so that they wait in the gateway for the first free server"
+                )
+        return ""
 
     def summarize_refusals(self) -> str:
         """Return a line for the log on the latest refusals; empty if none is due."""

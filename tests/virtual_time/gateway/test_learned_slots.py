@@ -122,7 +122,9 @@ def usages(gateway):
 def test_direct_requests_learn_from_two_bursts_of_refusals_and_rarely_test_that(servers, slots):
     gateway = Gateway(Scene(1, speeds=(1.0,) * servers, slots=slots, is_refusing=True))
     gateway.play(bursts(8, 80), 0.0)
-    assert sum(status != 200 for at, status, _ in gateway.results if at >= 40.0) <= 2 * servers
+    assert (
+        sum(status != 200 for at, status, _ in gateway.results if at >= 40.0) <= servers + len(gateway.results) // 256
+    )
     assert usages(gateway) == [(slots, "learned", 0)] * servers
 
 
@@ -140,6 +142,36 @@ def test_a_limit_is_lifted_when_the_server_accepts_more():
     gateway.timeline.call_later(50.0, partial(setattr, gateway.servers[0], "scene", replace(scene, slots=100)))
     gateway.play(bursts(8, 10), 0.0)
     assert [seconds for _, _, seconds in gateway.results[-8:]] == pytest.approx([1.0] * 8)
+
+
+@pytest.mark.parametrize(("is_outage_seen", "later_bursts"), [(True, 3), (False, 35)], ids=["seen", "unseen"])
+def test_a_well_confirmed_limit_is_lifted_after_a_restart_with_more_slots(is_outage_seen, later_bursts):
+    scene = Scene(1, speeds=(1.0,), is_refusing=True)
+    gateway = Gateway(scene)
+    pool = gateway.service.pool
+
+    def restart():
+        gateway.servers[0].scene = replace(scene, slots=8)
+        for error in ("connection refused", "") if is_outage_seen else ():
+            pool.servers[0].health.record_probe(error)
+            pool.update_health(pool.servers[0], gateway.timeline.monotonic())
+
+    gateway.timeline.call_later(795.0, restart)
+    gateway.play(bursts(8, 40 + later_bursts), 0.0)
+    assert [seconds for _, _, seconds in gateway.results[-8:]] == pytest.approx([1.0] * 8)
+
+
+@pytest.mark.parametrize(
+    ("slots", "rules", "is_suggested"),
+    [(1, None, True), (500, None, False), (1, Admission(slots=8), False)],
+    ids=["a queue", "only longer requests", "already stated"],
+)
+def test_stated_slots_are_suggested_once_where_requests_queue(slots, rules, is_suggested):
+    short = [Job(0.5 * number, 0.4) for number in range(16)]
+    long = [Job(10.0 + 0.25 * number, 2.0) for number in range(80)]
+    service = Gateway(Scene(1, slots=slots), rules).play(short + long + bursts(1, 1, start=200.0), 0.0).service
+    assert ("--slots" in service.take_slots_advice()) is is_suggested
+    assert not service.take_slots_advice()
 
 
 @pytest.mark.parametrize("share", [0.05, 0.3, 0.7])
