@@ -42,7 +42,7 @@ from trimtab import contract
 from trimtab.balancer import ranks, service_time
 from trimtab.balancer.affinity import endpoint_for_key, quantize_cost, rendezvous_order
 from trimtab.balancer.health import SAMPLE_WEIGHT, Endpoint
-from trimtab.balancer.outliers import implausibly_fast, is_rejection_outlier
+from trimtab.balancer.outliers import failing_by_input, implausibly_fast, is_rejection_outlier
 from trimtab.balancer.peer_load import DEFAULT_AGE_SECONDS, PeerLoad
 from trimtab.balancer.prefix_router import PrefixRouter, Record
 from trimtab.balancer.prompt import Prompt, PromptSource, hash_response_id, read_prompt
@@ -494,6 +494,10 @@ class Selector:
     def _observe(self, endpoint: Endpoint, seconds: float, ok: bool | None, now: float) -> None:
         """Add a sample to an endpoint's statistics, and schedule a refresh of the median after its first one."""
         first = endpoint.latency is None
+        if ok and endpoint.failed_requests:
+            # Otherwise, the first endpoint to succeed after a run of bad inputs would get all requests.
+            for excused in failing_by_input(self.table.serving):
+                excused.failures = 0.0
         endpoint.observe(seconds, ok, now, self._median_latency)
         if self.is_llm:
             endpoint.forget_latency()
@@ -567,7 +571,9 @@ class Selector:
         """Return (failed, finished) recent requests for each endpoint that has failed lately, for the controller."""
         since = self.clock() - FAILURE_REPORT_SECONDS
         with self._lock:
-            failing = [e for e in self._known.values() if e.last_failure_at > since and e.failed_requests]
+            failing = [
+                e for e in self._known.values() if e.last_failure_at > since and e.failed_requests and e.failures
+            ]
             return {e.name: (e.failed_requests, e.finished_requests) for e in failing}
 
     def evidence(self) -> dict[str, tuple[float, float]]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from statistics import median_low
 from typing import Any
 
 SAMPLED_CLIENTS = 32
@@ -19,6 +20,10 @@ MIN_FAILURES = 2.5
 """Decayed failure count needed to report an endpoint. Three recent failures reach it; fewer could be chance."""
 MIN_ERROR_RATIO = 0.25
 """A client's counts cover about ten requests, so a lower ratio can be chance."""
+MAX_WORKING_RATIO = 0.5
+"""An endpoint up to this error ratio works, so its errors show how many inputs are bad."""
+PEER_FACTOR = 2.0
+"""An endpoint must fail this many times as often as the median working one. Less blames it for bad inputs."""
 MAX_REQUESTS_PER_CLIENT = 10.0
 """Cap on one client's counts, so that a single client cannot outweigh the others."""
 
@@ -43,8 +48,15 @@ def error_ratios(fields: Sequence[Any]) -> dict[str, float]:
         for endpoint, (served, _) in _endpoint_pairs(row.get("w")):
             if endpoint not in reports:
                 finished[endpoint] += min(served, MAX_REQUESTS_PER_CLIENT)
-    ratios = {endpoint: count / finished[endpoint] for endpoint, count in failed.items() if count >= MIN_FAILURES}
-    return {endpoint: ratio for endpoint, ratio in ratios.items() if ratio >= MIN_ERROR_RATIO}
+    ratios = {endpoint: failed[endpoint] / count for endpoint, count in finished.items() if count}
+    suspects = (endpoint for endpoint in ratios if failed[endpoint] >= MIN_FAILURES)
+    return {endpoint: ratios[endpoint] for endpoint in suspects if _is_outlier(endpoint, ratios)}
+
+
+def _is_outlier(endpoint: str, ratios: dict[str, float]) -> bool:
+    """Return whether an endpoint fails more often than chance and bad inputs explain."""
+    working = [ratio for other, ratio in ratios.items() if other != endpoint and ratio <= MAX_WORKING_RATIO]
+    return ratios[endpoint] >= max(MIN_ERROR_RATIO, PEER_FACTOR * median_low(working or [0.0]))
 
 
 def heartbeat_rows(fields: Sequence[Any]) -> Iterator[tuple[str, str]]:

@@ -84,6 +84,28 @@ def test_bad_requests_that_reach_every_server_leave_no_server_penalized(ratio):
     assert min(traffic.run(60)[name] for name in SERVERS) > 0.18
 
 
+@pytest.mark.parametrize("bad_inputs", [5, 16, 100])
+def test_inputs_that_give_500_everywhere_leave_no_server_idle_or_reported(bad_inputs):
+    traffic = Traffic()
+    traffic.run(20)
+    for _ in range(bad_inputs):
+        traffic.core.take().release_with_status(500)
+    traffic.core.take().release(seconds=SERVED[1])
+    tickets = [traffic.core.take() for _ in range(40)]
+    picks = Counter(ticket.endpoint for ticket in tickets)
+    assert [picks[name] for name in SERVERS] == pytest.approx([10] * 4, abs=2)
+    assert traffic.core.failure_report() == traffic.core.recent_failures() == {}
+
+
+@pytest.mark.parametrize("servers", ["ab", "abcd"])
+def test_a_broken_server_is_still_avoided_and_reported_beside_bad_inputs(servers):
+    traffic = Traffic(servers)
+    traffic.run(20)
+    shares = traffic.run(300, lambda server: (500, 0.005) if server == "a" or traffic.rng.random() < 0.1 else SERVED)
+    assert shares["a"] < 0.06
+    assert "a" in traffic.core.failure_report()
+
+
 TOKEN = b'data: {"choices": [{"delta": {"content": "\\ndata: {\\"error\\": {"}}], "error": null}\n\n'
 ENDINGS = [
     (b"data: [DONE]\n\n", None),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import fsum
+from statistics import median_low
 
 from trimtab.contract import FAILURE_REPORT_SECONDS
 from trimtab_common.policy.schema import Spec
@@ -19,12 +20,15 @@ from trimtab_controller.decide.outliers import (
 from trimtab_controller.decide.slo import instance_violations
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
+from trimtab_controller.model.snapshot import known
 from trimtab_controller.model.state import InstanceFault, OutlierRecord
 
 BROKEN_ERROR_RATIO = 0.5
 """Above this error ratio, an instance is ejected even if the others are saturated. Below it, it may be refusing
 requests only because it is full, and ejecting it would overload the rest.
 """
+PEER_ERROR_FACTOR = 2.0
+"""A failing instance must have this many times the errors of its peers. Less ejects one for its callers' bad inputs."""
 MAX_SLOW_EJECTED_SHARE = 0.1
 """The share of instances, but at least one, that may be ejected for slowness (Envoy's default). For failures it is
 half.
@@ -65,6 +69,7 @@ def update_ejections(view: ServiceView, before: Mapping[str, OutlierRecord]) -> 
     panic = 2 * len(failing) > len(fleet)
     if records and view.trusted and not panic:
         facts = {m.name: m.facts for m in fleet}
+        failing -= {m.name for m in fleet if m.name in failing and _fails_by_input(m, fleet, view)}
         ejected_names = {name for name, r in records.items() if _is_ejected(r, now)}
         for name in sorted((failing | slow) - ejected_names, key=lambda name: (name in slow, name)):
             record, metrics = records[name], facts[name]
@@ -100,6 +105,23 @@ def ejections_in_force(view: ServiceView, records: Mapping[str, OutlierRecord], 
         panic=panic,
         records=records,
     )
+
+
+def _fails_by_input(member: Member, fleet: list[Member], view: ServiceView) -> bool:
+    """Return whether inputs that also fail on other instances explain the errors in an instance's metrics."""
+    if member.memory.endpoint in view.service.client_errors:
+        return False
+    peers = [m for m in fleet if m is not member]
+    peer_ratios = [m.facts.errors or 0.0 for m in peers]
+    if (member.facts.errors or 0.0) < PEER_ERROR_FACTOR * median_low(peer_ratios or [0.0]):
+        return True
+    # A bad job's retries may alternate between only two instances. The gateways' reports leave those attempts out.
+    has_job_retries = view.policy.spec.jobs is not None and known(view.service.traffic) is not None
+    return has_job_retries and _errors_rps(member) < PEER_ERROR_FACTOR * fsum(map(_errors_rps, peers))
+
+
+def _errors_rps(member: Member) -> float:
+    return (member.facts.errors or 0.0) * (member.facts.rate or 0.0)
 
 
 def _ejected_by_clients(
