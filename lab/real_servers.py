@@ -25,6 +25,7 @@ class RealServers(ExitStack):
     def __init__(self, folder: Path) -> None:
         super().__init__()
         self.folder = folder
+        self.processes: dict[str, Process] = {}  # by URL
 
     def start_ollama(self, *models: str, room: int = 1) -> str:
         """Start an Ollama that has these models and room for some of them, and return its URL."""
@@ -55,7 +56,8 @@ class RealServers(ExitStack):
         env = {"HOME": str(home), "PATH": os.defpath, "OMP_NUM_THREADS": "1", **settings}
         command = [str(PROGRAMS / _PACKAGES[program] / "bin" / program), *arguments]
         ready = http_ready(f"{url}/v1/models")
-        self.callback(Process.start(program, command, log=home / "log", env=env, ready=ready).kill)
+        self.processes[url] = Process.start(program, command, log=home / "log", env=env, ready=ready)
+        self.callback(self.processes[url].kill)
         return url
 
 

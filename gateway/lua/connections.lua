@@ -1,4 +1,4 @@
--- Keeps requests off a connection that has carried an error or an event stream, after which servers such as uvicorn
+-- Keeps requests off a connection that has carried an error or a stream, after which servers such as uvicorn
 -- and llama.cpp close it without notice. A filter cannot close a connection, but it can choose the connection pool.
 -- Each request therefore borrows a pool for itself. One that is not given back ends with the cluster's idle timeout.
 -- responses.lua calls this, because a filter of its own would cost more CPU time than its work.
@@ -25,10 +25,13 @@ local function find_server(address)
   return server
 end
 
-local function may_close_unannounced(headers, state)
-  if tonumber(headers:get(':status')) >= 400 then return true end -- an exception handler may choose any status
-  local is_stream = (headers:get('content-type') or ''):find('^text/event%-stream')
-  return is_stream and not state:get('trimtab.https') -- a handshake would delay every first token
+local function may_close_unannounced(headers, info)
+  local status = tonumber(headers:get(':status'))
+  if status >= 400 then return true end -- an exception handler may choose any status
+  if info:filterState():get('trimtab.https') then return false end -- a handshake would delay every first token
+  if (headers:get('content-type') or ''):find('^text/event%-stream') then return true end
+  if headers:get('content-length') or status == 204 or status == 304 then return false end
+  return not (info:dynamicMetadata():get('envoy.lb') or {})['trimtab-known-server']
 end
 
 function borrow_pool(headers, info, route)
@@ -44,11 +47,10 @@ function borrow_pool(headers, info, route)
 end
 
 function return_pool(headers, info)
-  local state = info:filterState()
-  local pool = state:get('trimtab.pool')
+  local pool = info:filterState():get('trimtab.pool')
   if not pool then return end
   local server = find_server(pool:match('^%S*'))
-  if server.drops_left > 0 and may_close_unannounced(headers, state) then
+  if server.drops_left > 0 and may_close_unannounced(headers, info) then
     server.drops_left = server.drops_left - 1
   else
     table.insert(server.free_pools, pool)

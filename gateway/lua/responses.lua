@@ -1,7 +1,7 @@
 -- Finds first tokens, error events and the ids of stored responses, by the same rules as token_events.py and
 -- trimtab/integrations/. It also routes by service or model while the picker is down, and on request notes the TTFT
 -- and the tokens for the access log.
--- luacheck: read globals borrow_pool return_pool
+-- luacheck: read globals allow_failover borrow_pool return_pool
 
 local LONGEST_ID_BYTES = 205
 local LONGEST_EVENT_BYTES = 16384
@@ -137,7 +137,7 @@ function envoy_on_request(request)
   local metadata = request:streamInfo():dynamicMetadata()
   local route = metadata:get('envoy.lb')
   borrow_pool(headers, request:streamInfo(), route)
-  if route then return end
+  if route then return allow_failover(request, route) end
   local service = headers:get('x-trimtab-service')
   if service then return metadata:set('envoy.lb', 'trimtab-pool', 'service:' .. service:lower()) end
   local length = tonumber(headers:get('content-length') or '0') or 0

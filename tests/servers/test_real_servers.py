@@ -117,6 +117,21 @@ def test_llamacpp_servers_with_different_file_names_share_requests_and_keep_thei
         assert len({server_of(url, "/completion", user * (2100 + turn)) for turn in range(5)}) == 1
 
 
+def test_no_completion_is_lost_when_one_of_three_llamacpp_servers_is_killed(servers):
+    model = str(servers.write_model("tiny"))
+    urls = [servers.start_llamacpp("--model", model) for _ in range(3)]
+    url = serve(servers, dict.fromkeys(urls, "llama-cpp"))
+    length = {"max_tokens": 400, "n_predict": 400, "ignore_eos": True}
+    with ThreadPoolExecutor(24) as threads:
+        calls = [threads.submit(post, url, CHAT, f"{number} Hello", **length) for number in range(60)]
+        eventually(lambda: sum(slot["is_processing"] for slot in get(urls[0], "/slots")) > 1)
+        servers.processes[urls[0]].kill()
+    responses = [each.result() for each in calls]
+    assert [each.text for each in responses if not each.ok] == []
+    assert {each.json()["usage"]["completion_tokens"] for each in responses} == {400}
+    assert any(each.headers["x-envoy-attempt-count"] == "2" for each in responses)
+
+
 def test_a_sleeping_llamacpp_is_woken_only_by_a_request_for_it(servers):
     model = str(servers.write_model("tiny"))
     llamacpp = servers.start_llamacpp("--model", model, "--metrics", "--sleep-idle-seconds", "1")

@@ -7,7 +7,7 @@ from support.gateway_pools import Pools, number_of
 
 from trimtab_gateway.envoy import ext_proc
 from trimtab_gateway.envoy.protos import ProcessingRequest
-from trimtab_gateway.envoy.proxy import SERVED
+from trimtab_gateway.envoy.proxy import FIRST_ATTEMPT, SERVED
 from trimtab_gateway.envoy.replies import DESTINATION
 
 
@@ -40,6 +40,12 @@ class PlayedEnvoy(ProxyPeer):
         self._last_stream += 2
         self.start_call(self._last_stream, ext_proc.PATH, ends=False)
         return Exchange(self, self._last_stream, line, body, headers)
+
+    def admit(self):
+        """Run one round of admission in each service."""
+        for queue in (service.hold_queue for service in self.directory.all_services):
+            claims = queue.start_round()
+            queue.settle(claims, queue.grant_locally(claims), self.clock.monotonic())
 
     def call(self, line, body=None, answer=None, *, seconds=0.0, **headers):
         """Send a request, and have its server answer with this JSON."""
@@ -97,11 +103,15 @@ class Exchange:
             (o.header.raw_value.decode().partition(";")[0] for o in options if o.header.key == "set-cookie"), ""
         )
 
-    def respond(self, body=None, status=200, headers=None, *, chunks=None, served_by=None):
+    def respond(self, body=None, status=200, headers=None, *, chunks=None, served_by=None, first_attempt=""):
         data, described = as_json(body)
         fields = {":status": str(status), **described, **(headers or {})}
+        if first_attempt:
+            fields["x-envoy-attempt-count"] = "2"
         message = ProcessingRequest(response_headers={**header_list(fields), "end_of_stream": not (data or chunks)})
-        served = message.metadata_context.filter_metadata.add(key="envoy.lb").value.fields.add(key=SERVED)
+        metadata = message.metadata_context.filter_metadata.add(key="envoy.lb").value.fields
+        metadata.add(key=FIRST_ATTEMPT).value.string_value = first_attempt
+        served = metadata.add(key=SERVED)
         served.value.string_value = f"127.0.0.{served_by or self.server}:8000"
         self._envoy.send(message, self._stream)
         self.was_response_read = bool(self._replies()[-1].mode_override.response_body_mode)

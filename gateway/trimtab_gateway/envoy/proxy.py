@@ -32,6 +32,8 @@ MAX_TOTAL_WAIT_SECONDS = PROXY_TIMEOUT_SECONDS - 30
 """Limit on all waits of a request together. The margin lets even a busy picker refuse it before the proxy sends it."""
 SERVED = "x-gateway-destination-endpoint-served"
 SUBSET = "x-gateway-destination-endpoint-subset"
+FIRST_ATTEMPT = "trimtab-first-attempt"
+"""Metadata in which `attempts.lua` says why Envoy has retried: `refused` or `failed`."""
 UPLOAD_NAMESPACE = "trimtab.upload"
 """Metadata in which the bundled Envoy notes a request's arrival, client and cookies, and names an unsized body."""
 _BODIES: Final = ("request_body", "response_body")
@@ -60,6 +62,7 @@ class ResponseHeaders(NamedTuple):
     Attributes:
         served_by: the server's IP:PORT; empty if the proxy does not say.
         is_from_server: False for an error that the proxy has made itself.
+        follows_failure: whether the proxy has retried after a 500 or a connection error, and not after a refusal.
     """
 
     headers: Mapping[str, str]
@@ -67,6 +70,7 @@ class ResponseHeaders(NamedTuple):
     served_by: str
     is_from_server: bool
     has_body: bool
+    follows_failure: bool
 
 
 class Proxy:
@@ -155,7 +159,9 @@ class Proxy:
             and not served_by
             and self.call.connection in self.picker.reporting_servers
         )
-        return ResponseHeaders(headers, status, served_by, not is_own_error, not head.end_of_stream)
+        may_be_retry = headers.get("x-envoy-attempt-count") != "1"
+        has_failed = may_be_retry and metadata_string(message.metadata_context, "envoy.lb", FIRST_ATTEMPT) == "failed"
+        return ResponseHeaders(headers, status, served_by, not is_own_error, not head.end_of_stream, has_failed)
 
     # Replying
 

@@ -21,6 +21,12 @@ REQUEST_ID = "trimtab-request"
 """Metadata by which Envoy's access log and its first-token report name the request."""
 MAY_RETRY = "trimtab-may-retry"
 """Metadata that lets Envoy retry a 429 or 503 once. The picker keeps the retry budget."""
+FAILOVER = "trimtab-failover"
+"""Metadata that extends that retry to a reset connection and a 500. An earlier envoy.yaml ignores it."""
+STATE_FIELD = "trimtab-state-field"
+"""Metadata that names a JSON key. If the body has it, Envoy withdraws the failover."""
+KNOWN_SERVER = "trimtab-known-server"
+"""Metadata that lets Envoy reuse the connection after a response without a length."""
 POOL = "trimtab-pool"
 """Metadata of requests and endpoints, which keeps Envoy's own choices to the servers that can answer."""
 REPORT = "report"
@@ -62,6 +68,17 @@ class Route(NamedTuple):
     pool: str = ""
     target: str = ""
     rank: int | None = None
+
+
+class Handling(NamedTuple):
+    """What Envoy may do with a routed request, and what it reports. For `marker`, see `FIRST_TOKEN`."""
+
+    may_retry: bool
+    may_fail_over: bool
+    state_field: str
+    is_server_known: bool
+    report: Report
+    marker: str
 
 
 def json_response(answer: Answer) -> bytes:
@@ -106,9 +123,9 @@ def extend_timeout(seconds: int) -> bytes:
     return response.SerializeToString()
 
 
-def route(phase: Phase, to: Route, request_id: str, *, may_retry: bool, report: Report, marker: str) -> bytes:
-    """Route the request, in answer to its headers or its body. For `marker`, see `FIRST_TOKEN`."""
-    template = _route_template(phase, to.destination, to.pool, may_retry=may_retry, report=report, marker=marker)
+def route(phase: Phase, to: Route, request_id: str, handling: Handling) -> bytes:
+    """Route the request, in answer to its headers or its body."""
+    template = _route_template(phase, to.destination, to.pool, handling)
     # The id comes before the pool, whose name could contain the placeholder.
     reply = template.replace(_ID_PLACEHOLDER, request_id.encode(), 1) + _new_target(to.target)
     return reply if to.rank is None else reply + _rank_header(phase, to.rank)
@@ -125,14 +142,16 @@ def _rank_header(phase: Phase, rank: int) -> bytes:
 
 
 @lru_cache(maxsize=4096)
-def _route_template(
-    phase: Phase, destination: str, pool: str, *, may_retry: bool, report: Report, marker: str
-) -> bytes:
+def _route_template(phase: Phase, destination: str, pool: str, handling: Handling) -> bytes:
     """Serialize a routing response with a placeholder for the request id, so that it can be cached."""
-    metadata = {REQUEST_ID: _ID_PLACEHOLDER.decode(), MAY_RETRY: "yes" if may_retry else "no", POOL: pool}
+    metadata = {REQUEST_ID: _ID_PLACEHOLDER.decode(), MAY_RETRY: "yes" if handling.may_retry else "no", POOL: pool}
+    if handling.may_fail_over:
+        metadata |= {FAILOVER: "yes", STATE_FIELD: handling.state_field}
+    if handling.is_server_known:
+        metadata[KNOWN_SERVER] = "yes"
     response = _with_destination(phase, destination, metadata)
-    if report:
-        add_metadata(response, "trimtab", {REPORT: report, FIRST_TOKEN: marker})
+    if handling.report:
+        add_metadata(response, "trimtab", {REPORT: handling.report, FIRST_TOKEN: handling.marker})
     return response.SerializeToString()
 
 

@@ -8,6 +8,7 @@ from trimtab.integrations.responses_api import ResponseIdScanner
 from trimtab.integrations.streams import ErrorEventScanner, is_event_stream
 from trimtab_gateway.envoy.body_modes import BodyModes
 from trimtab_gateway.envoy.protos import ProcessingRequest, header_map
+from trimtab_gateway.envoy.proxy import ResponseHeaders
 from trimtab_gateway.envoy.token_events import FirstTokenScanner
 from trimtab_gateway.request.headers import as_integer
 from trimtab_gateway.runtime import http_status
@@ -51,11 +52,14 @@ class ResponseTracker:
         """Whether the proxy, which passes on the body by itself, is going to report the response's id."""
         return self._tracks_id and self.is_success and self._id_scanner is None
 
-    def on_headers(self, headers: Mapping[str, str], status: int, served_by: str, *, has_body: bool) -> None:
+    def on_headers(self, head: ResponseHeaders) -> None:
         """Report the status, which is 0 if the proxy made the response, and prepare to detect failures in the body."""
-        self.assignment.on_response(status, served_by, as_integer(headers.get("x-envoy-attempt-count", "")))
+        headers = head.headers
+        status = head.status if head.is_from_server else 0
+        attempts = as_integer(headers.get("x-envoy-attempt-count", ""))
+        self.assignment.on_response(status, head.served_by, attempts, follows_failure=head.follows_failure)
         self._check_grpc_status(headers)
-        if self.is_success and has_body:
+        if self.is_success and head.has_body:
             self._has_events = is_event_stream(headers.get("content-type"))
             if self._modes.must_echo("response_body"):
                 self._awaits_body_end = self._modes.are_announced

@@ -9,6 +9,7 @@ from typing import Self
 from trimtab_gateway.admission.passage import Passage
 from trimtab_gateway.envoy import replies
 from trimtab_gateway.envoy.body import Body
+from trimtab_gateway.envoy.failover import has_spare_servers, is_repeatable
 from trimtab_gateway.envoy.prefill import PrefillPlan
 from trimtab_gateway.envoy.proxy import Proxy, ResponseHeaders
 from trimtab_gateway.envoy.response import ResponseTracker
@@ -145,12 +146,23 @@ class RoutedRequest:
             proxy.facts.prefill_server = self._prefill.server_name
         report: replies.Report = "response-id" if self._tracks_id else "hang-up" if is_llm else ""
         to = proxy.route_to(self._destination, assignment.address, assignment.rank)
-        may_retry = assignment.may_retry and not self._passage.holds_server_slot and self._fits_other_servers(prompts)
-        reply = replies.route(proxy.phase, to, assignment.id, may_retry=may_retry, report=report, marker=marker)
+        reply = replies.route(proxy.phase, to, assignment.id, self._plan_handling(prompts, report, marker))
         proxy.call.send(reply + plan + proxy.describe(is_metered=runs_llm))
         proxy.restart_timeout()
         if service.pool.models.servers_differ:
             service.spread_adapter(request.model)
+
+    def _plan_handling(self, prompts: Prompts, report: replies.Report, marker: str) -> replies.Handling:
+        """Decide in advance which failures Envoy may retry, because it does not ask again."""
+        request = self._request
+        assignment = self._assignment
+        server = assignment.engine.server
+        listed = self._service.pool.routes.classify(request).route
+        may_retry = assignment.may_retry and not self._passage.holds_server_slot and self._fits_other_servers(prompts)
+        may_repeat = may_retry and is_repeatable(request, listed)
+        may_fail_over = may_repeat and has_spare_servers(self._service.scheduler, request, server)
+        is_server_known = not server.profile.is_generic
+        return replies.Handling(may_retry, may_fail_over, listed.state_field, is_server_known, report, marker)
 
     def _time_out(self, seconds: float) -> None:
         """End the request with 504. Envoy accepts an immediate response at any time."""
@@ -226,8 +238,7 @@ class RoutedRequest:
         assignment = self._assignment
         response = self._response
         has_moved = head.served_by not in ("", assignment.address)
-        server_status = head.status if head.is_from_server else 0
-        response.on_headers(head.headers, server_status, head.served_by, has_body=head.has_body)
+        response.on_headers(head)
         self._passage.has_succeeded = response.is_success
         if response.awaits_id_report:
             self._picker.awaiting_response_id.add(assignment.id)

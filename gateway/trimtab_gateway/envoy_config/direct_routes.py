@@ -32,7 +32,7 @@ BUFFER_LIMIT_BYTES = 1 << 20
 
 _UPLOADS_FILTER = "uploads.lua"
 _PICKER_FILTERS = (EXT_PROC, "envoy.filters.http.lua", "prefill.lua")
-_CONNECTION_FILTERS = ("connection_pool",)
+_CONNECTION_FILTERS = ("connection_pool", "attempts.lua")
 """These need the picker's choice. Without it, each concurrent request would keep a connection to every server."""
 _SKIPPED_UNTIL_REMATCHED = {
     EXT_PROC: message("extensions.filters.http.ext_proc.v3.ExtProcPerRoute", disabled=True),

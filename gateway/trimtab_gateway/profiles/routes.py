@@ -68,6 +68,8 @@ class Route:
     awaits_task: bool = False
     starts_session: bool = True
     by_address: bool = False
+    is_repeatable: bool = False
+    state_field: str = ""
 
     @property
     def needs_admin(self) -> bool:

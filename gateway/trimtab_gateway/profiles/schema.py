@@ -150,6 +150,14 @@ class RouteGroup(Section):
     match: Annotated[list[RouteText], Field(min_length=1), _ONE_OR_MORE] = Field(
         description="Methods and paths. A command also covers the paths below it."
     )
+    repeatable: bool = Field(
+        False, description="Whether a request may run twice, and so is retried after a reset connection or a 500."
+    )
+    stateField: str | None = Field(
+        None,
+        pattern=r"^[A-Za-z0-9_-]+$",
+        description="A JSON key, at any depth, with which a request is not repeatable.",
+    )
     issues: Names = Field([], description="The top-level fields of the JSON response that hold a new id.")
     issuesFiles: bool = Field(False, description="Whether the response names files of the server.")
     startsTask: bool = Field(False, description="Whether the work goes on after the response. Status 202 implies it.")
@@ -176,6 +184,8 @@ class RouteGroup(Section):
             raise ValueError("fleet applies only to the class command")
         if self.modelField and (self.route_class != "inference" or self.prompt):
             raise ValueError("modelField applies only to the class inference, and not to a route with a prompt")
+        if self.repeatable and (self.route_class == "command" or self.startsTask):
+            raise ValueError("repeatable does not apply to the class command, or to a route with startsTask")
         if self.onAnyServer and self.route_class not in ("cheap", "command"):
             raise ValueError("onAnyServer applies only to the classes cheap and command")
         return self

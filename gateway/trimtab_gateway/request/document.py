@@ -70,6 +70,7 @@ def read_body(request: Request, body: bytes, scanner: ModelScanner) -> Mapping[s
     document = parse_or_scan(body, scanner)
     if document is None:
         return None
+    request.is_stored = document.get("store") is True
     request.is_later_turn = _has_answer(document)
     if request.prompt_api is not None:
         document = _as_completion(document, request.prompt_api)

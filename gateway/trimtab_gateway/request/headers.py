@@ -84,6 +84,7 @@ class Request:
         may_withhold_output: whether the stream may stay silent after the prefill, as while a tool call is generated.
         awaits_first_token: whether admission control has the proxy report the first token.
         is_later_turn: whether the prompt continues a conversation in which the model has answered.
+        is_stored: whether the body asks the server to store the response.
         max_output_tokens: the limit that the body sets for the response; 0 if it sets none.
         body_bytes: the body's size, once it has been read.
         has_several_services: whether it is routed by its model, and more than one service has that.
@@ -94,7 +95,7 @@ class Request:
         client_address: the client's IP address; empty if the proxy does not say.
         cookies: at least those that the gateway has set.
         owner: the tenant that its API key names; empty if the gateway checks no keys.
-        failed_on: for a job, the address of the server on which its last attempt failed.
+        failed_on: the address of the server on which its last attempt failed.
         content_length: the announced size of the body; 0 if there is none.
         is_body_readable: whether the body is uncompressed, and not announced to be over the size limit.
         target: the path and the query, as its server gets them.
@@ -121,6 +122,7 @@ class Request:
     owner: str = ""
     failed_on: str = ""
     checkpoint: str = ""
+    is_stored: bool = False
     classification: Classification | None = None
     holder: Holder | None = None
     content_length: int = field(init=False)

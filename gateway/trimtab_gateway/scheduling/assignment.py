@@ -146,11 +146,12 @@ class Assignment:
         self._server_metrics = metrics_of(server)
         self._server_metrics.count_request(self.ticket)
 
-    def on_response(self, status: int, served_by: str, attempts: int) -> None:
+    def on_response(self, status: int, served_by: str, attempts: int, *, follows_failure: bool = False) -> None:
         """Record the response's status and any retry, and move the request if a different server has answered.
 
         Args:
             served_by: that server's IP:PORT; empty if the proxy does not say.
+            follows_failure: whether a retry was caused by a 500 or a connection error, and not by a refusal.
         """
         chosen = self._server
         self.status = self.outcome = status
@@ -164,7 +165,8 @@ class Assignment:
         may_be_loading = status >= http_status.BAD_REQUEST and chosen.profile.ready is not None
         if attempts > 1 or not status or may_be_loading or status >= http_status.INTERNAL_SERVER_ERROR:
             chosen.pool.suspect(chosen)
-        self._record_status(status, was_retried=attempts > 1 and served_by not in ("", self.address))
+        if not follows_failure:
+            self._record_status(status, was_retried=attempts > 1 and served_by not in ("", self.address))
         if served_by in ("", self.address):
             self._judge_response()
             if self._sent is not None:
@@ -175,11 +177,14 @@ class Assignment:
                 self._record_recovery()
             self._release_if_cheap()
             return
-        # The chosen server refused or was unreachable, or the proxy does not know it yet.
-        is_fault = attempts > 1 and self._is_fault(http_status.TOO_MANY_REQUESTS)
+        # The chosen server refused, failed or was unreachable, or the proxy does not know it yet.
+        fails_everywhere = follows_failure and status == http_status.INTERNAL_SERVER_ERROR
+        if fails_everywhere:  # the input is to blame
+            self._request.failed_on = self.address
+        is_fault = follows_failure or (attempts > 1 and self._is_fault(http_status.TOO_MANY_REQUESTS))
         self._end_attempt(is_fault=is_fault)
         self._leave_engine(succeeded=False)
-        self.ticket.release(ok=False if attempts > 1 else None)
+        self.ticket.release(ok=False if attempts > 1 and not fails_everywhere else None)
         self._update_health()
         self._is_timed = False  # the proxy does not say when the request reached the other server
         self.address = served_by
@@ -239,7 +244,7 @@ class Assignment:
             self._update_health()
 
     def _record_fault(self) -> None:
-        """Count an error against the server, unless the same job has already failed elsewhere."""
+        """Count an error against the server, unless the same request has already failed elsewhere."""
         server = self._server
         if self._classification.is_inference and not self._request.failed_on:
             server.health.record_fault(server.pool.peers_of(server), self._clock.monotonic())
@@ -261,7 +266,8 @@ class Assignment:
     def _record_recovery(self) -> None:
         """Take a successful response for more proof than a probe. A server that is loading answers cheap ones too."""
         server = self._server
-        if self._classification.is_inference or not (server.profile.ready or server.awaits_inspection):
+        needs_inference = server.profile.ready or server.awaits_inspection or self._request.holder is not None
+        if self._classification.is_inference or not needs_inference:
             server.pool.record_probe(server, "")
 
     def _release_if_cheap(self) -> None:

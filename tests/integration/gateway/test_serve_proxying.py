@@ -34,7 +34,11 @@ class Mirror(Handler):
         body = json.dumps({**self.headers, "connection": self.connection_id}).encode()
         self.send_response(wanted.get("status", 200))
         self.send_header("Content-Type", wanted.get("type", JSON))
-        self.send_header("Content-Length", str(len(body)))
+        if wanted.get("chunked"):
+            self.send_header("Transfer-Encoding", "chunked")
+            body = b"%x\r\n%b\r\n0\r\n\r\n" % (len(body), body)
+        else:
+            self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
 
@@ -95,6 +99,11 @@ def is_reused_after(client, **response):
 def test_a_connection_is_reused_only_where_that_is_safe(gateway, status, content_type, is_reused):
     with connect(gateway) as client:
         assert is_reused_after(client, status=status, type=content_type) == is_reused
+
+
+def test_no_connection_to_an_unknown_server_is_reused_after_a_response_without_a_length(gateway):
+    with connect(gateway) as client:
+        assert not is_reused_after(client, type="audio/pcm", chunked=True)
 
 
 def test_an_https_connection_is_kept_after_a_stream_but_not_after_an_error(behind_proxies):

@@ -10,6 +10,8 @@ models:
   listing: { route: POST /v2/repository/index, where: { state: READY } }
 routes:
   - class: inference
+    repeatable: true
+    stateField: sequence_id
     match:
       - POST /v2/models/{model}(/versions/*)?/(infer|generate|explain)(_stream)?
       - POST /v1/models/{model}:(predict|explain)

@@ -10,10 +10,12 @@ load: { path: /props, slots: total_slots }
 models: { aliases: listed, acceptsAnyName: true }
 routes:
   - class: inference
+    repeatable: true
     match:
       - POST (/v1|/v2)?/completion
     prompt: { fields: [prompt], outputLimit: n_predict }
   - class: inference
+    repeatable: true
     match:
       - POST (/v1|/v2)?/infill
     prompt: { fields: [input_extra, input_prefix], outputLimit: n_predict }

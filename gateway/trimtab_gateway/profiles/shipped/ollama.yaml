@@ -17,12 +17,15 @@ models:
   listing: { route: GET /api/tags, field: models }
 routes:
   - class: inference
+    repeatable: true
     match: [POST /api/chat]
     prompt: { fields: [messages], outputLimit: options.num_predict, streamsByDefault: true }
   - class: inference
+    repeatable: true
     match: [POST /api/generate]
     prompt: { fields: [system, context, prompt], outputLimit: options.num_predict, streamsByDefault: true }
   - class: inference
+    repeatable: true
     match: [POST /api/(embed|embeddings)]
   - class: cheap
     usesModel: false

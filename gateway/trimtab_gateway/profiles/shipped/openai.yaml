@@ -9,10 +9,14 @@ state:
   mayBeShared: true
 routes:
   - class: inference
+    repeatable: true
     match:
       - POST (/v1|/v2)?/(chat/completions(/batch)?|completions|messages|moderations)
       - POST (/v1|/v2)?/(embedding(s)?|embed|rerank(ing)?|score|classify|pooling|generative_scoring|encode)
-      - POST (/v1|/v2)?/audio/(transcriptions|translations|generate|speech/batch)
+      - POST (/v1|/v2)?/audio/(transcriptions|translations)
+  - class: inference
+    match:
+      - POST (/v1|/v2)?/audio/(generate|speech/batch)
       - GET|POST (/v1|/v2)?/(generate|realtime|tts|audio/speech(/stream)?)
       - POST /v1/(videos/sync|video/generations)
   - class: inference

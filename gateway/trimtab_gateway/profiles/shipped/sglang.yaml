@@ -10,6 +10,8 @@ recognise:
 load: { path: /metrics, format: sglang }
 routes:
   - class: inference
+    repeatable: true
+    stateField: session_params
     match: [POST /generate]
     prompt: { fields: [lora_path, text, input_ids], outputLimit: sampling_params.max_new_tokens, ignoresRank: true }
   - class: cheap

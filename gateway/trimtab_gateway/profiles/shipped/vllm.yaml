@@ -11,8 +11,11 @@ load: { path: /metrics, format: vllm }
 models: { aliases: none }
 routes:
   - class: inference
+    repeatable: true
     match:
-      - POST /(inference/v1/generate|cohere/v2/chat|v1/systemone)
+      - POST /(inference/v1/generate|cohere/v2/chat)
+  - class: inference
+    match: [POST /v1/systemone]
   - class: cheap
     match: [GET /tokenizer_info]
   - class: command

@@ -1,0 +1,109 @@
+"""Which requests the picker lets Envoy repeat, and what it learns from a retry."""
+
+import pytest
+from support.gateway_pools import endpoint
+
+from trimtab.contract import Admission
+from trimtab_gateway.envoy.failover import is_repeatable
+from trimtab_gateway.envoy.replies import FAILOVER, KNOWN_SERVER, STATE_FIELD
+from trimtab_gateway.profiles.catalog import Profiles
+from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.traffic import JOB
+
+CHAT = "POST /v1/chat/completions"
+EMBED = "POST /v1/embeddings"
+
+
+def may_fail_over(envoy, line=CHAT, body=None, **headers):
+    exchange = envoy.start(line, body or {}, **headers)
+    envoy.admit()
+    return FAILOVER in exchange.end().routing
+
+
+@pytest.mark.parametrize(
+    ("profile", "line", "expected"),
+    [
+        ("vllm", CHAT, True),
+        ("openai", EMBED, True),
+        ("openai", "POST /v1/rerank", True),
+        ("openai", "POST /v1/audio/transcriptions", True),
+        ("ollama", "POST /api/chat", True),
+        ("llama-cpp", "POST /completion", True),
+        ("vllm", "POST /v1/responses", False),
+        ("vllm", "POST /v1/videos", False),
+        ("http", "POST /orders", False),
+    ],
+)
+def test_only_a_marked_route_fails_over(envoy, profile, line, expected):
+    envoy.add(profile)
+    assert may_fail_over(envoy, line) == expected
+
+
+def test_a_profile_can_unmark_a_route(envoy):
+    routes = [{"class": "inference", "match": [CHAT], "repeatable": False}]
+    envoy.pools.shared.model_client.profiles = Profiles([{"name": "vllm", "routes": routes}])
+    envoy.add("vllm")
+    assert (may_fail_over(envoy), may_fail_over(envoy, EMBED)) == (False, True)
+
+
+def test_kserve_fails_over_only_if_envoy_can_search_the_body_for_a_sequence(envoy):
+    envoy.add("kserve")
+    assert envoy.start("POST /v2/models/m/infer", {}).routing[STATE_FIELD] == "sequence_id"
+    assert not may_fail_over(envoy, "POST /v2/models/m/infer", content_encoding="gzip")
+
+
+def test_a_follow_up_a_stored_response_and_an_sdks_retry_do_not_fail_over(envoy):
+    envoy.add("vllm", llm=True, prefix_aware=True)
+    envoy.call("POST /v1/responses", {"input": "a"}, {"id": "resp_1"})
+    assert may_fail_over(envoy, x_stainless_retry_count="0")
+    assert not may_fail_over(envoy, x_stainless_retry_count="1")
+    assert not may_fail_over(envoy, body={"store": True})
+    assert not may_fail_over(envoy, body={"previous_response_id": "resp_1"})
+
+
+def test_a_job_does_not_fail_over(envoy):
+    route, _ = envoy.add("vllm").pool.routes.table.find(*CHAT.split())
+    assert not is_repeatable(Request({}, has_body=True, traffic=JOB), route)
+
+
+def test_a_request_with_a_stated_slot_does_not_fail_over(envoy):
+    envoy.add("openai", admission=Admission(slots=1))
+    assert not may_fail_over(envoy, EMBED)
+
+
+def test_the_last_healthy_server_gets_no_retry(envoy):
+    pool = envoy.add("vllm").pool
+    pool.record_probe(pool.members[endpoint(1)], "Connection refused")
+    assert not may_fail_over(envoy)
+
+
+def test_an_input_that_fails_twice_uses_the_budget_and_counts_against_no_server(envoy):
+    pool = envoy.add("openai").pool
+    for _ in range(15):
+        exchange = envoy.start(EMBED, {})
+        exchange.respond(status=500, served_by=exchange.server % 3 + 1, first_attempt="failed").end()
+    assert not any(server.stats.failures for server in pool.servers)
+    assert not all(may_fail_over(envoy, EMBED) for _ in range(2))
+
+
+@pytest.mark.parametrize("cause", ["refused", "failed"])
+def test_only_a_retried_refusal_shows_that_a_server_is_busy(envoy, cause):
+    (engine,) = envoy.add("openai", [1]).pool.engines
+    for _ in range(8):
+        accepted = envoy.start(EMBED, {})
+        envoy.admit()
+        for _ in range(2):
+            excess = envoy.start(EMBED, {})
+            if excess.server:
+                excess.respond(served_by=2, first_attempt=cause)
+            excess.end()
+        envoy.clock.advance(1.0)
+        accepted.respond().end()
+        envoy.clock.advance(1.0)
+    assert engine.state.capacity.learner.refuses_when_busy == (cause == "refused")
+
+
+@pytest.mark.parametrize(("profile", "is_known"), [("ollama", True), ("openai", False), ("http", False)])
+def test_envoy_learns_whether_a_server_is_recognised(envoy, profile, is_known):
+    envoy.add(profile)
+    assert (KNOWN_SERVER in envoy.start(EMBED, {}).routing) == is_known
