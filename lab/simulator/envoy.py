@@ -14,12 +14,13 @@ from lab.simulator.calls import HOP_SECONDS, Call, Reply
 from lab.simulator.ext_proc import ExtProcStream, Headers, LocalReply
 from lab.simulator.servers import RESET, Server, Work
 from trimtab_gateway.envoy.picker import Picker
-from trimtab_gateway.envoy.replies import DESTINATION, MAY_RETRY, REQUEST_ID
+from trimtab_gateway.envoy.replies import DESTINATION, FAILOVER, MAY_RETRY, REQUEST_ID
 
 MAX_RETRIES = 3
 MAX_BACKOFF_SECONDS = 0.025
 CONNECT_FAILURE = -1
 """Stands for the status of an attempt on a server that is down."""
+REFUSALS = (429, 503)
 CAUSES = {CONNECT_FAILURE: "connect failure", RESET: "reset"}
 
 
@@ -29,6 +30,7 @@ class _Request:
     stream: ExtProcStream
     routing: dict[str, str]
     tried: list[Server] = field(default_factory=list)
+    first_attempt: str = ""
 
 
 class Envoy:
@@ -89,7 +91,11 @@ class Envoy:
     def _should_retry(self, request: _Request, status: int) -> bool:
         if status == CONNECT_FAILURE:
             return len(request.tried) <= MAX_RETRIES
-        return status in (429, 503) and len(request.tried) == 1 and request.routing[MAY_RETRY] == "yes"
+        if len(request.tried) > 1:
+            return False
+        if status in (RESET, 500):
+            return FAILOVER in request.routing
+        return status in REFUSALS and request.routing[MAY_RETRY] == "yes"
 
     def _choose_for_retry(self, request: _Request) -> Server:
         """Take the less busy of two random servers, if possible among those that the request has not tried."""
@@ -99,6 +105,8 @@ class Envoy:
 
     async def _conclude(self, request: _Request, status: int, document: dict[str, object]) -> Reply | None:
         if self._should_retry(request, status):
+            if len(request.tried) == 1:
+                request.first_attempt = "refused" if status in REFUSALS else "failed"
             return None
         cause = CAUSES.get(status, "")
         status = 503 if cause else status
@@ -107,7 +115,9 @@ class Envoy:
 
     async def _report_response(self, request: _Request, status: int, document: object, headers: Headers = ()) -> None:
         headers = ((":status", str(status)), ("x-envoy-attempt-count", str(len(request.tried))), *headers)
-        await request.stream.respond(headers, json.dumps(document).encode(), request.tried[-1].address)
+        await request.stream.respond(
+            headers, json.dumps(document).encode(), request.tried[-1].address, request.first_attempt
+        )
 
     async def _relay_stream(self, request: _Request, work: Work) -> Reply:
         request_id = request.routing[REQUEST_ID]

@@ -12,7 +12,7 @@ from lab.simulator.calls import Call, Reply
 from trimtab_gateway.envoy import ext_proc
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.protos import ProcessingRequest, ProcessingResponse
-from trimtab_gateway.envoy.proxy import SERVED
+from trimtab_gateway.envoy.proxy import FIRST_ATTEMPT, SERVED
 from trimtab_gateway.grpc.call import Call as GrpcCall
 
 Headers = tuple[tuple[str, str], ...]
@@ -44,9 +44,9 @@ class ExtProcStream:
         routing = next(each for each in reply.dynamic_metadata.fields[:] if each.key == ROUTING_NAMESPACE)
         return {field.key: field.value.string_value for field in routing.value.struct_value.fields[:]}
 
-    async def respond(self, headers: Headers, body: bytes, served_by: str) -> None:
-        """Show the picker a response."""
-        reply = await self._ask(_encode_head("response_headers", headers, len(body), served_by))
+    async def respond(self, headers: Headers, body: bytes, served_by: str, first_attempt: str) -> None:
+        """Show the picker a response, and the cause of any retry."""
+        reply = await self._ask(_encode_head("response_headers", headers, len(body), served_by, first_attempt))
         if reply.mode_override.response_body_mode:
             await self._ask(_encode_body("response_body", body))
 
@@ -112,7 +112,7 @@ class _Transport:
 
 
 @lru_cache(maxsize=1024)
-def _encode_head(part: str, headers: Headers, body_bytes: int, served_by: str = "") -> bytes:
+def _encode_head(part: str, headers: Headers, body_bytes: int, served_by: str = "", first_attempt: str = "") -> bytes:
     if body_bytes and "content-type" not in dict(headers):
         headers += (("content-type", "application/json"), ("content-length", str(body_bytes)))
     pairs = [{"key": name, "raw_value": value.encode()} for name, value in headers]
@@ -121,6 +121,7 @@ def _encode_head(part: str, headers: Headers, body_bytes: int, served_by: str = 
     if served_by:
         routing = message.metadata_context.filter_metadata.add(key=ROUTING_NAMESPACE)
         routing.value.fields.add(key=SERVED).value.string_value = served_by
+        routing.value.fields.add(key=FIRST_ATTEMPT).value.string_value = first_attempt
     return message.SerializeToString()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from http import HTTPStatus
 from typing import Self
 
 from trimtab_gateway.admission.passage import Passage
@@ -44,6 +45,11 @@ from trimtab_gateway.state.issued import IssuedNames
 
 SMALL_RESPONSE_BYTES = 1 << 16
 """A response of this size fits into a socket's buffer, so its server has finished when the headers arrive."""
+PROBE_GRACE_SECONDS = 0.1
+"""How long a stated slot stays taken after its connection may have failed, so that a probe goes first.
+
+Envoy would send the next request from a dead server to a full one. More idles a server that has only answered 503.
+"""
 
 
 def route(  # noqa: PLR0917 - the results of the earlier stages
@@ -329,4 +335,6 @@ class RoutedRequest:
         if has_client_left and not self._service.pool.settings.llm:  # `ResponseTracker` counts those of an LLM
             self._service.scheduler.metrics.failures[Failure.UNANSWERED] += 1
         self._passage.busy_seconds = self._assignment.abandon()
+        if self._passage.holds_server_slot and self._assignment.status == HTTPStatus.SERVICE_UNAVAILABLE:
+            self._passage.busy_seconds = PROBE_GRACE_SECONDS
         release_later(self._passage.busy_seconds, self._response.on_closed)

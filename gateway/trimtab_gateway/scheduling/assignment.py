@@ -176,19 +176,22 @@ class Assignment:
             if chosen.tier is Tier.DOWN and http_status.OK <= status < http_status.BAD_REQUEST:
                 self._record_recovery()
             self._release_if_cheap()
-            return
-        # The chosen server refused, failed or was unreachable, or the proxy does not know it yet.
-        fails_everywhere = follows_failure and status == http_status.INTERNAL_SERVER_ERROR
+        else:
+            self._move_to(served_by, was_retried=attempts > 1, follows_failure=follows_failure)
+
+    def _move_to(self, served_by: str, *, was_retried: bool, follows_failure: bool) -> None:
+        """Leave the chosen server, which has refused, has failed, or is not known to the proxy yet."""
+        fails_everywhere = follows_failure and self.status == http_status.INTERNAL_SERVER_ERROR
         if fails_everywhere:  # the input is to blame
             self._request.failed_on = self.address
-        is_fault = follows_failure or (attempts > 1 and self._is_fault(http_status.TOO_MANY_REQUESTS))
+        is_fault = follows_failure or (was_retried and self._is_fault(http_status.TOO_MANY_REQUESTS))
         self._end_attempt(is_fault=is_fault)
         self._leave_engine(succeeded=False)
-        self.ticket.release(ok=False if attempts > 1 and not fails_everywhere else None)
+        self.ticket.release(ok=False if was_retried and not fails_everywhere else None)
         self._update_health()
         self._is_timed = False  # the proxy does not say when the request reached the other server
         self.address = served_by
-        if server := _find_server(chosen.pool, served_by):
+        if server := _find_server(self._server.pool, served_by):
             rank = self.rank or 0
             self._start_on(server.engines[rank if rank < len(server.engines) else 0])
             self._judge_response()
