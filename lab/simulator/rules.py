@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from math import inf
 from typing import NamedTuple
 from unittest.mock import patch
 
@@ -30,42 +31,49 @@ def _returning(value: object) -> Callable[..., object]:
     return lambda *_, **__: value
 
 
+def _choosing_with(*traits: str) -> Callable[[Scene], bool]:
+    """Select those of them that have several plain servers."""
+    return lambda scene: _has_choice(scene) and _with_any(*traits)(scene)
+
+
+_HAS_ERRORS = _choosing_with("bad_share", "fail_at", "outage_at")
 RULES = {
-    "failing": Rule(
-        {"trimtab_gateway.pool.breaker.FAULTS_TO_OPEN": 10**9},
-        _with_any("bad_share", "invalid_share", "fail_at", "outage_at", "restart_at", "hang_at", "refuse"),
+    "breaker-errors": Rule({"trimtab_gateway.pool.breaker.FAULTS_TO_OPEN": inf}, _HAS_ERRORS),
+    "breaker-hangs": Rule(
+        {"trimtab_gateway.pool.progress.STALL_PROBABILITY": 0.0, "trimtab_gateway.pool.progress.OVERDUE_FACTOR": inf},
+        _choosing_with("hang_at", "patience", "timeout"),
     ),
+    "recent-failures": Rule({"trimtab_gateway.pool.health.REPEATED_FAILURES": inf}, _HAS_ERRORS),
+    "turns": Rule({"trimtab_gateway.pool.pool.Pool.take_turn": _returning(None)}, _has_choice),
+    "speeds": Rule({"trimtab_gateway.engines.predictions.TOLERATED_SLOWDOWN": inf}, _has_choice),
+    "silence": Rule({"trimtab_gateway.engines.predictions.OVERDUE_WEIGHT": 0.0}, _has_choice),
+    "wait-for-faster": Rule(
+        {"trimtab_gateway.admission.room_finder.RoomFinder.has_sooner_finish": _returning(False)},
+        _choosing_with("states_slots", "slo", "refuse"),
+    ),
+    "implausibly-fast": Rule({"trimtab.balancer.selector.implausibly_fast": _returning(())}, _has_choice),
     "learned-refusals": Rule(
-        {"trimtab_gateway.capacity.learner.Learner.refuses_when_busy": False},
-        _with_any("refuse", "restart_at", "has_jobs"),
-    ),
-    "breaker": Rule(
-        {"trimtab_gateway.pool.breaker.Breaker.open": _returning(None)},
-        _with_any("fail_at", "hang_at", "slow_at", "patience", "timeout", "longer_at", "warmup"),
+        {"trimtab_gateway.capacity.learner.Learner.refuses_when_busy": False}, _with_any("refuse", "restart_at")
     ),
     "kept-slots": Rule(
-        {"trimtab_gateway.pool.progress.Progress.remaining_seconds": _returning(0.0)},
-        _with_any("hang_at", "patience", "timeout"),
+        {"trimtab_gateway.pool.progress.Progress.remaining_seconds": _returning(0.0)}, _with_any("patience", "timeout")
     ),
     "loaded-models": Rule({"trimtab_gateway.pool.pool.Pool.model_of": _returning("")}, _with_any("models")),
-    "speeds": Rule({"trimtab_gateway.pool.pool.compare_speeds": _returning(None)}, _has_choice),
-    "wait-for-faster": Rule(
-        {"trimtab_gateway.admission.room_finder.RoomFinder.has_sooner_finish": _returning(False)}, _has_choice
-    ),
-    "implausibly-fast": Rule(
-        {"trimtab.balancer.selector.implausibly_fast": _returning(())},
-        _with_any(
-            "cached_share", "has_polls", "invalid_share", "second_route_cost", "refuse", "warmup", "longer_at", "task"
-        ),
-    ),
     "quick-get": Rule(
         {"trimtab_gateway.request.route_history.RouteHistories.is_poll": _returning(False)},
         _with_any("uses_get", "has_polls"),
     ),
+    "minor-routes": Rule(
+        {"trimtab_gateway.request.route_history.RouteHistories.is_minor": _returning(False)},
+        _with_any("second_route_cost", "has_polls"),
+    ),
     "slo-limit": Rule(
         {"trimtab_gateway.engines.predictions.Predictions._update_limit": _returning(None)}, _with_any("slo")
     ),
-    "task-load": Rule({"trimtab_gateway.engines.tasks.Tasks.count": 0}, _with_any("task")),
+    "task-load": Rule({"trimtab_gateway.engines.tasks.Tasks.count": 0}, _choosing_with("task")),
+    "job-window": Rule(
+        {"trimtab_gateway.capacity.learner.Learner.backlog_window": _returning(1)}, _with_any("has_jobs")
+    ),
 }
 
 

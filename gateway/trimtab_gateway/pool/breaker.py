@@ -9,6 +9,8 @@ FAULTS_TO_OPEN = 3
 """The errors in a row that open the breaker. Fewer take stray bad inputs for a fault; more lose more requests."""
 MIN_PAUSE_SECONDS = 1.0
 """The shortest time until a trial. Less loses more requests to a server that fails at once."""
+MIN_HANG_PAUSE_SECONDS = 10.0
+"""The same after a hang, where a failed trial costs a client its whole timeout."""
 LONGEST_PAUSE_SECONDS = 20.0
 LONGEST_PAUSE_FACTOR = 4.0
 """Pauses double up to that time, or this multiple of the first. More leaves a server that has recovered idle."""
@@ -62,7 +64,8 @@ class Breaker:
 
     def open(self, pause_seconds: float, now: float, *, is_hung: bool) -> None:
         """Stop the server's traffic, given the time until its first trial."""
-        first_seconds = max(pause_seconds, MIN_PAUSE_SECONDS)
+        least_seconds = MIN_HANG_PAUSE_SECONDS if is_hung else MIN_PAUSE_SECONDS
+        first_seconds = max(pause_seconds, least_seconds)
         self.is_open = True
         self.is_hung = is_hung
         self._longest_pause_seconds = max(LONGEST_PAUSE_FACTOR * first_seconds, LONGEST_PAUSE_SECONDS)

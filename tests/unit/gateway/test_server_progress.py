@@ -50,7 +50,7 @@ def test_a_restart_allows_a_trial_and_an_error_does_not_pass_it():
     server.record_probe("")
     assert server.breaker.is_trial_due(34.0)
     server.record_end(server.record_sent(ROUTE, 34.0), 34.0, is_fault=True)
-    assert [server.breaker.is_trial_due(now) for now in (39.0, 40.0)] == [False, True]
+    assert [server.breaker.is_trial_due(now) for now in (53.0, 54.0)] == [False, True]
 
 
 def test_a_request_that_is_stuck_on_a_working_server_stalls_it_only_once():
