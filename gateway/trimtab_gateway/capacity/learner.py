@@ -246,7 +246,8 @@ class Learner:
         slots = self._estimate.slots
         if sample.load == 1:
             self._idle_seconds.append(sample.seconds)
-        if sample.worst_load <= slots:
+        has_overtaken_all = sample.overtaken + 1 >= sample.worst_load  # such as a warm-up that is still running
+        if sample.worst_load <= slots or (has_overtaken_all and not self._unqueued):
             self._unqueued.append(sample)
         self._has_news |= sample.load > (2 * slots if sample.is_backlog else 1) or sample.parallel > slots
         self._judge_refusals(sample)

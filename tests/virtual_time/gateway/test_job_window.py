@@ -77,3 +77,11 @@ def test_threads_that_share_two_cores_get_few_jobs(lengths, seed):
 @pytest.mark.parametrize("lengths", [{20: 60.0}, dict.fromkeys(range(4), 0.005)], ids=["a long job", "hits at first"])
 def test_unusual_jobs_leave_no_slot_idle(lengths, seed):
     assert run_backlog(seed, slots=4, lengths=lengths)[-1] == 4
+
+
+def test_a_first_request_that_is_still_running_does_not_keep_jobs_from_a_parallel_server():
+    learner = Learner()
+    learner.record_sent(0.0)
+    learner.record_end(learner.record_sent(1.0), 2.0, succeeded=True)
+    learner.update()
+    assert learner.backlog_window(has_foreground=True) == 2
