@@ -24,7 +24,6 @@ SCENARIOS = {
     "tick-cost": ("tick_cost.run", "the controller's CPU time and memory for each tick, at 10 to 1,000 policies"),
     "random-fleets": ("admission.random_fleets", "admission control beside its absence, on random fleets and traffic"),
     "jobs": ("admission.jobs", "how soon a job finishes without an SLO, beside least connections"),
-    "plain-fleets": ("plain_fleets.comparison", "latency on random fleets of plain servers, beside HAProxy and nginx"),
     "model-swaps": ("model_swaps.comparison", "servers that swap models, beside one FIFO queue and a hash"),
     "model-swaps-live": ("model_swaps.live", "a few of those scenes in real time, beside HAProxy"),
     "ollama-swaps": ("model_swaps.real_servers", "bursts for three models on real Ollama and llama.cpp, beside none"),

@@ -16,6 +16,7 @@ import time
 import uuid
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, ExitStack, closing, suppress
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from statistics import median
@@ -26,7 +27,6 @@ import uvloop
 from bench.llm_routing.cpu import answer_at_once, cpu_seconds, make_bodies
 from bench.llm_routing.routers import Site, start_envoys
 from bench.llm_routing.servers import HttpServer
-from bench.plain_fleets.servers import JOB_PATH, QueueingServer
 from bench.real.clients import own_cpu_seconds
 from bench.report import Report
 from bench.revisions import ROOT, extract_revision, trimtab_command
@@ -40,6 +40,7 @@ CLIENTS = 32
 """Enough to keep a gateway busy while the responses are on their way."""
 ROUNDS = 5
 CLASSIFIER_SERVERS = 8
+CLASSIFIER_PATH = "/predict"
 CLASSIFIER_BYTES = 200
 CLASSIFIER_REQUESTS_PER_ROUND = 3000
 """Rounds of a few seconds let all gateways see about the same load on the machine."""
@@ -88,16 +89,14 @@ class Cost(NamedTuple):
         return self.picker_ms + self.envoy_ms
 
 
-class IdIssuingServer(QueueingServer):
-    """Puts a fresh random id into each response."""
-
-    async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with closing(writer), suppress(*CONNECTION_ERRORS):
-            while True:
-                head, body = await read_message(reader)
-                status = await self._handle(head.split(maxsplit=2)[1].decode(), body)
-                result = json.dumps({"id": str(uuid.uuid4()), "label": "positive", "score": 0.98})
-                writer.write(encode_message(f"HTTP/1.1 {status.value} {status.phrase}", result))
+async def classify(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, issues_ids: bool) -> None:
+    """Answer a connection's requests at once, optionally with a fresh random id in each response."""
+    with closing(writer), suppress(*CONNECTION_ERRORS, asyncio.CancelledError):
+        while True:
+            head, _ = await read_message(reader)
+            status = "200 OK" if head.split(maxsplit=2)[1].decode() in (CLASSIFIER_PATH, "/health") else "404 Not Found"
+            result = {"id": str(uuid.uuid4()), "label": "positive", "score": 0.98} if issues_ids else {}
+            writer.write(encode_message(f"HTTP/1.1 {status}", json.dumps(result)))
 
 
 def make_classifier_round(_: int) -> list[bytes]:
@@ -112,7 +111,7 @@ def make_chat_round(round_number: int) -> list[bytes]:
     return [body for number in range(first, first + CHAT_BATCHES_PER_ROUND) for body in make_bodies(CHAT_KB, number)]
 
 
-CLASSIFIER = Traffic(f"classifier, {CLASSIFIER_BYTES} bytes", JOB_PATH, make_classifier_round)
+CLASSIFIER = Traffic(f"classifier, {CLASSIFIER_BYTES} bytes", CLASSIFIER_PATH, make_classifier_round)
 CLASSIFIER_WITH_IDS = CLASSIFIER._replace(name="classifier, fresh ids")
 CHAT = Traffic(f"chat, {CHAT_KB} kB", CHAT_PATH, make_chat_round)
 
@@ -182,15 +181,17 @@ async def measure_traffic(report: Report, traffic: Traffic, urls: Sequence[str],
 
 async def measure(report: Report, options: argparse.Namespace) -> None:
     """Start the servers for each kind of request, and measure it."""
-    for name, traffic, server_class in (
-        ("classifier", CLASSIFIER, QueueingServer),
-        ("ids", CLASSIFIER_WITH_IDS, IdIssuingServer),
-    ):
+    for name, traffic in (("classifier", CLASSIFIER), ("ids", CLASSIFIER_WITH_IDS)):
         if name not in options.requests:
             continue
         async with AsyncExitStack() as stack:
-            classifiers = [server_class(speed=1.0, slots=CLIENTS) for _ in range(CLASSIFIER_SERVERS)]
-            urls = [f"http://{await stack.enter_async_context(server.listen())}" for server in classifiers]
+            handle = partial(classify, issues_ids=name == "ids")
+            urls = []
+            for _ in range(CLASSIFIER_SERVERS):
+                listener = stack.enter_context(
+                    closing(await asyncio.start_server(handle, "127.0.0.1", 0, backlog=1024))
+                )
+                urls.append(f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}")
             await measure_traffic(report, traffic, urls, options)
     if "chat" in options.requests:
         engines = [HttpServer(answer_at_once) for _ in range(CHAT_SERVERS)]

@@ -3,28 +3,26 @@
 from __future__ import annotations
 
 import argparse
-from dataclasses import replace
 from statistics import geometric_mean
 
-from bench.model_swaps.balancers import ByHash, Fifo
-from bench.model_swaps.comparison import WORSE, measure
-from bench.model_swaps.scenes import HOLDS, Scene, draw_scene
-from bench.model_swaps.stored_jobs import StoredJobs
+from bench.model_swaps.comparison import WORSE
+from bench.model_swaps.contenders import measure, play_fifo, play_hash
+from bench.model_swaps.workloads import HOLDS, Workload, draw_workload
 from bench.report import Report
-from trimtab.contract import Admission
+from lab.simulator.scripted import play_stored
 
 MAX_RATIOS = {"one": 0.65, "two": 1.0, "all": 1.03}
 
 
-def compare(scene: Scene) -> dict[str, float]:
+def compare(workload: Workload) -> dict[str, float]:
     """Return each contender's time for a backlog, relative to that of FIFO."""
-    fifo_seconds = measure(Fifo(scene)).longest
-    contenders = {
-        "slots stated": StoredJobs(scene, Admission(slots=scene.slots)),
-        "no slots": StoredJobs(scene),
-        "hash": ByHash(scene),
+    fifo_seconds = measure(play_fifo(workload), workload).longest
+    runs = {
+        "slots stated": play_stored(*workload, [f"--slots={workload.fleet.spec.slots}"]),
+        "no slots": play_stored(*workload),
+        "hash": play_hash(workload),
     }
-    return {name: measure(balancer).longest / fifo_seconds for name, balancer in contenders.items()}
+    return {name: measure(run, workload).longest / fifo_seconds for name, run in runs.items()}
 
 
 def main(argv: list[str]) -> int:
@@ -35,8 +33,8 @@ def main(argv: list[str]) -> int:
     options = parser.parse_args(argv)
     report = Report("geometric means of a backlog's time, relative to FIFO")
     for holds in options.holds:
-        scenes = (draw_scene(seed, holds, is_backlog=True) for seed in range(*options.seeds))
-        results = [compare(replace(scene, slots=options.slots)) for scene in scenes]
+        workloads = (draw_workload(seed, holds, slots=options.slots, is_backlog=True) for seed in range(*options.seeds))
+        results = [compare(workload) for workload in workloads]
         ratios = {name: [result[name] for result in results] for name in results[0]}
         means = {name: geometric_mean(each) for name, each in ratios.items()}
         worse = {name: sum(ratio > WORSE for ratio in each) for name, each in ratios.items()}

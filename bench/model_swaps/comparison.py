@@ -4,38 +4,27 @@ from __future__ import annotations
 
 import argparse
 from functools import partial
-from math import inf
-from statistics import fmean, geometric_mean
-from typing import NamedTuple
+from statistics import geometric_mean
 
-from bench.model_swaps.balancers import ByHash, Fifo, Gateway
-from bench.model_swaps.scenes import HOLDS, draw_scene
+from bench.model_swaps.contenders import Latency, measure, play_fifo, play_gateway, play_hash, play_least_connections
+from bench.model_swaps.workloads import HOLDS, draw_workload
 from bench.report import Report
-from trimtab.contract import Admission
 
-CONTENDERS = {"slots stated": partial(Gateway, rules=Admission(slots=1)), "no slots": Gateway, "hash": ByHash}
+CONTENDERS = {
+    "slots stated": partial(play_gateway, flags=["--slots=1"]),
+    "no slots": play_gateway,
+    "least connections": play_least_connections,
+    "hash": play_hash,
+}
 MAX_RATIOS = {"one": 0.75, "two": 1.0, "all": 1.03}
 WORSE = 1.1
 
 
-class Latency(NamedTuple):
-    mean: float
-    p95: float
-    longest: float
-
-
-def measure(balancer: ByHash) -> Latency:
-    """Play a scene. A refused request counts as infinitely late."""
-    latencies = balancer.play().latencies
-    seconds = sorted(latencies.get(call, inf) for call in balancer.scene.calls)
-    return Latency(fmean(seconds), seconds[int(0.95 * len(seconds))], seconds[-1])
-
-
 def compare(seed: int, holds: str) -> dict[str, Latency]:
     """Return each contender's latency relative to that of FIFO."""
-    scene = draw_scene(seed, holds)
-    fifo = measure(Fifo(scene))
-    latencies = {name: measure(build(scene)) for name, build in CONTENDERS.items()}
+    workload = draw_workload(seed, holds)
+    fifo = measure(play_fifo(workload), workload)
+    latencies = {name: measure(play(workload), workload) for name, play in CONTENDERS.items()}
     return {name: Latency(*(a / b for a, b in zip(each, fifo, strict=True))) for name, each in latencies.items()}
 
 

@@ -4,92 +4,55 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import json
-import shutil
-import tempfile
-import time
-from collections import deque
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack
 from dataclasses import replace
-from http import HTTPStatus
-from math import inf
-from pathlib import Path
-from statistics import fmean, geometric_mean
+from functools import partial
+from statistics import geometric_mean
 
 from bench.model_swaps.comparison import MAX_RATIOS
-from bench.model_swaps.scenes import HOLDS, Call, Scene, draw_scene, touch
-from bench.plain_fleets.proxies import HAPROXY_SLOTS, TRIMTAB, TRIMTAB_SLOTS, run_contender
-from bench.plain_fleets.scenes import PATIENT_SECONDS
-from bench.plain_fleets.servers import JOB_PATH, QueueingServer
-from bench.plain_fleets.testbed import SETTLE_SECONDS, start_proxy
+from bench.model_swaps.contenders import measure
+from bench.model_swaps.workloads import HOLDS, Workload, draw_workload
 from bench.report import Report
-from lab.http1 import Client
-from lab.latency import percentile
-from lab.process import LabError
+from lab.simulator.clients import Clients, ClientSpec
+from lab.simulator.replay import SETTLE_SECONDS, listen, run_haproxy, run_trimtab, start_proxy
+from lab.simulator.scripted import Run
+from lab.simulator.servers import build_servers
 
-CONTENDERS = (HAPROXY_SLOTS, TRIMTAB_SLOTS, TRIMTAB)
+HAPROXY_SLOTS = "haproxy-slots"
+TRIMTAB_SLOTS = "serve-slots"
+TRIMTAB = "serve"
+CONTENDERS = {
+    HAPROXY_SLOTS: partial(run_haproxy, maxconn=1),
+    TRIMTAB_SLOTS: partial(run_trimtab, flags=["--slots=1"]),
+    TRIMTAB: run_trimtab,
+}
+CLIENTS = ClientSpec(patience_seconds=120.0)
 REQUEST_SECONDS = 0.2
 """The real time of a mean request. Less shortens a run, and gives the machine's load more weight."""
 
 
-class SwappingServer(QueueingServer):
-    """Runs one request at a time, after loading its model if necessary."""
-
-    def __init__(self, scene: Scene) -> None:
-        super().__init__(speed=1 / REQUEST_SECONDS, slots=1)
-        self._held: deque[str] = deque(maxlen=scene.held_models)
-        self._load_seconds = scene.load_seconds
-        self.loads = 0
-
-    async def _handle(self, path: str, body: bytes) -> HTTPStatus:
-        if path != JOB_PATH:
-            return await super()._handle(path, body)
-        request = json.loads(body)
-        is_load = touch(self._held, request["model"])  # requests run in the order of their arrival
-        self.loads += is_load
-        return await self.run(request["seconds"] + is_load * self._load_seconds)
+def fit_into(workload: Workload, seconds: float) -> Workload:
+    """Speed a workload up, and drop the requests that are due more than this time after the first."""
+    calls = [replace(call, at_seconds=REQUEST_SECONDS * call.at_seconds) for call in workload.calls]
+    end = calls[0].at_seconds + max(seconds, 0.0)
+    fleet = workload.fleet._replace(speeds=[speed / REQUEST_SECONDS for speed in workload.fleet.speeds])
+    return Workload(fleet, [call for call in calls if call.at_seconds <= end])
 
 
-class Run:
-    """One scene behind one contender, with its own servers."""
-
-    def __init__(self, scene: Scene) -> None:
-        self.scene = scene
-        self.servers = [SwappingServer(scene) for _ in range(scene.servers)]
-        self.latencies: list[float] = []
-
-    async def start(self, name: str, folder: Path, stack: AsyncExitStack) -> Client:
-        addresses = [await stack.enter_async_context(server.listen()) for server in self.servers]
-        url = await start_proxy(run_contender(name, addresses, 1, folder), stack)
-        return stack.enter_context(closing(Client(url)))
-
-    async def play(self, client: Client, started_at: float) -> None:
-        self.latencies = sorted(await asyncio.gather(*(send(client, call, started_at) for call in self.scene.calls)))
-
-
-async def send(client: Client, call: Call, started_at: float) -> float:
-    """Send a request when it is due, and return its latency, which is infinite if it fails."""
-    due_at = started_at + REQUEST_SECONDS * call.at_seconds
-    await asyncio.sleep(due_at - time.monotonic())
-    body = json.dumps({"model": call.model, "seconds": call.seconds})
-    with suppress(TimeoutError):
-        if await asyncio.wait_for(client.post(JOB_PATH, body), PATIENT_SECONDS) == HTTPStatus.OK:
-            return time.monotonic() - due_at
-    return inf
-
-
-def cut_off(scene: Scene, seconds: float) -> Scene:
-    """Drop the requests that are due more than this real time after the first."""
-    end = scene.calls[0].at_seconds + max(seconds, 0.0) / REQUEST_SECONDS
-    return replace(scene, calls=tuple(call for call in scene.calls if call.at_seconds <= end))
-
-
-async def play_all(runs: dict[tuple[int, str], Run], folder: Path) -> None:
-    """Start all contenders, and then play all scenes at the same time."""
+async def play_all(workloads: dict[int, Workload]) -> dict[tuple[int, str], Run]:
+    """Start each contender with its own servers, and then play all workloads at the same time."""
+    runs = {}
+    plays = []
     async with AsyncExitStack() as stack:
-        clients = {run: await run.start(name, folder / f"{seed}-{name}", stack) for (seed, name), run in runs.items()}
-        started_at = time.monotonic() + SETTLE_SECONDS
-        await asyncio.gather(*(run.play(client, started_at) for run, client in clients.items()))
+        for seed, workload in workloads.items():
+            for name, proxy in CONTENDERS.items():
+                servers = build_servers(*workload.fleet)
+                clients = Clients(await start_proxy(proxy, await listen(servers, stack), stack), CLIENTS)
+                runs[seed, name] = Run(servers, records=clients.records)
+                plays.append(partial(clients.play, workload.calls))
+        await asyncio.sleep(SETTLE_SECONDS)
+        await asyncio.gather(*(play() for play in plays))
+    return runs
 
 
 def main(argv: list[str]) -> int:
@@ -101,18 +64,15 @@ def main(argv: list[str]) -> int:
     seeds = range(*options.seeds)
     if not seeds:
         parser.error("--seeds needs an END above FIRST")
-    if not shutil.which("haproxy"):
-        raise LabError("haproxy is not on the PATH; install it with your package manager")
-    scenes = {seed: cut_off(draw_scene(seed, options.holds), options.seconds) for seed in seeds}
-    runs = {(seed, name): Run(scene) for seed, scene in scenes.items() for name in CONTENDERS}
+    workloads = {seed: fit_into(draw_workload(seed, options.holds), options.seconds) for seed in seeds}
     report = Report("latency in seconds on servers that swap models")
-    with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder:
-        asyncio.run(play_all(runs, Path(folder)))
+    runs = asyncio.run(play_all(workloads))
 
-    means = {key: fmean(run.latencies) for key, run in runs.items()}
-    tails = {key: percentile(run.latencies, 0.95) or inf for key, run in runs.items()}
+    latencies = {(seed, name): measure(run, workloads[seed]) for (seed, name), run in runs.items()}
+    means = {key: latency.mean for key, latency in latencies.items()}
+    tails = {key: latency.p95 for key, latency in latencies.items()}
     for (seed, name), run in runs.items():
-        sizes = {"servers": len(run.servers), "requests": len(run.latencies), "failed": run.latencies.count(inf)}
+        sizes = {"servers": len(run.servers), "requests": len(run.records), "failed": len(run.records) - run.count(200)}
         loads = sum(server.loads for server in run.servers)
         report.row(seed=seed, balancer=name, **sizes, loads=loads, mean=means[seed, name], p95=tails[seed, name])
     stated_limit = MAX_RATIOS[options.holds]

@@ -12,35 +12,37 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack
+from functools import partial
 from http import HTTPStatus
 from itertools import product
 from pathlib import Path
 from random import Random
 
 from bench.arguments import positive
-from bench.plain_fleets.proxies import run_trimtab
-from bench.plain_fleets.servers import RefusingServer
-from bench.plain_fleets.testbed import RETRY_PAUSE_SECONDS, post_job, start_proxy
 from bench.report import Report
-from lab.http1 import Client
 from lab.redis import RedisServer
+from lab.simulator.calls import Call
+from lab.simulator.clients import RETRY_PAUSE_SECONDS
+from lab.simulator.replay import listen, run_trimtab, start_proxy
+from lab.simulator.servers import ServerSpec, build_servers
+from lab.simulator.sockets import HttpClient
 
 SERVERS = 4
 CALLERS_PER_SLOT = 2
 JOB_SECONDS = (0.02, 0.4)
 
 
-async def call_gateways(clients: Sequence[Client], callers: int, seconds: float) -> tuple[Counter[int | None], float]:
+async def call_gateways(clients: Sequence[HttpClient], callers: int, seconds: float) -> tuple[Counter[int], float]:
     """Run the callers. Return the responses by status, and the mean number of busy slots."""
-    statuses: Counter[int | None] = Counter()
+    statuses: Counter[int] = Counter()
     work_seconds: list[float] = []
     started_at = time.monotonic()
 
     async def call(random: Random) -> None:
         while time.monotonic() < started_at + seconds:
             job_seconds = random.uniform(*JOB_SECONDS)
-            status = await post_job(random.choice(clients), job_seconds)
+            status = (await random.choice(clients).send(Call(seconds=job_seconds))).status
             statuses[status] += 1
             if status == HTTPStatus.OK:
                 work_seconds.append(job_seconds)
@@ -51,16 +53,15 @@ async def call_gateways(clients: Sequence[Client], callers: int, seconds: float)
     return statuses, sum(work_seconds) / (time.monotonic() - started_at)
 
 
-async def run_fleet(gateways: int, slots: int, seconds: float, folder: Path) -> tuple[Counter[int | None], float]:
+async def run_fleet(gateways: int, slots: int, seconds: float, folder: Path) -> tuple[Counter[int], float]:
     """Start the servers and gateways, and return the result of `call_gateways`."""
     async with AsyncExitStack() as stack:
-        addresses = [await stack.enter_async_context(RefusingServer(1.0, slots).listen()) for _ in range(SERVERS)]
+        addresses = await listen(build_servers(ServerSpec("refuse", slots), [1.0] * SERVERS), stack)
         flags = [f"--slots={slots}"]
         if gateways > 1:
             redis = stack.enter_context(RedisServer.start(folder / "redis"))
             flags.append(f"--redis-url={redis.url}")
-        urls = [await start_proxy(run_trimtab(addresses, folder / str(n), flags), stack) for n in range(gateways)]
-        clients = [stack.enter_context(closing(Client(url))) for url in urls]
+        clients = [await start_proxy(partial(run_trimtab, flags=flags), addresses, stack) for _ in range(gateways)]
         return await call_gateways(clients, CALLERS_PER_SLOT * SERVERS * slots, seconds)
 
 
@@ -71,7 +72,7 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--seconds", type=positive(float), default=20.0, help="of each run; default: 20")
     options = parser.parse_args(argv)
     report = Report(f"{SERVERS} servers that answer 409 while they are busy")
-    all_statuses: Counter[int | None] = Counter()
+    all_statuses: Counter[int] = Counter()
     for gateways, slots in product(options.gateways, options.slots):
         with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder:
             statuses, busy_slots = asyncio.run(run_fleet(gateways, slots, options.seconds, Path(folder)))

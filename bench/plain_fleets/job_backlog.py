@@ -14,6 +14,7 @@ import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, closing
 from dataclasses import replace
+from functools import partial
 from http import HTTPStatus
 from itertools import product
 from math import inf
@@ -21,23 +22,24 @@ from pathlib import Path
 from random import Random
 
 from bench.arguments import positive
-from bench.plain_fleets.proxies import run_trimtab
-from bench.plain_fleets.scenes import Scene
-from bench.plain_fleets.servers import JOB_PATH, Server, build_servers
-from bench.plain_fleets.testbed import post_job, start_proxy
 from bench.report import Report
-from lab.http1 import Client
 from lab.process import LabError
 from lab.redis import RedisServer
+from lab.simulator.calls import Call
+from lab.simulator.replay import listen, run_trimtab, start_proxy
+from lab.simulator.servers import Server, ServerSpec, Work, build_servers
+from lab.simulator.sockets import HttpClient
 
 SERVERS = 4
 KINDS = {
-    "queueing": Scene(0, slots=2),
-    "refusing": Scene(0, slots=2, is_refusing=True),
-    "batching": Scene(0, slots=8, is_batching=True),
-    "one-pass": Scene(0, slots=8, is_batching=True, has_batch_window=False),
-    "parallel": Scene(0, slots=16),
+    "queueing": ServerSpec("queue", slots=2),
+    "refusing": ServerSpec("refuse", slots=2),
+    "batching": ServerSpec("dynamic-batch", slots=8),
+    "one-pass": ServerSpec("dynamic-batch", slots=8, batch_window_seconds=0.0),
+    "parallel": ServerSpec("queue", slots=16),
 }
+BATCH_WINDOW_SHARE = 0.05
+"""How long a server waits for a batch of long jobs to fill, as a share of their length."""
 SUBMITTERS = 16
 WARM_UP_JOBS = 40
 """The job durations in which the gateway may find the servers' slots, before anything is measured."""
@@ -66,49 +68,61 @@ SETUPS = {
 """The gateways and their flags."""
 
 
-class CountingServer(Server):
-    """Draws each job's length, and adds up those that a server has finished."""
+def describe_server(kind: str, job_seconds: float) -> ServerSpec:
+    """Return a kind of server, with any batch window fitted to the jobs."""
+    spec = KINDS[kind]
+    if not spec.batch_window_seconds:
+        return spec
+    return replace(spec, batch_window_seconds=max(spec.batch_window_seconds, BATCH_WINDOW_SHARE * job_seconds))
+
+
+class JobMeter:
+    """Draws each job's length as it reaches a server, and adds up those that the server has finished."""
 
     def __init__(self, server: Server, sigma: float, seed: int) -> None:
-        super().__init__(server.speed)
-        self._server = server
+        self._submit = server.submit
         self._sigma = sigma
         self._random = Random(seed)
+        self.server = server
         self.finished = 0
         self.work_seconds = 0.0
+        server.submit = self._intercept
 
-    async def run(self, seconds: float) -> HTTPStatus:
-        if seconds == INTERACTIVE_SECONDS:
-            return await self._server.run(seconds)
-        seconds *= self._random.lognormvariate(-(self._sigma**2) / 2.0, self._sigma)
-        status = await self._server.run(seconds)
-        if status == HTTPStatus.OK:
+    def _intercept(self, call: Call) -> Work:
+        if call.seconds == INTERACTIVE_SECONDS:
+            return self._submit(call)
+        seconds = call.seconds * self._random.lognormvariate(-(self._sigma**2) / 2.0, self._sigma)
+        work = self._submit(replace(call, seconds=seconds))
+        work.done.add_done_callback(partial(self._count, seconds))
+        return work
+
+    def _count(self, seconds: float, status: asyncio.Future[int]) -> None:
+        if status.result() == HTTPStatus.OK:
             self.finished += 1
             self.work_seconds += seconds
-        return status
 
 
-async def submit(clients: Sequence[Client], jobs: int, job_seconds: float) -> None:
+async def submit(clients: Sequence[HttpClient], jobs: int, job_seconds: float) -> None:
     """Queue the backlog."""
     numbers = iter(range(jobs))
+    job = Call(seconds=job_seconds, headers=(("Prefer", "respond-async"),))
 
     async def submit_next() -> None:
         for number in numbers:
-            body = f'{{"seconds": {job_seconds}}}'
-            status = await clients[number % len(clients)].post(JOB_PATH, body, "Prefer: respond-async")
+            status = (await clients[number % len(clients)].send(job)).status
             if status != HTTPStatus.ACCEPTED:
                 raise LabError(f"a submission got status {status}")
 
     await asyncio.gather(*(submit_next() for _ in range(SUBMITTERS)))
 
 
-async def call_directly(client: Client, job_seconds: float) -> None:
+async def call_directly(client: HttpClient, job_seconds: float) -> None:
     """Keep one slot of a server busy until cancelled."""
     while True:
-        await post_job(client, job_seconds)
+        await client.send(Call(seconds=job_seconds))
 
 
-async def measure_waits(clients: Sequence[Client], job_seconds: float, seconds: float) -> list[float]:
+async def measure_waits(clients: Sequence[HttpClient], job_seconds: float, seconds: float) -> list[float]:
     """Send interactive requests one after the other, and return their waits in job durations; infinity for a 409."""
     random = Random(0)
     waits = []
@@ -116,7 +130,7 @@ async def measure_waits(clients: Sequence[Client], job_seconds: float, seconds: 
     while time.monotonic() < ends_at:
         await asyncio.sleep(random.uniform(0.0, job_seconds))
         sent_at = time.monotonic()
-        status = await post_job(random.choice(clients), INTERACTIVE_SECONDS)
+        status = (await random.choice(clients).send(Call(seconds=INTERACTIVE_SECONDS))).status
         if status == HTTPStatus.CONFLICT:
             waits.append(inf)
             continue
@@ -131,11 +145,12 @@ async def run_setup(
 ) -> tuple[float, float, list[float]]:
     """Return the backlog's throughput ratio alone and beside interactive requests, and their waits."""
     gateways, flags = SETUPS[name]
-    scene = replace(KINDS[kind], speeds=(1.0,) * options.servers, job_seconds=options.job_seconds)
-    callers = 2 * scene.slots if scene.is_batching else scene.slots
+    spec = describe_server(kind, options.job_seconds)
+    speeds = [1.0] * options.servers
+    callers = 2 * spec.slots if spec.is_batching else spec.slots
     (folder / "policy.yaml").write_text(POLICY.format(slots=callers), encoding="utf-8")
     behind, direct = (
-        [CountingServer(server, options.job_sigma, seed) for seed, server in enumerate(build_servers(scene))]
+        [JobMeter(server, options.job_sigma, seed) for seed, server in enumerate(build_servers(spec, speeds))]
         for _ in range(2)
     )
 
@@ -147,15 +162,14 @@ async def run_setup(
         return (now[0] - start[0]) / (now[1] - start[1])
 
     async with AsyncExitStack() as stack:
-        addresses = [await stack.enter_async_context(server.listen()) for server in behind]
+        addresses = await listen([meter.server for meter in behind], stack)
         storage = f"--state-dir={folder}/state"
         if gateways > 1:
             storage = f"--redis-url={stack.enter_context(RedisServer.start(folder / 'redis')).url}"
         flags = ["--jobs", storage, *(flag.format(folder=folder, slots=callers) for flag in flags)]
-        urls = [await start_proxy(run_trimtab(addresses, folder / str(n), flags), stack) for n in range(gateways)]
-        clients = [stack.enter_context(closing(Client(url))) for url in urls]
-        for server in direct:
-            client = stack.enter_context(closing(Client(f"http://{await stack.enter_async_context(server.listen())}")))
+        clients = [await start_proxy(partial(run_trimtab, flags=flags), addresses, stack) for _ in range(gateways)]
+        for address in await listen([meter.server for meter in direct], stack):
+            client = stack.enter_context(closing(HttpClient(f"http://{address}")))
             for _ in range(callers):
                 stack.callback(asyncio.create_task(call_directly(client, options.job_seconds)).cancel)
         await asyncio.gather(

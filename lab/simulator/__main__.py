@@ -11,13 +11,13 @@ import json
 import logging
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice
 from pathlib import Path
 
 from lab.process import LabError
-from lab.simulator.generator import draw_scene
+from lab.simulator.generator import draw_scene, draw_shared_scene
 from lab.simulator.player import Player, judge, play_control, play_gateway, shrink
 from lab.simulator.replay import replay
 from lab.simulator.report import compare, describe_harm, summarize
@@ -42,6 +42,14 @@ def build_parser() -> argparse.ArgumentParser:
     playing = argparse.ArgumentParser(add_help=False)
     playing.add_argument("--without", action="append", default=[], choices=RULES, help="turn off a rule")
     playing.add_argument("--control", action="store_true", help="play HAProxy with random ties, not the gateway")
+    playing.add_argument(
+        "--shared",
+        dest="draw",
+        action="store_const",
+        const=draw_shared_scene,
+        default=draw_scene,
+        help="draw scenes with Redis, two gateways and the real job forwarder",
+    )
     playing.add_argument("--exact-timers", action="store_true", help="do not slow the polling for long requests")
     playing.add_argument("--log", action="store_true", help="print the gateway's log")
 
@@ -72,7 +80,7 @@ def _choose_player(options: argparse.Namespace) -> Player:
 
 def _select_scenes(options: argparse.Namespace) -> list[Scene]:
     end = options.first + 100 if options.end is None else options.end
-    scenes = (draw_scene(seed) for seed in range(options.first, end))
+    scenes = (options.draw(seed) for seed in range(options.first, end))
     if options.without:
         scenes = (scene for scene in scenes if any(RULES[name].can_act(scene) for name in options.without))
     if selected := list(islice(scenes, options.limit)):
@@ -119,9 +127,9 @@ def _report(options: argparse.Namespace) -> list[Verdict]:
     return [verdict for verdicts in runs for verdict in verdicts]
 
 
-def _parse_scene(text: str) -> Scene:
+def _parse_scene(text: str, draw: Callable[[int], Scene]) -> Scene:
     try:
-        scene = draw_scene(int(text)) if text.isdecimal() else Scene(**json.loads(text))
+        scene = draw(int(text)) if text.isdecimal() else Scene(**json.loads(text))
         problem = scene.problem if scene.kind in KINDS else f"the kinds are {', '.join(KINDS)}"
     except (ValueError, TypeError) as error:
         problem = f"expected a seed, or JSON with fields of lab/simulator/scenes.py ({error})"
@@ -135,7 +143,7 @@ def _examine(options: argparse.Namespace) -> list[Verdict]:
         raise LabError("--without and --control work only in virtual time")
     examine = shrink if options.command == "shrink" else judge
     verdicts = []
-    for scene in [_parse_scene(text) for text in options.scenes]:
+    for scene in [_parse_scene(text, options.draw) for text in options.scenes]:
         verdict = asyncio.run(replay(scene)) if options.command == "replay" else examine(scene, _choose_player(options))
         verdicts.append(verdict)
         print(verdict.to_json(), flush=True)

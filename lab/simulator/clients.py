@@ -27,6 +27,7 @@ class ClientSpec:
         workers: the clients of a closed loop; 0 to send each request at its own time.
         usual_seconds: how long they expect a request to take, which sets their pauses.
         has_polls: whether they also send quick GETs.
+        has_random_patience: whether each attempt gets a uniform share of the patience.
     """
 
     patience_seconds: float | None = None
@@ -34,6 +35,7 @@ class ClientSpec:
     workers: int = 0
     usual_seconds: float = 1.0
     has_polls: bool = False
+    has_random_patience: bool = False
 
 
 class Record(NamedTuple):
@@ -104,8 +106,11 @@ class Clients:
         return reply
 
     async def _attempt(self, call: Call) -> Reply:
+        patience_seconds = self._spec.patience_seconds
+        if patience_seconds and self._spec.has_random_patience:
+            patience_seconds *= self._random.random()
         try:
-            async with asyncio.timeout(self._spec.patience_seconds):
+            async with asyncio.timeout(patience_seconds):
                 reply = await self._balancer.send(call)
                 if reply.status == 202 and reply.document:
                     return await self._poll_task(reply.document["id"], reply.server)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections import deque
 from collections.abc import Callable
 from functools import lru_cache, partial
@@ -11,7 +12,7 @@ from typing import Any, cast
 from lab.simulator.calls import Call, Reply
 from trimtab_gateway.envoy import ext_proc
 from trimtab_gateway.envoy.picker import Picker
-from trimtab_gateway.envoy.protos import ProcessingRequest, ProcessingResponse
+from trimtab_gateway.envoy.protos import ProcessingRequest, ProcessingResponse, ProtocolConfiguration
 from trimtab_gateway.envoy.proxy import FIRST_ATTEMPT, SERVED
 from trimtab_gateway.grpc.call import Call as GrpcCall
 
@@ -74,7 +75,9 @@ class ExtProcStream:
         reply = self._transport.replies.popleft()
         if reply.HasField("immediate_response"):
             answer = reply.immediate_response
-            raise LocalReply(Reply(answer.status.code, cause=answer.details or "picker"))
+            raise LocalReply(
+                Reply(answer.status.code, json.loads(answer.body or "{}"), cause=answer.details or "picker")
+            )
         return reply
 
 
@@ -117,7 +120,7 @@ def _encode_head(part: str, headers: Headers, body_bytes: int, served_by: str = 
         headers += (("content-type", "application/json"), ("content-length", str(body_bytes)))
     pairs = [{"key": name, "raw_value": value.encode()} for name, value in headers]
     fields: dict[str, Any] = {part: {"headers": {"headers": pairs}, "end_of_stream": not body_bytes}}
-    message = ProcessingRequest(**fields, protocol_config={})
+    message = ProcessingRequest(**fields, protocol_config=ProtocolConfiguration())
     if served_by:
         routing = message.metadata_context.filter_metadata.add(key=ROUTING_NAMESPACE)
         routing.value.fields.add(key=SERVED).value.string_value = served_by

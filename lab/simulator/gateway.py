@@ -12,6 +12,7 @@ from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 
+from lab.simulator.calls import Call, Reply
 from lab.simulator.envoy import Envoy
 from lab.simulator.loop import LoopClock
 from lab.simulator.network import connect_to
@@ -51,6 +52,18 @@ class Gateway:
     def count_job_slots(self) -> int:
         """Return how many jobs the forwarder should keep open."""
         return sum(service.hold_queue.job_slots for service in self.picker.directory)
+
+
+class RandomGateway:
+    """Sends each request to any of the gateways, as a Kubernetes Service would."""
+
+    def __init__(self, gateways: Sequence[Gateway], random: Random) -> None:
+        self._gateways = gateways
+        self._random = random
+
+    async def send(self, call: Call) -> Reply:
+        """Send a request."""
+        return await self._random.choice(self._gateways).envoy.send(call)
 
 
 @asynccontextmanager

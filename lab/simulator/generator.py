@@ -25,6 +25,9 @@ UNFIT_FEATURES = {
     "swap": ("uses_get",),
 }
 MAX_RPS = 100
+SHARED_JOBS_PROBABILITY = 0.25
+SHARED_RUN_SECONDS = 60
+"""Entries in Redis expire, so polling cannot be slowed there. Requests are shortened to fit this time instead."""
 SECOND_ROUTE_SHARE = 0.2
 EXPECTED_LOAD_REQUESTS = 2
 """What model loads add to the mean request behind a plain load balancer, in mean requests."""
@@ -52,6 +55,17 @@ def draw_scene(seed: int) -> Scene:
         sigma=random.choice((0.0, 0.3, 0.3, 0.8, 1.3)),
         states_slots=random.random() < 0.45,
     )
+
+
+def draw_shared_scene(seed: int) -> Scene:
+    """Put a seed's scene behind two gateways that share a Redis, and give it jobs more often."""
+    scene = draw_scene(seed)
+    may_have_jobs = "has_jobs" not in _find_unfit(scene.features, scene.kind, scene.slots)
+    has_jobs = scene.has_jobs or (may_have_jobs and Random(f"jobs {seed}").random() < SHARED_JOBS_PROBABILITY)
+    shortening = min(SHARED_RUN_SECONDS / draw_calls(scene)[-1].at_seconds, 1.0)
+    shortest, _ = WORK_SECONDS_BY_KIND.get(scene.kind, (0.02, None))
+    work_seconds = max(round(scene.work_seconds * shortening, 3), shortest)
+    return replace(scene, has_redis=True, gateways=2, has_jobs=has_jobs, work_seconds=work_seconds)
 
 
 def _log_uniform(random: Random, low: float, high: float) -> float:
@@ -140,7 +154,7 @@ def _draw_call(scene: Scene, number: int, random: Random) -> tuple[Call, float]:
 
 def _find_rate_rps(scene: Scene, lengths: list[float]) -> float:
     """Return the rate at which requests of these lengths put the scene's load on the servers without an event."""
-    is_batching = scene.kind in ("batch", "dynamic-batch")
+    is_batching = scene.server_spec.is_batching
     if is_batching:
         lengths = [max(lengths[first : first + scene.slots]) for first in range(len(lengths))]
     slot_seconds = fmean(lengths) or scene.work_seconds

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from math import ceil
 
 from trimtab_gateway.envoy.picker import Picker
 
@@ -31,7 +32,7 @@ def _count_resources(picker: Picker) -> dict[str, int]:
         for engine in service.pool.engines:
             capacity = engine.state.capacity
             counts.update(
-                in_flight=abs(engine.stats.in_flight),
+                in_flight=ceil(abs(engine.stats.in_flight)),
                 predictions=abs(engine.state.predictions.in_flight),
                 claims=abs(capacity.claims.granted) + abs(capacity.claims.pending),
                 samples=len(capacity.learner._in_flight),  # noqa: SLF001

@@ -9,13 +9,16 @@ from contextlib import AsyncExitStack
 from dataclasses import replace
 from random import Random
 
+from lab.process import LabError
 from lab.simulator import loop
-from lab.simulator.backlog import ModelledBacklog
-from lab.simulator.gateway import keep_url_file, serve
+from lab.simulator.backlog import Backlog, ModelledBacklog, describe_backlog
+from lab.simulator.gateway import RandomGateway, keep_url_file, serve
 from lab.simulator.haproxy import Haproxy
 from lab.simulator.leaks import find_leaks
+from lab.simulator.redis import run_redis
 from lab.simulator.rules import RULES, replacing
 from lab.simulator.scenes import Scene
+from lab.simulator.stored_jobs import StoredBacklog
 from lab.simulator.timers import scale_timers
 from lab.simulator.verdict import Outcome, Verdict
 from lab.simulator.world import World
@@ -29,10 +32,12 @@ Player = Callable[[Scene], Outcome]
 
 def play_gateway(scene: Scene, *, without: Sequence[str] = (), has_exact_timers: bool = False) -> Outcome:
     """Play a scene behind the gateway, with these rules turned off. An exception counts as a violation."""
-    timers = {} if has_exact_timers else scale_timers(scene)
+    timers = {} if has_exact_timers or scene.has_redis else scale_timers(scene)
     with replacing(timers, *(RULES[name].replacements for name in without)):
         try:
             return loop.run(_play_gateway(scene), scene.seed)
+        except LabError:
+            raise
         except Exception:  # noqa: BLE001 - it is the scene's result
             return Outcome(violations={"exception": traceback.format_exc()})
 
@@ -43,11 +48,21 @@ async def _play_gateway(scene: Scene) -> Outcome:
     async with AsyncExitStack() as stack:
         if scene.join_at or scene.leave_at:
             flags.append(f"--url-file={stack.enter_context(keep_url_file(world.servers))}")
-        gateway = await stack.enter_async_context(serve(world.servers, flags, scene.seed))
-        gateway.envoy.count_held = world.invariants.count_held
-        outcome = await world.play(gateway.envoy, ModelledBacklog(scene, gateway.envoy, gateway.count_job_slots))
-        if leaks := await find_leaks(gateway.picker, max(scene.longest_seconds, 1)):
-            outcome.violations["leak"] = str(leaks)
+        redis_url = stack.enter_context(run_redis(scene.seed)) if scene.has_redis else ""
+        if redis_url:
+            flags.append(f"--redis-url={redis_url}")
+        seeds = range(scene.seed, scene.seed + scene.gateways)
+        gateways = [await stack.enter_async_context(serve(world.servers, flags, seed)) for seed in seeds]
+        for gateway in gateways:
+            gateway.envoy.count_held = world.invariants.count_held
+        balancer = RandomGateway(gateways, Random(f"gateways {scene.seed}"))
+        backlog: Backlog = ModelledBacklog(balancer, gateways[0].count_job_slots, describe_backlog(scene))
+        if redis_url and scene.has_jobs:
+            backlog = StoredBacklog(gateways, redis_url)
+        outcome = await world.play(balancer, backlog)
+        for gateway in gateways:
+            if leaks := await find_leaks(gateway.picker, max(scene.longest_seconds, 1)):
+                outcome.violations["leak"] = str(leaks)
     return outcome
 
 
@@ -57,7 +72,8 @@ def play_haproxy(scene: Scene, random: Random | None = None) -> Outcome:
     async def play() -> Outcome:
         world = World(scene)
         haproxy = Haproxy(world.servers, scene.stated_slots, scene.timeout_seconds, random)
-        return await world.play(haproxy, ModelledBacklog(scene, haproxy, lambda: scene.servers * scene.slots))
+        backlog = ModelledBacklog(haproxy, lambda: scene.servers * scene.slots, describe_backlog(scene))
+        return await world.play(haproxy, backlog)
 
     return loop.run(play())
 

@@ -55,6 +55,8 @@ class Scene:
     states_slots: bool = False
     slo: float = 0.0
     timeout: float = 0.0
+    has_redis: bool = False  # and with it the real job forwarder
+    gateways: int = 1  # each request goes to a random one
 
     # Events, each after this share of the requests
     longer_at: float = 0.0  # requests become `LONGER_FACTOR` times longer and rarer
@@ -82,6 +84,8 @@ class Scene:
         """Why it cannot be played; empty if it can."""
         if min(self.requests, self.work_seconds, self.load, self.slots, self.slowest_speed, self.burst_size) <= 0:
             return "requests, work_seconds, load, slots, slowest_speed and burst_size must be positive"
+        if self.gateways < 1 or (self.gateways > 1 and not self.has_redis):
+            return "expected one gateway, or several with has_redis"
         if len(self.server_events) >= self.servers:
             return "at least one server must be without an event"
         return "only the kind llm can stream" if self.stream and self.kind != "llm" else ""

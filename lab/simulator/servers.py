@@ -62,6 +62,11 @@ class ServerSpec:
     held_models: int = 1
     batch_window_seconds: float = 0.01
 
+    @property
+    def is_batching(self) -> bool:
+        """Whether a server runs one batch at a time."""
+        return issubclass(KINDS[self.kind], BatchingServer)
+
 
 class Work:
     """A request on a server. `first_token` and `done` resolve to its status."""

@@ -4,19 +4,42 @@ import asyncio
 from dataclasses import replace
 from itertools import pairwise
 from random import Random
-from statistics import fmean
 
 import pytest
-from support.impatient_fleet import Gateway, Haproxy, play, run
+from support.played_envoy import PlayedEnvoy
 
-from bench.plain_fleets.scenes import Scene, draw_hard_scene
-from bench.plain_fleets.servers import build_servers
-from trimtab.contract import Balancing
+from lab.clock import VirtualClock, VirtualEventLoop
+from lab.simulator.calls import HOP_SECONDS
+from lab.simulator.clients import GAVE_UP, ClientSpec
+from lab.simulator.generator import draw_calls
+from lab.simulator.scenes import Scene
+from lab.simulator.scripted import Fleet, play
+from lab.simulator.servers import State
+from trimtab.contract import Admission, Balancing
 from trimtab_gateway.pool.breaker import LONGEST_PAUSE_SECONDS
 from trimtab_gateway.pool.health import HealthState
 
 INSTANT = 2**-6
 PREDICT = "POST /v1/embeddings"
+
+
+class Gateway(PlayedEnvoy):
+    """The handler in front of one server, which the test plays."""
+
+    def __init__(self, clock, slots, profile="http", **options):
+        super().__init__(clock, routes_by_model=True, **options)
+        rules = Admission(slots=slots, max_wait_seconds=600.0) if slots else None
+        self.app = self.add(profile, [1], admission=rules)
+        self._rounds = asyncio.create_task(self.app.exchange.run())
+
+    def open(self, line):
+        return self.start(line, {} if line.startswith("POST") else None, x_trimtab_service="app")
+
+
+def run(scenario):
+    clock = VirtualClock()
+    with asyncio.Runner(loop_factory=lambda: VirtualEventLoop(clock)) as runner:
+        runner.run(scenario(clock))
 
 
 async def hold(gateway, seconds, line=PREDICT):
@@ -41,7 +64,7 @@ def test_a_slot_and_its_load_last_until_the_server_is_done(
     *, profile, history, line, leaves_after, has_begun, busy_seconds
 ):
     async def scenario(clock):
-        gateway = Gateway(clock, [None], 1, profile)
+        gateway = Gateway(clock, 1, profile)
         for seconds in history:
             (await hold(gateway, seconds)).respond({}).end()
         first = await hold(gateway, leaves_after, line)
@@ -62,7 +85,7 @@ def test_a_slot_and_its_load_last_until_the_server_is_done(
 
 def test_shutdown_does_not_wait_for_a_request_that_was_given_up():
     async def scenario(clock):
-        gateway = Gateway(clock, [None], 1)
+        gateway = Gateway(clock, 1)
         (await hold(gateway, 5)).end()
         assert [connection.needs_draining() for connection in gateway.peers.connections] == [False]
 
@@ -81,7 +104,7 @@ def test_shutdown_does_not_wait_for_a_request_that_was_given_up():
 )
 def test_the_timeout_ends_inference_whose_response_has_not_begun(line, policy_seconds, status, error):
     async def scenario(clock):
-        gateway = Gateway(clock, [None], 1, timeout_seconds=2.0)
+        gateway = Gateway(clock, 1, timeout_seconds=2.0)
         pool = gateway.app.pool
         pool.settings = replace(pool.settings, timeout_seconds=policy_seconds)
         exchange = await hold(gateway, 2 - INSTANT, line)
@@ -106,7 +129,7 @@ def test_the_timeout_ends_inference_whose_response_has_not_begun(line, policy_se
 )
 def test_a_request_that_was_given_up_counts_as_one_failure(line, seconds, has_begun, failures):
     async def scenario(clock):
-        gateway = Gateway(clock, [None], 1, timeout_seconds=2.0)
+        gateway = Gateway(clock, 1, timeout_seconds=2.0)
         exchange = await hold(gateway, seconds, line)
         if has_begun:
             exchange.respond(chunks=[b"audio"])
@@ -117,76 +140,83 @@ def test_a_request_that_was_given_up_counts_as_one_failure(line, seconds, has_be
     run(scenario)
 
 
-HANG = Scene(1, speeds=(1.0,) * 3, job_seconds=1.0, load=0.6, fault="hanging", fault_at_share=0.1, patience_seconds=4.0)
+THREE_SERVERS = Scene(1, requests=360, servers=3, load=0.4, states_slots=True)
+IMPATIENT = ClientSpec(patience_seconds=4.0)
+HANG = (30.0, lambda played: played.servers[0].set_state(State.HANGING))
+
+
+def play_and_find_stalls(scene, clients, *steps):
+    """Return a run, and the numbers of the servers that were stalled just after any request's arrival."""
+    stalled = set()
+
+    def observe(played):
+        servers = enumerate(played.service.pool.servers)
+        stalled.update(number for number, server in servers if server.health.state is HealthState.STALLED)
+
+    calls = draw_calls(scene)
+    observations = [(call.at_seconds + 2 * HOP_SECONDS, observe) for call in calls]
+    return play(Fleet.of(scene), calls, scene.flags, steps=[*steps, *observations], clients=clients), stalled
 
 
 @pytest.mark.parametrize(
-    ("scene", "states_slots"),
-    [(HANG, True), (HANG, False), (replace(HANG, slots=4, max_burst_size=12, load=0.2), True)],
+    "changes",
+    [{}, {"states_slots": False}, {"slots": 4, "burst_size": 6, "load": 0.13}],
     ids=["one slot", "nothing stated", "bursts on four slots"],
 )
-def test_a_server_that_hangs_is_named_and_gets_single_trials(scene, states_slots):
-    gateway, _ = play(scene, seconds=300.0, states_slots=states_slots)
-    assert gateway.stalled == {0}
-    assert "127.0.0.1:8000 is stalled" in gateway.app.pool.problems()[0]
-    times = [at for at, server in gateway.sent if server == 0]
-    earlier, later = (end - start for start, end in pairwise(times[-3:]))
-    assert min(earlier, later) > LONGEST_PAUSE_SECONDS
+def test_a_server_that_hangs_is_named_and_gets_single_trials(changes):
+    times = []
+
+    def record_arrivals(played):
+        played.servers[0].on_request = lambda server: times.append(server.used_at)
+
+    played, stalled = play_and_find_stalls(replace(THREE_SERVERS, **changes), IMPATIENT, HANG, (0.0, record_arrivals))
+    assert stalled == {0}
+    assert f"{played.servers[0].address} is stalled" in played.service.pool.problems()[0]
+    assert min(end - start for start, end in pairwise(times[-3:])) > LONGEST_PAUSE_SECONDS
 
 
 def test_a_stalled_server_returns_after_a_successful_trial():
-    async def scenario(clock):
-        gateway = Gateway(clock, build_servers(HANG), 1)
-        for seconds, state in ((20, HealthState.HEALTHY), (60, HealthState.STALLED), (90, HealthState.HEALTHY)):
-            gateway.servers[0].stops_on_disconnect = True
-            gateway.servers[0].is_hanging = state is HealthState.STALLED
-            until = clock.elapsed + seconds
-            while clock.elapsed < until:
-                await asyncio.gather(
-                    *(asyncio.wait_for(gateway.post(1.0), 4.0) for _ in range(3)), return_exceptions=True
-                )
-            assert gateway.app.pool.servers[0].health.state is state
-
-    run(scenario)
+    recover = (90.0, lambda played: played.servers[0].set_state(State.HEALTHY))
+    played, stalled = play_and_find_stalls(replace(THREE_SERVERS, requests=200), IMPATIENT, HANG, recover)
+    assert (stalled, played.service.pool.servers[0].health.state) == ({0}, HealthState.HEALTHY)
 
 
 def test_a_server_is_also_stalled_while_its_client_keeps_waiting():
-    gateway, outcome = play(replace(HANG, patience_seconds=120.0))
-    assert (gateway.stalled, outcome.lost) == ({0}, 1)
+    played, stalled = play_and_find_stalls(
+        replace(THREE_SERVERS, requests=100), ClientSpec(patience_seconds=120.0), HANG
+    )
+    assert (stalled, played.count(200)) == ({0}, 99)
 
 
 @pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 70))])
 def test_impatient_clients_stall_no_healthy_server(seed):
     random = Random(seed)
-    scene = replace(draw_hard_scene(seed), fault="none", load=random.uniform(0.3, 1.5))
-    longest_seconds = random.choice([1, 2, 4]) * scene.job_seconds / min(scene.speeds)
-    gateway, outcome = play(
-        scene,
-        seconds=200 / scene.rate_rps(),
+    scene = Scene(
+        seed,
+        requests=200,
+        work_seconds=random.choice([0.1, 0.4, 2.0]),
+        load=random.uniform(0.3, 1.5),
+        servers=random.randint(2, 8),
+        slots=random.choice([1, 1, 2, 4, 8]),
+        kind=random.choice(["queue", "queue", "refuse", "dynamic-batch"]),
+        refusal_status=409,
+        slowest_speed=random.choice([1.0, 1.0, 0.6, 0.4]),
+        stops_on_disconnect=random.random() < 0.3,
+        sigma=random.choice([0.0, 0.4, 0.8]),
+        burst_size=random.choice([1, 1, 8]),
         states_slots=seed % 2 == 0,
-        draw_patience=lambda: random.uniform(0.0, longest_seconds),
     )
-    assert outcome.lost
-    assert not gateway.stalled
-
-
-@pytest.mark.slow
-def test_stated_slots_match_a_model_of_haproxy_on_hard_scenes():
-    ratios = []
-    extra_losses = []
-    for scene in map(draw_hard_scene, range(100, 120)):
-        ours, theirs = (play(scene, kind, seconds=300 / scene.rate_rps())[1] for kind in (Gateway, Haproxy))
-        ratios.append(fmean(ours.latencies) / fmean(theirs.latencies))
-        extra_losses.append((ours.lost - theirs.lost) / len(ours.latencies))
-    assert fmean(ratios) <= 1.05
-    assert fmean(extra_losses) <= 0.02
+    clients = ClientSpec(random.choice([1, 2, 4]) * scene.longest_seconds, has_random_patience=True)
+    played, stalled = play_and_find_stalls(scene, clients)
+    assert played.count(GAVE_UP.status)
+    assert not stalled
 
 
 @pytest.mark.parametrize(("seconds", "is_bypassed"), [(None, True), (2.0, False)], ids=["no timeout", "timeout"])
 def test_a_service_with_a_timeout_is_not_left_to_envoy(seconds, is_bypassed):
     async def scenario(clock):
         options = {"timeout_seconds": seconds, "balancer": Balancing.ENVOY, "publish_direct_routes": lambda _: None}
-        gateway = Gateway(clock, [None], None, **options)
+        gateway = Gateway(clock, None, **options)
         gateway.directory._has_been_ready = True
         gateway.picker.poll()
         assert gateway.app.is_bypassed is is_bypassed

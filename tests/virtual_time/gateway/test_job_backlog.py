@@ -1,76 +1,68 @@
 """A backlog of jobs keeps simulated servers busy, without a queue in them."""
 
-from functools import partial
 from random import Random
 
 import pytest
 from support.admission_fleet import Fleet
-from support.gateway_pools import change_settings
-from support.plain_fleet import Forwarder, Gateway
 
-from bench.plain_fleets.scenes import Job, Scene
-from trimtab.contract import Admission
-from trimtab_common.policy.schema import Concurrency
+from lab.simulator import scripted
+from lab.simulator.calls import HOP_SECONDS, Call
+from lab.simulator.scripted import Jobs, play, policy_flag
+from lab.simulator.servers import ServerSpec
 from trimtab_gateway.admission.terms import PACING
 from trimtab_gateway.request.traffic import INTERACTIVE, JOB
 
 
-def forward(gateway, until, sigma=0.0):
-    return Forwarder(gateway, partial(Random(0).lognormvariate, -(sigma**2) / 2, sigma), until)
+def jobs_for(seconds, sigma=0.0):
+    random = Random(0)
+    return Jobs(lambda: Call(seconds=random.lognormvariate(-(sigma**2) / 2, sigma)), seconds)
 
 
-def learned_slots(gateway):
-    return [engine.state.slot_usage.slots for engine in gateway.service.pool.engines]
+def learned_slots(run):
+    return [engine.state.slot_usage.slots for engine in run.service.pool.engines]
 
 
 @pytest.mark.parametrize(
-    ("scene", "seconds"),
+    ("spec", "sigma", "seconds"),
     [
-        pytest.param(Scene(1), 60, id="one slot"),
-        pytest.param(Scene(1, slots=3), 60, id="three slots"),
-        pytest.param(Scene(1, slots=8), 60, id="eight slots"),
-        pytest.param(Scene(1, slots=4, is_batching=True), 120, id="batches"),
-        pytest.param(Scene(1, job_sigma=0.5), 400, id="one slot and jobs of many lengths"),
-        pytest.param(Scene(1, slots=2, job_sigma=0.5), 400, id="two slots and jobs of many lengths"),
+        pytest.param(ServerSpec(), 0.0, 60, id="one slot"),
+        pytest.param(ServerSpec(slots=3), 0.0, 60, id="three slots"),
+        pytest.param(ServerSpec(slots=8), 0.0, 60, id="eight slots"),
+        pytest.param(ServerSpec("dynamic-batch", 4, batch_window_seconds=0.05), 0.0, 120, id="batches"),
+        pytest.param(ServerSpec(), 0.5, 400, id="one slot and jobs of many lengths"),
+        pytest.param(ServerSpec(slots=2), 0.5, 400, id="two slots and jobs of many lengths"),
     ],
 )
-def test_jobs_find_the_slots_that_nobody_has_stated(scene, seconds):
-    gateway = Gateway(scene)
-    forwarder = forward(gateway, seconds, scene.job_sigma)
+def test_jobs_find_the_slots_that_nobody_has_stated(spec, sigma, seconds):
     sizes = []
-    for at in range(30, seconds):
-        gateway.timeline.call_later(at, lambda: sizes.extend(learned_slots(gateway)))
-    gateway.timeline.run()
-    assert sizes.count(scene.slots) >= 0.8 * len(sizes)
-    assert {status for _, status, _ in forwarder.results} == {200}
+    steps = [(at, lambda run: sizes.extend(learned_slots(run))) for at in range(30, seconds)]
+    run = play(scripted.Fleet(spec), jobs=jobs_for(seconds, sigma), steps=steps)
+    assert sizes.count(spec.slots) >= 0.8 * len(sizes) > 0
+    assert {record.reply.status for record in run.job_records} == {200}
 
 
 def test_learned_slots_shrink_when_the_server_loses_some():
-    gateway = Gateway(Scene(1, speeds=(1.0,), slots=2))
-    gateway.timeline.call_later(30.0, partial(setattr, gateway.servers[0], "scene", Scene(1)))
-    forward(gateway, 200.0)
-    gateway.timeline.run()
-    assert learned_slots(gateway) == [1]
+    shrink = (30.0, lambda run: setattr(run.servers[0], "slots", 1))
+    run = play(scripted.Fleet(ServerSpec(slots=2), [1.0]), jobs=jobs_for(200.0), steps=[shrink])
+    assert learned_slots(run) == [1]
 
 
 @pytest.mark.parametrize(
-    ("rules", "limit"),
+    "policy",
     [
-        pytest.param(None, None, id="nothing stated"),
-        pytest.param(Admission(slots=2), None, id="--slots"),
-        pytest.param(Admission(queue="q"), 4, id="a limit"),
-        pytest.param(Admission(response_seconds=5.0), None, id="an SLO"),
+        pytest.param({"routing": {}}, id="nothing stated"),
+        pytest.param({"concurrency": {"perInstance": 2}}, id="slots"),
+        pytest.param({"concurrency": {"min": 4, "max": 4}}, id="a limit"),
+        pytest.param({"slo": {"latency": "5s"}}, id="an SLO"),
     ],
 )
-def test_interactive_requests_wait_for_one_running_job_and_no_server_idles(rules, limit):
-    gateway = Gateway(Scene(1, slots=2), rules)
-    change_settings(gateway.service.pool, concurrency=limit and Concurrency(min=limit, max=limit))
-    forwarder = forward(gateway, 80.0)
-    gateway.play([Job(30.0 + 1.37 * number, 0.1) for number in range(36)], 80.0)
-    assert gateway.count(200) == 36
-    assert max(gateway.latencies()) <= 1.1
-    busy_seconds = sum(seconds for at, _, seconds in forwarder.results if 30.0 < at <= 80.0) + 3.6
-    assert busy_seconds >= 0.95 * 4 * 50.0
+def test_interactive_requests_wait_for_one_running_job_and_no_server_idles(policy, tmp_path):
+    calls = [Call(30.0 + 1.37 * number, 0.1) for number in range(36)]
+    run = play(scripted.Fleet(ServerSpec(slots=2)), calls, [policy_flag(tmp_path, **policy)], jobs=jobs_for(80.0))
+    assert run.count(200) == 36
+    assert max(run.latencies) <= 1.1 + HOP_SECONDS
+    starts = (start for server in run.servers for start in server.starts)
+    assert sum(call.seconds for at, call in starts if 30.0 < at - run.started_at <= 80.0) >= 0.95 * 4 * 50.0
 
 
 def keep_jobs_open(fleet, seconds, count=None):

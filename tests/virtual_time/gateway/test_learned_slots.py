@@ -2,16 +2,18 @@
 
 from bisect import bisect_left
 from dataclasses import replace
-from functools import partial
 from random import Random
 from statistics import fmean
 
 import pytest
-from support.plain_fleet import Forwarder, Gateway, Proxy
 
-from bench.plain_fleets.job_backlog import KINDS
-from bench.plain_fleets.scenes import Job, Scene
-from trimtab.contract import Admission
+from bench.plain_fleets.job_backlog import KINDS, describe_server
+from lab.simulator.calls import HOP_SECONDS, Call
+from lab.simulator.generator import draw_calls
+from lab.simulator.haproxy import Haproxy
+from lab.simulator.scenes import Scene
+from lab.simulator.scripted import Fleet, Jobs, play, play_peer
+from lab.simulator.servers import ServerSpec, State
 from trimtab_gateway.capacity.learner import Learner
 from trimtab_gateway.pool.load import slots_of
 
@@ -19,29 +21,23 @@ SEARCH_SECONDS = 60.0
 SLOT_CHOICES = {"queueing": (1, 2, 3, 4), "refusing": (1, 2, 4), "parallel": (8, 16, 32)}
 
 
-def draw_server(kind, seed):
+def backlog_share(kind, seed):
+    """Return a backlog's throughput on a random server after a minute, relative to a queue of the same jobs."""
     random = Random(f"{kind} {seed}")
     slots = random.choice(SLOT_CHOICES.get(kind, (2, 4, 8, 16)))
     seconds = max(10 ** random.uniform(-1.0, 0.4), slots / 16)
     sigma = (0.0, 0.15, 0.4, 0.8)[seed % 4]
-    return replace(KINDS[kind], seed=seed, speeds=(1.0,), slots=slots, job_seconds=seconds, job_sigma=sigma)
-
-
-def backlog_share(scene):
-    """Return a backlog's throughput after a minute, relative to a closed loop that runs the same jobs."""
-    gateway = Gateway(scene)
-    server = gateway.servers[0]
-    until = SEARCH_SECONDS + 60 * scene.job_seconds
-    Forwarder(gateway, partial(scene._draw_job_seconds, Random(scene.seed)), until)
-    gateway.timeline.run()
-    started = [at for at, _ in server.starts]
+    spec = replace(describe_server(kind, seconds), slots=slots)
+    until = SEARCH_SECONDS + 60 * seconds
+    lengths = Random(seed)
+    jobs = Jobs(lambda: Call(seconds=seconds * lengths.lognormvariate(-(sigma**2) / 2, sigma)), until)
+    run = play(Fleet(spec, [1.0]), jobs=jobs)
+    started = [at - run.started_at for at, _ in run.servers[0].starts]
     first = bisect_left(started, SEARCH_SECONDS)
     last = bisect_left(started, max(at for at in started if at < until))  # both begin a batch
 
-    direct = Proxy(replace(scene, is_refusing=False))
-    for _, seconds in server.starts:
-        direct.servers[0].submit(seconds, lambda _: None)
-    direct.timeline.run()
+    with_queue = spec if spec.is_batching else replace(spec, kind="queue")
+    direct = play_peer(Fleet(with_queue, [1.0]), [call for _, call in run.servers[0].starts], Haproxy)
     reference = direct.servers[0].starts
     return (reference[last][0] - reference[first][0]) / (started[last] - started[first])
 
@@ -49,13 +45,13 @@ def backlog_share(scene):
 @pytest.mark.parametrize("seed", [0, 2], ids=["equal", "varying"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_backlog_fills_each_kind_of_server_within_a_minute(kind, seed):
-    assert backlog_share(draw_server(kind, seed)) >= 0.85
+    assert backlog_share(kind, seed) >= 0.85
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_backlog_reaches_the_direct_throughput_on_random_servers(kind):
-    shares = [backlog_share(draw_server(kind, seed)) for seed in range(2000, 2020)]
+    shares = [backlog_share(kind, seed) for seed in range(2000, 2020)]
     assert fmean(shares) >= 0.95
     assert min(shares) >= 0.85
 
@@ -110,94 +106,90 @@ def test_a_tiny_request_that_ends_right_after_a_job_has_not_run_beside_it():
 
 
 def bursts(size, count, start=0.0):
-    return [Job(start + 20.0 * number, 1.0) for number in range(count) for _ in range(size)]
+    return [Call(start + 20.0 * number, 1.0) for number in range(count) for _ in range(size)]
 
 
-def usages(gateway):
-    return [slots_of(server, gateway.timeline.monotonic()) for server in gateway.service.pool.servers]
+def usages(run):
+    now = run.gateway.picker.directory.shared.clock.monotonic()
+    return [slots_of(server, now) for server in run.service.pool.servers]
+
+
+def refusing(servers=1, slots=1):
+    return Fleet(ServerSpec("refuse", slots), [1.0] * servers)
+
+
+def last_burst_seconds(run):
+    return [record.seconds - HOP_SECONDS for record in run.records[-8:]]
 
 
 @pytest.mark.parametrize("servers", [1, 2])
 @pytest.mark.parametrize("slots", [1, 3])
 def test_direct_requests_learn_from_two_bursts_of_refusals_and_rarely_test_that(servers, slots):
-    gateway = Gateway(Scene(1, speeds=(1.0,) * servers, slots=slots, is_refusing=True))
-    gateway.play(bursts(8, 80), 0.0)
-    assert (
-        sum(status != 200 for at, status, _ in gateway.results if at >= 40.0) <= servers + len(gateway.results) // 256
-    )
-    assert usages(gateway) == [(slots, "learned", 0)] * servers
+    run = play(refusing(servers, slots), bursts(8, 80))
+    refused = sum(record.reply.status != 200 for record in run.records if record.call.at_seconds >= 40.0)
+    assert refused <= servers + len(run.records) // 256
+    assert usages(run) == [(slots, "learned", 0)] * servers
 
 
 def test_direct_requests_use_what_jobs_have_learned_from_refusals():
-    gateway = Gateway(Scene(1, is_refusing=True))
-    forwarder = Forwarder(gateway, lambda: 1.0, 30.0)
-    gateway.play(bursts(4, 10, start=40.0), 0.0)
-    assert gateway.count(200) == 40
-    assert 409 not in {status for _, status, _ in forwarder.results}
+    run = play(refusing(2), bursts(4, 10, start=40.0), jobs=Jobs(lambda: Call(seconds=1.0), 30.0))
+    assert run.count(200) == 40
+    assert 409 not in {record.reply.status for record in run.job_records}
 
 
 def test_a_limit_is_lifted_when_the_server_accepts_more():
-    scene = Scene(1, speeds=(1.0,), is_refusing=True)
-    gateway = Gateway(scene)
-    gateway.timeline.call_later(50.0, partial(setattr, gateway.servers[0], "scene", replace(scene, slots=100)))
-    gateway.play(bursts(8, 10), 0.0)
-    assert [seconds for _, _, seconds in gateway.results[-8:]] == pytest.approx([1.0] * 8)
+    run = play(refusing(), bursts(8, 10), steps=[(50.0, lambda run: setattr(run.servers[0], "slots", 100))])
+    assert last_burst_seconds(run) == pytest.approx([1.0] * 8)
 
 
-@pytest.mark.parametrize(("is_outage_seen", "later_bursts"), [(True, 3), (False, 35)], ids=["seen", "unseen"])
-def test_a_well_confirmed_limit_is_lifted_after_a_restart_with_more_slots(is_outage_seen, later_bursts):
-    scene = Scene(1, speeds=(1.0,), is_refusing=True)
-    gateway = Gateway(scene)
-    pool = gateway.service.pool
-
-    def restart():
-        gateway.servers[0].scene = replace(scene, slots=8)
-        for error in ("connection refused", "") if is_outage_seen else ():
-            pool.servers[0].health.record_probe(error)
-            pool.update_health(pool.servers[0], gateway.timeline.monotonic())
-
-    gateway.timeline.call_later(795.0, restart)
-    gateway.play(bursts(8, 40 + later_bursts), 0.0)
-    assert [seconds for _, _, seconds in gateway.results[-8:]] == pytest.approx([1.0] * 8)
+@pytest.mark.parametrize(("down_seconds", "later_bursts"), [(3.0, 3), (0.0, 35)], ids=["seen", "unseen"])
+def test_a_well_confirmed_limit_is_lifted_after_a_restart_with_more_slots(down_seconds, later_bursts):
+    steps = [
+        (790.5, lambda run: run.servers[0].set_state(State.CRASHED)),
+        (790.5, lambda run: setattr(run.servers[0], "slots", 8)),
+        (790.5 + down_seconds, lambda run: run.servers[0].set_state(State.HEALTHY)),
+    ]
+    run = play(refusing(), bursts(8, 40 + later_bursts), steps=steps)
+    assert last_burst_seconds(run) == pytest.approx([1.0] * 8)
 
 
 @pytest.mark.parametrize(
-    ("slots", "rules", "is_suggested"),
-    [(1, None, True), (500, None, False), (1, Admission(slots=8), False)],
+    ("slots", "flags", "suggestions"),
+    [(1, [], 1), (500, [], 0), (1, ["--slots=8"], 0)],
     ids=["a queue", "only longer requests", "already stated"],
 )
-def test_stated_slots_are_suggested_once_where_requests_queue(slots, rules, is_suggested):
-    short = [Job(0.5 * number, 0.4) for number in range(16)]
-    long = [Job(10.0 + 0.25 * number, 2.0) for number in range(80)]
-    service = Gateway(Scene(1, slots=slots), rules).play(short + long + bursts(1, 1, start=200.0), 0.0).service
-    assert ("--slots" in service.take_slots_advice()) is is_suggested
-    assert not service.take_slots_advice()
+def test_stated_slots_are_suggested_once_where_requests_queue(slots, flags, suggestions, caplog):
+    caplog.set_level("INFO", "gateway")
+    short = [Call(0.5 * number, 0.4) for number in range(16)]
+    long = [Call(10.0 + 0.25 * number, 2.0) for number in range(80)]
+    play(Fleet(ServerSpec(slots=slots)), short + long + bursts(1, 2, start=200.0), flags)
+    assert sum("--slots" in message for message in caplog.messages) == suggestions
 
 
 @pytest.mark.parametrize("share", [0.05, 0.3, 0.7])
-@pytest.mark.parametrize("burst_size", [1, 8], ids=["steady", "bursts"])
+@pytest.mark.parametrize("burst_size", [1, 4], ids=["steady", "bursts"])
 def test_conflicting_input_does_not_throttle_a_server(share, burst_size):
-    scene = Scene(1, speeds=(1.0,), slots=500, load=0.01, max_burst_size=burst_size)
-    gateway = Gateway(scene)
+    scene = Scene(1, requests=500, servers=1, slots=500, load=0.01, burst_size=burst_size)
     random = Random(0)
-    gateway.servers[0].has_conflict = lambda: random.random() < share
-    gateway.play(scene.draw_jobs(100.0), 0.0)
-    assert gateway.count(409)
-    assert fmean(gateway.latencies()) <= 1.01
+    calls = [replace(call, status=409) if random.random() < share else call for call in draw_calls(scene)]
+    run = play(Fleet.of(scene), calls)
+    assert run.count(409)
+    assert fmean(run.latencies) <= 1.01 + HOP_SECONDS
 
 
 @pytest.mark.parametrize(
-    ("rules", "reported", "usage"),
+    ("flags", "reported", "usage"),
     [
-        pytest.param(None, None, (None, None, 2), id="unknown"),
-        pytest.param(None, 4, (4, "reported", 2), id="reported"),
-        pytest.param(Admission(slots=3), 4, (3, "stated", 2), id="stated before reported"),
+        pytest.param([], None, (None, None, 2), id="unknown"),
+        pytest.param([], 4, (4, "reported", 2), id="reported"),
+        pytest.param(["--slots=3"], 4, (3, "stated", 2), id="stated before reported"),
     ],
 )
-def test_a_plain_server_shows_its_slots_their_source_and_their_use(rules, reported, usage):
-    gateway = Gateway(Scene(1, speeds=(1.0,), slots=4), rules)
-    gateway.service.pool.engines[0].state.capacity.reported = reported
+def test_a_plain_server_shows_its_slots_their_source_and_their_use(flags, reported, usage):
     seen = []
-    gateway.timeline.call_later(0.5, lambda: seen.extend(usages(gateway)))
-    gateway.play(bursts(2, 1), 0.0)
+    steps = [
+        (0.0, lambda run: setattr(run.service.pool.engines[0].state.capacity, "reported", reported)),
+        (0.5, lambda run: seen.extend(usages(run))),
+    ]
+    play(Fleet(ServerSpec(slots=4), [1.0]), bursts(2, 1), flags, steps=steps)
     assert seen == [usage]

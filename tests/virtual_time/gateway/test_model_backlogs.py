@@ -1,11 +1,10 @@
-"""Stored jobs on servers that swap models, through the forwarder's choice and the hold queue, from a cold start."""
+"""Stored jobs on servers that swap models, through the real forwarder and the hold queue, from a cold start."""
 
 import pytest
 
-from bench.model_swaps.comparison import measure
-from bench.model_swaps.scenes import Call, Scene
-from bench.model_swaps.stored_jobs import StoredJobs
-from trimtab.contract import Admission
+from bench.model_swaps.workloads import swapping_fleet
+from lab.simulator.calls import Call
+from lab.simulator.scripted import play_stored
 
 JOBS = 240
 
@@ -23,14 +22,15 @@ JOBS = 240
     ],
 )
 def test_jobs_that_alternate_between_five_models_rarely_need_a_load(servers, held_models, slots, is_stated, seconds):
-    calls = tuple(Call(n * 1e-4, "abcde"[n % 5], seconds * (0.7 + n % 7 / 10)) for n in range(JOBS))
-    scene = Scene(servers, held_models, 3 * seconds, calls, slots)
-    gateway = StoredJobs(scene, Admission(slots=slots) if is_stated else None)
-    assert measure(gateway).longest < 1.6 * JOBS * seconds / servers
-    assert sum(gpu.loads for gpu in gateway.gpus) < JOBS / 6
+    calls = [Call(seconds=seconds * (0.7 + n % 7 / 10), model="abcde"[n % 5]) for n in range(JOBS)]
+    flags = [f"--slots={slots}"] if is_stated else []
+    run = play_stored(swapping_fleet(servers, held_models, 3 * seconds, slots), calls, flags)
+    assert run.count(200) == JOBS
+    assert max(run.latencies) < 1.6 * JOBS * seconds / servers
+    assert sum(server.loads for server in run.servers) < JOBS / 6
 
 
 def test_jobs_return_to_their_order_once_a_change_has_proved_free():
-    calls = tuple(Call(n * 1e-4, "abc"[n % 3], 1.0) for n in range(100))
-    gateway = StoredJobs(Scene(1, 0, 0.0, calls), Admission(slots=1)).play()
-    assert tuple(gateway.latencies)[50:] == calls[50:]
+    calls = [Call(seconds=1.0, model="abc"[n % 3], number=n) for n in range(100)]
+    run = play_stored(swapping_fleet(1, 0, 0.0), calls, ["--slots=1"])
+    assert [record.call for record in run.records[50:]] == calls[50:]

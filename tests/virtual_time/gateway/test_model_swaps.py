@@ -6,10 +6,9 @@ from random import Random
 
 import pytest
 
-from bench.model_swaps.balancers import Fifo, Gateway
-from bench.model_swaps.comparison import measure
-from bench.model_swaps.scenes import Call, Scene, draw_scene
-from trimtab.contract import Admission
+from bench.model_swaps.contenders import measure, play_fifo, play_gateway
+from bench.model_swaps.workloads import Workload, draw_workload, swapping_fleet
+from lab.simulator.calls import HOP_SECONDS, Call
 from trimtab_gateway.admission.model_order import PATIENCE_LOADS
 from trimtab_gateway.admission.shared_models import list_uses, record_uses
 from trimtab_gateway.engines.load_time import LoadTime
@@ -18,60 +17,64 @@ from trimtab_gateway.engines.readers import llamacpp
 from trimtab_gateway.engines.reading import Reading
 
 LOAD = 3.0
-ONE_SLOT = Admission(slots=1)
-START = 1000
-with_and_without_slots = pytest.mark.parametrize("rules", [ONE_SLOT, None], ids=["slots stated", "no slots"])
+ONE_SLOT = ("--slots=1",)
+START = 400
+with_and_without_slots = pytest.mark.parametrize("flags", [ONE_SLOT, ()], ids=["slots stated", "no slots"])
 
 
-def play(calls, rules=ONE_SLOT, *, servers=1, held=1, slots=1):
+def play(calls, flags=ONE_SLOT, *, servers=1, held=1, slots=1):
     """Play calls after single ones from which the gateway learns, and of which the last is for model a."""
-    lessons = [Call(10.0 * number, model, 1.0) for number, model in enumerate("ddccbbaa" * 4)]
-    calls = [call._replace(at_seconds=START + call.at_seconds) for call in calls]
-    gateway = Gateway(Scene(servers, held, LOAD, (*lessons, *calls), slots), rules).play()
-    gateway.order = "".join(call.model for call in gateway.latencies if call.at_seconds >= START)
-    gateway.seconds = [gateway.latencies.get(call) for call in calls]
-    return gateway
+    lessons = [Call(10.0 * number, 1.0, model) for number, model in enumerate("ddccbbaa" * 4)]
+    calls = [replace(call, at_seconds=START + call.at_seconds) for call in calls]
+    run = play_gateway(Workload(swapping_fleet(servers, held, LOAD, slots), (*lessons, *calls)), flags)
+    latencies = {record.call: record.seconds for record in run.records if record.reply.status == 200}
+    run.order = "".join(call.model for call in latencies if call.at_seconds >= START)
+    run.seconds = [latencies.get(call) for call in calls]
+    return run
 
 
 def burst(models, gap=0.01):
-    return [Call(gap * number, model, 1.0) for number, model in enumerate(models)]
+    return [Call(gap * number, 1.0, model) for number, model in enumerate(models)]
 
 
 @with_and_without_slots
 @pytest.mark.parametrize(("holds", "seed"), [("one", 3), ("two", 1)])
-def test_a_random_fleet_is_learned_and_is_faster_than_fifo(rules, holds, seed):
-    scene = draw_scene(seed, holds, requests=300)
-    gateway = Gateway(scene, rules)
-    assert measure(gateway).mean < 0.75 * measure(Fifo(scene)).mean
-    learned = gateway.service.pool.load_time
-    assert learned.seconds == pytest.approx(scene.load_seconds, rel=0.15)
-    assert learned.models_per_server == scene.held_models
+def test_a_random_fleet_is_learned_and_is_faster_than_fifo(flags, holds, seed):
+    workload = draw_workload(seed, holds, requests=300)
+    run = play_gateway(workload, flags)
+    assert measure(run, workload).mean < 0.75 * measure(play_fifo(workload), workload).mean
+    learned = run.service.pool.load_time
+    assert learned.seconds == pytest.approx(workload.fleet.spec.load_seconds, rel=0.15)
+    assert learned.models_per_server == workload.fleet.spec.held_models
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_parallel_servers_that_hold_all_models_are_not_throttled(seed):
-    scene = draw_scene(seed, "all", requests=300)
-    scene = replace(scene, slots=64, calls=[call._replace(at_seconds=call.at_seconds / 8) for call in scene.calls])
-    assert measure(Gateway(scene)).mean < 1.03
+    fleet, calls = draw_workload(seed, "all", requests=300, slots=64)
+    workload = Workload(fleet, [replace(call, at_seconds=call.at_seconds / 8) for call in calls])
+    assert measure(play_gateway(workload), workload).mean < 1.03
 
 
 def test_bursts_for_one_model_after_another_do_not_look_like_loads():
-    calls = [Call(2.0 * turn + 0.05 * number, "abc"[turn % 3], 1.0) for turn in range(30) for number in range(5)]
-    assert not Gateway(Scene(1, 0, 0.0, calls, slots=64)).play().service.pool.swaps_models
+    calls = [Call(2.0 * turn + 0.05 * number, 1.0, "abc"[turn % 3]) for turn in range(30) for number in range(5)]
+    assert not play_gateway(Workload(swapping_fleet(1, 0, 0.0, slots=64), calls)).service.pool.swaps_models
 
 
 @with_and_without_slots
-def test_a_free_server_prefers_the_requests_for_its_model(rules):
-    assert play(burst("abc" * 3), rules).order == "aaabbbccc"
+def test_a_free_server_prefers_the_requests_for_its_model(flags):
+    assert play(burst("abc" * 3), flags).order == "aaabbbccc"
 
 
 def test_a_server_with_several_slots_gets_one_model_at_a_time():
-    assert play(burst("abc" * 3), Admission(slots=4), slots=4).order == "aaabbbccc"
+    assert play(burst("abc" * 3), ["--slots=4"], slots=4).order == "aaabbbccc"
 
 
 def test_a_saturated_server_with_several_slots_is_learned():
-    scene = Scene(1, 1, 0.6, [call._replace(seconds=0.2) for call in burst("abcde" * 40)], slots=4)
-    assert measure(Gateway(scene, Admission(slots=4))).longest < 0.5 * measure(Fifo(scene)).longest
+    workload = Workload(
+        swapping_fleet(1, 1, 0.6, slots=4), [replace(call, seconds=0.2) for call in burst("abcde" * 40)]
+    )
+    ours = measure(play_gateway(workload, ["--slots=4"]), workload)
+    assert ours.longest < 0.5 * measure(play_fifo(workload), workload).longest
 
 
 def test_the_order_is_kept_if_a_change_costs_nothing():
@@ -79,42 +82,43 @@ def test_the_order_is_kept_if_a_change_costs_nothing():
 
 
 @with_and_without_slots
-def test_a_request_waits_for_its_model_until_a_load_is_sooner(rules):
-    assert max(play(burst("aaa"), rules, servers=2).seconds) < 3.1
-    assert max(play(burst("a" * 21), rules, servers=2).seconds) < 14
+def test_a_request_waits_for_its_model_until_a_load_is_sooner(flags):
+    assert max(play(burst("aaa"), flags, servers=2).seconds) < 3.1
+    assert max(play(burst("a" * 21), flags, servers=2).seconds) < 14
 
 
 def test_a_request_does_not_keep_waiting_for_a_server_that_hangs():
-    assert play([Call(0, "a", 100.0), Call(0.1, "a", 1.0)], servers=2).seconds[1] < 3 * LOAD
+    assert play([Call(0, 100.0, "a"), Call(0.1, 1.0, "a")], servers=2).seconds[1] < 3 * LOAD
 
 
 def test_a_load_evicts_the_less_popular_model():
     calls = burst("b" + "a" * 40 + "bca", gap=10)
-    assert play(calls, servers=2).seconds[-1] == 1
+    assert play(calls, servers=2).seconds[-1] == pytest.approx(1 + HOP_SECONDS)
 
 
 @pytest.mark.parametrize(
-    ("rules", "slots"), [(ONE_SLOT, 1), (None, 1), (Admission(slots=4), 4), (None, 4)], ids=["1", "1?", "4", "4?"]
+    ("flags", "slots"), [(ONE_SLOT, 1), ((), 1), (["--slots=4"], 4), ((), 4)], ids=["1", "1?", "4", "4?"]
 )
-def test_a_request_is_served_beside_an_endless_stream_for_another_model(rules, slots):
+def test_a_request_is_served_beside_an_endless_stream_for_another_model(flags, slots):
     stream = burst("a" * 80 * slots, gap=0.97 if slots == 1 else 0.26)  # the server never idles
-    seconds = play([Call(0.5, "b", 1.0), *stream], rules, slots=slots).seconds[0]
+    seconds = play([Call(0.5, 1.0, "b"), *stream], flags, slots=slots).seconds[0]
     assert PATIENCE_LOADS * LOAD < seconds < (PATIENCE_LOADS + 1) * LOAD + 4
 
 
 @pytest.mark.parametrize("header", [("x-trimtab-priority", "high"), ("x-trimtab-tenant", "small")], ids=lambda h: h[1])
 def test_no_request_overtakes_a_higher_priority_or_a_smaller_tenant(header):
-    assert play([*burst("a" * 9), Call(0.005, "b", 1.0, (header,))]).order.index("b") == 1
+    assert play([*burst("a" * 9), Call(0.005, 1.0, "b", (header,))]).order.index("b") == 1
 
 
 def test_a_request_is_not_overtaken_past_its_slo():
-    rules = Admission(slots=1, response_seconds=15)
-    assert play([Call(0.5, "b", 1.0), *burst("a" * 40, gap=0.97)], rules).seconds[0] < 15
+    flags = ["--slots=1", "--slo=latency=15s"]
+    assert play([Call(0.5, 1.0, "b"), *burst("a" * 40, gap=0.97)], flags).seconds[0] < 15
 
 
 def test_a_gateway_learns_what_another_has_sent():
     first, second = play(burst("b")), play([])
-    record_uses(second.service.pool, list_uses(first.service.pool, START + 5), START + 5)
+    now = first.started_at + START + 5
+    record_uses(second.service.pool, list_uses(first.service.pool, now), now)
     assert second.service.pool.servers[0].model_cache.held == ["b"]
 
 

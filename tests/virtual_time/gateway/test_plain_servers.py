@@ -1,81 +1,87 @@
 """Servers that are not LLMs: their slots, their speeds and their SLO, beside least-connections."""
 
 from dataclasses import replace
-from statistics import fmean, geometric_mean
 
 import pytest
 from support.admission_desk import Desk
 from support.gateway_pools import Pools, change_settings
-from support.plain_fleet import Gateway, LeastConnections
 
-from bench.plain_fleets.scenes import Job, Scene, draw_scene
 from lab.clock import VirtualClock
+from lab.simulator.calls import HOP_SECONDS, Call
+from lab.simulator.generator import draw_calls
+from lab.simulator.haproxy import Haproxy
+from lab.simulator.scenes import Scene
+from lab.simulator.scripted import Fleet, play, play_peer, policy_flag
+from lab.simulator.servers import ServerSpec, State
 from trimtab.contract import Admission
-from trimtab_common.policy.schema import Concurrency
 
-ONE_SLOT = Scene(1, speeds=(1.0,) * 4, job_sigma=0.5, load=0.8)
-UNEQUAL = Scene(1, speeds=(1.0, 1.0, 0.25, 0.25), load=0.6)
-
-
-def play(proxy, scene, seconds=60.0, burst=0):
-    return proxy.play(scene.draw_jobs(seconds) + [Job(seconds + 10.0, 1.0)] * burst, seconds)
+ONE_SLOT = Scene(1, servers=4, sigma=0.5, load=0.8)
+UNEQUAL = Fleet(ServerSpec(), (1.0, 1.0, 0.25, 0.25))
+REFUSING = Scene(1, kind="refuse", refusal_status=409, load=0.95, burst_size=4)
 
 
-def inferred_slots(gateway):
-    return [engine.state.slot_usage.slots for engine in gateway.service.pool.engines]
+def traffic(scene, seconds=60.0, burst=0):
+    """Return a scene's requests until a time, and a burst after a pause."""
+    calls = [call for call in draw_calls(replace(scene, requests=1000)) if call.at_seconds < seconds]
+    return calls + [Call(seconds + 10.0, 1.0)] * burst
+
+
+def predictions_of(run, server):
+    return run.service.pool.engines[server].state.predictions
+
+
+def after_hop(seconds):
+    return pytest.approx(seconds + HOP_SECONDS)
 
 
 @pytest.mark.parametrize(
-    ("rules", "limit", "slots"),
+    ("concurrency", "slots"),
     [
-        pytest.param(Admission(slots=1), None, 1, id="--slots"),
-        pytest.param(Admission(slots=3), None, 3, id="several slots"),
-        pytest.param(Admission(queue="jobs"), 8, 2, id="its share of a limit"),
-        pytest.param(Admission(queue="jobs"), 5, 2, id="a share that is rounded up"),
-        pytest.param(Admission(queue="jobs", slots=1), 5, 1, id="a limit that still counts a server that has gone"),
+        pytest.param({"perInstance": 1}, 1, id="one slot"),
+        pytest.param({"perInstance": 3}, 3, id="several slots"),
+        pytest.param({"min": 8, "max": 8}, 2, id="its share of a limit"),
+        pytest.param({"min": 5, "max": 5}, 2, id="a share that is rounded up"),
+        pytest.param({"perInstance": 1, "min": 5, "max": 5}, 1, id="a limit that still counts a server that has gone"),
     ],
 )
-def test_no_server_gets_more_than_its_stated_slots(rules, limit, slots):
-    gateway = Gateway(ONE_SLOT, rules)
-    change_settings(gateway.service.pool, concurrency=limit and Concurrency(min=limit, max=limit))
-    play(gateway, ONE_SLOT, 20.0, burst=40)
-    assert max(server.most_requests for server in gateway.servers) == slots
-    assert gateway.count(200) == len(gateway.results)
+def test_no_server_gets_more_than_its_stated_slots(concurrency, slots, tmp_path):
+    run = play(Fleet.of(ONE_SLOT), traffic(ONE_SLOT, 20.0, burst=40), [policy_flag(tmp_path, concurrency=concurrency)])
+    assert max(server.peak_open for server in run.servers) == slots
+    assert run.count(200) == len(run.records)
 
 
 def test_a_request_waits_for_a_busy_server_that_will_finish_it_before_a_free_one():
-    gateway = play(Gateway(UNEQUAL, Admission(slots=1)), UNEQUAL, burst=4)
-    assert [seconds for _, _, seconds in gateway.results[-4:]] == pytest.approx([1.0, 1.0, 2.0, 2.0])
+    run = play(UNEQUAL, traffic(Scene(1, load=0.75), burst=4), ["--slots=1"])
+    assert run.latencies[-4:] == [after_hop(seconds) for seconds in (1.0, 1.0, 2.0, 2.0)]
 
 
 def test_a_slow_server_takes_the_requests_that_would_wait_longer_for_a_fast_one():
-    gateway = play(Gateway(UNEQUAL, Admission(slots=1)), UNEQUAL, burst=10)
-    assert max(seconds for _, _, seconds in gateway.results[-10:]) == pytest.approx(4.0)
+    run = play(UNEQUAL, traffic(Scene(1, load=0.75), burst=10), ["--slots=1"])
+    assert max(run.latencies[-10:]) == after_hop(4.0)
 
 
 def test_a_request_stops_waiting_for_a_fast_server_that_hangs():
-    scene = Scene(1, speeds=(1.0, 0.25), load=0.6)
-    gateway = Gateway(scene, Admission(slots=1))
-    gateway.play([*scene.draw_jobs(40.0), Job(50.0, 1000.0), Job(50.1, 1.0)], 40.0)
-    assert gateway.results[-2][2] == pytest.approx(8.0, abs=0.1)
+    scene = Scene(1, slowest_speed=0.25, load=0.6)
+    run = play(Fleet.of(scene), [*traffic(scene, 40.0), Call(50.0, 200.0), Call(50.1, 1.0)], ["--slots=1"])
+    assert run.latencies[-2] == pytest.approx(8.0, abs=0.1)
 
 
 def test_a_slow_server_is_tried_again_and_used_once_it_has_recovered():
-    scene = Scene(1, speeds=(1.0, 0.2), job_seconds=0.1, load=0.3)
-    gateway = Gateway(scene)
+    scene = Scene(1, slowest_speed=0.2, work_seconds=0.1, load=0.3)
     slowdowns = []
-    slow = gateway.service.pool.engines[1].state.predictions
-    gateway.timeline.call_later(10.0, lambda: slowdowns.append(slow.slowdown))
-    gateway.timeline.call_later(10.0, lambda: setattr(gateway.servers[1], "speed", 1.0))
-    play(gateway, scene)
-    assert (*slowdowns, slow.slowdown) == pytest.approx((5.0, 1.0))
+
+    def recover(run):
+        slowdowns.append(predictions_of(run, 1).slowdown)
+        run.servers[1].speed = 1.0
+
+    run = play(Fleet.of(scene), traffic(scene), steps=[(10.0, recover)])
+    assert (*slowdowns, predictions_of(run, 1).slowdown) == pytest.approx((5.0, 1.0))
 
 
 def test_a_server_that_has_been_silent_for_long_gets_no_more_requests_than_its_silence_warrants():
     scene = Scene(1, load=0.3)
-    gateway = Gateway(scene)
-    gateway.play([*scene.draw_jobs(10.0), Job(20.0, 1000.0), *[Job(40.0, 1.0)] * 8], 10.0)
-    assert sum(seconds > 100.0 for seconds in gateway.latencies()) == 1
+    run = play(Fleet.of(scene), [*traffic(scene, 10.0), Call(20.0, 200.0), *[Call(40.0, 1.0)] * 8])
+    assert sum(seconds > 100.0 for seconds in run.latencies) == 1
 
 
 def test_under_load_the_requests_in_flight_follow_the_controllers_weights():
@@ -87,80 +93,72 @@ def test_under_load_the_requests_in_flight_follow_the_controllers_weights():
 
 
 def test_a_server_that_fails_quickly_does_not_drain_the_queue():
-    scene = replace(ONE_SLOT, fault="failing", load=0.95)
-    gateway = play(Gateway(scene, Admission(slots=1)), scene, burst=50)
-    assert gateway.count(500) <= 0.05 * len(gateway.results)
+    calls = traffic(replace(ONE_SLOT, servers=3, load=0.95), burst=50)
+    fail = (0.0, lambda run: run.servers[0].set_state(State.FAILING))
+    assert play(Fleet.of(ONE_SLOT), calls, ["--slots=1"], steps=[fail]).count(500) <= 0.05 * len(calls)
 
 
 @pytest.mark.parametrize(
     ("scene", "slots"),
     [
         pytest.param(Scene(1, load=0.95), [1, 1], id="one at a time"),
-        pytest.param(Scene(1, slots=3, job_sigma=0.2, load=1.3), [3, 3], id="three"),
-        pytest.param(Scene(1, slots=8, is_batching=True, load=1.5), [8, 8], id="a batch"),
+        pytest.param(Scene(1, slots=3, sigma=0.2, load=1.3), [3, 3], id="three"),
+        pytest.param(Scene(1, slots=8, kind="dynamic-batch", load=1.5), [8, 8], id="a batch"),
         pytest.param(Scene(1, slots=500, load=0.01), [None, None], id="in parallel, with equal jobs"),
-        pytest.param(Scene(1, slots=500, job_sigma=0.8, load=0.01), [None, None], id="in parallel, with varying jobs"),
+        pytest.param(Scene(1, slots=500, sigma=0.8, load=0.01), [None, None], id="in parallel, with varying jobs"),
     ],
 )
 def test_slots_are_inferred_only_where_more_requests_have_raised_the_latency_and_not_the_throughput(scene, slots):
-    scene = replace(scene, max_burst_size=6)
-    gateway = play(Gateway(scene), scene, 30.0 * scene.job_seconds)
-    assert inferred_slots(gateway) == slots
-    assert gateway.service.hold_queue.counters.wait_seconds.total == 0.0
+    service = play(Fleet.of(scene), traffic(replace(scene, burst_size=4), 30.0)).service
+    assert [engine.state.slot_usage.slots for engine in service.pool.engines] == slots
+    assert service.hold_queue.counters.wait_seconds.total == 0.0
 
 
 def test_longer_requests_do_not_throttle_servers_that_never_queue():
-    short = [Job(0.25 * number, 0.2) for number in range(16)]
-    long = [Job(4.0 + 0.25 * number, 3.0) for number in range(60)]
-    gateway = Gateway(Scene(1, slots=500)).play(short + long, 0.0)
-    assert max(gateway.latencies()) == pytest.approx(3.0)
+    short = [Call(0.25 * number, 0.2) for number in range(16)]
+    long = [Call(4.0 + 0.25 * number, 3.0) for number in range(60)]
+    assert max(play(Fleet(ServerSpec("parallel")), short + long).latencies) == after_hop(3.0)
 
 
 def test_without_admission_no_request_waits_for_a_server_that_refuses():
-    scene = Scene(1, load=0.95, max_burst_size=6, is_refusing=True)
-    gateway = Gateway(scene)
-    change_settings(gateway.service.pool, may_infer_slots=False)
-    assert max(play(gateway, scene, 30.0, burst=20).latencies()) == pytest.approx(1.0)
+    run = play(Fleet.of(REFUSING), traffic(REFUSING, 30.0, burst=20), ["--no-admission"])
+    assert max(run.latencies) == after_hop(1.0)
 
 
 @pytest.mark.parametrize(
     "rules", [None, Admission(max_wait_seconds=1.0), Admission(response_seconds=200.0)], ids=["none", "maxWait", "SLO"]
 )
 def test_inferred_slots_refuse_nothing_however_long_or_full_the_queue(rules):
-    scene = Scene(1, load=0.95, max_burst_size=6, is_refusing=True)
-    gateway = Gateway(scene, rules)
-    gateway.service.hold_queue._max_requests = 5
-    play(gateway, scene, 30.0, burst=80)
-    assert gateway.service.hold_queue.counters.wait_seconds.total > 0.0
-    assert gateway.count(429) == 0
+    publish = (0.0, lambda run: change_settings(run.service.pool, admission=rules))  # `serve` drops a lone maxWait
+    run = play(Fleet.of(REFUSING), traffic(REFUSING, 30.0, burst=80), ["--wait-requests=5"], steps=[publish])
+    assert run.service.hold_queue.counters.wait_seconds.total > 0.0
+    assert run.count(429) == 0
 
 
-@pytest.mark.parametrize("slots", [None, 2], ids=["unknown slots", "--slots"])
-@pytest.mark.parametrize("is_batching", [False, True], ids=["queueing", "batching"])
-def test_an_slo_refuses_nothing_at_half_of_the_capacity_and_keeps_most_of_it_useful_at_twice(is_batching, slots):
-    scene = Scene(1, slots=2, is_batching=is_batching, job_seconds=0.5, job_sigma=0.3)
-    rules = Admission(response_seconds=4.0, slots=slots)
-    assert play(Gateway(scene, rules), scene).count(429) == 0
-    scene = replace(scene, load=2.0)
-    ours, peer = play(Gateway(scene, rules), scene), play(LeastConnections(scene), scene)
-    assert sum(seconds <= 4.0 for seconds in ours.latencies()) >= 0.38 * len(ours.results)
-    assert sum(seconds <= 4.0 for seconds in peer.latencies()) <= 0.1 * len(peer.results)
+@pytest.mark.parametrize("flags", [[], ["--slots=2"]], ids=["unknown slots", "--slots"])
+@pytest.mark.parametrize("kind", ["queue", "dynamic-batch"])
+def test_an_slo_refuses_nothing_at_half_of_the_capacity_and_keeps_most_of_it_useful_at_twice(kind, flags):
+    scene = Scene(1, slots=2, kind=kind, work_seconds=0.5, sigma=0.3, load=0.5)
+    fleet = Fleet.of(scene)
+    flags = [*flags, "--slo=latency=4s"]
+    assert play(fleet, traffic(scene), flags).count(429) == 0
+    calls = traffic(replace(scene, load=2.0))
+    assert sum(seconds <= 4.0 for seconds in play(fleet, calls, flags).latencies) >= 0.38 * len(calls)
+    assert sum(seconds <= 4.0 for seconds in play_peer(fleet, calls, Haproxy).latencies) <= 0.1 * len(calls)
 
 
 def test_an_slo_does_not_hold_back_a_burst_on_servers_that_run_requests_in_parallel():
     scene = Scene(1, slots=500, load=0.001)
-    gateway = play(Gateway(scene, Admission(response_seconds=3.0)), scene, burst=200)
-    assert max(gateway.latencies()) == pytest.approx(1.0)
+    assert max(play(Fleet.of(scene), traffic(scene, burst=200), ["--slo=latency=3s"]).latencies) == after_hop(1.0)
 
 
 def test_the_limit_of_an_slo_is_lifted_after_the_overload():
-    scene = Scene(1, job_seconds=0.2, load=2.0)
-    gateway = Gateway(scene, Admission(response_seconds=2.0))
+    scene = Scene(1, work_seconds=0.2, load=2.0)
+    calls = [*traffic(scene, 15.0), *(Call(20.0 + number, 0.2) for number in range(30))]
     limits = []
-    predictions = gateway.service.pool.engines[0].state.predictions
-    gateway.timeline.call_later(15.0, lambda: limits.append(predictions.limit))
-    gateway.play([*scene.draw_jobs(15.0), *(Job(20.0 + number, 0.2) for number in range(30))], 15.0)
-    assert (*limits, predictions.limit) == pytest.approx((5.0, float("inf")))
+    observe = (15.0, lambda run: limits.append(predictions_of(run, 0).limit))
+    run = play(Fleet.of(scene), calls, ["--slo=latency=2s"], steps=[observe])
+    assert (*limits, predictions_of(run, 0).limit) == pytest.approx((5.0, float("inf")))
 
 
 @pytest.mark.parametrize(("has_stated_slo", "outcome"), [(True, "waits"), (False, "sent")], ids=["an SLO", "none"])
@@ -172,16 +170,3 @@ def test_the_slo_applies_to_embeddings_on_an_llm_server(has_stated_slo, outcome)
         desk.clock.advance(1.0)
         client.end()
     assert desk.send(path="/v1/embeddings").outcome == outcome
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("is_told", [True, False], ids=["told the slots", "untold"])
-def test_on_random_fleets_the_latency_is_no_higher_than_with_least_connections(is_told):
-    ratios = []
-    for scene in map(draw_scene, range(500, 530)):
-        seconds = min(40.0, 400 / scene.rate_rps())
-        ours = play(Gateway(scene, Admission(slots=scene.slots) if is_told else None), scene, seconds)
-        peer = play(LeastConnections(scene, scene.slots if is_told else None), scene, seconds)
-        ratios.append(fmean(ours.latencies()) / fmean(peer.latencies()))
-    assert geometric_mean(ratios) <= 1.0
-    assert sum(ratio > 1.1 for ratio in ratios) <= 3

@@ -1,0 +1,122 @@
+"""The gateway on the simulator's random scenes, and the simulator's own ability to find faults."""
+
+import asyncio
+from dataclasses import replace
+from statistics import fmean, geometric_mean
+
+import pytest
+
+from lab.simulator import loop
+from lab.simulator.__main__ import FATAL_HARMS, main
+from lab.simulator.generator import draw_scene, draw_shared_scene
+from lab.simulator.haproxy import Haproxy
+from lab.simulator.player import judge, play_control, play_gateway, shrink
+from lab.simulator.rules import RULES, replacing
+from lab.simulator.scenes import Scene
+from lab.simulator.verdict import Outcome, find_deficits
+from lab.simulator.world import World
+
+SMALL = Scene(requests=30, work_seconds=0.2, sigma=0.3)
+SHARED = replace(SMALL, has_redis=True, gateways=2, has_jobs=True, states_slots=True)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_on_100_random_scenes_the_gateway_harms_about_as_few_as_chance():
+    verdicts = [judge(draw_scene(seed)) for seed in range(100)]
+    assert not [each.to_json() for each in verdicts if FATAL_HARMS.intersection(each.harms)]
+    harmed = {each.scene.seed: each.harms for each in verdicts if each.harms}
+    by_chance = sum(bool(judge(each.scene, play_control, each.baseline).harms) for each in verdicts)
+    assert len(harmed) <= by_chance + 4, harmed  # two standard errors
+    assert sum(each.is_ahead for each in verdicts) >= 10
+    assert fmean(each.ours.lost_share - each.baseline.lost_share for each in verdicts) <= 0
+    assert geometric_mean(each.ours.mean_seconds / each.baseline.mean_seconds for each in verdicts) <= 1.05
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_two_gateways_with_redis_raise_nothing_and_leak_nothing(seed):
+    assert FATAL_HARMS.isdisjoint(play_gateway(draw_shared_scene(seed)).violations)
+
+
+def test_a_seed_keeps_its_scene():
+    assert draw_scene(3) == Scene(3, 240, 2.6, 0.57, servers=4, slots=4, kind="batch", sigma=0.3, states_slots=True)
+
+
+@pytest.mark.parametrize("scene", [replace(SMALL, restart_at=0.3, has_jobs=True), SHARED], ids=["alone", "shared"])
+def test_a_scene_always_has_the_same_outcome(scene):
+    outcome = play_gateway(scene)
+    assert (outcome.served > scene.requests, outcome.violations) == (True, {})
+    assert outcome == play_gateway(scene)
+
+
+@pytest.mark.parametrize("event", ["join_at", "leave_at"])
+def test_a_server_gets_requests_only_while_the_url_file_lists_it(event):
+    changing, steady = play_gateway(replace(SMALL, **{event: 0.5})).received
+    assert 0 < changing < steady / 2
+
+
+@pytest.mark.parametrize("name", RULES)
+def test_each_rule_can_be_turned_off(name):
+    assert "exception" not in play_gateway(SMALL, without=[name]).violations
+
+
+def test_a_balancer_that_uses_one_server_violates_the_slots_and_excludes_the_other():
+    async def play():
+        world = World(Scene(requests=60, states_slots=True))
+        return await world.play(Haproxy(world.servers[:1]))
+
+    assert set(loop.run(play()).violations) == {"slots", "excluded"}
+
+
+def test_a_long_wait_beside_an_idle_server_is_a_violation():
+    async def hold():
+        invariants = World(SMALL).invariants
+        invariants.count_held(1)
+        await asyncio.sleep(6)
+        invariants.count_held(-1)
+        return invariants.violations()
+
+    assert set(loop.run(hold())) == {"idle"}
+
+
+@pytest.mark.parametrize(
+    ("finish", "harm"), [(lambda *_, **__: None, "leak"), (None, "exception")], ids=["leak", "exception"]
+)
+def test_a_fault_in_the_gateway_is_a_harm(finish, harm):
+    with replacing({"trimtab_gateway.scheduling.assignment.Assignment.finish": finish}):
+        assert harm in judge(replace(SMALL, requests=1)).harms
+
+
+@pytest.mark.parametrize(
+    ("changes", "deficits"),
+    [
+        pytest.param({"lost": 5, "mean_seconds": 1.3, "p99_seconds": 4.0, "served": 70}, [], id="within all margins"),
+        pytest.param({"lost": 6, "served": 69}, ["lost", "backlog"], id="serves less"),
+        pytest.param({"mean_seconds": 1.4, "p99_seconds": 4.2}, ["mean", "p99"], id="slower"),
+        pytest.param({"lost": 0, "mean_seconds": 9.0}, [], id="slower but loses less"),
+    ],
+)
+def test_only_a_clear_difference_is_a_deficit(changes, deficits):
+    baseline = Outcome(valid=100, lost=2, mean_seconds=1.0, p99_seconds=2.0, served=100)
+    assert find_deficits(Scene(has_jobs=True), replace(baseline, **changes), baseline) == deficits
+
+
+def test_shrinking_keeps_only_the_feature_that_causes_the_harm():
+    def leak_on_polls(scene):
+        return Outcome(violations={"leak": "polls"} if scene.has_polls else {})
+
+    smallest = shrink(replace(SMALL, servers=4, has_polls=True, retries=2), leak_on_polls).scene
+    assert smallest == Scene(requests=30, work_seconds=0.3, has_polls=True)
+
+
+def test_stored_results_are_compared_in_pairs(tmp_path, capsys):
+    path = str(tmp_path / "results.jsonl")
+    assert main(["1", "3", "--control", "--out", path]) == main(["report", path, path]) == 0
+    assert "mean latency   1.000 ± 0.000 times" in capsys.readouterr().out.partition("paired")[2]
+
+
+@pytest.mark.parametrize("scene", ["seven", '{"colour": 1}', '{"kind": "gpu"}', '{"servers": 0}', '{"gateways": 2}'])
+def test_an_invalid_scene_is_explained(scene, capsys):
+    assert main(["show", scene]) == 2
+    assert "invalid scene" in capsys.readouterr().err
