@@ -26,7 +26,7 @@ UNFIT_FEATURES = {
 }
 MAX_RPS = 100
 SHARED_JOBS_PROBABILITY = 0.25
-SHARED_RUN_SECONDS = 60
+SHARED_RUN_SECONDS = 30
 """Entries in Redis expire, so polling cannot be slowed there. Requests are shortened to fit this time instead."""
 SECOND_ROUTE_SHARE = 0.2
 EXPECTED_LOAD_REQUESTS = 2
