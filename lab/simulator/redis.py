@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
+from select import select
 from tempfile import TemporaryDirectory
 from typing import Any
 from unittest.mock import patch
@@ -38,7 +39,7 @@ def run_redis(seed: int = 0) -> Iterator[str]:
         folder = Path(name)
         path = folder / "socket"
         network = _Network(folder)
-        options = ["--port", "0", "--unixsocket", str(path), "--save", "", "--hz", "100", *REDIS_OPTIONS]
+        options = ["--port", "0", "--unixsocket", str(path), "--save", "", *REDIS_OPTIONS]
         command = [*network.wall_clock.command_prefix, "redis-server", *options]
         with (
             Process.start("redis", command, log=folder / "log", folder=folder, ready=lambda: _accepts(path)),
@@ -77,9 +78,10 @@ class _Network:
         """Run commands at the current time, and fetch what they have published."""
         self.wall_clock.set(self.clock.time())
         sender.exchange(commands)
-        for transport in self.transports:
-            if transport.is_subscriber:
-                transport.exchange(b"")
+        if subscribers := [each for each in self.transports if each.is_subscriber]:
+            sender.exchange(b"")  # Redis has written to all clients before it reads again
+            for subscriber in select(subscribers, [], [], 0)[0]:
+                subscriber.exchange(b"")
 
 
 class _Transport(asyncio.Transport):
@@ -111,8 +113,11 @@ class _Transport(asyncio.Transport):
         if not self.is_closing():
             self._protocol.data_received(replies)
 
+    def fileno(self) -> int:
+        return self._socket.fileno()
+
     def is_closing(self) -> bool:
-        return self._socket.fileno() < 0
+        return self.fileno() < 0
 
     def close(self) -> None:
         if not self.is_closing():

@@ -12,13 +12,13 @@ JOBS = 240
 @pytest.mark.parametrize(
     ("servers", "held_models", "slots", "is_stated", "seconds"),
     [
-        pytest.param(1, 1, 1, True, 1.0, id="one server"),
-        pytest.param(3, 1, 1, True, 1.0, id="three servers"),
-        pytest.param(2, 2, 1, True, 1.0, id="two models each"),
-        pytest.param(2, 1, 1, False, 1.0, id="no stated slots"),
+        pytest.param(1, 1, 1, True, 1.0, id="one server", marks=pytest.mark.slow),
+        pytest.param(3, 1, 1, True, 1.0, id="three servers", marks=pytest.mark.slow),
+        pytest.param(2, 2, 1, True, 1.0, id="two models each", marks=pytest.mark.slow),
+        pytest.param(2, 1, 1, False, 1.0, id="no stated slots", marks=pytest.mark.slow),
         pytest.param(2, 1, 1, True, 0.1, id="short jobs"),
-        pytest.param(2, 1, 4, False, 1.0, id="four learned slots"),
-        pytest.param(2, 1, 4, True, 1.0, id="four stated slots"),
+        pytest.param(2, 1, 4, False, 1.0, id="four learned slots", marks=pytest.mark.slow),
+        pytest.param(2, 1, 4, True, 1.0, id="four stated slots", marks=pytest.mark.slow),
     ],
 )
 def test_jobs_that_alternate_between_five_models_rarely_need_a_load(servers, held_models, slots, is_stated, seconds):
