@@ -14,6 +14,7 @@ from lab.simulator.scenes import Scene
 from lab.simulator.scripted import Fleet, play, play_peer, policy_flag
 from lab.simulator.servers import ServerSpec, State
 from trimtab.contract import Admission
+from trimtab_common.policy.schema import Concurrency
 
 ONE_SLOT = Scene(1, servers=4, sigma=0.5, load=0.8)
 UNEQUAL = Fleet(ServerSpec(), (1.0, 1.0, 0.25, 0.25))
@@ -41,12 +42,18 @@ def after_hop(seconds):
         pytest.param({"perInstance": 3}, 3, id="several slots"),
         pytest.param({"min": 8, "max": 8}, 2, id="its share of a limit"),
         pytest.param({"min": 5, "max": 5}, 2, id="a share that is rounded up"),
-        pytest.param({"perInstance": 1, "min": 5, "max": 5}, 1, id="a limit that still counts a server that has gone"),
     ],
 )
 def test_no_server_gets_more_than_its_stated_slots(concurrency, slots, tmp_path):
     run = play(Fleet.of(ONE_SLOT), traffic(ONE_SLOT, 20.0, burst=40), [policy_flag(tmp_path, concurrency=concurrency)])
     assert max(server.peak_open for server in run.servers) == slots
+    assert run.count(200) == len(run.records)
+
+
+def test_stated_slots_bind_under_a_limit_that_still_counts_a_server_that_has_gone():
+    publish = (0.0, lambda run: change_settings(run.service.pool, concurrency=Concurrency(min=5, max=5)))
+    run = play(Fleet.of(ONE_SLOT), traffic(ONE_SLOT, 20.0, burst=40), ["--slots=1"], steps=[publish])
+    assert max(server.peak_open for server in run.servers) == 1
     assert run.count(200) == len(run.records)
 
 
