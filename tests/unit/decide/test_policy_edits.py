@@ -305,6 +305,7 @@ EDITS = [
         Edit("prefillSidecar", value=True),
         Edit("balancer", "envoy"),
         Edit("timeout", "90s"),
+        Edit("sticky", "cookie"),
         Edit("serverName", "llm.default.svc"),
         Edit("offloadedCacheTokens", 1_000_000),
     ),
