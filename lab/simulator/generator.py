@@ -62,6 +62,7 @@ def draw_shared_scene(seed: int) -> Scene:
     scene = draw_scene(seed)
     may_have_jobs = "has_jobs" not in _find_unfit(scene.features, scene.kind, scene.slots)
     has_jobs = scene.has_jobs or (may_have_jobs and Random(f"jobs {seed}").random() < SHARED_JOBS_PROBABILITY)
+    has_jobs &= scene.kind != "parallel"  # such servers would take any number of jobs at once
     shortening = min(SHARED_RUN_SECONDS / draw_calls(scene)[-1].at_seconds, 1.0)
     shortest, _ = WORK_SECONDS_BY_KIND.get(scene.kind, (0.02, None))
     work_seconds = max(round(scene.work_seconds * shortening, 3), shortest)
