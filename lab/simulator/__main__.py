@@ -27,6 +27,7 @@ from lab.simulator.servers import KINDS
 from lab.simulator.verdict import Verdict
 
 FATAL_HARMS = frozenset(("exception", "leak"))
+SMALL_SLOTS = 10
 GC_THRESHOLD = 50_000
 SCENE_COMMANDS = {
     "show": "play single scenes, and print all figures",
@@ -56,6 +57,7 @@ def build_parser() -> argparse.ArgumentParser:
     run = commands.add_parser("run", parents=[playing], help="play a range of seeds; the default command")
     run.add_argument("first", type=int, nargs="?", default=0, help="default: 0")
     run.add_argument("end", type=int, nargs="?", help="exclusive; default: 100 after the first")
+    run.add_argument("--small", action="store_true", help="only scenes that play quickly: small fleets without jobs")
     run.add_argument("--limit", type=int, metavar="N", help="stop after this many scenes")
     run.add_argument("--out", type=Path, default=Path(os.devnull), metavar="FILE", help="store the results")
     run.add_argument("--reference", type=Path, metavar="FILE", help="compare with these stored results")
@@ -83,6 +85,9 @@ def _select_scenes(options: argparse.Namespace) -> list[Scene]:
     scenes = (options.draw(seed) for seed in range(options.first, end))
     if options.without:
         scenes = (scene for scene in scenes if any(RULES[name].can_act(scene) for name in options.without))
+    if options.small:
+        has_jobs = "job-window" in options.without
+        scenes = (each for each in scenes if each.servers * each.slots <= SMALL_SLOTS and each.has_jobs == has_jobs)
     if selected := list(islice(scenes, options.limit)):
         return selected
     raise LabError(f"no scene to play from seed {options.first} to {end}; widen the range")

@@ -47,10 +47,6 @@ RULES = {
     "turns": Rule({"trimtab_gateway.pool.pool.Pool.take_turn": _returning(None)}, _has_choice),
     "speeds": Rule({"trimtab_gateway.engines.predictions.TOLERATED_SLOWDOWN": inf}, _has_choice),
     "silence": Rule({"trimtab_gateway.engines.predictions.OVERDUE_WEIGHT": 0.0}, _has_choice),
-    "wait-for-faster": Rule(
-        {"trimtab_gateway.admission.room_finder.RoomFinder.has_sooner_finish": _returning(False)},
-        _choosing_with("states_slots", "slo", "refuse"),
-    ),
     "implausibly-fast": Rule({"trimtab.balancer.selector.implausibly_fast": _returning(())}, _has_choice),
     "learned-refusals": Rule(
         {"trimtab_gateway.capacity.learner.Learner.refuses_when_busy": False}, _with_any("refuse", "restart_at")

@@ -90,7 +90,7 @@ class Dispatcher:
             engine = self._choose_among(waiter, waiter.room.engines)
             if engine is None and self._scheduler.choose(waiter.request, waiter.prompt) is None:
                 yield waiter, None
-            elif engine is None or finder.has_sooner_finish(waiter, engine, passed_over):
+            elif engine is None:
                 passed_over += 1
             else:
                 yield waiter, engine

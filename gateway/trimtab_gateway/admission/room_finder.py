@@ -24,15 +24,12 @@ from trimtab_gateway.admission.sweep import Sweep
 from trimtab_gateway.admission.tenants import Tenant, Tenants
 from trimtab_gateway.admission.waiter import Gate, Limits, Need, PredictionLimits, Room, Waiter
 from trimtab_gateway.admission.working_set import WorkingSet
-from trimtab_gateway.engines.predictions import Predictions
 from trimtab_gateway.pool.pool import Engine, Pool
 
 LONG_PREFILL_SHARE = 0.7
 """A prefill cannot be interrupted. One engine gets no background prompt that takes this part of the TTFT target."""
 LIGHT_TENANT_FACTOR = 0.5
 """A tenant with less than this part of an even share of the demand has not caused an overload."""
-MIN_SPEEDUP = 2.0
-"""A request waits for a busy server only if that is this many times faster than a free one."""
 
 
 class RoomFinder:
@@ -136,34 +133,6 @@ class RoomFinder:
         reserve = max(engines, key=attrgetter("name"))  # the same at all gateways
         seconds = reserve.prefill_seconds(waiter.uncached_bytes_on(reserve), self._now, may_guess=not waiter.has_slo)
         return reserve if seconds > LONG_PREFILL_SHARE * first_token_slo_seconds(self._rules) else None
-
-    def has_sooner_finish(self, waiter: Waiter, engine: Engine, ahead: int) -> bool:
-        """Return whether full servers would finish a prediction sooner than one with room, behind `ahead` others.
-
-        Times are multiples of the pool's median service time.
-        """
-        if not waiter.traffic.has_caller:  # more are waiting, so no server should idle
-            return False
-        if waiter.request.holder is not None or self._pool.swaps_models:  # the speeds are then the models'
-            return False
-        own = engine.state.predictions
-        turns = 1.0 if waiter.need is Need.SLOT else max((own.in_flight + 1) / own.parallel, 1.0)
-        # A wait that has outlasted a free server's work disproves the estimate.
-        has_waited = turns == 1.0 and self._now >= waiter.arrived_at + own.service_seconds
-        if has_waited or self._now >= waiter.deadline:
-            return False
-        finish = turns * own.slowdown
-        searched = self._sweep.engines()
-        full = [each.state.predictions for each in searched if not (each.is_failing or each in waiter.room.engines)]
-        faster = [each for each in full if MIN_SPEEDUP * each.slowdown <= finish]
-        if not faster:
-            return False
-        rate = sum(self._running(each, waiter) / each.slowdown for each in faster)
-        return min(each.slowdown for each in faster) + (ahead + 1) / rate < finish
-
-    def _running(self, predictions: Predictions, waiter: Waiter) -> float:
-        """Return how many requests a full server runs at once."""
-        return self._slots if waiter.need is Need.SLOT else predictions.parallel
 
     def _prediction_limits(self, waiter: Waiter) -> PredictionLimits:
         """Return a prediction's limits. Inferred slots hold it only while that cannot make it late."""

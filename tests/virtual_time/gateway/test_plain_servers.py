@@ -57,9 +57,9 @@ def test_stated_slots_bind_under_a_limit_that_still_counts_a_server_that_has_gon
     assert run.count(200) == len(run.records)
 
 
-def test_a_request_waits_for_a_busy_server_that_will_finish_it_before_a_free_one():
+def test_no_request_waits_beside_a_free_slot_of_a_slow_server():
     run = play(UNEQUAL, traffic(Scene(1, load=0.75), burst=4), ["--slots=1"])
-    assert run.latencies[-4:] == [after_hop(seconds) for seconds in (1.0, 1.0, 2.0, 2.0)]
+    assert run.latencies[-4:] == [after_hop(seconds) for seconds in (1.0, 1.0, 4.0, 4.0)]
 
 
 def test_a_slow_server_takes_the_requests_that_would_wait_longer_for_a_fast_one():
@@ -67,10 +67,10 @@ def test_a_slow_server_takes_the_requests_that_would_wait_longer_for_a_fast_one(
     assert max(run.latencies[-10:]) == after_hop(4.0)
 
 
-def test_a_request_stops_waiting_for_a_fast_server_that_hangs():
+def test_a_request_does_not_wait_for_a_fast_server_that_hangs():
     scene = Scene(1, slowest_speed=0.25, load=0.6)
     run = play(Fleet.of(scene), [*traffic(scene, 40.0), Call(50.0, 200.0), Call(50.1, 1.0)], ["--slots=1"])
-    assert run.latencies[-2] == pytest.approx(8.0, abs=0.1)
+    assert run.latencies[-2] == after_hop(4.0)
 
 
 def test_a_slow_server_is_tried_again_and_used_once_it_has_recovered():
