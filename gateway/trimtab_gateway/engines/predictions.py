@@ -59,11 +59,6 @@ class Predictions:
         self.limit = inf
 
     @property
-    def service_seconds(self) -> float:
-        """The typical time of a request that does not wait; 0 if it is unknown."""
-        return exp(fmean(self._log_seconds)) if self._log_seconds else 0.0
-
-    @property
     def parallel(self) -> int:
         """The most requests that the engine has recently been seen to run at once."""
         return self._learner.parallel

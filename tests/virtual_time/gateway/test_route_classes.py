@@ -1,5 +1,7 @@
 """What each class of route means for a key's role, for slots, and for the servers' load and speed."""
 
+import math
+
 import pytest
 
 from trimtab.contract import Admission
@@ -130,7 +132,7 @@ def test_quick_posts_do_not_hide_the_speed_of_the_model(envoy):
     for _ in range(20):
         envoy.call("POST /draw", {}, seconds=2.0)
         envoy.call("POST /progress", {}, seconds=0.01)
-    assert predictions.service_seconds == pytest.approx(2.0)
+    assert math.exp(min(predictions.recent_log_seconds(now=0.0))) == pytest.approx(2.0)
 
 
 def test_a_task_keeps_its_slot_on_a_server_that_refuses_work_beside_it(envoy):
