@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from math import exp, inf, log
+from math import copysign, exp, inf, log
 from statistics import fmean, median_low
 
 from trimtab_gateway.capacity.estimate import PRIOR_VARIANCE, STANDARD_ERRORS, Sample
@@ -123,7 +123,9 @@ def compare_speeds(engines: Sequence[Predictions], now: float) -> None:
         difference = means.get(engine, typical) - typical
         sample_count = len(samples[engine]) if engine in samples else 1
         standard_error = (variance / sample_count) ** 0.5
-        is_significant = abs(difference) > max(STANDARD_ERRORS * standard_error, log(TOLERATED_SLOWDOWN))
-        engine.slowdown = exp(difference) if is_significant else 1.0
+        # Only the part beyond the noise counts, or one cache hit would make a server seem many times faster.
+        proven = abs(difference) - STANDARD_ERRORS * standard_error
+        is_significant = proven > 0.0 and abs(difference) > log(TOLERATED_SLOWDOWN)
+        engine.slowdown = exp(copysign(proven, difference)) if is_significant else 1.0
         if means:
             engine.slowdown = max(engine.slowdown, OVERDUE_WEIGHT * engine.silent_seconds(now) / exp(typical))

@@ -35,7 +35,7 @@ def serve_burst(end_times):
 @pytest.mark.parametrize(
     ("typical", "latencies", "slowdown"),
     [
-        pytest.param([1.0] * 16, [1.5] * 16, 1.5, id="a steady difference"),
+        pytest.param([1.0] * 16, [1.5] * 16, 1.43, id="a steady difference, less its uncertainty"),
         pytest.param([1.0] * 16, [1.2] * 16, 1.0, id="a small difference"),
         pytest.param([0.25, 4.0] * 2, [0.375, 6.0] * 2, 1.0, id="a difference within the noise"),
     ],
@@ -43,7 +43,14 @@ def serve_burst(end_times):
 def test_a_server_counts_as_slower_only_if_the_difference_is_large_and_significant(typical, latencies, slowdown):
     server = serve_in_turn(latencies)
     compare_speeds([serve_in_turn(typical), serve_in_turn(typical), server], now=30.0)
-    assert server.slowdown == pytest.approx(slowdown)
+    assert server.slowdown == pytest.approx(slowdown, abs=0.005)
+
+
+def test_one_cache_hit_does_not_make_a_new_server_seem_many_times_faster():
+    server = serve_in_turn([1.0, 0.001, 1.0])
+    others = [serve_in_turn([0.001, *[1.0] * 9]) for _ in range(3)]
+    compare_speeds([*others, *(serve_in_turn([1.0] * 10) for _ in range(5)), server], now=16.0)
+    assert server.slowdown > 1 / 3
 
 
 def test_a_server_that_needs_most_of_the_slo_when_idle_is_not_limited():

@@ -82,7 +82,8 @@ def test_a_slow_server_is_tried_again_and_used_once_it_has_recovered():
         run.servers[1].speed = 1.0
 
     run = play(Fleet.of(scene), traffic(scene), steps=[(10.0, recover)])
-    assert (*slowdowns, predictions_of(run, 1).slowdown) == pytest.approx((5.0, 1.0))
+    assert 4.0 <= slowdowns[0] <= 5.0  # the lower confidence bound of five times
+    assert predictions_of(run, 1).slowdown == 1.0
 
 
 def test_a_server_that_has_been_silent_for_long_gets_no_more_requests_than_its_silence_warrants():
