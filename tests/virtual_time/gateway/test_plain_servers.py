@@ -100,6 +100,18 @@ def test_under_load_the_requests_in_flight_follow_the_controllers_weights():
     assert [engine.stats.in_flight for engine in pool.engines] == [16, 4]
 
 
+def test_under_a_light_load_requests_prefer_the_faster_of_two_idle_servers():
+    calls = [Call(4.0 * index, 1.0) for index in range(50)]
+    fleet = Fleet(ServerSpec(), (1.0, 0.3))
+    assert sum(play(fleet, calls).latencies) < 0.7 * sum(play_peer(fleet, calls, Haproxy).latencies)
+
+
+def test_a_server_that_answers_200_without_doing_the_work_does_not_attract_all_requests():
+    calls = traffic(ONE_SLOT, seconds=200.0)
+    latencies = play(Fleet(ServerSpec(), (1.0, 1.0, 1.0, 1000.0)), calls).latencies
+    assert sum(seconds < 0.05 for seconds in latencies) < 0.5 * len(calls)
+
+
 def test_a_server_that_fails_quickly_does_not_drain_the_queue():
     calls = traffic(replace(ONE_SLOT, servers=3, load=0.95), burst=50)
     fail = (0.0, lambda run: run.servers[0].set_state(State.FAILING))
