@@ -1,13 +1,24 @@
-"""Disable each rule of the capacity model in turn, on the same random scenes, and show the mean effect."""
+"""Disable each scaling rule in turn, on the same random scenes, and show the mean effect.
+
+With --slots, the rules and scenes are those of servers with slots, and two of three scenes have a fault.
+"""
 
 from __future__ import annotations
 
+from dataclasses import replace
+from functools import partial
+from itertools import pairwise
 from math import inf, sqrt
+from random import Random
 from statistics import fmean, stdev
+from typing import NamedTuple
 from unittest.mock import patch
 
 from bench.report import Report
 from bench.scaling.init_policy import TrimtabFromInit
+from bench.scaling.peers.controller import TrimtabBehindGateway
+from bench.scaling.peers.fleet import Fleet
+from bench.scaling.peers.scenes import FAMILIES, draw
 from bench.scaling.random_scenes import KINDS, draw_scene
 from bench.scaling.runner import make_parser, run_all
 
@@ -24,18 +35,59 @@ ABLATIONS: dict[str, tuple[str, object]] = {
     "ceiling": ("replica_capacity.DOUBLING_RECOVERIES", 1e-9),
 }
 """By rule, a constant of `decide/replicas/` and the value that disables the rule."""
+SLOT_ABLATIONS: dict[str, tuple[str, object]] = {
+    "proven-throughput": ("slots.demand._proven_replicas", lambda *_: 0),
+    "contention": ("slots.speed._contended_at", lambda *_: None),
+    "slowdown": ("slots.speed.is_slowed_down", lambda *_: False),
+    "sustained-rate": ("slots.demand._sustained_rps", lambda *_: 0.0),
+    "growth": ("slots.demand.GROWTH_PER_SECOND", 0.0),
+    "surge-reserve": ("slots.surges.MIN_STARTUP_SECONDS", inf),
+}
+FAULTS = ("none", "overstated slots", "slow dependency")
+
+
+class Figures(NamedTuple):
+    """The result of one run."""
+
+    miss_ratio: float
+    hours: float
+    starts: int
+
+
+def _run_capacity_scene(kind: str, seed: int) -> Figures:
+    scene = draw_scene(kind, seed)
+    result = scene.run(TrimtabFromInit(scene))
+    return Figures(result.miss_ratio, result.hours, result.starts)
+
+
+def _run_slot_scene(family: str, seed: int) -> Figures:
+    slot_scene = draw(family, seed)
+    rng = Random(f"{family}:{seed}:fault")
+    fault = FAULTS[seed % len(FAULTS)]
+    if fault == "overstated slots":
+        slot_scene = slot_scene._replace(slots=slot_scene.slots * rng.choice((2, 4, 16)))
+    elif fault == "slow dependency":
+        loads = list(slot_scene.scene.loads)
+        first_tick = rng.randrange(100, 400)
+        for tick in range(first_tick, first_tick + rng.randrange(20, 80)):
+            mix = loads[tick].mix
+            loads[tick] = loads[tick]._replace(mix=mix._replace(output_tokens=10.0 * mix.output_tokens))
+        slot_scene = slot_scene._replace(scene=replace(slot_scene.scene, loads=loads))
+    fleet = Fleet(slot_scene).run(TrimtabBehindGateway(slot_scene.scene, slot_scene.slots))
+    starts = sum(max(after - before, 0) for before, after in pairwise(fleet.sizes))
+    return Figures(fleet.miss_ratio, fleet.hours, starts)
 
 
 def _ablate(task: tuple[str, int, list[str]]) -> dict[str, dict[str, float]]:
     """Return what disabling each rule adds to one scene's figures."""
     kind, seed, rules = task
-    scene = draw_scene(kind, seed)
-    complete = scene.run(TrimtabFromInit(scene))
+    run = partial(_run_slot_scene if kind in FAMILIES else _run_capacity_scene, kind, seed)
+    complete = run()
     effects = {}
     for rule in rules:
-        constant, value = ABLATIONS[rule]
+        constant, value = (ABLATIONS | SLOT_ABLATIONS)[rule]
         with patch(f"trimtab_controller.decide.replicas.{constant}", value):
-            without = scene.run(TrimtabFromInit(scene))
+            without = run()
         effects[rule] = {
             "miss_points": 100.0 * (without.miss_ratio - complete.miss_ratio),
             "hours_%": 100.0 * (without.hours / complete.hours - 1.0),
@@ -48,8 +100,10 @@ def main(argv: list[str]) -> int:
     """Print each rule's effect as a mean and its standard error, and return the exit code."""
     parser = make_parser("scaling-rules", __doc__)
     parser.add_argument("--seeds", nargs=2, type=int, default=(0, 10), metavar=("FIRST", "END"), help="default: 0 10")
-    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=list(KINDS))
-    parser.add_argument("--rules", nargs="+", choices=ABLATIONS, default=list(ABLATIONS))
+    parser.add_argument("--slots", action="store_true", help="judge the rule for servers with slots")
+    kinds, rules = (FAMILIES, SLOT_ABLATIONS) if "--slots" in argv else (KINDS, ABLATIONS)
+    parser.add_argument("--kinds", nargs="+", choices=kinds, default=list(kinds))
+    parser.add_argument("--rules", nargs="+", choices=rules, default=list(rules))
     options = parser.parse_args(argv)
     tasks = [(kind, seed, options.rules) for seed in range(*options.seeds) for kind in options.kinds]
     if len(tasks) < 2:

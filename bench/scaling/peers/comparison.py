@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from math import ceil, inf
 from statistics import fmean, median
 from typing import NamedTuple
@@ -35,11 +36,17 @@ PEERS: dict[str, Run] = {
         Keda(), requests
     ),
 }
+
+
+def run_trimtab(scene: SlotScene, requests: Sequence[Request], *, states_slots: bool = True) -> Fleet:
+    """Run a scene in which the policy alone decides whether requests wait for a slot."""
+    controller = TrimtabBehindGateway(scene.scene, scene.slots if states_slots else None)
+    return Fleet(scene, enforces_slots=controller.slots is not None).run(controller, requests)
+
+
 SCALERS: dict[str, Run] = {
-    "trimtab": lambda scene, requests: Fleet(scene).run(TrimtabBehindGateway(scene.scene, scene.slots), requests),
-    "trimtab-no-slots": lambda scene, requests: Fleet(scene, enforces_slots=False).run(
-        TrimtabBehindGateway(scene.scene, None), requests
-    ),
+    "trimtab": run_trimtab,
+    "trimtab-no-slots": partial(run_trimtab, states_slots=False),
     **PEERS,
 }
 
@@ -102,7 +109,7 @@ def main(argv: list[str]) -> int:
         "--seeds", nargs=2, type=int, default=(5000, 5017), metavar=("FIRST", "END"), help="default: 5000 5017"
     )
     parser.add_argument("--families", nargs="+", choices=FAMILIES, default=list(FAMILIES))
-    parser.add_argument("--scalers", nargs="+", choices=SCALERS, default=["trimtab", *PEERS])
+    parser.add_argument("--scalers", nargs="+", choices=SCALERS, default=list(SCALERS))
     options = parser.parse_args(argv)
     tasks = [(family, seed, options.scalers) for seed in range(*options.seeds) for family in options.families]
     if not tasks:

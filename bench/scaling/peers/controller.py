@@ -8,6 +8,7 @@ from bench.scaling.init_policy import HPA_CPU_PERCENT, init_document
 from bench.scaling.peers.fleet import Fleet, Pod
 from bench.scaling.scene import Scene
 from bench.scaling.service import SYNC_SECONDS
+from trimtab_common.policy.gateway_settings import slots_at_gateways
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.hpa_model.behavior import History
@@ -32,7 +33,7 @@ class TrimtabBehindGateway:
     """The policy of `init`, beside an HPA whose own metric never asks for a replica.
 
     Args:
-        slots: what the gateway reports. With None it never learns them, which is the worst case.
+        slots: the policy's `perInstance`. With None, the gateway never learns them, which is the worst case.
         sections: replace those of the policy.
     """
 
@@ -41,11 +42,14 @@ class TrimtabBehindGateway:
     def __init__(self, scene: Scene, slots: int | None, **sections: Any) -> None:
         document = init_document(scene)
         del document["spec"]["signals"]
+        document["spec"]["routing"] = {}
+        if slots is not None:
+            document["spec"]["concurrency"] = {"perInstance": slots}
         document["spec"] |= sections
         self.policy = LoadPolicy.model_validate(document)
         self.state = PolicyState()
         self.plans: list[Plan] = []
-        self._slots = slots
+        self.slots = slots_at_gateways(self.policy.spec)
         targets = (ResourceTarget("cpu", HPA_CPU_PERCENT),)
         self._hpa = HpaSpec("Deployment", "m", scene.initial_replicas, scene.max_replicas, targets)
         self._history = History()
@@ -67,11 +71,17 @@ class TrimtabBehindGateway:
         late = 0 if fleet.are_jobs else fleet.completed - fleet.on_time
         traffic = Traffic(
             TrafficTotals(
-                0.0, fleet.arrived - stored, fleet.completed, fleet.cut, busy_seconds=fleet.busy_seconds, late=late
+                0.0,
+                fleet.arrived - stored,
+                fleet.completed,
+                fleet.cut,
+                busy_seconds=fleet.busy_seconds,
+                completed_seconds=fleet.completed_seconds,
+                late=late,
             ),
             waiting=len(fleet.waiting) - stored,
             running=fleet.running,
-            slots=self._slots,
+            slots=self.slots,
             longest_seconds=fleet.longest_seconds,
             endpoints={pod.name: EndpointTraffic(pod.in_flight) for pod in fleet.ready if pod.in_flight},
         )

@@ -70,7 +70,7 @@ class Fleet:
         self._ids = count()
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._cut_jobs: set[int] = set()
-        self.at = self.busy_seconds = self.open_seconds = self.hours = 0.0
+        self.at = self.busy_seconds = self.completed_seconds = self.open_seconds = self.hours = 0.0
         self.arrived = self.completed = self.on_time = self.cut = self.running = 0
         self._sent_at: dict[int, float] = {}
         self._longest_seconds: dict[float, float] = {}
@@ -172,6 +172,7 @@ class Fleet:
         self.running -= 1
         self.completed += 1
         seconds = self.at - self._sent_at.pop(id(request))
+        self.completed_seconds += seconds
         period = self.at // HALF_HOUR
         self._longest_seconds[period] = max(self._longest_seconds.get(period, 0.0), seconds)
         is_in_time = self.at - request.at <= self.scene.profile.latency_slo_seconds
