@@ -80,7 +80,13 @@ def _format_plan(plan: Plan, spec: Spec) -> str:
 
 
 def describe_slots(spec: Spec) -> list[str]:
-    """Say how the policy's `perInstance` limits direct requests, if it does."""
+    """Say how the policy's `perInstance` limits direct requests, or what stating it would gain."""
+    is_scaled_at_gateways = spec.scaling is not None and spec.routing is not None and not spec.is_llm
+    if is_scaled_at_gateways and spec.concurrency is None:
+        return [
+            "not stated, so requests queue inside the servers, where a new replica cannot take them",
+            "with concurrency.perInstance, they wait in the gateway, and replicas are added before a queue forms",
+        ]
     if not spec.stated_slots:
         return []
     requests = "direct requests other than generations" if spec.is_llm else "direct requests"

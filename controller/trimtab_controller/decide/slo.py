@@ -59,7 +59,8 @@ def measure_service_level(
         slow = _token_violation(spec, objectives, healthy) if slo.tokens else latency_violation(slo, latency)
     if errors is not None and errors > slo.errors:
         failing = Code.ErrorsExceeded(errors=errors, slo=slo.errors)
-    return ServiceLevel(latency, errors, slow, failing, missing, objectives=objectives)
+    is_busy = any(member.facts.rate or member.facts.in_flight for member in serving)
+    return ServiceLevel(latency, errors, slow, failing, missing, objectives=objectives, is_busy=is_busy)
 
 
 def _with_fleet_quantile(objective: Objective, service: ServiceSnapshot) -> Objective:

@@ -173,6 +173,10 @@ class Code(Enum):
         "look for a paused queue or a concurrency limit"
     )
     SlotsNotKnown = "the slots are not known, so replicas are added once requests wait; set concurrency.perInstance"
+    QueuedInServers = (
+        "{requests:.0f} requests wait inside the servers, where a new replica cannot take them; "
+        "set concurrency.perInstance, and for tasks also admission"
+    )
     NothingSucceeds = "at most {replicas} replicas until a request succeeds"
     RequestsSlowedDown = (
         "at most {replicas} replicas: requests now take {seconds:.3g} s, too long for the SLO even without waiting; "
@@ -266,6 +270,7 @@ WAITING = frozenset(
         Code.OpenWork,
         Code.SurgeReserve,
         Code.SlotsNotKnown,
+        Code.QueuedInServers,
         Code.RollingOut,
         Code.GradualScaleIn,
         Code.ReplicasComing,

@@ -13,8 +13,7 @@ from trimtab_controller.model.plan import ServiceLevel
 def slo_status(level: ServiceLevel | None) -> tuple[str, str]:
     """Return the SLO status and an explanation.
 
-    The status is `over` (violated), `unknown`, `unset` (an LLM without a latency target or query), `idle` or `kept`
-    (met).
+    The status is `over` (violated), `unknown`, `unset` (no latency target applies), `idle` or `kept` (met).
     """
     if level is None:
         return "unknown", ""
@@ -26,9 +25,18 @@ def slo_status(level: ServiceLevel | None) -> tuple[str, str]:
     if not _has_latency_target(level):
         return "unset", NO_LATENCY_TARGET
     if level.latency is None:
-        return "idle", "no requests"
+        return _status_without_latency(level)
     unmeasured = [objective.label for objective in level.objectives if objective.measured is None]
     return ("unknown", f"no data for {' and '.join(unmeasured)}") if unmeasured else ("kept", "")
+
+
+def _status_without_latency(level: ServiceLevel) -> tuple[str, str]:
+    """Tell a service without requests from a busy one that has no response time to judge."""
+    if not level.is_busy:
+        return "idle", "no requests"
+    if all(objective.is_default for objective in level.objectives if objective.name != ERRORS):
+        return "unset", "requests are being served; set slo.latency to judge their latency"
+    return "unknown", "work is running, but no response has been timed lately"
 
 
 def slo_report(level: ServiceLevel | None) -> dict[str, Any]:

@@ -20,6 +20,7 @@ class TrafficCounts:
         slot_seconds: the same, without any wait in a server for one of its slots.
         replica_seconds: the time for which replicas were serving.
         served: the requests according to the servers' own metrics.
+        completed_seconds: the whole time on a server of the requests that have succeeded.
     """
 
     seconds: float = 0.0
@@ -33,6 +34,7 @@ class TrafficCounts:
     slot_seconds: float = 0.0
     replica_seconds: float = 0.0
     served: float = 0.0
+    completed_seconds: float = 0.0
 
     def plus(self, other: TrafficCounts) -> TrafficCounts:
         """Return the sum of both counts."""
@@ -59,7 +61,7 @@ class ReplicaSpeed:
     """What the replicas of one revision have been seen to do. Each figure is 0 until it is known.
 
     Args:
-        request_seconds: how long a request holds a slot now.
+        request_seconds: how long a request holds a slot now; with unknown slots, a busy replica's time per request.
         fastest_seconds: the shortest mean time of requests on a server.
         peak_rps: the highest throughput of one replica.
         contended_at: when requests last slowed each other beyond the SLO, although each had a slot.

@@ -17,7 +17,7 @@ from trimtab_controller.decide.replicas import due_jobs, error_budget
 from trimtab_controller.decide.replicas.demand import DemandEstimate, estimate_demand
 from trimtab_controller.decide.replicas.desired import desired_replicas
 from trimtab_controller.decide.replicas.floor import Floor
-from trimtab_controller.decide.replicas.stabilization import stabilize
+from trimtab_controller.decide.replicas.stabilization import RecentPeak, stabilize
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import (
     ArrivalsState,
@@ -187,14 +187,23 @@ def test_a_replica_may_lack_a_rate_for_two_rate_windows(ready_at, is_missing):
 )
 def test_replicas_rise_at_once_and_fall_only_with_a_margin(before, needed, with_margin, expected):
     state = RecentDemandState(**{"stabilized_replicas": 6} | before)
-    kept = stabilize(service(scale=scale(4)), state, needed, with_margin, warm_up_seconds=180)
+    kept = stabilize(
+        service(scale=scale(4)),
+        ReplicasState(recent_demand=state),
+        needed,
+        RecentPeak(with_margin, 480),
+        warm_up_seconds=180,
+    )
     assert (kept.replicas, kept.raised_at) == expected
 
 
 @pytest.mark.parametrize(("raised_at", "minutes"), [(990, 6), (None, 8)])
 def test_the_reason_for_keeping_replicas_names_the_window_that_keeps_them(raised_at, minutes):
     state = RecentDemandState(stabilized_replicas=6, raised_at=raised_at)
-    assert stabilize(service(), state, 2, None, 60).reason.values == {"replicas": 6, "minutes": minutes}
+    assert stabilize(service(), ReplicasState(recent_demand=state), 2, RecentPeak(None, 480), 60).reason.values == {
+        "replicas": 6,
+        "minutes": minutes,
+    }
 
 
 @pytest.mark.parametrize(("rps", "kept"), [(333, 4), (334, 5)])

@@ -116,7 +116,7 @@ def test_a_sixfold_step_gets_its_replicas_at_once(seconds: float, within: float,
 
 def test_open_requests_add_replicas_before_the_servers_metrics_show_them() -> None:
     scene = build_scene(lambda at: 1.0 if at < 120 else 6.0, 3.0, 15.0, hours=0.05)
-    assert Run(scene, servers_report(1.0), knows_slots=False, signals=FASTAPI).replicas_at(150.0) >= 18
+    assert Run(scene, servers_report(1.0), knows_slots=False, signals=FASTAPI).replicas_at(165.0) >= 18
 
 
 def test_a_server_with_unknown_slots_does_not_grow_while_nothing_waits() -> None:
@@ -138,6 +138,50 @@ def test_a_fault_does_not_take_the_fleet_to_its_maximum(
     run = Run(changed(scene, loads=loads), knows_slots=knows_slots)
     assert max(run.sizes) <= 12
     assert hold in run.holds
+
+
+def test_longer_requests_get_their_replicas_if_no_target_is_stated() -> None:
+    scene = steady()
+    loads = [*scene.scene.loads[:20], *[Load(1.0, Mix(0.0, 600.0))] * 30]
+    run = Run(changed(scene, loads=loads), slo={})
+    assert run.sizes[-1] >= 18
+    assert Code.RequestsSlowedDown not in run.holds
+
+
+@pytest.mark.parametrize("sections", [{}, {"slo": {}}], ids=["with-a-target", "without"])
+@pytest.mark.parametrize("seconds", [2.0, 60.0], ids=["2s", "60s"])
+def test_unknown_slots_do_not_count_as_one(seconds: float, sections: dict[str, Any]) -> None:
+    scene = build_scene(lambda _: 10.0 / seconds, seconds, 5.0 * seconds, hours=0.25, slots=64)
+    assert max(Run(scene, knows_slots=False, **sections).sizes) == 1
+
+
+@pytest.mark.parametrize("sections", [{}, {"slo": {}}], ids=["with-a-target", "without"])
+@pytest.mark.parametrize("seconds", [2.0, 60.0], ids=["2s", "60s"])
+def test_unknown_slots_that_are_overloaded_from_the_start_get_replicas(
+    seconds: float, sections: dict[str, Any]
+) -> None:
+    scene = changed(build_scene(lambda _: 5.0 / seconds, seconds, 5.0 * seconds, hours=0.25), initial_replicas=1)
+    assert Run(scene, knows_slots=False, **sections).replicas_at(60.0 + 10.0 * seconds) >= 5
+
+
+@pytest.mark.parametrize("waits_in_gateway", [True, False], ids=["in-the-gateway", "in-the-server"])
+def test_a_burst_starts_only_replicas_that_can_take_it(waits_in_gateway: bool) -> None:
+    scene = build_scene(lambda at: 0.01 if at < 900 else 2.0 * (at < 915), 10.0, 60.0, hours=0.4)
+    fleet = Fleet(scene, enforces_slots=waits_in_gateway).run(TrimtabBehindGateway(scene.scene, 1))
+    assert (max(fleet.sizes[59:]) > fleet.sizes[58]) is waits_in_gateway
+
+
+@pytest.mark.parametrize(("served_rps", "grows"), [(1.0, False), (4.0, True)], ids=["same-load", "more-load"])
+def test_a_gap_in_the_reports_adds_replicas_only_for_more_load(served_rps: float, grows: bool) -> None:
+    def edit(seen: ServiceSnapshot, fleet: Fleet) -> ServiceSnapshot:
+        if fleet.at <= 720.0:
+            return servers_report(3.0 if fleet.at < 300.0 else 1.0)(seen, fleet)
+        return GAPS["silent"](servers_report(served_rps)(seen, fleet), fleet)
+
+    run = Run(build_scene(lambda at: 3.0 if at < 300 else 1.0, 3.0, 15.0, hours=0.25), edit, signals=FASTAPI)
+    assert run.replicas_at(720.0) < run.replicas_at(300.0)
+    assert isinstance(run.plans[-1].demand, SlotCalculation) is not grows
+    assert grows or set(run.sizes[47:]) == {run.replicas_at(720.0)}
 
 
 def test_a_paused_backlog_adds_no_replicas() -> None:

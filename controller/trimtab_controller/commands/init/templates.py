@@ -23,6 +23,9 @@ PICKER_FLAGS = ("--listen=0.0.0.0:9002", "--metrics-listen=0.0.0.0:9003", "--tls
 """The picker's flags in the gateway component. A patch replaces the whole argument list, so it must repeat them."""
 MAX_REPLICAS_FACTOR = 2
 """A suggested maximum is this multiple of the current replicas: room for a peak, at a bounded cost."""
+SLOTS_HINT = (
+    "  # concurrency: {perInstance: 1}  # the requests that one pod runs at once; set it to scale before they queue\n"
+)
 _PLAIN_SCALAR = re.compile(r"([a-z]|\.\./)[A-Za-z0-9_./-]*")
 _YAML_KEYWORDS = frozenset({"null", "true", "false", "yes", "no", "on", "off", "y", "n"})
 """Words that are not text in YAML 1.1, which kubectl and kustomize read."""
@@ -53,6 +56,7 @@ metadata: {{name: {scalar(service.name)}, namespace: {scalar(service.namespace)}
 spec:
   mode: observe  # observe changes nothing, enforce acts
 {sections}\
+{"" if service.target.preset.llm else SLOTS_HINT}\
 {_render_scaling(service, cluster_known=cluster_known)}"""
 
 
@@ -64,7 +68,6 @@ def _render_without_metrics(service: DiscoveredService) -> str:
     endpoint: "{service.endpoint}"  # where the gateway reaches a pod
   routing: {{}}  # it has no known metrics, so only requests through the gateway count as load
   # slo: {{latency: 60s}}  # set a target above the duration of a request
-  # concurrency: {{perInstance: 1}}  # the requests that one pod runs at once; learned if omitted
   # admission: {{}}  # refuse requests that wait too long; needs slo or concurrency
   # jobs: {{}}  # accept jobs over HTTP; needs components/gateway-jobs
 """

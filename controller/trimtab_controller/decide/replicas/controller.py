@@ -117,7 +117,7 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
 def _choose_rules(view: ServiceView, state: ReplicasState) -> tuple[Scaling | None, bool]:
     """Return the scaling rules in force, and whether the gateways' counts size the fleet."""
     is_sized_by_slots = scope.is_sized_by_slots(view, state)
-    has_queue = state.slots is not None and limits.has_queue(state.slots, count_open_work(view, state.slots))
+    has_queue = state.slots is not None and limits.has_queue(view, state.slots, count_open_work(view, state.slots))
     is_urgent = has_queue and view.policy.spec.follows_demand
     rules = effective_scaling(view, is_counted_by_gateways=is_sized_by_slots or is_urgent)
     # A minimum that is not managed still leaves `trimtab_desired_replicas` to compute.

@@ -1,7 +1,8 @@
 """Decide how many replicas stay although the load needs fewer now, so that the fleet does not flap.
 
 Each start loads a model and begins with an empty cache, so the threshold for removing a replica lies below the one for
-adding it, and a new replica stays for some time.
+adding it, and a new replica stays for some time. Both scaling rules share this hold and its state, so a change of rule
+removes nothing that the other has kept.
 """
 
 from __future__ import annotations
@@ -9,9 +10,10 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from trimtab_controller.decide.replicas.rollout import is_rolling_out
+from trimtab_controller.decide.replicas.slots.surges import surge_reserve
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import RecentDemandState
+from trimtab_controller.model.replicas_state import ReplicasState
 
 STABILIZATION_SECONDS = 300.0
 """How long a new replica serves at least. It is the HPA's default stabilization window."""
@@ -19,6 +21,13 @@ SCALE_DOWN_MARGIN = 1.2
 """A replica is removed only if the others can serve this multiple of the peak. Lower saves replicas, but noise then
 restarts them.
 """
+
+
+class RecentPeak(NamedTuple):
+    """The replicas for the highest load of a window, with a margin; None if no replica may be removed."""
+
+    replicas: int | None
+    window_seconds: float
 
 
 class Stabilized(NamedTuple):
@@ -30,23 +39,22 @@ class Stabilized(NamedTuple):
 
 
 def stabilize(
-    view: ServiceView, before: RecentDemandState, needed: int, with_margin: int | None, warm_up_seconds: float
+    view: ServiceView, state: ReplicasState, needed: int, peak: RecentPeak, warm_up_seconds: float
 ) -> Stabilized:
-    """Return the replicas to keep. They rise at once, and fall only as far as the margin allows.
-
-    Args:
-        needed: the replicas for the forecast load and for the recent peak.
-        with_margin: those for `SCALE_DOWN_MARGIN` times that peak; None if no replica may be removed.
-    """
+    """Return the replicas to keep. They rise to `needed` at once, and fall only to the peak and the reserve."""
+    before = state.recent_demand
     hold_seconds = warm_up_seconds + STABILIZATION_SECONDS
     is_just_raised = before.raised_at is not None and 0.0 <= view.now - before.raised_at < hold_seconds
     has_rollout = is_rolling_out(view, stalled_after_seconds=hold_seconds)
-    may_fall = with_margin is not None and not (is_just_raised or has_rollout)
+    may_fall = peak.replicas is not None and not (is_just_raised or has_rollout)
     running = max(before.stabilized_replicas, 0 if view.scale is None else view.scale.spec_replicas)
-    replicas = max(needed, min(running, with_margin or 0), 0 if may_fall else before.stabilized_replicas)
+    replicas = max(needed, min(running, peak.replicas or 0), 0 if may_fall else before.stabilized_replicas)
     starts_replicas = replicas > max(before.stabilized_replicas, len(view.fleet))
-    minutes = (hold_seconds if is_just_raised else before.reserve.window_seconds) / 60.0
+    minutes = (hold_seconds if is_just_raised else peak.window_seconds) / 60.0
     reason = (
         Code.RollingOut(replicas=replicas) if has_rollout else Code.RecentDemand(replicas=replicas, minutes=minutes)
     )
+    if (reserve := surge_reserve(view, state.slots)) is not None and reserve.replicas > replicas:
+        replicas = reserve.replicas
+        reason = reserve.reason
     return Stabilized(replicas, reason, view.now if starts_replicas else before.raised_at)

@@ -3,6 +3,7 @@
     replicas = arrivals per second x seconds that a request holds a slot x margin / slots of a replica
 
 The margin keeps the wait for a slot within the SLO, and covers a rise during one startup, or the backlog.
+If the slots are unknown, the divisor is the measured throughput of a replica, and only a queue adds replicas.
 """
 
 from __future__ import annotations
@@ -14,24 +15,24 @@ from typing import NamedTuple
 from trimtab_controller.decide.replicas.demand import MAX_REPLICAS, DemandEstimate
 from trimtab_controller.decide.replicas.due_jobs import due_jobs_floor
 from trimtab_controller.decide.replicas.floor import Floor, highest_floor
-from trimtab_controller.decide.replicas.rollout import is_rolling_out
 from trimtab_controller.decide.replicas.slots import limits, queueing
 from trimtab_controller.decide.replicas.slots.history import span_of, steady_arrivals
-from trimtab_controller.decide.replicas.slots.open_work import count_open_work
+from trimtab_controller.decide.replicas.slots.open_work import OpenWork, count_open_work
 from trimtab_controller.decide.replicas.slots.scope import missing_traffic
 from trimtab_controller.decide.replicas.slots.speed import (
     SLOW_REQUEST_FACTOR,
     has_known_slots,
     is_contended,
-    slots_per_replica,
+    unit_seconds,
+    units_per_replica,
 )
-from trimtab_controller.decide.replicas.slots.surges import RESERVE_SECONDS, update_surges
-from trimtab_controller.decide.replicas.stabilization import STABILIZATION_SECONDS
+from trimtab_controller.decide.replicas.slots.surges import update_surges
+from trimtab_controller.decide.replicas.stabilization import STABILIZATION_SECONDS, RecentPeak, stabilize
 from trimtab_controller.decide.stats import sliding_window_max
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.plan import ReplicaCapacity, SlotCalculation
+from trimtab_controller.model.plan import DemandCalculation, ReplicaCapacity, SlotCalculation
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import ReplicasState
+from trimtab_controller.model.replicas_state import RecentDemandState, ReplicasState
 from trimtab_controller.model.slots_state import SlotsState
 
 BUDGET_SHARE = 0.5
@@ -43,7 +44,7 @@ DRAIN_STARTUP_SHARE = 0.25
 MIN_SLACK = 0.2
 """The shortest wait to plan for, in request durations. Less adds replicas that hardly shorten any response."""
 DEFAULT_SLACK = 1.0
-"""The wait to plan for, in request durations, if even a mean request takes longer than the target."""
+"""The wait to plan for, in request durations, without a stated target that a mean request can meet."""
 UNPROVEN_THROUGHPUT = 1.2
 """A scale-down gives a replica with several slots at most this multiple of what it has served, in case it has fewer."""
 
@@ -61,18 +62,18 @@ class Sizing(NamedTuple):
     steady_replicas: int
     busy_replicas: float
     arrival_rps: float
-    calculation: SlotCalculation | None
+    calculation: DemandCalculation | None
     held: Reason | None = None
 
 
 def size_fleet(view: ServiceView, state: SlotsState, warm_up_seconds: float) -> Sizing:
     """Return the replicas that the arrivals and the backlog need, as far as more replicas can help."""
     work = count_open_work(view, state)
-    requests = work.running + work.waiting
-    at_once = ceil(requests / slots_per_replica(state))
     if state.speed.request_seconds:
-        sizing = _size_for_load(view, state, 0.0 if work.is_blocked else work.waiting, at_once, warm_up_seconds)
+        sizing = _size_for_load(view, state, work, warm_up_seconds)
     else:
+        requests = work.running + work.waiting + work.in_servers
+        at_once = ceil(requests / units_per_replica(state))
         sizing = Sizing(Floor(at_once, Code.OpenWork(requests=requests, replicas=at_once)), 0, at_once, 0.0, None)
     limit = limits.growth_limit(view, state, work, sizing.arrival_rps)
     if limit is None or limit.replicas >= sizing.floor.replicas:
@@ -85,14 +86,21 @@ def size_fleet(view: ServiceView, state: SlotsState, warm_up_seconds: float) -> 
     )
 
 
-def _size_for_load(
-    view: ServiceView, state: SlotsState, waiting: float, at_once: int, warm_up_seconds: float
-) -> Sizing:
-    """Size a fleet whose request duration is known. `at_once` replicas could run all open work now."""
+def _slack(view: ServiceView, seconds: float) -> float:
+    """Return the wait to plan for, in request durations."""
     slo = view.policy.spec.slo
-    slots = slots_per_replica(state)
-    seconds = state.speed.request_seconds
-    slack = max(slo.latency / seconds - SLOW_REQUEST_FACTOR, MIN_SLACK) if seconds < slo.latency else DEFAULT_SLACK
+    is_binding = slo.sets_latency_target and seconds < slo.latency
+    return max(slo.latency / seconds - SLOW_REQUEST_FACTOR, MIN_SLACK if is_binding else DEFAULT_SLACK)
+
+
+def _size_for_load(view: ServiceView, state: SlotsState, work: OpenWork, warm_up_seconds: float) -> Sizing:
+    """Size a fleet whose request duration is known."""
+    slo = view.policy.spec.slo
+    slots = units_per_replica(state)
+    seconds = unit_seconds(state)
+    slack = _slack(view, seconds)
+    waiting = 0.0 if work.is_blocked else work.waiting
+    at_once = ceil((work.running + work.waiting + work.in_servers) / slots)
     arrivals, span_seconds = steady_arrivals(state.spans)
     # Requests that arrive together are a backlog, not a rate, so they are spread over the time that they may wait.
     rps = max(
@@ -105,10 +113,20 @@ def _size_for_load(
         steady = min(steady, max(at_once, ceil(rps * seconds / slots)))
     drain_seconds = max(slack * seconds - warm_up_seconds, slack * seconds / 2.0, DRAIN_STARTUP_SHARE * warm_up_seconds)
     backlog_slots = waiting * seconds / drain_seconds
+    if has_known_slots(state) or limits.has_queue(view, state, work):
+        # New replicas cannot take a queue inside a server. They can only relieve it of the new arrivals.
+        backlog_slots += min(work.in_servers * seconds / drain_seconds, busy_slots)
+        waiting += work.in_servers
     replicas = max(steady, min(ceil((busy_slots + backlog_slots) / slots), at_once))
     margin = replicas * slots / (rps * seconds) if rps else 1.0
-    calculation = SlotCalculation("requests/s", rps, margin, slots / seconds, replicas, seconds, slots, round(waiting))
-    reason = Code.SlotDemand(rate=rps, seconds=seconds, waiting=waiting, slots=slots, needed=replicas)
+    figures = ("requests/s", rps, margin, slots / seconds, replicas)
+    if has_known_slots(state):
+        calculation: DemandCalculation = SlotCalculation(*figures, seconds, slots, round(waiting))
+        reason = Code.SlotDemand(rate=rps, seconds=seconds, waiting=waiting, slots=slots, needed=replicas)
+    else:
+        calculation = DemandCalculation(*figures)
+        expected_rps = (busy_slots + backlog_slots) / seconds
+        reason = Code.Demand(rate=rps, expected=expected_rps, waiting=waiting, serves=1.0 / seconds, needed=replicas)
     busy_replicas = min((rps * seconds + backlog_slots) / slots, replicas)
     return Sizing(Floor(replicas, reason), steady, busy_replicas, rps, calculation)
 
@@ -128,7 +146,7 @@ def _own_share(view: ServiceView) -> float:
 
 def backlog_floor(view: ServiceView, state: SlotsState | None, warm_up_seconds: float) -> Floor | None:
     """Return the replicas for requests that pile up, which the capacity model sees only once they have finished."""
-    if state is None or not state.spans or not limits.has_queue(state, count_open_work(view, state)):
+    if state is None or not state.spans or not limits.has_queue(view, state, count_open_work(view, state)):
         return None
     return size_fleet(view, state, warm_up_seconds).floor
 
@@ -144,24 +162,19 @@ def estimate_slot_demand(
     surges = update_surges(view, slots, sizing.steady_replicas, warm_up_seconds)
     if view.scale is not None and not current:
         earlier_needs = surges = ()
+        state = replace(state, recent_demand=RecentDemandState())
     needs = sliding_window_max(earlier_needs, sizing.steady_replicas, view.now, hold_seconds)
-    kept = min(int(needs[0][1]), max(current, sizing.floor.replicas))
-    why_kept = Code.RecentDemand(replicas=kept, minutes=hold_seconds / 60.0)
-    if surges and min(surges[0][1], current) > kept:
-        kept = min(int(surges[0][1]), current)
-        why_kept = Code.SurgeReserve(replicas=kept, minutes=(surges[0][0] + RESERVE_SECONDS - view.now) / 60.0)
-    if is_rolling_out(view, stalled_after_seconds=warm_up_seconds + STABILIZATION_SECONDS):
-        kept = max(kept, state.recent_demand.stabilized_replicas)
-        why_kept = Code.RollingOut(replicas=kept)
-    proven = min(_proven_replicas(slots, sizing.arrival_rps), current)
+    slots = replace(slots, needs=needs, surges=surges)
+    peak = RecentPeak(max(int(needs[0][1]), _proven_replicas(slots, sizing.arrival_rps)), hold_seconds)
+    kept = stabilize(view, replace(state, slots=slots), sizing.steady_replicas, peak, warm_up_seconds)
     for_due_jobs = due_jobs_floor(view, sizing.busy_replicas, warm_up_seconds)
     calculation = sizing.calculation
     estimate = DemandEstimate(
         floor=highest_floor((sizing.floor, for_due_jobs)),
         missing=_missing_data(view, slots),
-        state=replace(state.recent_demand, stabilized_replicas=max(kept, proven)),
+        state=replace(state.recent_demand, stabilized_replicas=kept.replicas, raised_at=kept.raised_at),
         min_replicas_for_load=ceil(sizing.busy_replicas),
-        stabilization_reason=why_kept if kept > sizing.floor.replicas else None,
+        stabilization_reason=kept.reason if kept.replicas > sizing.floor.replicas else None,
         in_flight_target=slots.slots,
         due_jobs_floor=for_due_jobs,
         calculation=calculation,
@@ -170,7 +183,7 @@ def estimate_slot_demand(
         peak_replicas=sizing.busy_replicas,
         held=sizing.held,
     )
-    return estimate, replace(slots, needs=needs, surges=surges)
+    return estimate, slots
 
 
 def _proven_replicas(state: SlotsState, arrival_rps: float) -> int:

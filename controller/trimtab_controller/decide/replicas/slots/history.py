@@ -56,6 +56,7 @@ def counts_between(
         slot_seconds=min(busy_seconds, slots * replica_seconds),
         replica_seconds=replica_seconds,
         served=seconds * fsum(member.facts.served for member in view.serving),
+        completed_seconds=max(after.totals.completed_seconds - before.totals.completed_seconds, 0.0),
     )
 
 

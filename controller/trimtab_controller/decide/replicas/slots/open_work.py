@@ -6,7 +6,7 @@ from math import ceil
 from typing import NamedTuple
 
 from trimtab_controller.decide.replicas.floor import Floor
-from trimtab_controller.decide.replicas.slots.speed import slots_per_replica
+from trimtab_controller.decide.replicas.slots.speed import units_per_replica
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.slots_state import SlotsState
@@ -17,11 +17,18 @@ DEFAULT_GRACE_SECONDS = 30.0
 
 
 class OpenWork(NamedTuple):
-    """The requests and jobs that hold a slot, those that wait anywhere, and the slots that are free."""
+    """The open requests, jobs and tasks. If the slots are unknown, `running` and `free_slots` count replicas.
+
+    Args:
+        waiting: the work in the gateways and in Redis, which a new replica can take.
+        in_servers: the work on the servers beyond `running`, which cannot move.
+    """
 
     running: float
     waiting: float
     free_slots: float
+    in_servers: float = 0.0
+    busy_replicas: int = 0
 
     @property
     def is_blocked(self) -> bool:
@@ -32,13 +39,17 @@ class OpenWork(NamedTuple):
 def count_open_work(view: ServiceView, state: SlotsState) -> OpenWork:
     """Split the open work into what runs and what waits."""
     traffic = known(view.service.traffic)
-    slots = slots_per_replica(state) * state.reading.replicas
+    units = units_per_replica(state)
+    slots = units * state.reading.replicas
     if traffic is None:
         return OpenWork(0.0, 0.0, slots)
     workers = known(view.service.queue)
     direct = 0 if workers is None else max(workers.in_flight - traffic.open_leased, 0)
-    running = min(traffic.running + direct, slots)
-    return OpenWork(running, traffic.open_requests + direct + state.reading.queued - running, slots - running)
+    sent = traffic.running + direct
+    loads = [server.running for server in traffic.endpoints.values()]
+    running = min(sent - sum(max(load - units, 0) for load in loads), slots)
+    waiting = traffic.waiting + state.reading.queued
+    return OpenWork(running, waiting, slots - running, sent - running, sum(load > 0 for load in loads))
 
 
 def open_work_floor(view: ServiceView, state: SlotsState | None) -> Floor | None:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from math import sqrt
+from math import fsum, sqrt
 
 from trimtab_common.policy.gateway_settings import slots_at_gateways
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.slots import history
-from trimtab_controller.decide.replicas.slots.speed import has_known_slots, measure_speed, slots_per_replica
+from trimtab_controller.decide.replicas.slots.speed import has_known_slots, measure_speed, units_per_replica
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.slots_state import SlotsState
@@ -39,7 +39,7 @@ def track_traffic(view: ServiceView, before: SlotsState | None) -> SlotsState | 
         slots=max(float(slots), 1.0) if slots else before.slots,
         complete_since=complete_since if traffic.is_complete else None,
     )
-    latest = history.counts_between(view, before.reading, reading, slots_per_replica(state))
+    latest = history.counts_between(view, before.reading, reading, units_per_replica(state))
     if latest is None:
         return state
     state = replace(state, spans=history.extend_spans(state.spans, latest))
@@ -61,9 +61,20 @@ def is_sized_by_slots(view: ServiceView, state: ReplicasState) -> bool:
         return False
     if not reports_own_rate(view):
         return True
-    is_reported = slots.complete_since is not None and slots.reading.totals.arrivals > 0
+    if slots.complete_since is None and _has_load_risen(view, slots):
+        return False
     is_trusted = has_known_slots(slots) and state.crashes.episode is None
-    return is_reported and is_trusted and not _is_bypassed(view, slots)
+    return slots.reading.totals.arrivals > 0 and is_trusted and not _is_bypassed(view, slots)
+
+
+def _has_load_risen(view: ServiceView, state: SlotsState) -> bool:
+    """Return whether the servers' metrics show more load than the gateways last reported."""
+    spec = view.policy.spec
+    arrivals, seconds = history.steady_arrivals(state.spans)
+    expected = spec.signals.window * arrivals / seconds if seconds else 0.0
+    served = spec.signals.window * fsum(member.facts.served for member in view.serving)
+    is_late = spec.slo.sets_latency_target and view.level.slow is not None
+    return is_late or served > expected + history.CHANGE_DEVIATIONS * sqrt(expected + 1.0)
 
 
 def without_optional_metrics(view: ServiceView) -> ServiceView:

@@ -31,24 +31,46 @@ def has_known_slots(state: SlotsState) -> bool:
     return state.slots is not None and state.speed.contended_at is None
 
 
-def slots_per_replica(state: SlotsState) -> float:
-    """Return the known slots, or else how many requests a replica has been seen to run at full speed."""
-    if state.slots is not None and has_known_slots(state):
-        return state.slots
-    return max(round(state.speed.peak_rps * state.speed.fastest_seconds), 1)
+def known_slots(state: SlotsState) -> float | None:
+    """Return the slots of a replica, or None if the fleet must be sized by its throughput alone."""
+    return state.slots if has_known_slots(state) else None
+
+
+def units_per_replica(state: SlotsState) -> float:
+    """Return how many units of capacity a replica has. The unit is a slot, or else the whole replica."""
+    return known_slots(state) or 1.0
+
+
+def unit_seconds(state: SlotsState) -> float:
+    """Return how much of a unit's time one request takes.
+
+    A busy replica with unknown slots may not be full, so its record counts while its requests are as fast as ever.
+    """
+    speed = state.speed
+    if has_known_slots(state) or is_contended(state) or not speed.peak_rps:
+        return speed.request_seconds
+    return min(speed.request_seconds, 1.0 / speed.peak_rps)
 
 
 def is_slowed_down(view: ServiceView, state: SlotsState) -> bool:
-    """Return whether requests miss the SLO even without waiting, and take far longer than they did."""
-    speed = state.speed
-    serves_less = speed.peak_rps * speed.request_seconds > SLOWDOWN_FACTOR * slots_per_replica(state)
-    return serves_less and SLOW_REQUEST_FACTOR * speed.request_seconds > view.policy.spec.slo.latency
+    """Return whether requests miss a stated target even without waiting, and take far longer than they did."""
+    slo = view.policy.spec.slo
+    seconds = unit_seconds(state)
+    slowdown = state.speed.peak_rps * seconds / units_per_replica(state)
+    if not has_known_slots(state):
+        seconds = max(seconds, slowdown * state.speed.fastest_seconds)
+    return slo.sets_latency_target and slowdown > SLOWDOWN_FACTOR and SLOW_REQUEST_FACTOR * seconds > slo.latency
+
+
+def server_seconds(state: SlotsState) -> float:
+    """Return the mean time that the latest requests have spent on a server, including any wait there."""
+    recent = span_of(state.spans, finished=RECORD_FINISHED)
+    return recent.busy_seconds / max(recent.finished, 1)
 
 
 def is_contended(state: SlotsState) -> bool:
     """Return whether the latest requests have spent clearly longer on a server than the fastest did."""
-    recent = span_of(state.spans, finished=RECORD_FINISHED)
-    return recent.busy_seconds / max(recent.finished, 1) > CONTENTION_FACTOR * state.speed.fastest_seconds > 0.0
+    return server_seconds(state) > CONTENTION_FACTOR * state.speed.fastest_seconds > 0.0
 
 
 def measure_speed(view: ServiceView, state: SlotsState) -> ReplicaSpeed:
@@ -64,6 +86,10 @@ def measure_speed(view: ServiceView, state: SlotsState) -> ReplicaSpeed:
         speed = replace(speed, peak_rps=speed.peak_rps * 0.5 ** (state.spans[0].seconds / SLOWDOWN_HALF_LIFE_SECONDS))
     recent = span_of(state.spans, finished=RECORD_FINISHED)
     completed = recent.finished - recent.failed
+    if state.slots is None and not speed.peak_rps and completed and recent.completed_seconds:
+        # In an overload, only the very first requests have not waited. Few may be short by chance, hence the margin.
+        first_seconds = recent.completed_seconds / completed * (1.0 + 1.0 / completed)
+        speed = replace(speed, fastest_seconds=min(speed.fastest_seconds or inf, first_seconds))
     if completed < RECORD_FINISHED / 2 or not recent.replica_seconds:
         return speed
     return replace(
@@ -76,7 +102,7 @@ def measure_speed(view: ServiceView, state: SlotsState) -> ReplicaSpeed:
 def _request_seconds(state: SlotsState) -> float:
     """Divide the slots' busy time by the finished requests. Without any, the duration can only have grown."""
     finished, seconds = steady_sample(((span.finished, span.slot_seconds) for span in state.spans), ENOUGH_FINISHED)
-    slots = slots_per_replica(state) * state.reading.replicas
+    slots = units_per_replica(state) * state.reading.replicas
     running = min(state.reading.open_requests, slots)
     # Requests that began within the span and still run have added to its time, by half of theirs on average.
     span = next((span for span in state.spans if span.slot_seconds >= seconds), state.spans[-1])
@@ -90,7 +116,7 @@ def _contended_at(view: ServiceView, state: SlotsState, speed: ReplicaSpeed) -> 
     """Return when a replica last proved to have fewer slots than the gateways use; None if that is long ago."""
     slo = view.policy.spec.slo
     seconds = state.speed.request_seconds
-    if slo.sets_latency_target and has_known_slots(state) and slots_per_replica(state) > 1 and speed.fastest_seconds:
+    if slo.sets_latency_target and units_per_replica(state) > 1 and speed.fastest_seconds:
         has_become_late = speed.fastest_seconds < slo.latency / SLOW_REQUEST_FACTOR < seconds
         if has_become_late and seconds > CONTENTION_FACTOR * speed.fastest_seconds and not is_slowed_down(view, state):
             return view.now

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE
+from trimtab_controller.decide.replicas.floor import Floor
 from trimtab_controller.decide.replicas.slots.history import span_of, steady_arrivals
 from trimtab_controller.decide.stats import sliding_window_max
 from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.reason import Code
 from trimtab_controller.model.slots_state import SlotsState
 
 SURGE_FACTOR = 1.5
@@ -16,6 +18,17 @@ MIN_STARTUP_SECONDS = 45.0
 """Replicas that start faster are not kept, because they miss little of the next surge."""
 RESERVE_SECONDS = 70 * 60.0
 """How long the replicas stay. That covers an hourly peak, and is wasted if the surge does not return."""
+
+
+def surge_reserve(view: ServiceView, state: SlotsState | None) -> Floor | None:
+    """Return how many of the current replicas stay for the next surge. It never asks for a new one."""
+    if state is None or view.scale is None:
+        return None
+    for at, needed in state.surges:
+        if (seconds := at + RESERVE_SECONDS - view.now) > 0.0:
+            replicas = min(int(needed), view.scale.spec_replicas)
+            return Floor(replicas, Code.SurgeReserve(replicas=replicas, minutes=seconds / 60.0))
+    return None
 
 
 def update_surges(
