@@ -25,6 +25,7 @@ MODEL = Deployment("video", 1, NAMESPACE)
 CONTROLLER = Deployment("trimtab", 1, NAMESPACE)
 GATEWAY = Deployment("trimtab-gateway", 2, NAMESPACE)
 FLEET = SOURCE / "bare-fleet"
+POLICY_FILE = f"{NAMESPACE}.{MODEL.name}.yaml"
 RUNS = LOGS / "bare-runs.jsonl"
 MAX_REPLICAS = 4
 BURST_JOBS = 10
@@ -46,12 +47,27 @@ def run_bare_suite(cluster: Cluster) -> Iterator[ScalingVerdict]:
     counts, summary = _follow_replicas(cluster, jobs.have_ended)
     yield ScalingVerdict("growth for a burst", summary, "" if max(counts) > 1 else "the fleet did not grow")
     yield judge_runs("each job runs once", BURST_JOBS, jobs.results(), jobs.events())
+    yield _check_return_to_minimum(cluster)
+    _edit(POLICY_FILE, _enable_sleep)
+    run("kubectl", "apply", "-k", FLEET)
     _, summary = _follow_replicas(cluster, lambda: not cluster.pods.of(MODEL.name))
     yield ScalingVerdict("sleep", summary, "the idle fleet did not sleep" if cluster.pods.of(MODEL.name) else "")
     jobs.submit(1.0)
     _, summary = _follow_replicas(cluster, jobs.have_ended)
     woken = judge_runs("a job wakes it", BURST_JOBS + 1, jobs.results(), jobs.events())
     yield ScalingVerdict(woken.check, summary, woken.failure)
+
+
+def _check_return_to_minimum(cluster: Cluster) -> ScalingVerdict:
+    """Require that the idle fleet shrinks to one pod, although its HPA can read no metric."""
+    counts, summary = _follow_replicas(cluster, lambda: len(cluster.pods.serving(MODEL.name)) == 1)
+    hpa = cluster.api.get(f"/apis/autoscaling/v2/namespaces/{NAMESPACE}/horizontalpodautoscalers/{MODEL.name}")
+    failure = ""
+    if counts[-1] != 1:
+        failure = "the idle fleet did not return to its minimum"
+    elif all(condition["reason"] != "FailedGetResourceMetric" for condition in hpa["status"]["conditions"]):
+        failure = "the HPA has pod metrics, so this proves nothing"
+    return ScalingVerdict("back to 1 without pod metrics", summary, failure)
 
 
 def judge_runs(check: str, count: int, results: Sequence[int | None], events: Sequence[Any]) -> ScalingVerdict:
@@ -132,7 +148,7 @@ def _install(cluster: Cluster) -> None:
     lower_cpu_request()
     run_in_shell(f"trimtab init {FLEET.name} --namespace={NAMESPACE} --image={TRIMTAB_IMAGE} --no-prometheus")
     run("tail", "-n", "+1", *FLEET.glob("*.yaml"))  # for commands.log
-    _edit(f"{NAMESPACE}.{MODEL.name}.yaml", _enable_jobs_and_sleep)
+    _edit(POLICY_FILE, _enable_jobs_and_scaling)
     _edit("kustomization.yaml", _add_components)
     password = f"--from-literal=password={secrets.token_hex(24)}"
     run("kubectl", "-n", NAMESPACE, "create", "secret", "generic", "trimtab-redis", password)
@@ -147,9 +163,13 @@ def _edit(file_name: str, change: Callable[[Any], None]) -> None:
     (FLEET / file_name).write_text(yaml.safe_dump(document))
 
 
-def _enable_jobs_and_sleep(policy: Any) -> None:
+def _enable_sleep(policy: Any) -> None:
+    policy["spec"]["scaling"] |= {"minReplicas": 0, "idleAfter": "1m"}
+
+
+def _enable_jobs_and_scaling(policy: Any) -> None:
     target = {"kind": "Deployment", "name": MODEL.name}
-    scaling = {"scaleTargetRef": target, "minReplicas": 0, "maxReplicas": MAX_REPLICAS, "idleAfter": "1m"}
+    scaling = {"scaleTargetRef": target, "minReplicas": 1, "maxReplicas": MAX_REPLICAS}
     policy["spec"] |= {"mode": "enforce", "jobs": {}, "concurrency": {"perInstance": 1}, "scaling": scaling}
 
 

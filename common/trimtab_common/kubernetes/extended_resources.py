@@ -10,6 +10,8 @@ from fractions import Fraction
 from typing import Any
 
 _QUANTITY = re.compile(r"\+?(\d{1,20}(?:\.\d{0,20})?(?:[eE][-+]?\d{1,2})?)(m|k|M|G|Ki|Mi|Gi)?", re.ASCII)
+_ACCELERATOR = re.compile(r"[gtnx]pu|nvidia|neuron|gaudi|ascend|mlu|dcu", re.IGNORECASE)
+"""Tells accelerators from other extended resources, such as network interfaces."""
 _SUFFIXES: Mapping[str, Fraction | int] = {
     "m": Fraction(1, 1000),
     "k": 10**3,
@@ -21,10 +23,21 @@ _SUFFIXES: Mapping[str, Fraction | int] = {
 }
 
 
+def parse_quantity(quantity: object) -> Fraction | None:
+    """Convert a Kubernetes quantity, such as `500m` or `2Gi`, to a number; None if it is not one."""
+    match = _QUANTITY.fullmatch(str(quantity))
+    return Fraction(match[1]) * _SUFFIXES.get(match[2], 1) if match else None
+
+
 def parse_count(quantity: object) -> int | None:
     """Convert a Kubernetes quantity, such as `8` or `1k`, to a whole number; None if it is not one."""
-    match = _QUANTITY.fullmatch(str(quantity))
-    return math.ceil(Fraction(match[1]) * _SUFFIXES.get(match[2], 1)) if match else None
+    number = parse_quantity(quantity)
+    return None if number is None else math.ceil(number)
+
+
+def requests_gpu(pod_spec: Mapping[str, Any]) -> bool:
+    """Return whether a pod requests a GPU or a similar accelerator. Any ResourceClaim is assumed to be for one."""
+    return bool(pod_spec.get("resourceClaims")) or any(map(_ACCELERATOR.search, extended_resources(pod_spec)))
 
 
 def extended_resources(pod_spec: Mapping[str, Any]) -> Mapping[str, int]:

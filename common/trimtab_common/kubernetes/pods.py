@@ -11,7 +11,7 @@ from trimtab_common.deadline import Deadline
 from trimtab_common.kubernetes.api_types import Pod as RawPod
 from trimtab_common.kubernetes.api_types import RawCondition, parse_list, parse_object
 from trimtab_common.kubernetes.client import KubeApi
-from trimtab_common.kubernetes.extended_resources import extended_resources
+from trimtab_common.kubernetes.extended_resources import extended_resources, parse_quantity, requests_gpu
 
 UNFINISHED_FIELD_SELECTOR = "status.phase!=Succeeded,status.phase!=Failed"
 """By default, Kubernetes keeps the pods of up to 12,500 finished Jobs."""
@@ -64,6 +64,8 @@ class Pod:
     unschedulable: str = ""
     unschedulable_since: float | None = None
     probe_rps: Mapping[str, float] = field(default_factory=dict, hash=False)
+    requests_cpu: bool = False
+    requests_gpu: bool = False
 
     @property
     def is_serving(self) -> bool:
@@ -147,7 +149,20 @@ def parse_pod(document: Mapping[str, Any]) -> Pod | None:
         restarts=restarts,
         probe_rps=_probe_rates(document.get("spec") or {}),
         extended_resources=extended_resources(document.get("spec") or {}),
+        requests_cpu=_requests_cpu(document.get("spec") or {}),
+        requests_gpu=requests_gpu(document.get("spec") or {}),
     )
+
+
+def _requests_cpu(spec: Mapping[str, Any]) -> bool:
+    """Return whether an HPA can compute a pod's CPU utilisation: the pod or each running container has a request."""
+
+    def has_request(part: Mapping[str, Any]) -> bool:
+        return bool(parse_quantity(((part.get("resources") or {}).get("requests") or {}).get("cpu")))
+
+    sidecars = (each for each in spec.get("initContainers") or () if each.get("restartPolicy") == "Always")
+    containers = (*(spec.get("containers") or ()), *sidecars)
+    return has_request(spec) or (bool(containers) and all(map(has_request, containers)))
 
 
 def _probe_rates(spec: Mapping[str, Any]) -> dict[str, float]:

@@ -14,8 +14,8 @@ from trimtab_common.scaler_kinds import HPA, KINDS
 NUMBER_TAG = "[number]"
 RANGE_TAG = "[range]"
 """Union tags, which pydantic inserts into error paths. They cannot collide with field names."""
-UNREACHABLE_CPU_PERCENT = 1000
-"""A CPU target that is never reached, for an HPA that must have a metric but should not scale on it."""
+UNREACHABLE_CPU_PERCENT = 100_000_000
+"""The CPU target of an HPA that should not scale on any metric: 1,000 cores for the smallest possible request."""
 DEFAULT_STEP_PERCENT = 20
 """The default step size. At one step per 30 s, a bound triples in three minutes; larger steps risk overshoot."""
 API_VERSION = r"^[a-z0-9.-]+/[a-z0-9]+$"

@@ -116,11 +116,13 @@ class Scaling(Section):
     cpu: CpuTarget | None = Field(
         default_factory=CpuTarget,
         description="CPU target. Applied to an existing HPA only if it has a CPU metric; null omits the metric. "
-        "With `tei` and most LLM presets, a new HPA scales on neither CPU nor memory.",
+        "With `demand`, a new HPA gets the default only if its pods request CPU and no GPU. "
+        "It never does with `tei`, most LLM presets, or no `signals`.",
     )
     memory: MemoryTarget | None = Field(
         default_factory=MemoryTarget,
-        description="Memory target. Applied to an existing HPA only if it has a memory metric; null omits the metric.",
+        description="Memory target. Applied to an existing HPA only if it has a memory metric; null omits the metric. "
+        "With `demand`, a new HPA has none by default.",
     )
     requests: RequestsTarget | None = Field(
         None,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -76,11 +76,20 @@ class ScalingWriter:
         return [Outcome(policy, HPA, written.result, written.detail), *events]
 
     def _scale(self, policy: LoadPolicy, plan: Plan, batch: WriteBatch, pending_events: PendingEvents) -> list[Outcome]:
-        """Write one policy's HPA or replica count, and append the result to `pending_events`."""
-        scaling, at, fence, deadline = policy.spec.scaling, plan.at, batch.fence, batch.deadline
+        """Write one policy's HPA and replica count, and append the results to `pending_events`."""
         self._failed[policy.key] = self._clock.monotonic()
+        outcomes = []
+        for written in self._write_in_order(policy, plan, batch):
+            pending_events.append((policy.key, written))
+            outcomes.append(Outcome(policy.key, HPA, written.result, written.detail))
+        self._failed.pop(policy.key, None)
+        return outcomes
+
+    def _write_in_order(self, policy: LoadPolicy, plan: Plan, batch: WriteBatch) -> Iterator[Written]:
+        """Yield the result of each write. The minimum falls before the replicas, or the HPA would restore them."""
+        scaling, at, fence, deadline = policy.spec.scaling, plan.at, batch.fence, batch.deadline
         if plan.scale is not None:
-            written = self._sleep.write(plan.scale, at=at, fence=fence, deadline=deadline)
+            yield self._sleep.write(plan.scale, at=at, fence=fence, deadline=deadline)
         elif plan.hpa is not None and scaling is not None:
             written = self._hpas.write(
                 plan.hpa, policy=policy.key, scaling=scaling, at=at, fence=fence, deadline=deadline
@@ -89,9 +98,11 @@ class ScalingWriter:
                 written = replace(written, restored=written.result is Result.DONE)
             if plan.hpa.before is None and (warning := _replicas_warning(plan)):  # a creation omits its reasons
                 written = replace(written, detail=f"{written.detail}. Warning: {warning}")
-        self._failed.pop(policy.key, None)
-        pending_events.append((policy.key, written))
-        return [Outcome(policy.key, HPA, written.result, written.detail)]
+            yield written
+            if written.result is Result.REFUSED:
+                return
+        if plan.resize is not None:
+            yield self._sleep.resize(plan.resize, policy=policy.key, at=at, fence=fence, deadline=deadline)
 
     def _post_write_event(self, policy: str, written: Written, deadline: Deadline) -> list[Outcome]:
         """Post an Event about a write that succeeded, or that another manager blocked."""

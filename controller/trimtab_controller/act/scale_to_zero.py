@@ -1,4 +1,4 @@
-"""Scale a workload to zero and back through its scale subresource, and keep the annotations that record it.
+"""Write a workload's scale subresource: down to its minimum, or to zero and back with annotations that record it.
 
 The annotations are written before the replicas stop and removed after they are back, so the service can be woken
 wherever this is interrupted.
@@ -23,7 +23,7 @@ from trimtab_controller.model.replicas_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.scaler.parse import ASLEEP, policy_of
 from trimtab_controller.scaler.sleep_marks import NO_MARKS, marks_for, record_of
-from trimtab_controller.scaler.write_checks import parse_pause
+from trimtab_controller.scaler.write_checks import ownership_objection, parse_pause
 
 BUILT_IN = ("/apis/apps/", "/api/")
 """Path prefixes of the kinds whose scale subresource supports server-side apply."""
@@ -85,6 +85,27 @@ class SleepWriter:
         else:
             self._reclaim(live, record, workload, deadline)
         return Written(Result.DONE, f"{name}: replicas {before} -> {write.after} ({write.reason})", live)
+
+    def resize(self, write: ScaleWrite, *, policy: str, at: float, fence: Fence, deadline: Deadline) -> Written:
+        """Lower a running workload's replicas, unless it or its HPA has changed since the plan was made at `at`."""
+        name = f"HPA {write.hpa}"
+        live = self._hpas.read(HPA, write.namespace, write.hpa, deadline)
+        if live is None or not live.created or policy_of(live) != policy or live.spec.min_replicas > write.after:
+            return Written(Result.REFUSED, f"{name}: it changed since it was read", live)
+        target = f"{live.spec.target_kind} {live.spec.target_name}"
+        if why := ownership_objection(live, at, name=write.hpa, namespace=write.namespace, target=target):
+            return Written(Result.REFUSED, f"{name}: {why}", live)
+        workload = self._read(_new_record(live, deadline), deadline)
+        if workload.replicas <= write.after:  # an HPA that can read its placeholder may be faster
+            return Written(Result.UNCHANGED, f"{name}: {workload.replicas} replicas", live)
+        if objection := _objection(write, live, workload.replicas, at, fence):
+            return Written(Result.REFUSED, objection, live)
+        body = {"metadata": {"resourceVersion": workload.resource_version}, "spec": {"replicas": write.after}}
+        try:
+            self._kube.merge(workload.path, body, query={"fieldManager": FIELD_MANAGER}, deadline=deadline)
+        except Conflict:
+            return Written(Result.REFUSED, f"{name}: {target} changed while being scaled", live)
+        return Written(Result.DONE, f"{name}: replicas {write.before} -> {write.after} ({write.reason})", live)
 
     def wake(self, live: HpaView, deadline: Deadline) -> str:
         """Wake the workload of an HPA that is marked as asleep. Return what was done; empty if it was not woken."""

@@ -79,7 +79,7 @@ def has_effect(actuator: str, policy: LoadPolicy, plan: Plan) -> bool:
         return plan.publish is not None or plan.hpa_seen is not None
     if actuator == OUTPUT:
         return bool(output_system(policy)) and plan.publish is not None and plan.publish.limit is not None
-    scales = plan.hpa is not None or plan.scale is not None
+    scales = plan.hpa is not None or plan.scale is not None or plan.resize is not None
     return scales if actuator == HPA else policy.spec.scaling is not None and bool(reportable_holds(plan))
 
 

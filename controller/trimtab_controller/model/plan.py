@@ -132,7 +132,7 @@ class BoundsGuard:
 
 @dataclass(frozen=True, slots=True)
 class ScaleWrite:
-    """One write of a workload's replica count, to zero or back, together with the sleep annotations on its HPA.
+    """One write of a workload's replica count. One to zero or back also writes the sleep annotations on its HPA.
 
     Args:
         hpa: the name of the workload's HPA.
@@ -437,6 +437,8 @@ class Plan:
     """How the policy's GPU pool is divided; None unless it is a member."""
     need: ReplicaNeed | None = None
     """What the policy asks of its GPU pool; None unless it is a member."""
+    resize: ScaleWrite | None = None
+    """Lowers a running workload's replicas, after `hpa` is written. `scale` is for sleeping and waking."""
 
     def as_dict(self) -> dict[str, Any]:
         """Convert the plan to plain JSON types for `-o json`, without the internal breakdown, guard and need."""

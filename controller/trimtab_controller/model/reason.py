@@ -70,6 +70,10 @@ class Code(Enum):
         "{manager} lowered it to {lowered}, which would stop needed replicas (docs/gitops.md); "
         "to keep a lower value, pause Trimtab first: {command}"
     )
+    FollowsMinimum = "following minReplicas, because the HPA has no metric to scale on"
+    TargetRetired = "the policy names no such target"
+    Placeholder = "a placeholder that is never reached, because an HPA needs a metric"
+    KeptForRetiredTarget = "keeping the {replicas} running replicas while a target is removed"
     PolicyTarget = "the policy's target"
     Inside = "the target per replica is {requests:.0f} requests in flight"
     TargetHeld = "the SLO was met for {hours:.1f} h near {percent} %"
@@ -214,6 +218,9 @@ class Code(Enum):
     OtherTarget = "{hpa} scales {scales}, the policy says {target}: correct scaling.scaleTargetRef there"
     AmbiguousSelector = "another HPA selects the same pods, so neither scales: delete one of them ({message})"
     HpaNotScaling = "the HPA itself {what}: {message}; Trimtab still raises its bounds, but lowers nothing"
+    SurplusReplicas = (
+        "the target on {metric} ({state}) keeps {surplus} more replicas than the {needed} needed; to end that, {edit}"
+    )
     TooManyReplicas = (
         "its own metrics ask for more than its maxReplicas {replicas}; see which: kubectl describe hpa -n {namespace}"
     )

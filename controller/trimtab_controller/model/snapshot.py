@@ -150,6 +150,10 @@ class HpaSpec:
     targets: tuple[ResourceTarget, ...]
     target_api: str = field(default="apps/v1", compare=False)
 
+    def target(self, name: str) -> int | None:
+        """Return the target of this name, or None if there is none."""
+        return next((target.percent for target in self.targets if target.name == name), None)
+
 
 @dataclass(frozen=True, slots=True)
 class Condition:
@@ -212,6 +216,8 @@ class HpaView:
         moved: the fields that the policy moves, by an HPA's names. Trimtab owns no others.
         unset: the bounds that its spec omits, by an HPA's names. `spec` has their defaults.
         last_scaled: the HPA's `lastScaleTime`; empty if it has never changed the replicas.
+        current_metrics: the HPA's raw `status.currentMetrics`.
+        made_metrics: the raw `spec.metrics` of its generated HPA.
     """
 
     spec: HpaSpec
@@ -241,6 +247,14 @@ class HpaView:
     moved: tuple[str, ...] = ("minReplicas", "maxReplicas", "metrics")
     unset: tuple[str, ...] = ()
     last_scaled: str = ""
+    current_metrics: tuple[Mapping[str, Any], ...] = ()
+    made_metrics: tuple[Mapping[str, Any], ...] = ()
+
+    @property
+    def metrics_failure(self) -> Condition | None:
+        """Return the condition that says that it cannot read a metric, and so lowers no replicas; None without one."""
+        inactive = (each for each in self.conditions if each.type == "ScalingActive" and not each.true)
+        return next((each for each in inactive if each.reason not in {"ScalingDisabled", "AmbiguousSelector"}), None)
 
     @property
     def moved_names(self) -> str:
@@ -264,6 +278,14 @@ class WorkloadControl:
 
 
 @dataclass(frozen=True, slots=True)
+class PodRequests:
+    """Whether all pods of a workload request CPU, and whether any requests a GPU."""
+
+    cpu: bool
+    gpu: bool
+
+
+@dataclass(frozen=True, slots=True)
 class ScaleView:
     """A workload's scale subresource: its requested and its existing replicas."""
 
@@ -275,6 +297,8 @@ class ScaleView:
     """Why its controller last failed to create a pod; empty if no pod is missing or the cause is not known."""
     control: WorkloadControl = WorkloadControl()
     """Empty unless the workload itself was read."""
+    requests: PodRequests | None = None
+    """None if it has no pods, or they are unknown."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,7 +51,15 @@ USER_MANAGER = "trimtab-user"
 INTERACTIVE_MANAGERS = ("kubectl-edit", "kubectl-patch")
 """A value from one of these is one that a person has just chosen, not a side effect of a deployment."""
 MANAGED_BY = "app.kubernetes.io/managed-by"
-STATUS = ("current_replicas", "desired_replicas", "limited_by_max", "conditions", "cpu_percent", "last_scaled")
+STATUS = (
+    "current_replicas",
+    "desired_replicas",
+    "limited_by_max",
+    "conditions",
+    "cpu_percent",
+    "last_scaled",
+    "current_metrics",
+)
 """The status fields that only an HPA has, and that a ScaledObject takes from its generated HPA."""
 
 _FOREIGN_KINDS = (*KINDS, "PodAutoscaler", "VariantAutoscaling")
@@ -124,7 +132,7 @@ def parse_autoscaler(raw: Raw) -> HpaView:
     view = with_moved(replace(view, idle_min_replicas=least), FIELDS if scaler.shares else BOUNDS)
     if status is None:
         return view
-    return replace(
+    view = replace(
         view,
         made=status.hpaName or scaler.makes.format(name=metadata.name),
         current_replicas=status.currentReplicas,
@@ -134,6 +142,19 @@ def parse_autoscaler(raw: Raw) -> HpaView:
             (c.type, c.true, c.reason) == ("ScalingLimited", True, "TooManyReplicas") for c in conditions
         ),
         cpu_percent=_cpu_percent(status.currentMetrics or (), conditions),
+        current_metrics=tuple(raw["status"].get("currentMetrics") or ()),
+    )
+    return _without_stale_status(view) if view.created and view.metrics_failure else view
+
+
+def _without_stale_status(view: HpaView) -> HpaView:
+    """Drop what an HPA asked for before Trimtab lowered its replicas. Without metrics, it never updates that."""
+    enforced = max(view.current_replicas or 0, view.spec.min_replicas)
+    return replace(
+        view,
+        desired_replicas=view.desired_replicas and min(view.desired_replicas, enforced),
+        limited_by_max=False,
+        conditions=tuple(condition for condition in view.conditions if condition.type != "ScalingLimited"),
     )
 
 
@@ -164,7 +185,7 @@ def with_status(view: HpaView, made: HpaView | None) -> HpaView:
     None.
     """
     made = made or HpaView(view.spec, current_replicas=view.current_replicas, desired_replicas=view.desired_replicas)
-    return replace(view, **{name: getattr(made, name) for name in STATUS})
+    return replace(view, made_metrics=made.metrics, **{name: getattr(made, name) for name in STATUS})
 
 
 def find_autoscaler(items: Sequence[HpaView], policy: str, target: tuple[str, str], name: str) -> HpaView | None:

@@ -6,6 +6,7 @@ import json
 from dataclasses import replace
 from typing import Any
 
+from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.scaler_kinds import FIELDS, HPA
 from trimtab_controller.model.plan import HpaWrite
@@ -117,7 +118,8 @@ def write_objection(live: HpaView | None, write: HpaWrite, at: float, *, is_pool
 
 def describe_spec(spec: HpaSpec) -> str:
     """Format a spec for messages, such as `min 2, max 10, cpu 70 %, memory 80 %`."""
-    targets = "".join(f", {t.name} {t.percent}{' %' if t.name in RESOURCES else ''}" for t in spec.targets)
+    real = (target for target in spec.targets if target.percent != UNREACHABLE_CPU_PERCENT)
+    targets = "".join(f", {t.name} {t.percent}{' %' if t.name in RESOURCES else ''}" for t in real)
     return f"min {spec.min_replicas}, max {spec.max_replicas}{targets}"
 
 

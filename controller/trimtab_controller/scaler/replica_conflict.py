@@ -49,6 +49,9 @@ def count_resets(before: Resets, hpa: HpaView, now: float) -> Resets:
     has_scaled = before.last_scaled not in {"", hpa.last_scaled}
     if has_scaled and desired == before.desired_replicas:
         return Resets(hpa.last_scaled, desired, min(count + 1, RESETS_TO_REPORT), int(now))
+    if hpa.created and hpa.metrics_failure and before.last_scaled == hpa.last_scaled:
+        # Trimtab lowers these replicas itself, so returning to an earlier minimum repeats nothing.
+        desired = min(before.desired_replicas, hpa.spec.min_replicas)
     return Resets(hpa.last_scaled, desired, count, before.at)
 
 

@@ -17,7 +17,8 @@ def expects_scale_down(plan: Plan, hpa: HpaView, replicas: int) -> bool:
         return False
     counts = (bounds.max_replicas, hpa.desired_replicas, plan.desired_replicas if reads_trimtab(hpa) else None)
     return (
-        bounds.min_replicas < hpa.spec.min_replicas
+        plan.resize is not None
+        or bounds.min_replicas < hpa.spec.min_replicas
         or any(count < replicas for count in counts if count)
         or any(condition.reason in _WANTS_FEWER for condition in hpa.conditions)
     )

@@ -278,8 +278,8 @@ def test_server_side_apply_conflict_is_reported_before_the_next_apply_fails():
 @pytest.mark.parametrize(
     ("found", "after"),
     [
-        pytest.param(Known(None), (ResourceTarget("cpu", 1000),), id="created: a target that no CPU reaches"),
-        pytest.param(hpa(created=True), (ResourceTarget("cpu", 1000),), id="of its own: the same"),
+        pytest.param(Known(None), (ResourceTarget("cpu", 10**8),), id="created: a target that no CPU reaches"),
+        pytest.param(hpa(created=True), (ResourceTarget("cpu", 10**8),), id="of its own: the same"),
         pytest.param(hpa(), TARGETS, id="found: as it was"),
     ],
 )

@@ -56,6 +56,8 @@ def _change_reason(member: Member, share: GpuShare, pool: str) -> Reason:
 def _keep_replicas(decision: Decision, replicas: int, why: Reason, reason: Reason) -> Plan:
     """Return the plan of a member that the pool cannot steer. It may not grow, so it does not shrink either."""
     plan, hpa = decision.plan, decision.hpa
+    if plan.resize is not None:
+        plan = replace(plan, resize=None, changes=tuple(change for change in plan.changes if change.field != REPLICAS))
     # Without a number of GPUs, a sleeping member could never be granted any, and would stay asleep.
     may_wake = decision.is_at_zero and why.code is Code.GpusPerReplicaUnknown
     if plan.desired_replicas and not may_wake and known(decision.service.scale) is not None:
@@ -147,7 +149,8 @@ def _with_bounds(decision: Decision, minimum: Bound, maximum: int, reason: Reaso
         changes.append(Change(MAX, current, maximum, reason, maximum, Actuator.HPA))
     changed = {change.field for change in changes}
     holds = tuple(hold for hold in plan.holds if hold.field not in changed & {MIN, MAX})
-    reasons = dict.fromkeys(str(change.reason) for change in changes if change.actuator is Actuator.HPA)
+    of_hpa = (change for change in changes if change.actuator is Actuator.HPA and change.field != REPLICAS)
+    reasons = dict.fromkeys(str(change.reason) for change in of_hpa)
     overrides_holder = plan.hpa is not None and plan.hpa.overrides_holder
     namespace = decision.policy.metadata.namespace
     write = HpaWrite(namespace, plan.hpa_name, before, after, "; ".join(reasons), overrides_holder)

@@ -19,16 +19,18 @@ from trimtab_controller.decide.replicas.guards import (
 from trimtab_controller.decide.replicas.hpa_plan import with_hold
 from trimtab_controller.decide.replicas.learning import update_state
 from trimtab_controller.decide.replicas.need import summarize_need
+from trimtab_controller.decide.replicas.resize import plan_resize, sets_replicas
 from trimtab_controller.decide.replicas.saturation import (
     detect_overload,
     is_trying_replicas,
     overload_without_more_replicas,
     scale_up_pressure,
 )
-from trimtab_controller.decide.replicas.scale_to_zero import plan_sleep_and_wake
+from trimtab_controller.decide.replicas.scale_to_zero import REPLICAS, plan_sleep_and_wake
 from trimtab_controller.decide.replicas.slots import limits, scope
 from trimtab_controller.decide.replicas.slots.open_work import count_open_work
 from trimtab_controller.decide.replicas.stabilization import STABILIZATION_SECONDS
+from trimtab_controller.decide.replicas.surplus import explain_surplus
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.reason import Code, Reason
@@ -43,7 +45,8 @@ SUSTAINED_INTERVAL_SHARE = 0.5
 def decide_scaling(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, ReplicasState]:
     """Add the scaling decision to the plan; return it and the next state."""
     plan, state = _plan_autoscaler(view, state, plan)
-    return plan_sleep_and_wake(view, state, plan)
+    plan, state = plan_sleep_and_wake(view, state, plan)
+    return plan if plan.scale is None else replace(plan, resize=None), state
 
 
 def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, ReplicasState]:
@@ -91,6 +94,9 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
         )
         if_capped = overload_without_more_replicas(request_view, request_pressure)
         plan = replace(plan, need=replace(need, obstacle=obstacle, overload=if_capped))
+    follows_targets = not sets_replicas(view, rules) and (obstacle is None or obstacle.code is Code.Refused)
+    surplus = explain_surplus(view, rules, signals, demand) if follows_targets else None
+    plan = with_hold(plan, surplus, REPLICAS)
     is_held_by_manager = (
         obstacle is not None
         and state.own_min is not None
@@ -111,7 +117,8 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
     if is_held_by_manager:
         return hpa_plan.raise_held_hpa(with_hold(plan, obstacle), view, view.hpa, signals, context), state
     requests_target = propose_requests_target(rules, view, state, demand.in_flight_target, warm_up_seconds)
-    return hpa_plan.adjust_hpa(plan, view, view.hpa, signals, context, requests_target=requests_target), state
+    plan = hpa_plan.adjust_hpa(plan, view, view.hpa, signals, context, requests_target=requests_target)
+    return plan_resize(plan, view, signals, context) if context.sets_replicas else (plan, state)
 
 
 def _choose_rules(view: ServiceView, state: ReplicasState) -> tuple[Scaling | None, bool]:
@@ -119,7 +126,9 @@ def _choose_rules(view: ServiceView, state: ReplicasState) -> tuple[Scaling | No
     is_sized_by_slots = scope.is_sized_by_slots(view, state)
     has_queue = state.slots is not None and limits.has_queue(view, state.slots, count_open_work(view, state.slots))
     is_urgent = has_queue and view.policy.spec.follows_demand
-    rules = effective_scaling(view, is_counted_by_gateways=is_sized_by_slots or is_urgent)
+    rules = effective_scaling(
+        view, is_counted_by_gateways=is_sized_by_slots or is_urgent, has_gateways=state.slots is not None
+    )
     # A minimum that is not managed still leaves `trimtab_desired_replicas` to compute.
     return rules, is_sized_by_slots and rules is not None and (
         rules.demand is not None or why_minimum_is_not_managed(view) is not None
@@ -166,12 +175,14 @@ def _guard_context(
     """Collect the replica counts, the pause and the missing data that the guards check."""
     missing_data = Code.MissingData(what="; ".join(view.level.missing)) if view.level.missing else None
     running = max(scale.spec_replicas, scale.status_replicas, hpa.current_replicas or 0, hpa.desired_replicas or 0)
+    is_direct = sets_replicas(view, rules)
     return GuardContext(
         rules,
         view.now,
         state,
         requested_replicas=scale.spec_replicas,
         running_replicas=running,
-        why_not_lower=missing_data or preconditions.why_hpa_cannot_scale(hpa),
+        why_not_lower=missing_data or preconditions.why_hpa_cannot_scale(hpa, needs_metrics=not is_direct),
+        sets_replicas=is_direct,
         pause=parse_pause(hpa.paused, view.now),
     )

@@ -9,17 +9,16 @@ from __future__ import annotations
 from dataclasses import replace
 from math import inf
 
-from trimtab_common.policy.scaling import CpuTarget
+from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT, CpuTarget
 from trimtab_controller.decide.proposal import TargetMove
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import CpuTargetState
 from trimtab_controller.model.snapshot import HpaView
+from trimtab_controller.scaler.metric_status import HPA_TOLERANCE
 
 FIELD = "cpu target"
 DAY_SECONDS = 86400.0
-HPA_TOLERANCE = 0.1
-"""The HPA does not scale while utilisation is within this share of its target."""
 HEADROOM_SLO_SHARE = 0.9
 """A latency up to this share of the SLO counts as headroom."""
 TOLERATED_TIME_SHARE = 0.05
@@ -36,8 +35,7 @@ MAX_TICK_SECONDS = 60.0
 
 def current_cpu_target(view: HpaView | None) -> int | None:
     """Return the HPA's CPU target in percent of the request, or None if it has none."""
-    targets = () if view is None else view.spec.targets
-    return next((target.percent for target in targets if target.name == "cpu"), None)
+    return None if view is None else view.spec.target("cpu")
 
 
 def record_cpu_evidence(view: ServiceView, before: CpuTargetState, settle_seconds: float) -> CpuTargetState:
@@ -75,7 +73,7 @@ def record_cpu_evidence(view: ServiceView, before: CpuTargetState, settle_second
 
 def propose_cpu_target(rules: CpuTarget, state: CpuTargetState, percent: int, at: float) -> TargetMove:
     """Propose the next CPU target: the policy's fixed one, or the current `percent` adjusted by the evidence."""
-    if rules.between is None:
+    if rules.between is None or percent == UNREACHABLE_CPU_PERCENT:
         return TargetMove(FIELD, percent, rules.target)
     low, high = rules.between
     if not low <= percent <= high:

@@ -1,6 +1,6 @@
 """Combine the policy's scaling rules with the HPA that exists.
 
-The policy's defaults (2 to 10 replicas, CPU 70 %, memory 80 %) apply only to an HPA that Trimtab creates. An adopted
+The policy's defaults (2 to 10 replicas, and `default_targets`) apply only to an HPA that Trimtab creates. An adopted
 HPA keeps every bound and target that the policy does not name, and gains no metric.
 """
 
@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT, CpuTarget, ReplicaRange, Steps
+from trimtab_common.policy.scaling import ReplicaRange, Steps
 from trimtab_common.policy.scaling_section import Demand, Scaling
 from trimtab_common.policy.schema import Spec
+from trimtab_controller.decide.replicas.default_targets import default_targets
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaView
@@ -22,32 +23,59 @@ GATEWAY_STEPS = Steps.model_validate({"replicas": 10, "percent": 100, "every": "
 """The default where the gateways count the load. Their counts do not lag, so small steps would only delay replicas."""
 
 
-def effective_scaling(view: ServiceView, *, is_counted_by_gateways: bool = False) -> Scaling | None:
-    """Return the scaling rules in force for this tick, or None if the policy has no `scaling` section."""
-    spec = view.policy.spec
-    if spec.scaling is None:
+def effective_scaling(
+    view: ServiceView, *, is_counted_by_gateways: bool = False, has_gateways: bool = False
+) -> Scaling | None:
+    """Return the scaling rules in force for this tick, or None if the policy has no `scaling` section.
+
+    Args:
+        has_gateways: whether gateways have lately reported the service, even if their counts do not size it now.
+    """
+    spec, hpa = view.policy.spec, view.hpa
+    stated = spec.scaling
+    if stated is None:
         return None
-    rules = resolve_scaling(spec.scaling, view.hpa, spec)
-    if is_counted_by_gateways and why_minimum_is_not_managed(view) is None:
-        defaults = {"demand": Demand(), "steps": GATEWAY_STEPS}
-        unnamed = {field: rule for field, rule in defaults.items() if field not in spec.scaling.model_fields_set}
-        if rules.demand is not None or "demand" in unnamed:
-            return rules.model_copy(update=unnamed)
-    if spec.queues_at_gateways and "steps" not in spec.scaling.model_fields_set:
-        return rules.model_copy(update={"steps": ADMISSION_STEPS})
-    return rules
+    rules = _with_default_pace(view, stated, is_counted_by_gateways=is_counted_by_gateways)
+    if hpa is not None and not hpa.created:
+        return rules
+    # A gap in the gateways' counts must not bring back the targets that they have replaced.
+    has_lost_default = hpa is not None and hpa.spec.target("memory") is None
+    was_counted = has_gateways and has_lost_default and "demand" not in stated.model_fields_set
+    is_sized_by_load = rules.demand is not None or was_counted
+    requests = None if view.scale is None else view.scale.requests
+    return rules.model_copy(update=default_targets(stated, spec, hpa, requests, is_sized_by_load=is_sized_by_load))
 
 
-def resolve_scaling(rules: Scaling, hpa: HpaView | None, spec: Spec) -> Scaling:
-    """Return the scaling rules, completed with the bounds of the existing HPA and the defaults for these servers.
+def resolve_scaling(stated: Scaling, hpa: HpaView | None, spec: Spec) -> Scaling:
+    """Return the scaling rules for a backtest, which knows neither the pods nor the gateways.
 
     Args:
         hpa: the existing HPA; None if one is to be created.
     """
+    rules = _with_bounds_and_demand(stated, hpa, spec)
+    if hpa is not None and not hpa.created:
+        return rules
+    return rules.model_copy(update=default_targets(stated, spec, hpa, None, is_sized_by_load=rules.demand is not None))
+
+
+def _with_default_pace(view: ServiceView, stated: Scaling, *, is_counted_by_gateways: bool) -> Scaling:
+    """Return the rules with their bounds, and the demand and steps that suit the source of the load's figures."""
+    spec = view.policy.spec
+    rules = _with_bounds_and_demand(stated, view.hpa, spec)
+    if is_counted_by_gateways and why_minimum_is_not_managed(view) is None:
+        defaults = {"demand": Demand(), "steps": GATEWAY_STEPS}
+        unnamed = {field: rule for field, rule in defaults.items() if field not in stated.model_fields_set}
+        if rules.demand is not None or "demand" in unnamed:
+            return rules.model_copy(update=unnamed)
+    if spec.queues_at_gateways and "steps" not in stated.model_fields_set:
+        return rules.model_copy(update={"steps": ADMISSION_STEPS})
+    return rules
+
+
+def _with_bounds_and_demand(rules: Scaling, hpa: HpaView | None, spec: Spec) -> Scaling:
+    """Return the rules, completed with the bounds of the existing HPA and the default for `demand`."""
     named, created = rules.model_fields_set, hpa is None or hpa.created
     overrides: dict[str, Any] = {}
-    if spec.cpu_ignores_load and created:
-        overrides |= {"cpu": CpuTarget(target=UNREACHABLE_CPU_PERCENT), "memory": None}
     if spec.has_demand_by_default and (created or "minReplicas" in named):
         overrides["demand"] = Demand()
     if hpa is not None and not created:

@@ -28,6 +28,7 @@ class GuardContext:
         requested_replicas: the workload's `spec.replicas`.
         running_replicas: the highest replica count that the workload or the HPA reports.
         why_not_lower: set if data is missing, or if the HPA could not scale up again.
+        sets_replicas: whether Trimtab lowers the replicas itself, so that the HPA needs no metric.
     """
 
     rules: Scaling
@@ -37,6 +38,7 @@ class GuardContext:
     running_replicas: int
     why_not_lower: Reason | None = None
     pause: Pause = NOT_PAUSED
+    sets_replicas: bool = False
 
 
 def enforce_cooldown(move: Move, context: GuardContext) -> Move:

@@ -15,6 +15,7 @@ from trimtab_controller.decide.replicas.bounds import (
     propose_min_replicas,
 )
 from trimtab_controller.decide.replicas.cpu_target import propose_cpu_target
+from trimtab_controller.decide.replicas.default_targets import PLACEHOLDER
 from trimtab_controller.decide.replicas.effective_spec import why_minimum_is_not_managed
 from trimtab_controller.decide.replicas.guards import (
     BOUND_GUARDS,
@@ -25,12 +26,13 @@ from trimtab_controller.decide.replicas.guards import (
     apply_guards,
     guard_bounds,
 )
+from trimtab_controller.decide.replicas.surplus import needed_replicas
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Actuator, Change, Hold, HpaWrite, Plan
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget, ScaleView
 from trimtab_controller.scaler.advice import manifest_warning
-from trimtab_controller.scaler.triggers import REQUESTS
+from trimtab_controller.scaler.triggers import REQUESTS, RESOURCES
 from trimtab_controller.scaler.write_checks import parse_pause
 
 
@@ -46,7 +48,8 @@ def adjust_hpa(
     """Plan to move an existing HPA's bounds and targets as far as the guards allow, adopting it if necessary."""
     rules = context.rules
     capped = preconditions.why_hpa_is_capped(hpa, view.policy.metadata.namespace)
-    has_user_metrics = not hpa.created or not rules.model_fields_set.isdisjoint({"cpu", "memory"})
+    named = (view.policy.spec.scaling or rules).named_fields
+    has_user_metrics = not hpa.created or not named.isdisjoint(RESOURCES)
     minimum = propose_min_replicas(rules, hpa.spec.min_replicas, signals)
     not_managed = why_minimum_is_not_managed(view)
     if not_managed is not None and minimum.held is not None and minimum.held.code is Code.AtMaxReplicas:
@@ -64,12 +67,19 @@ def adjust_hpa(
         capped = capped if hpa.spec.max_replicas >= rules.max.ceiling else None
     minimum, maximum = guard_bounds(minimum, maximum, context)
     minimum, maximum, is_restored = _with_restored_bounds(minimum, maximum, hpa, signals, context)
-    proposed_targets = {name: _propose_resource_target(name, hpa, context) for name in ("cpu", "memory")}
+    proposed_targets = {name: _propose_resource_target(name, hpa, context) for name in RESOURCES}
     proposed_targets[REQUESTS] = requests_target
     targets = {name: apply_guards(move, context, TARGET_GUARDS) for name, move in proposed_targets.items()}
+    if hpa.created and any(_is_retired(proposed_targets[name]) for name in RESOURCES):
+        minimum, why_kept = _take_over_replicas(minimum, maximum, view, signals, context)
+        # They change together, or the list could be left empty, or the placeholder beside a real target.
+        for name in RESOURCES:
+            move = proposed_targets[name]
+            targets[name] = move if why_kept is None else move.keep(why_kept)
 
     stays_capped = capped if maximum.after == maximum.before else None
-    plan = with_hold(plan, preconditions.why_hpa_cannot_scale(hpa) or stays_capped)
+    cannot_scale = preconditions.why_hpa_cannot_scale(hpa, needs_metrics=not context.sets_replicas)
+    plan = with_hold(plan, cannot_scale or stays_capped)
     plan = with_hold(plan, signals.pending.stuck)
     plan = with_moves(plan, (minimum, maximum, *targets.values()), Actuator.HPA)
     if not hpa.adopted:
@@ -104,7 +114,7 @@ def create_hpa(plan: Plan, view: ServiceView, rules: Scaling, scale: ScaleView) 
     minimum = Move(MIN, None, max(requested, min(rules.min.floor, one_step_up)), warned_reason)
     maximum = Move(MAX, None, max(running, rules.max.floor), warned_reason)
     targets: dict[str, Move] = {
-        name: TargetMove(f"{name} target", None, rule.target)
+        name: TargetMove(f"{name} target", None, rule.target, Code.Placeholder() if rule == PLACEHOLDER else None)
         for name, rule in (("cpu", rules.cpu), ("memory", rules.memory))
         if rule is not None
     }
@@ -131,11 +141,11 @@ def reset_minimum_at_zero(
     return _with_write(plan, view, rules, (minimum, maximum), _unchanged_targets(hpa))
 
 
-def with_hold(plan: Plan, reason: Reason | None) -> Plan:
+def with_hold(plan: Plan, reason: Reason | None, field: str = "hpa") -> Plan:
     """Return the plan with a hold on the HPA for this reason; unchanged if the reason is None."""
     if reason is None:
         return plan
-    return replace(plan, holds=(*plan.holds, Hold("hpa", reason, actuator=Actuator.HPA)))
+    return replace(plan, holds=(*plan.holds, Hold(field, reason, actuator=Actuator.HPA)))
 
 
 def _with_restored_bounds(
@@ -151,19 +161,49 @@ def _with_restored_bounds(
     return minimum, maximum, True
 
 
+def _is_retired(move: Move) -> bool:
+    """Return whether a move removes a target, or replaces it by the placeholder."""
+    return move.before not in {None, move.after} and move.after in {None, PLACEHOLDER.target}
+
+
+def _take_over_replicas(
+    minimum: Move, maximum: Move, view: ServiceView, signals: ScalingSignals, context: GuardContext
+) -> tuple[Move, Reason | None]:
+    """Raise the minimum to the replicas that a retired target may have kept, so that they fall only by the usual steps.
+
+    Returns the minimum's move, and why the target must stay for now, if it must.
+    """
+    if context.pause.lowering or context.pause.raising:
+        return minimum, Code.Paused(why=context.pause.why)
+    if view.level.missing:
+        return minimum, Code.MissingData(what="; ".join(view.level.missing))
+    replicas = context.requested_replicas
+    covered = min(replicas, context.rules.min.ceiling, maximum.after or 0)
+    if covered < replicas:
+        needed = needed_replicas(context.rules, signals) or replicas
+        if needed > covered:
+            return minimum, Code.LoadNeeds(replicas=needed)
+    kept = Move(MIN, minimum.before, covered, Code.KeptForRetiredTarget(replicas=covered))
+    return highest_move((minimum, kept)), None
+
+
 def _propose_resource_target(name: str, hpa: HpaView, context: GuardContext) -> Move:
     """Propose the `cpu` or `memory` target. An adopted HPA gains no metric, and keeps those the policy omits."""
     rule = context.rules.cpu if name == "cpu" else context.rules.memory
     field = f"{name} target"
-    current = next((target.percent for target in hpa.spec.targets if target.name == name), None)
+    current = hpa.spec.target(name)
     if not hpa.created:
         if rule is None or name not in context.rules.model_fields_set:
             return TargetMove(field, current, current)
         if current is None:
             return TargetMove(field, None, None, held=Code.NoUtilization(name=name), asked=rule.target)
+    if rule is None:
+        return TargetMove(field, current, None, Code.TargetRetired())
+    if rule == PLACEHOLDER:
+        return TargetMove(field, current, rule.target, Code.Placeholder())
     if name == "cpu" and context.rules.cpu is not None and current is not None:
         return propose_cpu_target(context.rules.cpu, context.state.cpu_target, current, context.now)
-    return TargetMove(field, current, None if rule is None else rule.target)
+    return TargetMove(field, current, rule.target)
 
 
 def _unchanged_targets(hpa: HpaView) -> dict[str, Move]:

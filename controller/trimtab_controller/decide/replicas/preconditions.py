@@ -90,10 +90,11 @@ def replicas_warning(rules: Scaling, view: ServiceView) -> Reason | None:
     return replica_conflict.suspicion(view.scale.control, view.hpa, view.scale.spec_replicas, target)
 
 
-def why_hpa_cannot_scale(hpa: HpaView | None) -> Reason | None:
+def why_hpa_cannot_scale(hpa: HpaView | None, *, needs_metrics: bool = True) -> Reason | None:
     """Return why the HPA could not scale up again, according to its conditions; None if it could."""
+    required = {"ScalingActive", "AbleToScale"} if needs_metrics else {"AbleToScale"}
     for c in () if hpa is None else hpa.conditions:
-        if not c.true and c.type in {"ScalingActive", "AbleToScale"} and c.reason not in {SCALING_DISABLED, AMBIGUOUS}:
+        if not c.true and c.type in required and c.reason not in {SCALING_DISABLED, AMBIGUOUS}:
             what = "cannot read its metrics" if c.type == "ScalingActive" else "cannot scale"
             return Code.HpaNotScaling(what=what, message=describe_condition(c))
     return None

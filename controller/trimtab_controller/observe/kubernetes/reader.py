@@ -24,6 +24,7 @@ from trimtab_controller.model.snapshot import (
     HpaView,
     Known,
     NotAsked,
+    PodRequests,
     Reading,
     ScaleView,
     Unknown,
@@ -161,10 +162,18 @@ def _read_policy_view(calls: TickReader, policy: LoadPolicy, *, hpas: bool) -> K
     view, selector = scale.value
     if selector:
         pods = calls.pods(namespace, selector)
+        view = view and replace(view, requests=_pod_requests(known(pods) or ()))
         guarded_hpa = _guard_kserve_workload(hpa, pods, kind, name)
         return KubeView(guarded_hpa, Known(view), pods, selected=True, workload_selector=selector)
     reason = "does not exist" if view is None else "selects no pods"
     return KubeView(hpa, Known(view), Unknown(f"{kind} {namespace}/{name} {reason}"), selected=True)
+
+
+def _pod_requests(pods: Sequence[Pod]) -> PodRequests | None:
+    """Return what a workload's pods request, or None if it has none."""
+    if not pods:
+        return None
+    return PodRequests(cpu=all(pod.requests_cpu for pod in pods), gpu=any(pod.requests_gpu for pod in pods))
 
 
 def _with_service(calls: TickReader, policy: LoadPolicy, view: KubeView, *, is_spanning: bool) -> KubeView:
@@ -214,7 +223,8 @@ def _with_control(calls: TickReader, policy: LoadPolicy, view: KubeView, deadlin
     if scale is None or scaling is None or not isinstance(view.hpa, Known):
         return view
     hpa, target = view.hpa.value, scaling.scaleTargetRef
-    if not is_control_needed(hpa, scale.spec_replicas, deadline.clock):
+    may_be_resized = hpa is not None and hpa.created and scale.spec_replicas > scaling.min.floor
+    if not may_be_resized and not is_control_needed(hpa, scale.spec_replicas, deadline.clock):
         return view
     workload = (target.kind, target.name) if hpa is None else (hpa.spec.target_kind, hpa.spec.target_name)
     control = calls.workload_control(policy.metadata.namespace, *workload)

@@ -1,0 +1,70 @@
+"""Compare each metric in an HPA's status with its target. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from math import ceil
+from typing import Any
+
+from trimtab_common.kubernetes.extended_resources import parse_quantity
+from trimtab_common.scaler_kinds import HPA
+from trimtab_controller.model.snapshot import HpaView
+from trimtab_controller.scaler.triggers import RESOURCES, with_target
+
+HPA_TOLERANCE = 0.1
+"""The HPA does not scale while a metric is within this share of its target."""
+_SOURCES = ("resource", "containerResource", "pods", "object", "external")
+_UNITS = {"averageUtilization": " %", "averageValue": "", "value": ""}
+
+
+@dataclass(frozen=True, slots=True)
+class MetricStatus:
+    """One metric of an HPA.
+
+    Args:
+        resource: `cpu` or `memory` if it comes from the pods' resource usage; otherwise empty.
+        ratio: its value as a multiple of its target; None if the HPA reports none.
+    """
+
+    name: str
+    resource: str
+    ratio: float | None = None
+    description: str = ""
+
+    def replicas(self, current: int) -> int:
+        """Return the replicas that it asks for, if it was measured with `current` replicas."""
+        if self.ratio is None:
+            return 0
+        return current if 1.0 - HPA_TOLERANCE <= self.ratio <= 1.0 + HPA_TOLERANCE else ceil(self.ratio * current)
+
+
+def metric_statuses(hpa: HpaView) -> list[MetricStatus]:
+    """Return the status of each metric of an HPA, or of the HPA that a ScaledObject generates."""
+    metrics = hpa.metrics if hpa.scaler == HPA else hpa.made_metrics
+    metrics = metrics or tuple(with_target(None, target) for target in hpa.spec.targets if target.name in RESOURCES)
+    values = {_name(source): source.get("current") for source in map(_source, hpa.current_metrics)}
+    return [_compare(source, values.get(_name(source)) or {}) for source in map(_source, metrics) if source]
+
+
+def _compare(source: Mapping[str, Any], current: Mapping[str, Any]) -> MetricStatus:
+    """Compare a metric's current value with its target, in the unit of that target."""
+    name = _name(source)
+    resource = source.get("name", "")
+    target = source.get("target") or {}
+    for field, unit in _UNITS.items():
+        value = parse_quantity(current.get(field))
+        if value is not None and (wanted := parse_quantity(target.get(field))):
+            description = f"{current[field]}{unit}, target {target[field]}{unit}"
+            return MetricStatus(name, resource, float(value / wanted), description)
+    return MetricStatus(name, resource)
+
+
+def _source(metric: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the part of a metric that its type selects. It is empty in the status of one that has failed."""
+    return next((metric[key] for key in _SOURCES if metric.get(key)), {})
+
+
+def _name(source: Mapping[str, Any]) -> str:
+    name: str = source.get("name") or (source.get("metric") or {}).get("name", "")
+    return f"{source['container']}/{name}" if "container" in source else name
