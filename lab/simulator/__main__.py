@@ -22,6 +22,7 @@ from lab.simulator.player import Player, judge, play_control, play_gateway, shri
 from lab.simulator.replay import replay
 from lab.simulator.report import compare, describe_harm, summarize
 from lab.simulator.rules import RULES
+from lab.simulator.scaling import command as scaling
 from lab.simulator.scenes import Scene
 from lab.simulator.servers import KINDS
 from lab.simulator.verdict import Verdict
@@ -66,6 +67,8 @@ def build_parser() -> argparse.ArgumentParser:
     report = commands.add_parser("report", help="summarize stored results, and compare further files with the first")
     report.add_argument("files", type=Path, nargs="+")
     report.set_defaults(handle=_report, log=False)
+
+    scaling.add_arguments(commands.add_parser("scaling", help=scaling.__doc__))
 
     for name, purpose in SCENE_COMMANDS.items():
         command = commands.add_parser(name, parents=[playing], help=purpose)
@@ -157,11 +160,13 @@ def _examine(options: argparse.Namespace) -> list[Verdict]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run a command. Return 1 if a scene has raised an exception or leaked, and 2 for invalid input."""
+    """Run a command. Return 1 if a scene has raised or leaked, or a scaling check fails, and 2 for invalid input."""
     has_command = bool(argv) and (argv[0].isalpha() or argv[0] in ("-h", "--help"))
     options = build_parser().parse_args(argv if has_command else ["run", *argv])
     logging.basicConfig(level=logging.INFO if options.log else logging.CRITICAL)
     try:
+        if options.command == "scaling":
+            return scaling.run(options)
         verdicts = options.handle(options)
     except (LabError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)

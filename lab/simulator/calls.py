@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
+from random import Random
 from typing import Any, NamedTuple, Protocol
 
 GENERATE_PATH = "/generate"
 COMPLETIONS_PATH = "/v1/completions"
+COMFYUI_PATH = "/prompt"
 QUICK_PATH = "/voices"
 PROMPT = "word " * 300
 HOP_SECONDS = 0.001
@@ -24,6 +26,7 @@ class Call:
         status: what a healthy server answers.
         is_poll: whether it reads a task's state or a quick page, and is no inference.
         holder: the address of the server with the polled task. Only the baseline reads it, as a sticky cookie.
+        is_websocket: whether it is a session. With `is_poll`, it stays open for its `seconds` and causes no work.
     """
 
     at_seconds: float = 0.0
@@ -37,12 +40,15 @@ class Call:
     stream: bool = False
     is_poll: bool = False
     holder: str = ""
+    is_websocket: bool = False
 
     def encode(self) -> str:
         """Return the JSON from which a server can tell what to do."""
         document: dict[str, Any] = {"number": self.number, "seconds": self.seconds, "status": self.status}
         if self.model:
             document["model"] = self.model
+        if self.path == COMFYUI_PATH:
+            document["client_id"] = f"{Random(self.number).getrandbits(128):032x}"
         if self.path == COMPLETIONS_PATH:
             document |= {"stream": self.stream, "prompt": f"{self.number} {PROMPT}"}
         return json.dumps(document)

@@ -81,6 +81,9 @@ class Envoy:
         work = server.submit(request.call)
         self._active[server] += 1
         try:
+            if request.call.is_websocket:
+                await self._report_response(request, 101, {})
+                return Reply(await request.stream.wait_for(work.done) or 502, {}, server.address)
             if work.is_streaming:
                 return await self._relay_stream(request, work)
             return await self._conclude(request, await request.stream.wait_for(work.done), work.document)

@@ -39,7 +39,8 @@ class ExtProcStream:
         """Show the picker a request, and return the routing metadata once it has chosen a server."""
         body = call.encode().encode() if call.method == "POST" else b""
         headers = ((":method", call.method), (":path", call.path), *call.headers)
-        reply = await self._ask(_encode_head("request_headers", headers, len(body)))
+        body_bytes = None if call.is_websocket else len(body)
+        reply = await self._ask(_encode_head("request_headers", headers, body_bytes))
         if reply.mode_override.request_body_mode:
             reply = await self._ask(_encode_body("request_body", body))
         routing = next(each for each in reply.dynamic_metadata.fields[:] if each.key == ROUTING_NAMESPACE)
@@ -115,11 +116,13 @@ class _Transport:
 
 
 @lru_cache(maxsize=1024)
-def _encode_head(part: str, headers: Headers, body_bytes: int, served_by: str = "", first_attempt: str = "") -> bytes:
+def _encode_head(
+    part: str, headers: Headers, body_bytes: int | None, served_by: str = "", first_attempt: str = ""
+) -> bytes:
     if body_bytes and "content-type" not in dict(headers):
         headers += (("content-type", "application/json"), ("content-length", str(body_bytes)))
     pairs = [{"key": name, "raw_value": value.encode()} for name, value in headers]
-    fields: dict[str, Any] = {part: {"headers": {"headers": pairs}, "end_of_stream": not body_bytes}}
+    fields: dict[str, Any] = {part: {"headers": {"headers": pairs}, "end_of_stream": body_bytes == 0}}
     message = ProcessingRequest(**fields, protocol_config=ProtocolConfiguration())
     if served_by:
         routing = message.metadata_context.filter_metadata.add(key=ROUTING_NAMESPACE)

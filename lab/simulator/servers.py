@@ -101,6 +101,7 @@ class Server:
         has_outage: whether it answers 500 because something that all servers depend on is down.
         peak_open: the most accepted requests whose clients were connected at the same time.
         starts: when each request began to run.
+        finished_at: when each request ended, by its number.
         on_request: called before it takes an inference request.
         on_state: each is called after a change of its state.
     """
@@ -118,6 +119,7 @@ class Server:
         self.used_at = self._loop.time()
         self.received = self.peak_open = self.loads = 0
         self.starts: list[tuple[float, Call]] = []
+        self.finished_at: dict[int, float] = {}
         self.on_request: Callable[[Server], None] = lambda _: None
         self.on_state: list[Callable[[], None]] = []
         self._boot()
@@ -126,6 +128,7 @@ class Server:
         """Set up what a crash loses."""
         self.waiting: deque[Work] = deque()
         self.running: list[Work] = []
+        self._idle_sockets: list[Work] = []
         self._is_cold = True
         self._open.clear()
 
@@ -145,7 +148,7 @@ class Server:
         self.state = state
         self.changed_at = self._loop.time()
         if state is State.CRASHED:
-            for work in (*self.running, *self.waiting):
+            for work in (*self.running, *self.waiting, *self._idle_sockets):
                 work.end(RESET)
             self._boot()
         if was_hanging:
@@ -162,6 +165,10 @@ class Server:
     def submit(self, call: Call) -> Work:
         """Take a client's request."""
         work = Work(call, self._loop)
+        if call.is_poll and call.is_websocket:
+            self._idle_sockets.append(work)
+            work.timer = self._loop.call_later(call.seconds, work.end, 200)
+            return work
         if call.is_poll:
             self._answer_poll(work)
             return work
@@ -249,6 +256,7 @@ class Server:
         self.running.remove(work)
         self._open.discard(work)
         self.used_at = self._loop.time()
+        self.finished_at[work.call.number] = self.used_at
         work.end(work.call.status)
         self._schedule()
 
@@ -395,6 +403,31 @@ class TaskServer(Server):
             super()._answer_poll(work)
 
 
+class ComfyServer(TaskServer):
+    """Poses as ComfyUI, which reports the length of its queue."""
+
+    async def get_page(self, path: str) -> tuple[int, str]:
+        """Serve the pages that its profile names."""
+        pages = {
+            "/system_stats": {"system": {"comfyui_version": "0.3"}},
+            "/prompt": {"exec_info": {"queue_remaining": len(self.running) + len(self.waiting)}},
+        }
+        return (200, json.dumps(pages[path])) if path in pages else (404, "{}")
+
+    def _accept(self, work: Work) -> None:
+        prompt_id = f"{self._random.getrandbits(128):032x}"
+        self._tasks[prompt_id] = Work(work.call, self._loop)
+        self.waiting.append(self._tasks[prompt_id])
+        work.document = {"prompt_id": prompt_id}
+        self._answer(work, 200)
+
+    def _answer_poll(self, work: Work) -> None:
+        prompt_id = work.call.path.removeprefix("/history/")
+        if (task := self._tasks.get(prompt_id)) and task.done.done():
+            work.document = {prompt_id: {"outputs": {}, "status": {"status_str": "success", "completed": True}}}
+        self._answer(work, 200)
+
+
 class LlmServer(Server):
     """Poses as vLLM, with continuous batching and without a prefix cache."""
 
@@ -426,6 +459,7 @@ KINDS: dict[str, type[Server]] = {
     "parallel": ParallelServer,
     "swap": SwappingServer,
     "task": TaskServer,
+    "comfyui": ComfyServer,
     "llm": LlmServer,
 }
 

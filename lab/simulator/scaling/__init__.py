@@ -1,0 +1,1 @@
+"""The whole scaling loop in virtual time: gateway, reports, controller, HPA and pods."""
