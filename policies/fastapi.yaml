@@ -22,6 +22,9 @@ spec:
     minReplicas: 2                    # raised under load, up to maxReplicas; a range such as {from: 2, to: 6} caps it
     maxReplicas: {from: 10, to: 40}   # starts at 10 and may be raised to 40; a plain number is fixed
     cpu: {target: 70, between: [50, 85]}   # percent of the request; `between` lets Trimtab tune it
+    # The HPA follows its highest target, whatever the load needs. Weights that fill the memory request, or a polling
+    # core, take an idle fleet to maxReplicas; without a request or metrics-server, it never shrinks.
+    # So remove `cpu` for a GPU model, and keep `memory` only if it falls as replicas are added (docs/hpa.md#targets).
     memory: {target: 80}
     # demand: null                    # raise minReplicas only when the SLO is missed; by default, it follows the forecast load
     steps: {replicas: 4, percent: 50, every: 15s, lowerEvery: 1m}   # scale up and down as fast as an HPA

@@ -15,7 +15,7 @@ rules:
   - apiGroups: [autoscaling.aibrix.ai]
     resources: [podautoscalers]
     verbs: [get, list, watch, patch]
-  # get: read the replica count of any kind of workload. patch: scale to zero and back, with `idleAfter`.
+  # get: read the replica count of any kind of workload. patch: scale down without pod metrics, and to zero and back.
   - apiGroups: ["*"]
     resources: ["*/scale"]
     verbs: [get, patch]

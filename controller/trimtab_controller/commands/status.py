@@ -14,6 +14,7 @@ from trimtab.contract import InvalidDocument, Keys, Ranking, parse_ranking
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import DependencyError
 from trimtab_common.logs import configure
+from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.settings import Settings
 from trimtab_common.terminal import print_safe
@@ -216,7 +217,8 @@ def _format_hpa(hpa: dict[str, Any]) -> str:
         return f"not known: {hpa['unknown']}"
     if "absent" in hpa:
         return f"none: {hpa['held']}" if hpa.get("held") else "none yet"
-    targets = ", ".join(f"{target['name']} {target['percent']} %" for target in hpa["targets"])
+    real = (target for target in hpa["targets"] if target["percent"] != UNREACHABLE_CPU_PERCENT)
+    targets = ", ".join(f"{target['name']} {target['percent']} %" for target in real)
     notes = [f"owned by {hpa['foreign_owner']}"] if hpa["foreign_owner"] else []
     notes += [f"paused: {hpa['paused']}"] if hpa["paused"] else []
     notes += [f"asleep since {hpa['asleep_since']}, until the next request"] if hpa["asleep_since"] else []

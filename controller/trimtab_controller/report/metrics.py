@@ -24,6 +24,7 @@ from trimtab_controller.decide.slo import latency_targets
 from trimtab_controller.model.objective import Objective, measure_instance
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import EndpointState
+from trimtab_controller.model.reason import Code
 from trimtab_controller.model.sample import count_by_freshness
 from trimtab_controller.model.snapshot import SYSTEMS, QueueView, known, mean_cache_hit_rate
 from trimtab_controller.model.tick import PolicyTick
@@ -337,6 +338,12 @@ def _would_set(_: PolicyHistory, tick: PolicyTick) -> Values:
     return {("limit",): None if publish is None else publish.limit, **bounds}
 
 
+def _surplus_replicas(_: PolicyHistory, tick: PolicyTick) -> Values:
+    """Return the replicas that an autoscaler's target keeps beyond the need, by metric and remedy."""
+    reports = (hold.reason.values for hold in tick.plan.holds if hold.reason.code is Code.SurplusReplicas)
+    return {(str(values["metric"]), str(values["edit"])): float(values["surplus"]) for values in reports}
+
+
 def _panic(_: PolicyHistory, tick: PolicyTick) -> Values:
     """Return 1 if the tick's ranking is in panic mode and 0 if not; empty without a ranking."""
     return {(): int(tick.plan.publish.panic)} if tick.plan.publish and tick.plan.publish.endpoints else {}
@@ -376,6 +383,9 @@ POLICY_METRICS: tuple[tuple[str, str, str, Callable[[PolicyHistory, PolicyTick],
         "Refused (another manager owns the fields), Failed and MissingData."),
         "actuator reason",
         lambda _, tick: {(change_kind(hold.field), hold.reason.code.name): 1 for hold in tick.plan.holds}),
+    ("trimtab_surplus_replicas",
+        "Replicas that the autoscaler's target on a metric keeps beyond the need, with the edit that ends it.",
+        "metric edit", _surplus_replicas),
     ("trimtab_would_set",
         ("The limit, min and max that would be written, in observe mode, in a dry run and on a "
         "standby."),

@@ -21,6 +21,7 @@ from trimtab_controller.model.tick import PolicyTick
 from trimtab_controller.report.dashboard_data import ready_servers, service_status
 
 UNRELATED_TO_SCALE_UP = WAITING | {
+    Code.SurplusReplicas,
     Code.RecurringPeaks,
     Code.FastRises,
     Code.ScalesOnLowPriority,
@@ -117,6 +118,8 @@ def _blocks_scale_up(hold: Hold, tick: PolicyTick) -> bool:
         return False
     hpa = known(tick.service.hpa)
     bounds = {} if hpa is None else {MIN: hpa.spec.min_replicas, MAX: hpa.spec.max_replicas}
+    if scale := known(tick.service.scale):
+        bounds[REPLICAS] = scale.spec_replicas
     current = bounds.get(hold.field)
     if current is not None and hold.asked is not None and hold.asked != current:
         return hold.asked > current

@@ -65,13 +65,20 @@ spec:
             runbook_url: docs/alerts.md#trimtabactionsfailing
             summary: Writes by {{ $labels.actuator }} fail on {{ $labels.pod }}.
         - alert: TrimtabHeld
-          # Excludes intentional holds (paused, at zero, owned by another controller) and cooldowns.
-          expr: trimtab_held{reason!~"Paused|LeftAlone|AtZero|NoUtilization|NotCounted|GpuPoolNoMargin|Cooldown|RecentDemand|OpenWork|SurgeReserve|SlotsNotKnown|RollingOut|GradualScaleIn|ReplicasComing|Unused|Asleep"} == 1
+          # Excludes intentional holds (paused, at zero, owned by another controller), cooldowns, and the next alert.
+          expr: trimtab_held{reason!~"Paused|LeftAlone|AtZero|NoUtilization|NotCounted|GpuPoolNoMargin|Cooldown|RecentDemand|OpenWork|SurgeReserve|SlotsNotKnown|RollingOut|GradualScaleIn|ReplicasComing|Unused|Asleep|SurplusReplicas"} == 1
           for: 30m
           labels: { severity: warning }
           annotations:
             runbook_url: docs/alerts.md#trimtabheld
             summary: "{{ $labels.policy }}: {{ $labels.actuator }} is held for half an hour ({{ $labels.reason }}). `trimtab explain {{ $labels.policy }}` says why, and what to type."
+        - alert: TrimtabSurplusReplicas
+          expr: max by (namespace, policy, metric, edit) (trimtab_surplus_replicas) > 0
+          for: 30m
+          labels: { severity: warning }
+          annotations:
+            runbook_url: docs/alerts.md#trimtabsurplusreplicas
+            summary: "{{ $labels.policy }}: the target on {{ $labels.metric }} keeps {{ $value }} replicas that the load does not need. To end that, {{ $labels.edit }}."
         - alert: TrimtabRankingExpired
           expr: max by (namespace, policy) (trimtab_ranking_expires_timestamp_seconds) < time()
           for: 1m

@@ -97,6 +97,12 @@ CASES = {
         "31m",
         {"namespace": "ops", "pod": "t-0", "policy": "models/m", "actuator": "hpa", "reason": "Refused"},
     ),
+    "TrimtabSurplusReplicas": (
+        {"trimtab_surplus_replicas{" + POLICY + ',metric="memory",edit="remove it"}': "6x60"},
+        {"trimtab_surplus_replicas{" + POLICY + ',metric="memory",edit="remove it"}': "6x10 stale"},
+        "31m",
+        {"namespace": "ops", "policy": "models/m", "metric": "memory", "edit": "remove it"},
+    ),
     "TrimtabRankingExpired": (
         {"trimtab_ranking_expires_timestamp_seconds{" + POLICY + "}": "60x60"},
         {"trimtab_ranking_expires_timestamp_seconds{" + POLICY + "}": "60+60x60"},
@@ -242,4 +248,4 @@ def test_every_alert_links_to_its_runbook_section():
 
 def test_intended_and_transient_holds_do_not_alert():
     left_out = re.search(r'reason!~"([^"]*)"', RULES["TrimtabHeld"]["expr"])[1]
-    assert set(left_out.split("|")) == {code.name for code in AS_WANTED | WAITING}
+    assert set(left_out.split("|")) == {code.name for code in AS_WANTED | WAITING} | {"SurplusReplicas"}

@@ -16,7 +16,9 @@ Each tick runs these steps, in `controller.decide_scaling`:
    demand is unknown. It falls one step at a time after a calm period, and never below the recent peak demand.
 5. Limit the proposals (`guards`): cooldowns, step sizes, pauses, and no lowering while data is missing.
    A bound that another tool has lowered is restored without these limits (`protection`).
-6. Override that plan to stop an idle service, or to wake it (`scale_to_zero`).
+6. Lower the replicas directly if the HPA has no metric for that (`default_targets`, `resize`), or name the targets
+   that keep too many (`surplus`).
+7. Override that plan to stop an idle service, or to wake it (`scale_to_zero`).
 
 For LLM servers, `hit_rate` makes scale-in gradual while their prefix caches are in use.
 `desired` computes the same floor as a metric for KEDA.

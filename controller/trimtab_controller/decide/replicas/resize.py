@@ -34,8 +34,9 @@ def sets_replicas(view: ServiceView, rules: Scaling) -> bool:
         return False
     if rules.memory is not None or has_other_metrics(hpa):
         return False
-    is_default = rules.demand is not None and "cpu" not in stated.named_fields
-    return rules.cpu == PLACEHOLDER or (is_default and hpa.metrics_failure is not None)
+    if hpa.metrics_failure is None:  # an earlier target decides until it has been removed
+        return rules.cpu == PLACEHOLDER and hpa.spec.target("cpu") == PLACEHOLDER.target
+    return rules.cpu == PLACEHOLDER or (rules.demand is not None and "cpu" not in stated.named_fields)
 
 
 def plan_resize(
