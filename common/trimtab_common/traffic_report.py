@@ -50,12 +50,16 @@ class ServerReport:
     """One server, as one gateway sees it.
 
     Attributes:
-        tasks: its work without an open request. Other gateways see the same tasks.
+        tasks: its work without an open request. Other gateways may see the same tasks.
+        own_tasks: those of them that no other gateway counts as its own.
+        sockets: the WebSockets among `requests`.
         recent: per second, over the last minute.
     """
 
     requests: int = field(default=0, metadata=_COUNT)
     tasks: int = field(default=0, metadata=_COUNT)
+    own_tasks: int = field(default=0, metadata=_COUNT)
+    sockets: int = field(default=0, metadata=_COUNT)
     has_state: bool = False
     is_stalled: bool = False
     recent: Activity = field(default_factory=Activity)

@@ -8,8 +8,8 @@ How work from queues is counted:
   `depth`. That queue's `in_flight` is already part of `open_requests`.
 - A queue worker's request with a lease counts in the same way, with `ServiceSnapshot.queue`. A worker that calls its
   server directly is only in that queue's `in_flight`, and `open_leased` says how much of that is counted here.
-- A task that a server runs after answering its submission is `running` and adds to both sums of seconds. Its
-  submission is its arrival and its completion.
+- A task arrives when submitted, and is `running` until it ends, also in its server's queue. With stated or reported
+  slots, both sums of seconds leave out its time in that queue. Gateways up to 0.7.0 complete it at its submission.
 """
 
 from __future__ import annotations
@@ -55,11 +55,15 @@ class EndpointTraffic:
         running: its open requests, jobs and tasks.
         has_state: whether it has a live session, or a task whose result may not have been fetched.
         is_stalled: whether it answers nothing while its peers do.
+        tasks: the tasks among `running`.
+        sockets: the WebSockets among `running`, which may be idle. One on a cheap route is only state.
     """
 
     running: int = 0
     has_state: bool = False
     is_stalled: bool = False
+    tasks: int = 0
+    sockets: int = 0
 
     @property
     def is_idle(self) -> bool:
@@ -104,6 +108,16 @@ class Traffic:
     def open_requests(self) -> int:
         """The work that has arrived and not ended."""
         return self.waiting + self.running
+
+    @property
+    def open_tasks(self) -> int:
+        """The tasks among `running`."""
+        return sum(each.tasks for each in self.endpoints.values())
+
+    @property
+    def open_sockets(self) -> int:
+        """The WebSockets among `running`."""
+        return sum(each.sockets for each in self.endpoints.values())
 
     @property
     def stalled_servers(self) -> int:

@@ -107,9 +107,12 @@ def _parse_totals(fields: Mapping[str, str]) -> TrafficTotals:
 
 
 def _combine(views: Sequence[ServerReport]) -> EndpointTraffic:
-    """Combine the gateways' views of one server. Each has its own requests, but all see the same tasks."""
+    """Combine the gateways' views of one server. Each has its own requests, but may see the others' tasks."""
+    tasks = max(sum(view.own_tasks for view in views), *(view.tasks for view in views))
     return EndpointTraffic(
-        running=sum(view.requests for view in views) + max(view.tasks for view in views),
+        running=sum(view.requests for view in views) + tasks,
+        tasks=tasks,
+        sockets=sum(min(view.sockets, view.requests) for view in views),
         has_state=any(view.has_state for view in views),
         is_stalled=any(view.is_stalled for view in views),
     )

@@ -40,6 +40,8 @@ MIN_PAUSE_SECONDS = 0.002
 """A shorter pause is skipped, because timers round it up, and rounds on a short queue are cheap."""
 RENEW_SECONDS = 1.0
 """Interval at which held permits are renewed, and at which a failed Redis is probed."""
+TASK_RENEW_SECONDS = 0.25
+"""The interval while tasks take slots, whose ends send no event. More keeps a free slot from the other gateways."""
 MAX_SLOTS = 1 << 30
 """Stands for unlimited slots, because JSON has no infinity."""
 LEASED = -1
@@ -130,6 +132,8 @@ class PermitExchange:
             now = self._clock.monotonic()
             deadline = min((waiter.deadline for waiter in self._queue.waiters if waiter.deadline > now), default=inf)
             return min(RECHECK_SECONDS, deadline - now)
+        if self._queue.ledger.task_slots and self._script is not None:
+            return TASK_RENEW_SECONDS
         if self._queue.jobs.running or self._queue.jobs.running_elsewhere or self._queue.ledger.has_slots_elsewhere:
             return RENEW_SECONDS
         is_in_use = len(self._queue) or self._queue.ledger.held or self._state.own_in_flight
@@ -179,9 +183,10 @@ class PermitExchange:
         counts = {name: total - self._reported[name] for name, total in totals.items() if total > self._reported[name]}
         self._reported = totals
         low_priority_waiting, low_priority_in_flight = queue.tally.low_priority_requests
+        granted = queue.ledger.granted if queue.ledger.held or queue.tally.requests_from_queues else {}
         row = {
             "held": {SLOTS: queue.ledger.held},
-            "servers": queue.ledger.granted if queue.ledger.held or queue.tally.requests_from_queues else {},
+            "servers": granted | queue.ledger.task_slots,
             "claims": [self._describe_claim(waiter, now) for waiter in claims],
             "waiting": queue.waiting_for_servers,
             "in_flight": max(
@@ -210,6 +215,8 @@ class PermitExchange:
                 on_engine,
                 in_total if traffic.takes_limit else LEASED,
             ]
+            if engine is not None and self._queue.pool.holds_submission(waiter.request):
+                claim.append(min(engine.state.capacity.slots, on_engine))
         return claim
 
     def _on_failure(self, error: Exception) -> None:

@@ -260,6 +260,9 @@ class HoldQueue:
             for waiter in [each for each in self.waiters if each.traffic.has_caller or not has_servers]:
                 if self.terms.rules is None or not self.pool.draining_holders(waiter.request):
                     self._release(waiter)
+        self.pool.has_waiting_submissions = any(
+            self.pool.holds_submission(each.request) for each in islice(self.waiters, CLAIMS_PER_ROUND)
+        )
         if not self._awaiting_permits:
             return []
         rules = self.terms.round_rules

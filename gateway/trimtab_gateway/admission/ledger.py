@@ -14,6 +14,8 @@ from trimtab_gateway.pool.pool import Engine, Pool
 
 SLOTS = ""
 """The name of the concurrency limit in the gateways' rows in Redis."""
+TASKS = " tasks"
+"""Follows an engine's name in those rows, for the slots that its tasks take."""
 CLAIMS_PER_ROUND = 32
 """Bounds the work of one call of the script in Redis."""
 
@@ -44,6 +46,12 @@ class Ledger:
         return {
             engine.name: count for engine in self._pool.all_engines if (count := engine.state.capacity.claims.granted)
         }
+
+    @property
+    def task_slots(self) -> dict[str, int]:
+        """The slots that this gateway's tasks take, by their names in Redis."""
+        engines = self._pool.engines if self._pool.holds_tasks and not self._pool.settings.llm else ()
+        return {engine.name + TASKS: count for engine in engines if (count := engine.state.tasks.own_slots)}
 
     @property
     def has_slots_elsewhere(self) -> bool:
@@ -99,6 +107,7 @@ class Ledger:
             return False
         for engine in self._pool.all_engines:
             engine.state.capacity.claims.elsewhere = granted.get(engine.name, 0)
+            engine.state.capacity.claims.tasks_elsewhere = granted.get(engine.name + TASKS, 0)
         has_changed = granted != self._granted_elsewhere
         self._granted_elsewhere = granted
         return has_changed

@@ -16,6 +16,11 @@ def find_need(request: Request, pool: Pool, rules: Admission, *, has_slo: bool, 
         return Need.ROOM_AND_SLOT if needs_slot and not request.is_streaming else Need.ROOM
     if is_generation:
         return Need.SLOT if needs_slot else Need.NOTHING
+    if pool.holds_submission(request):
+        return Need.SLOT
+    is_bound = request.holder is not None and request.traffic.has_caller
+    if is_bound and pool.holds_tasks and pool.routes.classify(request).route.starts_task:
+        return Need.NOTHING  # or it would queue behind the submissions that wait for a task's end
     # Redis counts the jobs on each server even without stated slots, so that gateways share its window.
     if rules.queue is not None or rules.slots or not request.traffic.may_queue:
         return Need.SLOT

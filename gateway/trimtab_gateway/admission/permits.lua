@@ -1,13 +1,14 @@
 -- One gateway's round of admission: store the slots that it holds, and decide on its claims atomically.
 -- KEYS[1]  hash: gateway id -> {"at": ms, "held": {"": slots}, "wants": [["", 1, rank in ms, true for a job]], "stalled": [],
 --          "waiting": n, "in_flight": n, "low_priority": [waiting, in flight], "protects": whether it has requests
---          that are not of low priority, "servers": {engine: slots held there}, "jobs": those in flight,
+--          that are not of low priority, "servers": {engine: slots held there, engine .. " tasks": those
+--          that tasks take}, "jobs": those in flight,
 --          "models": [[server, model, ms since it was sent there]]}.
 --          Gateways up to 0.4.0 share the hash during an upgrade. They delete a row
 --          without "stalled", and name resources other than "". The policy's other keys are derived from it.
 -- ARGV     gateway id; its row, with "claims": [[rank in ms from now, "job" or whether "waiting" leaves it out, and for a
 --          prediction its engine, or "" if it has none, that engine's slots, and a limit of its own, or -1 if a worker
---          holds its slot of the limit]] in place of "at",
+--          holds its slot of the limit; and for a submission the slots that it shares with tasks]] in place of "at",
 --          "wants" and "stalled", and "counts": {counter: increment}, or "" to delete the row; 1 to announce that a
 --          slot is free; the limit to use if none is published, or 0 for no limit; the queue's key prefix, or ""
 -- Reply    {a digit per claim: 1 if granted; this gateway's share of the limit, or -1; 1 if another gateway protects;
@@ -84,6 +85,10 @@ if has_workers then
   slots = limit - math.max(workers, entitled)
 end
 
+local function held(name)
+  return (own.servers[name] or 0) + (elsewhere[name] or 0)
+end
+
 local flags, denied = {}, {}
 for i, claim in ipairs(own.claims) do
   local rank, taken = claim[1] + now, used
@@ -93,7 +98,8 @@ for i, claim in ipairs(own.claims) do
     if want.rank < rank and not (is_job and want.is_job) then taken = taken + 1 end
   end
   local engine = claim[3]
-  local has_room = not engine or (engine ~= '' and (own.servers[engine] or 0) + (elsewhere[engine] or 0) < claim[4])
+  local has_room = not engine or (engine ~= '' and held(engine) < claim[4])
+  if has_room and claim[6] then has_room = held(engine) + held(engine .. ' tasks') < claim[6] end
   local is_leased = claim[5] == -1
   if has_room and (is_leased or taken < math.min(slots, claim[5] or slots)) then
     flags[i] = '1'

@@ -81,6 +81,10 @@ def _find_slot_shortage(state: EngineState, limits: PredictionLimits, now: float
             return Gate.BATCH_SLOTS
     if claims.held + reserved >= limits.slots:
         return Gate.BATCH_SLOTS
+    if limits.counts_tasks:
+        taken = claims.granted + claims.elsewhere + reserved + state.tasks.taken_slots
+        if taken >= min(limits.slots, state.capacity.slots):
+            return Gate.BATCH_SLOTS
     requests = predictions.in_flight + reserved
     if limits.has_target and requests >= predictions.limit:
         return Gate.BATCH_SLOTS

@@ -140,7 +140,8 @@ class RoomFinder:
             return self._job_limits
         has_target = waiter.has_slo and self._rules.latency_target_seconds is not None
         if waiter.need is Need.SLOT:
-            return PredictionLimits(self._slots, has_target, uses_inferred_slots=False)
+            counts_tasks = self._pool.holds_submission(waiter.request)
+            return PredictionLimits(self._slots, has_target, uses_inferred_slots=False, counts_tasks=counts_tasks)
         has_time = not self._is_overloaded and self._now - waiter.arrived_at < LASTING_SHARE * waiter.slack_seconds
         return PredictionLimits(inf, has_target, self._pool.has_inferred_slots and (has_time or not has_target))
 

@@ -96,6 +96,7 @@ class PredictionLimits(NamedTuple):
         forbids_queue: whether all requests on the engine count, and its window stands in for stated slots.
         has_requests_without_slot: whether other gateways may have requests there that Redis does not count.
         has_foreground: whether a backlog shares the engine with interactive requests.
+        counts_tasks: whether the tasks that the engine has accepted take its slots.
     """
 
     slots: float
@@ -104,6 +105,7 @@ class PredictionLimits(NamedTuple):
     forbids_queue: bool = False
     has_requests_without_slot: bool = False
     has_foreground: bool = False
+    counts_tasks: bool = False
 
 
 class Room(NamedTuple):

@@ -37,12 +37,14 @@ class Claims:
         pending: those that they are asking Redis for.
         elsewhere: those that other gateways held in the last round.
         tasks: those of work without an open request, on a server that refuses other work beside it.
+        tasks_elsewhere: those that the other gateways' tasks took in the last round. Only a submission waits for them.
     """
 
     granted: int = 0
     pending: int = 0
     elsewhere: int = 0
     tasks: int = 0
+    tasks_elsewhere: int = 0
 
     @property
     def held(self) -> int:
@@ -68,6 +70,11 @@ class Capacity:
         self.learner = Learner()
         self.claims = Claims()
         self.has_no_queue = self.runs_predictions = False
+
+    @property
+    def slots(self) -> float:
+        """Its stated or reported slots; infinity if it has neither."""
+        return self.stated if self.stated < inf else self.reported or inf
 
     def usage(self, requests: float, tasks: float) -> SlotUsage:
         """Return the slots by the most certain source, given the requests and tasks that may be running."""

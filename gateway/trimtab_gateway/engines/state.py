@@ -97,7 +97,7 @@ class EngineState:
         self.backlog = PrefillBacklog()
         self.decoding = DecodeSpeed()
         self.predictions = Predictions(self.capacity.learner)
-        self.tasks = Tasks(self.capacity.claims)
+        self.tasks = Tasks(self.capacity)
         self.cache_tokens: int | None = None
         self.reading = NO_READING
         self.expects_reading = False

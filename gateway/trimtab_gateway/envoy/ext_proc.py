@@ -77,6 +77,7 @@ async def handle(picker: Picker, call: Call) -> None:
                         await body.wait_for_previous_response()
                         prompt = body.prompts.get(service.pool)
                         engine = await passage.admit(prompt, sees_first_token=proxy.sees_first_token)
+                        engine = await follow_up.bind_on_dispatch(engine)
 
                         with route(proxy, destination, body, passage, engine, prefill) as response:
                             transfer.return_to_proxy()

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from http import HTTPStatus
 from typing import Self
 
@@ -112,6 +113,7 @@ class RoutedRequest:
         self._issued: IssuedNames | None = None  # while the response's body is searched
         self._timeout: asyncio.TimerHandle | None = None
         self._has_timed_out = False
+        self._end_stream: Callable[[float], None] | None = None  # of a response that awaits a task
         self._slot_history: RouteHistory | None = None  # of an unlisted GET that holds a stated slot
         if request.is_read and passage.holds_server_slot:
             self._slot_history = self._service.pool.routes.classify(request).history
@@ -213,6 +215,10 @@ class RoutedRequest:
     async def track(self, reset: FleetCommand | None, follow_up: FollowUp) -> None:
         """Follow the response until its server is free. A cache reset is repeated on the other servers first."""
         proxy = self._proxy
+        if names := follow_up.awaited_names:
+            tasks = self._assignment.engine.state.tasks
+            tasks.record_stream(names, self._assignment.ticket.started)
+            self._end_stream = partial(tasks.record_stream_end, names)
         has_left_server = False
         while self._issued is not None or not has_left_server:
             message = proxy.parse(await proxy.call.receive())
@@ -323,6 +329,8 @@ class RoutedRequest:
     def close(self) -> None:
         """Stop counting the request once its server is done, and expect no more reports about it."""
         self._cancel_timeout()
+        if self._end_stream is not None:
+            self._end_stream(self._picker.directory.shared.clock.monotonic())
         self._picker.awaiting_first_token.pop(self._assignment.id, None)
         self._picker.awaiting_response_id.discard(self._assignment.id)
         if self._prefill is not None:

@@ -42,6 +42,8 @@ def is_in_use(pool: Pool, last_request_at: float, now: float) -> bool:
 def is_due(server: Server, last_read_at: float, now: float) -> bool:
     """Return whether to read a server of a service that is in use. `last_read_at` is -inf before its first reading."""
     age_seconds = now - last_read_at + TICK_SECONDS / 2  # rounds to the nearest tick
+    if server.pool.has_waiting_submissions and server.profile.reader.counts_all_work:
+        return age_seconds >= TICK_SECONDS  # a slot idles until a reading shows the end of its task
     return age_seconds >= BUSY_SECONDS and age_seconds >= _interval_seconds(server, last_read_at)
 
 

@@ -248,9 +248,10 @@ def _record_tasks(target: _Target, reading: EngineReading) -> None:
     """Count the work that a server reports beyond the requests in flight."""
     engine = target.server.engines[0]
     reported = (reading.running or 0.0) + (reading.waiting or 0.0)
-    in_flight = 0 if target.profile.reader.refuses_when_busy else engine.state.predictions.in_flight
-    engine.state.capacity.reported = reading.slots
-    engine.state.tasks.record_report(max(reported - in_flight, 0.0), target.read_at)
+    reader = target.profile.reader
+    in_flight = 0 if reader.refuses_when_busy else engine.state.predictions.in_flight
+    engine.state.capacity.reported = reader.slots or reading.slots
+    engine.state.tasks.record_report(max(reported - in_flight, 0.0), target.read_at, is_full=reader.counts_all_work)
 
 
 def _find_fault(target: _Target, reading: Reading) -> tuple[Fault, str] | None:

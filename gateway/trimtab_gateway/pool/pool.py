@@ -282,6 +282,7 @@ class Pool:
         self.source: MembershipSource | None = None
         self.settings = self.policy_settings = ServiceSettings()
         self.has_had_trials = False
+        self.has_waiting_submissions = False
         self.has_inferred_slots = False
         self.members: dict[str, Server] = {}
         self.draining: dict[str, Server] = {}
@@ -321,6 +322,18 @@ class Pool:
     def holds_requests(self) -> bool:
         """Whether requests may wait in the gateway without any stated limit: for a learned slot, or for their model."""
         return self.has_inferred_slots or (self.settings.may_infer_slots and self.swaps_models)
+
+    @property
+    def holds_tasks(self) -> bool:
+        """Whether the user has turned on admission control, so that tasks take slots."""
+        return self.settings.admission is not None and self.settings.may_hold_tasks
+
+    def holds_submission(self, request: Request) -> bool:
+        """Return whether a request waits until a slot is free of tasks. A bound one could not get another server."""
+        is_free = request.holder is None and request.traffic.has_caller
+        if not (self.holds_tasks and is_free and self.routes.classify(request).starts_task):
+            return False
+        return bool(self.settings.slots) or any(engine.state.capacity.slots < inf for engine in self.engines)
 
     def model_of(self, request: Request) -> str:
         """Return the model that a request needs in memory; empty if it names none."""
@@ -583,7 +596,9 @@ class Pool:
             capacity = engine.state.capacity
             runs_predictions = capacity.runs_predictions or not settings.llm
             capacity.stated = stated if runs_predictions else inf
-            capacity.has_no_queue = engine.server.profile.reader.refuses_when_busy
+            reader = engine.server.profile.reader
+            capacity.has_no_queue = reader.refuses_when_busy
+            capacity.reported = reader.slots or capacity.reported
             is_worth_waiting |= runs_predictions and capacity.learner.refuses_when_busy
         self.has_inferred_slots = self.settings.may_infer_slots and is_worth_waiting
 

@@ -21,6 +21,7 @@ class ServiceSettings(GatewaySettings):
         server_name: the name in the servers' certificates.
         has_openai_api: whether the servers list their models as OpenAI does, even if they are not scheduled as LLMs.
         has_stated_slo: whether the user chose the targets in `admission`. If not, they only pace requests.
+        may_hold_tasks: whether `admission` makes submissions wait, which it does not if only slots imply it.
         may_infer_slots: whether requests may wait for a limit that the gateway has learned.
         notices: a sentence for each stated setting that does not apply to these servers.
     """
@@ -29,6 +30,7 @@ class ServiceSettings(GatewaySettings):
     server_name: str = ""
     has_openai_api: bool = False
     has_stated_slo: bool = True
+    may_hold_tasks: bool = True
     may_infer_slots: bool = True
     notices: tuple[str, ...] = ()
 

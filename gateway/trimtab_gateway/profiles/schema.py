@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Annotated, Literal, Self
 
-from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, PositiveInt, model_validator
 
 from trimtab_common.policy.base import DNS_NAME, Section
 from trimtab_gateway.profiles.patterns import RoutePattern
@@ -84,7 +84,10 @@ class Load(Section):
     )
     running: str | None = Field(None, description="The requests or tasks that run.")
     waiting: str | None = Field(None, description="Those that wait.")
-    slots: str | None = Field(None, description="The most that run at once.")
+    unfinished: str | None = Field(None, description="Both together, in place of `running` and `waiting`.")
+    slots: str | PositiveInt | None = Field(
+        None, description="The most that run at once. Unless it is an LLM, also a number."
+    )
     kvCacheUsage: str | None = Field(None, description="The used part of the KV cache, from 0 to 1.")
     busy: Regex | None = Field(
         None, description="For a server without a queue: found in the page while it refuses work."
@@ -92,8 +95,11 @@ class Load(Section):
 
     @model_validator(mode="after")
     def _check_values(self) -> Self:
-        if self.format in ("json", "prometheus") and not (self.running or self.waiting or self.slots or self.busy):
-            raise ValueError("name a value to read: running, waiting, slots or busy")
+        if self.unfinished and (self.running or self.waiting):
+            raise ValueError("unfinished includes running and waiting; remove those, or unfinished")
+        values = (self.running, self.waiting, self.unfinished, self.slots, self.busy)
+        if self.format in ("json", "prometheus") and not any(value and isinstance(value, str) for value in values):
+            raise ValueError("name a value to read: running, waiting, unfinished, slots or busy")
         return self
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Hashable
 from math import inf
 from statistics import median_low
@@ -12,6 +12,7 @@ from trimtab_common.traffic_report import Activity, GatewayReport, ServerReport
 from trimtab_gateway.capacity.record import Source
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.pool import Pool, Server
+from trimtab_gateway.reporting.task_meter import TaskMeter
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.runtime import http_status
 from trimtab_gateway.scheduling.assignment import Assignment
@@ -20,8 +21,14 @@ WINDOW_SECONDS = 60.0
 """What a server's rates cover at least. It equals the default of `signals.window`."""
 BUCKET_SECONDS = 10.0
 """The steps in which that window moves. Smaller ones make each report cost more."""
-STATE_SECONDS = 300.0
-"""How long a client may still return to a server after its last task or follow-up. No protocol says when it is done."""
+SESSION_SECONDS = 300.0
+"""How long a client may still return to its session. No protocol says when it is done."""
+DOWNLOAD_SECONDS = 10.0
+"""How long a client that has fetched a task may still come for its files. More delays a swap in a GPU pool."""
+MAX_CLIENTS = 1000
+"""The latest clients of each server that are remembered."""
+SAMPLE_SECONDS = 2.0
+"""The most time for which one sample of a server's count stands, since an idle gateway reports rarely."""
 LONGEST_SECONDS = 1800.0
 """The longest request is remembered for one to two of these periods."""
 
@@ -42,8 +49,8 @@ class TrafficMeter:
         self._counts = defaultdict[str, float](float)
         self._activity = defaultdict[str, Activity](Activity)
         self._buckets: dict[float, defaultdict[str, Activity]] = {}
-        self._state_used_at: dict[str, float] = {}
-        self._task_slots: dict[str, float] = {}
+        self._expected_until = defaultdict[str, dict[str, float]](dict)  # by endpoint and client
+        self._tasks = TaskMeter(pool, self._counts, self._activity)
         self._longest = defaultdict[float, float](float)
         self._longest_seconds = 0.0
         self._reported_at = now
@@ -66,6 +73,7 @@ class TrafficMeter:
             self._running[key] = request, assignment
         elif request.holder is not None:
             self._follow_ups[key] = request, assignment
+            self._expect_client(request, assignment, assignment.ticket.started)
             self.on_activity()
 
     def record_refusal(self, key: Hashable) -> None:
@@ -81,12 +89,18 @@ class TrafficMeter:
             self._waiting.pop(key, None)
             return
         request, assignment = routed
-        if request.holder is not None:
-            self._state_used_at[assignment.engine.endpoint] = now
         if running is None:
+            clients = self._expected_until[assignment.engine.endpoint]
+            clients[_client_of(request)] = max(clients.get(_client_of(request), now), now + DOWNLOAD_SECONDS)
             return
+        if request.holder is not None:
+            self._expect_client(request, assignment, now)
         activity = self._add_busy_time(assignment, now)
         seconds = now - assignment.ticket.started
+        if assignment.task is not None:
+            late_at = arrived_at + self._target_seconds if request.traffic.has_caller else inf
+            self._tasks.follow(assignment.task, assignment.engine, late_at, submission_seconds=seconds)
+            return
         activity.finished += 1
         activity.finished_seconds += seconds
         status = assignment.outcome
@@ -102,6 +116,18 @@ class TrafficMeter:
                 activity.timed += 1
                 activity.timed_seconds += seconds
                 self._counts["late"] += now - arrived_at > self._target_seconds
+
+    def _expect_client(self, request: Request, assignment: Assignment, now: float) -> None:
+        """Note how long a bound request's client may return. One with a task is done once it has fetched it."""
+        classification = self._pool.routes.classify(request)
+        names_result = request.holder is not None and not (request.holder.is_session or classification.is_inference)
+        is_fetch = classification.route.awaits_task or (names_result and assignment.engine.state.tasks.were_seen)
+        ends_with_task = (is_fetch or assignment.task is not None) and not self._pool.settings.sticky
+        clients = self._expected_until[assignment.engine.endpoint]
+        clients.pop(_client_of(request), None)
+        clients[_client_of(request)] = now + (DOWNLOAD_SECONDS if ends_with_task else SESSION_SECONDS)
+        while len(clients) > MAX_CLIENTS:
+            del clients[next(iter(clients))]
 
     @property
     def _target_seconds(self) -> float:
@@ -120,17 +146,16 @@ class TrafficMeter:
         """Return the current state, and by how much each total has grown since the last call.
 
         Args:
-            task_observers: the gateways that see the servers' tasks, each of which counts its share of their time.
+            task_observers: the gateways that see the servers' tasks.
         """
         self._pool.refresh(now)
         servers = defaultdict[str, ServerReport](ServerReport)
-        for _, assignment in self._running.values():
+        for request, assignment in self._running.values():
             self._add_busy_time(assignment, now)
             servers[assignment.engine.endpoint].requests += 1
+            servers[assignment.engine.endpoint].sockets += request.is_websocket
         self._add_tasks(servers, now, task_observers)
-        self._state_used_at = {name: at for name, at in self._state_used_at.items() if now - at < STATE_SECONDS}
-        for endpoint in self._state_used_at:
-            servers[endpoint].has_state = True
+        self._add_state(servers, now)
         for server in self._pool.servers:
             if server.health.state is HealthState.STALLED:
                 servers[server.endpoint].is_stalled = True
@@ -148,29 +173,32 @@ class TrafficMeter:
         return report, counts
 
     def _add_tasks(self, servers: defaultdict[str, ServerReport], now: float, observers: int) -> None:
-        """Add the work whose submission has been answered. Its end is not seen, so its time is sampled."""
-        for endpoint, slots in self._task_slots.items():
-            seconds = slots * (now - self._reported_at)
-            self._activity[endpoint].busy_seconds += seconds
-            self._counts["completed_seconds"] += seconds
-        self._task_slots.clear()
-        awaited = Counter[str]()
-        for request, assignment in self._follow_ups.values():
-            self._state_used_at[assignment.engine.endpoint] = now
-            awaited[assignment.engine.endpoint] += self._pool.routes.classify(request).route.awaits_task
-        for server in self._pool.servers:
-            streams = awaited[server.endpoint]
-            known = sum(engine.state.tasks.submitted(now) for engine in server.engines)
-            if not (known or streams):
+        """Add the work whose submission has been answered."""
+        self._longest_seconds = max(self._longest_seconds, self._tasks.count_progress(now))
+        for engine in self._pool.all_engines:
+            tasks = engine.state.tasks
+            if not tasks.unfinished:
                 continue
-            elsewhere = max(server.stats.fleet_requests() - server.stats.in_flight, 0)
-            tasks = max(round(known - streams - elsewhere), 0)
-            servers[server.endpoint].requests += streams
-            servers[server.endpoint].tasks = tasks
-            if tasks or streams:
-                running_share = min((_slots_of(server) or inf) / (tasks + streams + elsewhere), 1.0)
-                self._task_slots[server.endpoint] = running_share * (streams + tasks / observers)
-                self._state_used_at[server.endpoint] = now
+            # A server's count includes the other gateways' requests, and "busy" also this one's.
+            capacity = engine.state.capacity
+            requests = engine.stats.fleet_requests() - (0 if capacity.has_no_queue else engine.stats.in_flight)
+            own = tasks.own
+            others = max(round(tasks.unfinished - own - max(requests, 0)), 0)
+            servers[engine.endpoint].tasks += own + others
+            servers[engine.endpoint].own_tasks += own
+            if observers == 1:  # so no other gateway accounts for them
+                slots = min(others, max(capacity.slots - own, 0))
+                self._activity[engine.endpoint].busy_seconds += slots * min(now - self._reported_at, SAMPLE_SECONDS)
+
+    def _add_state(self, servers: defaultdict[str, ServerReport], now: float) -> None:
+        """Mark the servers that have a live session or an unfetched result."""
+        for endpoint, clients in list(self._expected_until.items()):
+            if max(clients.values()) <= now:
+                del self._expected_until[endpoint]
+        connected = (assignment.engine.endpoint for _, assignment in self._follow_ups.values())
+        unfetched = (engine.endpoint for engine in self._pool.engines if engine.state.tasks.has_unfetched(now))
+        for endpoint in (*self._expected_until, *connected, *unfetched):
+            servers[endpoint].has_state = True
 
     def _add_rates(self, servers: defaultdict[str, ServerReport], now: float) -> None:
         """Move the latest activity into the window, and add each server's rates."""
@@ -193,6 +221,10 @@ class TrafficMeter:
         for old in [each for each in self._longest if each < period - 1]:
             del self._longest[old]
         return max(self._longest.values())
+
+
+def _client_of(request: Request) -> str:
+    return request.session or request.client_address
 
 
 def _slots_of(server: Server) -> float:

@@ -87,7 +87,11 @@ class TrafficReporter:
         now = self._clock.monotonic()
         report, counts = self._meter.take_report(now, self._task_observers)
         report.gap = self._gap if now - self._gap_at < WINDOW_SECONDS else ""
-        is_busy = counts or report.waiting or any(each.requests or each.tasks for each in report.servers.values())
+        is_busy = (
+            counts
+            or report.waiting
+            or any(each.requests or each.tasks or each.has_state for each in report.servers.values())
+        )
         seconds = BUSY_SECONDS if is_busy else IDLE_SECONDS
         text = "" if is_leaving else report.to_json()
         field = GATEWAY_PREFIX + self._state.client_id

@@ -62,12 +62,23 @@ class Classification(NamedTuple):
     is_inference: bool
     is_prediction: bool
 
+    @property
+    def starts_task(self) -> bool:
+        """Whether its server is expected to answer before it does the work."""
+        return self.is_inference and (self.history or self.route).starts_task
+
 
 class Holder(NamedTuple):
-    """The engine or server that has a request's state, and whether another's answer could be a wrong one."""
+    """The engine or server that has a request's state.
+
+    Attributes:
+        is_required: whether another's answer could be a wrong one.
+        is_session: whether only its session binds the request, and no id or file.
+    """
 
     name: str
     is_required: bool = False
+    is_session: bool = False
 
 
 @dataclass(slots=True)

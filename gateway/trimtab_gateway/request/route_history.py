@@ -71,6 +71,8 @@ class RouteHistory:
     Attributes:
         seconds: the upper quartile of its response times; None before the first response.
         has_state: whether an id that it issued has returned, or it has had such an id.
+        is_polled: whether such an id has returned in a GET, unlike that of an upload or a conversation.
+        starts_task: whether its last response only accepted the work.
     """
 
     def __init__(self, name: str) -> None:
@@ -82,7 +84,7 @@ class RouteHistory:
         self._cache_hits_left = 0
         self.name = name
         self.seconds: float | None = None
-        self.has_state = False
+        self.has_state = self.is_polled = self.starts_task = False
         self.model_sampler = ModelSampler()
 
     @property

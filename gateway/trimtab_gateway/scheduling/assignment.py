@@ -12,6 +12,7 @@ from trimtab.balancer.shared_state import REFUSAL_STATUSES
 from trimtab_gateway.capacity.estimate import Sample
 from trimtab_gateway.engines.model_cache import ModelUse
 from trimtab_gateway.engines.state import SentRequest
+from trimtab_gateway.engines.tasks import Task
 from trimtab_gateway.pool.host_check import warn_of_refused_host
 from trimtab_gateway.pool.pool import Engine, Pool, Server, Tier
 from trimtab_gateway.pool.progress import Attempt
@@ -65,6 +66,7 @@ class Assignment:
         "outcome",
         "rank",
         "status",
+        "task",
         "ticket",
         "was_excess",
     )
@@ -91,6 +93,7 @@ class Assignment:
         self._is_timed = self._prefills = True
         self.status = self.outcome = 0
         self.was_excess = False
+        self.task: Task | None = None  # the work that goes on after the response
         self.on_stored: Callable[[str], None] | None = None
         budget = engine.pool.state.retry_budget
         budget.deposit()

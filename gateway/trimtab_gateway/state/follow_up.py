@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from trimtab._clock import Clock
 from trimtab.balancer.shared_state import rendezvous_order
@@ -51,7 +51,7 @@ class FollowUp:
         self.has_session = self.rules.has_sessions
         is_described = routes.state.has_sessions and (route.is_listed or self.rules.files_collide)
         self._starts_session = route.starts_session and is_described
-        self._has_moved = False
+        self._has_moved = self._binds_on_dispatch = False
         may_search = follows_ids and not route.is_listed
         self.is_searched = may_search and (history is None or history.take_search(clock.monotonic()))
         self._searched_body: Excerpt | None = None
@@ -123,10 +123,36 @@ class FollowUp:
         if self.classification.route.awaits_task:
             self._record_fetch(server, self.names.sessions)
         if not (self._can_keep_session(server) or (is_draining(self._pool, server) and self._may_fetch_result)):
-            if (engine := self._choose_server()) is None:
+            is_free = not (self._needs_address or self._can_keep_session(self._server_of_cookie()))
+            self._binds_on_dispatch = is_free and self._pool.holds_submission(request)
+            if self._binds_on_dispatch or (engine := self._choose_server()) is None:
                 return
             server = engine.endpoint
-        request.holder = Holder(await self._bind_sessions(server, may_move=True))
+        request.holder = Holder(await self._bind_sessions(server, may_move=True), is_session=True)
+
+    async def bind_on_dispatch(self, engine_name: str) -> str:
+        """Bind the session of a submission that has waited. Return its engine, or "" if it is bound elsewhere."""
+        if not self._binds_on_dispatch:
+            return engine_name
+        engine = self._pool.engine(engine_name) or self._scheduler.choose(self.request, None)
+        if engine is None:
+            return ""
+        server = await self._bind_sessions(engine.endpoint, may_move=True)
+        self.request.holder = Holder(server, is_session=True)
+        return engine.name if server == engine.endpoint else ""
+
+    @property
+    def awaited_names(self) -> Collection[str]:
+        """The ids or sessions of the tasks until whose end the response stays open."""
+        if not self.classification.route.awaits_task:
+            return ()
+        return self.names.ids or self.names.sessions or (f"stream {id(self)}",)
+
+    @property
+    def _needs_address(self) -> bool:
+        """Whether only its client's address will identify a new session."""
+        is_anonymous = not self.request.session and (self.rules.files_collide or self.classification.route.by_address)
+        return is_anonymous or self.rules.sticky == "address"
 
     @property
     def _may_fetch_result(self) -> bool:
@@ -176,8 +202,7 @@ class FollowUp:
         request = self.request
         if self._can_keep_session(server := self._server_of_cookie()):
             return self._pool.members[server].engines[0]
-        needs_address = not request.session and (self.rules.files_collide or self.classification.route.by_address)
-        if needs_address or self.rules.sticky == "address":
+        if self._needs_address:
             engines = {engine.stats: engine for engine in self._pool.serving_engines()}
             order = rendezvous_order(f"{request.owner} {request.client_address}", list(engines))
             return engines[order[0]] if order else None
@@ -218,7 +243,9 @@ class FollowUp:
                 engine.server.results.record_fetch(name)
 
     def _record_state(self, issuing_route: str) -> None:
-        self._pool.routes.histories.named(issuing_route).has_state = True
+        issuer = self._pool.routes.histories.named(issuing_route)
+        issuer.has_state = True
+        issuer.is_polled |= self.request.is_read
         if (history := self.classification.history) is not None:
             history.has_state = True
         if not self.bindings.has_shown_state:

@@ -33,6 +33,7 @@ class IssuedNames:
 
     def __init__(self, follow_up: FollowUp, assignment: Assignment, headers: Mapping[str, str], has_body: bool) -> None:
         self._follow_up = follow_up
+        self._assignment = assignment
         self._engine = assignment.engine
         self._route = route = follow_up.classification.route
         self._history = history = follow_up.classification.history if follow_up.is_searched else None
@@ -130,14 +131,19 @@ class IssuedNames:
         now = self._follow_up.clock.monotonic()
         if keys and (is_certain or self._may_be_task or self._route.issues):
             results.record_ids(keys, now)
-        if is_certain and not self._is_counted:
+        assignment = self._assignment
+        if self._is_counted:
+            return
+        is_confirmed = self._is_task or (is_certain and self._history is not None and self._history.is_polled)
+        if self._history is not None:
+            self._history.starts_task = is_confirmed
+        if is_certain:
             self._is_counted = True
-            names = (*keys, *self._follow_up.names.sessions) if keys else ()
-            results.record_submission(names, now)
-            engine = self._engine
-            is_blocking = engine.server.profile.reader.refuses_when_busy
-            key = next(iter(keys), object())
-            engine.state.tasks.record_submission(key, now, is_blocking=is_blocking)
+            sessions = self._follow_up.names.sessions
+            results.record_submission((*keys, *sessions) if keys else (), now)
+            tasks = self._engine.state.tasks
+            task = tasks.record_submission(keys, now, sent_at=assignment.ticket.started, sessions=sessions)
+            assignment.task = task if is_confirmed else None
 
     def _bind_files(self, text: str) -> dict[str, Binding]:
         follow_up = self._follow_up

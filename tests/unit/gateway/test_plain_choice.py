@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 from support.gateway_pools import Pools
 
-from trimtab_gateway.capacity.record import Claims
+from trimtab_gateway.capacity.record import Capacity
 from trimtab_gateway.engines.tasks import Tasks
 
 
@@ -41,10 +41,10 @@ def test_a_slow_server_gets_only_trials_and_returns_once_it_is_fast(pools):
 
 
 def test_a_task_counts_as_load_until_its_first_poll_is_overdue():
-    tasks = Tasks(Claims())
-    tasks.record_submission("first", 0.0)
+    tasks = Tasks(Capacity())
+    tasks.record_submission(["first"], 0.0)
     tasks.record_poll("first", 20.0)
-    tasks.record_submission("second", 100.0)
+    tasks.record_submission(["second"], 100.0)
     counts = []
     for now in (139.0, 141.0):
         tasks.refresh(now)

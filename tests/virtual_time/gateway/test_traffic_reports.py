@@ -17,6 +17,8 @@ from trimtab_controller.model.snapshot import Unknown, known
 from trimtab_controller.model.traffic import EndpointTraffic, TrafficTotals
 from trimtab_controller.observe.redis import read_redis
 from trimtab_controller.observe.traffic import SILENT, UNREADABLE, UNREPORTED
+from trimtab_gateway.engines.tasks import TASK_SECONDS
+from trimtab_gateway.reporting.meter import DOWNLOAD_SECONDS
 from trimtab_gateway.reporting.reporter import LEFT_TO_ENVOY, LOST_COUNTS, TrafficReporter
 from trimtab_gateway.services.bypass import Bypass
 
@@ -190,10 +192,101 @@ def test_tasks_are_work_and_sessions_only_state(world, profile, line, running, h
     async def scenario():
         world.gateway(profile).envoy.call(line, {} if "POST" in line else None, {"prompt_id": "a"})
         traffic = await world.traffic_after()
-        assert traffic.on(SERVER) == EndpointTraffic(running, has_state)
-        assert traffic.totals.arrivals == traffic.totals.busy_seconds == running
+        assert traffic.on(SERVER) == EndpointTraffic(running, has_state, tasks=running)
+        assert traffic.totals.arrivals == running
         assert (await world.traffic_after(200)).on(SERVER) == EndpointTraffic(0, has_state)
         assert (await world.traffic_after(200)).endpoints == world.view().activity == {}
+
+    world.run(scenario)
+
+
+async def report_queue(gateway, count, seconds):
+    """Play the poller of a server that has this much unfinished work."""
+    for _ in range(2 * seconds):
+        await asyncio.sleep(0.5)
+        gateway.service.pool.engines[0].state.tasks.record_report(count, gateway.envoy.clock.monotonic(), is_full=True)
+
+
+def test_a_task_completes_when_it_leaves_the_servers_queue_and_its_wait_there_is_no_work(world):
+    async def scenario():
+        gateway = world.gateway("comfyui", settings=GatewaySettings(response_seconds=60.0))
+        await asyncio.sleep(2)
+        for name in "ab":
+            gateway.envoy.call("POST /prompt", {}, {"prompt_id": name})
+        await report_queue(gateway, 2, 40)
+        traffic = await world.traffic_after(0)
+        assert (traffic.running, traffic.open_tasks, traffic.totals.completions) == (2, 2, 0)
+        assert [traffic.longest_seconds, traffic.totals.busy_seconds] == pytest.approx([40, 40], abs=1.5)
+        await report_queue(gateway, 1, 40)
+        await report_queue(gateway, 0, 1)
+        traffic = await world.traffic_after()
+        assert (traffic.running, traffic.totals.completions, traffic.totals.late) == (0, 2, 1)
+        assert traffic.totals.completed_seconds == traffic.totals.busy_seconds == 80.25
+
+    world.run(scenario)
+
+
+def test_the_polled_tasks_of_all_gateways_add_up_and_end_between_their_last_two_polls(world):
+    async def scenario():
+        envoys = {name: world.gateway().envoy for name in ("9f1c04be7a52", "7be03d91c5af")}
+        for name, envoy in envoys.items():
+            envoy.start("POST /tasks", {}).respond({"id": name}, 202).end()
+        for _ in range(10):
+            assert (await world.traffic_after(2)).running == 2
+            for name, envoy in envoys.items():
+                envoy.call(f"GET /tasks/{name}")
+        traffic = await world.traffic_after(DOWNLOAD_SECONDS + 2)
+        assert (traffic.totals.completions, traffic.totals.completed_seconds, traffic.endpoints) == (2, 2 * 19, {})
+
+    world.run(scenario)
+
+
+def test_a_task_ends_with_the_stream_that_awaits_it(world):
+    async def scenario():
+        envoy = world.gateway("gradio").envoy
+        envoy.call("POST /gradio_api/call/draw", {}, {"event_id": "a"})
+        stream = envoy.start("GET /gradio_api/call/draw/a")
+        assert (await world.traffic_after(30)).running == 1
+        stream.respond().end()
+        traffic = await world.traffic_after()
+        assert (traffic.running, traffic.totals.completions, traffic.totals.completed_seconds) == (0, 1, 30)
+
+    world.run(scenario)
+
+
+def test_a_task_of_which_nothing_is_heard_counts_for_a_bounded_time(world):
+    async def scenario():
+        world.gateway().envoy.start("POST /tasks", {}).respond({"id": "9f1c04be7a52"}, 202).end()
+        traffic = await world.traffic_after(TASK_SECONDS + 2)
+        assert (traffic.running, traffic.totals.completions, traffic.totals.completed_seconds) == (0, 1, TASK_SECONDS)
+
+    world.run(scenario)
+
+
+def test_a_result_is_state_only_until_it_is_fetched(world):
+    async def scenario():
+        gateway = world.gateway("comfyui")
+        gateway.envoy.call("POST /prompt", {}, {"prompt_id": "a"}, x_session_id="flow")
+        await report_queue(gateway, 0, 1)
+        assert (await world.traffic_after(100)).on(SERVER) == EndpointTraffic(has_state=True)
+        gateway.envoy.call("GET /history/a", answer={"filename": "1.png"}, x_session_id="flow")
+        gateway.envoy.call("GET /view?filename=1.png", x_session_id="flow")
+        assert (await world.traffic_after(DOWNLOAD_SECONDS + 2)).on(SERVER).is_idle
+
+    world.run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("profile", "line", "work"),
+    [
+        pytest.param("http", "GET /listen", EndpointTraffic(running=1, sockets=1), id="a session that may work"),
+        pytest.param("comfyui", "GET /ws?clientId=a", EndpointTraffic(has_state=True), id="a status socket"),
+    ],
+)
+def test_a_websocket_is_told_from_a_request(world, profile, line, work):
+    async def scenario():
+        world.gateway(profile).envoy.start(line, upgrade="websocket", sec_websocket_key="a", sec_websocket_version="13")
+        assert (await world.traffic_after(400)).on(SERVER) == work
 
     world.run(scenario)
 

@@ -59,10 +59,12 @@ def _describe_for(kind: ServerKind, spec: StandaloneSpec, slots: int | None, *, 
             changes["slo"] = Slo.model_construct(latency=spec.slo.latency)
         elif may_hold:
             notices.append(_IGNORES_LLM_TARGETS)
+    asks_for_admission = spec.admission is not None
     spec = _with_implied_admission(spec.for_servers(are_llms=is_llm).model_copy(update=changes), may_hold=may_hold)
     settings = replace(
         ServiceSettings.from_policy(spec),
         has_openai_api=kind is not ServerKind.PLAIN,
+        may_hold_tasks=asks_for_admission or spec.slo.sets_latency_target,
         notices=tuple(notices),
         concurrency=spec.concurrency,  # without a controller, an adaptive limit stays at its baseline
     )

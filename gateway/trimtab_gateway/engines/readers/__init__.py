@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from trimtab_gateway.engines.readers import gauges, llamacpp, ollama, sglang, vllm
 from trimtab_gateway.engines.reading import Reading, Setup
@@ -18,6 +18,8 @@ class Reader(NamedTuple):
         reports_queue: whether the page shows when the server is full, by its queue or its slots.
         reports_itl: whether it has the inter-token latency.
         refuses_when_busy: whether the server has no queue, and the page says only whether it is full.
+        counts_all_work: whether the page covers both running and waiting work, and so shows when a task ends.
+        slots: those that the profile gives as a number.
     """
 
     parse: Callable[[bytes], Reading] = lambda _: Reading()
@@ -25,6 +27,8 @@ class Reader(NamedTuple):
     reports_queue: bool = False
     reports_itl: bool = False
     refuses_when_busy: bool = False
+    counts_all_work: bool = False
+    slots: int | None = None
 
 
 _BY_FORMAT = {
@@ -35,7 +39,7 @@ _BY_FORMAT = {
 }
 
 
-def build_reader(load: Mapping[str, str]) -> Reader:
+def build_reader(load: Mapping[str, Any]) -> Reader:
     """Return the reader for a profile's section `load`."""
     page_format = load.get("format", "json")
     if not load:
@@ -43,6 +47,16 @@ def build_reader(load: Mapping[str, str]) -> Reader:
     if page_format in _BY_FORMAT:
         return _BY_FORMAT[page_format]
     if "busy" in load:
-        return Reader(partial(gauges.parse_busy, re.compile(load["busy"].encode())), refuses_when_busy=True)
+        return Reader(
+            partial(gauges.parse_busy, re.compile(load["busy"].encode())), refuses_when_busy=True, counts_all_work=True
+        )
     read = gauges.read_json if page_format == "json" else gauges.read_prometheus
-    return Reader(partial(gauges.parse, read, load), reports_queue="waiting" in load or "slots" in load)
+    names = {field: name for field, name in load.items() if isinstance(name, str)}
+    if "unfinished" in names:
+        names["waiting"] = names["unfinished"]
+    return Reader(
+        partial(gauges.parse, read, names),
+        reports_queue="waiting" in names or "slots" in names,
+        counts_all_work="unfinished" in names or {"running", "waiting"} <= names.keys(),
+        slots=None if "slots" in names else load.get("slots"),
+    )

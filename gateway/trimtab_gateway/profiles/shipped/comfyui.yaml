@@ -5,7 +5,7 @@ name: comfyui
 title: ComfyUI
 recognise:
   pages: [{ path: /system_stats, matches: '"(comfyui_version|embedded_python|vram_total)"' }]
-load: { path: /prompt, waiting: exec_info.queue_remaining }
+load: { path: /prompt, unfinished: exec_info.queue_remaining, slots: 1 }
 state:
   ids: [prompt_id]
   clientIds: [clientId, client_id]
