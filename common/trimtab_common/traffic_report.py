@@ -52,7 +52,7 @@ class ServerReport:
     Attributes:
         tasks: its work without an open request. Other gateways may see the same tasks.
         own_tasks: those of them that no other gateway counts as its own.
-        sockets: the WebSockets among `requests`.
+        sockets: the WebSockets among `requests` that hold no stated slot. The totals leave them out.
         recent: per second, over the last minute.
     """
 

@@ -56,7 +56,8 @@ class EndpointTraffic:
         has_state: whether it has a live session, or a task whose result may not have been fetched.
         is_stalled: whether it answers nothing while its peers do.
         tasks: the tasks among `running`.
-        sockets: the WebSockets among `running`, which may be idle. One on a cheap route is only state.
+        sockets: the WebSockets among `running` that hold no stated slot. They may be idle, so they add to neither the
+            arrivals, the completions nor the seconds. One on a cheap route is only state.
     """
 
     running: int = 0
@@ -116,7 +117,7 @@ class Traffic:
 
     @property
     def open_sockets(self) -> int:
-        """The WebSockets among `running`."""
+        """The WebSockets among `running` that hold no stated slot."""
         return sum(each.sockets for each in self.endpoints.values())
 
     @property

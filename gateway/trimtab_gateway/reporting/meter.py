@@ -46,6 +46,7 @@ class TrafficMeter:
         self._waiting: dict[Hashable, Request] = {}
         self._running: dict[Hashable, tuple[Request, Assignment]] = {}
         self._follow_ups: dict[Hashable, tuple[Request, Assignment]] = {}  # such as polls and event streams
+        self._sockets: set[Hashable] = set()  # without a stated slot, nothing shows whether they work
         self._counts = defaultdict[str, float](float)
         self._activity = defaultdict[str, Activity](Activity)
         self._buckets: dict[float, defaultdict[str, Activity]] = {}
@@ -61,7 +62,10 @@ class TrafficMeter:
         """Note any request. The caller must call `record_end` with the same key."""
         if self.is_enabled and self._pool.routes.classify(request).is_inference:
             self._waiting[key] = request
-            self._counts["arrivals"] += not request.is_retry
+            if request.is_websocket and not _has_stated_slots(self._pool):
+                self._sockets.add(key)
+            else:
+                self._counts["arrivals"] += not request.is_retry
             self.on_activity()
 
     def record_start(self, key: Hashable, request: Request, assignment: Assignment) -> None:
@@ -83,6 +87,8 @@ class TrafficMeter:
 
     def record_end(self, key: Hashable, arrived_at: float, now: float) -> None:
         """Count a request's outcome."""
+        is_socket = key in self._sockets
+        self._sockets.discard(key)
         running = self._running.pop(key, None)
         routed = running or self._follow_ups.pop(key, None)
         if routed is None:
@@ -95,7 +101,7 @@ class TrafficMeter:
             return
         if request.holder is not None:
             self._expect_client(request, assignment, now)
-        activity = self._add_busy_time(assignment, now)
+        activity = self._add_busy_time(assignment, now, is_socket=is_socket)
         seconds = now - assignment.ticket.started
         if assignment.task is not None:
             late_at = arrived_at + self._target_seconds if request.traffic.has_caller else inf
@@ -109,7 +115,7 @@ class TrafficMeter:
         elif not status or status >= http_status.INTERNAL_SERVER_ERROR:
             self._counts["failures"] += 1
             activity.failed += bool(status)  # an impatient client says nothing about the server
-        elif status < http_status.BAD_REQUEST:
+        elif status < http_status.BAD_REQUEST and not is_socket:
             self._counts["completions"] += 1
             self._counts["completed_seconds"] += seconds
             if request.traffic.has_caller:
@@ -134,12 +140,15 @@ class TrafficMeter:
         settings = self._pool.settings
         return (settings.admission.response_seconds if settings.admission else settings.response_seconds) or inf
 
-    def _add_busy_time(self, assignment: Assignment, now: float) -> Activity:
+    def _add_busy_time(self, assignment: Assignment, now: float, *, is_socket: bool) -> Activity:
         """Count a request's time since the last report, and return its server's activity."""
         started_at = assignment.ticket.started
         self._longest_seconds = max(self._longest_seconds, now - started_at)
         activity = self._activity[assignment.engine.endpoint]
-        activity.busy_seconds += now - max(started_at, self._reported_at)
+        seconds = now - max(started_at, self._reported_at)
+        activity.busy_seconds += seconds
+        if not is_socket:
+            self._counts["busy_seconds"] += seconds
         return activity
 
     def take_report(self, now: float, task_observers: int = 1) -> tuple[GatewayReport, dict[str, float]]:
@@ -150,16 +159,15 @@ class TrafficMeter:
         """
         self._pool.refresh(now)
         servers = defaultdict[str, ServerReport](ServerReport)
-        for request, assignment in self._running.values():
-            self._add_busy_time(assignment, now)
+        for key, (_, assignment) in self._running.items():
+            self._add_busy_time(assignment, now, is_socket=key in self._sockets)
             servers[assignment.engine.endpoint].requests += 1
-            servers[assignment.engine.endpoint].sockets += request.is_websocket
+            servers[assignment.engine.endpoint].sockets += key in self._sockets
         self._add_tasks(servers, now, task_observers)
         self._add_state(servers, now)
         for server in self._pool.servers:
             if server.health.state is HealthState.STALLED:
                 servers[server.endpoint].is_stalled = True
-        self._counts["busy_seconds"] = sum(each.busy_seconds for each in self._activity.values())
         self._add_rates(servers, now)
 
         report = GatewayReport(1, len(self._waiting), servers=dict(servers), longest_seconds=self._take_longest(now))
@@ -188,7 +196,7 @@ class TrafficMeter:
             servers[engine.endpoint].own_tasks += own
             if observers == 1:  # so no other gateway accounts for them
                 slots = min(others, max(capacity.slots - own, 0))
-                self._activity[engine.endpoint].busy_seconds += slots * min(now - self._reported_at, SAMPLE_SECONDS)
+                self._tasks.add_busy_time(engine, slots * min(now - self._reported_at, SAMPLE_SECONDS))
 
     def _add_state(self, servers: defaultdict[str, ServerReport], now: float) -> None:
         """Mark the servers that have a live session or an unfetched result."""
@@ -221,6 +229,11 @@ class TrafficMeter:
         for old in [each for each in self._longest if each < period - 1]:
             del self._longest[old]
         return max(self._longest.values())
+
+
+def _has_stated_slots(pool: Pool) -> bool:
+    settings = pool.settings
+    return bool(settings.slots or (settings.admission and settings.admission.slots))
 
 
 def _client_of(request: Request) -> str:

@@ -51,7 +51,7 @@ class TaskMeter:
         for task, account in list(self._accounts.items()):
             longest_seconds = max(longest_seconds, task.worked_until - task.submitted_at)
             if task.seconds > account.busy_seconds:
-                self._activity[account.engine.endpoint].busy_seconds += task.seconds - account.busy_seconds
+                self.add_busy_time(account.engine, task.seconds - account.busy_seconds)
                 account.open_seconds += task.seconds - account.busy_seconds
                 account.busy_seconds = task.seconds
             if task.has_ended:
@@ -62,6 +62,11 @@ class TaskMeter:
                 self._counts["failures"] += account.awaits_outcome
                 del self._accounts[task]
         return longest_seconds
+
+    def add_busy_time(self, engine: Engine, seconds: float) -> None:
+        """Count time that tasks have spent in an engine's slots."""
+        self._activity[engine.endpoint].busy_seconds += seconds
+        self._counts["busy_seconds"] += seconds
 
     def _count_end(self, task: Task, account: _Account) -> None:
         if task.worked_until > account.late_at:

@@ -79,7 +79,7 @@ def test_a_role_reaches_only_its_classes(envoy, role, profile, line, route_class
 @pytest.mark.parametrize(("profile", "line", "route_class"), [row for row in ROUTES if row[2] != "unlisted"])
 def test_only_inference_waits_for_a_slot(envoy, profile, line, route_class):
     service = envoy.add(profile, [1], admission=Admission(slots=1))
-    send(envoy, line)
+    send(envoy, line, x_session_id="new")
     assert len(service.hold_queue) == (route_class == "inference")
 
 

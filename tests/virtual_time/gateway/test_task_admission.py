@@ -64,11 +64,12 @@ def test_a_bound_submission_is_answered_at_once_however_many_wait(envoy):
 @pytest.mark.parametrize(("flags", "queued"), [([], 8), (["--slots=1"], 8), (["--slots=1", "--slo=latency=10m"], 0)])
 def test_tasks_queue_in_their_servers_unless_there_is_an_slo(flags, queued):
     counts = []
-    step = (10.0, lambda run: counts.append(sum(len(server.waiting) for server in run.servers)))
-    run = play(TASK_SERVERS, [Call(0.1 * number, 20.0) for number in range(10)], flags, steps=[step])
+    step = (2.0, lambda run: counts.append(sum(len(server.waiting) for server in run.servers)))
+    run = play(TASK_SERVERS, [Call(0.1 * number, 3.0) for number in range(10)], flags, steps=[step])
     assert (counts, run.count(200)) == ([queued], 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("task_seconds", "poll_seconds"), [(0.2, 1), (2, 1), (2, 10), (6, 1), (6, 3)])
 def test_holding_submissions_costs_little_throughput_although_polls_show_their_ends_late(task_seconds, poll_seconds):
     calls = [Call(0.01 * number, task_seconds) for number in range(30)]

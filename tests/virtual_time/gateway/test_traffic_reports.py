@@ -286,7 +286,19 @@ def test_a_result_is_state_only_until_it_is_fetched(world):
 def test_a_websocket_is_told_from_a_request(world, profile, line, work):
     async def scenario():
         world.gateway(profile).envoy.start(line, upgrade="websocket", sec_websocket_key="a", sec_websocket_version="13")
-        assert (await world.traffic_after(400)).on(SERVER) == work
+        traffic = await world.traffic_after(20)
+        assert (traffic.on(SERVER), replace(traffic.totals, since=0)) == (work, TrafficTotals())
+
+    world.run(scenario)
+
+
+def test_a_websocket_with_a_stated_slot_is_a_request(world):
+    async def scenario():
+        envoy = world.gateway(admission=Admission(slots=1)).envoy
+        envoy.start("GET /listen", upgrade="websocket", sec_websocket_key="a", sec_websocket_version="13")
+        envoy.admit()
+        traffic = await world.traffic_after(20.5)
+        assert (traffic.running, traffic.open_sockets, traffic.totals.busy_seconds) == (1, 0, 20)
 
     world.run(scenario)
 
