@@ -39,6 +39,7 @@ class Pod:
     Args:
         workload: the owning workload, such as `Deployment/chat`; the pod's own name if it has no owner.
         ready_at: when it became ready after its start; None if it is not ready, or has restarted.
+        scheduled_at: when it got its node.
         last_ready_at: when it last became ready, also after a restart.
         deletion_cost: the one that Trimtab has set; 0 without one, and None if someone else has set it.
         unschedulable: the scheduler's message if it finds no node, which began at `unschedulable_since`.
@@ -66,6 +67,7 @@ class Pod:
     probe_rps: Mapping[str, float] = field(default_factory=dict, hash=False)
     requests_cpu: bool = False
     requests_gpu: bool = False
+    scheduled_at: float | None = None
 
     @property
     def is_serving(self) -> bool:
@@ -131,6 +133,7 @@ def parse_pod(document: Mapping[str, Any]) -> Pod | None:
     last_ready_at = _parse_timestamp(ready.lastTransitionTime) if ready and is_ready else None
     unplaced = next((c for c in status.conditions or () if c.reason == "Unschedulable" and c.status == "False"), None)
     unplaced_since = (unplaced.lastTransitionTime or metadata.creationTimestamp) if unplaced else None
+    placed = next((c for c in status.conditions or () if c.type == "PodScheduled" and c.status == "True"), None)
     return Pod(
         name=metadata.name,
         uid=metadata.uid,
@@ -145,6 +148,7 @@ def parse_pod(document: Mapping[str, Any]) -> Pod | None:
         deletion_cost=_own_deletion_cost(metadata.annotations or {}),
         unschedulable=(unplaced.message or "") if unplaced else "",
         unschedulable_since=_parse_timestamp(unplaced_since),
+        scheduled_at=_parse_timestamp(placed.lastTransitionTime) if placed else None,
         last_ready_at=last_ready_at,
         restarts=restarts,
         probe_rps=_probe_rates(document.get("spec") or {}),

@@ -17,6 +17,11 @@ from trimtab_controller.limiter.decision import LimitView
 from trimtab_controller.model.snapshot import Known, Reading, ServiceSnapshot, Snapshot, known
 from trimtab_controller.model.state import PolicyState, retain_only
 
+SWAP_STEP_TURNS = 3
+"""The seconds between the steps of a swap in a GPU pool. With fewer, a client may not have heard of the sleep."""
+SWAP_TURNS = 45
+"""How long a swap gets such steps. It covers a pod's default grace period, and bounds the cost of one that is stuck."""
+
 
 def enforces_limit(policy: LoadPolicy) -> bool:
     """Return whether the policy enforces a concurrency limit, which is 0 while no server is ready."""
@@ -41,6 +46,8 @@ class ReadyWatch:
     told: dict[str, tuple[bool, int | None]] = field(default_factory=dict)
     """By policy: whether requests waited, and how many servers were ready."""
     counts: dict[str, Counters] = field(default_factory=dict)
+    swap_turns: dict[str, int] = field(default_factory=dict)
+    """By waiting policy: the turns since another member of its GPU pool was chosen to sleep for it."""
 
     def on_snapshot(self, policies: Sequence[LoadPolicy], snapshot: Snapshot) -> None:
         """Remember from a tick whether requests waited and how many servers were ready. It runs in the tick's
@@ -52,7 +59,7 @@ class ReadyWatch:
 
     def retain_only(self, kept: Collection[str]) -> None:
         """Drop the state of every policy whose key is not in `kept`."""
-        retain_only(kept, self.told, self.counts)
+        retain_only(kept, self.told, self.counts, self.swap_turns)
 
     def turn(self, policies: Sequence[LoadPolicy], views: Mapping[str, Reading[LimitView]], deadline: Deadline) -> None:
         """Trigger a tick for each service whose last server has gone or whose first one is back.
@@ -83,8 +90,17 @@ class ReadyWatch:
         coming = [policy for policy in closed if policy.key in waits and self.told[policy.key] == (True, 0)]
         if coming and not deadline.expired():
             news |= {key for key, count in self.ready(coming, deadline).items() if count}
+        news |= self._advance_swaps(waits)
         if news:
             self.run_now(news)
+
+    def _advance_swaps(self, waiting: Collection[str]) -> set[str]:
+        """Return the sleeping services whose swap is due for a step: to announce a sleep, to stop, or to wake."""
+        states = {key: state.replicas for key, state in dict(self.states).items()} if waiting else {}
+        swapping = {state.idle.wanted_by for state in states.values() if state.idle} | set(self.swap_turns)
+        asleep = {key for key, state in states.items() if state.asleep and key in waiting}
+        self.swap_turns = {key: self.swap_turns.get(key, 0) + 1 for key in swapping & asleep}
+        return {key for key, turns in self.swap_turns.items() if turns <= SWAP_TURNS and not turns % SWAP_STEP_TURNS}
 
     def _needs_readiness_check(self, policy: LoadPolicy, view: LimitView) -> bool:
         """Return whether requests wait at a stopped queue, or all attempts have failed since the last call."""

@@ -62,6 +62,7 @@ class Instance:
         uid: its pod's uid; None outside Kubernetes.
         terminating: whether its pod is being deleted.
         created_at: when its pod was created, which starts its warm-up.
+        scheduled_at: when its pod got a node.
         ready_at: when its pod became ready, unless a container has restarted. A flapping probe also resets it, so only
             the first value seen for a `uid` counts.
         pod: its pod's name, if known.
@@ -87,6 +88,7 @@ class Instance:
     revision: str | None = None
     restarts: int = 0
     deletion_cost: int | None = 0
+    scheduled_at: float | None = None
 
     def fresh_value(self, signal: Signal) -> float | None:
         """Return the instance's value of a required or optional signal, or None unless it is fresh."""

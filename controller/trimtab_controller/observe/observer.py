@@ -431,6 +431,7 @@ def _build_instance(
         uid=pod.uid,
         terminating=pod.terminating,
         created_at=pod.created_at,
+        scheduled_at=pod.scheduled_at,
         ready_at=pod.ready_at,
         pod=pod.name,
         optional_signals=optional,

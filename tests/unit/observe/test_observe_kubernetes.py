@@ -284,6 +284,15 @@ def test_pod_creation_and_ready_times_are_parsed(policy, status, ready_at):
     assert (pod.created_at, pod.ready_at) == (1767225600.0, ready_at)
 
 
+@pytest.mark.parametrize(("status", "scheduled_at"), [("True", 1767225600.0), ("False", None)])
+def test_the_time_at_which_a_pod_got_its_node_is_parsed(policy, status, scheduled_at):
+    made = policy(scaling=SCALING)
+    condition = {"type": "PodScheduled", "status": status, "lastTransitionTime": "2026-01-01T00:00:00Z"}
+    item = {"metadata": {"name": "a"}, "status": {"conditions": [condition]}}
+    (pod,) = read(made, answers={PODS: {"items": [item]}})[1][made.key].pods.value
+    assert pod.scheduled_at == scheduled_at
+
+
 def test_calls_are_shared_by_policies(policy):
     policies = [policy(f"p{i}", scaling=SCALING) for i in range(10)]
     kube, views, _ = read(*policies)

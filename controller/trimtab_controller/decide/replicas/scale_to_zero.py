@@ -15,16 +15,22 @@ from math import fsum
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.policy.schema import Mode
 from trimtab_common.scaler_kinds import HPA
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas import due_jobs, preconditions, schedule
 from trimtab_controller.decide.replicas.effective_spec import effective_scaling
 from trimtab_controller.decide.replicas.floor import Floor, highest_floor
 from trimtab_controller.decide.replicas.guards import MIN
-from trimtab_controller.decide.replicas.warmup import DEFAULT_WARM_UP_SECONDS, MIN_STARTUP_SAMPLES, warm_up_seconds
+from trimtab_controller.decide.replicas.warmup import (
+    DEFAULT_WARM_UP_SECONDS,
+    MIN_STARTUP_SAMPLES,
+    warm_up_seconds,
+    without_pending,
+)
 from trimtab_controller.decide.slo import list_instances
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Actuator, Change, Hold, HpaWrite, Plan, ScaleWrite
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import IdleState, ReplicasState, SleepRecord
+from trimtab_controller.model.replicas_state import IdleState, ReplicasState, RequestCount, SleepRecord
 from trimtab_controller.model.snapshot import HpaView, Known, Unknown, known
 from trimtab_controller.scaler import own_metric, sleep_marks
 from trimtab_controller.scaler.parse import ASLEEP
@@ -36,6 +42,10 @@ MAX_ATTEMPTS = 4
 UNKNOWN_CALLERS = "whether somebody waits for a server"
 MIN_IN_FLIGHT = 0.5
 """Clients' counts are fractional, so less than half a request counts as none."""
+MIN_NOTICE_SECONDS = 2.0
+"""The least time for clients to learn of a sleep, since a tick out of turn may come just before a regular one."""
+RATE_MEMORY_WINDOWS = 2.0
+"""A rate that lasts for this many windows after the last counted request shows requests that nothing counts."""
 UNDONE_SECONDS = 60.0
 """A sleep that ends within this time and two intervals counts as reverted.
 A longer time would also warn about deliberate starts."""
@@ -60,7 +70,7 @@ def plan_sleep_and_wake(view: ServiceView, state: ReplicasState, plan: Plan) -> 
         record = _current_record(view, rules, previous)
         if hpa is not None or record is not None:
             plan = _plan_at_zero(plan, view, rules, state, scheduled, record=record)
-        return plan, replace(state, idle=None, asleep=_record_to_keep(plan, view, record, previous))
+        return plan, replace(state, idle=None, request_count=None, asleep=_record_to_keep(plan, view, record, previous))
     if hpa is None:
         return plan, replace(state, idle=None)
     # One sync can replace the HPA, with its annotations, and start the workload.
@@ -155,8 +165,13 @@ def _plan_while_running(
     """Track how long a running service has been idle. After `idleAfter`, tell clients to wait, then scale it to
     zero.
     """
-    use_evidence, missing = _evidence_of_use(view), _missing_usage_data(view)
-    idle = None if use_evidence is not None or scheduled is not None else _track_idle_time(view, state.idle, missing)
+    missing = _missing_usage_data(view)
+    count = None if missing or scheduled is not None else _count_requests(view)
+    quiet_since = _quiet_since(view, state, count)
+    use_evidence = _evidence_of_use(view) if quiet_since is None else None
+    before = state.idle or (None if quiet_since is None else IdleState(quiet_since, quiet_since))
+    idle = None if use_evidence is not None or scheduled is not None else _track_idle_time(view, before, missing)
+    state = replace(state, request_count=count)
     if missing and use_evidence is None and rules.idleAfter is not None and not view.none_ready:
         plan = _with_hold(plan, Code.MissingData(what=missing))
     if idle is None or rules.idleAfter is None or view.hpa is None or view.scale is None:
@@ -185,7 +200,9 @@ def _plan_while_running(
             state, idle=replace(idle, announced_ticks=0)
         )
     plan = _announce_asleep(replace(plan, changes=_hpa_changes(plan), breakdown=None), view, rules, state, desired=0)
-    if idle.announced_ticks:
+    notice_seconds = min(MIN_NOTICE_SECONDS, view.policy.spec.interval / 2.0)
+    is_too_soon = idle.announced_ticks == 1 and before is not None and view.now - before.seen_at < notice_seconds
+    if idle.announced_ticks and not is_too_soon:
         record = _new_record(view, rules)
         plan = _with_scale_write(plan, view, 0, unused, record)
         state = replace(state, asleep=record if view.policy.spec.mode is Mode.ENFORCE else None)
@@ -203,7 +220,7 @@ def _may_sleep_early(view: ServiceView, rules: Scaling, state: ReplicasState, id
     traffic = known(view.service.traffic)
     if traffic is not None and not all(work.is_idle for work in traffic.endpoints.values()):
         return False
-    startup_seconds = wake_seconds(rules, state)
+    startup_seconds = wake_seconds(rules, replace(state, warm_ups=without_pending(state.warm_ups)))
     return idle_seconds >= (DEFAULT_WARM_UP_SECONDS if startup_seconds is None else startup_seconds)
 
 
@@ -275,7 +292,30 @@ def wake_seconds(rules: Scaling, state: ReplicasState) -> float | None:
     return warm_up_seconds(rules.warmUp, state.warm_ups)
 
 
-def _evidence_of_use(view: ServiceView) -> Reason | None:
+def _count_requests(view: ServiceView) -> RequestCount | None:
+    """Add up a pool member's request counters; None if it has open work, or if they could miss a request."""
+    traffic = known(view.service.traffic)
+    if view.policy.gpu_pool is None or traffic is None or not traffic.is_complete:
+        return None
+    if _evidence_of_use(view, uses_rates=False) is not None:
+        return None
+    totals = traffic.totals
+    counters: list[float | None] = [totals.arrivals, totals.completions, totals.failures]
+    if view.policy.spec.has_signals:  # these also show the requests that bypass the gateways
+        counters += [None if m.seen is None else m.seen.fresh_value(Signal.ARRIVED) for m in view.serving]
+    return None if None in counters else RequestCount(fsum(filter(None, counters)), view.now)
+
+
+def _quiet_since(view: ServiceView, state: ReplicasState, count: RequestCount | None) -> float | None:
+    """Return since when the counters show no request, while rates may still include the last one; None otherwise."""
+    previous = state.request_count
+    if count is None or previous is None or count.total != previous.total:
+        return None
+    since = previous.at if state.idle is None else state.idle.since
+    return since if view.now - since <= RATE_MEMORY_WINDOWS * view.policy.spec.signals.window else None
+
+
+def _evidence_of_use(view: ServiceView, *, uses_rates: bool = True) -> Reason | None:
     """Return what shows that the service is in use or that a caller waits for it; None if nothing does."""
     callers, queue = view.service.callers, view.queue
     if isinstance(callers, Known) and callers.value.wait:
@@ -290,8 +330,9 @@ def _evidence_of_use(view: ServiceView) -> Reason | None:
     if (traffic := known(view.service.traffic)) is not None and traffic.open_requests:
         return Code.RequestsWaiting(waiting=traffic.waiting, in_flight=traffic.running)
     by_clients = callers.value.in_flight if isinstance(callers, Known) else 0.0
-    in_flight = max(by_clients, fsum(m.facts.in_flight or 0.0 for m in view.serving))
-    if in_flight >= MIN_IN_FLIGHT or any(m.facts.rate for m in view.serving):
+    measured = view.serving if uses_rates or view.policy.spec.has_signals else ()  # a gateway's figure is a rate too
+    in_flight = max(by_clients, fsum(m.facts.in_flight or 0.0 for m in measured))
+    if in_flight >= MIN_IN_FLIGHT or (uses_rates and any(m.facts.rate for m in view.serving)):
         return Code.RequestsWaiting(waiting=0, in_flight=round(in_flight))
     return None
 

@@ -6,7 +6,7 @@ ready time counts, because readiness can flap.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import ceil
 from statistics import median
 
@@ -58,6 +58,11 @@ def warm_up_seconds(configured_seconds: float | None, pods: tuple[PodStartup, ..
     )
 
 
+def without_pending(pods: tuple[PodStartup, ...]) -> tuple[PodStartup, ...]:
+    """Return the startups as they would have been with a free node."""
+    return tuple(replace(pod, seconds=max(pod.seconds - pod.pending_seconds, 1.0), pending_seconds=0.0) for pod in pods)
+
+
 def _is_outlier(pod: PodStartup, median_seconds: float) -> bool:
     """Return whether a pod's time says nothing about the next pod's. Waiting for a new node does."""
     is_confirmed = pod.was_watched and pod.seconds <= MAX_NODE_WAIT_SECONDS
@@ -86,7 +91,10 @@ def record_pod_startups(
         seconds = instance.ready_at - instance.created_at
         if 0.0 <= seconds <= MAX_STARTUP_SECONDS:  # timestamps have whole seconds, so 0 is valid
             was_watched = view.watched and watched_since is not None and watched_since <= instance.created_at
-            by_uid[instance.uid] = PodStartup(instance.uid, instance.created_at, max(seconds, 1.0), was_watched)
+            pending_seconds = max(instance.scheduled_at - instance.created_at, 0.0) if instance.scheduled_at else 0.0
+            by_uid[instance.uid] = PodStartup(
+                instance.uid, instance.created_at, max(seconds, 1.0), was_watched, pending_seconds
+            )
     return tuple(sorted(by_uid.values(), key=lambda pod: (pod.created_at, pod.uid))[-MAX_STARTUP_SAMPLES:])
 
 
