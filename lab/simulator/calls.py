@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
-from random import Random
 from typing import Any, NamedTuple, Protocol
 
 GENERATE_PATH = "/generate"
@@ -47,8 +46,6 @@ class Call:
         document: dict[str, Any] = {"number": self.number, "seconds": self.seconds, "status": self.status}
         if self.model:
             document["model"] = self.model
-        if self.path == COMFYUI_PATH:
-            document["client_id"] = f"{Random(self.number).getrandbits(128):032x}"
         if self.path == COMPLETIONS_PATH:
             document |= {"stream": self.stream, "prompt": f"{self.number} {PROMPT}"}
         return json.dumps(document)

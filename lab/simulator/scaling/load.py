@@ -15,6 +15,7 @@ from lab.simulator.haproxy import Haproxy
 from lab.simulator.scaling.scenes import TASK_KINDS, ScalingScene
 from lab.simulator.scripted import Fleet, play_peer
 from lab.simulator.servers import Server
+from trimtab.integrations.target import SESSION_HEADER
 
 SLO_QUANTILE = 0.95
 PATIENCE_SLOS = 3
@@ -64,20 +65,22 @@ class Load:
 
     async def _send(self, call: Call) -> str:
         due_at = self._now() + self._scene.slo_seconds
+        if self._scene.kind == "comfyui":  # without a session, all would count as one client, and get one server
+            call = replace(call, headers=((SESSION_HEADER, str(call.number)),))
         reply = await self._balancer.send(call)
         if reply.status >= 400:
             return "cut" if reply.server else "refused"
-        if self._scene.kind in TASK_KINDS and not await self._fetch_result(reply):
+        if self._scene.kind in TASK_KINDS and not await self._fetch_result(call, reply):
             return "cut"
         return "on time" if self._servers[reply.server].finished_at[call.number] <= due_at else "late"
 
-    async def _fetch_result(self, submission: Reply) -> bool:
+    async def _fetch_result(self, call: Call, submission: Reply) -> bool:
         """Poll a task until it ends, and return whether its result has arrived."""
         (task_id,) = (submission.document or {}).values()
         path = f"/history/{task_id}" if self._scene.kind == "comfyui" else f"/tasks/{task_id}"
         while True:
             await asyncio.sleep(min(self._scene.work_seconds / POLLS_PER_TASK, MAX_POLL_SECONDS))
-            reply = await self._balancer.send(Call(method="GET", path=path, is_poll=True))
+            reply = await self._balancer.send(Call(method="GET", path=path, headers=call.headers, is_poll=True))
             if reply.status != 200 or reply.server != submission.server:
                 return False
             if any((reply.document or {}).values()):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import yaml
 
@@ -34,7 +34,6 @@ REACTION_SECONDS = 60
 """A scale-up this soon after the last request still answers the load."""
 MIN_IDLE_SECONDS = 300
 """How long a fleet without load is watched for growth, at least."""
-TARGET_CODES = ()
 
 
 def play(scene: ScalingScene, show: Callable[[str], None] | None = None, *, has_exact_timers: bool = False) -> Outcome:
@@ -94,7 +93,7 @@ class _Timeline:
         if has_load:
             self._loaded_at = plan.at
             self._quiet_at = max(self._quiet_at, plan.at)
-        if has_load or _find_reasons(plan, [Code.SurgeReserve]):
+        if has_load or _find_reasons(plan, Code.SurgeReserve):
             self._held_at = min(max(self._quiet_at, plan.at), self._quiet_at + RESERVE_SECONDS)
 
     @property
@@ -114,9 +113,9 @@ class _Timeline:
         return self._deployment.count_pod_seconds(self.started_at, self.started_at + seconds) / seconds
 
 
-def _find_reasons(plan: Plan, codes: Sequence[Code]) -> list[str]:
+def _find_reasons(plan: Plan, code: Code) -> list[str]:
     reasons = (reason for hold in plan.holds for reason in (hold.reason, *hold.reason.more))
-    return [str(reason) for reason in reasons if reason.code in codes]
+    return [str(reason) for reason in reasons if reason.code is code]
 
 
 def names_target(scene: ScalingScene, plan: Plan) -> bool:
@@ -124,7 +123,7 @@ def names_target(scene: ScalingScene, plan: Plan) -> bool:
     allowed = scene.adopted_metrics.split()
     if scene.cpu_request and scene.has_metrics_server and not scene.has_gpu:
         allowed.append("cpu")
-    return any(name in reason.lower() for reason in _find_reasons(plan, TARGET_CODES) for name in allowed)
+    return any(f"target on {name}" in text for text in _find_reasons(plan, Code.SurplusReplicas) for name in allowed)
 
 
 def _describe_tick(tick: PolicyTick, load: Load) -> str:

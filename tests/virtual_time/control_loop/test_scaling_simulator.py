@@ -1,0 +1,66 @@
+"""The whole scaling loop on the simulator's scenes, and the simulator's own ability to find faults."""
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from lab.simulator.__main__ import main
+from lab.simulator.scaling.checks import Outcome, check_all
+from lab.simulator.scaling.deployment import Deployment
+from lab.simulator.scaling.player import play
+from lab.simulator.scaling.scenes import ScalingScene, draw_scene
+
+SHORT = ScalingScene(load_seconds=300, peak_replicas=2, work_seconds=40)
+IDLE = replace(SHORT, shape="none", cpu_request=0.5, has_polling_core=True, memory_percent=93)
+GOOD = Outcome(SHORT, Counter({"on time": 100}), 3.0, 3, final_replicas=1, has_idle_growth=False, names_target=False)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_random_fleets_follow_their_load():
+    outcomes = [play(draw_scene(seed)) for seed in range(15)]
+    assert [check.text for check in check_all(outcomes) if not check.is_met] == []
+
+
+@pytest.mark.parametrize("fields", [{}, {"kind": "comfyui"}, {"has_sessions": True}], ids=str)
+def test_pods_that_request_only_a_gpu_serve_their_load_and_return_to_the_minimum(fields):
+    scene = replace(SHORT, **fields)
+    outcome = play(scene)
+    assert outcome.endings == {"on time": len(scene.draw_calls())}
+    assert (scene.initial_replicas, outcome.final_replicas) == (3, 1)
+
+
+def test_a_polling_core_and_full_memory_add_no_replicas():
+    assert play(IDLE).mean_replicas == pytest.approx(1)
+
+
+def test_an_adopted_target_that_grows_an_idle_fleet_is_named():
+    outcome = play(replace(IDLE, adopted_metrics="memory"))
+    assert (outcome.has_idle_growth, outcome.final_replicas, outcome.faults) == (True, 10, [])
+
+
+def test_a_fleet_that_cannot_shrink_is_reported(monkeypatch):
+    monkeypatch.setattr(Deployment, "scale", lambda *_: None)
+    assert play(SHORT).faults == ["stuck"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "failing"),
+    [
+        ({}, []),
+        ({"final_replicas": 2}, [0]),
+        ({"has_idle_growth": True}, [1]),
+        ({"endings": Counter({"on time": 98, "cut": 2})}, [2]),
+        ({"endings": Counter({"on time": 94, "refused": 6})}, [3]),
+        ({"mean_replicas": 3.7}, [3]),
+    ],
+)
+def test_each_fault_fails_its_own_check(fields, failing):
+    checks = check_all([replace(GOOD, **fields)])
+    assert [number for number, check in enumerate(checks) if not check.is_met] == failing
+
+
+def test_an_empty_range_of_seeds_is_an_error(capsys):
+    assert main(["scaling", "5", "5"]) == 2
+    assert "widen the range" in capsys.readouterr().err
