@@ -118,9 +118,8 @@ class Envoy:
 
     async def _report_response(self, request: _Request, status: int, document: object, headers: Headers = ()) -> None:
         headers = ((":status", str(status)), ("x-envoy-attempt-count", str(len(request.tried))), *headers)
-        await request.stream.respond(
-            headers, json.dumps(document).encode(), request.tried[-1].address, request.first_attempt
-        )
+        body = None if status == 101 else json.dumps(document).encode()
+        await request.stream.respond(headers, body, request.tried[-1].address, request.first_attempt)
 
     async def _relay_stream(self, request: _Request, work: Work) -> Reply:
         request_id = request.routing[REQUEST_ID]

@@ -46,10 +46,11 @@ class ExtProcStream:
         routing = next(each for each in reply.dynamic_metadata.fields[:] if each.key == ROUTING_NAMESPACE)
         return {field.key: field.value.string_value for field in routing.value.struct_value.fields[:]}
 
-    async def respond(self, headers: Headers, body: bytes, served_by: str, first_attempt: str) -> None:
-        """Show the picker a response, and the cause of any retry."""
-        reply = await self._ask(_encode_head("response_headers", headers, len(body), served_by, first_attempt))
-        if reply.mode_override.response_body_mode:
+    async def respond(self, headers: Headers, body: bytes | None, served_by: str, first_attempt: str) -> None:
+        """Show the picker a response, and the cause of any retry. A WebSocket's body is None."""
+        body_bytes = None if body is None else len(body)
+        reply = await self._ask(_encode_head("response_headers", headers, body_bytes, served_by, first_attempt))
+        if body is not None and reply.mode_override.response_body_mode:
             await self._ask(_encode_body("response_body", body))
 
     async def wait_for(self, status: asyncio.Future[int]) -> int:

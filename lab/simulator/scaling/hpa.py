@@ -15,6 +15,7 @@ from trimtab_controller.hpa_model.replica_calculator import Failed, PodMetric, R
 from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, SyncResult, sync
 
 DEFAULT_METRICS = (Utilization(80),)
+FIRST_METRIC_SECONDS = 30
 IDLE_CORES = 0.01
 GPU_SERVER_CORES = 1.0
 """What a full server uses to feed its GPU. One without a GPU uses its whole request."""
@@ -74,7 +75,7 @@ class HpaController:
 
     def _read(self, resource: str) -> Usage:
         scene = self._scene
-        pods = [pod for pod in self._deployment.pods.values() if pod.is_ready and not pod.is_terminating]
+        pods = [pod for pod in self._deployment.pods.values() if pod.created_at + FIRST_METRIC_SECONDS <= self._now()]
         if not (scene.has_metrics_server and pods):
             return Failed(f"failed to get {resource} utilization: unable to fetch metrics from resource metrics API")
         if resource == "memory" and scene.memory_percent:
