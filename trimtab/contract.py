@@ -547,12 +547,14 @@ def ranking_document(
     response_seconds: float | None = None,
     settings: GatewaySettings | None = None,
     write: Callable[[Any], str] = _as_json,
+    **further_settings: Any,
 ) -> str:
     """Serialize a ranking document. Equal arguments produce identical text.
 
     Args:
         settings: takes the place of the arguments from `llm` on.
         write: the JSON serializer.
+        further_settings: the other fields of `GatewaySettings`, so that every field of a `Ranking` is accepted.
 
     Raises:
         ValueError: a number is not finite.
@@ -573,6 +575,7 @@ def ranking_document(
             jobs,
             timeout_seconds,
             response_seconds,
+            **further_settings,
         )
     document = {
         "v": DOCUMENT_VERSION,
