@@ -22,7 +22,13 @@ from lab.e2e.paths import LOGS, PREVIOUS_SOURCE, ROOT, SOURCE
 from lab.manual import find_commands, read_section
 
 PAGE = ROOT / "docs" / "install.md"
-QUICK_START = ("Generate the policies", "Install the controller and the gateway", "Enforce a policy", "Send a request")
+QUICK_START = (
+    "Generate the policies",
+    "Install the controller and the gateway",
+    "Enforce a policy",
+    "Send a request",
+    "Read the ranking and the HPA",
+)
 """The page's sections, in order. The commands before them build the image, which the node already has."""
 POLICY_FILE = SOURCE / "fleet" / f"{NAMESPACE}.{SERVERS.name}.yaml"
 SCRAPES_BEFORE_INIT = 3
@@ -89,7 +95,7 @@ INSTALLERS = {"previous": install_previous_release, "quickstart": install_quick_
 
 
 def quick_start_commands() -> list[str]:
-    """Return the page's commands from the first port-forward to the first request."""
+    """Return the page's commands from the first port-forward until they have read the results."""
     return _read_commands(*QUICK_START)
 
 
