@@ -17,8 +17,10 @@ from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.slots.queueing import late_share
 from trimtab_controller.model.plan import SlotCalculation
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.sample import Fresh
+from trimtab_controller.model.sample import IDLE, Fresh
+from trimtab_controller.model.slo_status import slo_status
 from trimtab_controller.model.snapshot import Known, ServiceSnapshot, Unknown, known
+from trimtab_controller.model.traffic import EndpointTraffic
 
 Edit = Callable[[ServiceSnapshot, Fleet], ServiceSnapshot]
 FASTAPI = {"preset": "fastapi"}
@@ -182,6 +184,29 @@ def test_a_gap_in_the_reports_adds_replicas_only_for_more_load(served_rps: float
     assert run.replicas_at(720.0) < run.replicas_at(300.0)
     assert isinstance(run.plans[-1].demand, SlotCalculation) is not grows
     assert grows or set(run.sizes[47:]) == {run.replicas_at(720.0)}
+
+
+@pytest.mark.parametrize("learned", [None, 1.0], ids=["unknown", "learned"])
+def test_idle_sockets_add_no_replicas(learned: float | None) -> None:
+    def open_sockets(seen: ServiceSnapshot, _: Fleet) -> ServiceSnapshot:
+        return with_traffic(seen, running=8, slots=learned, endpoints={"m-0": EndpointTraffic(8, sockets=8)})
+
+    run = Run(build_scene(lambda _: 0.0, 3.0, 15.0, hours=0.1), open_sockets, knows_slots=False)
+    assert max(run.sizes) == 1
+    assert run.holds.isdisjoint({Code.SlotsNotKnown, Code.QueuedInServers})
+
+
+@pytest.mark.parametrize(
+    ("rps", "slo", "status"),
+    [(0.0, {}, "idle"), (2.0, {}, "unset"), (2.0, {"latency": "9s"}, "unknown")],
+    ids=["no-requests", "no-target", "only-jobs"],
+)
+def test_a_busy_service_without_a_measured_latency_is_not_idle(rps: float, slo: dict[str, str], status: str) -> None:
+    def measure(seen: ServiceSnapshot, _: Fleet) -> ServiceSnapshot:
+        signals = {Signal.RATE: Fresh(rps, 0.0), Signal.LATENCY: IDLE}
+        return replace(seen, instances=tuple(replace(pod, signals=signals) for pod in seen.instances))
+
+    assert slo_status(Run(steady(hours=0.02), measure, slo=slo).plans[-1].level)[0] == status
 
 
 def test_a_paused_backlog_adds_no_replicas() -> None:

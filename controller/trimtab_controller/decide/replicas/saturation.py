@@ -83,7 +83,8 @@ def why_violation_adds_no_replicas(
             return Code.TargetNotStated()
         if state.capacity is None:
             return Code.MissingData(what="the request rate, which shows whether more replicas help")
-    return only_slow_instance(view)
+    has_queue = pressure is not None and pressure.code is Code.RequestsWaiting
+    return None if has_queue and not view.policy.spec.slo.sets_latency_target else only_slow_instance(view)
 
 
 def only_slow_instance(view: ServiceView) -> Reason | None:

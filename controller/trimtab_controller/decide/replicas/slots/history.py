@@ -26,7 +26,8 @@ def take_reading(view: ServiceView, traffic: Traffic, before: TrafficReading | N
     queued = before.queued if view.queue is None else view.queue.depth
     due_starts = before.due_starts if view.queue is None else view.queue.due_starts
     replicas = max(len(view.serving), sum(server.running > 0 for server in traffic.endpoints.values()))
-    return TrafficReading(view.now, traffic.totals, queued, traffic.open_requests, due_starts, replicas)
+    open_requests = traffic.open_requests - traffic.open_sockets
+    return TrafficReading(view.now, traffic.totals, queued, open_requests, due_starts, replicas)
 
 
 def counts_between(
