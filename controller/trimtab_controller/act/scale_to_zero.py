@@ -96,7 +96,7 @@ class SleepWriter:
         if why := ownership_objection(live, at, name=write.hpa, namespace=write.namespace, target=target):
             return Written(Result.REFUSED, f"{name}: {why}", live)
         workload = self._read(_new_record(live, deadline), deadline)
-        if workload.replicas <= write.after:  # an HPA that can read its placeholder may be faster
+        if workload.replicas <= write.after:
             return Written(Result.UNCHANGED, f"{name}: {workload.replicas} replicas", live)
         if objection := _objection(write, live, workload.replicas, at, fence):
             return Written(Result.REFUSED, objection, live)

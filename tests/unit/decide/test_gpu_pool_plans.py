@@ -17,7 +17,7 @@ from trimtab_controller.decide.gpu_pools.member import Decision
 from trimtab_controller.loop import Loop
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.gpu_pool import GpuQuota, GpuUsage
-from trimtab_controller.model.plan import Hold, Plan
+from trimtab_controller.model.plan import Hold, Plan, ScaleWrite
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import Callers, Condition, FieldOwner, Known, Snapshot, Unknown
 from trimtab_controller.model.state import GpuPoolState
@@ -324,3 +324,13 @@ def test_a_controller_without_any_state_moves_nothing_and_remembers_the_gpus():
     loop, report = run_loop([member("a", 7, 5)(pool), member("b", 3, 2)(pool)])
     assert [(bounds(plan), share(plan).granted) for plan in report.plans] == [(None, 7), (None, 3)]
     assert loop.states["models/a"].gpu_pool == GpuPoolState(GpuUsage(1, 7, 7))
+
+
+@pytest.mark.parametrize(("gpus_per_replica", "shrinks"), [(1, True), (None, False)])
+def test_a_member_lowers_its_own_replicas_only_if_the_pool_could_grant_them_again(gpus_per_replica, shrinks):
+    def shrinking(pool):
+        alone = member("a", 4, 1, gpus=Known(GpuUsage(gpus_per_replica, 4, 4)))(pool)
+        return replace(alone, plan=replace(alone.plan, resize=ScaleWrite("models", "h", 4, 2, "low load")))
+
+    (plan,) = plans(10, shrinking)
+    assert bool(plan.resize) == shrinks

@@ -147,6 +147,7 @@ def test_an_idle_fleet_shrinks_step_by_step_although_its_hpa_reads_no_metric(tar
         {"paused": "in"},
         {"holder": FieldOwner("kubectl-edit", "maxReplicas", "", by_hand=True)},
         {"created": False},
+        {"conditions": ()},
         {"scaler": SCALED_OBJECT},
         {"control": WorkloadControl(manager="kustomize-controller", applies=True)},
         {"targets": {"cpu": 70}, "scaling": {"cpu": {"target": 70}}},

@@ -1,6 +1,7 @@
 """Lower the workload's replicas directly, where an HPA that Trimtab created has no metric to scale on.
 
 Such an HPA still enforces its bounds, so a higher minimum starts replicas. Only a lower one would have no effect.
+One that can read its placeholder follows the minimum by itself, and would undo a write within its stabilization window.
 """
 
 from __future__ import annotations
@@ -28,14 +29,12 @@ RETRY_UNDONE_SECONDS = 3600.0
 
 
 def sets_replicas(view: ServiceView, rules: Scaling) -> bool:
-    """Return whether the HPA is Trimtab's own, with only the placeholder or a default target that it cannot read."""
+    """Return whether the HPA is Trimtab's own, and cannot read its only target: the placeholder or a default."""
     hpa, stated = view.hpa, view.policy.spec.scaling
     if hpa is None or stated is None or not hpa.created or hpa.scaler != HPA:
         return False
-    if rules.memory is not None or has_other_metrics(hpa):
+    if hpa.metrics_failure is None or rules.memory is not None or has_other_metrics(hpa):
         return False
-    if hpa.metrics_failure is None:  # an earlier target decides until it has been removed
-        return rules.cpu == PLACEHOLDER and hpa.spec.target("cpu") == PLACEHOLDER.target
     return rules.cpu == PLACEHOLDER or (rules.demand is not None and "cpu" not in stated.named_fields)
 
 
@@ -56,8 +55,6 @@ def plan_resize(
     move = apply_guards(move, context, TARGET_GUARDS)
     attempts = _earlier_attempts(state.resize, hpa, scale, view.now)
     if scale.control.applies or (scale.control.manager and attempts >= replica_conflict.RESETS_TO_REPORT):
-        if hpa.metrics_failure is None:  # the HPA lowers them, and a reset is then reported
-            return plan, state
         workload = f"{hpa.spec.target_kind} {hpa.spec.target_name}"
         declared = replica_conflict.describe(Code.ReplicasDeclared, scale.control, workload)
         move = Move(REPLICAS, replicas, replicas, held=declared)

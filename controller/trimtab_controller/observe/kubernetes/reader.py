@@ -162,15 +162,16 @@ def _read_policy_view(calls: TickReader, policy: LoadPolicy, *, hpas: bool) -> K
     view, selector = scale.value
     if selector:
         pods = calls.pods(namespace, selector)
-        view = view and replace(view, requests=_pod_requests(known(pods) or ()))
+        view = view and replace(view, requests=_pod_requests(pods))
         guarded_hpa = _guard_kserve_workload(hpa, pods, kind, name)
         return KubeView(guarded_hpa, Known(view), pods, selected=True, workload_selector=selector)
     reason = "does not exist" if view is None else "selects no pods"
     return KubeView(hpa, Known(view), Unknown(f"{kind} {namespace}/{name} {reason}"), selected=True)
 
 
-def _pod_requests(pods: Sequence[Pod]) -> PodRequests | None:
-    """Return what a workload's pods request, or None if it has none."""
+def _pod_requests(reading: Reading[tuple[Pod, ...]]) -> PodRequests | None:
+    """Return what a workload's pods request, or None if none is known."""
+    pods = known(reading)
     if not pods:
         return None
     return PodRequests(cpu=all(pod.requests_cpu for pod in pods), gpu=any(pod.requests_gpu for pod in pods))
