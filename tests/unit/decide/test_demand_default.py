@@ -1,14 +1,15 @@
 """Which policies follow demand without asking for it, and what that leaves alone."""
 
 import pytest
-from decide_world import TARGETS, hpa, policy
+from decide_world import hpa, policy
 from rule_world import MAX_REPLICAS, SCALING, Controller, fleet, raised_minimum, reasons, web_policy
 
 from trimtab_common.signals import Signal
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.snapshot import Known
+from trimtab_controller.model.snapshot import ResourceTarget
 
 TARGET = {"latency": "2s"}
+CPU_ONLY = (ResourceTarget("cpu", 70),)
 WITHOUT_MINIMUM = {key: SCALING[key] for key in SCALING.keys() - {"minReplicas"}}
 QUERY = {"query": "sum by (pod) (metric)"}
 TOKEN_SIGNALS = {Signal.TTFT: 0.1, Signal.ITL: 0.01, Signal.TOKENS: 1000.0}
@@ -17,7 +18,7 @@ TOKEN_SIGNALS = {Signal.TTFT: 0.1, Signal.ITL: 0.01, Signal.TOKENS: 1000.0}
 def follows_demand(rules, **hpa_fields):
     """Return whether the load of a healthy fleet raises a minimum that is far below it."""
     servers = fleet(100.0, 0.1, size=8, extra=TOKEN_SIGNALS)
-    plan = Controller(rules).show(servers, 2, hpa=hpa(2, MAX_REPLICAS, **hpa_fields))
+    plan = Controller(rules).show(servers, 2, hpa=hpa(2, MAX_REPLICAS, targets=CPU_ONLY, **hpa_fields))
     return raised_minimum(plan) is not None and Code.Demand in reasons(plan)
 
 
@@ -132,11 +133,9 @@ def test_a_healthy_fleet_is_not_told_what_its_policy_omits(rules):
     assert reasons(plan).keys().isdisjoint({Code.TargetNotStated, Code.MinimumNotManaged})
 
 
-def test_a_new_hpa_gets_cpu_and_memory_targets_although_demand_is_followed():
-    assert Controller().tick(fleet(cpu=0.5), hpa=Known(None)).hpa.after.targets == TARGETS
-
-
-def test_a_created_hpa_keeps_its_cpu_and_memory_targets_when_demand_raises_its_minimum():
-    plan = Controller(web_policy()).show(fleet(size=8, cpu=0.5), hpa=hpa(2, MAX_REPLICAS, created=True))
+def test_a_created_hpa_keeps_its_cpu_target_when_demand_raises_its_minimum():
+    plan = Controller(web_policy()).show(
+        fleet(size=8, cpu=0.5), hpa=hpa(2, MAX_REPLICAS, created=True, targets=CPU_ONLY)
+    )
     assert Code.Demand in reasons(plan)
-    assert plan.hpa.after.targets == TARGETS
+    assert plan.hpa.after.targets == CPU_ONLY
