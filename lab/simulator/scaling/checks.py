@@ -24,6 +24,7 @@ class Outcome:
     Attributes:
         mean_replicas: the pods from the start of the load to its end, including those that start or stop.
         fixed_replicas: the smallest fixed fleet that meets the SLO; None if none does.
+        has_idle_growth: whether the fleet grew without load, and no target was named for it.
         names_target: whether the last plan blames a target that may keep replicas.
     """
 
@@ -41,7 +42,7 @@ class Outcome:
         requests = self.endings.total()
         applies = {
             "stuck": self.final_replicas > self.scene.min_replicas and not self.names_target,
-            "grew": self.has_idle_growth and not self.names_target,
+            "grew": self.has_idle_growth,
             "cut": self.scene.has_deletion_costs and self.endings["cut"] > MAX_CUT_SHARE * requests,
             "slo": self.scene.states_slo and self.endings["on time"] < SLO_QUANTILE * requests,
         }

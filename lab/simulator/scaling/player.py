@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 
 import yaml
 
@@ -32,6 +33,8 @@ RESERVE_SECONDS = 70 * 60
 """The documented reserve after a surge. It extends that time while the plan names it."""
 REACTION_SECONDS = 60
 """A scale-up this soon after the last request still answers the load."""
+IDLE_RUN_SECONDS = 120
+"""Each scene also runs without requests, since a load may take the fleet to its maximum and so hide idle growth."""
 MIN_IDLE_SECONDS = 300
 """How long a fleet without load is watched for growth, at least."""
 
@@ -40,7 +43,9 @@ def play(scene: ScalingScene, show: Callable[[str], None] | None = None, *, has_
     """Play a scene. `show` gets the policy, and then a line for each tick."""
     fixed_replicas = find_fixed_replicas(scene)
     with replacing({} if has_exact_timers else SLOW_TIMERS):
-        return loop.run(_play(scene, fixed_replicas, show), scene.seed)
+        idle = loop.run(_play(replace(scene, shape="none", load_seconds=IDLE_RUN_SECONDS), None, None), scene.seed)
+        outcome = loop.run(_play(scene, fixed_replicas, show), scene.seed)
+    return replace(outcome, has_idle_growth=outcome.has_idle_growth or idle.has_idle_growth)
 
 
 async def _play(scene: ScalingScene, fixed_replicas: int | None, show: Callable[[str], None] | None) -> Outcome:
@@ -68,14 +73,15 @@ async def _play(scene: ScalingScene, fixed_replicas: int | None, show: Callable[
                 await asyncio.sleep(policy.spec.interval)
         for task in background:
             task.cancel()
+    is_explained = names_target(scene, tick.plan)
     return Outcome(
         scene,
         load.endings,
         mean_replicas=timeline.mean_replicas,
         fixed_replicas=fixed_replicas,
         final_replicas=deployment.replicas,
-        has_idle_growth=timeline.has_idle_growth,
-        names_target=names_target(scene, tick.plan),
+        has_idle_growth=timeline.has_idle_growth and not is_explained,
+        names_target=is_explained,
     )
 
 

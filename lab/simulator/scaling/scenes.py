@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from math import ceil, cos, exp, log, tau
 from random import Random
 
@@ -144,7 +144,7 @@ def draw_scene(seed: int) -> ScalingScene:
     states_slots = chance(0.7)
     has_gpu = chance(0.85)
     adopted_metrics = random.choice(("cpu", "cpu", "cpu memory")) if chance(0.2) else ""
-    return ScalingScene(
+    scene = ScalingScene(
         seed=seed,
         kind=kind,
         slots=slots,
@@ -171,3 +171,5 @@ def draw_scene(seed: int) -> ScalingScene:
         has_deletion_costs=chance(0.9),
         adopted_metrics=adopted_metrics,
     )
+    has_token_request = has_gpu and scene.cpu_request and not adopted_metrics and chance(0.3)
+    return replace(scene, cpu_request=0.05) if has_token_request else scene

@@ -12,7 +12,7 @@ from lab.simulator.scaling.player import play
 from lab.simulator.scaling.scenes import ScalingScene, draw_scene
 
 SHORT = ScalingScene(load_seconds=300, peak_replicas=2, work_seconds=40)
-IDLE = replace(SHORT, shape="none", cpu_request=0.5, has_polling_core=True, memory_percent=93)
+IDLE = replace(SHORT, shape="none", cpu_request=0.05, has_polling_core=True, memory_percent=93)
 GOOD = Outcome(SHORT, Counter({"on time": 100}), 3.0, 3, final_replicas=1, has_idle_growth=False, names_target=False)
 
 
@@ -37,7 +37,12 @@ def test_a_polling_core_and_full_memory_add_no_replicas():
 
 def test_an_adopted_target_that_grows_an_idle_fleet_is_named():
     outcome = play(replace(IDLE, adopted_metrics="memory"))
-    assert (outcome.has_idle_growth, outcome.final_replicas, outcome.faults) == (True, 10, [])
+    assert (outcome.names_target, outcome.final_replicas, outcome.faults) == (True, 10, [])
+
+
+def test_growth_without_a_named_target_is_reported(monkeypatch):
+    monkeypatch.setattr("lab.simulator.scaling.player.names_target", lambda *_: False)
+    assert play(replace(IDLE, adopted_metrics="memory")).faults == ["stuck", "grew"]
 
 
 def test_a_fleet_that_cannot_shrink_is_reported(monkeypatch):
