@@ -175,3 +175,13 @@ def test_a_claim_with_a_lease_needs_only_its_servers_slot(client):
     assert claim_as(client, "a", True, LEASED)[0] == "1"
     assert claim_as(client, "b", True, LEASED)[0] == "0"
     assert json.loads(client.hget(KEYS.admission, "a"))["held"] == {SLOT: 0}
+
+
+@pytest.mark.parametrize(("task_slots", "flag"), [([1], "0"), ([2], "1"), ([], "1")], ids=["full", "free", "a request"])
+def test_only_a_submission_waits_for_the_tasks_of_another_gateway(client, task_slots, flag):
+    def run_round(gateway, servers, claims):
+        row = {"held": {SLOT: 0}, "waiting": 0, "in_flight": 0, "counts": {}, "servers": servers, "claims": claims}
+        return client.eval(SCRIPT, 1, KEYS.admission, gateway, json.dumps(row), 0, 0, "")[0]
+
+    run_round("a", {f"{SERVER} tasks": 1}, [])
+    assert run_round("b", {}, [[0, False, SERVER, 1, MAX_SLOTS, *task_slots]]) == flag
