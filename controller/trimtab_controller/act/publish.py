@@ -119,6 +119,7 @@ class Publisher:
                     self._last[policy] = _LastPublish(epoch, seq, publish, digest)
                 elif last is not None:
                     self._last[policy] = replace(last, epoch=epoch, seq=seq, digest=digest or last.digest)
+                self._clear_wake_request(keys, publish)
                 return seq
             if verdict == "epoch":
                 if not self._refused_for_long(policy, fence):
@@ -155,6 +156,12 @@ class Publisher:
                 pipeline.set(Keys(policy.key).state, text, px=round(policy.spec.valid_for * 1000))
             with redis_errors():
                 pipeline.execute()
+
+    def _clear_wake_request(self, keys: Keys, publish: Publish) -> None:
+        """Delete a wake request that a published ranking has answered."""
+        if publish.clears_wake_request:
+            with redis_errors():
+                self._client.delete(keys.wanted)
 
     def _refused_for_long(self, policy: str, fence: Fence) -> bool:
         """Return whether Redis has been refusing this epoch for at least `REFUSED_SECONDS`."""

@@ -77,6 +77,7 @@ class Publish:
         limit_carried: the current limit is only renewed, not written. A limit of 0 is left to expire.
         default_limit: what the queue named `queue` falls back to when the limit expires.
         overload: tells producers to back off.
+        clears_wake_request: whether to delete `Keys.wanted`, which this ranking answers.
     """
 
     endpoints: tuple[RankedEndpoint, ...] | None
@@ -97,6 +98,7 @@ class Publish:
     """Whether the published ranking keeps its rows, but gets this publish's models, admission settings and limit."""
     dropped: tuple[str, ...] = ()
     """The instances whose rows an amended ranking loses, because they are gone or take no requests."""
+    clears_wake_request: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -81,6 +81,8 @@ class Model:
         return replace(service, policy=f"models/{self.name}")
 
     def apply(self, plan):
+        if plan.publish and plan.publish.clears_wake_request:
+            self.called_at = inf
         if plan.publish and plan.publish.asleep:
             self.announced_at = min(self.announced_at, plan.at)
         if plan.scale and plan.scale.after > plan.scale.before:
@@ -130,6 +132,11 @@ def test_a_sleeping_model_answers_within_two_startups_and_two_ticks(startup_seco
 @pytest.mark.parametrize("use", [{"used_until": inf}, {"bypassed_until": inf}], ids=["by a gateway", "directly"])
 def test_a_model_that_is_used_between_the_ticks_keeps_its_gpu(use):
     assert seconds_until_answer(Model("holder", 5, scheduled_at=1000, **use), START) == inf
+
+
+def test_the_request_that_woke_a_model_does_not_hold_its_gpu_once_it_is_answered():
+    holder = Model("holder", 20, scheduled_at=1000, used_until=START, called_at=START - TICK_SECONDS)
+    assert seconds_until_answer(holder, START) <= 2 * 20 + 2 * TICK_SECONDS
 
 
 def test_incomplete_counts_do_not_overrule_the_request_rate():

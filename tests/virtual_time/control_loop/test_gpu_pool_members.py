@@ -8,6 +8,7 @@ import yaml
 from virtual_fleet import Workload
 from virtual_world import REPLICAS
 
+from trimtab.contract import Keys
 from trimtab_controller.act.conflict_backoff import ConflictBackoff
 from trimtab_controller.commands.plan import plan
 from trimtab_controller.commands.replay.from_journal import replay_journal
@@ -76,6 +77,16 @@ def test_members_with_different_intervals_are_decided_together(world):
         assert len(controller.last_plan(world.chat)["gpu_pool"]["shares"]) == 2
         assert world.hpa_bounds() == (REPLICAS, GPUS - 2)
         world.run_ticks(1)
+
+
+@pytest.mark.parametrize(("membership", "remains"), [(MEMBERSHIP, False), (None, True)], ids=["member", "alone"])
+def test_a_members_wake_request_ends_once_it_has_servers(world, membership, remains):
+    scaling = {"scaleTargetRef": {"name": "chat"}, "minReplicas": 0, "idleAfter": "30m", "gpuPool": membership}
+    world.write_chat_policy(scaling=scaling)
+    world.start_controller()
+    world.redis.set(Keys(world.chat).wanted, 1)
+    world.run_ticks(1)
+    assert world.redis.exists(Keys(world.chat).wanted) == remains
 
 
 def test_one_of_two_shards_has_all_members(world):

@@ -80,7 +80,16 @@ def plan_sleep_and_wake(view: ServiceView, state: ReplicasState, plan: Plan) -> 
         state = replace(state, idle=None)
     if view.none_ready and rules.idleAfter is not None:  # a server is starting, so clients should wait
         plan = _announce_asleep(plan, view, rules, state, desired=max(plan.desired_replicas or 0, 1))
-    return _plan_while_running(plan, view, rules, state, scheduled)
+    return _plan_while_running(_clear_answered_wake_request(plan, view), view, rules, state, scheduled)
+
+
+def _clear_answered_wake_request(plan: Plan, view: ServiceView) -> Plan:
+    """End a pool member's wake request once it has a server, or that would hold its GPUs until it expires."""
+    callers = known(view.service.callers)
+    is_requested = view.policy.gpu_pool is not None and callers is not None and callers.wait
+    if not is_requested or plan.publish is None or not plan.publish.endpoints:
+        return plan
+    return replace(plan, publish=replace(plan.publish, clears_wake_request=True))
 
 
 def _keep_callers_waiting(plan: Plan, view: ServiceView, rules: Scaling | None, state: ReplicasState) -> Plan:
