@@ -14,7 +14,7 @@ from bench.scaling.peers.scenes import SlotScene, build_scene
 from bench.scaling.profiles import cpu_server
 from bench.scaling.scene import Load, Mix
 from trimtab_common.signals import Signal
-from trimtab_controller.decide.replicas.slots.queueing import late_share
+from trimtab_controller.decide.replicas.slots.queueing import late_share, replicas_for
 from trimtab_controller.model.plan import SlotCalculation
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.sample import IDLE, Fresh
@@ -82,6 +82,18 @@ def servers_report(rps: float) -> Edit:
 )
 def test_the_share_that_waits_follows_erlangs_formula(slots: int, busy: float, expected: float) -> None:
     assert late_share(slots, busy, 0.0) == pytest.approx(expected, abs=1e-3)
+
+
+def test_the_margin_expects_shorter_waits_than_exponential_durations_cause() -> None:
+    assert late_share(4, 3.0, 2.5) > 0.025
+    assert replicas_for(3.0, 1, 2.5, 0.025) == 4
+
+
+@pytest.mark.parametrize(("waiting", "is_backlog"), [(15, False), (40, True)])
+def test_only_a_queue_beyond_the_usual_wait_adds_replicas(waiting: int, is_backlog: bool) -> None:
+    scene = build_scene(lambda _: 1.0, 10.0, 50.0, hours=0.2)
+    run = Run(scene, lambda seen, fleet: with_traffic(seen, waiting=waiting, running=12) if fleet.at > 690 else seen)
+    assert (run.sizes[-1] > 1.3 * run.replicas_at(690)) == is_backlog
 
 
 def test_the_calculation_fits_one_line() -> None:

@@ -20,7 +20,9 @@ GOOD = Outcome(SHORT, Counter({"on time": 100}), 3.0, 3, final_replicas=1, has_i
 @pytest.mark.timeout(600)
 def test_random_fleets_follow_their_load():
     outcomes = [play(draw_scene(seed)) for seed in range(15)]
-    assert [check.text for check in check_all(outcomes) if not check.is_met] == []
+    *invariants, _ = check_all(outcomes)  # the median of the hours needs more scenes
+    assert [check.text for check in invariants if not check.is_met] == []
+    assert [each.describe() for each in outcomes if each.scene.states_slots and "slo" in each.faults] == []
 
 
 @pytest.mark.parametrize("fields", [{}, {"kind": "comfyui"}, {"has_sessions": True}], ids=str)

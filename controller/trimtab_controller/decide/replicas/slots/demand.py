@@ -41,6 +41,8 @@ GROWTH_PER_SECOND = 0.3 / 600.0
 """How fast the load may rise unannounced during a startup. Higher costs replicas where startups are slow."""
 DRAIN_STARTUP_SHARE = 0.25
 """A backlog gets at least this share of a startup time to drain. Less starts replicas that find it gone."""
+USUAL_WAIT_SHARE = 0.5
+"""A queue within this part of the planned wait is no backlog, as the margin allows for it. More meets a surge later."""
 MIN_SLACK = 0.2
 """The shortest wait to plan for, in request durations. Less adds replicas that hardly shorten any response."""
 DEFAULT_SLACK = 1.0
@@ -112,10 +114,11 @@ def _size_for_load(view: ServiceView, state: SlotsState, work: OpenWork, warm_up
     if span_seconds < seconds:  # too short to tell a new rate from a single burst
         steady = min(steady, max(at_once, ceil(rps * seconds / slots)))
     drain_seconds = max(slack * seconds - warm_up_seconds, slack * seconds / 2.0, DRAIN_STARTUP_SHARE * warm_up_seconds)
-    backlog_slots = waiting * seconds / drain_seconds
+    usual_queue = USUAL_WAIT_SHARE * slack * min(busy_slots, work.running) if has_known_slots(state) else 0.0
+    backlog_slots = max(waiting - usual_queue, 0.0) * seconds / drain_seconds
     if has_known_slots(state) or limits.has_queue(view, state, work):
         # New replicas cannot take a queue inside a server. They can only relieve it of the new arrivals.
-        backlog_slots += min(work.in_servers * seconds / drain_seconds, busy_slots)
+        backlog_slots += min(max(work.in_servers - usual_queue, 0.0) * seconds / drain_seconds, busy_slots)
         waiting += work.in_servers
     replicas = max(steady, min(ceil((busy_slots + backlog_slots) / slots), at_once))
     margin = replicas * slots / (rps * seconds) if rps else 1.0
