@@ -33,6 +33,11 @@ def test_pods_that_request_only_a_gpu_serve_their_load_and_return_to_the_minimum
     assert (scene.initial_replicas, outcome.final_replicas) == (3, 1)
 
 
+def test_new_comfyui_sessions_do_not_queue_beside_idle_pods():
+    scene = replace(SHORT, kind="comfyui", min_replicas=6, slo=1.4)
+    assert play(scene).endings == {"on time": len(scene.draw_calls())}
+
+
 def test_a_polling_core_and_full_memory_add_no_replicas():
     assert play(IDLE).mean_replicas == pytest.approx(1)
 

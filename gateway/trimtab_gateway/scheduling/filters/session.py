@@ -16,4 +16,13 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
         return engines
     healthy = {e.stats: e for e in engines if e.stats.weight and not e.is_failing}
     home = endpoint_for_key(session, list(healthy), 1)
-    return engines if home is None else [healthy[home]]
+    return engines if home is None or _would_queue(healthy[home], context) else [healthy[home]]
+
+
+def _would_queue(home: Engine, context: Context) -> bool:
+    """Return whether a new session's work would wait behind tasks, which the hash's load bound does not count.
+
+    Where files collide, the session is bound to its first server, so it can start on any.
+    """
+    is_bound_later = home.server.pool.routes.state.files_collide
+    return is_bound_later and not context.request.is_read and home.state.tasks.unfinished > 0
