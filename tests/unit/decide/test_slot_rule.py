@@ -301,3 +301,8 @@ def test_the_policys_slots_size_the_fleet_whatever_the_gateways_report(reported:
     run = Run(scene, lambda seen, _: with_traffic(seen, slots=reported), **stated)
     assert run.sizes == Run(scene, **stated).sizes
     assert Code.SlotsNotKnown not in run.holds
+
+
+def test_a_high_rate_with_a_long_target_counts_in_full() -> None:
+    run = Run(build_scene(lambda _: 20.0, 0.2, 120.0, hours=0.05))
+    assert run.plans[-1].demand.arriving == pytest.approx(20.0, rel=0.15)
