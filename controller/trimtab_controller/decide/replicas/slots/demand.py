@@ -35,8 +35,8 @@ from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import RecentDemandState, ReplicasState
 from trimtab_controller.model.slots_state import SlotsState
 
-BUDGET_SHARE = 0.5
-"""The part of the SLO's error budget for waits under a steady load. The rest is for surges."""
+BUDGET_SHARE = 0.8
+"""The part of the SLO's error budget for waits under a steady load. Rounding up and the hold add more margin."""
 GROWTH_PER_SECOND = 0.3 / 600.0
 """How fast the load may rise unannounced during a startup. Higher costs replicas where startups are slow."""
 DRAIN_STARTUP_SHARE = 0.25
