@@ -176,7 +176,10 @@ class Code(Enum):
         "more replicas will not help: {waiting:.0f} requests wait while {free:.0f} slots are free; "
         "look for a paused queue or a concurrency limit"
     )
-    SlotsNotKnown = "the slots are not known, so replicas are added once requests wait; set concurrency.perInstance"
+    SlotsNotKnown = (
+        "the slots are not known, so replicas are added once requests wait, and not for WebSockets; "
+        "set concurrency.perInstance"
+    )
     QueuedInServers = (
         "{requests:.0f} requests wait inside the servers, where a new replica cannot take them; "
         "set concurrency.perInstance, and for tasks also admission"

@@ -205,7 +205,7 @@ def test_idle_sockets_add_no_replicas(learned: float | None) -> None:
 
     run = Run(build_scene(lambda _: 0.0, 3.0, 15.0, hours=0.1), open_sockets, knows_slots=False)
     assert max(run.sizes) == 1
-    assert run.holds.isdisjoint({Code.SlotsNotKnown, Code.QueuedInServers})
+    assert run.holds & {Code.SlotsNotKnown, Code.QueuedInServers} == {Code.SlotsNotKnown}
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from trimtab_controller.decide.replicas.saturation import (
 from trimtab_controller.decide.replicas.schedule import schedule_floor
 from trimtab_controller.decide.replicas.slots import scope
 from trimtab_controller.decide.replicas.slots.demand import backlog_floor, estimate_slot_demand
-from trimtab_controller.decide.replicas.slots.open_work import open_work_floor
+from trimtab_controller.decide.replicas.slots.open_work import open_work_floor, why_sockets_add_no_replicas
 from trimtab_controller.decide.replicas.unused_replicas import limit_to_running, why_new_replicas_are_unused
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
@@ -72,6 +72,7 @@ def assess_by_slots(
     capacity = state.capacity and replace(state.capacity, trial=None)  # nothing carries a trial out
     state = replace(state, slots=slots, recent_demand=demand.state, capacity=capacity)
     held = Code.MissingData(what=demand.missing) if slots.complete_since is None else demand.held
+    held = held or why_sockets_add_no_replicas(view)
     return Assessment(state, demand, signals, scheduled, required, held)
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from trimtab_controller.decide.replicas.floor import Floor
 from trimtab_controller.decide.replicas.slots.speed import units_per_replica
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.reason import Code
+from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.slots_state import SlotsState
 from trimtab_controller.model.snapshot import known
 
@@ -50,6 +50,12 @@ def count_open_work(view: ServiceView, state: SlotsState) -> OpenWork:
     running = min(sent - sum(max(load - units, 0) for load in loads), slots)
     waiting = traffic.waiting + state.reading.queued
     return OpenWork(running, waiting, slots - running, sent - running, sum(load > 0 for load in loads))
+
+
+def why_sockets_add_no_replicas(view: ServiceView) -> Reason | None:
+    """Return a reason if WebSockets outnumber the replicas, and would be load if the slots were stated."""
+    traffic = known(view.service.traffic)
+    return Code.SlotsNotKnown() if traffic is not None and traffic.open_sockets > len(view.serving) else None
 
 
 def open_work_floor(view: ServiceView, state: SlotsState | None) -> Floor | None:
