@@ -23,6 +23,7 @@ from bench.scaling.random_scenes import KINDS, draw_scene
 from bench.scaling.runner import make_parser, run_all
 
 ABLATIONS: dict[str, tuple[str, object]] = {
+    "trend": ("forecast.TREND_MINUTES", 10**6),
     "reserve": ("error_budget.CAPACITY_MARGIN", 1e9),
     "scale-down-margin": ("demand.SCALE_DOWN_MARGIN", 1.0),
     "token-work": ("fleet_load.TOKEN_WEIGHTS", {}),

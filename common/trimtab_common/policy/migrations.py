@@ -31,7 +31,7 @@ REMOVED_FIELDS: Mapping[str, str] = {
         "leave it out; the HPA and the ReplicaSet choose which pods go, and a preStop hook lets them finish"
     ),
     "spec.scaling.forecast": (
-        "leave it out; `schedules` raise minReplicas ahead of what comes at a known time, and `demand` keeps a reserve"
+        "leave it out; `schedules` raise minReplicas ahead of what comes at a known time, `demand` ahead of a trend"
     ),
     "spec.scaling.hpa": "leave it out; Trimtab finds the HPA by the workload that it scales",
     "spec.scaling.steps.turnsPerHour": "leave it out; `steps.lowerEvery` keeps a bound from going up and down",

@@ -329,7 +329,7 @@ class DemandCalculation:
     Args:
         unit: of work: `tokens/s`, which are output tokens plus weighted uncached input tokens, or `requests/s`.
         arriving: the work that arrives now. While none does, it is the recent peak.
-        margin: the factor for the recent peak, the backlog and the reserve.
+        margin: the factor for the recent peak, the trend, the backlog and the reserve.
         capacity: the work that one replica sustains within the SLO.
         replicas: the result, before the policy's bounds, the other floors and the scale-down delay.
     """

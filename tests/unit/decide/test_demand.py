@@ -96,7 +96,7 @@ def test_stabilized_demand_follows_updated_replica_capacity():
     assert (before[-1].state.stabilized_replicas, after.state.stabilized_replicas) == (10, 3)
 
 
-def test_rates_recovering_after_a_gap_add_no_replicas():
+def test_rates_recovering_after_a_gap_are_not_a_trend():
     """Prometheus restarts: for a minute, its rates cover only a part of their window."""
     gap = [(FLEET, {"metrics_problem": "down"})] * 24
     found, _ = run([(fleet(40.0), {})] * 240 + gap + [(fleet(rate), {}) for rate in (20.0, 27.0, 34.0, *[40.0] * 60)])

@@ -29,6 +29,8 @@ from trimtab_controller.model.replicas_state import (
 )
 from trimtab_controller.model.snapshot import DueWork, Known, QueueView
 
+RAMP = tuple((460 + 60 * minute, 260 + 60 * minute) for minute in range(10))
+"""Work that has risen by 1 each second, to 800."""
 LOWER_BOUND = CapacityState(0, 200, sustained=100, recent=((990, 200),))
 """The capacity of replicas that were never full, and whose load has just doubled."""
 
@@ -48,6 +50,8 @@ def estimate(view=None, *, rps=400, history=(), warm_up=180, reserve=None, recen
     ("view", "arguments", "expected_rps"),
     {
         "a steady load": (service(), {}, 400),
+        "a trend, for the warm-up and two minutes": (service(), {"history": RAMP}, 550),
+        "a trend for a longer warm-up": (service(), {"history": RAMP, "warm_up": 181}, 550.5),
         "the queue, within five minutes": (service(queue=queue(3000)), {}, 410),
         "within a longer warm-up": (service(queue=queue(3000)), {"warm_up": 600}, 405),
         "a negative queue": (service(queue=queue(-3000)), {}, 400),
@@ -55,13 +59,13 @@ def estimate(view=None, *, rps=400, history=(), warm_up=180, reserve=None, recen
         "requests in the servers": (service(fleet(queued=300)), {}, 404),
         "all of them": (
             service(fleet(queued=300), queue=queue(3000), admission=gateways(waiting=6000)),
-            {},
-            434,
+            {"history": RAMP},
+            584,
         ),
         "a surge at the gateways": (service(admission=gateways(latest=AdmissionWindow(10, 9000))), {}, 900),
     },
 )
-def test_the_expected_load_is_the_arrival_rate_with_its_backlog(view, arguments, expected_rps):
+def test_the_expected_load_is_the_arrival_rate_with_its_trend_and_backlog(view, arguments, expected_rps):
     assert estimate(view, **arguments).floor.reason.values["expected"] == pytest.approx(expected_rps)
 
 
@@ -103,6 +107,7 @@ def test_replicas_beyond_the_load_are_kept_with_a_reason(arguments, code):
         "so does a failing one": (fleet(errors=0.5), {}, 8),
         "and one with a queue": (fleet(), {"queue_since": 985}, 8),
         "a queue of one tick does not count": (fleet(), {"queue_since": 1000}, 4),
+        "the trend is added": (fleet(), {"history": RAMP}, 6),
         "so is the headroom": (fleet(), {"reserve": Reserve(headroom=1.3)}, 6),
         "replicas were nearly full already": (fleet(100, 3), {"capacity": replace(LOWER_BOUND, sustained=190)}, 40),
         "the capacity was measured": (fleet(), {"capacity": measured_capacity(200)}, 40),
@@ -132,6 +137,7 @@ def test_the_growth_limit_is_named_only_when_it_applies(rps, is_limited):
             {"load": LoadState(1000, request_cost=2, tokens_per_request={Signal.TOKENS: 0.5})},
             {"unit": "tokens/s", "arriving": 600, "capacity": 150},
         ),
+        "a trend": ({"history": RAMP}, {"arriving": 400, "margin": 1.375, "replicas": 6}),
         "headroom": ({"reserve": Reserve(headroom=1.25)}, {"margin": 1.25, "replicas": 5}),
         "only a past peak": ({"rps": 0, "recent": ((900, 600),)}, {"arriving": 300, "margin": 1}),
         "no load": ({"rps": 0}, {"arriving": 0, "margin": 1, "replicas": 0}),

@@ -7,7 +7,7 @@ Each tick runs these steps, in `controller.decide_scaling`:
 
 1. Learn (`learning`): the arrival rate (`arrival_rate`), the work of a request (`fleet_load`), the work that one
    replica sustains within the SLO (`replica_capacity`, `trial`), and how long a pod takes to start (`warmup`).
-2. Compute a floor. `demand` divides the arriving work, with its backlog and reserve (`error_budget`), by
+2. Compute a floor. `demand` divides the arriving work, with its trend (`forecast`) and reserve (`error_budget`), by
    that capacity, and `stabilization` keeps the count from flapping. `server_queues`, `admission_load`, `crashes`,
    `schedule` and `due_jobs` give floors of their own, and the highest one counts. `unused_replicas` stops the growth.
    For servers with slots behind the gateway, `slots` takes the place of that capacity. `assessment` has both paths.

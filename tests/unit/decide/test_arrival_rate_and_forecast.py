@@ -1,10 +1,12 @@
-"""Arrival rate measurement across replica churn and counter resets."""
+"""Arrival rate measurement across replica churn and counter resets, and the forecast built on it."""
 
 import pytest
 from decide_world import instance, policy, view
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.arrival_rate import arrival_rps, count_arrivals
+from trimtab_controller.decide.replicas.forecast import expected_rise
+from trimtab_controller.model.replicas_state import ArrivalsState
 from trimtab_controller.model.sample import Absent
 
 TICK = 15.0
@@ -87,3 +89,19 @@ def test_rare_requests_are_averaged_over_more_than_a_minute():
 def test_the_arrival_rate_does_not_depend_on_the_tick_interval(apart):
     ticks = [[server("a", 10.0 * apart * n)] for n in range(20)]
     assert arrival_rps(counted(ticks, apart=apart, rules=policy(interval=f"{apart}s"))) == pytest.approx(10.0)
+
+
+@pytest.mark.parametrize(
+    ("minutes", "rise"),
+    [
+        pytest.param([20.0] * 30, 0.0, id="steady"),
+        pytest.param(range(50, 20, -1), 0.0, id="falling"),
+        pytest.param(range(20, 50), 5.0, id="a ramp, over three minutes of startup and two of lag"),
+        pytest.param(range(20, 25), 0.0, id="too short to tell"),
+        pytest.param([20.0] * 26 + [40.0] + [60.0] * 3, 0.0, id="a step"),
+        pytest.param([20.0, 30.0] * 15, 0.0, id="noise"),
+    ],
+)
+def test_only_a_lasting_rise_is_extrapolated(minutes, rise):
+    history = tuple((60.0 * minute, work) for minute, work in enumerate(minutes))
+    assert expected_rise(ArrivalsState(history[-1][0], rate_history=history), 180.0) == pytest.approx(rise)
