@@ -306,3 +306,11 @@ def test_the_policys_slots_size_the_fleet_whatever_the_gateways_report(reported:
 def test_a_high_rate_with_a_long_target_counts_in_full() -> None:
     run = Run(build_scene(lambda _: 20.0, 0.2, 120.0, hours=0.05))
     assert run.plans[-1].demand.arriving == pytest.approx(20.0, rel=0.15)
+
+
+def test_a_server_with_a_queue_keeps_one_idle_replica_for_new_work() -> None:
+    def queue_on_one(seen: ServiceSnapshot, _: Fleet) -> ServiceSnapshot:
+        return with_traffic(seen, running=20, endpoints={"m-0": EndpointTraffic(20)})
+
+    scene = changed(build_scene(lambda _: 0.1, 1.0, 15.0, hours=0.25), initial_replicas=6)
+    assert Run(scene, queue_on_one).sizes[-1] == 2

@@ -65,6 +65,7 @@ def open_work_floor(view: ServiceView, state: SlotsState | None) -> Floor | None
         return None
     work = count_open_work(view, state)
     requests = work.running if work.is_blocked else work.running + work.waiting
+    requests += min(work.in_servers, work.running)  # a server with a queue needs another to take its new arrivals
     replicas = 0 if state.slots is None else ceil(requests / state.slots)
     if traffic.longest_seconds > DEFAULT_GRACE_SECONDS:  # a request cannot move to a free slot of another pod
         replicas = max(replicas, sum(server.running > 0 for server in traffic.endpoints.values()))
