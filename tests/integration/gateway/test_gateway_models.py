@@ -49,11 +49,17 @@ def test_every_request_reaches_a_server_that_has_its_model(shared):
     models = list(SERVERS_OF) * 40
     with ThreadPoolExecutor(8) as pool:
         replies = list(pool.map(lambda model: post(gateway, messages=[{"content": "hi"}], model=model), models))
-    for model, servers in SERVERS_OF.items():
-        assert {
-            reply.json()["server"] for asked, reply in zip(models, replies, strict=True) if asked == model
-        } == servers
+    assert all(reply.json()["server"] in SERVERS_OF[model] for model, reply in zip(models, replies, strict=True))
     assert not fleet.wrong
+
+
+def test_every_server_of_a_model_gets_some_of_its_requests(fleet):
+    """The gateway is new and the requests are sequential, so that neither speed nor load decides."""
+    start_services(fleet)
+    gateway = fleet.gateway()
+    for model, servers in SERVERS_OF.items():
+        replies = [post(gateway, messages=[{"content": "hi"}], model=model) for _ in range(40)]
+        assert {reply.json()["server"] for reply in replies} == servers
 
 
 def test_the_models_of_all_services_are_listed(shared):
