@@ -58,6 +58,20 @@ def _accepts(path: Path) -> bool:
         return probe.connect_ex(str(path)) == 0
 
 
+def _are_whole_commands(data: bytes) -> bool:
+    """Return whether the bytes end where a RESP array of bulk strings does."""
+    position = missing_strings = 0
+    while (end := data.find(b"\r\n", position)) >= 0:
+        number = int(data[position + 1 : end])
+        position = end + 2
+        if missing_strings:
+            position += number + 2
+            missing_strings -= 1
+        else:
+            missing_strings = number
+    return position == len(data) and not missing_strings
+
+
 class _Network:
     """All connections to one Redis."""
 
@@ -93,9 +107,14 @@ class _Transport(asyncio.Transport):
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.settimeout(TIMEOUT_SECONDS)
         self._socket.connect(path)
+        self._unsent = b""
         self.is_subscriber = False
 
     def write(self, data: Any) -> None:
+        self._unsent += data
+        if not _are_whole_commands(self._unsent):  # a large one comes in parts, and a PING must not split it
+            return
+        data, self._unsent = self._unsent, b""
         self._network.execute(self, data)
         self.is_subscriber |= b"SUBSCRIBE\r\n" in data
 

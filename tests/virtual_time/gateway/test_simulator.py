@@ -39,6 +39,11 @@ def test_two_gateways_with_redis_raise_nothing_and_leak_nothing(seed):
     assert FATAL_HARMS.isdisjoint(play_gateway(draw_shared_scene(seed)).violations)
 
 
+@pytest.mark.slow
+def test_jobs_whose_commands_are_written_in_parts_reach_redis():
+    assert FATAL_HARMS.isdisjoint(play_gateway(replace(draw_shared_scene(20050), requests=20)).violations)
+
+
 def test_a_seed_keeps_its_scene():
     assert draw_scene(3) == Scene(3, 240, 2.6, 0.57, servers=4, slots=4, kind="batch", sigma=0.3, states_slots=True)
 
