@@ -1,6 +1,6 @@
 """Play random scenes through the gateway's real code in virtual time, beside a model of HAProxy."""
 
-# ruff: noqa: T201
+# ruff: noqa: T201 - a command that prints its results
 
 from __future__ import annotations
 
@@ -176,7 +176,7 @@ def main(argv: Sequence[str]) -> int:
 
 if __name__ == "__main__":
     if sys.flags.hash_randomization:  # the gateway hashes prompts and iterates over sets of names
-        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})  # noqa: S606
+        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})  # noqa: S606 - restarts itself
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
     sys.exit(main(sys.argv[1:]))

@@ -35,7 +35,7 @@ def _count_resources(picker: Picker) -> dict[str, int]:
                 in_flight=ceil(abs(engine.stats.in_flight)),
                 predictions=abs(engine.state.predictions.in_flight),
                 claims=abs(capacity.claims.granted) + abs(capacity.claims.pending),
-                samples=len(capacity.learner._in_flight),  # noqa: SLF001
-                attempts=len(engine.health.progress._open),  # noqa: SLF001
+                samples=len(capacity.learner._in_flight),  # noqa: SLF001 - no public view
+                attempts=len(engine.health.progress._open),  # noqa: SLF001 - no public view
             )
     return {name: count for name, count in counts.items() if count}

@@ -12,7 +12,7 @@ from trimtab_gateway.pool.client import Connection, NoAnswer, Response
 from trimtab_gateway.pool.health_check import REFUSED
 
 # These functions stand in for methods of `Connection`.
-# ruff: noqa: SLF001
+# ruff: noqa: SLF001 - the simulator replaces private parts
 
 
 @contextmanager

@@ -99,7 +99,7 @@ class StoredBacklog:
                 tasks.create_task(repeat("read the services", link.refresh))
                 tasks.create_task(repeat("take jobs", forwarder.take))
         finally:
-            for task in sorted(forwarder._tasks, key=lambda each: int(each.get_name().removeprefix("Task-"))):  # noqa: SLF001
+            for task in sorted(forwarder._tasks, key=lambda each: int(each.get_name().removeprefix("Task-"))):  # noqa: SLF001 - no public view
                 task.cancel()  # in the order of their creation, so that the run is repeatable
             await asyncio.sleep(1)  # for the results that are on their way to Redis
 

@@ -224,7 +224,7 @@ class ServiceLevel:
         admission: the gateways' figures, for a policy with `admission`.
         shedding: set if the gateways refuse or delay more requests than the SLO allows.
         objectives: each target of the SLO with its measured value.
-        is_busy: whether requests run or have finished lately, even if their latency is not measured.
+        is_busy: whether requests run or have finished recently, even if their latency is not measured.
     """
 
     latency: float | None

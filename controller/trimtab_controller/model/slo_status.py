@@ -36,7 +36,7 @@ def _status_without_latency(level: ServiceLevel) -> tuple[str, str]:
         return "idle", "no requests"
     if all(objective.is_default for objective in level.objectives if objective.name != ERRORS):
         return "unset", "requests are being served; set slo.latency to judge their latency"
-    return "unknown", "work is running, but no response has been timed lately"
+    return "unknown", "work is running, but there is no recent latency sample"
 
 
 def slo_report(level: ServiceLevel | None) -> dict[str, Any]:

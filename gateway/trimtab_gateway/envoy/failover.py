@@ -14,7 +14,7 @@ MIN_OTHER_SERVERS = 2
 
 
 def is_repeatable(request: Request, route: Route) -> bool:
-    """Return whether a request may run twice, and nobody else repeats it. `failover.lua` looks for the state field."""
+    """Return whether a request may run twice, and has no other retry. `failover.lua` looks for the state field."""
     if not route.is_repeatable or request.is_stored or (route.state_field and not request.may_name_model):
         return False
     return request.traffic.has_caller and not request.is_retry

@@ -42,7 +42,7 @@ class Health:
         is_proven: whether the server is known to have accepted connections. If not, it is down until a probe passes.
 
     Attributes:
-        has_recent_failures: whether several of its requests have failed lately, for any client. This decays.
+        has_recent_failures: whether several of its requests failed recently, for any client. This decays.
         probe_error: why the last probe failed; empty if it passed or none was needed.
         needs_probe: whether something has happened that the next probe should look into.
     """

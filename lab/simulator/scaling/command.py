@@ -1,6 +1,6 @@
 """Play random scenes through the gateway, the controller and a model of the HPA."""
 
-# ruff: noqa: T201
+# ruff: noqa: T201 - a command that prints its results
 
 from __future__ import annotations
 

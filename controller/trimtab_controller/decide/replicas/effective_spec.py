@@ -29,7 +29,7 @@ def effective_scaling(
     """Return the scaling rules in force for this tick, or None if the policy has no `scaling` section.
 
     Args:
-        has_gateways: whether gateways have lately reported the service, even if their counts do not size it now.
+        has_gateways: whether gateways recently reported the service, even if their counts do not size it now.
     """
     spec, hpa = view.policy.spec, view.hpa
     stated = spec.scaling
