@@ -24,7 +24,7 @@ from bench.report import Report
 from lab.ports import free_port
 from lab.process import Process, tcp_ready, wait_until
 from lab.serve import Serve
-from trimtab_gateway.jobs.body_folder import FOLDER_NAME
+from trimtab_gateway.jobs.storage.body_folder import FOLDER_NAME
 
 SERVER = """
 import random, sys

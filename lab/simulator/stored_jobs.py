@@ -17,12 +17,12 @@ from lab.simulator.loop import LoopClock
 from trimtab.queue import AsyncRequestQueue, Job, Request, protocol
 from trimtab_common.settings import Settings, Url
 from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse
-from trimtab_gateway.jobs.forwarder import Forwarder
 from trimtab_gateway.jobs.gateway import Reply
 from trimtab_gateway.jobs.loops import repeat
 from trimtab_gateway.jobs.options import JobOptions
+from trimtab_gateway.jobs.running.forwarder import Forwarder
 from trimtab_gateway.jobs.services import Services
-from trimtab_gateway.jobs.storage import Storage
+from trimtab_gateway.jobs.storage.store import Storage
 from trimtab_gateway.request.headers import JOB_HEADER
 from trimtab_gateway.services.jobs import describe_services
 

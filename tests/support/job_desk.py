@@ -11,12 +11,12 @@ from aiohttp.test_utils import TestClient, TestServer
 from trimtab.queue import Request
 from trimtab.queue.protocol import completion, failed_result, parse_jobs, script
 from trimtab_common.settings import Settings, Url
-from trimtab_gateway.jobs.api import JobApi
+from trimtab_gateway.jobs.api.single import JobApi
 from trimtab_gateway.jobs.errors import translate_errors
 from trimtab_gateway.jobs.formats import StoredResponse
 from trimtab_gateway.jobs.options import JobOptions
-from trimtab_gateway.jobs.storage import Storage
-from trimtab_gateway.jobs.webhooks import Webhooks
+from trimtab_gateway.jobs.storage.store import Storage
+from trimtab_gateway.jobs.webhooks.delivery import Webhooks
 
 POLICIES = ("serve/a", "serve/b")
 RED = {"x-trimtab-tenant": "red", "x-trimtab-access": "application"}

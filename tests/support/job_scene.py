@@ -8,15 +8,15 @@ from random import Random
 
 from lab.clock import VirtualEventLoop
 from trimtab.queue import AsyncRequestQueue, Request, protocol
-from trimtab_gateway.jobs.bodies import Bodies
 from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse
-from trimtab_gateway.jobs.forwarder import Forwarder
 from trimtab_gateway.jobs.gateway import Reply
 from trimtab_gateway.jobs.lanes import lane_of
 from trimtab_gateway.jobs.loops import repeat
 from trimtab_gateway.jobs.options import JobOptions
+from trimtab_gateway.jobs.running.forwarder import Forwarder
 from trimtab_gateway.jobs.services import Services
-from trimtab_gateway.jobs.storage import MAX_ATTEMPTS
+from trimtab_gateway.jobs.storage.bodies import Bodies
+from trimtab_gateway.jobs.storage.store import MAX_ATTEMPTS
 
 POLICY = "serve/images"
 TIMEOUT_SECONDS = 60

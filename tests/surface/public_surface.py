@@ -257,7 +257,7 @@ def gateway_telemetry() -> Entries:
 def gateway_routes() -> Entries:
     """List the routes that the gateway answers itself, and the prefix that names a service."""
     for api in (
-        import_module("trimtab_gateway.jobs.api").JobApi,
+        import_module("trimtab_gateway.jobs.api.single").JobApi,
         import_module("trimtab_gateway.jobs.batches.api").BatchApi,
     ):
         for route in api.routes(mock.Mock()):

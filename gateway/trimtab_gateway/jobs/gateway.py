@@ -20,7 +20,7 @@ from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.registry import Registry
 from trimtab_gateway.jobs.services import Capacity, Services
-from trimtab_gateway.jobs.storage import Storage
+from trimtab_gateway.jobs.storage.store import Storage
 from trimtab_gateway.request.headers import ACCESS_HEADER, JOB_HEADER, SERVICE_HEADER
 
 MAX_RESULT_BYTES = 128 << 20

@@ -15,7 +15,7 @@ from trimtab_common.queue_summary import QueueMeter
 from trimtab_gateway.jobs.batches.store import BatchStore
 from trimtab_gateway.jobs.formats import UnknownFormat
 from trimtab_gateway.jobs.options import JobOptions
-from trimtab_gateway.jobs.storage import Storage
+from trimtab_gateway.jobs.storage.store import Storage
 
 MAX_FAILURES = 10
 """The failed jobs on the dashboard. More would push the services off the screen."""

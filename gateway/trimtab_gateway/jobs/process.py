@@ -18,21 +18,21 @@ from aiohttp import web
 
 from trimtab.errors import QueueFull
 from trimtab_common.logs import configure
-from trimtab_gateway.jobs.api import JobApi
-from trimtab_gateway.jobs.availability import Availability
+from trimtab_gateway.jobs.api.availability import Availability
+from trimtab_gateway.jobs.api.single import JobApi
 from trimtab_gateway.jobs.batches.api import BatchApi
 from trimtab_gateway.jobs.batches.contents import Contents
 from trimtab_gateway.jobs.batches.runner import BatchRunner
 from trimtab_gateway.jobs.batches.store import BATCH_PREFIX, BatchStore
 from trimtab_gateway.jobs.errors import ApiError, translate_errors
 from trimtab_gateway.jobs.formats import UnknownFormat
-from trimtab_gateway.jobs.forwarder import Forwarder
 from trimtab_gateway.jobs.gateway import Gateway
-from trimtab_gateway.jobs.index_upkeep import IndexUpkeep
 from trimtab_gateway.jobs.loops import repeat
 from trimtab_gateway.jobs.options import STANDBY_SIGNALS, JobOptions
-from trimtab_gateway.jobs.storage import Storage
-from trimtab_gateway.jobs.webhooks import Webhooks
+from trimtab_gateway.jobs.running.forwarder import Forwarder
+from trimtab_gateway.jobs.storage.index_upkeep import IndexUpkeep
+from trimtab_gateway.jobs.storage.store import Storage
+from trimtab_gateway.jobs.webhooks.delivery import Webhooks
 
 ENDINGS_PER_STEP = 200
 """Ended jobs that are read at once. More save round trips, and repeat more work after a crash."""

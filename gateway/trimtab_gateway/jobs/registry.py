@@ -5,14 +5,14 @@ from __future__ import annotations
 import logging
 import re
 
-from trimtab_gateway.jobs import webhooks
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.services import Services
-from trimtab_gateway.jobs.storage import Storage
+from trimtab_gateway.jobs.storage.store import Storage
+from trimtab_gateway.jobs.webhooks import delivery
 
 _KEY_OF_A_HOME = re.compile(rb"trimtab:\{([^{}]+/jobs)\}:(.*)", re.DOTALL)
 _BATCH_KEYS = (b"file", b"chunks", b"batch", b"active_batches", b"webhook:")
-_WEBHOOK_QUEUE_KEYS = f"queue:{webhooks.QUEUE_NAME}:".encode()
+_WEBHOOK_QUEUE_KEYS = f"queue:{delivery.QUEUE_NAME}:".encode()
 # Both scripts start with a write that needs no memory, so that a full Redis accepts them.
 _ADD_MEMBERS = """
 redis.call('SREM', KEYS[1], '')

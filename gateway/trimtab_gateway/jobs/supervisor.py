@@ -19,8 +19,8 @@ from trimtab_gateway.envoy.shutdown import DRAIN_SECONDS
 from trimtab_gateway.envoy_config.job_routes import API_SOCKET, ENVOY_SOCKET, JobRoutes
 from trimtab_gateway.jobs.monitor import JobMonitor
 from trimtab_gateway.jobs.options import STANDBY_SIGNALS, JobOptions
-from trimtab_gateway.jobs.private_redis import PrivateRedis
-from trimtab_gateway.jobs.storage import Storage
+from trimtab_gateway.jobs.storage.private_redis import PrivateRedis
+from trimtab_gateway.jobs.storage.store import Storage
 from trimtab_gateway.runtime.child_process import POLL_SECONDS, Child, SupervisedChild, start_child
 from trimtab_gateway.runtime.tasks import BackgroundTasks
 

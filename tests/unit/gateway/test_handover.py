@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from trimtab_common.errors import TrimtabError
-from trimtab_gateway.jobs.shared_child import AdoptedChild, start_shared_child
+from trimtab_gateway.jobs.storage.shared_child import AdoptedChild, start_shared_child
 from trimtab_gateway.standalone.handover import protocol
 from trimtab_gateway.standalone.handover.binding_link import BindingLink
 from trimtab_gateway.standalone.handover.ports import claim_port

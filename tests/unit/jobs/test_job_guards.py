@@ -6,10 +6,10 @@ from unittest.mock import Mock
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
+from trimtab_gateway.jobs.api.submission import Submissions
 from trimtab_gateway.jobs.errors import ApiError
 from trimtab_gateway.jobs.options import JobOptions
-from trimtab_gateway.jobs.submission import Submissions
-from trimtab_gateway.jobs.webhooks import Webhooks
+from trimtab_gateway.jobs.webhooks.delivery import Webhooks
 
 
 def read(target, headers=None):

@@ -4,9 +4,9 @@ import pytest
 
 from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, RESULT_HEADERS, StoredRequest, StoredResponse, UnknownFormat
 from trimtab_gateway.jobs.gateway import Reply
-from trimtab_gateway.jobs.retries import Kind, classify
+from trimtab_gateway.jobs.running.retries import Kind, classify
 from trimtab_gateway.jobs.services import Capacity, Presence, Services
-from trimtab_gateway.jobs.webhook_urls import is_allowed, parse_url
+from trimtab_gateway.jobs.webhooks.urls import is_allowed, parse_url
 
 HEALTHY = Capacity(servers=2, healthy_servers=2)
 DEGRADED = Capacity(servers=2, healthy_servers=1)

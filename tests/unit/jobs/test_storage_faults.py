@@ -15,11 +15,11 @@ from multidict import CIMultiDict
 from redis import exceptions as redis_errors
 
 from lab.clock import VirtualEventLoop
-from trimtab_gateway.jobs import disk, private_redis
-from trimtab_gateway.jobs.availability import Availability
-from trimtab_gateway.jobs.disk import Disk, Usage, Work
+from trimtab_gateway.jobs.api.availability import Availability
 from trimtab_gateway.jobs.errors import ApiError
 from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, StoredRequest, StoredResponse
+from trimtab_gateway.jobs.storage import disk, private_redis
+from trimtab_gateway.jobs.storage.disk import Disk, Usage, Work
 from trimtab_gateway.runtime.child_process import STABLE_SECONDS, SupervisedChild
 from trimtab_gateway.server import PickerServer
 

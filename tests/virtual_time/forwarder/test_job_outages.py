@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from trimtab_gateway.jobs import forwarder
+from trimtab_gateway.jobs.running import forwarder
 
 FAULTS = (500, 401, 404, 409, "reset", "hang")
 

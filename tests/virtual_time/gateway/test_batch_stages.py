@@ -23,8 +23,8 @@ from trimtab_gateway.jobs.batches.store import BatchStore
 from trimtab_gateway.jobs.errors import ApiError, translate_errors
 from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse
 from trimtab_gateway.jobs.options import JobOptions
-from trimtab_gateway.jobs.storage import Storage
-from trimtab_gateway.jobs.webhooks import Webhooks
+from trimtab_gateway.jobs.storage.store import Storage
+from trimtab_gateway.jobs.webhooks.delivery import Webhooks
 from trimtab_gateway.request.headers import ACCESS_HEADER, TENANT_HEADER
 
 DAY = 86_400

@@ -16,11 +16,11 @@ from trimtab.errors import QueueUnavailable
 from trimtab.queue import Request
 from trimtab.queue.protocol import failed_result
 from trimtab_common.settings import Settings, Url
-from trimtab_gateway.jobs import bodies, storage
-from trimtab_gateway.jobs.bodies import MAX_INLINE_BYTES, Bodies, BodyLost, StorageFull
-from trimtab_gateway.jobs.disk import MAX_MARGIN_BYTES, Work
 from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse
 from trimtab_gateway.jobs.options import JobOptions
+from trimtab_gateway.jobs.storage import bodies, store
+from trimtab_gateway.jobs.storage.bodies import MAX_INLINE_BYTES, Bodies, BodyLost, StorageFull
+from trimtab_gateway.jobs.storage.disk import MAX_MARGIN_BYTES, Work
 
 POLICY = "serve/images"
 JOB = "job_1@équipe, a/b"
@@ -36,7 +36,7 @@ class Rig:
         self._settings = Settings(redis_url=Url(url))
 
     async def __aenter__(self):
-        self.storage = storage.Storage(JobOptions(settings=self._settings, home=POLICY, keep_seconds=KEEP_SECONDS))
+        self.storage = store.Storage(JobOptions(settings=self._settings, home=POLICY, keep_seconds=KEEP_SECONDS))
         self.redis = self.storage.redis
         self.queue = self.storage.jobs(POLICY)
         await self.restart()
@@ -81,7 +81,7 @@ def rig(virtual_redis, tmp_path, monkeypatch):
     made = Rig(virtual_redis.url, tmp_path)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: (1 << 40, 0, int(made.free_margins * MAX_MARGIN_BYTES)))
     monkeypatch.setattr(os, "fsync", lambda _: None)
-    monkeypatch.setattr(storage, "SILENCE_SECONDS", 600)
+    monkeypatch.setattr(store, "SILENCE_SECONDS", 600)
     monkeypatch.setattr(bodies, "RETRY_SECONDS", 0)
     return made
 
@@ -194,8 +194,8 @@ async def test_a_file_and_its_folders_are_synced_off_the_event_loop(rig, monkeyp
 
 @in_rig
 async def test_small_bodies_and_all_on_a_shared_redis_stay_inline(rig):
-    for store, stored in ((rig.bodies, StoredRequest("/", {}, b"small")), (rig.storage.bodies, RESPONSE)):
-        with store.writing() as writer:
+    for target, stored in ((rig.bodies, StoredRequest("/", {}, b"small")), (rig.storage.bodies, RESPONSE)):
+        with target.writing() as writer:
             assert await writer.pack(POLICY, JOB, stored) == stored.pack()
 
 
@@ -272,7 +272,7 @@ async def test_no_job_starts_while_the_servers_outpace_the_disk(rig, monkeypatch
 @in_rig
 async def test_the_files_of_another_process_are_swept_only_after_it_has_ended(rig):
     code = (
-        "import asyncio, sys; from trimtab_gateway.jobs.body_folder import BodyFolder\n"
+        "import asyncio, sys; from trimtab_gateway.jobs.storage.body_folder import BodyFolder\n"
         "asyncio.run(BodyFolder(sys.argv[1]).join()); print(flush=True); sys.stdin.read()"
     )
     command = [sys.executable, "-c", code, rig.folder]

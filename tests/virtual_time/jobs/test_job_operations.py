@@ -11,8 +11,8 @@ from trimtab._clock import SYSTEM_CLOCK
 from trimtab.queue import Request
 from trimtab_common.jobs.summary import STATES
 from trimtab_controller.cli import main
-from trimtab_gateway.jobs.index_upkeep import STEP_SECONDS, IndexUpkeep
 from trimtab_gateway.jobs.monitor import JobMonitor
+from trimtab_gateway.jobs.storage.index_upkeep import STEP_SECONDS, IndexUpkeep
 
 OLD_JOB = f"job_{1:032x}"
 

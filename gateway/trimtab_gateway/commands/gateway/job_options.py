@@ -102,7 +102,7 @@ def _parse_header_names(text: str) -> tuple[str, ...]:
 
 def _parse_webhook_urls(text: str) -> tuple[str, ...]:
     """Parse `--jobs-webhook-urls`."""
-    from trimtab_gateway.jobs.webhook_urls import parse_url
+    from trimtab_gateway.jobs.webhooks.urls import parse_url
 
     if "*" in text:
         raise ConfigError("--jobs-webhook-urls takes no wildcards; each URL allows all paths below it")

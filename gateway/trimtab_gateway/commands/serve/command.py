@@ -137,7 +137,7 @@ def _prepare_jobs(
     """Choose where jobs are stored, and return the banner's text about them; empty without `--jobs`."""
     if (jobs := find_supervisor(shared)) is None:
         return ""
-    from trimtab_gateway.jobs.private_redis import PrivateRedis
+    from trimtab_gateway.jobs.storage.private_redis import PrivateRedis
 
     home = f"{namespace}/jobs" if has_redis else "serve/jobs"  # only a shared Redis can hold another fleet's jobs
     jobs.options = replace(jobs.options, settings=settings, home=home, is_standalone=True)

@@ -16,6 +16,8 @@ from typing import Any
 from aiohttp import web
 
 from trimtab.errors import IdReused
+from trimtab_gateway.jobs.api.caller import caller_of
+from trimtab_gateway.jobs.api.submission import CALLER_HEADERS, STALL_SECONDS, kept_headers, origin_of, stalled
 from trimtab_gateway.jobs.batches.contents import Contents
 from trimtab_gateway.jobs.batches.fields import (
     Record,
@@ -27,12 +29,10 @@ from trimtab_gateway.jobs.batches.fields import (
 from trimtab_gateway.jobs.batches.store import BATCH_PREFIX, FILE_PREFIX, BatchStore, Kind
 from trimtab_gateway.jobs.batches.uploads import read_form
 from trimtab_gateway.jobs.batches.validation import Validator
-from trimtab_gateway.jobs.caller import caller_of
 from trimtab_gateway.jobs.errors import STORAGE_ERRORS, ApiError, invalid, not_found
 from trimtab_gateway.jobs.gateway import Gateway
 from trimtab_gateway.jobs.options import JobOptions
-from trimtab_gateway.jobs.submission import CALLER_HEADERS, STALL_SECONDS, kept_headers, origin_of, stalled
-from trimtab_gateway.jobs.webhooks import WEBHOOK_HEADER, Webhooks
+from trimtab_gateway.jobs.webhooks.delivery import WEBHOOK_HEADER, Webhooks
 from trimtab_gateway.request.headers import PRIORITY_HEADER, Request
 
 MAX_PAGE_SIZE = 10_000

@@ -10,9 +10,9 @@ from trimtab_common.jobs.summary import PENDING_STATES
 from trimtab_gateway.jobs.batches.fields import Record
 from trimtab_gateway.jobs.batches.output import Entry, error_entry, result_entry
 from trimtab_gateway.jobs.batches.store import BatchStore, lines_by_queue
-from trimtab_gateway.jobs.bodies import BodyLost
 from trimtab_gateway.jobs.formats import StoredResponse
-from trimtab_gateway.jobs.storage import Storage
+from trimtab_gateway.jobs.storage.bodies import BodyLost
+from trimtab_gateway.jobs.storage.store import Storage
 
 LINES_PER_STEP = 100
 PREVIEW_BYTES = 64 << 10

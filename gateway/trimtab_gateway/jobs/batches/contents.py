@@ -11,10 +11,10 @@ from trimtab_gateway.jobs.batches.fields import Record
 from trimtab_gateway.jobs.batches.lines import LineSplitter
 from trimtab_gateway.jobs.batches.output import CHUNK_BYTES, BodyEncoder, RawLine, split_chunks
 from trimtab_gateway.jobs.batches.store import BATCH_PREFIX, BatchStore, lines_by_queue, output_file_ids
-from trimtab_gateway.jobs.bodies import Writer
 from trimtab_gateway.jobs.errors import ApiError, not_found
 from trimtab_gateway.jobs.formats import BodyFile
-from trimtab_gateway.jobs.storage import Storage
+from trimtab_gateway.jobs.storage.bodies import Writer
+from trimtab_gateway.jobs.storage.store import Storage
 
 UPLOAD_SECONDS = 300
 """How long the chunks of an interrupted upload stay."""

@@ -8,7 +8,7 @@ import json
 from dataclasses import dataclass
 from typing import Any
 
-from trimtab_gateway.jobs.submission import MAX_BODY_BYTES
+from trimtab_gateway.jobs.api.submission import MAX_BODY_BYTES
 
 MAX_CUSTOM_ID_CHARACTERS = 512
 _BODY_ENCODER = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":"))

@@ -20,12 +20,12 @@ from trimtab_gateway.jobs.batches.order import Order, PrefixSorter, ReorderBuffe
 from trimtab_gateway.jobs.batches.output import CHUNK_BYTES
 from trimtab_gateway.jobs.batches.store import UNFINISHED, BatchStore, lines_by_queue
 from trimtab_gateway.jobs.batches.validation import Validator, request_for
-from trimtab_gateway.jobs.disk import Work
 from trimtab_gateway.jobs.errors import ApiError, unavailable
 from trimtab_gateway.jobs.formats import UnknownFormat, to_json
 from trimtab_gateway.jobs.gateway import Gateway
-from trimtab_gateway.jobs.storage import Storage
-from trimtab_gateway.jobs.webhooks import Webhooks
+from trimtab_gateway.jobs.storage.disk import Work
+from trimtab_gateway.jobs.storage.store import Storage
+from trimtab_gateway.jobs.webhooks.delivery import Webhooks
 
 RETRY_SECONDS = 2.0
 """The pause of a batch whose step has failed, as on full storage. Each attempt may read its whole input file."""

@@ -26,7 +26,7 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_gateway.jobs.batches.fields import Record
 from trimtab_gateway.jobs.batches.output import Entry
 from trimtab_gateway.jobs.formats import VERSION, UnknownFormat, to_json
-from trimtab_gateway.jobs.storage import Storage
+from trimtab_gateway.jobs.storage.store import Storage
 
 FILE_PREFIX = "file-"
 BATCH_PREFIX = "batch_"

@@ -8,11 +8,11 @@ from trimtab.contract import JOBS_QUEUE
 from trimtab.queue import AsyncRequestQueue
 from trimtab_common.jobs.index import JobIndex
 from trimtab_common.redis_connection import build_topology
-from trimtab_gateway.jobs.bodies import Bodies
-from trimtab_gateway.jobs.disk import Usage, read_usage
 from trimtab_gateway.jobs.formats import StoredRequest
 from trimtab_gateway.jobs.lanes import lane_of
 from trimtab_gateway.jobs.options import JobOptions
+from trimtab_gateway.jobs.storage.bodies import Bodies
+from trimtab_gateway.jobs.storage.disk import Usage, read_usage
 
 MAX_ATTEMPTS = 5
 """A job fails once it has broken its connection this often. Its first two attempts may be another job's fault."""

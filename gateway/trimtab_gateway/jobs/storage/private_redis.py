@@ -19,7 +19,7 @@ from zlib import crc32
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab_common.errors import ConfigError
 from trimtab_common.state_dir import SOCKET_NAME, private_redis_url
-from trimtab_gateway.jobs.shared_child import AdoptedChild, start_shared_child
+from trimtab_gateway.jobs.storage.shared_child import AdoptedChild, start_shared_child
 
 MEMORY_SHARE = 0.25
 """The part of the machine's memory that it may take. Rewriting its file can double that."""

@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from trimtab.queue.lanes import Backlog
 from trimtab.queue.protocol import MAX_BATCH
 from trimtab_gateway.jobs.lanes import Lane, parse_lane
-from trimtab_gateway.jobs.model_runs import MIN_RUN_JOBS, RUN_LOADS, ModelRuns
+from trimtab_gateway.jobs.running.model_runs import MIN_RUN_JOBS, RUN_LOADS, ModelRuns
+from trimtab_gateway.jobs.running.turns import Turns
 from trimtab_gateway.jobs.services import Services, Swapping
-from trimtab_gateway.jobs.turns import Turns
 
 PREFETCH_SHARE = 0.5
 """The part of the last second's completions that waits in the gateway, to hide the round trip to Redis."""

@@ -23,8 +23,8 @@ from trimtab_gateway.jobs.errors import ApiError, invalid
 from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, StoredRequest, UnknownFormat, to_json
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.status import describe_job
-from trimtab_gateway.jobs.storage import Storage
-from trimtab_gateway.jobs.webhook_urls import is_allowed, parse_url
+from trimtab_gateway.jobs.storage.store import Storage
+from trimtab_gateway.jobs.webhooks.urls import is_allowed, parse_url
 
 WEBHOOK_HEADER = "x-trimtab-webhook"
 QUEUE_NAME = "webhooks"

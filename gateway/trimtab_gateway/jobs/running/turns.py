@@ -13,7 +13,7 @@ from operator import attrgetter
 
 from trimtab.queue.lanes import LaneState
 from trimtab_gateway.jobs.lanes import parse_lane
-from trimtab_gateway.jobs.model_runs import ModelRun, ModelRuns
+from trimtab_gateway.jobs.running.model_runs import ModelRun, ModelRuns
 
 MINOR_SHARE = 4
 """Work that normally waits gets one in this many of its tenant's turns, if it would otherwise starve or expire."""

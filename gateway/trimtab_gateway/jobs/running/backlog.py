@@ -10,7 +10,7 @@ from trimtab.queue.lanes import Backlog
 from trimtab_gateway.jobs.errors import ApiError
 from trimtab_gateway.jobs.formats import StoredRequest, UnknownFormat
 from trimtab_gateway.jobs.lanes import Lane, parse_lane
-from trimtab_gateway.jobs.storage import Storage
+from trimtab_gateway.jobs.storage.store import Storage
 
 MAX_AGE_SECONDS = 0.05
 """How long a reading is used. Longer saves round trips for short jobs, and notices a new lane later."""

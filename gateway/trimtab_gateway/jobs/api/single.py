@@ -23,16 +23,16 @@ from trimtab_common.jobs.operations import Action, JobOperations, JobRef
 from trimtab_common.jobs.summary import PENDING_STATES, batch_of
 from trimtab_common.policy.quantity import duration_seconds
 from trimtab_gateway.envoy_config.job_routes import JOBS_PATH, MAX_WAIT_SECONDS
-from trimtab_gateway.jobs.caller import caller_of
+from trimtab_gateway.jobs.api.bulk import OperatorApi, open_operations, result_url
+from trimtab_gateway.jobs.api.caller import caller_of
+from trimtab_gateway.jobs.api.submission import Submissions
 from trimtab_gateway.jobs.errors import ApiError, invalid, not_found
 from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, StoredRequest, StoredResponse
 from trimtab_gateway.jobs.gateway import Gateway
-from trimtab_gateway.jobs.operator_api import OperatorApi, open_operations, result_url
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.status import describe_job
-from trimtab_gateway.jobs.storage import Storage
-from trimtab_gateway.jobs.submission import Submissions
-from trimtab_gateway.jobs.webhooks import WEBHOOK_HEADER, Webhooks
+from trimtab_gateway.jobs.storage.store import Storage
+from trimtab_gateway.jobs.webhooks.delivery import WEBHOOK_HEADER, Webhooks
 from trimtab_gateway.request.headers import KEY_HEADERS, PRIORITY_HEADER, Request
 
 DEADLINE_HEADER = "x-trimtab-deadline"

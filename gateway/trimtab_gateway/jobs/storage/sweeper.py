@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Protocol
 
 from trimtab.queue import AsyncRequestQueue
-from trimtab_gateway.jobs.body_folder import BodyFolder, Owner, new_name, parse_name
+from trimtab_gateway.jobs.storage.body_folder import BodyFolder, Owner, new_name, parse_name
 
 SWEEP_SECONDS = 2.0
 """The least time between two checks of all files, for which an expired result keeps its space."""

@@ -13,8 +13,8 @@ from typing import NamedTuple, TypeVar
 
 from trimtab.queue.outage import FIRST_SCAN_JOBS, OutagePace
 from trimtab_gateway.jobs.lanes import Lane
-from trimtab_gateway.jobs.retries import Kind, Outcome
-from trimtab_gateway.jobs.storage import MAX_ATTEMPTS
+from trimtab_gateway.jobs.running.retries import Kind, Outcome
+from trimtab_gateway.jobs.storage.store import MAX_ATTEMPTS
 
 ISOLATED_ATTEMPT = 3
 """From this attempt on, jobs run one at a time, so that one that crashes a server takes no other with it."""

@@ -23,11 +23,11 @@ from trimtab_common.jobs.operations import (
 from trimtab_common.jobs.summary import ENDED_STATES
 from trimtab_common.queue_summary import QueueMeter
 from trimtab_gateway.envoy_config.job_routes import JOBS_PATH
-from trimtab_gateway.jobs.caller import Caller, caller_of
+from trimtab_gateway.jobs.api.caller import Caller, caller_of
 from trimtab_gateway.jobs.errors import ApiError, invalid
 from trimtab_gateway.jobs.gateway import Gateway
 from trimtab_gateway.jobs.options import JobOptions
-from trimtab_gateway.jobs.storage import Storage
+from trimtab_gateway.jobs.storage.store import Storage
 
 FILTERS = ("status", "service", "tenant", "batch")
 MAX_VALUE_CHARACTERS = 1000

@@ -18,11 +18,11 @@ from typing import TypeVar
 
 from aiohttp import web
 
-from trimtab_gateway.jobs.body_folder import CHUNK_BYTES, BodyFolder, Owner, can_name
-from trimtab_gateway.jobs.disk import Disk, Work
 from trimtab_gateway.jobs.errors import RETRY_AFTER_SECONDS, STORAGE_ERRORS, ApiError, unavailable
 from trimtab_gateway.jobs.formats import BodyFile, StoredRequest, StoredResponse
-from trimtab_gateway.jobs.sweeper import Database, Holder, Sweeper
+from trimtab_gateway.jobs.storage.body_folder import CHUNK_BYTES, BodyFolder, Owner, can_name
+from trimtab_gateway.jobs.storage.disk import Disk, Work
+from trimtab_gateway.jobs.storage.sweeper import Database, Holder, Sweeper
 
 MAX_INLINE_BYTES = 32 << 10
 """A larger body becomes a file. That saves Redis's memory and loading time, and costs two more syncs."""

@@ -8,7 +8,7 @@ from math import inf
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_common.jobs.index import Progress, in_groups
 from trimtab_common.jobs.summary import batch_of
-from trimtab_gateway.jobs.storage import Storage
+from trimtab_gateway.jobs.storage.store import Storage
 
 STEP_SECONDS = 1.0
 """The pause while the index is correct. A shorter one notices changes sooner, and keeps an idle Redis busier."""

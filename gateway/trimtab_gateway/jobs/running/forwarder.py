@@ -16,20 +16,20 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.queue import Job
 from trimtab.queue.lanes import Backlog, LaneState
 from trimtab.queue.protocol import completion, failed_result, release
-from trimtab_gateway.jobs.backlog import BacklogReader
-from trimtab_gateway.jobs.bodies import BodyLost
 from trimtab_gateway.jobs.errors import STORAGE_ERRORS, ApiError
 from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse, UnknownFormat
 from trimtab_gateway.jobs.gateway import Gateway, ResultTooLarge
 from trimtab_gateway.jobs.lanes import Lane, parse_lane
 from trimtab_gateway.jobs.loops import POLL_SECONDS
 from trimtab_gateway.jobs.options import JobOptions
-from trimtab_gateway.jobs.outage_notice import OutageNotice
-from trimtab_gateway.jobs.outages import Action, Attempt, Outages
-from trimtab_gateway.jobs.retries import Kind, Outcome, classify, with_error_text
-from trimtab_gateway.jobs.settler import Settler
-from trimtab_gateway.jobs.storage import Storage
-from trimtab_gateway.jobs.window import Window
+from trimtab_gateway.jobs.running.backlog import BacklogReader
+from trimtab_gateway.jobs.running.outage_notice import OutageNotice
+from trimtab_gateway.jobs.running.outages import Action, Attempt, Outages
+from trimtab_gateway.jobs.running.retries import Kind, Outcome, classify, with_error_text
+from trimtab_gateway.jobs.running.settler import Settler
+from trimtab_gateway.jobs.running.window import Window
+from trimtab_gateway.jobs.storage.bodies import BodyLost
+from trimtab_gateway.jobs.storage.store import Storage
 from trimtab_gateway.runtime.tasks import wait_for_event
 
 MODEL_HAS_GONE = "no listed server has the model; list one, or cancel the jobs"

@@ -1,0 +1,1 @@
+"""Runs stored jobs through the gateway: their order, retries and outages."""

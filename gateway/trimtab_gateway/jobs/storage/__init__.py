@@ -1,0 +1,1 @@
+"""Stores jobs and their bodies in Redis and on disk."""

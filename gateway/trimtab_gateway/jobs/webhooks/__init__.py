@@ -1,0 +1,1 @@
+"""Reports the end of a job or batch to a URL."""
