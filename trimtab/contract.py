@@ -273,6 +273,11 @@ class QueueKeys:
         return self._versioned_key("lane_of")
 
     @property
+    def notes(self) -> str:
+        """Key of the hash of what a gateway has noted about unfinished requests' failures, by id."""
+        return self._versioned_key("notes")
+
+    @property
     def paused(self) -> str:
         """Key of the hash that holds the `reason` of a pause."""
         return f"{self.prefix}:paused"

@@ -20,6 +20,9 @@ from trimtab_gateway.jobs.storage.store import MAX_ATTEMPTS
 
 POLICY = "serve/images"
 TIMEOUT_SECONDS = 60
+BREAKAGES = {"crash": ("reset", 0.01), "kill engine": (500, 0.3), "deadlock": ("hang", 90)}
+"""What a server's jobs get once one has broken it, and for how many seconds until it closes its port."""
+RESTART_SECONDS = 3
 
 
 class BlockingQueue(AsyncRequestQueue):
@@ -49,8 +52,8 @@ class BlockingQueue(AsyncRequestQueue):
 class JobScene:
     """Stands for the storage and the gateway.
 
-    A fault is a status, `reset`, `hang`, or `crash`, which also resets the other jobs on its server. `fault` applies to
-    all servers, `broken` to some, and a job's `answer` to that job.
+    A fault is a status, `reset` or `hang`. `fault` applies to all servers, `broken` to some, and a job's `answer` to
+    that job. An answer in `BREAKAGES` also fails the other jobs on its server, until that has restarted.
     """
 
     def __init__(self, client, clock, *, servers=2, slots=1, seconds=1.0, seed=0, **options):
@@ -64,7 +67,12 @@ class JobScene:
         self.bodies = Bodies(self, "")
         self.services = Services(is_standalone=True)
         self.running = {f"server-{number}": 0 for number in range(servers)}
-        self.crashes = Counter()
+        self.breakages = {}
+        self.breaks = Counter()
+        self.down = set()
+        self.replies = {name: [] for name in self.running}
+        self.error_share = 0.0
+        self.headers = {}
         self.fault = None
         self.broken = {}
         self.sent = []
@@ -100,20 +108,46 @@ class JobScene:
 
     async def send(self, _policy, request, job_id, failed_on):
         body = json.loads(request.body)
-        others = [name for name in self.running if name != failed_on] or [failed_on]
+        listening = [name for name in self.running if name not in self.down]
+        if not listening:
+            return Reply(StoredResponse(503, {}, b""), False, False)
+        others = [name for name in listening if name != failed_on] or listening
         server = min(others, key=lambda name: (self.running[name], self.random.random()))
         self.sent.append(job_id)
-        fault = self.fault or self.broken.get(server) or self.broken.get(body.get("model")) or body.get("answer")
-        seconds = {None: self.seconds, "hang": TIMEOUT_SECONDS}.get(fault, 0.01) * self.random.uniform(0.8, 1.2)
-        crashes = self.crashes[server]
+        fault = (
+            self.fault or self.breakages.get(server) or self.broken.get(server) or self.broken.get(body.get("model"))
+        )
+        fault = fault or body.get("answer") or (500 if self.random.random() < self.error_share else None)
         self.running[server] += 1
-        await asyncio.sleep(seconds)
+        fault = await self._process(server, job_id, fault)
         self.running[server] -= 1
-        self.crashes[server] += fault == "crash"
-        fault = "reset" if self.crashes[server] > crashes else fault
         status = {None: 200, "reset": 503, "hang": 504}.get(fault, fault)
-        response = StoredResponse(status, {}, job_id.encode())
+        response = StoredResponse(status, self.headers, job_id.encode())
         return Reply(response, fault not in ("reset", "hang"), fault == "reset", server)
+
+    async def _process(self, server, job_id, fault):
+        """Take a job's time, and return its fault, or that of a breakage meanwhile."""
+        timeout_at = self.clock.monotonic() + TIMEOUT_SECONDS
+        reply = asyncio.get_running_loop().create_future()
+        self.replies[server].append(reply)
+        await asyncio.wait([reply], timeout=(0.01 if fault else self.seconds) * self.random.uniform(0.8, 1.2))
+        if fault in BREAKAGES and not reply.done():
+            self.breaks[job_id] += 1
+            self._break(server, *BREAKAGES[fault])
+        self.replies[server].remove(reply)
+        fault = reply.result() if reply.done() else fault
+        if fault == "hang":
+            await asyncio.sleep(timeout_at - self.clock.monotonic())
+        return fault
+
+    def _break(self, server, fault, seconds):
+        self.breakages[server] = fault
+        for reply in self.replies[server]:
+            reply.set_result(fault)
+        loop = asyncio.get_running_loop()
+        loop.call_later(seconds, self.down.add, server)
+        loop.call_later(seconds + RESTART_SECONDS / 2, self.breakages.pop, server)
+        loop.call_later(seconds + RESTART_SECONDS, self.down.remove, server)
 
     async def outcomes(self, ids, within_seconds=0):
         """Count the jobs by their own stored status, or else by their state, once all have ended or time is up."""

@@ -16,8 +16,10 @@ local flags, rest, results, due_at = {}, {}, {}, {}
 local function finish(id, record, start, flag)
   local attempt, priority, enqueued, digest, head = match(record, '^(%d+):%d+:%d+:(%-?%d+):%d+:(%d+):(%w+):(%-?%d+)$')
   local attempts = flag == '1' and attempt - 1 or attempt
+  local last_error = match(call('HGET', own .. 'notes', id) or '', '\n(.*)$') or ''
+  call('HDEL', own .. 'notes', id)
   results[#results + 1] = id
-  results[#results + 1] = table.concat({'cancelled', digest, start, attempts, enqueued, now_us}, ' ') .. '\n'
+  results[#results + 1] = table.concat({'cancelled', digest, start, attempts, enqueued, now_us}, ' ') .. '\n' .. last_error
   if priority == '0' and head ~= '0' then -- deferred
     due_at[id] = (enqueued - head) / 1000
   end

@@ -8,6 +8,8 @@
 --   done  value = result          retry  value = delay_ms:reason
 --   dead  value = reason          back   value = delay_ms or empty; the attempt is not counted
 --   failed  value = reason, LF, result: a dead letter that also has a result, and is kept for result_ttl_ms
+--   again  value = delay_ms:note, LF, reason: a retry whatever max_attempts says, for a request in a lane. It returns
+--     behind others, and keeps the note and the reason until it ends
 --   Two last arguments, a lane and the rank in it at which to start, take requests only from that lane; see lanes.lua.
 -- Reply: {wait_ms, flags, lease, payload, lease, payload, ...}; one flag per settled lease, 1 settled, 0 the lease was lost,
 --   and then F if nothing was taken because Redis is full;
@@ -91,6 +93,12 @@ end
 -- End the caller's leases. Fills `results`, `returned` and `flags`.
 
 local function finish(id, state, digest, stamp, attempts, priority, enqueued, head, text, keeps_payload)
+  if attempts ~= '1' then
+    if state == 'expired' then
+      text = match(call('HGET', own .. 'notes', id) or '', '\n(.*)$') or ''
+    end
+    call('HDEL', own .. 'notes', id)
+  end
   results[#results + 1] = id
   results[#results + 1] = state .. ' ' .. digest .. ' ' .. stamp .. ' ' .. attempts .. ' ' .. enqueued .. ' ' .. started .. '\n' .. text
   if not keeps_payload then
@@ -143,7 +151,7 @@ for i = 3, #argv - 2, 3 do
       end
     else
       local delay = 0
-      if verb == 'retry' then
+      if verb == 'retry' or verb == 'again' then
         delay, value = match(value, '^(%d+):(.*)$')
       elseif verb == 'back' then
         delay = match(value, '^%d+$') or 0
@@ -210,15 +218,26 @@ local back = at - now > 1000 and at - now
 
 local expired = 0
 if sweep or #returned > 0 then
-  local function requeue(id, priority, enqueued, head) -- requeue at the original position
+  -- A request that comes `again` lets this many of its lane go first. With more, retries would collect at the end of a
+  -- long backlog, where no untried request shows whether the servers work.
+  local OVERTAKERS = 100
+
+  local function requeue(id, priority, enqueued, head) -- at the original position, unless it has a note
+    local place = enqueued - head
+    local its_lane = has_rare_keys and call('HGET', own .. 'lane_of', id)
+    if its_lane and call('HEXISTS', own .. 'notes', id) == 1 then
+      local key = own .. 'lane:' .. its_lane
+      local rank = math.min(call('ZCARD', key), OVERTAKERS) - 1
+      local last = call('ZRANGE', key, rank, rank, 'WITHSCORES')[2] or 0
+      place = math.max(place, math.min(math.floor(last) + 1, now_us - head)) -- it keeps its priority
+    end
     if priority == '0' and head ~= '0' then -- deferred
       call('ZADD', due, (enqueued - head) / 1000, id)
     else
-      call('ZADD', waiting, enqueued - head + RECORDED, id)
+      call('ZADD', waiting, place + RECORDED, id)
     end
-    local its_lane = has_rare_keys and call('HGET', own .. 'lane_of', id)
     if its_lane then
-      call('ZADD', own .. 'lane:' .. its_lane, enqueued - head, id)
+      call('ZADD', own .. 'lane:' .. its_lane, place, id)
       call('ZADD', own .. 'lanes', 'NX', started, its_lane)
     end
   end
@@ -262,6 +281,10 @@ if sweep or #returned > 0 then
         call('HINCRBY', counters, 'retries', 1)
       end
       call('HSET', own .. 'records', id, record)
+      if verb == 'again' then
+        call('HSET', own .. 'notes', id, reason)
+        call('PEXPIRE', own .. 'notes', match(settings, '^%d+ %d+ %d+ (%d+)')) -- earlier releases delete no notes
+      end
       if delay > 0 then
         call('ZADD', own .. 'delayed', now + delay, id)
       else

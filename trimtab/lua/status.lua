@@ -2,7 +2,8 @@
 -- KEYS: the queue's prefix and the limit; docs/queue-protocol.md lists all keys.
 -- ARGV: result_bytes (how much of each result to return; -1: all), then at most 500 ids.
 -- Reply: for each id, {} if it is unknown, or {state, position, attempts, enqueued_us, started_us, finished_us, text}.
---   state: queued, running, done, dead, expired or cancelled. text: the result, or a dead letter's reason.
+--   state: queued, running, done, dead, expired or cancelled. text: the result, a dead letter's reason, or else
+--   the reason with which it last came `again`.
 --   A dead letter that has a result is followed by that.
 --   A position or time of 0 is unknown, or does not apply.
 local call, match = redis.call, string.match
@@ -112,6 +113,9 @@ for i = 2, #ARGV do
   local status = queued(id) or dead_letter(id, ended(id))
   if not status and call('HEXISTS', shared .. 'requests', id) == 1 then
     status = leased(id) or in_earlier_format(id)
+  end
+  if status and status[7] == '' and status[1] ~= 'done' and status[3] > (status[1] == 'running' and 1 or 0) then
+    status[7] = match(call('HGET', own .. 'notes', id) or '', '\n(.*)$') or ''
   end
   reply[i - 1] = status or {}
 end

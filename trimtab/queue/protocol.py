@@ -44,7 +44,7 @@ MAX_DUE_SECONDS = 366 * 86_400.0
 Time = float | str | timedelta | datetime
 """A point in time: seconds from now, a duration such as `8h`, a timedelta, or a date."""
 UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
-Verb = Literal[b"done", b"retry", b"dead", b"failed", b"back"]
+Verb = Literal[b"done", b"retry", b"again", b"dead", b"failed", b"back"]
 Settlement = tuple[Verb, Job, bytes]
 
 
@@ -330,8 +330,13 @@ def failed_result(job: Job, reason: str, result: bytes) -> Settlement:
     return b"failed", job, b"%b\n%b" % (" ".join(reason.split()).encode(errors="replace"), result)
 
 
+def noted_retry(job: Job, reason: str, note: bytes, after_seconds: float) -> Settlement:
+    """Build the settlement that counts an attempt without a limit, and stores its reason and a note of one line."""
+    return b"again", job, b"%d:%b\n%b" % (math.ceil(after_seconds * 1000), note, encode_reason(reason))
+
+
 def encode_reason(reason: str) -> bytes:
-    """Encode a reason for the `pause` script."""
+    """Encode the reason for a pause or a retry."""
     return reason[:MAX_REASON_CHARACTERS].encode(errors="replace")
 
 

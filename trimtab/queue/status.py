@@ -30,6 +30,7 @@ class Status:
         started_at: when the running or final attempt started.
         reason: why it failed; None in any other state.
         result: as much of the result as was asked for; None if it has none.
+        last_error: why a gateway last retried it; None once it has succeeded or failed.
     """
 
     id: str
@@ -41,6 +42,7 @@ class Status:
     finished_at: float | None = None
     reason: str | None = None
     result: bytes | None = None
+    last_error: str | None = None
 
 
 def encode_result_bytes(result_bytes: int | None) -> bytes:
@@ -66,4 +68,7 @@ def _parse_status(request_id: str, row: Any) -> Status | None:
     enqueued_at, started_at, finished_at = (int(time_us) / 1e6 or None for time_us in times_us)
     reason = text.decode(errors="replace") if state == "failed" else None
     result = text if state == "succeeded" else next(iter(row[7:]), None)
-    return Status(request_id, state, position or None, attempts, enqueued_at, started_at, finished_at, reason, result)
+    last_error = text.decode(errors="replace") if text and state not in ("succeeded", "failed") else None
+    return Status(
+        request_id, state, position or None, attempts, enqueued_at, started_at, finished_at, reason, result, last_error
+    )

@@ -30,6 +30,7 @@ class JobSummary(NamedTuple):
     finished_at: float | None
     status_code: int | None
     error: str | None
+    last_error: str | None = None
 
 
 def summarize(status: Status) -> JobSummary:
@@ -41,7 +42,7 @@ def summarize(status: Status) -> JobSummary:
     if state == "succeeded" and code is not None and (error := _find_error(status, code)):
         state = "failed"
     times = (status.enqueued_at, status.started_at, status.finished_at)
-    return JobSummary(state, status.position, status.attempts, *times, code, error)
+    return JobSummary(state, status.position, status.attempts, *times, code, error, status.last_error)
 
 
 def _find_error(status: Status, code: int) -> str | None:

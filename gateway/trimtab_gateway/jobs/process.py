@@ -125,7 +125,9 @@ class JobService:
         """Read the services, and start the tasks of each new queue."""
         await self._gateway.refresh()
         for policy in self._gateway.queues.keys() - self._forwarders.keys():
-            self._forwarders[policy] = forwarder = Forwarder(policy, self._storage, self._gateway, self._options)
+            self._forwarders[policy] = forwarder = Forwarder(
+                policy, self._storage, self._gateway, self._options, on_line_failure=self._batch_store.count_failure
+            )
             self._start(f"take the jobs of {policy} from Redis", partial(self._unless_standby, forwarder.take))
             self._start(f"read the ended jobs of {policy} from Redis", partial(self._pass_on_endings, policy))
             self._start(f"index the jobs of {policy}", IndexUpkeep(self._storage, policy).step)

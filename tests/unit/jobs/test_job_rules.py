@@ -27,7 +27,7 @@ DOWN = Capacity(servers=2)
         pytest.param(503, "reset", HEALTHY, Kind.NO_ANSWER, id="a broken connection"),
         pytest.param(200, "reset", HEALTHY, Kind.NO_ANSWER, id="a response that is cut off"),
         pytest.param(503, "reset", DOWN, Kind.NO_SERVER, id="a broken connection to a server that was down"),
-        pytest.param(504, "gateway", DOWN, Kind.NO_ANSWER, id="a timeout"),
+        pytest.param(504, "gateway", DOWN, Kind.TIMEOUT, id="a timeout"),
         pytest.param(503, "gateway", HEALTHY, Kind.NO_SERVER, id="no server"),
         pytest.param(429, "gateway", HEALTHY, Kind.NO_ROOM, id="no room"),
         pytest.param(403, "gateway", HEALTHY, Kind.FINAL, id="the gateway's 403"),

@@ -4,6 +4,7 @@ from asyncio import sleep
 from random import Random
 
 import pytest
+from support.job_scene import BREAKAGES
 
 from trimtab_gateway.jobs.running import forwarder
 
@@ -11,15 +12,19 @@ FAULTS = (500, 401, 404, 409, "reset", "hang")
 
 
 def random_outages(seed, max_seconds):
-    """Return a story with up to three outages under a backlog, and the settings of its scene."""
+    """Return a story with jobs that break servers and up to three outages, and the settings of its scene."""
     random = Random(seed)
     fleet = {"servers": random.randint(1, 4), "slots": random.choice((1, 1, 4)), "seconds": random.uniform(0.2, 3)}
     bad_share = random.uniform(0, 0.1)
-    outages = random.randint(1, 3)
+    outages = random.randint(1, 3) if max_seconds else 0
+    harmful_at = random.sample(range(300), random.randint(1, 3))
 
     async def story(scene):
         jobs = {answer: [] for answer in (None, 500, 404, 422)}
-        for _ in range(300):
+        harmful = []
+        for number in range(300):
+            if number in harmful_at:
+                harmful += await scene.submit(answer=random.choice(list(BREAKAGES)), tenant="a")
             answer = random.choice((500, 404, 422)) if random.random() < bad_share else None
             jobs[answer] += await scene.submit(answer=answer, tenant=random.choice("aab"))
         backlog_seconds = 300 * fleet["seconds"] / fleet["servers"] / fleet["slots"]
@@ -31,7 +36,10 @@ def random_outages(seed, max_seconds):
         good = jobs.pop(None)
         assert (await scene.outcomes(good, within_seconds=7 * 3600))[200] >= 0.99 * len(good)
         for answer, ids in jobs.items():
-            assert set(await scene.outcomes(ids)) <= {answer, *FAULTS}
+            assert set(await scene.outcomes(ids)) <= {answer, *FAULTS, "failed"}
+        for status in await scene.queue.statuses(harmful):
+            assert (status.state, status.attempts) == ("failed", scene.sent.count(status.id))
+            assert (scene.breaks[status.id] if outages else status.attempts) <= 5
 
     return story, {**fleet, "seed": seed}
 
@@ -39,6 +47,7 @@ def random_outages(seed, max_seconds):
 @pytest.mark.parametrize(
     ("seed", "max_seconds"),
     [
+        *((seed, 0) for seed in range(3, 6)),
         *((seed, 30) for seed in range(3)),
         *(pytest.param(seed, 3600, marks=pytest.mark.slow) for seed in (6, 8, 9, 10, 11, 103)),
     ],
@@ -53,7 +62,7 @@ def test_good_jobs_survive_random_outages_and_bad_ones_end(play, seed, max_secon
 
 @pytest.mark.parametrize(
     ("answer", "seconds", "expected"),
-    [(422, 1, 422), (307, 1, 307), (500, 5, "queued"), (500, 30, 500), (503, 100, "queued"), ("reset", 10, "failed")],
+    [(422, 1, 422), (307, 1, 307), (500, 5, "queued"), (500, 30, 500), (503, 100, "queued"), ("reset", 30, "failed")],
 )
 def test_a_lone_job_is_retried_for_as_long_as_its_answer_suggests(play, answer, seconds, expected):
     async def story(scene):
@@ -128,12 +137,12 @@ def test_broken_servers_fail_no_job_while_another_works(play, broken):
 
 
 @pytest.mark.parametrize("answer", [500, 503])
-def test_a_bad_job_ends_while_the_backlog_runs(play, answer):
+def test_a_bad_job_goes_behind_the_untried_ones_and_ends_within_a_minute_of_them(play, answer):
     async def story(scene):
         bad = await scene.submit(answer=answer)
-        await scene.submit(200)
-        assert await scene.outcomes(bad, 6) == {500 if answer == 500 else "queued": 1}
-        assert await scene.outcomes(bad, 30) == {answer: 1}
+        good = await scene.submit(60)
+        assert await scene.outcomes(bad, 30 + 60) == {answer: 1}
+        assert scene.sent == bad + good + 4 * bad
 
     play(story)
 

@@ -7,6 +7,8 @@
 --   done  value = result          retry  value = delay_ms:reason
 --   dead  value = reason          back   value = delay_ms or empty; the attempt is not counted
 --   failed  value = reason, LF, result: a dead letter that also has a result, and is kept for result_ttl_ms
+--   again  value = delay_ms:note, LF, reason: a retry whatever max_attempts says, for a request in a lane. It returns
+--     behind others, and keeps the note and the reason until it ends
 --   Two last arguments, a lane and the rank in it at which to start, take requests only from that lane; see lanes.lua.
 -- Reply: {wait_ms, flags, lease, payload, lease, payload, ...}; one flag per settled lease, 1 settled, 0 the lease was lost,
 --   and then F if nothing was taken because Redis is full;

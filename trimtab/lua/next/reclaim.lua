@@ -5,15 +5,26 @@ local back = at - now > 1000 and at - now
 
 local expired = 0
 if sweep or #returned > 0 then
-  local function requeue(id, priority, enqueued, head) -- requeue at the original position
+  -- A request that comes `again` lets this many of its lane go first. With more, retries would collect at the end of a
+  -- long backlog, where no untried request shows whether the servers work.
+  local OVERTAKERS = 100
+
+  local function requeue(id, priority, enqueued, head) -- at the original position, unless it has a note
+    local place = enqueued - head
+    local its_lane = has_rare_keys and call('HGET', own .. 'lane_of', id)
+    if its_lane and call('HEXISTS', own .. 'notes', id) == 1 then
+      local key = own .. 'lane:' .. its_lane
+      local rank = math.min(call('ZCARD', key), OVERTAKERS) - 1
+      local last = call('ZRANGE', key, rank, rank, 'WITHSCORES')[2] or 0
+      place = math.max(place, math.min(math.floor(last) + 1, now_us - head)) -- it keeps its priority
+    end
     if priority == '0' and head ~= '0' then -- deferred
       call('ZADD', due, (enqueued - head) / 1000, id)
     else
-      call('ZADD', waiting, enqueued - head + RECORDED, id)
+      call('ZADD', waiting, place + RECORDED, id)
     end
-    local its_lane = has_rare_keys and call('HGET', own .. 'lane_of', id)
     if its_lane then
-      call('ZADD', own .. 'lane:' .. its_lane, enqueued - head, id)
+      call('ZADD', own .. 'lane:' .. its_lane, place, id)
       call('ZADD', own .. 'lanes', 'NX', started, its_lane)
     end
   end
@@ -57,6 +68,10 @@ if sweep or #returned > 0 then
         call('HINCRBY', counters, 'retries', 1)
       end
       call('HSET', own .. 'records', id, record)
+      if verb == 'again' then
+        call('HSET', own .. 'notes', id, reason)
+        call('PEXPIRE', own .. 'notes', match(settings, '^%d+ %d+ %d+ (%d+)')) -- earlier releases delete no notes
+      end
       if delay > 0 then
         call('ZADD', own .. 'delayed', now + delay, id)
       else

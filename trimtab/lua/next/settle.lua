@@ -1,6 +1,12 @@
 -- End the caller's leases. Fills `results`, `returned` and `flags`.
 
 local function finish(id, state, digest, stamp, attempts, priority, enqueued, head, text, keeps_payload)
+  if attempts ~= '1' then
+    if state == 'expired' then
+      text = match(call('HGET', own .. 'notes', id) or '', '\n(.*)$') or ''
+    end
+    call('HDEL', own .. 'notes', id)
+  end
   results[#results + 1] = id
   results[#results + 1] = state .. ' ' .. digest .. ' ' .. stamp .. ' ' .. attempts .. ' ' .. enqueued .. ' ' .. started .. '\n' .. text
   if not keeps_payload then
@@ -53,7 +59,7 @@ for i = 3, #argv - 2, 3 do
       end
     else
       local delay = 0
-      if verb == 'retry' then
+      if verb == 'retry' or verb == 'again' then
         delay, value = match(value, '^(%d+):(.*)$')
       elseif verb == 'back' then
         delay = match(value, '^%d+$') or 0

@@ -97,7 +97,8 @@ def format_jobs(jobs: Sequence[Mapping[str, Any]]) -> str:
     rows = []
     for job in jobs:
         created_at = job["created_at"] and format_time(job["created_at"])
-        cells = (job["id"], job["status"], job["service"], job["tenant"], created_at, job["attempts"], job["error"])
+        error = job["error"] or job["last_error"]
+        cells = (job["id"], job["status"], job["service"], job["tenant"], created_at, job["attempts"], error)
         rows.append([None if cell is None else one_line(str(cell)) for cell in cells])
     return table(header, rows)
 

@@ -108,6 +108,11 @@ class Collector:
         if result is None:
             if status.state == "failed":
                 error = ("request_failed", f"The request failed: {status.reason}.")
+            elif status.last_error:
+                error = (
+                    error[0],
+                    f"The request was {status.state} after attempt {status.attempts}. Last error: {status.last_error}",
+                )
             return error_entry(status.id, custom_id, *error)
         response = StoredResponse.unpack(result)
         try:

@@ -38,11 +38,13 @@ def describe_file(file: Record) -> dict[str, Any]:
 
 
 def describe_batch(batch: Record) -> dict[str, Any]:
-    """Return OpenAI's batch object, with its tenant."""
+    """Return OpenAI's batch object, with its tenant and its failed runs."""
     return {
         "object": "batch",
         **{name: batch.get(name) for name in _BATCH_FIELDS},
         "request_counts": {name: batch[name] for name in ("total", "completed", "failed")},
+        "failed_attempts": batch.get("failed_attempts", 0),
+        "last_error": batch.get("last_error"),
         "usage": describe_usage(batch),
         "tenant": batch["owner"] or None,
     }

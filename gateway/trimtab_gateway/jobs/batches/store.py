@@ -203,6 +203,10 @@ class BatchStore:
         """Change a batch if it has one of the expected statuses, and return whether it had."""
         return await self.update(batch_id, expected_statuses, "set", *_encode(fields))
 
+    async def count_failure(self, batch_id: str, error: str) -> None:
+        """Note that a run of one of a batch's lines has failed."""
+        await self.update(batch_id, "in_progress", "count_failure", json.dumps(error))
+
     async def list_pending(self, batch_id: str) -> list[int]:
         """Return the numbers of the lines that are in no output file yet, in order."""
         return sorted(map(int, await self._redis.hkeys(self._key("batch_lines", batch_id))))

@@ -33,6 +33,12 @@ function verbs.set(...)
   verbs.extend()
 end
 
+-- Counts a line's run that failed. Argument: its error, as JSON.
+function verbs.count_failure(reason)
+  call('HINCRBY', batch, 'failed_attempts', 1)
+  call('HSET', batch, 'last_error', reason)
+end
+
 -- Marks lines as pending. Arguments: number, custom_id, ...
 function verbs.register(...)
   call('HSET', pending, ...)

@@ -6,10 +6,12 @@ from contextlib import suppress
 from math import inf
 
 from trimtab._clock import Clock
+from trimtab.queue import Job
 from trimtab.queue.lanes import Backlog
 from trimtab_gateway.jobs.errors import ApiError
 from trimtab_gateway.jobs.formats import StoredRequest, UnknownFormat
-from trimtab_gateway.jobs.lanes import Lane, parse_lane
+from trimtab_gateway.jobs.lanes import Lane
+from trimtab_gateway.jobs.running.history import History
 from trimtab_gateway.jobs.storage.store import Storage
 
 MAX_AGE_SECONDS = 0.05
@@ -48,10 +50,10 @@ class BacklogReader:
         self._read_at = self._clock.monotonic()
         return backlog
 
-    def count_unfinished(self, model: str) -> int:
-        """Return the jobs of the last reading that are not known to be for another model."""
-        others = (lane.queued for lane in self._backlog.lanes if parse_lane(lane.name).model != model)
-        return self._backlog.unfinished - sum(others)
+    async def read_history(self, job: Job) -> History:
+        """Return the failures of a job that has just been taken."""
+        note = await self._redis.hget(self._queue.protocol.keys.notes, job.id) if job.attempt > 1 else None
+        return History.unpack(note.partition(b"\n")[0]) if note else History(since=job.started_at)
 
     async def _assign_lanes(self) -> bool:
         """Search the next part of the backlog for jobs without a lane, and return whether there were any."""

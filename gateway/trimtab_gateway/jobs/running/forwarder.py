@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import NamedTuple
@@ -15,7 +17,7 @@ import aiohttp
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.queue import Job
 from trimtab.queue.lanes import Backlog, LaneState
-from trimtab.queue.protocol import completion, failed_result, release
+from trimtab.queue.protocol import completion, failed_result, noted_retry, release
 from trimtab_gateway.jobs.errors import STORAGE_ERRORS, ApiError
 from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse, UnknownFormat
 from trimtab_gateway.jobs.gateway import Gateway, ResultTooLarge
@@ -23,8 +25,10 @@ from trimtab_gateway.jobs.lanes import Lane, parse_lane
 from trimtab_gateway.jobs.loops import POLL_SECONDS
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.running.backlog import BacklogReader
+from trimtab_gateway.jobs.running.history import Attempt, History
 from trimtab_gateway.jobs.running.outage_notice import OutageNotice
-from trimtab_gateway.jobs.running.outages import Action, Attempt, Outages
+from trimtab_gateway.jobs.running.outages import Outages, needs_isolation
+from trimtab_gateway.jobs.running.pauses import TRIAL_SECONDS, Pauses, backoff_seconds
 from trimtab_gateway.jobs.running.retries import Kind, Outcome, classify, with_error_text
 from trimtab_gateway.jobs.running.settler import Settler
 from trimtab_gateway.jobs.running.window import Window
@@ -33,25 +37,38 @@ from trimtab_gateway.jobs.storage.store import Storage
 from trimtab_gateway.runtime.tasks import wait_for_event
 
 MODEL_HAS_GONE = "no listed server has the model; list one, or cancel the jobs"
+MAX_JITTER = 1.6
+"""Delays are stretched by up to this factor, so that a job that crashed a server does not return with its victims."""
+ISOLATION_WAIT_SECONDS = 0.1
+"""How long a job keeps its slot while it waits for its turn in isolation. It then returns to the queue."""
 
 log = logging.getLogger("gateway")
 
 
 class _Run(NamedTuple):
-    """What came of sending a job at a monotonic time."""
+    """What came of sending a job at a monotonic time, and whether a server is known to have received it."""
 
     sent_at: float
     outcome: Outcome
     response: StoredResponse | None = None
     server: str = ""
+    was_received: bool = False
 
 
 class Forwarder:
     """Keeps as many jobs open as the servers can run. The rest stay in the queue, where they keep their order."""
 
     def __init__(
-        self, policy: str, storage: Storage, gateway: Gateway, options: JobOptions, clock: Clock = SYSTEM_CLOCK
+        self,
+        policy: str,
+        storage: Storage,
+        gateway: Gateway,
+        options: JobOptions,
+        clock: Clock = SYSTEM_CLOCK,
+        *,
+        on_line_failure: Callable[[str, str], Awaitable[None]] | None = None,
     ) -> None:
+        self._on_line_failure = on_line_failure
         self._clock = clock
         self._policy = policy
         self._queue = storage.jobs(policy)
@@ -60,11 +77,12 @@ class Forwarder:
         self._services = gateway.services
         self._options = options
         self._backlog = BacklogReader(policy, storage, clock)
-        self._outages = Outages(options.outage_seconds)
+        self._outages = Outages()
+        self._pauses = Pauses(options.outage_seconds)
         self._notice = OutageNotice(policy, self._queue)
         self._settler = Settler(self._queue)
         self._window = Window(policy, self._services)
-        self._random = Random(policy)  # noqa: S311 - chooses trials
+        self._random = Random(policy)  # noqa: S311 - trials and jitter
         self._tasks: set[asyncio.Task[None]] = set()
         self._slot_freed = asyncio.Event()
         self._isolation = asyncio.Lock()
@@ -75,7 +93,7 @@ class Forwarder:
         await self._report(backlog)
         now = self._clock.monotonic()
         lanes = {state.name: state for state in backlog.lanes if self._has_service(parse_lane(state.name))}
-        allowed = {name: self._outages.allowed_starts(parse_lane(name), now) for name in lanes}
+        allowed = {name: self._pauses.allowed_starts(parse_lane(name), now) for name in lanes}
         starts = self._window.plan_starts(backlog, allowed, now) if self._bodies.may_start_jobs else {}
         started = [await self._start(lanes[name], count) for name, count in starts.items()]
         if not any(started):
@@ -106,20 +124,21 @@ class Forwarder:
         """Publish why lanes are paused, if that is due."""
         now = self._clock.monotonic()
         if not backlog.unfinished:
-            self._outages.lanes.clear()
+            self._outages.clear()
+            self._pauses.clear()
         if now < self._notice.due_at:
             return
         queued = {parse_lane(state.name) for state in backlog.lanes}
-        self._outages.forget_lanes_except({*queued, *self._window.open_jobs}, now)
+        self._pauses.forget_lanes_except({*queued, *self._window.open_jobs}, now)
         reasons = {lane: MODEL_HAS_GONE for lane in queued if not self._has_service(lane)}
-        await self._notice.update(self._outages.describe() | reasons, now)
+        await self._notice.update(self._pauses.describe() | reasons, now)
 
     async def _start(self, state: LaneState, count: int) -> bool:
         """Take jobs from a lane and send them. Return whether there were any."""
         lane = parse_lane(state.name)
         rank = 0
         # Half of the trials are drawn from the whole lane, so that bad jobs at its head cannot hide the good ones.
-        if self._outages.record_start(lane, self._clock.monotonic()) and self._random.getrandbits(1):
+        if self._pauses.record_start(lane, self._clock.monotonic()) and self._random.getrandbits(1):
             rank = self._random.randrange(state.queued)
         jobs = await self._queue.take_from(state.name, count, rank=rank)
         state.queued -= count
@@ -143,24 +162,44 @@ class Forwarder:
         elif error := sending.exception():
             log.error("jobs: cannot send %s", job.id, exc_info=error)
             await self._settle_failure(job, f"the gateway could not send it: {error}", may_retry=True)
+        elif sent := sending.result():
+            await self._conclude(job, lane, *sent)
         else:
-            await self._conclude(job, lane, sending.result())
+            await self._settler.settle(release(job, self._jitter(TRIAL_SECONDS)))
 
-    async def _send_in_turn(self, job: Job, lane: Lane) -> _Run:
-        """Send a job, after any other that may crash a server if this one may, too."""
-        if self._outages.may_crash_server(job.id, job.attempt):
-            async with self._isolation:
-                if self._outages.may_crash_server(job.id, job.attempt):  # unless the wait has cleared it
-                    return await self._send(job, lane)
-        return await self._send(job, lane)
+    def _jitter(self, seconds: float) -> float:
+        """Stretch a delay at random."""
+        return seconds * self._random.uniform(1, MAX_JITTER)
 
-    async def _send(self, job: Job, lane: Lane) -> _Run:
+    async def _send_in_turn(self, job: Job, lane: Lane) -> tuple[_Run, History] | None:
+        """Send a job, and return the run with the earlier ones. Return None if it has to wait."""
+        try:
+            history = await self._backlog.read_history(job)
+        except STORAGE_ERRORS:  # `take` logs that
+            return None
+        capacity = self._services.capacity(self._policy, [lane.model])
+        if history.strikes and capacity.servers and not capacity.healthy_servers:
+            # It could crash a server that has just restarted, and that would not count.
+            return _Run(self._clock.monotonic(), Outcome(Kind.NO_SERVER, "no server is ready")), history
+        if not needs_isolation(history):
+            return await self._send(job, lane, history.server), history
+        try:
+            async with asyncio.timeout(ISOLATION_WAIT_SECONDS):
+                await self._isolation.acquire()
+        except TimeoutError:
+            return None
+        try:
+            return await self._send(job, lane, history.server), history
+        finally:
+            self._isolation.release()
+
+    async def _send(self, job: Job, lane: Lane, failed_on: str) -> _Run:
         """Send a job, and classify the reply."""
         capacity = self._services.capacity(self._policy, [lane.model])
         sent_at = self._clock.monotonic()
         try:
             request = await self._bodies.load(StoredRequest.unpack(job.payload))
-            reply = await self._gateway.send(self._policy, request, job.id, self._outages.last_server(job.id))
+            reply = await self._gateway.send(self._policy, request, job.id, failed_on)
         except (ResultTooLarge, BodyLost) as error:
             return _Run(sent_at, Outcome(Kind.FINAL, str(error)))
         except (UnknownFormat, ApiError) as error:  # another gateway, or a later attempt, may be able to read it
@@ -169,35 +208,51 @@ class Forwarder:
             return _Run(sent_at, Outcome(Kind.FINAL, "the server's response headers are malformed or too large"))
         except (aiohttp.ClientError, TimeoutError):
             return _Run(sent_at, Outcome(Kind.NO_SERVER, "the connection to Envoy failed"))
-        if not reply.response.is_success:  # the verdict depends on the other jobs
-            with suppress(*STORAGE_ERRORS):  # `take` logs that
-                await self._backlog.read()
         presence = self._services.presence(self._policy, lane.model)
         outcome = classify(reply, capacity, presence, has_final_errors=self._options.has_final_errors)
-        return _Run(sent_at, outcome, None if outcome.kind is Kind.NO_ANSWER else reply.response, reply.server)
+        response = None if reply.was_reset or outcome.kind is Kind.TIMEOUT else reply.response
+        return _Run(sent_at, outcome, response, reply.server, reply.is_from_server or reply.was_reset)
 
-    async def _conclude(self, job: Job, lane: Lane, run: _Run) -> None:
+    async def _conclude(self, job: Job, lane: Lane, run: _Run, history: History) -> None:
         """Store a job's result, or return the job to the queue."""
         now = self._clock.monotonic()
-        enqueued_at = run.sent_at - (job.started_at - job.enqueued_at)
-        attempt = Attempt(job.id, lane, job.attempt, run.server, enqueued_at, run.sent_at, now)
+        attempt = Attempt(job.id, lane, job.attempt, run.server, job.started_at, run.sent_at, now)
         if run.outcome.kind is Kind.SUCCESS:
             self._outages.record_success(attempt)
+            self._pauses.record_success(attempt)
             self._window.record_success(run.sent_at, now)
             await self._store(job, lane, run)
-            return
-        unfinished = self._backlog.count_unfinished(lane.model)
-        verdict = self._outages.record_failure(
-            attempt, run.outcome, unfinished=unfinished, running=self._window.open_jobs[lane]
-        )
-        if verdict.action is Action.RELEASE:
-            await self._settler.settle(release(job, verdict.delay_seconds))
-        elif verdict.action is Action.RETRY:
-            log.warning("jobs: attempt %d of %s failed: %s", job.attempt, job.id, run.outcome.reason)
-            await self._settle_failure(job, run.outcome.reason, may_retry=True, delay_seconds=verdict.delay_seconds)
+        elif run.outcome.is_wait and not run.was_received:
+            self._pauses.record_failure(attempt, run.outcome, is_fresh=True, running=self._window.open_jobs[lane])
+            await self._settler.settle(release(job, TRIAL_SECONDS))
         else:
-            log.warning("jobs: %s has failed: %s", job.id, run.outcome.reason)
+            await self._conclude_failure(job, attempt, run, history)
+
+    async def _conclude_failure(self, job: Job, attempt: Attempt, run: _Run, history: History) -> None:
+        """Store a failed run, and end its job or have it retried."""
+        lane = attempt.lane
+        outcome = run.outcome
+        is_final = outcome.kind is Kind.FINAL
+        if not is_final:
+            verdict = self._outages.record_failure(attempt, outcome.kind, history)
+            self._pauses.record_failure(
+                attempt, outcome, is_fresh=verdict.is_fresh, running=self._window.open_jobs[lane]
+            )
+            is_final = self._pauses.give_up_if_overdue(attempt, job.started_at - job.enqueued_at) or verdict.is_final
+            if verdict.history.strikes > history.strikes and not is_final:
+                log.warning("jobs: attempt %d of %s failed: %s", job.attempt, job.id, outcome.reason)
+            history = replace(verdict.history, server=run.server)
+
+        error = with_error_text(outcome.reason, run.response) if run.response else outcome.reason
+        if lane.batch and self._on_line_failure:
+            with suppress(*STORAGE_ERRORS):  # `take` logs that
+                await self._on_line_failure(lane.batch, error)
+        if is_final:
+            log.warning("jobs: %s has failed: %s", job.id, outcome.reason)
             await self._store(job, lane, run)
+        else:
+            delay_seconds = max(self._jitter(backoff_seconds(job.attempt)), outcome.retry_after_seconds)
+            await self._settler.settle(noted_retry(job, error, history.pack(), delay_seconds))
 
     async def _store(self, job: Job, lane: Lane, run: _Run) -> None:
         """End a job, with its response if it has one."""
@@ -216,8 +271,6 @@ class Forwarder:
             log.warning("jobs: the result of %s was not stored, so it runs again: %s", job.id, error)
             await self._settler.settle(release(job))
 
-    async def _settle_failure(
-        self, job: Job, reason: str, *, may_retry: bool, delay_seconds: float | None = None
-    ) -> None:
+    async def _settle_failure(self, job: Job, reason: str, *, may_retry: bool) -> None:
         """Report a failed attempt that counts."""
-        await self._settler.settle(self._queue.protocol.failure(job, reason, may_retry, delay_seconds))
+        await self._settler.settle(self._queue.protocol.failure(job, reason, may_retry, None))

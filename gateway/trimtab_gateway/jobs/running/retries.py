@@ -6,6 +6,7 @@ from enum import Enum, auto
 from http import HTTPStatus
 from typing import NamedTuple
 
+from trimtab.queue.protocol import parse_delay_seconds
 from trimtab_gateway.jobs.formats import StoredResponse
 from trimtab_gateway.jobs.gateway import Reply
 from trimtab_gateway.jobs.services import Capacity, Presence
@@ -14,6 +15,8 @@ INPUT_STATUSES = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, H
 UNAVAILABLE_STATUSES = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE)
 ERROR_TEXT_BYTES = 300
 """How much of a server's error the lists of failed jobs show."""
+MAX_RETRY_AFTER_SECONDS = 3600.0
+"""Bounds the delay that a wrong `Retry-After` can cause."""
 _TIMEOUT_STATUSES = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.GATEWAY_TIMEOUT)
 _NO_SERVICE_CODES = (b'"service_not_found"', b'"no_model"')
 
@@ -33,7 +36,9 @@ class Kind(Enum):
     ERROR = auto()
     """A server answered with any other error."""
     NO_ANSWER = auto()
-    """A server broke the connection or timed out. Any job that it was running may be the cause."""
+    """A server broke the connection. Any job that it was running may be the cause."""
+    TIMEOUT = auto()
+    """A server did not answer in time, and may still hang."""
 
 
 class Outcome(NamedTuple):
@@ -41,6 +46,12 @@ class Outcome(NamedTuple):
 
     kind: Kind
     reason: str = ""
+    retry_after_seconds: float = 0.0
+
+    @property
+    def is_wait(self) -> bool:
+        """Whether the job only has to wait for a ready server or a slot."""
+        return self.kind in (Kind.NO_SERVER, Kind.NO_ROOM)
 
 
 def classify(reply: Reply, capacity: Capacity, presence: Presence, *, has_final_errors: bool = False) -> Outcome:
@@ -56,7 +67,8 @@ def classify(reply: Reply, capacity: Capacity, presence: Presence, *, has_final_
     if not reply.is_from_server:
         return _classify_own_answer(reply)
     kind = _classify_status(reply.stream_status or response.status, capacity, presence, has_final_errors)
-    return Outcome(kind, response.error or f"the server answered {response.status}")
+    retry_after_seconds = min(parse_delay_seconds(response.headers.get("Retry-After")) or 0.0, MAX_RETRY_AFTER_SECONDS)
+    return Outcome(kind, response.error or f"the server answered {response.status}", retry_after_seconds)
 
 
 def with_error_text(reason: str, response: StoredResponse) -> str:
@@ -81,7 +93,7 @@ def _classify_own_answer(reply: Reply) -> Outcome:
     status = reply.response.status
     reason = f"the gateway answered {status}"
     if status in _TIMEOUT_STATUSES:
-        return Outcome(Kind.NO_ANSWER, f"{reason}: the server did not answer in time")
+        return Outcome(Kind.TIMEOUT, f"{reason}: the server did not answer in time")
     if status == HTTPStatus.TOO_MANY_REQUESTS:
         return Outcome(Kind.NO_ROOM, "all slots are in use")
     if any(code in reply.response.body for code in _NO_SERVICE_CODES):

@@ -1,0 +1,112 @@
+"""Slows a lane to a few trials while its jobs all fail, and delays each retry. It has no clock and does no I/O."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from math import inf
+
+from trimtab_gateway.jobs.lanes import Lane
+from trimtab_gateway.jobs.running.history import Attempt
+from trimtab_gateway.jobs.running.outages import OUTAGE_JOBS
+from trimtab_gateway.jobs.running.retries import Kind, Outcome
+
+TRIAL_SECONDS = 0.5
+"""The longest interval between a paused lane's trials. More loads failing servers less, and finds a recovery later."""
+TRIAL_AGE_SHARE = 0.25
+"""Until then, the interval is this share of the pause's age, so that a few bad jobs in a row cost little time."""
+BACKOFF_SECONDS = (1.0, 2.0, 4.0, 8.0)
+"""The delay after each failed run; the last repeats. Together, they let a bad job end within a minute."""
+IDLE_SECONDS = 60.0
+"""After this long without a run, as while the servers are down, a lane's failures are no longer one outage."""
+
+
+@dataclass(slots=True)
+class _Failures:
+    """A lane's failures since the last success for its model. Times are monotonic.
+
+    Attributes:
+        began_at: when the first was sent.
+        errors_since: the same, counting only the time in which servers have kept getting jobs.
+    """
+
+    outcome: Outcome
+    began_at: float
+    errors_since: float = inf
+    last_error_at: float = -inf
+    last_attempt_at: float = -inf
+    next_trial_at: float = -inf
+    job_ids: set[str] = field(default_factory=set)
+    is_paused: bool = False
+
+
+class Pauses:
+    """The pace of one queue's lanes at this gateway."""
+
+    def __init__(self, max_seconds: float) -> None:
+        self._max_seconds = max_seconds
+        self._lanes: dict[Lane, _Failures] = {}
+
+    def allowed_starts(self, lane: Lane, now: float) -> float:
+        """Return how many jobs of a lane may start now."""
+        failures = self._lanes.get(lane)
+        return int(now >= failures.next_trial_at) if failures and failures.is_paused else inf
+
+    def record_start(self, lane: Lane, now: float) -> bool:
+        """Use up a paused lane's turn, and return whether the lane may be paused only for its first jobs."""
+        failures = self._lanes.get(lane)
+        if failures is None or not failures.is_paused:
+            return False
+        failures.next_trial_at = now + min(TRIAL_SECONDS, TRIAL_AGE_SHARE * (now - failures.began_at))
+        return not failures.outcome.is_wait
+
+    def record_success(self, attempt: Attempt) -> None:
+        """End the pauses of a job's model."""
+        for lane, failures in list(self._lanes.items()):
+            has_freed_room = failures.outcome.kind is Kind.NO_ROOM
+            if lane.model == attempt.lane.model and (failures.began_at <= attempt.sent_at or has_freed_room):
+                del self._lanes[lane]
+
+    def record_failure(self, attempt: Attempt, outcome: Outcome, *, is_fresh: bool, running: int) -> None:
+        """Pause a lane that has no server, or once its fresh jobs that failed outnumber those still running."""
+        now = attempt.ended_at
+        failures = self._lanes.setdefault(attempt.lane, _Failures(outcome, attempt.sent_at))
+        failures.outcome = outcome
+        failures.last_attempt_at = now
+        if not outcome.is_wait:
+            if attempt.sent_at - failures.last_error_at > IDLE_SECONDS:
+                failures.errors_since = attempt.sent_at
+            failures.last_error_at = now + outcome.retry_after_seconds
+        threshold = max(OUTAGE_JOBS, running)
+        if is_fresh and len(failures.job_ids) < threshold:
+            failures.job_ids.add(attempt.job_id)
+        lacks_server = outcome.kind is Kind.NO_SERVER and now - failures.began_at >= TRIAL_SECONDS
+        failures.is_paused |= lacks_server or len(failures.job_ids) >= threshold
+
+    def give_up_if_overdue(self, attempt: Attempt, age_seconds: float) -> bool:
+        """Return whether a job that has just failed has waited out the longest outage, and if so end the pause."""
+        failures = self._lanes[attempt.lane]
+        if failures.outcome.is_wait or min(age_seconds, attempt.ended_at - failures.errors_since) < self._max_seconds:
+            return False
+        failures.is_paused = False
+        return True
+
+    def describe(self) -> dict[Lane, str]:
+        """Return why each paused lane is paused. Waits for a slot are left out."""
+        paused = {lane: failures.outcome for lane, failures in self._lanes.items() if failures.is_paused}
+        return {lane: outcome.reason for lane, outcome in paused.items() if outcome.kind is not Kind.NO_ROOM}
+
+    def clear(self) -> None:
+        """Forget all lanes."""
+        self._lanes.clear()
+
+    def forget_lanes_except(self, active: set[Lane], now: float) -> None:
+        """Forget the other lanes, unless they may still have a job that is delayed."""
+        for lane in self._lanes.keys() - active:
+            failures = self._lanes[lane]
+            if now - max(failures.last_attempt_at, failures.last_error_at) > IDLE_SECONDS:
+                del self._lanes[lane]
+
+
+def backoff_seconds(runs: int) -> float:
+    """Return the delay after a job has failed so many runs."""
+    return BACKOFF_SECONDS[min(runs, len(BACKOFF_SECONDS)) - 1]
