@@ -27,7 +27,7 @@ from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.running.backlog import BacklogReader
 from trimtab_gateway.jobs.running.history import Attempt, History
 from trimtab_gateway.jobs.running.outage_notice import OutageNotice
-from trimtab_gateway.jobs.running.outages import Outages, needs_isolation
+from trimtab_gateway.jobs.running.outages import Outages, is_last_chance, needs_isolation
 from trimtab_gateway.jobs.running.pauses import TRIAL_SECONDS, Pauses, backoff_seconds
 from trimtab_gateway.jobs.running.retries import Kind, Outcome, classify, with_error_text
 from trimtab_gateway.jobs.running.settler import Settler
@@ -183,13 +183,21 @@ class Forwarder:
             return _Run(self._clock.monotonic(), Outcome(Kind.NO_SERVER, "no server is ready")), history
         if not needs_isolation(history):
             return await self._send(job, lane, history.server), history
+        run = await self._send_isolated(job, lane, history)
+        return (run, history) if run else None
+
+    async def _send_isolated(self, job: Job, lane: Lane, history: History) -> _Run | None:
+        """Send a job that may break its server, unless it could suffer from another such job."""
+        is_risky = self._isolation.locked() or self._pauses.has_just_failed(lane, self._clock.monotonic())
+        if is_risky and is_last_chance(history, job.attempt):
+            return None
         try:
             async with asyncio.timeout(ISOLATION_WAIT_SECONDS):
                 await self._isolation.acquire()
         except TimeoutError:
             return None
         try:
-            return await self._send(job, lane, history.server), history
+            return await self._send(job, lane, history.server)
         finally:
             self._isolation.release()
 

@@ -26,6 +26,8 @@ BUSY_SECONDS = 15.0
 """A server at its limit refuses good jobs too, so refusals are strikes only after this long without a good retry."""
 LOADING_SECONDS = 300.0
 """The same while no job succeeds at all. Loading a large model takes minutes."""
+RESTART_SECONDS = 30.0
+"""A server may have restarted since a failure that is older, so that no longer excuses a job."""
 MAX_RECORDS = 10_000
 """Bounds memory, since servers come and go, and clients choose the names of models."""
 _ALL_SERVERS = "*"
@@ -54,6 +56,10 @@ class _Record:
     timed_out: Attempt | None = None
     failures: defaultdict[Lane, dict[str, Attempt]] = field(default_factory=lambda: defaultdict(dict))
 
+    def forget_failures(self, lane: Lane, before: float) -> None:
+        """Forget a lane's failures that ended before a time."""
+        self.failures[lane] = {job_id: each for job_id, each in self.failures[lane].items() if each.ended_at >= before}
+
     def was_failing(self, attempt: Attempt) -> bool:
         """Return whether a run failed in an outage that had begun before it."""
         others = (each for each in self.failures.get(attempt.lane, {}).values() if each.job_id != attempt.job_id)
@@ -62,7 +68,7 @@ class _Record:
     def was_hanging(self, attempt: Attempt) -> bool:
         """Return whether another job had timed out before a run, with no success since."""
         other = self.timed_out
-        return other is not None and other.job_id != attempt.job_id and other.sent_at < attempt.sent_at
+        return other is not None and other.job_id != attempt.job_id and other.ended_at <= attempt.sent_at
 
     def is_fresh(self, history: History) -> bool:
         """Return whether nothing speaks against a job: no later one has succeeded, or it failed only in an outage."""
@@ -93,6 +99,7 @@ class Outages:
     def record_failure(self, attempt: Attempt, kind: Kind, history: History) -> Verdict:
         """Judge a run that a server has failed, given the job's earlier ones."""
         server, fleet = records = self._open_records(attempt)
+        server.forget_failures(attempt.lane, before=attempt.sent_at - RESTART_SECONDS)
         is_fresh = fleet.is_fresh(history)
         is_strike = kind is not Kind.NO_SERVER and not any(record.was_failing(attempt) for record in records)
         if kind is Kind.BUSY:
@@ -118,6 +125,11 @@ class Outages:
         if len(self._records) >= MAX_RECORDS:
             self.clear()
         return self._records[attempt.server, attempt.lane.model], self._records[_ALL_SERVERS, attempt.lane.model]
+
+
+def is_last_chance(history: History, number: int) -> bool:
+    """Return whether a job could end if the run with this number fails."""
+    return history.timeouts >= MAX_TIMEOUTS - 1 or (needs_isolation(history) and number >= MIN_RUNS)
 
 
 def needs_isolation(history: History) -> bool:

@@ -16,6 +16,8 @@ TRIAL_AGE_SHARE = 0.25
 """Until then, the interval is this share of the pause's age, so that a few bad jobs in a row cost little time."""
 BACKOFF_SECONDS = (1.0, 2.0, 4.0, 8.0)
 """The delay after each failed run; the last repeats. Together, they let a bad job end within a minute."""
+EXIT_SECONDS = 0.5
+"""The time that a crashed server gets to close its port. More protects other jobs better, and ends bad ones later."""
 IDLE_SECONDS = 60.0
 """After this long without a run, as while the servers are down, a lane's failures are no longer one outage."""
 
@@ -51,6 +53,10 @@ class Pauses:
         failures = self._lanes.get(lane)
         return int(now >= failures.next_trial_at) if failures and failures.is_paused else inf
 
+    def has_just_failed(self, lane: Lane, now: float) -> bool:
+        """Return whether a lane's latest job may have crashed a server that still accepts requests."""
+        return lane in self._lanes and now - self._lanes[lane].last_error_at < EXIT_SECONDS
+
     def record_start(self, lane: Lane, now: float) -> bool:
         """Use up a paused lane's turn, and return whether the lane may be paused only for its first jobs."""
         failures = self._lanes.get(lane)
@@ -73,9 +79,9 @@ class Pauses:
         failures.outcome = outcome
         failures.last_attempt_at = now
         if not outcome.is_wait:
-            if attempt.sent_at - failures.last_error_at > IDLE_SECONDS:
+            if attempt.sent_at - failures.last_error_at > IDLE_SECONDS + outcome.retry_after_seconds:
                 failures.errors_since = attempt.sent_at
-            failures.last_error_at = now + outcome.retry_after_seconds
+            failures.last_error_at = now
         threshold = max(OUTAGE_JOBS, running)
         if is_fresh and len(failures.job_ids) < threshold:
             failures.job_ids.add(attempt.job_id)
@@ -103,7 +109,7 @@ class Pauses:
         """Forget the other lanes, unless they may still have a job that is delayed."""
         for lane in self._lanes.keys() - active:
             failures = self._lanes[lane]
-            if now - max(failures.last_attempt_at, failures.last_error_at) > IDLE_SECONDS:
+            if now - failures.last_attempt_at > IDLE_SECONDS + failures.outcome.retry_after_seconds:
                 del self._lanes[lane]
 
 
