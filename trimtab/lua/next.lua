@@ -402,6 +402,8 @@ end
 
 -- Lease up to `n` requests, and add them to `reply`.
 
+local lane_bytes_left = 1048576 -- a call takes no more from a lane after this, since copying payloads blocks Redis
+
 -- Bound each call to about 1,000 expired requests, so that it neither blocks Redis nor exceeds Lua's unpack limit.
 while n > 0 and not blocked and not closed and #results < 3000 and (free > 0 or all_free_slots() > 0) do
   local line, popped = (lane and pop_from_lane or pop)()
@@ -477,6 +479,10 @@ while n > 0 and not blocked and not closed and #results < 3000 and (free > 0 or 
     end
     local count = (#reply - before) / 2
     n = n - count
+    if lane and payloads[1] then
+      lane_bytes_left = lane_bytes_left - #payloads[1]
+      n = lane_bytes_left > 0 and n or 0
+    end
     leased = leased + count
     starts = starts + count
     changed = true

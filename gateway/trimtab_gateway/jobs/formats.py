@@ -18,6 +18,10 @@ EXTENDED_VERSION = 2
 
 The body is a file, or a second line holds headers that exceed `RESULT_HEAD_BYTES`.
 """
+BODY_KEY_VERSION = 3
+"""Of a job or result whose body has its own key in Redis. A reader of version 2 would take that for a lost file."""
+IN_REDIS = "redis"
+"""Starts the name of such a body."""
 MAX_SUMMARY_CHARACTERS = 256
 """A result's error, and the copy of its `RESULT_HEADERS`, are cut to this length to fit `RESULT_HEAD_BYTES`."""
 RESULT_HEADERS = ("Content-Type", "Content-Encoding", "Location", "Inference-Header-Content-Length")
@@ -36,7 +40,7 @@ def to_json(value: Any) -> bytes:
 
 
 class BodyFile(NamedTuple):
-    """A file in `--state-dir` that holds a body."""
+    """A file in `--state-dir`, or a key in a shared Redis, that holds a body."""
 
     name: str
     size: int
@@ -44,6 +48,8 @@ class BodyFile(NamedTuple):
 
 def _format_head(head: dict[str, Any], file: BodyFile | None) -> bytes:
     """Return the JSON that precedes a body."""
+    if file and file.name.startswith(IN_REDIS):
+        return to_json({"version": BODY_KEY_VERSION, "file": file, **head})
     if file or "has_header_line" in head:
         return to_json({"version": EXTENDED_VERSION, "file": file, **head})
     return to_json({"version": VERSION, **head})
@@ -56,7 +62,7 @@ def _parse_head(line: bytes) -> tuple[dict[str, Any], BodyFile | None]:
         version = head["version"]
     except (ValueError, LookupError, TypeError):
         raise UnknownFormat("it is not an HTTP job; give Python producers a queue of another name") from None
-    if version == EXTENDED_VERSION and "file" in head:
+    if version in (EXTENDED_VERSION, BODY_KEY_VERSION) and "file" in head:
         return head, BodyFile(*head["file"]) if head["file"] else None
     if version != VERSION:
         raise UnknownFormat(f"a later release stored it in format {version!r}; upgrade this gateway")

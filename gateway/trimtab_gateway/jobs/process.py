@@ -104,9 +104,8 @@ class JobService:
         self._start("advance the batches", partial(self._unless_standby, self._batches.advance_all))
         for home in self._gateway.registry.webhook_homes:
             self._group.create_task(self._webhooks.deliver(home, self._stop))
-        if self._storage.bodies.has_files:
-            self._start("measure the storage", self._storage.bodies.watch_disk)
-            self._start("delete unused files", self._storage.bodies.collect_garbage)
+        self._start("measure the storage", self._storage.bodies.watch_room)
+        self._start("delete unused bodies", self._storage.bodies.collect_garbage)
 
     async def _listen(self) -> web.AppRunner:
         """Start the HTTP server."""

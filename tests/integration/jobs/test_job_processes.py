@@ -94,6 +94,21 @@ def test_two_gateways_share_one_redis_and_say_when_it_is_away_or_full(serve, ser
     eventually(lambda: "will keep trying" in first.gateway.output())
 
 
+def test_a_nearly_full_redis_refuses_new_jobs_but_finds_a_repeated_one(serve, server, stack, tmp_path):
+    store = stack.enter_context(RedisServer.start(tmp_path / "redis"))
+    admin = stack.enter_context(redis.Redis.from_url(store.url))
+    client = serve(server.url, f"--redis-url={store.url}")
+    request = {"headers": {"Idempotency-Key": "large"}, "data": b"x" * 100_000}
+    location = client.submit(**request)
+    assert client.result(location).content == request["data"]
+    admin.setrange("ballast", 100 << 20, "x")
+    admin.config_set("maxmemory", int(admin.info("memory")["used_memory"] / 0.84))
+    eventually(lambda: "new jobs are refused" in client.gateway.output())
+    assert error_of(client.post()) == (429, "queue_full")
+    assert client.submit(**request) == location
+    eventually(lambda: len(admin.keys("*:body:*")) == 1)
+
+
 def test_a_jobs_process_that_cannot_be_reached_is_not_blamed_on_a_server(serve, server):
     client = serve(server.url)
     envoy_arguments = Path(f"/proc/{client.gateway.envoy_pid()}/cmdline").read_text().split("\0")

@@ -18,8 +18,9 @@ from lab.clock import VirtualEventLoop
 from trimtab_gateway.jobs.api.availability import Availability
 from trimtab_gateway.jobs.errors import ApiError
 from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, StoredRequest, StoredResponse
-from trimtab_gateway.jobs.storage import disk, private_redis
-from trimtab_gateway.jobs.storage.disk import Disk, Usage, Work
+from trimtab_gateway.jobs.storage import private_redis
+from trimtab_gateway.jobs.storage import room as room_module
+from trimtab_gateway.jobs.storage.room import Room, Usage, Work
 from trimtab_gateway.runtime.child_process import STABLE_SECONDS, SupervisedChild
 from trimtab_gateway.server import PickerServer
 
@@ -151,8 +152,8 @@ def test_the_reserve_is_given_up_on_a_full_disk_and_restored_later(redis, tmp_pa
 def measured_disk(run, monkeypatch):
     def measure(free_mb, data_mb, client=None):
         usage = Usage(disk_free_bytes=free_mb * MB, disk_bytes=100 * MB, data_bytes=data_mb * MB)
-        monkeypatch.setattr(disk, "read_usage", AsyncMock(return_value=usage))
-        made = Disk(client, "state")
+        monkeypatch.setattr(room_module, "read_usage", AsyncMock(return_value=usage))
+        made = Room(SimpleNamespace(redis=client), "state")
         run(made.measure())
         return made
 

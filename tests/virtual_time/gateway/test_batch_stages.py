@@ -23,6 +23,7 @@ from trimtab_gateway.jobs.batches.store import BatchStore
 from trimtab_gateway.jobs.errors import ApiError, translate_errors
 from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse
 from trimtab_gateway.jobs.options import JobOptions
+from trimtab_gateway.jobs.storage.room import Work
 from trimtab_gateway.jobs.storage.store import Storage
 from trimtab_gateway.jobs.webhooks.delivery import Webhooks
 from trimtab_gateway.request.headers import ACCESS_HEADER, TENANT_HEADER
@@ -95,12 +96,14 @@ class Rig:
                 await self.runner.advance_all()
         return await self.call("GET", f"batches/{batch['id']}", "admin")
 
-    async def answer(self, body=b"{}", status=200, policy="serve/a"):
+    async def answer(self, body=b"{}", status=200, policy="serve/a", *, is_inline=False):
         """Complete a queue's next job, and return its request's body, or None if none may start."""
         queue = self.storage.jobs(policy)
         for job in await queue.take(1):
             with self.storage.bodies.writing() as writer:
-                await queue.complete(job, await writer.pack(policy, job.id, StoredResponse(status, {}, body)))
+                response = StoredResponse(status, {}, body)
+                result = response.pack() if is_inline else await writer.pack(policy, job.id, response)
+                await queue.complete(job, result)
             return json.loads(StoredRequest.unpack(job.payload).body)
         return None
 
@@ -119,6 +122,7 @@ class Rig:
 
     async def set_full(self, is_full):
         await self.redis.config_set("maxmemory", int(is_full))
+        await self.storage.bodies.watch_room()
 
 
 @pytest.fixture
@@ -147,7 +151,7 @@ def in_loop(test):
 async def test_a_batch_that_fills_redis_pauses_and_can_be_ended_fetched_and_deleted(rig, clock, status):
     batch = await rig.start([A] * 5, headers=HOOK)
     await rig.set_full(True)
-    while await rig.answer(IMAGE):
+    while await rig.answer(IMAGE, is_inline=True):
         await rig.advance(batch)
     if status == "cancelled":
         await rig.call("POST", f"batches/{batch['id']}/cancel")
@@ -171,8 +175,8 @@ async def test_deleting_an_output_resumes_a_backlog_that_still_fills_redis(rig):
     batch = await rig.start([A, A])
     await rig.start([A], completion_window="48h")
     await rig.set_full(True)
-    await rig.answer(IMAGE)
-    await rig.answer(IMAGE)
+    await rig.answer(IMAGE, is_inline=True)
+    await rig.answer(IMAGE, is_inline=True)
     batch = await rig.advance(batch)
     assert await rig.answer() is None
     await rig.call("DELETE", f"files/{batch['output_file_id']}")
@@ -438,3 +442,31 @@ async def test_release_0_6_may_advance_only_the_batches_that_it_can_end(rig, bod
     await rig.advance(batch)
     assert await rig.redis.hexists(rig.storage.key("active_batches"), batch["id"]) == is_shared
     assert [(each["id"], each["completed"]) for each in await rig.store.read_progress()] == [(batch["id"], 1)]
+
+
+@with_files
+@in_loop
+async def test_a_missing_response_becomes_an_error_line_and_the_download_is_whole(rig, tmp_path):
+    batch = await rig.start([A] * 4)
+    for extra_bytes in range(4):
+        await rig.answer(IMAGE + bytes(extra_bytes))
+    batch = await rig.advance(batch)
+    before = await rig.lines(batch)
+    for path in sorted(tmp_path.rglob("*,batch_*"))[:3]:
+        path.unlink()
+    for key in (await rig.redis.keys("*:body:*"))[:3]:
+        await rig.redis.delete(key)
+    kept, *lost = await rig.lines(batch)
+    assert kept in before
+    assert [(line["response"], line["error"]["code"]) for line in lost] == [(None, "result_lost")] * 3
+    assert {line["custom_id"] for line in (kept, *lost)} == {line["custom_id"] for line in before}
+
+
+@in_loop
+async def test_an_upload_stops_before_it_fills_a_shared_redis(rig):
+    await rig.redis.config_set("maxmemory", (await rig.redis.info("memory"))["used_memory"] + 20_000_000)
+    await rig.storage.bodies.watch_room()
+    with rig.storage.bodies.writing() as writer:
+        writer.claim_room(int((await rig.storage.read_usage()).room_bytes(Work.SUBMISSION)) - 400_000)
+    assert await rig.upload([{**A, "input": "x" * 900_000}]) == "queue_full"
+    assert await rig.redis.keys() == []

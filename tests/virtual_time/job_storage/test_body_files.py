@@ -20,7 +20,7 @@ from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.storage import bodies, store
 from trimtab_gateway.jobs.storage.bodies import MAX_INLINE_BYTES, Bodies, BodyLost, StorageFull
-from trimtab_gateway.jobs.storage.disk import MAX_MARGIN_BYTES, Work
+from trimtab_gateway.jobs.storage.room import MAX_MARGIN_BYTES, Work
 
 POLICY = "serve/images"
 JOB = "job_1@équipe, a/b"
@@ -51,7 +51,7 @@ class Rig:
 
     async def set_free(self, margins):
         self.free_margins = margins
-        await self.bodies.watch_disk()
+        await self.bodies.watch_room()
 
     async def submit(self, request=REQUEST, work=Work.SUBMISSION):
         with self.bodies.writing(work) as writer:
@@ -193,10 +193,10 @@ async def test_a_file_and_its_folders_are_synced_off_the_event_loop(rig, monkeyp
 
 
 @in_rig
-async def test_small_bodies_and_all_on_a_shared_redis_stay_inline(rig):
-    for target, stored in ((rig.bodies, StoredRequest("/", {}, b"small")), (rig.storage.bodies, RESPONSE)):
-        with target.writing() as writer:
-            assert await writer.pack(POLICY, JOB, stored) == stored.pack()
+async def test_a_small_body_stays_inline(rig):
+    stored = StoredRequest("/", {}, b"small")
+    with rig.bodies.writing() as writer:
+        assert await writer.pack(POLICY, JOB, stored) == stored.pack()
 
 
 @pytest.mark.parametrize("damage", [os.unlink, lambda path: os.truncate(path, 5)], ids=["deleted", "cut short"])
@@ -239,7 +239,7 @@ async def test_a_result_that_the_disk_rejects_waits_and_holds_back_other_work(ri
         patch.setattr(os, "fsync", refuse)
         finishing = asyncio.create_task(rig.finish())
         while rig.bodies.may_start_jobs:
-            await rig.bodies.watch_disk()
+            await rig.bodies.watch_room()
         with pytest.raises(StorageFull):
             rig.bodies.check_room()
     assert await rig.bodies.load(StoredResponse.unpack(await finishing)) == RESPONSE
@@ -273,7 +273,7 @@ async def test_no_job_starts_while_the_servers_outpace_the_disk(rig, monkeypatch
 async def test_the_files_of_another_process_are_swept_only_after_it_has_ended(rig):
     code = (
         "import asyncio, sys; from trimtab_gateway.jobs.storage.body_folder import BodyFolder\n"
-        "asyncio.run(BodyFolder(sys.argv[1]).join()); print(flush=True); sys.stdin.read()"
+        "asyncio.run(BodyFolder(None, sys.argv[1]).join()); print(flush=True); sys.stdin.read()"
     )
     command = [sys.executable, "-c", code, rig.folder]
     other = await asyncio.create_subprocess_exec(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)

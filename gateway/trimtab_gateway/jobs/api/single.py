@@ -31,6 +31,7 @@ from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, StoredRequest, Store
 from trimtab_gateway.jobs.gateway import Gateway
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.status import describe_job
+from trimtab_gateway.jobs.storage.room import Work
 from trimtab_gateway.jobs.storage.store import Storage
 from trimtab_gateway.jobs.webhooks.delivery import WEBHOOK_HEADER, Webhooks
 from trimtab_gateway.request.headers import KEY_HEADERS, PRIORITY_HEADER, Request
@@ -96,9 +97,11 @@ class JobApi:
         operations = self._open(request)
         async with self._submission_locks.setdefault(queue_id, asyncio.Lock()):
             earlier = await operations.find(token, owner) if "Idempotency-Key" in request.headers else {}
-            job = await self._find_original(earlier) or JobRef(await self._gateway.find_queue(stored), queue_id)
+            original = await self._find_original(earlier)
+            job = original or JobRef(await self._gateway.find_queue(stored), queue_id)
             following = self._webhooks.follow(*job, operations.public_id(job), stored.webhook)
-            with self._storage.bodies.writing() as writer:
+            work = Work.RESULT if original else Work.SUBMISSION  # a repetition keeps no room
+            with self._storage.bodies.writing(work) as writer:
                 payload = await writer.pack(*job, stored)
                 lane = self._storage.lane_of(stored)
                 entry = QueueRequest(payload, queue_id, priority, deadline, lane=lane, digest=stored.digest)

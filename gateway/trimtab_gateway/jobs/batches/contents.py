@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+import json
+import logging
 from collections import defaultdict
-from collections.abc import AsyncIterable, AsyncIterator, Iterable
+from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
 from http import HTTPStatus
 
 from trimtab.queue.protocol import MAX_BATCH
 from trimtab_gateway.jobs.batches.fields import Record
 from trimtab_gateway.jobs.batches.lines import LineSplitter
-from trimtab_gateway.jobs.batches.output import CHUNK_BYTES, BodyEncoder, RawLine, split_chunks
+from trimtab_gateway.jobs.batches.output import CHUNK_BYTES, BodyEncoder, RawLine, error_entry, split_chunks
 from trimtab_gateway.jobs.batches.store import BATCH_PREFIX, BatchStore, lines_by_queue, output_file_ids
 from trimtab_gateway.jobs.errors import ApiError, not_found
 from trimtab_gateway.jobs.formats import BodyFile
-from trimtab_gateway.jobs.storage.bodies import Writer
+from trimtab_gateway.jobs.storage.bodies import BodyLost, Writer
 from trimtab_gateway.jobs.storage.store import Storage
 
 UPLOAD_SECONDS = 300
 """How long the chunks of an interrupted upload stay."""
+
+log = logging.getLogger("gateway")
 
 
 class InputDeleted(Exception):
@@ -42,24 +46,30 @@ class Contents:
             return
         key = self._key("chunks", file["id"])
         async for chunk in chunks:
+            writer.claim_room(len(chunk))
             await self._redis.pipeline().rpush(key, chunk).expire(key, UPLOAD_SECONDS).execute()
 
     async def read(self, file: Record) -> AsyncIterator[bytes]:
         """Yield a file's content, in chunks that are not empty. Raise `ApiError` if it is deleted meanwhile."""
+        lost: list[RawLine] = []
         if "content" in file:
             chunks = self.bodies.read_file(BodyFile(*file["content"]), CHUNK_BYTES)
         else:
-            chunks = self._read_from_redis(file["id"])
+            chunks = self._read_from_redis(file["id"], lost)
         size = 0
         async for chunk in chunks:
             if chunk:
                 size += len(chunk)
                 yield chunk
-        if size != file["bytes"]:
+        if lost and await self._redis.exists(self._key("results", file["id"])):
+            log.warning("jobs: %d responses of %s are missing, so their lines are errors", len(lost), file["id"])
+            for chunk in _format_lost(lost, file["bytes"] - size):
+                yield chunk
+        elif size != file["bytes"]:
             raise not_found("file")
 
-    async def _read_from_redis(self, file_id: str) -> AsyncIterator[bytes]:
-        """Yield a file's chunks, and then format its raw lines."""
+    async def _read_from_redis(self, file_id: str, lost: list[RawLine]) -> AsyncIterator[bytes]:
+        """Yield a file's chunks, and then format its raw lines. Add those whose body is missing to `lost`."""
         index = 0
         while chunk := await self._redis.lindex(self._key("chunks", file_id), index):
             yield chunk
@@ -68,16 +78,25 @@ class Contents:
         for number in sorted(await self._redis.hkeys(results), key=int):
             if (data := await self._redis.hget(results, number)) is None:
                 return
-            async for chunk in self._format(RawLine.unpack(data)):
+            line = RawLine.unpack(data)
+            parts = self._format(line)
+            try:
+                yield await anext(parts)
+            except BodyLost:
+                lost.append(line)
+            async for chunk in parts:
                 yield chunk
 
     async def _format(self, line: RawLine) -> AsyncIterator[bytes]:
-        """Yield an output line in parts."""
+        """Yield an output line in parts. If its body is missing, raise `BodyLost` before the first."""
         encoder = BodyEncoder(line.encoding)
-        yield line.prefix.encode()
         if line.file:
-            async for chunk in self.bodies.read_file(line.file):
+            chunks = self.bodies.read_file(line.file)
+            yield line.prefix.encode() + encoder.encode(await anext(chunks))
+            async for chunk in chunks:
                 yield encoder.encode(chunk)
+        else:
+            yield line.prefix.encode()
         for chunk in split_chunks(line.body):
             yield encoder.encode(chunk)
         yield encoder.finish() + line.suffix.encode()
@@ -131,3 +150,14 @@ class Contents:
             for file_id in output_file_ids(batch_id):
                 values += await self._redis.hmget(self._key("results", file_id), numbers)
         return values
+
+
+def _format_lost(lines: list[RawLine], size: int) -> Iterator[bytes]:
+    """Yield an error for each line. Spaces pad them to this total size, since the file's length has been announced."""
+    errors = []
+    for line in lines:
+        head = json.loads(line.prefix.rpartition(',"response":{')[0] + "}")
+        errors.append(error_entry(head["id"], head["custom_id"], "result_lost", "The stored response is missing.").data)
+    spaces, extra_spaces = divmod(size - sum(map(len, errors)), len(errors))
+    for number, error in enumerate(errors):
+        yield error.rstrip() + b" " * (spaces + (number < extra_spaces)) + b"\n"

@@ -23,7 +23,7 @@ from trimtab_gateway.jobs.batches.validation import Validator, request_for
 from trimtab_gateway.jobs.errors import ApiError, unavailable
 from trimtab_gateway.jobs.formats import UnknownFormat, to_json
 from trimtab_gateway.jobs.gateway import Gateway
-from trimtab_gateway.jobs.storage.disk import Work
+from trimtab_gateway.jobs.storage.room import Work
 from trimtab_gateway.jobs.storage.store import Storage
 from trimtab_gateway.jobs.webhooks.delivery import Webhooks
 

@@ -32,7 +32,7 @@ from trimtab_gateway.jobs.running.pauses import TRIAL_SECONDS, Pauses, backoff_s
 from trimtab_gateway.jobs.running.retries import Kind, Outcome, classify, with_error_text
 from trimtab_gateway.jobs.running.settler import Settler
 from trimtab_gateway.jobs.running.window import Window
-from trimtab_gateway.jobs.storage.bodies import BodyLost
+from trimtab_gateway.jobs.storage.bodies import BodyLost, ResultNeverFits
 from trimtab_gateway.jobs.storage.store import Storage
 from trimtab_gateway.runtime.tasks import wait_for_event
 
@@ -267,14 +267,18 @@ class Forwarder:
         if run.response is None:
             await self._settle_failure(job, run.outcome.reason, may_retry=False)
             return
+        freed_bytes = StoredRequest.unpack(job.payload).size if run.outcome.kind is Kind.SUCCESS else 0
         try:
             with self._bodies.writing() as writer:
-                result = await writer.pack(self._policy, job.id, run.response)
+                result = await writer.pack(self._policy, job.id, run.response, freed_bytes=freed_bytes)
                 if run.outcome.kind is Kind.SUCCESS or lane.batch:  # a batch keeps its own failed lines
                     await self._settler.settle(completion(job, result))
                 else:
                     reason = with_error_text(run.outcome.reason, run.response)
                     await self._settler.settle(failed_result(job, reason, result))
+        except ResultNeverFits as error:
+            log.warning("jobs: %s has failed: %s", job.id, error)
+            await self._settle_failure(job, str(error), may_retry=False)
         except (ApiError, *STORAGE_ERRORS) as error:
             log.warning("jobs: the result of %s was not stored, so it runs again: %s", job.id, error)
             await self._settler.settle(release(job))

@@ -1,7 +1,7 @@
 """Stores and loads the bodies of requests, results and uploads.
 
-With the private Redis, a large body is a file, which is synced before Redis refers to it. With a shared Redis, every
-body stays in Redis, where all gateways can read it.
+A large body is written before its job refers to it, so that the queue's scripts handle only the reference. With the
+private Redis it is a file, and with a shared Redis a key of its own, which all gateways can read.
 """
 
 from __future__ import annotations
@@ -11,23 +11,33 @@ import errno
 import logging
 import math
 from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from http import HTTPStatus
 from typing import TypeVar
 
 from aiohttp import web
+from redis.exceptions import OutOfMemoryError
 
 from trimtab_gateway.jobs.errors import RETRY_AFTER_SECONDS, STORAGE_ERRORS, ApiError, unavailable
 from trimtab_gateway.jobs.formats import BodyFile, StoredRequest, StoredResponse
-from trimtab_gateway.jobs.storage.body_folder import CHUNK_BYTES, BodyFolder, Owner, can_name
-from trimtab_gateway.jobs.storage.disk import Disk, Work
-from trimtab_gateway.jobs.storage.sweeper import Database, Holder, Sweeper
+from trimtab_gateway.jobs.storage.body_folder import BodyFolder
+from trimtab_gateway.jobs.storage.body_keys import BodyKeys
+from trimtab_gateway.jobs.storage.body_store import BodyStore, Database, Owner, can_name
+from trimtab_gateway.jobs.storage.release_probe import probe_for_earlier_release
+from trimtab_gateway.jobs.storage.room import Room, Work
+from trimtab_gateway.jobs.storage.sweeper import Holder, Sweeper
 
 MAX_INLINE_BYTES = 32 << 10
-"""A larger body becomes a file. That saves Redis's memory and loading time, and costs two more syncs."""
+"""A larger body is stored apart from its job. That keeps scripts short, and costs two more syncs."""
+CHUNK_BYTES = 1 << 20
+"""What a download holds in memory. Smaller chunks need more switches between threads."""
+MAX_UNMEASURED_BYTES = 256 << 10
+"""A larger body enters a shared Redis alone, after a new reading, since other gateways fill the same room."""
+TURN_SECONDS = 30.0
+"""The time for such a write and those before it. Longer suits a slow network, and reports a hung Redis later."""
 MAX_UNWRITTEN_BYTES = 64 << 20
-"""No job starts while results of this size wait for the disk, which bounds the memory if servers outpace it."""
+"""No job starts while results of this size wait for the storage, which bounds the memory if servers outpace it."""
 IN_DOUBT_SECONDS = 30.0
 """How long files are kept after a call to Redis was interrupted, since Redis may still execute it."""
 RETRY_SECONDS = 0.5
@@ -41,26 +51,32 @@ log = logging.getLogger("gateway")
 
 
 class StorageFull(ApiError):
-    """The disk has no room for a body."""
+    """The disk or Redis has no room for a body."""
 
-    def __init__(self) -> None:
-        message = "The gateway's disk is nearly full. Delete results or files, or wait until they expire."
+    def __init__(self, *, is_disk: bool) -> None:
+        cause = "The gateway's disk is nearly full" if is_disk else "Redis is near its maxmemory"
+        message = f"{cause}. Delete results or files, or wait until they expire."
         super().__init__(HTTPStatus.TOO_MANY_REQUESTS, "queue_full", message, retry_after_seconds=RETRY_AFTER_SECONDS)
 
 
+class ResultNeverFits(Exception):
+    """A result is larger than the part of Redis that jobs may use."""
+
+
 class BodyLost(ApiError):
-    """A body's file was deleted or cut short."""
+    """A body was deleted or cut short."""
 
     def __init__(self) -> None:
-        super().__init__(HTTPStatus.GONE, "body_lost", "The body's file in --state-dir is missing or incomplete.")
+        message = "The body's file in --state-dir, or its key in Redis, is missing or incomplete."
+        super().__init__(HTTPStatus.GONE, "body_lost", message)
 
 
 class Bodies:
     """The bodies of all queues.
 
     Attributes:
-        has_files: whether large bodies are files.
-        holders: the places outside the queues whose references keep a file.
+        has_files: whether large bodies are files, and not keys.
+        holders: the places outside the queues whose references keep a body.
         is_stopping: set it to have results no longer wait for room.
     """
 
@@ -69,22 +85,22 @@ class Bodies:
         self.holders: list[Holder] = []
         self.is_stopping = False
         self._database = database
-        self._disk = Disk(database.redis, state_dir)
-        self._folder = BodyFolder(state_dir)
-        self._sweeper = Sweeper(database, self._folder, self.holders)
+        self._room = Room(database, state_dir)
+        self._store: BodyStore = BodyFolder(database, state_dir) if state_dir else BodyKeys(database)
+        self._sweeper = Sweeper(database, self._store, self.holders)
+        self._turn = asyncio.Lock()
         self._unwritten_bytes = 0
         self._blocked_results: set[Owner] = set()
         self._has_refused = False
         self._warned_at = -math.inf
 
     async def open(self) -> None:
-        """Find the files and measure the disk, before any work is accepted. May raise `ApiError` or `RedisError`."""
-        if self.has_files:
-            await self._disk.measure()
-            try:
-                await self._sweeper.identify_database()
-            except OSError as error:
-                raise _translate(error) from error
+        """Find the bodies and measure the room, before any work is accepted. May raise `ApiError` or `RedisError`."""
+        await self._room.measure()
+        try:
+            await self._sweeper.adopt()
+        except OSError as error:
+            raise _translate(error) from error
 
     # Room
 
@@ -92,21 +108,21 @@ class Bodies:
     def may_start_jobs(self) -> bool:
         """Whether further results could be stored."""
         is_keeping_up = not self._blocked_results and self._unwritten_bytes < MAX_UNWRITTEN_BYTES
-        return is_keeping_up and self._disk.has_room(Work.START)
+        return is_keeping_up and self._room.may_start_jobs
 
     def check_room(self, size: int = 0, work: Work = Work.SUBMISSION) -> None:
         """Raise `StorageFull` unless this many bytes may be written. Waiting results get any room first."""
-        if not self._disk.has_room(work, size) or (self._blocked_results and work is not Work.RESULT):
+        if not self._room.has_room(work, size) or (self._blocked_results and work is not Work.RESULT):
             self._has_refused = True
-            self._warn("the disk is nearly full; delete results or files, or free space")
-            raise StorageFull
+            self._warn(f"{self._room.shortage}; delete results or files, or add space")
+            raise StorageFull(is_disk=self.has_files)
 
-    async def watch_disk(self) -> bool:
-        """Measure the disk, and reclaim Redis's space if it is needed. Always return False."""
-        await self._disk.measure()
-        if self._has_refused or not self._disk.has_room(Work.SUBMISSION):
+    async def watch_room(self) -> bool:
+        """Measure the storage, and reclaim the private Redis's disk space if it is needed. Always return False."""
+        await self._room.measure()
+        if self._has_refused or not self._room.has_room(Work.SUBMISSION):
             self._has_refused = False
-            await self._disk.compact()
+            await self._room.compact()
         return False
 
     def _warn(self, cause: str) -> None:
@@ -114,14 +130,14 @@ class Bodies:
         now = asyncio.get_running_loop().time()
         if now - self._warned_at >= WARNING_SECONDS:
             self._warned_at = now
-            log.warning("jobs: cannot store more in %s: %s", self._folder.path.parent, cause)
+            log.warning("jobs: cannot store more: %s", cause)
 
     # Writing
 
     @contextmanager
     def writing(self, work: Work = Work.SUBMISSION) -> Iterator[Writer]:
-        """Yield a writer. Those of its files to which Redis does not refer after the block are deleted."""
-        writer = Writer(self, self._sweeper, self._disk, work)
+        """Yield a writer. Those of its bodies to which Redis does not refer after the block are deleted."""
+        writer = Writer(self, self._sweeper, self._room, work)
         is_in_doubt = False
         try:
             yield writer
@@ -135,24 +151,75 @@ class Bodies:
                 writer.close()
 
     async def write_part(self, name: str, data: bytes, work: Work, *, offset: int = 0, is_last: bool = True) -> None:
-        """Write to a pinned file. Raise `ApiError` if that fails."""
+        """Write to a pinned body if there is room. May raise `ApiError` or `RedisError`."""
         self.check_room(len(data), work)
+        await self._write(name, data, offset, is_last=is_last)
+
+    async def _write(self, name: str, data: bytes, offset: int = 0, *, is_last: bool = True) -> None:
+        """Write to a pinned body, whatever the room."""
         try:
-            with self._disk.reserve(len(data)):
-                await self._folder.write(name, data, offset, is_last=is_last)
+            with self._room.reserve(len(data)):
+                await self._store.write(name, data, offset, is_last=is_last)
+        except OutOfMemoryError as error:
+            self._warn("Redis is at its maxmemory")
+            raise StorageFull(is_disk=False) from error
         except OSError as error:
-            self._warn(str(error.strerror))
+            self._warn(f"writing to --state-dir failed: {error.strerror}")
             raise _translate(error) from error
 
-    async def write_result(self, owner: Owner, name: str, body: bytes) -> None:
-        """Write a result as soon as that is possible, so that its job need not run again."""
+    async def write_body(self, owner: Owner, name: str, body: bytes, work: Work, *, frees_room: bool = False) -> bool:
+        """Write a job's large body, or return False if it must stay inline. May raise `ApiError` or `RedisError`.
+
+        Args:
+            frees_room: it replaces a request of at least its size, so a full Redis must take it in order to drain.
+        """
+        if self.has_files:
+            await self.write_part(name, body, work)
+            return True
+        async with self._take_turn(len(body)):
+            must_be_inline = await probe_for_earlier_release(self._database, owner.policy)
+            if not frees_room:
+                self.check_room(len(body), work)
+            if must_be_inline:
+                return False
+            try:
+                await self._write(name, body)
+            except StorageFull:
+                if frees_room:
+                    return False  # only a script can write at maxmemory
+                raise
+        return True
+
+    @asynccontextmanager
+    async def _take_turn(self, size: int) -> AsyncIterator[None]:
+        """Give a write to a shared Redis a current reading, if its size calls for one."""
+        if size <= MAX_UNMEASURED_BYTES:
+            yield
+            return
+        try:
+            async with asyncio.timeout(TURN_SECONDS), self._turn:
+                await self._room.measure()
+                yield
+        except TimeoutError:
+            raise unavailable("Redis is too slow to store the body now. Try again.") from None
+
+    async def write_result(self, owner: Owner, name: str, body: bytes, *, frees_room: bool) -> bool:
+        """Call `write_body` until it succeeds, so that the result's job need not run again."""
         self._unwritten_bytes += len(body)
         try:
             while True:
-                with suppress(ApiError):  # it has been logged
-                    return await self.write_part(name, body, Work.RESULT)
-                if self.is_stopping or await self._is_abandoned(owner):
-                    raise StorageFull
+                try:
+                    return await self.write_body(owner, name, body, Work.RESULT, frees_room=frees_room)
+                except STORAGE_ERRORS as error:
+                    self._warn(str(error) or "Redis does not answer")
+                    await asyncio.sleep(RETRY_SECONDS)
+                    continue
+                except ApiError as error:
+                    if len(body) > self._room.max_result_bytes:
+                        message = f"the result of {len(body):,} bytes is too large to store: raise Redis's maxmemory"
+                        raise ResultNeverFits(message) from error
+                    if self.is_stopping or await self._is_abandoned(owner):
+                        raise
                 if not self._blocked_results:
                     message = (
                         "jobs: no job starts until the result of %s (%.1f MB) is written, or that job is cancelled"
@@ -174,14 +241,14 @@ class Bodies:
     # Reading
 
     async def read_file(self, file: BodyFile, chunk_bytes: int = CHUNK_BYTES) -> AsyncIterator[bytes]:
-        """Yield a file's content. Raise `BodyLost`, or another `ApiError` if the fault may pass."""
-        if not self.has_files:
-            raise BodyLost
+        """Yield a body. Raise `BodyLost`, or another `ApiError` if the fault may pass."""
         try:
-            async for chunk in self._folder.read(file, chunk_bytes):
+            async for chunk in self._store.read(file, chunk_bytes):
                 yield chunk
         except FileNotFoundError as error:
             raise BodyLost from error
+        except STORAGE_ERRORS as error:
+            raise unavailable("Redis is unavailable. Try again.") from error
         except OSError as error:
             raise _translate(error) from error
 
@@ -219,17 +286,15 @@ class Bodies:
 
     async def release(self, policy: str, ids: Iterable[str]) -> None:
         """Free the space of these deleted or cancelled jobs now, instead of within seconds."""
-        if self.has_files:
-            with suppress(OSError, *STORAGE_ERRORS):  # `collect_garbage` tries again, and reports it
-                await self._sweeper.sweep(Owner(policy, job_id) for job_id in ids)
-                await self._disk.measure()
+        with suppress(OSError, *STORAGE_ERRORS):  # `collect_garbage` tries again, and reports it
+            await self._sweeper.sweep(Owner(policy, job_id) for job_id in ids)
+            await self._room.measure()
 
     async def sweep(self) -> None:
         """Free the space of all that has been deleted now, instead of within seconds."""
-        if self.has_files:
-            with suppress(OSError, *STORAGE_ERRORS):  # as in `release`
-                await self._sweeper.sweep_all()
-                await self._disk.measure()
+        with suppress(OSError, *STORAGE_ERRORS):  # as in `release`
+            await self._sweeper.sweep_all()
+            await self._room.measure()
 
     async def collect_garbage(self) -> bool:
         """Take the sweeper's next step. Always return False."""
@@ -241,38 +306,51 @@ class Bodies:
 
 
 class Writer:
-    """Writes bodies, and keeps their files until it is closed."""
+    """Writes bodies, and keeps them until it is closed."""
 
-    def __init__(self, bodies: Bodies, sweeper: Sweeper, disk: Disk, work: Work) -> None:
+    def __init__(self, bodies: Bodies, sweeper: Sweeper, room: Room, work: Work) -> None:
         self._bodies = bodies
         self._sweeper = sweeper
-        self._disk = disk
+        self._room = room
         self._work = work
         self._names: list[str] = []
         self._owners: list[Owner] = []
 
-    async def pack(self, policy: str, job_id: str, stored: StoredRequest | StoredResponse) -> bytes:
+    async def pack(
+        self, policy: str, job_id: str, stored: StoredRequest | StoredResponse, *, freed_bytes: int = 0
+    ) -> bytes:
         """Return a job's payload or result for its queue.
+
+        Args:
+            freed_bytes: the size of the request that is deleted when this result is stored.
 
         Raises:
             ApiError: a request cannot be written. A response waits for room, until a shutdown or its cancellation.
+            ResultNeverFits: waiting would not help.
         """
-        if not self._bodies.has_files:
-            return stored.pack()
         owner = Owner(policy, job_id)
         self._owners.append(owner)
+        frees_room = stored.size <= freed_bytes
+        if isinstance(stored, StoredResponse) and not frees_room:
+            self._room.record_growth()
         if len(stored.body) > MAX_INLINE_BYTES and can_name(owner):
             name = await self._pin(owner)
             if isinstance(stored, StoredResponse):
-                await self._bodies.write_result(owner, name, stored.body)
+                is_written = await self._bodies.write_result(owner, name, stored.body, frees_room=frees_room)
             else:
-                await self._bodies.write_part(name, stored.body, self._work)
-            stored = replace(stored, body=b"", file=BodyFile(name, stored.size))
+                is_written = await self._bodies.write_body(owner, name, stored.body, self._work)
+            if is_written:
+                stored = replace(stored, body=b"", file=BodyFile(name, stored.size))
         elif isinstance(stored, StoredRequest):
             self._bodies.check_room(len(stored.body), self._work)
         packed = stored.pack()
-        self._disk.count_record(len(packed))
+        self._room.count_record(len(packed))
         return packed
+
+    def claim_room(self, size: int) -> None:
+        """Count a value that the caller writes to Redis. Raise `StorageFull` if it may not."""
+        self._bodies.check_room(size, self._work)
+        self._room.count_record(size)
 
     async def write_file(self, key: str, chunks: AsyncIterable[bytes]) -> BodyFile:
         """Write an upload, which is kept for as long as a Redis key exists. May raise `ApiError`."""
@@ -287,18 +365,18 @@ class Writer:
         return BodyFile(name, size)
 
     async def _pin(self, owner: Owner) -> str:
-        """Return the name for a new file."""
+        """Return the name for a new body."""
         name = await self._sweeper.pin_new_name(owner)
         self._names.append(name)
         return name
 
     def close(self) -> None:
-        """Leave the files to the sweeper."""
+        """Leave the bodies to the sweeper."""
         self._sweeper.unpin(self._names, self._owners)
 
 
 def _translate(error: OSError) -> ApiError:
     """Build the error that a client gets for one of the file system."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return StorageFull()
+        return StorageFull(is_disk=True)
     return unavailable(f"The gateway cannot use its --state-dir: {error.strerror}.")

@@ -4,53 +4,71 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
+import logging
 import os
-import re
 import secrets
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Collection, Iterable
 from pathlib import Path
-from typing import NamedTuple
-from urllib.parse import quote, unquote
 
 from trimtab_gateway.jobs.formats import BodyFile
+from trimtab_gateway.jobs.storage.body_store import NAME, Database, Owner, new_name
 
 FOLDER_NAME = "bodies"
 LOCK_NAME = "bodies.lock"
-CHUNK_BYTES = 1 << 20
-"""What a download holds in memory. Smaller chunks need more switches between threads."""
-MAX_NAME_BYTES = 255
-_NAME = re.compile(r"([0-9a-f]{8}),([^,/]*),([^,/]+),([0-9a-f]{16})")
+_READ_DATABASE_ID = """
+if redis.call('EXISTS', KEYS[1]) == 0 then
+  redis.call('DEL', KEYS[1]) -- after a write that needs no memory, Redis allows others at maxmemory
+  redis.call('SET', KEYS[1], ARGV[1])
+end
+return redis.call('GET', KEYS[1])
+"""
 
-
-class Owner(NamedTuple):
-    """What a file belongs to: a job of a policy's queue, or a Redis key if the policy is empty."""
-
-    policy: str
-    id: str
-
-
-def new_name(database_id: str, owner: Owner) -> str:
-    """Return a unique file name. It includes the owner, so that a file left by a crash can be traced."""
-    return ",".join((database_id, *(quote(part, safe="@:{}") for part in owner), secrets.token_hex(8)))
-
-
-def can_name(owner: Owner) -> bool:
-    """Return whether an owner fits into a file name."""
-    return len(new_name("0" * 8, owner)) <= MAX_NAME_BYTES
-
-
-def parse_name(name: str) -> tuple[str, Owner] | None:
-    """Return the arguments of `new_name`, or None for a file that it did not name."""
-    match = _NAME.fullmatch(name)
-    return (match[1], Owner(unquote(match[2]), unquote(match[3]))) if match else None
+log = logging.getLogger("gateway")
 
 
 class BodyFolder:
-    """Writes, reads and deletes the files. None is changed once Redis refers to it, so none needs a temporary name."""
+    """The `BodyStore` of the private Redis.
 
-    def __init__(self, state_dir: str) -> None:
+    A file's name starts with a random id that Redis stores. If Redis's data is moved away for a repair, the id
+    changes, and the files stay until that data is back.
+
+    During a `--replace`, the other process may be writing a file to which Redis does not refer yet. A process
+    therefore adopts the files that it has not written only once it is alone.
+    """
+
+    def __init__(self, database: Database, state_dir: str) -> None:
         self.path = Path(state_dir) / FOLDER_NAME
+        self._database = database
+        self._database_id = ""
+        self._adopted_id = ""
+        self._listing = asyncio.Lock()
         self._lock: int | None = None
+
+    async def create_name(self, owner: Owner) -> str:
+        """Return the name for a new file."""
+        return new_name(self._database_id or await self._identify_database(), owner)
+
+    async def disown(self, names: Collection[str]) -> None:
+        """Do nothing: the files are free once this process has ended."""
+
+    async def adopt(self) -> list[str]:
+        """Return the files of Redis's data if that is new to this process, and report the others."""
+        database_id = await self._identify_database()
+        async with self._listing:
+            if database_id == self._adopted_id or (names := await self.join()) is None:
+                return []
+            self._adopted_id = database_id
+        id_by_name = {name: match[1] for name in names if (match := NAME.fullmatch(name))}
+        for other_id in sorted(set(id_by_name.values()) - {database_id}):
+            message = "jobs: the files %s/%s,* belong to Redis data that is missing; restore that data, or delete them"
+            log.warning(message, self.path, other_id)
+        return [name for name in id_by_name if name.startswith(database_id)]
+
+    async def _identify_database(self) -> str:
+        """Return the id of Redis's data."""
+        key = self._database.key("database_id")
+        self._database_id = (await self._database.redis.eval(_READ_DATABASE_ID, 1, key, secrets.token_hex(4))).decode()
+        return self._database_id
 
     async def join(self) -> list[str] | None:
         """Register this process as a writer until it ends. Return all files' names, or None if it is not alone."""
@@ -96,7 +114,7 @@ class BodyFolder:
             self._delete([name])  # Redis may need the space
             raise
 
-    async def read(self, file: BodyFile, chunk_bytes: int = CHUNK_BYTES) -> AsyncIterator[bytes]:
+    async def read(self, file: BodyFile, chunk_bytes: int) -> AsyncIterator[bytes]:
         """Yield a file's content, to its end even if it is deleted meanwhile."""
         with await asyncio.to_thread((self.path / Path(file.name).name).open, "rb") as stream:
             if os.fstat(stream.fileno()).st_size != file.size:
@@ -105,8 +123,11 @@ class BodyFolder:
                 yield await asyncio.to_thread(stream.read, chunk_bytes)
 
     async def delete(self, names: Iterable[str]) -> None:
-        """Delete those of these files that exist."""
-        await asyncio.to_thread(self._delete, names)
+        """Delete those of these files that exist, and belong to the data that Redis has now."""
+        database_id = await self._identify_database()
+        if database_id != self._adopted_id:
+            self._adopted_id = ""  # the caller forgets the others, so they must be found again with their data
+        await asyncio.to_thread(self._delete, [name for name in names if name.startswith(database_id)])
 
     def _delete(self, names: Iterable[str]) -> None:
         """Do the blocking part of `delete`."""

@@ -12,7 +12,8 @@ from trimtab_gateway.jobs.formats import StoredRequest
 from trimtab_gateway.jobs.lanes import lane_of
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.storage.bodies import Bodies
-from trimtab_gateway.jobs.storage.disk import Usage, read_usage
+from trimtab_gateway.jobs.storage.release_probe import MARKER, probe_for_earlier_release
+from trimtab_gateway.jobs.storage.room import Usage, read_usage
 
 MAX_ATTEMPTS = 5
 """A job fails once it has broken its connection this often. Its first two attempts may be another job's fault."""
@@ -52,7 +53,7 @@ class Storage:
 
     async def read_usage(self) -> Usage:
         """Return how full Redis and its disk are. May raise `RedisError`."""
-        return await read_usage(self.redis, self._options.state_dir)
+        return await read_usage(self, self._options.state_dir)
 
     def key(self, *parts: str) -> str:
         """Return the name of a key that belongs to no policy."""
@@ -63,6 +64,10 @@ class Storage:
         if policy not in self._clients:
             self._clients[policy] = self._topology.asyncio_client(f"{{{policy}}}")
         return self._clients[policy]
+
+    def list_nodes(self) -> list[Any]:
+        """Return a client for each Redis server that holds jobs. A server may occur more than once."""
+        return list(self._clients.values()) if self._topology.clustered else [self.redis]
 
     def open_queue(self, policy: str, name: str, **settings: Any) -> AsyncRequestQueue:
         """Create a queue that keeps its results as long as jobs are kept."""
@@ -99,8 +104,13 @@ class Storage:
 
     async def find_ended(self, policy: str, count: int) -> list[str]:
         """Return up to `count` of the followed jobs that have ended. They are returned again until acknowledged."""
-        ids = await self.client(policy).srandmember(self.jobs(policy).protocol.keys.ended, count)
-        return [each.decode() for each in ids]
+        members = await self.client(policy).srandmember(self.jobs(policy).protocol.keys.ended, count + 1)
+        ids = [each.decode() for each in members]
+        if MARKER in ids:
+            ids.remove(MARKER)
+        elif not self._options.state_dir:
+            await probe_for_earlier_release(self, policy)
+        return ids[:count]
 
     async def acknowledge(self, policy: str, ids: list[str]) -> None:
         """Forget that these jobs have ended."""
