@@ -1,4 +1,4 @@
-"""A mock of ComfyUI 0.3's HTTP and WebSocket API: `python -m lab.comfyui PORT`.
+"""A mock of ComfyUI 0.3's HTTP and WebSocket API: `python -m lab.comfyui PORT [PROMPT_SECONDS]`.
 
 As in ComfyUI, prompts run one at a time after their submission was answered, each server numbers its images from 1,
 and the history of an unknown prompt is empty, with status 200. The nodes are `EmptyImage`, `LoadImage` and `SaveImage`.
@@ -45,7 +45,8 @@ def encode_png(color: int) -> bytes:
 class ComfyUI:
     """One server, with its files in memory."""
 
-    def __init__(self) -> None:
+    def __init__(self, prompt_seconds: float = PROMPT_SECONDS) -> None:
+        self._prompt_seconds = prompt_seconds
         self._files: dict[str, dict[str, bytes]] = {"input": {}, "output": {}}
         self._saved_by_prefix: Counter[str] = Counter()
         self._numbers = itertools.count()
@@ -137,7 +138,7 @@ class ComfyUI:
         client_id = prompt.extra_data.get("client_id", "")
         async with self._gpu:
             await self._send(client_id, "execution_start", prompt_id=prompt.id)
-            await asyncio.sleep(PROMPT_SECONDS)
+            await asyncio.sleep(self._prompt_seconds)
             outputs = {node: self._save_image(prompt.nodes, node) for node in prompt.output_nodes}
             for node, output in outputs.items():
                 await self._send(client_id, "executed", node=node, output=output, prompt_id=prompt.id)
@@ -176,4 +177,4 @@ def _refuse(error_type: str) -> web.Response:
 
 
 if __name__ == "__main__":
-    web.run_app(ComfyUI().build_app(), host="127.0.0.1", port=int(sys.argv[1]))
+    web.run_app(ComfyUI(*map(float, sys.argv[2:])).build_app(), host="127.0.0.1", port=int(sys.argv[1]))

@@ -14,6 +14,8 @@ from support.job_server import ASYNC, JobClient
 from support.python_servers import REPLICAS
 from support.replicated import ONE_SLOT, SETUPS, client_urls, headers_of
 
+from lab.serve import Serve
+
 SERVER = "cog"
 
 
@@ -62,6 +64,26 @@ def test_back_to_back_predictions_succeed_with_one_stated_slot(replicas, tmp_pat
     wait_until_idle(replicas)
     with client_urls(ONE_SLOT, replicas, tmp_path) as urls, ThreadPoolExecutor(len(urls)) as threads:
         assert set(threads.map(predict, map(JobClient, urls * 20))) == set(REPLICAS)
+
+
+def test_jobs_whose_predictions_fail_succeed_on_another_replica(replicas, tmp_path):
+    wait_until_idle(replicas)
+    with Serve(tmp_path / "log", *replicas, "--slots=1", "--jobs", f"--state-dir={tmp_path}") as gateway:
+        client = JobClient(gateway.url)
+        body = {"input": {"text": "fox", "fails_on": REPLICAS[0]}}
+        for job in [client.submit("/predictions", json=body) for _ in range(10)]:
+            assert client.wait(job)["status"] == "succeeded"
+            assert client.result(job).json()["output"].endswith(":fox")
+
+
+def test_a_job_whose_prediction_fails_for_good_has_cogs_error(replicas, tmp_path):
+    wait_until_idle(replicas)
+    with Serve(tmp_path / "log", *replicas, "--jobs", "--jobs-final-errors", f"--state-dir={tmp_path}") as gateway:
+        client = JobClient(gateway.url)
+        body = {"input": {"text": "fox", "fails_on": " ".join(REPLICAS)}}
+        status = client.wait(client.submit("/predictions", json=body))
+        assert (status["status"], status["status_code"]) == ("failed", 200)
+        assert "out of GPU memory" in status["error"]
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT"], ids=["servers-id", "clients-id"])

@@ -192,7 +192,7 @@ class PermitExchange:
             "in_flight": max(
                 round(self._state.own_in_flight) - low_priority_in_flight - queue.tally.requests_from_queues, 0
             ),
-            "jobs": len(queue.jobs.running),
+            "jobs": queue.jobs.on_servers,
             "low_priority": (low_priority_waiting, low_priority_in_flight),
             "protects": queue.protects_requests(now),
             "counts": counts,
@@ -216,7 +216,8 @@ class PermitExchange:
                 in_total if traffic.takes_limit else LEASED,
             ]
             if engine is not None and self._queue.pool.holds_submission(waiter.request):
-                claim.append(min(engine.state.capacity.slots, on_engine))
+                slots = engine.state.capacity.task_slots(self._queue.ledger.slots, is_job=not traffic.has_caller)
+                claim.append(min(slots, MAX_SLOTS))
         return claim
 
     def _on_failure(self, error: Exception) -> None:

@@ -340,7 +340,7 @@ class HoldQueue:
             has_slots = bool(self.pool.settings.slots)
             if reason := self._standing_queue.refusal_of(waiter, rules, started_at, has_slots=has_slots):
                 self.refuse(waiter, reason)
-        for waiter in self.jobs.find_surplus(rules, self.terms.limit, now):
+        for waiter in (*self.jobs.find_surplus(rules, self.terms.limit, now), *self.jobs.find_stranded(now)):
             self.refuse(waiter, Refusal.YIELDED)
         self._shed_excess()
 
@@ -401,6 +401,7 @@ class HoldQueue:
             self._dispatcher.record_admission(waiter, engine, now)
         if not waiter.traffic.may_queue:
             self.jobs.are_predictions = waiter.is_prediction
+            self.jobs.are_tasks = self.pool.is_task_job(waiter.request)
         if waiter.need is not Need.NOTHING:
             slot_engine = engine if has_slot and waiter.is_prediction else None
             waiter.permit = Permit(now, waiter.work, slot_engine)

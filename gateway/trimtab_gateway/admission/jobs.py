@@ -28,6 +28,7 @@ class Jobs:
 
     Attributes:
         are_predictions: whether the last one was a prediction, which even an LLM server can answer.
+        are_tasks: whether the last one holds its slot until a task ends.
         has_foreground: whether they share the servers with interactive requests.
         running_elsewhere: the jobs that other gateways had on the servers in the last round.
         were_seen: whether this gateway has ever had one for the service.
@@ -35,11 +36,17 @@ class Jobs:
 
     def __init__(self, pool: Pool, tally: Tally) -> None:
         self._pool = pool
-        self.are_predictions = self.has_foreground = False
+        self.are_predictions = self.are_tasks = self.has_foreground = False
         self.waiting = tally.waiting[JOB]
         self.running = tally.in_flight[JOB]
         self.running_elsewhere = 0
         self.were_seen = False
+
+    @property
+    def on_servers(self) -> int:
+        """This gateway's jobs that have an open request or a task."""
+        engines = self._pool.serving_engines() if self.were_seen else ()
+        return len(self.running) + sum(engine.state.tasks.jobs for engine in engines)
 
     def slots(self, rules: Admission, limit: int | None) -> int:
         """Return how many jobs this gateway should have open, so that no server idles without other traffic."""
@@ -55,13 +62,22 @@ class Jobs:
         """Return how many jobs each serving engine can have, from all gateways."""
         are_predictions = self.are_predictions or not self._pool.settings.llm
         stated = self._pool.stated_slots(rules) if are_predictions else inf
+        if self.are_tasks:
+            engines = self._pool.serving_engines()
+            return {engine: ceil(engine.state.capacity.task_slots(stated, is_job=True)) for engine in engines}
         capacity = partial(job_capacity, is_prediction=are_predictions, has_foreground=self.has_foreground)
         return {engine: ceil(capacity(engine.state, stated)) for engine in self._pool.serving_engines()}
+
+    def find_stranded(self, now: float) -> list[Waiter]:
+        """Return the jobs that wait for a server which gets no work any more. Their next attempt may move."""
+        overdue = (job for job in self.waiting if now - job.arrived_at >= SURPLUS_SECONDS)
+        holders = {job: self._pool.engine(job.request.holder.name) for job in overdue if job.request.holder}
+        return [job for job, engine in holders.items() if engine and engine not in self._pool.serving_engines()]
 
     def find_surplus(self, rules: Admission, limit: int | None, now: float) -> list[Waiter]:
         """Return the jobs that would wait here until the backlog is gone, because other gateways fill the servers."""
         overdue = [job for job in self.waiting if self.running_elsewhere and now - job.arrived_at >= SURPLUS_SECONDS]
         if not overdue:
             return []
-        free_slots = max(self.slots(rules, limit) - len(self.running), 0)
+        free_slots = max(self.slots(rules, limit) - self.on_servers, 0)
         return sorted(overdue, key=attrgetter("arrived_at"))[free_slots:]

@@ -27,6 +27,7 @@ class Ledger:
         held: this gateway's slots of the concurrency limit.
         own_slots: those that it may use while it cannot reach Redis; None if that is not known.
         protects_elsewhere: whether another gateway has recently had a request that is not of low priority.
+        has_task_jobs: whether a job has ever taken a slot for a task.
         claims: the engine on which each prediction of the current round asks for a slot.
         slots: those of each engine in that round; infinity if there is no limit at present.
     """
@@ -39,6 +40,7 @@ class Ledger:
         self.held = 0
         self.own_slots: int | None = None
         self.protects_elsewhere = False
+        self.has_task_jobs = False
 
     @property
     def granted(self) -> dict[str, int]:
@@ -50,7 +52,8 @@ class Ledger:
     @property
     def task_slots(self) -> dict[str, int]:
         """The slots that this gateway's tasks take, by their names in Redis."""
-        engines = self._pool.engines if self._pool.holds_tasks and not self._pool.settings.llm else ()
+        are_shared = self.has_task_jobs or (self._pool.holds_tasks and not self._pool.settings.llm)
+        engines = self._pool.engines if are_shared else ()
         return {engine.name + TASKS: count for engine in engines if (count := engine.state.tasks.own_slots)}
 
     @property
@@ -91,6 +94,7 @@ class Ledger:
     def take(self, waiter: Waiter) -> None:
         """Count the slots of a request that has just got its permit. The caller must call `free`."""
         self._count(waiter, 1)
+        self.has_task_jobs |= self._pool.is_task_job(waiter.request)
 
     def free(self, waiter: Waiter) -> None:
         """Give a request's slots back."""

@@ -77,13 +77,14 @@ def _find_slot_shortage(state: EngineState, limits: PredictionLimits, now: float
         # The other gateways' counts lag, and an LLM's batch has slots of its own.
         others = state.requests if limits.has_requests_without_slot and not state.reports_batch else 0.0
         capacity = state.capacity.backlog_slots(limits.slots, has_foreground=limits.has_foreground)
-        if max(state.occupied_slots, others) + reserved >= capacity:
+        task_jobs = 0 if limits.counts_tasks else state.tasks.jobs
+        if max(state.occupied_slots, others) + task_jobs + reserved >= capacity:
             return Gate.BATCH_SLOTS
     if claims.held + reserved >= limits.slots:
         return Gate.BATCH_SLOTS
     if limits.counts_tasks:
         taken = claims.granted + claims.elsewhere + reserved + state.tasks.taken_slots
-        if taken >= min(limits.slots, state.capacity.slots):
+        if taken >= state.capacity.task_slots(limits.slots, is_job=limits.forbids_queue):
             return Gate.BATCH_SLOTS
     requests = predictions.in_flight + reserved
     if limits.has_target and requests >= predictions.limit:

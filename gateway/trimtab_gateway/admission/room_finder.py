@@ -136,6 +136,8 @@ class RoomFinder:
 
     def _prediction_limits(self, waiter: Waiter) -> PredictionLimits:
         """Return a prediction's limits. Inferred slots hold it only while that cannot make it late."""
+        if self._pool.is_task_job(waiter.request):
+            return self._job_limits._replace(counts_tasks=True)
         if not waiter.traffic.may_queue:
             return self._job_limits
         has_target = waiter.has_slo and self._rules.latency_target_seconds is not None

@@ -93,6 +93,11 @@ class Capacity:
         """Return the slots that no request holds, but that are being claimed, or released after a response."""
         return self.claims.pending + (self.has_no_queue and self.learner.has_just_answered(now))
 
+    def task_slots(self, stated: float, *, is_job: bool) -> float:
+        """Return the tasks from which a submission waits. No response shows their limit, so jobs assume one."""
+        slots = min(stated, self.slots)
+        return 1 if is_job and slots == inf else slots
+
     def backlog_slots(self, stated: float, *, has_foreground: bool) -> float:
         """Return the load from which the engine gets no more jobs, given the stated slots that apply to them."""
         return stated if stated < inf else self.learner.backlog_window(has_foreground=has_foreground)

@@ -1,6 +1,7 @@
 """The work that an engine continues after it has answered its submission. This module is pure.
 
 A task's end shows in the server's count of its work, in the end of a stream that awaits it, or in the end of its polls.
+The jobs process reads the status of its own tasks, and reports their ends.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from trimtab_gateway.capacity.record import Capacity
 
 TASK_SECONDS = 3.0
 """How long a task counts after its submission or a poll, at least. More also counts tasks that have long ended."""
+JOB_SECONDS = 15.0
+"""How long a job's task counts after a poll. Less frees its slot during a slow poll; more idles it after a crash."""
 SESSION_SECONDS = 10.0
 """How long a new session counts. With less, clients that connect together all get the same idle server."""
 MIN_POLL_GAP_SECONDS = 0.2
@@ -50,6 +53,7 @@ class Task:
         started_at: when it got a slot, if the server works in order.
         polled_until: when its next poll is overdue.
         streams: the open responses that await it.
+        has_job: whether one of this gateway's jobs follows it.
     """
 
     ids: Collection[str]
@@ -64,6 +68,7 @@ class Task:
     polled_until: float = -inf
     streams: int = 0
     has_ended: bool = False
+    has_job: bool = False
 
     @property
     def seconds(self) -> float:
@@ -111,6 +116,11 @@ class Tasks:
         return sum(task.is_own for task in self.open)
 
     @property
+    def jobs(self) -> int:
+        """Those of them that this gateway's jobs follow."""
+        return sum(task.has_job for task in self.open) if self.open else 0
+
+    @property
     def own_slots(self) -> int:
         """The slots that this gateway's tasks take."""
         return self._without_unseen_ends(self.own) if self.open else 0
@@ -137,7 +147,8 @@ class Tasks:
         if self._has_full_report or not open_seconds:
             return count
         proven_share = sum(seconds for seconds, _ in self._proven_and_open_seconds) / open_seconds
-        return min(int(count * proven_share / (1.0 - IDLE_SHARE)), count)
+        jobs = self.jobs  # their ends are seen
+        return min(jobs + int((count - jobs) * proven_share / (1.0 - IDLE_SHARE)), count)
 
     # Observations
 
@@ -177,12 +188,27 @@ class Tasks:
             self._poll_gaps.append(gap_seconds)
         task.polled_until = max(task.polled_until, now + self._patience_seconds(gap_seconds if is_regular else 0.0))
         task.expires_at = max(task.expires_at, task.polled_until)
-        if self._has_full_report:
+        if self._has_full_report or task.has_job:
             return
         if is_regular:
             task.unfinished_at = previous_at
             task.worked_until = now - gap_seconds / 2
         self._open(task)
+
+    def record_job_poll(self, key: str, now: float) -> None:
+        """Keep a job's task open. This fetches no result, for which its client is yet to come."""
+        task = self._by_key.get(key) or self._add([key], now)
+        task.has_job = task.is_own = True
+        task.expires_at = now + JOB_SECONDS
+        if not self._has_full_report:
+            task.unfinished_at = task.worked_until = now
+            self._open(task)
+
+    def record_job_end(self, key: str, now: float) -> None:
+        """End a job's task, unless the server's own count has done so."""
+        for task in self._named([key]):
+            task.unfinished_at = task.worked_until = now
+            self._end(task, now)
 
     def record_stream(self, names: Collection[str], now: float) -> None:
         """Keep the tasks of these ids or sessions open. The caller must call `record_stream_end`."""
@@ -291,7 +317,7 @@ class Tasks:
         task.has_ended = True
         self._streamed -= bool(task.streams)
         task.streams = 0
-        if task.is_own:
+        if task.is_own and not task.has_job:
             sample = task.unfinished_at - task.submitted_at, noticed_at - task.submitted_at
             self._proven_and_open_seconds.append(sample)
         for successor in islice(self.open, int(min(self._capacity.slots, MAX_TASKS))):

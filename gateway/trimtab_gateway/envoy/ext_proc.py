@@ -17,7 +17,8 @@ from trimtab_gateway.envoy.proxy import Proxy
 from trimtab_gateway.envoy.routing import route
 from trimtab_gateway.grpc.call import Call
 from trimtab_gateway.request.answer import Answered
-from trimtab_gateway.request.headers import JOB_HEADER, LEASE_HEADER
+from trimtab_gateway.request.headers import JOB_HEADER, LEASE_HEADER, Request
+from trimtab_gateway.request.job_check import END_STEP, POLL_STEP
 from trimtab_gateway.request.traffic import (
     JOB,
     LEASED,
@@ -25,6 +26,7 @@ from trimtab_gateway.request.traffic import (
 from trimtab_gateway.services.access import check_route
 from trimtab_gateway.services.finder import ServiceFinder
 from trimtab_gateway.services.fleet_commands import check_command
+from trimtab_gateway.services.job_tasks import apply_task_step
 from trimtab_gateway.services.jobs import name_service
 
 PATH = b"/envoy.service.ext_proc.v3.ExternalProcessor/Process"
@@ -35,13 +37,10 @@ async def handle(picker: Picker, call: Call) -> None:
     """Take one request from its headers to the end of its response."""
     with Proxy(picker, call) as proxy:
         request = await proxy.receive_request()
-        job_header = "" if picker.directory.shared.jobs is None else request.headers.get(JOB_HEADER, "")
-        job_step, _, request.failed_on = job_header.partition(" ")
-        if job_step == "run":
-            request.traffic = JOB
+        job_step = "" if picker.directory.shared.jobs is None else _apply_job_header(request)
         if request.prefers_async and picker.directory.shared.jobs is None:
             picker.warn_once("requests with Prefer: respond-async go straight to a server; add --jobs to queue them")
-        if proxy.may_route_alone and not request.is_application:
+        if proxy.may_route_alone and not (request.is_application or job_step):
             return
         try:
             with BodyTransfer(proxy) as transfer:
@@ -52,6 +51,8 @@ async def handle(picker: Picker, call: Call) -> None:
                 proxy.facts.policy = service.policy
                 if job_step == "find":
                     raise Answered(name_service(service))  # noqa: TRY301 - as any stage ends a request
+                if job_step in (POLL_STEP, END_STEP):
+                    apply_task_step(service, request, picker.directory.shared.clock.monotonic())
                 reset = check_command(picker.directory, destination, request)
                 body.reserve_memory(service)
                 follow_up = service.follow_up(request)
@@ -85,3 +86,12 @@ async def handle(picker: Picker, call: Call) -> None:
         except Answered as answered:
             proxy.answer(answered.answer)
         await proxy.pass_on_all()
+
+
+def _apply_job_header(request: Request) -> str:
+    """Mark a job as one, and return the step that the jobs process asks for; empty for a client's request."""
+    step, _, argument = request.headers.get(JOB_HEADER, "").partition(" ")
+    if step == "run":
+        request.traffic = JOB
+        request.failed_on = argument
+    return step

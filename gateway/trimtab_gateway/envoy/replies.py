@@ -218,10 +218,15 @@ def echo_request_body(body: bytes, *, is_complete: bool) -> list[bytes]:
 @lru_cache(maxsize=4096)
 def name_server(address: str) -> bytes:
     """Continue the response, with a header that names the server that sent it."""
+    return set_response_header(SERVER_HEADER, address)
+
+
+def set_response_header(name: str, value: str) -> bytes:
+    """Continue the response, with a header in place of the server's own. Appended to another such answer, it merges."""
     response = ProcessingResponse()
     header = response.response_headers.response.header_mutation.set_headers.add().header
-    header.key = SERVER_HEADER
-    header.raw_value = address.encode()
+    header.key = name
+    header.raw_value = value.encode()
     return response.SerializeToString()
 
 

@@ -27,6 +27,7 @@ from trimtab_gateway.request.answer import (
 )
 from trimtab_gateway.request.cors import ALLOW_ORIGIN
 from trimtab_gateway.request.headers import Request, as_integer
+from trimtab_gateway.request.job_check import CHECK_HEADER
 from trimtab_gateway.request.open_streams import OpenStream
 from trimtab_gateway.request.route_history import RouteHistory
 from trimtab_gateway.runtime import http_status
@@ -38,6 +39,7 @@ from trimtab_gateway.scheduling.metrics import Failure
 from trimtab_gateway.scheduling.scheduler import UnknownServers
 from trimtab_gateway.services import lookup
 from trimtab_gateway.services.fleet_commands import FleetCommand
+from trimtab_gateway.services.job_tasks import describe_check
 from trimtab_gateway.services.lookup import Destination
 from trimtab_gateway.services.service import Service, Shared
 from trimtab_gateway.state.follow_up import FollowUp
@@ -271,12 +273,21 @@ class RoutedRequest:
         if replacement is not None:
             proxy.answer(replacement)
             return
-        reply = replies.CONTINUE_RESPONSE_HEADERS
-        if self._picker.names_server and head.is_from_server:
-            reply = replies.name_server(self._picker.directory.shared.upstreams.name_of(assignment.address))
+        reply = self._continue_response(head)
         if head.is_from_server and (follow_up.has_session or IssuedNames.are_possible(follow_up)):
             reply += await self._record_state(head, follow_up, has_moved=has_moved)
         proxy.call.send(reply + proxy.describe() if has_moved else reply)
+
+    def _continue_response(self, head: ResponseHeaders) -> bytes:
+        """Serialize the answer to a response's headers, with those that the gateway adds."""
+        assignment = self._assignment
+        reply = replies.CONTINUE_RESPONSE_HEADERS
+        if self._picker.names_server and head.is_from_server:
+            reply = replies.name_server(self._picker.directory.shared.upstreams.name_of(assignment.address))
+        if not self._request.traffic.has_caller:
+            check = describe_check(self._service, self._request, assignment.engine)
+            reply += replies.set_response_header(CHECK_HEADER, check)
+        return reply
 
     async def _record_state(self, head: ResponseHeaders, follow_up: FollowUp, *, has_moved: bool) -> bytes:
         """Bind what the response's headers issue. Serialize any cookie, and any request for the body."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from hashlib import sha256
 from http import HTTPStatus
 from typing import Any, NamedTuple, Self
@@ -26,6 +26,7 @@ MAX_SUMMARY_CHARACTERS = 256
 """A result's error, and the copy of its `RESULT_HEADERS`, are cut to this length to fit `RESULT_HEAD_BYTES`."""
 RESULT_HEADERS = ("Content-Type", "Content-Encoding", "Location", "Inference-Header-Content-Length")
 """The headers without which a client cannot use the body, and all that 0.6.0 reads. The last is Triton's."""
+STREAM_ERROR = "the server's stream ended with an error event"
 RESULT_HEAD_BYTES = 16_384
 """Holds the first line of any result, even if all of its text is escaped."""
 
@@ -75,6 +76,7 @@ class StoredRequest:
 
     Attributes:
         origin: the scheme and host to which it was submitted, as in `https://api.example`, if known.
+        client: the headers with its client's address and session. A repeated submission may have others.
         file: holds the body instead of `body`.
     """
 
@@ -84,6 +86,7 @@ class StoredRequest:
     webhook: str = ""
     origin: str = ""
     file: BodyFile | None = None
+    client: dict[str, str] = field(default_factory=dict)
 
     @property
     def size(self) -> int:
@@ -102,6 +105,8 @@ class StoredRequest:
         head = {"target": self.target, "headers": self.headers, "webhook": self.webhook}
         if self.origin:
             head["origin"] = self.origin
+        if self.client:
+            head["client"] = self.client
         return b"%b\n%b" % (_format_head(head, self.file), self.body)
 
     @classmethod
@@ -109,7 +114,8 @@ class StoredRequest:
         """Parse a job's payload. May raise `UnknownFormat`."""
         line, _, body = payload.partition(b"\n")
         head, file = _parse_head(line)
-        return cls(head["target"], head["headers"], body, head["webhook"], head.get("origin", ""), file)
+        client = head.get("client", {})
+        return cls(head["target"], head["headers"], body, head["webhook"], head.get("origin", ""), file, client)
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +124,7 @@ class StoredResponse:
 
     Attributes:
         headers: may be a multidict, with repeated names.
-        error: how a stream failed after its status was sent.
+        error: how a stream, or the work behind the response, failed despite its status.
         file: holds the body instead of `body`.
     """
 

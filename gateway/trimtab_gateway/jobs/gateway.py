@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from http import HTTPStatus
 
 import aiohttp
@@ -15,25 +16,30 @@ from trimtab.integrations.streams import ErrorEventScanner, is_event_stream
 from trimtab_common.jobs.summary import public_id
 from trimtab_gateway.envoy_config.job_routes import CAUSE_HEADER
 from trimtab_gateway.envoy_config.request_log import JOB_ID_HEADER
+from trimtab_gateway.jobs.completion import POLL_TIMEOUT_SECONDS, WorkFailure, await_completion
 from trimtab_gateway.jobs.errors import ApiError, invalid, unavailable
-from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse
+from trimtab_gateway.jobs.formats import STREAM_ERROR, StoredRequest, StoredResponse
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.registry import Registry
 from trimtab_gateway.jobs.services import Capacity, Services
 from trimtab_gateway.jobs.storage.store import Storage
-from trimtab_gateway.request.headers import ACCESS_HEADER, JOB_HEADER, SERVICE_HEADER
+from trimtab_gateway.request.headers import ACCESS_HEADER, JOB_HEADER, MODELS_HEADER, SERVICE_HEADER
+from trimtab_gateway.request.job_check import CHECK_HEADER, JobCheck
 
 MAX_RESULT_BYTES = 128 << 20
 MAX_HEADER_BYTES = 1 << 17
 """More than Envoy lets through."""
 _UNSTORED_HEADER = re.compile(
     r"connection|content-length|date|keep-alive|proxy-.*|server|set-cookie|te|trailer|transfer-encoding|upgrade"
-    rf"|x-envoy-.*|{CAUSE_HEADER}",
+    rf"|x-envoy-.*|{CAUSE_HEADER}|{CHECK_HEADER}",
     re.IGNORECASE,
 )
 """Response headers that describe one transfer, and cookies, which may be credentials."""
 _QUERY_TIMEOUT = aiohttp.ClientTimeout(total=40)  # the search for an unknown model takes up to 30 s
 _JOB_TIMEOUT = aiohttp.ClientTimeout(sock_connect=5, sock_read=3660)  # Envoy ends a silent response after an hour
+_POLL_TIMEOUT = aiohttp.ClientTimeout(total=POLL_TIMEOUT_SECONDS)
+_NOT_FOR_POLLS = ("accept", "content-", ACCESS_HEADER, MODELS_HEADER)
+"""Prefixes of a job's headers. A poll may read a listing that the job's key may not, and shows its client none."""
 _RESET_FLAGS = frozenset(("UC", "UR", "UPE"))
 """Envoy's response flags for a connection that broke after the request was sent."""
 
@@ -51,6 +57,8 @@ class Reply:
         was_reset: whether a server closed the connection while it had the request.
         server: its address; empty if none got the request.
         stream_status: the status for which a stream's error event stands; 0 if there is none.
+        check: how to tell whether the work was done, if a profile says so.
+        failure: what that check has found.
     """
 
     response: StoredResponse
@@ -58,6 +66,8 @@ class Reply:
     was_reset: bool
     server: str = ""
     stream_status: int = 0
+    check: JobCheck | None = None
+    failure: WorkFailure | None = None
 
 
 class Gateway:
@@ -134,7 +144,7 @@ class Gateway:
             raise unavailable("The gateway could not find the request's service. Try again.") from error
 
     async def send(self, policy: str, request: StoredRequest, job_id: str, failed_on: str = "") -> Reply:
-        """Run a job of a policy's queue, if possible on another address than `failed_on`.
+        """Run a job of a policy's queue, if possible on another address than `failed_on`, and wait for any task.
 
         May raise `ResultTooLarge`, `aiohttp.ClientError` or `TimeoutError`.
         """
@@ -147,17 +157,40 @@ class Gateway:
             headers[SERVICE_HEADER] = policy
         if request.origin:
             headers["x-forwarded-proto"], _, headers["host"] = request.origin.partition("://")
-        return await self._post(request, headers, _JOB_TIMEOUT)
+        reply = await self._post(request, headers, _JOB_TIMEOUT)
+        if reply.check is None or reply.was_reset or not reply.response.is_success:
+            return reply
+        kept = {name: value for name, value in request.headers.items() if not name.startswith(_NOT_FOR_POLLS)}
+        poll = partial(self._poll, kept | headers | {SERVICE_HEADER: reply.check.policy})
+        if failure := await await_completion(reply.check, reply.response.body, poll):
+            return replace(reply, response=replace(reply.response, error=failure.message), failure=failure)
+        return reply
+
+    async def _poll(self, headers: dict[str, str], target: str, step: str) -> StoredResponse | None:
+        """Get a page about a task; None unless its server has answered. May raise `TimeoutError`."""
+        try:
+            async with self._envoy.get(
+                _url_for(target), headers=headers | {JOB_HEADER: step}, allow_redirects=False, timeout=_POLL_TIMEOUT
+            ) as response:
+                reply = await _read_reply(response)
+        except aiohttp.ClientError:
+            return None
+        return reply.response if reply.is_from_server and not reply.was_reset else None
 
     async def _post(self, request: StoredRequest, headers: dict[str, str], limits: aiohttp.ClientTimeout) -> Reply:
         """Send a request to Envoy with further headers, and read the whole response."""
-        path, _, query = request.target.partition("?")
-        url = URL.build(scheme="http", host="localhost", path=path, query_string=query, encoded=True)
+        url = _url_for(request.target)
         data = aiohttp.BytesPayload(request.body)
         async with self._envoy.post(
-            url, data=data, headers=request.headers | headers, allow_redirects=False, timeout=limits
+            url, data=data, headers=request.client | request.headers | headers, allow_redirects=False, timeout=limits
         ) as response:
             return await _read_reply(response)
+
+
+def _url_for(target: str) -> URL:
+    """Return the URL of a path and query, which keep their encoding."""
+    path, _, query = target.partition("?")
+    return URL.build(scheme="http", host="localhost", path=path, query_string=query, encoded=True)
 
 
 async def _read_reply(response: aiohttp.ClientResponse) -> Reply:
@@ -181,9 +214,10 @@ async def _read_reply(response: aiohttp.ClientResponse) -> Reply:
     if response.status >= HTTPStatus.BAD_REQUEST:
         stream_status = 0
     headers = CIMultiDict(each for each in response.headers.items() if not _UNSTORED_HEADER.fullmatch(each[0]))
-    error = "the server's stream ended with an error event" if stream_status else ""
+    error = STREAM_ERROR if stream_status else ""
     stored = StoredResponse(response.status, headers, bytes(body), error)
-    return Reply(stored, details == "via_upstream", was_reset, server.strip("-"), stream_status)
+    check = JobCheck.unpack(response.headers.get(CHECK_HEADER, ""))
+    return Reply(stored, details == "via_upstream", was_reset, server.strip("-"), stream_status, check)
 
 
 def _ends_with_error(lines: bytearray) -> bool:

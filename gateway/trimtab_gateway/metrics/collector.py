@@ -251,7 +251,7 @@ def _admission_metrics(services: Sequence[Service], buffers: ProxyBuffers) -> It
     jobs = GaugeMetricFamily(f"{PREFIX}jobs", text, labels=["policy", "state"])
     for service in (each for each in services if each.hold_queue.jobs.were_seen):
         jobs.add_metric([service.policy, "waiting"], len(service.hold_queue.jobs.waiting))
-        jobs.add_metric([service.policy, "running"], len(service.hold_queue.jobs.running))
+        jobs.add_metric([service.policy, "running"], service.hold_queue.jobs.on_servers)
     yield jobs
     admitting = [service for service in services if service.hold_queue.terms.rules is not None]
     text = "Requests, without the retries that clients mark as such. Needs `admission`."

@@ -328,8 +328,14 @@ class Pool:
         """Whether the user has turned on admission control, so that tasks take slots."""
         return self.settings.admission is not None and self.settings.may_hold_tasks
 
+    def is_task_job(self, request: Request) -> bool:
+        """Return whether a request is a job that holds a slot until its task ends."""
+        return not request.traffic.has_caller and self.routes.classify(request).route.has_task_status
+
     def holds_submission(self, request: Request) -> bool:
         """Return whether a request waits until a slot is free of tasks. A bound one could not get another server."""
+        if self.is_task_job(request):
+            return True
         is_free = request.holder is None and request.traffic.has_caller
         if not (self.holds_tasks and is_free and self.routes.classify(request).starts_task):
             return False

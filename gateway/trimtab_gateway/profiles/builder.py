@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from trimtab_gateway.engines.readers import build_reader
+from trimtab_gateway.profiles.outcome import OutcomeRules, as_text
 from trimtab_gateway.profiles.patterns import RoutePattern
 from trimtab_gateway.profiles.profile import ModelCard, ModelListing, ModelTest, PageTest, Profile, StateRules
 from trimtab_gateway.profiles.routes import PromptApi, Route, RouteClass, RouteTable
@@ -100,6 +101,18 @@ def _build_prompt_api(fields: Document) -> PromptApi:
     )
 
 
+def _build_outcome(fields: Document) -> OutcomeRules:
+    return OutcomeRules(
+        field=fields["field"],
+        succeeded=tuple(map(as_text, fields.get("succeeded", ()))),
+        failed=tuple(map(as_text, fields.get("failed", ()))),
+        cancelled=tuple(map(as_text, fields.get("cancelled", ()))),
+        error=fields.get("error", ""),
+        path=fields.get("path", ""),
+        queue_path=fields.get("queuePath", ""),
+    )
+
+
 def _build_route(fields: Document) -> Route:
     route_class = RouteClass(fields["class"])
     is_command = route_class is RouteClass.COMMAND
@@ -115,6 +128,7 @@ def _build_route(fields: Document) -> Route:
         issues=tuple(fields.get("issues", ())),
         issues_files=fields.get("issuesFiles", False),
         starts_task=fields.get("startsTask", False),
+        outcome=_build_outcome(fields["outcome"]) if "outcome" in fields else None,
         awaits_task=fields.get("awaitsTask", False),
         starts_session=fields.get("session", True),
         by_address=fields.get("byAddress", False),

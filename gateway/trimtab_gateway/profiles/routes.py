@@ -8,6 +8,7 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import NamedTuple
 
+from trimtab_gateway.profiles.outcome import OutcomeRules
 from trimtab_gateway.profiles.patterns import RoutePattern, normalize
 
 CACHED_PATHS = 256
@@ -70,6 +71,12 @@ class Route:
     by_address: bool = False
     is_repeatable: bool = False
     state_field: str = ""
+    outcome: OutcomeRules | None = None
+
+    @property
+    def has_task_status(self) -> bool:
+        """Whether they start a task that a job can follow to its end."""
+        return self.outcome is not None and bool(self.outcome.path)
 
     @property
     def needs_admin(self) -> bool:
@@ -78,6 +85,8 @@ class Route:
 
 
 UNKNOWN_ROUTE = Route(RouteClass.INFERENCE, is_listed=False)
+JOB_POLL_ROUTE = Route(RouteClass.CHEAP, starts_session=False)
+"""The route of the gateway's own polls for a job's task, whatever a profile says about their paths."""
 
 
 class RouteMatch(NamedTuple):

@@ -8,6 +8,7 @@ from typing import Annotated, Literal, Self
 from pydantic import AfterValidator, BeforeValidator, Field, PositiveInt, model_validator
 
 from trimtab_common.policy.base import DNS_NAME, Section
+from trimtab_gateway.profiles.outcome import PLACEHOLDER
 from trimtab_gateway.profiles.patterns import RoutePattern
 
 
@@ -42,6 +43,7 @@ _ONE_OR_MORE = BeforeValidator(lambda value: value if isinstance(value, list) el
 
 Name = Annotated[str, Field(pattern=DNS_NAME, max_length=63), _ANY_CASE]
 Names = Annotated[list[str], _ONE_OR_MORE]
+Values = Annotated[list[str | bool | int], _ONE_OR_MORE]
 PagePath = Annotated[str, AfterValidator(_check_path)]
 Regex = Annotated[str, Field(max_length=500), AfterValidator(_check_regex)]
 RouteText = Annotated[str, Field(max_length=300), AfterValidator(_check_route)]
@@ -147,6 +149,36 @@ class Prompt(Section):
     ignoresRank: bool = Field(False, description="Whether the route ignores `X-Data-Parallel-Rank`.")
 
 
+class Outcome(Section):
+    """Where JSON with a 2xx status shows whether a job's work was done."""
+
+    path: PagePath | None = Field(
+        None,
+        description="A task's status page, such as `/renders/{id}`, with a name from `issues`. "
+        "Without it, the response itself is read.",
+    )
+    field: str = Field(
+        min_length=1, description="The key of the state, such as `task.state`. A part may be an index, or `{id}`."
+    )
+    succeeded: Values = Field([], description="With `path`: the states of a task that is done.")
+    failed: Values = Field(
+        [], description="The states of a failure. Without `path`, the default is any but null, false, 0 or empty."
+    )
+    cancelled: Values = Field([], description="The states with which the job fails, and is not retried.")
+    error: str | None = Field(None, description="The key of the error message.")
+    queuePath: PagePath | None = Field(
+        None, description="A page with the ids of all unfinished tasks, if `path` shows only those that have ended."
+    )
+
+    @model_validator(mode="after")
+    def _check_task(self) -> Self:
+        if not self.path and (self.succeeded or self.queuePath):
+            raise ValueError("succeeded and queuePath apply only to a task; add the path of its status page")
+        if self.path and not (self.succeeded and self.failed):
+            raise ValueError("name the states that end a task, in both succeeded and failed")
+        return self
+
+
 class RouteGroup(Section):
     """Routes that the gateway treats alike."""
 
@@ -167,6 +199,7 @@ class RouteGroup(Section):
     issues: Names = Field([], description="The top-level fields of the JSON response that hold a new id.")
     issuesFiles: bool = Field(False, description="Whether the response names files of the server.")
     startsTask: bool = Field(False, description="Whether the work goes on after the response. Status 202 implies it.")
+    outcome: Outcome | None = Field(None, description="How a job's failure, or the end of its task, is read.")
     awaitsTask: bool = Field(False, description="Whether a cheap response stays open while a task runs, so is load.")
     session: bool = Field(True, description="If false, a request that names no session is balanced, and gets none.")
     byAddress: bool = Field(False, description="Whether a client without a session gets the server of its address.")
@@ -194,6 +227,18 @@ class RouteGroup(Section):
             raise ValueError("repeatable does not apply to the class command, or to a route with startsTask")
         if self.onAnyServer and self.route_class not in ("cheap", "command"):
             raise ValueError("onAnyServer applies only to the classes cheap and command")
+        return self
+
+    @model_validator(mode="after")
+    def _check_outcome(self) -> Self:
+        if self.outcome and self.route_class != "inference":
+            raise ValueError("outcome applies only to the class inference")
+        if self.outcome and self.outcome.path:
+            names = set(PLACEHOLDER.findall(self.outcome.path))
+            if len(names) != 1 or not names.issubset(self.issues):
+                raise ValueError("outcome.path needs one placeholder that issues lists, as in /renders/{id}")
+            if not self.startsTask:
+                raise ValueError("outcome.path applies only to a task; add startsTask: true")
         return self
 
 

@@ -175,6 +175,7 @@ class TrafficMeter:
         for request in (*self._waiting.values(), *(request for request, _ in self._running.values())):
             report.open_jobs += not request.traffic.has_caller
             report.open_leased += not request.traffic.takes_limit
+        report.open_jobs += sum(engine.state.tasks.jobs for engine in self._pool.all_engines)
         counts = {name: count for name, count in self._counts.items() if count}
         self._counts.clear()
         self._reported_at = now

@@ -8,7 +8,9 @@ from collections.abc import Collection, Iterable
 from trimtab._clock import Clock
 from trimtab.balancer.shared_state import rendezvous_order
 from trimtab_gateway.pool.pool import Engine, Tier
-from trimtab_gateway.profiles.routes import UNKNOWN_ROUTE
+from trimtab_gateway.profiles.profile import StateRules
+from trimtab_gateway.profiles.routes import JOB_POLL_ROUTE, UNKNOWN_ROUTE
+from trimtab_gateway.request.answer import JOB_NOT_TAKEN, Answered
 from trimtab_gateway.request.document import MAX_EXCERPT_BYTES, Excerpt
 from trimtab_gateway.request.headers import Holder, Request
 from trimtab_gateway.scheduling.scheduler import Scheduler
@@ -42,11 +44,13 @@ class FollowUp:
         self.bindings = bindings
         self.clock = clock
         routes = self._pool.routes
-        self.rules = routes.state
-        if request.traffic.has_caller:  # all jobs come from one address, and keep no cookies
-            self.rules = self.rules.with_affinity(self._pool.settings.sticky)
         self.classification = routes.classify(request)
         route = self.classification.route
+        self.rules = routes.state
+        if route is JOB_POLL_ROUTE:  # it names its engine, and belongs to no client
+            self.rules = StateRules()
+        elif request.traffic.has_caller or request.client_address:  # earlier releases stored jobs without one
+            self.rules = self.rules.with_affinity(self._pool.settings.sticky)
         history = self.classification.history
         self.has_session = self.rules.has_sessions
         is_described = routes.state.has_sessions and (route.is_listed or self.rules.files_collide)
@@ -139,6 +143,8 @@ class FollowUp:
             return ""
         server = await self._bind_sessions(engine.endpoint, may_move=True)
         self.request.holder = Holder(server, is_session=True)
+        if server != engine.endpoint and not self.request.traffic.has_caller:
+            raise Answered(JOB_NOT_TAKEN)  # its slot is on another server than its session
         return engine.name if server == engine.endpoint else ""
 
     @property

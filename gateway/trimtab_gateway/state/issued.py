@@ -143,6 +143,7 @@ class IssuedNames:
             results.record_submission((*keys, *sessions) if keys else (), now)
             tasks = self._engine.state.tasks
             task = tasks.record_submission(keys, now, sent_at=assignment.ticket.started, sessions=sessions)
+            task.has_job = bool(keys) and self._engine.pool.is_task_job(self._follow_up.request)
             assignment.task = task if is_confirmed else None
 
     def _bind_files(self, text: str) -> dict[str, Binding]:

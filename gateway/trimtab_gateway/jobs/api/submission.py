@@ -13,6 +13,7 @@ from http import HTTPStatus
 from aiohttp import web
 
 from trimtab.integrations.target import SESSION_HEADER
+from trimtab_gateway.envoy_config.trusted_proxies import FORWARDED_FOR
 from trimtab_gateway.jobs.errors import ApiError, full, invalid, too_large
 from trimtab_gateway.jobs.formats import StoredRequest
 from trimtab_gateway.jobs.options import JobOptions
@@ -32,6 +33,7 @@ KEPT_HEADERS = (
     *(SESSION_HEADER, *CALLER_HEADERS),
 )
 _KEY_PARAMETER = re.compile(r"(x[-_]?)?api[-_]?key|access[-_]?token", re.IGNORECASE)
+_AFFINITY_COOKIE = re.compile(r"\btrimtab-[0-9a-f]+=[0-9a-f]+")
 _BOUNDARY = re.compile(r"""^\s*multipart/.*?boundary="?([^";]+)""", re.IGNORECASE)
 
 
@@ -49,6 +51,15 @@ def origin_of(request: web.Request) -> str:
     is_https = request.headers.get("X-Forwarded-Proto", "").lower().startswith("https")
     scheme = "https" if is_https else "http"
     return f"{scheme}://{host}" if host and host.isascii() and host.isprintable() else ""
+
+
+def client_of(request: web.Request) -> dict[str, str]:
+    """Return the headers that lead a job to its client's server. Of the cookies, these are only the gateway's own."""
+    # Envoy puts the client's address last. Any entry before that is the client's own claim.
+    address = ",".join(request.headers.getall(FORWARDED_FOR, ())).rpartition(",")[2].strip()
+    cookies = "; ".join(_AFFINITY_COOKIE.findall(";".join(request.headers.getall("cookie", ()))))
+    headers = {FORWARDED_FOR: address, "cookie": cookies, **kept_headers(request, (SESSION_HEADER,))}
+    return {name: value for name, value in headers.items() if value}
 
 
 def stalled() -> ApiError:
@@ -86,7 +97,9 @@ class Submissions:
             except TimeoutError:
                 raise stalled() from None
             if not chunk:
-                stored = StoredRequest(request.raw_path, headers, bytes(body), webhook, origin_of(request))
+                stored = StoredRequest(
+                    request.raw_path, headers, bytes(body), webhook, origin_of(request), client=client_of(request)
+                )
                 return _with_stable_boundary(stored)
             body += chunk
             if sum(map(len, self._bodies.values())) > MAX_UPLOADING_BYTES:

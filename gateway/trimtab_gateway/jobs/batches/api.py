@@ -17,7 +17,14 @@ from aiohttp import web
 
 from trimtab.errors import IdReused
 from trimtab_gateway.jobs.api.caller import caller_of
-from trimtab_gateway.jobs.api.submission import CALLER_HEADERS, STALL_SECONDS, kept_headers, origin_of, stalled
+from trimtab_gateway.jobs.api.submission import (
+    CALLER_HEADERS,
+    STALL_SECONDS,
+    client_of,
+    kept_headers,
+    origin_of,
+    stalled,
+)
 from trimtab_gateway.jobs.batches.contents import Contents
 from trimtab_gateway.jobs.batches.fields import (
     Record,
@@ -178,6 +185,7 @@ class BatchApi:
             "id": self._store.new_id(BATCH_PREFIX),
             "owner": owner,
             "origin": origin_of(request),
+            "client": client_of(request),
             "idempotency_key": _idempotency_key(request, owner),
             "digest": _digest(fields),
             "status": "validating",

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Self
 
 from trimtab_gateway.jobs.batches.usage import count_tokens
-from trimtab_gateway.jobs.formats import BodyFile, StoredResponse, to_json
+from trimtab_gateway.jobs.formats import STREAM_ERROR, BodyFile, StoredResponse, to_json
 
 CHUNK_BYTES = 256 << 10
 """Files are read, stored and formatted in parts of this size. Larger ones save calls, and take more memory."""
@@ -147,7 +147,8 @@ def _format_envelope(job_id: str, custom_id: Any, response: StoredResponse, enco
         f'{{"id":{quoted_id},"custom_id":{json.dumps(custom_id)},'
         f'"response":{{"status_code":{response.status:d},"request_id":{quoted_id},"body":'
     )
-    error = to_json({"code": "stream_failed", "message": response.error}).decode() if response.error else "null"
+    code = "stream_failed" if response.error == STREAM_ERROR else "work_failed"
+    error = to_json({"code": code, "message": response.error}).decode() if response.error else "null"
     suffix = f'}},"error":{error}}}\n'
     if encoding == "base64":
         content_type = json.dumps(response.headers.get("Content-Type"))

@@ -24,7 +24,9 @@ MAX_ACTIVE_BATCHES = 200
 def request_for(batch: Record, body: bytes) -> StoredRequest:
     """Return the request for a line's body."""
     headers = {**batch["headers"], "content-type": "application/json"}
-    return StoredRequest(batch["endpoint"], headers, body, origin=batch.get("origin", ""))
+    return StoredRequest(
+        batch["endpoint"], headers, body, origin=batch.get("origin", ""), client=batch.get("client", {})
+    )
 
 
 @dataclass(slots=True)

@@ -10,6 +10,7 @@ from trimtab.queue.protocol import parse_delay_seconds
 from trimtab_gateway.jobs.formats import StoredResponse
 from trimtab_gateway.jobs.gateway import Reply
 from trimtab_gateway.jobs.services import Capacity, Presence
+from trimtab_gateway.profiles.outcome import WorkState
 
 INPUT_STATUSES = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.UNPROCESSABLE_ENTITY)
 UNAVAILABLE_STATUSES = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE)
@@ -41,6 +42,9 @@ class Kind(Enum):
     """A server did not answer in time, and may still hang."""
 
 
+_KIND_BY_WORK_STATE = {WorkState.FAILED: Kind.ERROR, WorkState.CANCELLED: Kind.FINAL, WorkState.ABSENT: Kind.NO_ANSWER}
+
+
 class Outcome(NamedTuple):
     """An outcome, with a description for the operator."""
 
@@ -59,6 +63,9 @@ def classify(reply: Reply, capacity: Capacity, presence: Presence, *, has_final_
     response = reply.response
     if response.is_success and not reply.was_reset:
         return Outcome(Kind.SUCCESS)
+    if reply.failure is not None:
+        kind = Kind.FINAL if has_final_errors else _KIND_BY_WORK_STATE[reply.failure.state]
+        return Outcome(kind, reply.failure.reason)
     if response.status == HTTPStatus.NOT_FOUND and presence is Presence.GONE:
         return Outcome(Kind.NO_SERVER, "no ready server has the model")
     if reply.was_reset:
@@ -73,8 +80,10 @@ def classify(reply: Reply, capacity: Capacity, presence: Presence, *, has_final_
 
 def with_error_text(reason: str, response: StoredResponse) -> str:
     """Append the start of a response that is text. It may quote the request, so it must not be logged."""
+    if response.error:
+        return response.error
     text = " ".join(response.body[:ERROR_TEXT_BYTES].decode(errors="ignore").split())
-    return f"{reason}: {text}" if text and text.isprintable() and not response.error else reason
+    return f"{reason}: {text}" if text and text.isprintable() else reason
 
 
 def _classify_status(status: int, capacity: Capacity, presence: Presence, has_final_errors: bool) -> Kind:

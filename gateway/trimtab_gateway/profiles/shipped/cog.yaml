@@ -12,6 +12,7 @@ state:
 routes:
   - class: inference
     issues: [id]
+    outcome: { field: status, failed: [failed], cancelled: [canceled], error: error }
     match:
       - POST /(predictions|trainings)
       - PUT /(predictions|trainings)/{prediction}

@@ -12,7 +12,17 @@ state:
   files: '\bfilename(?:=|":\s*")([^&"\n]+)'
   filesCollide: true
 routes:
-  - { class: inference, match: ["POST (/api)?/prompt"], issues: [prompt_id], startsTask: true }
+  - class: inference
+    match: ["POST (/api)?/prompt"]
+    issues: [prompt_id]
+    startsTask: true
+    outcome:
+      path: /history/{prompt_id}
+      queuePath: /queue
+      field: "{prompt_id}.status.status_str"
+      succeeded: [success]
+      failed: [error]
+      error: "{prompt_id}.status.messages.-1.1.exception_message"
   - { class: cheap, match: ["GET (/api)?/(history|jobs)/{prompt_id}"], issuesFiles: true }
   - class: listing
     match:

@@ -27,9 +27,26 @@ routes:
   - class: inference
     issues: [id]
     startsTask: true
+    outcome: &task
+      path: /v1/videos/{id}
+      field: status
+      succeeded: [completed, succeeded]
+      failed: [failed, expired]
+      cancelled: [cancelled, canceled, deleted]
+      error: error
     match:
-      - POST (/v1|/v2)?/(videos|meshes)
-      - POST /v1/videos/{id}/remix
+      - POST /v1/videos(/{id}/remix)?
+  - class: inference
+    issues: [id]
+    startsTask: true
+    outcome: { <<: *task, path: "/v1/meshes/{id}" }
+    match:
+      - POST /v1/meshes
+  - class: inference
+    issues: [id]
+    startsTask: true
+    match:
+      - POST (/v2)?/(videos|meshes)
   - class: cheap
     usesModel: false
     match:
