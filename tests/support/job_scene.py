@@ -82,7 +82,7 @@ class JobScene:
 
     def list_models(self, *models, policy=POLICY):
         count = len(self.running)
-        capacity = {"servers": count, "healthy_servers": count, "job_slots": count * self.slots}
+        capacity = {"servers": count, "healthy_servers": count - len(self.down), "job_slots": count * self.slots}
         self.services.update([{"policy": policy, "accepts_jobs": True, "models": models, **capacity}])
 
     lane_of = staticmethod(lane_of)
@@ -145,9 +145,13 @@ class JobScene:
         for reply in self.replies[server]:
             reply.set_result(fault)
         loop = asyncio.get_running_loop()
-        loop.call_later(seconds, self.down.add, server)
+        loop.call_later(seconds, self._toggle_port, server)
         loop.call_later(seconds + RESTART_SECONDS / 2, self.breakages.pop, server)
-        loop.call_later(seconds + RESTART_SECONDS, self.down.remove, server)
+        loop.call_later(seconds + RESTART_SECONDS, self._toggle_port, server)
+
+    def _toggle_port(self, server):
+        self.down ^= {server}
+        self.list_models()
 
     async def outcomes(self, ids, within_seconds=0):
         """Count the jobs by their own stored status, or else by their state, once all have ended or time is up."""

@@ -39,11 +39,11 @@ def test_a_servers_error_is_the_result_of_a_failed_job(shared, status):
 
 
 @pytest.mark.parametrize("status", [429, 502, 503])
-def test_a_refusal_is_retried_without_using_an_attempt(shared, status):
+def test_a_refusal_is_retried_and_shows_in_the_attempts(shared, status):
     shared.server.statuses += [status] * 2
     location = shared.submit(data=b"mine")
     assert shared.result(location).content == b"mine"
-    assert shared.status(location)["attempts"] == 1
+    assert shared.status(location)["attempts"] == 3
 
 
 @pytest.mark.parametrize("prefer", ["Respond-Async", "wait=30, respond-async", "handling=lenient;x,respond-async"])

@@ -7,6 +7,7 @@ import pytest
 from support.job_scene import BREAKAGES
 
 from trimtab_gateway.jobs.running import forwarder
+from trimtab_gateway.jobs.status import describe_job
 
 FAULTS = (500, 401, 404, 409, "reset", "hang")
 
@@ -209,3 +210,62 @@ def test_a_job_waits_for_a_model_that_has_gone_but_not_for_one_that_was_never_li
         assert await scene.outcomes(waiting, 5) == {200: 1}
 
     play(story)
+
+
+def test_random_errors_fail_at_most_one_job_in_a_thousand(play):
+    async def story(scene):
+        scene.error_share = 0.1
+        ids = await scene.submit(500) + await scene.submit(500)
+        assert (await scene.outcomes(ids, 300))[200] >= 999
+
+    play(story, slots=8)
+
+
+@pytest.mark.parametrize("slots", [1, 4])
+def test_a_job_hangs_only_two_servers_and_its_victims_succeed(play, slots):
+    async def story(scene):
+        harmful = await scene.submit(answer="deadlock")
+        assert await scene.outcomes(await scene.submit(40), 400) == {200: 40}
+        status = await scene.queue.status(harmful[0])
+        assert (status.attempts, status.reason) == (2, "the gateway answered 504: the server did not answer in time")
+
+    play(story, servers=3, slots=slots)
+
+
+def test_a_retry_waits_as_long_as_the_server_asks(play):
+    async def story(scene):
+        scene.headers = {"Retry-After": "20"}
+        await scene.submit(answer=429)
+        await sleep(19)
+        assert len(scene.sent) == 1
+        await sleep(3)
+        assert len(scene.sent) == 2
+
+    play(story)
+
+
+@pytest.mark.parametrize("state", ["queued", "cancelled", "expired"])
+def test_a_job_without_a_result_shows_its_runs_and_last_error(play, state):
+    async def story(scene):
+        (job_id,) = await scene.submit(answer=404, deadline=2.5 if state == "expired" else None)
+        await sleep(2.9)
+        if state == "cancelled":
+            await scene.queue.cancel(job_id)
+        job = describe_job(job_id, await scene.queue.status(job_id))
+        assert (job["status"], job["attempts"], job["error"]) == (state, 2, None)
+        assert job["last_error"] == f"the server answered 404: {job_id}"
+        assert bool(await scene.hget(scene.queue.protocol.keys.notes, job_id)) == (state == "queued")
+
+    play(story)
+
+
+def test_a_retry_does_not_wait_for_the_whole_of_a_long_batch(play):
+    async def story(scene):
+        scene.fault = 500
+        ids = await scene.submit(200, window=86_400)
+        await sleep(0.005)
+        scene.fault = None
+        assert await scene.outcomes(ids, 60) == {200: 200}
+        assert 100 < scene.sent.index(ids[0], 1) < 150  # more lines start during its delay
+
+    play(story, servers=1, seconds=0.1)

@@ -91,6 +91,7 @@ class Forwarder:
         """Start as many jobs as there is room for, or wait briefly for room or a job. Always return True."""
         backlog = await self._backlog.read()
         await self._report(backlog)
+        self._outages.record_health(self._services.capacity(self._policy).healthy_servers)
         now = self._clock.monotonic()
         lanes = {state.name: state for state in backlog.lanes if self._has_service(parse_lane(state.name))}
         allowed = {name: self._pauses.allowed_starts(parse_lane(name), now) for name in lanes}

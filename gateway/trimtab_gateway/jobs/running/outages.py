@@ -26,11 +26,9 @@ BUSY_SECONDS = 15.0
 """A server at its limit refuses good jobs too, so refusals are strikes only after this long without a good retry."""
 LOADING_SECONDS = 300.0
 """The same while no job succeeds at all. Loading a large model takes minutes."""
-RESTART_SECONDS = 30.0
-"""A server may have restarted since a failure that is older, so that no longer excuses a job."""
 MAX_RECORDS = 10_000
 """Bounds memory, since servers come and go, and clients choose the names of models."""
-_ALL_SERVERS = "*"
+_FLEET = "*"
 
 
 class Verdict(NamedTuple):
@@ -48,6 +46,7 @@ class _Record:
     Attributes:
         succeeded_at: the start of the latest run that succeeded.
         recovered_at: the same among the jobs that had failed before.
+        timed_out: the first run that has timed out since that success.
         failures: of the first few fresh jobs since that success, by lane and id.
     """
 
@@ -55,10 +54,6 @@ class _Record:
     recovered_at: float = -inf
     timed_out: Attempt | None = None
     failures: defaultdict[Lane, dict[str, Attempt]] = field(default_factory=lambda: defaultdict(dict))
-
-    def forget_failures(self, lane: Lane, before: float) -> None:
-        """Forget a lane's failures that ended before a time."""
-        self.failures[lane] = {job_id: each for job_id, each in self.failures[lane].items() if each.ended_at >= before}
 
     def was_failing(self, attempt: Attempt) -> bool:
         """Return whether a run failed in an outage that had begun before it."""
@@ -80,10 +75,17 @@ class Outages:
 
     def __init__(self) -> None:
         self._records: defaultdict[tuple[str, str], _Record] = defaultdict(_Record)
+        self._healthy_servers = 0
 
     def clear(self) -> None:
         """Forget all results."""
         self._records.clear()
+
+    def record_health(self, healthy_servers: int) -> None:
+        """Assume that each server works again once one has come back, since the picker does not say which."""
+        if healthy_servers > self._healthy_servers:
+            self._records = defaultdict(_Record, {key: each for key, each in self._records.items() if key[0] == _FLEET})
+        self._healthy_servers = healthy_servers
 
     def record_success(self, attempt: Attempt) -> None:
         """Note that a server was working when it got this job."""
@@ -98,15 +100,16 @@ class Outages:
 
     def record_failure(self, attempt: Attempt, kind: Kind, history: History) -> Verdict:
         """Judge a run that a server has failed, given the job's earlier ones."""
-        server, fleet = records = self._open_records(attempt)
-        server.forget_failures(attempt.lane, before=attempt.sent_at - RESTART_SECONDS)
+        server, fleet = self._open_records(attempt)
         is_fresh = fleet.is_fresh(history)
-        is_strike = kind is not Kind.NO_SERVER and not any(record.was_failing(attempt) for record in records)
+        if kind in (Kind.NO_ANSWER, Kind.TIMEOUT):  # the picker avoids such a server until it is back
+            server.failures.clear()
+        is_strike = kind is not Kind.NO_SERVER and not (server.was_failing(attempt) or fleet.was_failing(attempt))
         if kind is Kind.BUSY:
             refused_seconds = attempt.started_at - max(history.since, fleet.recovered_at)
             is_strike &= refused_seconds >= (LOADING_SECONDS if fleet.succeeded_at < history.since else BUSY_SECONDS)
-        for record in records:
-            if record.is_fresh(history) and len(record.failures[attempt.lane]) < OUTAGE_JOBS:
+        for record, is_evidence in ((server, is_fresh or attempt.number == 1), (fleet, is_fresh)):
+            if is_evidence and len(record.failures[attempt.lane]) < OUTAGE_JOBS:
                 record.failures[attempt.lane].setdefault(attempt.job_id, attempt)
 
         if kind is Kind.TIMEOUT:
@@ -124,7 +127,7 @@ class Outages:
         """Return the records of a run's server and of all servers."""
         if len(self._records) >= MAX_RECORDS:
             self.clear()
-        return self._records[attempt.server, attempt.lane.model], self._records[_ALL_SERVERS, attempt.lane.model]
+        return self._records[attempt.server, attempt.lane.model], self._records[_FLEET, attempt.lane.model]
 
 
 def is_last_chance(history: History, number: int) -> bool:

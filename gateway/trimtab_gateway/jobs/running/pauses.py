@@ -7,7 +7,7 @@ from math import inf
 
 from trimtab_gateway.jobs.lanes import Lane
 from trimtab_gateway.jobs.running.history import Attempt
-from trimtab_gateway.jobs.running.outages import OUTAGE_JOBS
+from trimtab_gateway.jobs.running.outages import MIN_RUNS, OUTAGE_JOBS
 from trimtab_gateway.jobs.running.retries import Kind, Outcome
 
 TRIAL_SECONDS = 0.5
@@ -18,6 +18,8 @@ BACKOFF_SECONDS = (1.0, 2.0, 4.0, 8.0)
 """The delay after each failed run; the last repeats. Together, they let a bad job end within a minute."""
 EXIT_SECONDS = 0.5
 """The time that a crashed server gets to close its port. More protects other jobs better, and ends bad ones later."""
+MAX_SPACED_RUNS = 10
+"""After so many last runs have failed in a row, the rest skip that wait, so that many bad jobs also end soon."""
 IDLE_SECONDS = 60.0
 """After this long without a run, as while the servers are down, a lane's failures are no longer one outage."""
 
@@ -38,6 +40,7 @@ class _Failures:
     last_attempt_at: float = -inf
     next_trial_at: float = -inf
     job_ids: set[str] = field(default_factory=set)
+    last_runs: int = 0
     is_paused: bool = False
 
 
@@ -55,7 +58,8 @@ class Pauses:
 
     def has_just_failed(self, lane: Lane, now: float) -> bool:
         """Return whether a lane's latest job may have crashed a server that still accepts requests."""
-        return lane in self._lanes and now - self._lanes[lane].last_error_at < EXIT_SECONDS
+        failures = self._lanes.get(lane)
+        return bool(failures and failures.last_runs < MAX_SPACED_RUNS and now - failures.last_error_at < EXIT_SECONDS)
 
     def record_start(self, lane: Lane, now: float) -> bool:
         """Use up a paused lane's turn, and return whether the lane may be paused only for its first jobs."""
@@ -82,6 +86,7 @@ class Pauses:
             if attempt.sent_at - failures.last_error_at > IDLE_SECONDS + outcome.retry_after_seconds:
                 failures.errors_since = attempt.sent_at
             failures.last_error_at = now
+        failures.last_runs += not is_fresh and attempt.number >= MIN_RUNS
         threshold = max(OUTAGE_JOBS, running)
         if is_fresh and len(failures.job_ids) < threshold:
             failures.job_ids.add(attempt.job_id)
