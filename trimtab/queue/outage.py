@@ -47,14 +47,13 @@ class _Failure:
 
 
 class OutagePace:
-    """The pace of a worker, or of a gateway's jobs, during one outage: scans at full speed, and pauses between them."""
+    """The pace of a worker during one outage: scans at full speed, and pauses between them."""
 
-    def __init__(self, started_at: float, max_scan_jobs: int = MAX_SCAN_JOBS) -> None:
+    def __init__(self, started_at: float) -> None:
         self.scan_at = started_at
         """When the current scan started, or when the next one will."""
         self._started_at = started_at
         self._next_turn_at = started_at
-        self._max_scan_jobs = max_scan_jobs
         self._scan_size = FIRST_SCAN_JOBS
         self._scanned = 0
         self._busy_seconds = 0.0
@@ -94,7 +93,7 @@ class OutagePace:
     def end_scan(self, now: float) -> None:
         """Schedule the next scan, which is later and longer."""
         self.scan_at = now + min(MAX_SCAN_GAP_SECONDS, max(MIN_SCAN_GAP_SECONDS, now - self._started_at))
-        self._scan_size = min(self._max_scan_jobs, 2 * self._scan_size)
+        self._scan_size = min(MAX_SCAN_JOBS, 2 * self._scan_size)
         self._scanned = 0
         self._busy_seconds = 0.0
 

@@ -84,7 +84,9 @@ class Outages:
     def record_health(self, healthy_servers: int) -> None:
         """Assume that each server works again once one has come back, since the picker does not say which."""
         if healthy_servers > self._healthy_servers:
-            self._records = defaultdict(_Record, {key: each for key, each in self._records.items() if key[0] == _FLEET})
+            for (address, _), record in self._records.items():
+                if address != _FLEET:
+                    record.failures.clear()
         self._healthy_servers = healthy_servers
 
     def record_success(self, attempt: Attempt) -> None:
