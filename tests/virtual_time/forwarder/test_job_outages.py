@@ -269,3 +269,15 @@ def test_a_retry_does_not_wait_for_the_whole_of_a_long_batch(play):
         assert 100 < scene.sent.index(ids[0], 1) < 150  # more lines start during its delay
 
     play(story, servers=1, seconds=0.1)
+
+
+@pytest.mark.parametrize(("seed", "slots"), [(0, 1), (1, 4), (2, 16)])
+def test_jobs_that_keep_following_one_that_kills_the_engine_succeed(play, seed, slots):
+    async def story(scene):
+        good = await scene.submit(8)
+        harmful = await scene.submit(answer="kill engine")
+        good += await scene.submit(30)
+        assert await scene.outcomes(good, 200) == {200: 38}
+        assert (await scene.outcomes(harmful), scene.sent.count(harmful[0])) == ({500: 1}, 5)
+
+    play(story, servers=1, slots=slots, seconds=2, seed=seed)

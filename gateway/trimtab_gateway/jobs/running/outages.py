@@ -26,6 +26,8 @@ BUSY_SECONDS = 15.0
 """A server at its limit refuses good jobs too, so refusals are strikes only after this long without a good retry."""
 LOADING_SECONDS = 300.0
 """The same while no job succeeds at all. Loading a large model takes minutes."""
+TRUSTED_RESTARTS = 2
+"""Servers that were all down count as working so often without a success. After that, they are in a crash loop."""
 MAX_RECORDS = 10_000
 """Bounds memory, since servers come and go, and clients choose the names of models."""
 _FLEET = "*"
@@ -76,6 +78,7 @@ class Outages:
     def __init__(self) -> None:
         self._records: defaultdict[tuple[str, str], _Record] = defaultdict(_Record)
         self._healthy_servers = 0
+        self._restarts = 0  # of all servers, since the last success
 
     def clear(self) -> None:
         """Forget all results."""
@@ -85,12 +88,14 @@ class Outages:
         """Assume that each server works again once one has come back, since the picker does not say which."""
         if healthy_servers > self._healthy_servers:
             for (address, _), record in self._records.items():
-                if address != _FLEET:
+                if address != _FLEET or (not self._healthy_servers and self._restarts < TRUSTED_RESTARTS):
                     record.failures.clear()
+            self._restarts += not self._healthy_servers
         self._healthy_servers = healthy_servers
 
     def record_success(self, attempt: Attempt) -> None:
         """Note that a server was working when it got this job."""
+        self._restarts = 0
         for record in self._open_records(attempt):
             record.succeeded_at = max(record.succeeded_at, attempt.started_at)
             record.timed_out = None
