@@ -33,10 +33,16 @@ def _describe(service: Service, directory: Directory) -> dict[str, Any]:
         "servers": len(pool.servers),
         "healthy_servers": sum(server.tier < Tier.DOWN for server in pool.servers),
         "models": directory.models_of(service),
-        "job_slots": service.hold_queue.job_slots,
+        "job_slots": 0 if _awaits_profile(service) else service.hold_queue.job_slots,
         "swapping": describe_swapping(service),
         "needs_key": any(model_client.needs_key(server.upstream) for server in pool.servers),
     }
+
+
+def _awaits_profile(service: Service) -> bool:
+    """Return whether no server has been looked at yet, so that a job's response could not be checked."""
+    are_unchecked = all(server.inspection and not server.inspection.is_checked for server in service.pool.servers)
+    return are_unchecked or service.discovery.awaits_first_look
 
 
 def describe_swapping(service: Service) -> dict[str, Any] | None:

@@ -5,6 +5,8 @@ import sys
 
 import pytest
 import requests
+from integration.gateway.model_fleet import Fleet
+from integration.jobs.test_gateway_jobs import ACCEPTS_JOBS, start_gateway
 from requests.adapters import HTTPAdapter
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.job_server import ASYNC, JobClient, JobServer, jsonl
@@ -62,6 +64,15 @@ def test_a_task_that_its_server_has_lost_runs_again(serve, comfyui, server, tmp_
     result = client.result(job)
     assert list(JobClient(url).status("/history")) == [result.json()["prompt_id"]]
     assert "x-trimtab-check" not in result.headers
+
+
+def test_a_policys_job_ends_only_once_its_image_is_rendered(comfyui, stack, tmp_path):
+    url, _ = comfyui(prompt_seconds=1)
+    fleet = stack.enter_context(Fleet(tmp_path))
+    fleet.publish("images", [url], settings=ACCEPTS_JOBS)
+    client = start_gateway(fleet)
+    result = client.result(client.submit("/prompt", json=workflow("EmptyImage", color=1)))
+    assert list(JobClient(url).status("/history")) == [result.json()["prompt_id"]]
 
 
 def test_each_job_finds_the_upload_of_its_client(serve, comfyui):

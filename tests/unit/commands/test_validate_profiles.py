@@ -11,7 +11,9 @@ from lab.manual import BLOCK
 from trimtab_controller.cli import main
 from trimtab_gateway.profiles.files import load_profiles
 
-EXAMPLE, EXTENSION = (text for _, text in BLOCK.findall((ROOT / "docs/profiles.md").read_text()) if "kind:" in text)
+EXAMPLE, OUTCOMES, EXTENSION = (
+    text for _, text in BLOCK.findall((ROOT / "docs/profiles.md").read_text()) if "kind:" in text
+)
 POLICY = ROOT / "policies/vllm.yaml"
 
 
@@ -86,3 +88,8 @@ def test_the_stored_json_schema_is_current():
 def test_the_json_schema_takes_one_route_in_place_of_a_list():
     match = json.loads(profile_schema_text())["$defs"]["RouteGroup"]["properties"]["match"]
     assert [option["type"] for option in match["anyOf"]] == ["array", "string"]
+
+
+def test_the_manuals_outcomes_are_valid():
+    Path("outcomes.yaml").write_text(OUTCOMES)
+    assert main(["validate", "outcomes.yaml"]) == 0

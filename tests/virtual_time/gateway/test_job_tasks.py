@@ -1,8 +1,12 @@
 """A job holds a slot until its task ends, and goes to its client's server."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from trimtab.contract import Admission
+from trimtab_gateway.pool.model_lists import ModelLists
+from trimtab_gateway.services.jobs import describe_services
 from trimtab_gateway.state.names import id_keys
 
 
@@ -62,6 +66,17 @@ def test_a_task_keeps_other_kinds_of_job_from_its_slot(envoy):
     envoy.add("openai", [1], admission=Admission(slots=1))
     run_job(envoy).respond({"id": "0"}).end()
     assert run_job(envoy, "POST /v1/images/generations").server is None
+
+
+@pytest.mark.parametrize("is_listed", [False, True], ids=["a pod", "a listed URL"])
+def test_no_job_starts_before_a_server_has_been_looked_at(envoy, monkeypatch, is_listed):
+    (server,) = envoy.add("http", [1]).pool.servers
+    assert next(describe_services(envoy.directory))[0]["job_slots"] > 0
+    if is_listed:
+        server.inspection = SimpleNamespace(is_checked=False)
+    else:
+        monkeypatch.setattr(ModelLists, "awaits_first_look", True)
+    assert next(describe_services(envoy.directory))[0]["job_slots"] == 0
 
 
 def test_a_poll_reaches_the_engine_that_it_names(envoy):
