@@ -61,6 +61,11 @@ def sleeps(world, daemon):
     eventually(lambda: world.ready() == 0)
 
 
+def suspend_hpa(world):
+    """Remove the HPA's metrics. Within its stabilization window, it would restore the replicas from before a sleep."""
+    world.cluster.metrics.clear(world.namespace)
+
+
 def test_idle_service_scales_to_zero_and_wakes_on_demand(lonely):
     with lonely.daemon() as daemon:
         sleeps(lonely, daemon)
@@ -68,6 +73,7 @@ def test_idle_service_scales_to_zero_and_wakes_on_demand(lonely):
         assert marked(lonely)
         assert "the next request wakes it" in holds(daemon.tick())
         assert "asleep since" in lonely.output_of(status, watch_seconds=None)
+        suspend_hpa(lonely)
         waits(lonely)
         daemon.tick()
         assert lonely.replicas() == 1
@@ -89,6 +95,7 @@ def test_wake_up_does_not_wait_for_the_next_tick(realtime_world):
         eventually(lambda: lonely.replicas() == 0 and lonely.ready() == 0)
         lonely.policy(least=None, minReplicas=0, idleAfter="1s", sections={"interval": "1h"})
         eventually(lambda: len(daemon.lines("policies loaded")) == 1 and ranking(lonely).asleep)
+        suspend_hpa(lonely)
         waits(lonely)
         eventually(lambda: lonely.ready() == 1)
         eventually(lambda: ranking(lonely).endpoints)
