@@ -53,6 +53,7 @@ class Request(NamedTuple):
     path: str
     query: str
     headers: Mapping[str, str]
+    peer_ip: str = ""
 
 
 class Response(NamedTuple):
@@ -131,13 +132,14 @@ class Server:
         limits = self._limits
         with suppress(OSError, EOFError, asyncio.TimeoutError):
             writer.transport.set_write_buffer_limits(0)  # `drain` waits for the last byte
-            writer.write(await self._answer(reader))
+            peer_ip, *_ = writer.get_extra_info("peername") or [""]
+            writer.write(await self._answer(reader, peer_ip))
             await asyncio.wait_for(writer.drain(), limits.response_seconds)
             writer.write_eof()
             # Closing a socket with unread input resets it, and the client could lose the response.
             await asyncio.wait_for(reader.readexactly(limits.request_bytes), limits.request_seconds)
 
-    async def _answer(self, reader: asyncio.StreamReader) -> bytes:
+    async def _answer(self, reader: asyncio.StreamReader, peer_ip: str) -> bytes:
         """Read a request, and return the bytes of its response."""
         limits = self._limits
         try:
@@ -147,7 +149,7 @@ class Server:
         except ValueError:
             return _serialize(Response(HTTPStatus.BAD_REQUEST, b"expected an HTTP/1 request without a body\n"))
         try:
-            response = await self._route_request(request)
+            response = await self._route_request(request._replace(peer_ip=peer_ip))
         except Exception:
             log.exception("cannot answer the request for %r", request.path)
             response = Response(HTTPStatus.INTERNAL_SERVER_ERROR, b"internal error; see the log\n")

@@ -132,6 +132,10 @@ class JobIndex:
         """Return the owner of each job with this token, by its id. Naming the likely owners saves looking at all."""
         return {job_id.decode(): owner.decode() for job_id, owner in await self._read("find", token, *(owners or ()))}
 
+    async def list_owners(self) -> list[str]:
+        """Return the tenants that have ever had a job in this queue."""
+        return [each.decode() for each in await self._redis.smembers(f"{self._prefix}:index:owners")]
+
     async def find_batch_owner(self, batch_id: str) -> str | None:
         """Return the owner of a batch's lines, or None if this queue has none."""
         owner: bytes | None = await self._read("batch_owner", batch_id, *STATES)

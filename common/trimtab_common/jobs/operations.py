@@ -6,7 +6,7 @@ import asyncio
 import base64
 import re
 from collections import defaultdict
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -79,14 +79,20 @@ class JobOperations:
         indexes: by policy.
         standalone: the policies of `trimtab serve`, whose jobs' ids do not name them.
         owners: the tenants whose jobs the caller covers, or None for all.
+        before_discard: called with a policy and the ids whose outcomes a retry or an erasure is about to discard.
     """
 
     def __init__(
-        self, indexes: Mapping[str, JobIndex], standalone: Collection[str], owners: Collection[str] | None = None
+        self,
+        indexes: Mapping[str, JobIndex],
+        standalone: Collection[str],
+        owners: Collection[str] | None = None,
+        before_discard: Callable[[str, list[str]], Awaitable[None]] | None = None,
     ) -> None:
         self._indexes = indexes
         self._standalone = standalone
         self._owners = owners
+        self._before_discard = before_discard
 
     def select_policies(self, service: str | None) -> list[str]:
         """Return the policies that a name selects, with or without its namespace. May raise `BadSelection`."""
@@ -207,6 +213,8 @@ class JobOperations:
             queue = index.queue
             calls = {Action.RETRY: queue.requeue, Action.CANCEL: queue.cancel_many, Action.ERASE: queue.delete_many}
             for group in in_groups(ids):
+                if self._before_discard and action is not Action.CANCEL:
+                    await self._before_discard(policy, group)
                 changed += await calls[action](group)
                 await index.refresh(each for each in group if not batch_of(each))  # a batch records its own lines
         return changed

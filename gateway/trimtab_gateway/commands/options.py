@@ -297,6 +297,11 @@ OPTIONS = {
             action="store_true",
         ),
         Option(
+            "--jobs-operators WHO",
+            "without API keys, who may list, cancel and pause all jobs: local (default), all or none",
+            has_variable=True,
+        ),
+        Option(
             "--jobs-headers NAMES",
             "further request headers to store with a job, separated by commas",
             has_variable=True,

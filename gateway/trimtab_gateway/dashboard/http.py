@@ -15,8 +15,9 @@ from prometheus_client import CollectorRegistry, make_wsgi_app
 
 from trimtab_common.dashboard import CONTENT_TYPES, read_page_file
 from trimtab_common.dashboard.server import METHOD_NOT_ALLOWED, Limits, Request, Response, Server, encode_json
-from trimtab_gateway.dashboard.jobs import hide_other_tenants
+from trimtab_gateway.dashboard.jobs import hide_ids, hide_other_tenants
 from trimtab_gateway.grpc.listener import bind_sockets
+from trimtab_gateway.request.operators import Operators
 
 PREFIX = "/trimtab/"
 LIMITS = Limits(connections=512, request_bytes=131_072, request_seconds=10.0, response_seconds=10.0)
@@ -29,6 +30,7 @@ class HttpServer(Server):
     Args:
         read_services: returns the dashboard's data. Like `registry`, it raises `TimeoutError` if the gateway hangs.
         read_jobs: returns how many jobs each service can take, and may raise `TimeoutError`. None without `--jobs`.
+        operators: who sees the ids and errors of jobs.
     """
 
     def __init__(
@@ -38,12 +40,15 @@ class HttpServer(Server):
         registry: CollectorRegistry,
         read_services: Callable[[], Mapping[str, Any]],
         read_jobs: Callable[[], Mapping[str, Any]] | None = None,
+        *,
+        operators: Operators = Operators.ALL,
     ) -> None:
         listener, *unused_sockets = bind_sockets(host, port)
         for unused in unused_sockets:
             unused.close()
         super().__init__(listener, self._route, LIMITS)
         self._metrics_app = make_wsgi_app(registry)
+        self._operators = operators
         self._documents = {"services": read_services, "api/jobs": read_jobs}
 
     def mirror(self, listener: socket.socket) -> Server:
@@ -65,8 +70,13 @@ class HttpServer(Server):
         if name in CONTENT_TYPES:
             return Response(HTTPStatus.OK, read_page_file(__package__, name), CONTENT_TYPES[name])
         if read := self._documents.get(name):
-            return await _answer_in_thread(lambda: encode_json(hide_other_tenants(read(), request.headers)))
+            return await _answer_in_thread(lambda: encode_json(self._redact(read(), request)))
         return Response(HTTPStatus.NOT_FOUND, f"try {PREFIX} or /metrics\n".encode())
+
+    def _redact(self, document: Mapping[str, Any], request: Request) -> Mapping[str, Any]:
+        """Remove what a viewer may not know about the jobs."""
+        visible = hide_other_tenants(document, request.headers)
+        return visible if self._operators.includes(request.headers, request.peer_ip) else hide_ids(visible)
 
     def _scrape(self, request: Request) -> Response:
         """Answer with the Prometheus client's own handler, which negotiates the format and the compression."""

@@ -68,3 +68,13 @@ def hide_other_tenants(document: Mapping[str, Any], headers: Mapping[str, str]) 
     owners = {headers[TENANT_HEADER]} if ACCESS_HEADER in headers else {headers[TENANT_HEADER], "", None}
     visible = {name: [row for row in jobs[name] if row["tenant"] in owners] for name in ("failures", "batches")}
     return {**document, "jobs": {**jobs, **visible}}
+
+
+def hide_ids(document: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Remove the ids, which give access to the results, and the errors, which may quote an input."""
+    jobs = document.get("jobs")
+    if not jobs:
+        return document
+    hidden = dict.fromkeys(("id", "batch", "error", "last_error"))
+    rows = {name: [row | hidden for row in jobs[name]] for name in ("failures", "batches")}
+    return {**document, "jobs": {**jobs, **rows}}

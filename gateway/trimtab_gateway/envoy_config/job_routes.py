@@ -17,6 +17,7 @@ from trimtab_gateway.envoy_config.origins import ORIGINS_FILTER
 from trimtab_gateway.envoy_config.request_log import JOB_ID_HEADER
 from trimtab_gateway.envoy_config.trusted_proxies import keep_forwarded_for
 from trimtab_gateway.request.headers import ADMIN_HEADER, JOB_HEADER
+from trimtab_gateway.request.operators import ENVOY_FORWARDING_HEADERS, PEER_HEADER
 
 JOBS_PATH = "/trimtab/jobs"
 CAUSE_HEADER = "x-trimtab-cause"
@@ -29,6 +30,7 @@ MAX_CONNECTIONS = 50_000
 """As for clients, because each one that waits for a job has a connection."""
 
 _NAME = "jobs"
+_MUTATION_TYPE = "extensions.http.early_header_mutation.header_mutation.v3.HeaderMutation"
 _KEY_FILTERS = (CREDENTIALS_FILTER, KEYS_FILTER)
 _METADATA = {"filter_metadata": {ACCESS_FILTER: {"is_jobs": True}}}
 _IS_POST = {"name": ":method", "string_match": {"exact": "POST"}}
@@ -57,11 +59,12 @@ class JobRoutes(Feature):
         self.socket_folder = folder = self.socket_folder or config.folder
         config.root["static_resources"]["listeners"].append(_forwarder_listener(config, folder / ENVOY_SOCKET))
         config.clusters.append(_cluster(folder / API_SOCKET))
-        mutation_type = "extensions.http.early_header_mutation.header_mutation.v3.HeaderMutation"
         mutations = [{"remove": name} for name in (JOB_HEADER, JOB_ID_HEADER, ADMIN_HEADER)]
-        removal = extension(JOB_HEADER, mutation_type, mutations=mutations)
+        removal = extension(JOB_HEADER, _MUTATION_TYPE, mutations=mutations)
         for manager in config.connection_managers:
             manager.setdefault("early_header_mutation_extensions", []).append(removal)
+            if not config.has_api_keys:
+                _report_peer(manager)
             manager.setdefault("local_reply_config", {}).setdefault("mappers", []).insert(0, _unavailable_mapper())
             names = [entry["name"] for entry in manager["http_filters"][:-1]]
             skipped = {name: DISABLED for name in names if name not in (*_KEY_FILTERS, ACCESS_FILTER, ORIGINS_FILTER)}
@@ -70,6 +73,21 @@ class JobRoutes(Feature):
             routes = [{"match": match, **route} for match in _MATCHES]
             for host in manager["route_config"]["virtual_hosts"]:
                 host["routes"][:0] = routes
+
+
+def _report_peer(manager: Any) -> None:
+    """Set `PEER_HEADER` before Envoy changes any other header, and remove it on the routes to the servers."""
+    parts = [
+        "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%",
+        *(f"%REQ({name})%" for name in ENVOY_FORWARDING_HEADERS),
+    ]
+    header = {"header": {"key": PEER_HEADER, "value": " ".join(parts)}, "append_action": "OVERWRITE_IF_EXISTS_OR_ADD"}
+    mutation = extension(PEER_HEADER, _MUTATION_TYPE, mutations=[{"append": header}])
+    manager["early_header_mutation_extensions"].insert(0, mutation)
+    for host in manager["route_config"]["virtual_hosts"]:
+        for route in host["routes"]:
+            if "typed_per_filter_config" not in route:  # the dashboard's route has one
+                route.setdefault("request_headers_to_remove", []).append(PEER_HEADER)
 
 
 def _forwarder_listener(config: EnvoyConfig, socket: Path) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from dataclasses import asdict
 from typing import Any
@@ -10,6 +11,7 @@ from redis import RedisError
 
 from trimtab.contract import JOBS_QUEUE
 from trimtab.errors import QueueError
+from trimtab_common.jobs.index import JobIndex
 from trimtab_common.jobs.operations import JobFilter, JobOperations
 from trimtab_common.queue_summary import QueueMeter
 from trimtab_gateway.jobs.batches.store import BatchStore
@@ -19,6 +21,8 @@ from trimtab_gateway.jobs.storage.store import Storage
 
 MAX_FAILURES = 10
 """The failed jobs on the dashboard. More would push the services off the screen."""
+
+log = logging.getLogger("gateway")
 
 
 class JobMonitor:
@@ -30,6 +34,7 @@ class JobMonitor:
         self._batches = BatchStore(storage, options.keep_seconds)
         self._meter = QueueMeter()
         self._owners = None if options.has_api_keys or options.state_dir else ("",)  # see `caller_of`
+        self._may_expose_tenants = bool(options.state_dir) and not options.has_api_keys
 
     async def read(self, policies: Iterable[str]) -> dict[str, Any]:
         """Describe the jobs of these policies, or all those of `serve`, as JSON. May raise `QueueError`."""
@@ -39,6 +44,19 @@ class JobMonitor:
             return await self._read(sorted(policies))
         except (RedisError, UnknownFormat) as error:
             raise QueueError(str(error) or "Redis does not answer") from error
+
+    async def _warn_of_tenants(self, operations: JobOperations, indexes: Iterable[JobIndex]) -> None:
+        """Warn once if jobs that were submitted with API keys are now served without any."""
+        owners = {owner for index in indexes for owner in await index.list_owners() if owner}
+        tenants = [each for each in sorted(owners) if (await operations.read_page(JobFilter(tenant=each), 1)).rows]
+        self._may_expose_tenants = False
+        if tenants:
+            log.warning(
+                "jobs of the tenants %.200s are served without API keys, so any operator can read them "
+                "(--jobs-operators %s); add --api-keys-file, or use another --state-dir",
+                ", ".join(tenants),
+                self._options.operators,
+            )
 
     async def _read(self, policies: list[str]) -> dict[str, Any]:
         """Take one reading."""
@@ -50,6 +68,8 @@ class JobMonitor:
                 summary = self._meter.summarize(policy, JOBS_QUEUE, seen, await index.count_ended())
                 queues.append({**asdict(summary), "outcomes": await index.count_outcomes()})
         operations = JobOperations(indexes, indexes if self._options.is_standalone else (), self._owners)
+        if self._may_expose_tenants and indexes:
+            await self._warn_of_tenants(operations, indexes.values())
         page = await operations.read_page(JobFilter(states=("failed",)), MAX_FAILURES)
         failures = [operations.describe(*row) for row in page.rows]
         for job in failures:

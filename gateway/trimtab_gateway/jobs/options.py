@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from trimtab_common.settings import Settings
 from trimtab_gateway.profiles.routes import Route
+from trimtab_gateway.request.operators import Operators
 
 STANDBY_SIGNALS = {True: signal.SIGUSR1, False: signal.SIGUSR2}
 """The signals that set `is_standby` in a running process."""
@@ -25,6 +26,7 @@ class JobOptions:
         outage_seconds: how long all jobs of a lane may fail before their failures become final.
         has_final_errors: whether a server's error is the result at once, unless it is 429, 502 or 503.
         has_api_keys: whether Envoy authenticates the tenants.
+        operators: who may list and control all jobs if it does not.
         kept_headers: the request headers to store, in addition to the standard ones.
         model_field_routes: the profiles' routes that name their model in a field of their own.
         webhook_urls: the URLs below which a webhook may be.
@@ -41,6 +43,7 @@ class JobOptions:
     outage_seconds: float = 21_600.0
     has_final_errors: bool = False
     has_api_keys: bool = False
+    operators: Operators = Operators.LOCAL
     keep_seconds: float = 86_400.0
     max_backlog: int = 100_000
     kept_headers: tuple[str, ...] = ()

@@ -336,6 +336,7 @@ def serve_metrics(directory: Directory, host: str, port: int) -> Iterator[HttpSe
         registry,
         read_dashboard,
         None if directory.shared.jobs is None else read_jobs,
+        operators=directory.shared.job_operators,
     )
     server.start()
     try:

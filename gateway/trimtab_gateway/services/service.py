@@ -36,6 +36,7 @@ from trimtab_gateway.profiles.catalog import Profiles
 from trimtab_gateway.profiles.routes import Route
 from trimtab_gateway.reporting.reporter import TrafficReporter
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.operators import Operators
 from trimtab_gateway.runtime.lag import Lag
 from trimtab_gateway.runtime.tasks import BackgroundTasks
 from trimtab_gateway.scheduling.assignment import Assignment
@@ -83,6 +84,7 @@ class Shared:
         follows_ids: whether a random id binds requests to the server that has issued it, also without a profile.
         bindings: which server holds which name, for all services.
         jobs: the queues of HTTP jobs; None without `--jobs`.
+        job_operators: who sees their ids on the dashboard, if API keys do not decide that.
     """
 
     routes_by_model: bool = False
@@ -109,6 +111,7 @@ class Shared:
     has_bypassed: bool = False
     is_listed: Callable[[Server], bool] = lambda _: False
     jobs: JobQueues | None = None
+    job_operators: Operators = Operators.ALL
     guarded_routes: tuple[Route, ...] | None = None
     follows_ids: bool = True
     bindings: Memory = field(default_factory=Memory)

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+from hashlib import sha256
 
 import pytest
 from support.job_desk import ADMIN, BLUE, RED, WITHOUT_ROLES, open_desk
@@ -138,6 +139,51 @@ def test_a_mistaken_selection_is_refused_and_changes_nothing(play, call):
         assert (await desk.call(call))[0] == 400
         assert (await desk.call("POST /cancel?all=true", json={"tenant": "blue"}))[0] == 400
         assert await desk.states() == before
+
+
+@pytest.mark.parametrize(
+    "call",
+    ["GET ", "GET /queues", "POST /pause", "POST /resume", "POST /cancel?all=1", "POST /retry?all=1", "DELETE ?all=1"],
+)
+def test_without_keys_a_proxied_caller_is_told_which_option_opens_the_route(play, call):
+    status, document = play(lambda desk: desk.call(call, {"X-Forwarded-For": "192.0.2.7"}), has_api_keys=False)
+    assert status == 403
+    assert "--jobs-operators" in document["error"]["message"]
+
+
+@pytest.mark.parametrize("had_keys", [True, False])
+def test_tenants_jobs_without_keys_cause_a_warning_and_stay_hidden_from_strangers(play, tmp_path, caplog, had_keys):
+    job = play(lambda desk: desk.submit(), has_api_keys=had_keys)
+    options = {"has_api_keys": False, "state_dir": str(tmp_path)}
+    play(lambda desk: JobMonitor(desk.options, desk.storage).read([]), **options)
+    assert ("are served without API keys" in caplog.text) == had_keys
+    assert play(lambda desk: desk.call(f"GET /{job}", {"Via": "proxy"}), **options)[0] == (404 if had_keys else 200)
+
+
+def test_the_id_for_an_idempotency_key_outlasts_a_restart_and_differs_between_installations(play):
+    job = play(lambda desk: desk.submit(key="order-1"))
+    assert play(lambda desk: desk.submit(key="order-1")) == job
+    play(lambda desk: desk.storage.redis.flushall())
+    assert play(lambda desk: desk.submit(key="order-1")) != job
+
+
+@pytest.mark.parametrize("is_standalone", [True, False], ids=["serve", "Kubernetes"])
+def test_a_key_finds_the_job_that_an_earlier_release_stored_under_its_hash(play, is_standalone):
+    stored = Request(b"another request", f"job_{sha256(b'k').hexdigest()[:32]}@red")
+    play(lambda desk: desk.index.enqueue([stored], "red"))
+    assert play(lambda desk: desk.submit(key="k"), is_standalone=is_standalone) == "idempotency_key_reused"
+
+
+def test_an_expired_job_starts_again_with_its_key(play, virtual_redis):
+    @play
+    async def _(desk):
+        job = await desk.submit(RED | {"X-Trimtab-Deadline": "1s"}, key="k")
+        virtual_redis.clock.advance(2)
+        await desk.step()
+        await desk.record_endings()
+        assert await desk.states() == {job: "expired"}
+        assert await desk.submit(key="k") == job
+        assert await desk.states() == {job: "queued"}
 
 
 def test_an_idempotency_key_holds_across_queues_and_within_one_tenant(play):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, cast
 
 from trimtab_common.errors import ConfigError
 from trimtab_common.settings import read_secret
+from trimtab_gateway.request.operators import Operators
 
 if TYPE_CHECKING:
     from trimtab_gateway.envoy_config.feature import Feature
@@ -24,7 +25,7 @@ _UNSTORABLE_HEADER = re.compile(
 )
 _DEPENDENT_OPTIONS = (
     *("jobs_keep", "jobs_max_backlog", "jobs_headers", "jobs_webhook_urls", "jobs_webhook_secret_file"),
-    *("jobs_outage_time", "jobs_final_errors", "jobs_dir", "state_dir"),
+    *("jobs_outage_time", "jobs_final_errors", "jobs_operators", "jobs_dir", "state_dir"),
 )
 
 
@@ -41,7 +42,12 @@ def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
     webhook_urls = _parse_webhook_urls(arguments.jobs_webhook_urls or "")
     if bool(webhook_urls) != bool(arguments.jobs_webhook_secret_file):
         raise ConfigError("webhooks need both --jobs-webhook-urls and --jobs-webhook-secret-file")
+    if arguments.api_keys_file is None:
+        shared.job_operators = _parse_operators(arguments.jobs_operators or Operators.LOCAL)
+    elif arguments.jobs_operators:
+        raise ConfigError("--jobs-operators has no effect with --api-keys-file; give an operator's key the grant admin")
     options = JobOptions(
+        operators=shared.job_operators,
         has_api_keys=arguments.api_keys_file is not None,
         keep_seconds=_parse_seconds("--jobs-keep", arguments.jobs_keep or "24h"),
         outage_seconds=_parse_seconds("--jobs-outage-time", arguments.jobs_outage_time or "6h"),
@@ -79,6 +85,14 @@ def _parse_seconds(flag: str, text: str) -> float:
     if seconds < 1:
         raise ConfigError(f"{flag} must be at least 1s")
     return seconds
+
+
+def _parse_operators(text: str) -> Operators:
+    """Parse `--jobs-operators`."""
+    try:
+        return Operators(text.strip().lower())
+    except ValueError:
+        raise ConfigError(f"--jobs-operators: expected local, all or none, found {text[:40]!r}") from None
 
 
 def _parse_backlog(text: str) -> int:

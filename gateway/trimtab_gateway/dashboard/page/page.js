@@ -270,8 +270,9 @@ function backlogCharts({ at, queued }) {
 }
 
 const dateAndTime = (at) => (known(at) ? `${new Date(at * 1000).toLocaleDateString([], { month: "short", day: "numeric" })} ${clock(at)}` : MISSING);
+const OPERATORS_ONLY = "hidden by --jobs-operators";
 const BATCH_COLUMNS = [
-  ["batch", "long", (batch) => [batch.id, label([batch.tenant, batch.model].filter(Boolean).join(", "))]],
+  ["batch", "long", (batch) => [batch.id ?? OPERATORS_ONLY, label([batch.tenant, batch.model].filter(Boolean).join(", "))]],
   ["status", "", (batch) => batch.status],
   ["progress", "", (batch) => bar(batch.total ? (batch.completed + batch.failed) / batch.total : null)],
   ["lines", "n", (batch) => count(batch.total || null)],
@@ -280,10 +281,10 @@ const BATCH_COLUMNS = [
   ["expires", "", (batch) => dateAndTime(batch.expires_at)],
 ];
 const FAILURE_COLUMNS = [
-  ["job", "long", (job) => [job.id, label([job.tenant, job.service].filter(Boolean).join(", "))]],
+  ["job", "long", (job) => [job.id ?? OPERATORS_ONLY, label([job.tenant, job.service].filter(Boolean).join(", "))]],
   ["failed at", "", (job) => dateAndTime(job.finished_at)],
   ["attempts", "n", (job) => count(job.attempts)],
-  ["error", "long", (job) => job.error ?? MISSING],
+  ["error", "long", (job) => job.error ?? (job.status_code ? `status ${job.status_code}` : MISSING)],
 ];
 
 function jobPanels({ jobs, services }) {

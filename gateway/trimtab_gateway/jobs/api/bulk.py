@@ -28,6 +28,7 @@ from trimtab_gateway.jobs.errors import ApiError, invalid
 from trimtab_gateway.jobs.gateway import Gateway
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.storage.store import Storage
+from trimtab_gateway.jobs.webhooks.delivery import Webhooks
 
 FILTERS = ("status", "service", "tenant", "batch")
 MAX_VALUE_CHARACTERS = 1000
@@ -35,10 +36,12 @@ MAX_VALUE_CHARACTERS = 1000
 log = logging.getLogger("gateway")
 
 
-def open_operations(options: JobOptions, storage: Storage, gateway: Gateway, caller: Caller) -> JobOperations:
+def open_operations(
+    options: JobOptions, storage: Storage, gateway: Gateway, webhooks: Webhooks, caller: Caller
+) -> JobOperations:
     """Return a caller's view of all queues of this gateway."""
     indexes = {policy: storage.index(policy) for policy in gateway.queues}
-    return JobOperations(indexes, indexes if options.is_standalone else (), caller.owners)
+    return JobOperations(indexes, indexes if options.is_standalone else (), caller.owners, webhooks.announce_pending)
 
 
 def result_url(job_id: str, owner: str, caller: Caller) -> str:
@@ -50,10 +53,10 @@ def result_url(job_id: str, owner: str, caller: Caller) -> str:
 class OperatorApi:
     """The handlers."""
 
-    def __init__(self, options: JobOptions, storage: Storage, gateway: Gateway) -> None:
+    def __init__(self, options: JobOptions, storage: Storage, gateway: Gateway, webhooks: Webhooks) -> None:
         self._options = options
         self._storage = storage
-        self._open = partial(open_operations, options, storage, gateway)
+        self._open = partial(open_operations, options, storage, gateway, webhooks)
         self._meter = QueueMeter()
 
     def routes(self) -> list[web.RouteDef]:
@@ -69,13 +72,25 @@ class OperatorApi:
             web.post(f"{JOBS_PATH}/resume", self._resume),
         ]
 
+    def _authorize(self, request: web.Request) -> Caller:
+        """Return the caller. Raise `ApiError` if it has neither a key, which limits it to its jobs, nor all rights."""
+        caller = caller_of(request, self._options)
+        if not (self._options.has_api_keys or caller.is_operator):
+            message = (
+                f"This route is for operators, and you are not one under --jobs-operators {self._options.operators}. "
+                "`local` admits direct calls to localhost from the gateway's machine, and `all` admits every caller. "
+                "You can also use `trimtab queue`, or --api-keys-file."
+            )
+            raise ApiError(HTTPStatus.FORBIDDEN, "permission_denied", message)
+        return caller
+
     async def _list(self, request: web.Request) -> web.Response:
         """Return a page of the caller's jobs."""
         query = _read_query(request, *FILTERS, "limit", "after")
         limit = query.get("limit", str(DEFAULT_PAGE_JOBS))
         if not (limit.isdecimal() and 1 <= int(limit) <= MAX_PAGE_JOBS):
             raise invalid(f"Invalid limit; expected 1 to {MAX_PAGE_JOBS}.")
-        caller = caller_of(request, self._options)
+        caller = self._authorize(request)
         operations = self._open(caller)
         rows, cursor = await operations.read_page(self._parse_filter(query), int(limit), query.get("after"))
         jobs = [operations.describe(*row) for row in rows]
@@ -96,7 +111,7 @@ class OperatorApi:
         query = _read_query(request, *FILTERS, "all")
         if query.keys().isdisjoint(FILTERS) and query.get("all", "").lower() not in ("true", "1", "yes"):
             raise invalid(f"Select the jobs by {', '.join(FILTERS)}, or with all=true.")
-        caller = caller_of(request, self._options)
+        caller = self._authorize(request)
         counts = await self._open(caller).apply_to_all(action, self._parse_filter(query))
         if counts[action]:
             await self._storage.bodies.sweep()
@@ -126,7 +141,7 @@ class OperatorApi:
 
     def _select_queues(self, request: web.Request, *more_parameters: str) -> list[str]:
         """Return the policies that a request names. All tenants share a queue, so this needs an operator."""
-        caller = caller_of(request, self._options)
+        caller = self._authorize(request)
         if not caller.is_operator:
             message = "This route needs the grant `admin` in the key file, which this API key lacks."
             raise ApiError(HTTPStatus.FORBIDDEN, "permission_denied", message)

@@ -16,7 +16,7 @@ class Caller:
 
     Attributes:
         tenant: the owner of what it creates; "" without API keys.
-        is_operator: whether it may change the servers. It may then pause queues, and covers what has no owner.
+        is_operator: whether it may pause queues, and covers what has no owner.
         is_admin: whether it covers all tenants.
     """
 
@@ -43,6 +43,7 @@ def caller_of(request: web.Request, options: JobOptions) -> Caller:
     gateways may have some.
     """
     if not options.has_api_keys:
-        return Caller("", is_operator=True, is_admin=bool(options.state_dir))
+        is_operator = options.operators.includes(request.headers, request.remote or "")
+        return Caller("", is_operator, is_admin=is_operator and bool(options.state_dir))
     is_operator = ACCESS_HEADER not in request.headers
     return Caller(request.headers[TENANT_HEADER], is_operator, is_operator and ADMIN_HEADER in request.headers)

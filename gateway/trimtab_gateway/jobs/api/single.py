@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-import secrets
-from collections.abc import Iterable
 from contextlib import nullcontext, suppress
-from hashlib import sha256
 from http import HTTPStatus
 from typing import Any
 from weakref import WeakValueDictionary
@@ -25,6 +22,7 @@ from trimtab_common.policy.quantity import duration_seconds
 from trimtab_gateway.envoy_config.job_routes import JOBS_PATH, MAX_WAIT_SECONDS
 from trimtab_gateway.jobs.api.bulk import OperatorApi, open_operations, result_url
 from trimtab_gateway.jobs.api.caller import caller_of
+from trimtab_gateway.jobs.api.ids import ids_for_key, random_id
 from trimtab_gateway.jobs.api.submission import Submissions
 from trimtab_gateway.jobs.errors import ApiError, invalid, not_found
 from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, StoredRequest, StoredResponse
@@ -37,6 +35,8 @@ from trimtab_gateway.jobs.webhooks.delivery import WEBHOOK_HEADER, Webhooks
 from trimtab_gateway.request.headers import KEY_HEADERS, PRIORITY_HEADER, Request
 
 DEADLINE_HEADER = "x-trimtab-deadline"
+RESTARTED_STATES = ("failed", "cancelled", "expired")
+"""A job in one of these states starts again if its `Idempotency-Key` is repeated."""
 _CONNECTION_HEADERS = ("connection", "content-length", "keep-alive", "trailer", "transfer-encoding", "upgrade")
 _WAIT = re.compile(r"""(?:^|[\s,;])wait\s*[=:]\s*"?([0-9]{1,9})""", re.IGNORECASE)
 
@@ -62,7 +62,7 @@ class JobApi:
     def routes(self) -> list[web.RouteDef]:
         """Return the routes. The last takes any POST, because Envoy sends only those that ask for a job."""
         return [
-            *OperatorApi(self._options, self._storage, self._gateway).routes(),
+            *OperatorApi(self._options, self._storage, self._gateway, self._webhooks).routes(),
             web.get(f"{JOBS_PATH}/{{id}}", self._get),
             web.get(f"{JOBS_PATH}/{{id}}/result", self._get_result),
             web.delete(f"{JOBS_PATH}/{{id}}", self._delete),
@@ -92,31 +92,40 @@ class JobApi:
     ) -> JobRef:
         """Enqueue a job. Its owner is part of its id in the queue, so each tenant has its own idempotency keys."""
         owner = caller_of(request, self._options).tenant
-        token = _new_token(request)
-        queue_id = f"{token}@{owner}" if owner else token
+        key = request.headers.get("Idempotency-Key", "").strip().strip('"')
+        tokens = await ids_for_key(self._storage, key) if key else [random_id()]
+        queue_ids = [f"{token}@{owner}" if owner else token for token in tokens]
         operations = self._open(request)
-        async with self._submission_locks.setdefault(queue_id, asyncio.Lock()):
-            earlier = await operations.find(token, owner) if "Idempotency-Key" in request.headers else {}
-            original = await self._find_original(earlier)
-            job = original or JobRef(await self._gateway.find_queue(stored), queue_id)
+        async with self._submission_locks.setdefault(queue_ids[0], asyncio.Lock()):
+            # On Kubernetes, a job's id names its policy, so each policy has its own keys.
+            policy = "" if self._options.is_standalone else await self._gateway.find_queue(stored)
+            earlier = await self._find_states([policy] if policy else [*self._gateway.queues], queue_ids) if key else {}
+            original = next((each for each, state in earlier.items() if state not in RESTARTED_STATES), None)
+            queue_id = next((each.queue_id for each in earlier), queue_ids[0])
+            job = original or JobRef(policy or await self._gateway.find_queue(stored), queue_id)
+            if job in earlier:
+                await self._webhooks.announce_pending(job.policy, [job.queue_id])
+            if earlier.get(job) == "expired":  # the queue itself restarts only failed and cancelled requests
+                await operations.apply(Action.ERASE, [job])
             following = self._webhooks.follow(*job, operations.public_id(job), stored.webhook)
             work = Work.RESULT if original else Work.SUBMISSION  # a repetition keeps no room
             with self._storage.bodies.writing(work) as writer:
                 payload = await writer.pack(*job, stored)
                 lane = self._storage.lane_of(stored)
-                entry = QueueRequest(payload, queue_id, priority, deadline, lane=lane, digest=stored.digest)
+                entry = QueueRequest(payload, job.queue_id, priority, deadline, lane=lane, digest=stored.digest)
                 async with following if stored.webhook else nullcontext():
                     await self._storage.index(job.policy).enqueue([entry], owner)
             await operations.apply(Action.ERASE, earlier.keys() - {job})
         return job
 
-    async def _find_original(self, earlier: Iterable[JobRef]) -> JobRef | None:
-        """Return the job that a repeated submission must equal, in whichever queue. None if it starts afresh."""
-        for job in earlier:
-            (status,) = await self._storage.jobs(job.policy).statuses([job.queue_id])
-            if status is not None and status.state not in ("failed", "cancelled"):
-                return job
-        return None
+    async def _find_states(self, policies: list[str], queue_ids: list[str]) -> dict[JobRef, str]:
+        """Return the state of each job that has one of these ids in one of these queues."""
+        replies = await asyncio.gather(*(self._storage.jobs(policy).statuses(queue_ids) for policy in policies))
+        return {
+            JobRef(policy, status.id): status.state
+            for policy, statuses in zip(policies, replies, strict=True)
+            for status in filter(None, statuses)
+        }
 
     async def _get(self, request: web.Request) -> web.Response:
         """Describe a job."""
@@ -176,7 +185,8 @@ class JobApi:
 
     def _open(self, request: web.Request) -> JobOperations:
         """Return the caller's view of the jobs."""
-        return open_operations(self._options, self._storage, self._gateway, caller_of(request, self._options))
+        caller = caller_of(request, self._options)
+        return open_operations(self._options, self._storage, self._gateway, self._webhooks, caller)
 
     async def _find(self, request: web.Request) -> JobRef:
         """Return the job in a request's path, preferring the caller's own. Raise `ApiError` if the caller has none."""
@@ -248,13 +258,6 @@ def _download_headers(response: StoredResponse) -> CIMultiDict[str]:
     parameters = parts if "=" in parts[0] else parts[1:]
     headers["Content-Disposition"] = ";".join(["attachment", *parameters])
     return headers
-
-
-def _new_token(request: web.Request) -> str:
-    """Return a new job's id: random, or the same for each request with one `Idempotency-Key`."""
-    key = request.headers.get("Idempotency-Key", "").strip().strip('"')
-    digits = sha256(key.encode(errors="surrogateescape")).hexdigest()[:32] if key else secrets.token_hex(16)
-    return f"job_{digits}"
 
 
 def _parse_priority(request: web.Request) -> int:

@@ -3,45 +3,34 @@
 from __future__ import annotations
 
 import asyncio
-import base64
-import hmac
 import json
+import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from hashlib import sha256
-from http import HTTPStatus
+from itertools import compress
 from typing import Any
-
-import aiohttp
 
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab.errors import IdReused, QueueFull
-from trimtab.queue import AsyncRequestQueue, Job, Reject, Retry
+from trimtab.queue import AsyncRequestQueue, Request
 from trimtab_common.jobs.summary import PENDING_STATES
 from trimtab_gateway.jobs.errors import ApiError, invalid
-from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, StoredRequest, UnknownFormat, to_json
+from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, StoredRequest, to_json
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.status import describe_job
-from trimtab_gateway.jobs.storage.store import Storage
+from trimtab_gateway.jobs.storage.store import MAX_RUNNING, Storage
+from trimtab_gateway.jobs.webhooks.sender import RETRY_DELAYS_SECONDS, Sender, receiver_of
 from trimtab_gateway.jobs.webhooks.urls import is_allowed, parse_url
 
 WEBHOOK_HEADER = "x-trimtab-webhook"
 QUEUE_NAME = "webhooks"
-RETRY_DELAYS_SECONDS = (1, 5, 30, 120, 600, 1800, 7200, 18_000, 36_000)
-"""They add up to 18 hours, so the result still exists at the last attempt."""
-TIMEOUT_SECONDS = 15
-"""Time for one call. A longer one allows slower receivers, and lets one that hangs hold a slot for longer."""
-CONCURRENCY = 100
-"""High, so that a receiver that hangs does not hold up the others at once."""
 SUBSCRIPTION_SECONDS = 366 * 86_400
 """A subscription is deleted when its job ends. This removes one whose job was never stored."""
 
 
-def sign(secret: bytes, message_id: str, timestamp: str, body: bytes) -> str:
-    """Return the value of the header `webhook-signature`."""
-    digest = hmac.digest(secret, f"{message_id}.{timestamp}.".encode() + body, "sha256")
-    return f"v1,{base64.b64encode(digest).decode()}"
+log = logging.getLogger("gateway")
 
 
 class Webhooks:
@@ -57,10 +46,9 @@ class Webhooks:
         return self._storage.open_queue(
             home,
             QUEUE_NAME,
-            default_limit=CONCURRENCY,
+            default_limit=MAX_RUNNING,
             max_length=None,
             max_attempts=len(RETRY_DELAYS_SECONDS) + 1,
-            outage_seconds=0,  # one receiver's failures say nothing about the next
         )
 
     def check_url(self, text: str) -> str:
@@ -90,6 +78,17 @@ class Webhooks:
         if not is_new:  # a failed job may start again with another URL
             await self._storage.redis.set(key, subscription, xx=True, ex=SUBSCRIPTION_SECONDS)
         await self.announce(policy, queue_id)  # a repeated submission of a job that has ended
+
+    async def announce_pending(self, policy: str, queue_ids: list[str]) -> None:
+        """Announce those of these jobs whose end has not been passed on yet, because they are about to be discarded."""
+        pipeline = self._storage.client(policy).pipeline(transaction=False)
+        for queue_id in queue_ids:
+            pipeline.sismember(self._storage.jobs(policy).protocol.keys.ended, queue_id)
+        for queue_id in compress(queue_ids, await pipeline.execute()):
+            try:
+                await self.announce(policy, queue_id)
+            except QueueFull as error:  # erasing must go on, since it makes room
+                log.warning("jobs: the webhook of %s is dropped: %s", queue_id, error)
 
     async def announce(self, policy: str, queue_id: str) -> None:
         """Enqueue the call for a job if it has ended and has a webhook. Repeating this enqueues no second call."""
@@ -125,37 +124,12 @@ class Webhooks:
             "object": "event",
             "created_at": int(ended_at),
         }
+        call = Request(StoredRequest(url, {}, to_json(event)).pack(), message_id, lane=receiver_of(url))
         with suppress(IdReused):
-            await self._queue.enqueue(StoredRequest(url, {}, to_json(event)).pack(), id=message_id)
+            await self._queue.enqueue_many([call])
 
     async def deliver(self, home: str, stop: asyncio.Event) -> None:
         """Make the calls stored under `home` until stopped. A gateway without webhooks leaves them to the others."""
         if not self._options.webhook_urls:
             return
-        timeout = aiohttp.ClientTimeout(total=TIMEOUT_SECONDS)
-        async with aiohttp.ClientSession(timeout=timeout, cookie_jar=aiohttp.DummyCookieJar()) as session:
-            await self._open_queue(home).work(
-                lambda job: self._call(session, job), concurrency=CONCURRENCY, stop=stop, signals=False
-            )
-
-    async def _call(self, session: aiohttp.ClientSession, job: Job) -> None:
-        """Make one attempt. Any status but 2xx is a failure, and a redirect is not followed."""
-        delay_seconds = RETRY_DELAYS_SECONDS[min(job.attempt, len(RETRY_DELAYS_SECONDS)) - 1]
-        try:
-            call = StoredRequest.unpack(job.payload)
-            url = parse_url(call.target)
-            if not is_allowed(url, self._options.webhook_urls):
-                raise Reject("the webhook is no longer below a URL of --jobs-webhook-urls")
-            timestamp = str(int(SYSTEM_CLOCK.time()))
-            headers = {
-                "Content-Type": "application/json",
-                "webhook-id": job.id,
-                "webhook-timestamp": timestamp,
-                "webhook-signature": sign(self._options.webhook_secret, job.id, timestamp, call.body),
-            }
-            async with session.post(url, data=call.body, headers=headers, allow_redirects=False) as response:
-                status = response.status
-        except (aiohttp.ClientError, TimeoutError, UnknownFormat) as error:  # the text may hold the URL's query
-            raise Retry(f"the webhook could not be called: {type(error).__name__}", delay_seconds) from None
-        if not HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
-            raise Retry(f"the webhook at {url.host} answered {status}", delay_seconds)
+        await Sender(self._options, self._open_queue(home)).run(stop)

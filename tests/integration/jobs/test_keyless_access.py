@@ -1,0 +1,36 @@
+"""What callers without API keys may do with other callers' jobs, through real Envoy."""
+
+import pytest
+from support.eventually import eventually
+
+STRANGERS = (
+    {"X-Forwarded-For": "192.0.2.7"},
+    {"X-Forwarded-For": "127.0.0.1", "X-Trimtab-Peer": "127.0.0.1"},
+    {"X-Forwarded-Proto": "http"},
+    {"Host": "models.example"},
+    {"Origin": "https://news.example"},
+)
+
+
+@pytest.mark.parametrize(
+    ("flags", "operators"),
+    [
+        ([], [{}]),
+        (["--trusted-proxies=127.0.0.1"], [{}]),
+        (["--jobs-operators=ALL"], [{}, *STRANGERS]),
+        (["--jobs-operators=none"], []),
+    ],
+    ids=["default", "trusted proxy", "all", "none"],
+)
+def test_only_operators_learn_ids_and_anyone_can_use_one(serve, server, flags, operators):
+    client = serve(server.url, *flags)
+    location = client.submit("/status/400")
+    job_id = client.wait(location)["id"]
+    eventually(lambda: (client.call("GET", "/trimtab/services").json()["jobs"] or {}).get("failures"))
+    for headers in ({}, *STRANGERS):
+        for path in ("/trimtab/jobs", "/trimtab/services"):
+            assert (job_id in client.call("GET", path, headers).text) == (headers in operators), (path, headers)
+        assert client.call("GET", location, headers).ok
+        assert client.call("GET", "/v1/batches", headers).ok
+    client.call("POST", "/predict")
+    assert not any("X-Trimtab-Peer" in request.headers for request in server.requests)
