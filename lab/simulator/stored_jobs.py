@@ -104,7 +104,7 @@ class StoredBacklog:
             await asyncio.sleep(1)  # for the results that are on their way to Redis
 
     async def _send(
-        self, gateway: Gateway, _policy: str, _request: StoredRequest, job_id: str, failed_on: str
+        self, gateway: Gateway, _policy: str, _request: StoredRequest, job_id: str, failed_on: str, _service: str
     ) -> Reply:
         call, submitted_at = self._submitted[job_id]
         self._unsent.discard(job_id)

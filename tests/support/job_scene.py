@@ -106,7 +106,7 @@ class JobScene:
         self.clock.step_wall_clock(count * 2e-6)
         return ids
 
-    async def send(self, _policy, request, job_id, failed_on):
+    async def send(self, _policy, request, job_id, failed_on, _service):
         body = json.loads(request.body)
         listening = [name for name in self.running if name not in self.down]
         if not listening:

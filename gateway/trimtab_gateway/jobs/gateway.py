@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from http import HTTPStatus
@@ -124,8 +125,10 @@ class Gateway:
                 raise
         if self._needs_key.get(service):
             raise _missing_key()
-        if self._options.is_standalone and service not in self.queues:  # it is newer than the last `refresh`
-            return self._options.home
+        if self._options.is_standalone and service not in self.queues:  # it may be newer than the last reading
+            with suppress(aiohttp.ClientError, TimeoutError):
+                await self.refresh()
+            return service if service in self.queues else self._options.home
         if not service:
             raise unavailable("The gateway knows no service yet.")
         if service not in self.queues:
@@ -138,23 +141,26 @@ class Gateway:
             response = (await self._post(request, {JOB_HEADER: "find"}, _QUERY_TIMEOUT)).response
             document = json.loads(response.body)
             if response.status == HTTPStatus.OK:
-                return str(document["policy"])
+                is_open_choice = self._options.is_standalone and not document["is_certain"]
+                return self._options.home if is_open_choice else str(document["policy"])
             raise ApiError(response.status, document["error"]["code"], document["error"]["message"])
         except (aiohttp.ClientError, TimeoutError, ValueError, LookupError, TypeError) as error:
             raise unavailable("The gateway could not find the request's service. Try again.") from error
 
-    async def send(self, policy: str, request: StoredRequest, job_id: str, failed_on: str = "") -> Reply:
+    async def send(
+        self, policy: str, request: StoredRequest, job_id: str, failed_on: str = "", service: str = ""
+    ) -> Reply:
         """Run a job of a policy's queue, if possible on another address than `failed_on`, and wait for any task.
 
-        May raise `ResultTooLarge`, `aiohttp.ClientError` or `TimeoutError`.
+        Only `service` gets it, if one is given. May raise `ResultTooLarge`, `aiohttp.ClientError` or `TimeoutError`.
         """
         is_standalone = self._options.is_standalone
         headers = {
             JOB_HEADER: f"run {failed_on}".strip(),
             JOB_ID_HEADER: public_id(job_id, policy, is_standalone=is_standalone),
         }
-        if not is_standalone:
-            headers[SERVICE_HEADER] = policy
+        if service and not (is_standalone and request.headers.get(SERVICE_HEADER)):
+            headers[SERVICE_HEADER] = service
         if request.origin:
             headers["x-forwarded-proto"], _, headers["host"] = request.origin.partition("://")
         reply = await self._post(request, headers, _JOB_TIMEOUT)

@@ -34,7 +34,7 @@ log = logging.getLogger("gateway")
 
 
 class Registry:
-    """Keeps two sets in Redis: `queues` and `models`.
+    """Keeps three sets in Redis: `queues`, `named_queues` and `models`.
 
     Attributes:
         webhook_homes: the names under which webhook calls may wait. It is complete after the first `exchange`.
@@ -60,6 +60,9 @@ class Registry:
 
         queues = {policy for policy, service in services.by_policy.items() if service["accepts_jobs"]}
         if self._options.is_standalone:
+            named = {name.decode() for name in await self._storage.redis.smembers(self._storage.key("named_queues"))}
+            services.named_queues |= named
+            await self._add("named_queues", services.named_queues - named)
             stored = set(await self._storage.list_queues())
             queues |= {self._options.home, *stored}
             await self._add("queues", queues - stored)

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
 
+from trimtab_gateway.request.service_names import service_name_of
+
 
 @dataclass(frozen=True, slots=True)
 class Capacity:
@@ -55,11 +57,12 @@ class Services:
     """Answers which servers can run a queue's jobs.
 
     Args:
-        is_standalone: whether a job is routed like a request, whichever queue holds it. The services of `serve` are
-            named after its flags and its servers' models, so a stored job may outlive the name of its queue.
+        is_standalone: whether this is `serve`. Its unnamed services are called after its flags and its servers' models,
+            so their jobs may outlive the name of their queue, and are routed like requests.
 
     Attributes:
         known_models: all that any gateway on this storage has seen listed.
+        named_queues: those of all services that a user has named on this storage. Their jobs follow that name.
     """
 
     def __init__(self, *, is_standalone: bool) -> None:
@@ -67,12 +70,18 @@ class Services:
         self.by_policy: dict[str, Mapping[str, Any]] = {}
         self.policies_by_model: dict[str, list[str]] = {}
         self.known_models: set[str] = set()
+        self.named_queues: set[str] = set()
+        self._policy_by_name: dict[str, str] = {}
 
     def update(self, services: Iterable[Mapping[str, Any]]) -> None:
         """Take in the picker's report."""
         self.by_policy = {service["policy"]: service for service in services}
         self.policies_by_model = {}
+        self._policy_by_name = {}
         for policy, service in self.by_policy.items():
+            for name in service.get("names", ()):
+                self._policy_by_name[service_name_of(name)] = policy
+                self.named_queues.add(policy)
             for model in service["models"]:
                 self.policies_by_model.setdefault(model, []).append(policy)
         self.known_models.update(self.policies_by_model)
@@ -95,11 +104,28 @@ class Services:
 
     def find(self, queue: str, model: str) -> Collection[str]:
         """Return the services that may get a job. Another model's never does, since a server may ignore the name."""
+        if queue in self.named_queues:
+            policy = self.bound_service(queue, model)
+            return (policy,) if policy in self.by_policy else ()
         if self._is_standalone and model in self.policies_by_model:
             return self.policies_by_model[model]
         if queue in self.by_policy:
             return (queue,) if self.by_policy[queue]["accepts_jobs"] else ()
         return self.by_policy.keys() if self._is_standalone and model not in self.known_models else ()
+
+    def bound_service(self, queue: str, model: str) -> str:
+        """Return the only service that may run a job, whether or not it is listed; empty if the picker may choose."""
+        if queue in self.named_queues:
+            return self._policy_by_name.get(queue.partition("/")[2], queue)
+        return queue if not self._is_standalone or (queue in self.by_policy and not model) else ""
+
+    def explain_absence(self, queue: str) -> str:
+        """Say why `find` has no service for a queue's jobs, and what to do."""
+        cancel = f"or cancel the jobs with `trimtab queue {queue} --cancel --all`"
+        if queue in self.named_queues:
+            name = queue.partition("/")[2]
+            return f"no service is named {name}; list any servers as {name}=URL to move the jobs there, {cancel}"
+        return f"no listed server has the model; list one, {cancel}"
 
     def presence(self, queue: str, model: str) -> Presence:
         """Return whether a job's model is listed."""

@@ -172,6 +172,10 @@ class Directory:
             self._sources.pop(service, None)
             service.on_change()
 
+    def given_names_of(self, service: Service) -> tuple[str, ...]:
+        """Return the names that the user has given a service."""
+        return self._given_names.get(service, ())
+
     def is_granted_by_name(self, service: Service, allowed: Collection[str]) -> bool:
         """Return whether a key's `models` cover a whole service. A name that may be a model's covers only that."""
         granted = set(self._given_names.get(service, ())).intersection(allowed)

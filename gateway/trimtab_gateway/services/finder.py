@@ -15,6 +15,7 @@ from trimtab_gateway.pool.model_lists import MIN_REFRESH_SECONDS, REFRESH_SECOND
 from trimtab_gateway.request.answer import Answer, Answered
 from trimtab_gateway.request.document import Excerpt
 from trimtab_gateway.request.headers import MODELS_HEADER, Request
+from trimtab_gateway.request.traffic import JOB
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.services import access, lookup
 from trimtab_gateway.services.by_state import find_by_state
@@ -76,7 +77,9 @@ class ServiceFinder:
         if MODELS_HEADER in request.headers:
             await self._answer_limited_list()
         may_use_alias = directory.aliases and request.target.startswith(PATH_PREFIX)
-        only = None if may_use_alias else directory.only()
+        is_bound_job = request.traffic is JOB and "/" in request.service_name
+        has_lost_service = is_bound_job and directory.by_name(request.service_name) is None
+        only = None if may_use_alias or has_lost_service else directory.only()
         found = await (self._among_all() if only is None else self._with_only_service(only))
         if isinstance(found, Answer):
             raise Answered(found)

@@ -9,13 +9,16 @@ from typing import Any
 
 from trimtab_gateway.pool.pool import Tier
 from trimtab_gateway.request.answer import Answer
+from trimtab_gateway.request.headers import Request
 from trimtab_gateway.services.directory import Directory
+from trimtab_gateway.services.lookup import Destination
 from trimtab_gateway.services.service import Service
 
 
-def name_service(service: Service) -> Answer:
-    """Build the answer to a request that only asks which service would get it."""
-    return Answer(HTTPStatus.OK, {"policy": service.policy})
+def name_service(destination: Destination, request: Request) -> Answer:
+    """Build the answer to a request that only asks which service would get it, and whether another might instead."""
+    is_certain = destination.answer is None and not request.has_several_services
+    return Answer(HTTPStatus.OK, {"policy": destination.service.policy, "is_certain": is_certain})
 
 
 def describe_services(directory: Directory) -> Iterator[list[dict[str, Any]]]:
@@ -29,6 +32,7 @@ def _describe(service: Service, directory: Directory) -> dict[str, Any]:
     model_client = directory.shared.model_client
     return {
         "policy": service.policy,
+        "names": directory.given_names_of(service),
         "accepts_jobs": pool.settings.jobs is not None or not pool.state.expects_ranking,
         "servers": len(pool.servers),
         "healthy_servers": sum(server.tier < Tier.DOWN for server in pool.servers),

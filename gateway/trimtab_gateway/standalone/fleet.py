@@ -7,7 +7,8 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
 from trimtab_gateway.pool.settings import ServiceSettings
-from trimtab_gateway.standalone.names import Entry, service_name_of
+from trimtab_gateway.request.service_names import service_name_of
+from trimtab_gateway.standalone.names import Entry
 
 
 class ServerKind(Enum):

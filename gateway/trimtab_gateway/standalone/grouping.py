@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 
 from trimtab_gateway.pool.identify import Identity
 from trimtab_gateway.profiles.catalog import shipped_profiles
-from trimtab_gateway.standalone.names import service_name_of
+from trimtab_gateway.request.service_names import service_name_of
 
 LLM_GROUP = "llm"
 HTTP_GROUP = "http"

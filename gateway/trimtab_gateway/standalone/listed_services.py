@@ -15,13 +15,14 @@ from trimtab_gateway.pool.dns import Resolver
 from trimtab_gateway.pool.identify import Identity, Inspection
 from trimtab_gateway.pool.membership import StaticMembership, listed_member
 from trimtab_gateway.pool.upstream import Upstream
+from trimtab_gateway.request.service_names import service_name_of
 from trimtab_gateway.runtime.tasks import BackgroundTasks, is_cancelled
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service
 from trimtab_gateway.services.supervisor import Supervisor
 from trimtab_gateway.standalone.fleet import Fleet, ServerKind
 from trimtab_gateway.standalone.grouping import HTTP_GROUP, LLM_GROUP, group_servers
-from trimtab_gateway.standalone.names import NamedServices, name_services, service_name_of
+from trimtab_gateway.standalone.names import NamedServices, name_services
 from trimtab_gateway.standalone.url_file import UrlFile, UrlList
 
 REREAD_SECONDS = 0.5

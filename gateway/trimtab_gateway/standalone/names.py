@@ -8,9 +8,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from trimtab_gateway.request.service_names import service_name_of
 from trimtab_gateway.standalone.urls import parse_server_url, split_urls, without_credentials
 
-MAX_NAME_CHARACTERS = 63
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:/-]{0,255}")
 _URL_SYNTAX = re.compile(r"://|:\d+/|[?#@]")
 
@@ -65,12 +65,6 @@ def parse_entry(entry: Entry, own_url: str) -> Entry:
     if entry.name is not None and not (_NAME.fullmatch(entry.name) and entry.url):
         raise ValueError("expected NAME=URL,URL without spaces, and a name of ASCII letters, digits and - _ . : /")
     return Entry(entry.name, parse_server_url(entry.url, own_url))
-
-
-def service_name_of(name: str) -> str:
-    """Return the form of a given name or a model's that can be part of a path, a Redis key and a label."""
-    words = re.findall(r"[a-z0-9]+", name.lower())
-    return "-".join(words)[-MAX_NAME_CHARACTERS:].strip("-")
 
 
 def name_services(entries: Iterable[Entry]) -> NamedServices:

@@ -50,3 +50,29 @@ def test_files_that_were_stored_under_a_policys_name_are_served_without_it(serve
     client.gateway.process.stop()
     client = serve(server.url)
     assert {file["id"] for file in client.call("GET", "/v1/files").json()["data"]} == {hidden, visible}
+
+
+def test_a_named_services_jobs_wait_for_that_name_and_move_with_it(serve, server, stack, tmp_path):
+    client = serve(f"Images={server.url}")
+    eventually(lambda: client.call("POST", "/trimtab/jobs/pause?service=images").ok)
+    location = client.submit()
+    client.gateway.process.stop()
+
+    images = stack.enter_context(JobServer())
+    urls = tmp_path / "urls"
+    urls.write_text(f"speech={server.url}\n")
+    client = serve(f"--url-file={urls}")
+    eventually(lambda: client.call("POST", "/trimtab/jobs/resume").ok)
+    eventually(lambda: "images=URL" in client.call("GET", "/trimtab/jobs/queues").text)
+    urls.write_text(f"speech={server.url}\nart={images.url}\nimages={images.url}\n")
+    assert client.wait(location)["status"] == "succeeded"
+    assert (len(images.requests), len(server.requests)) == (1, 0)
+
+
+def test_a_job_for_a_model_that_two_services_have_is_bound_to_neither(serve, stack):
+    first, second = (stack.enter_context(JobServer(model="m")) for _ in range(2))
+    client = serve(f"a={first.url}", f"b={second.url}")
+    eventually(lambda: client.call("GET", "/trimtab/api/jobs").text.count('"m"') == 2)
+    eventually(lambda: "serve/b" in client.call("GET", "/trimtab/jobs/queues").text)
+    jobs = [client.wait(client.submit(json={"model": "m"}, headers=each)) for each in ({}, {"X-Trimtab-Service": "b"})]
+    assert [(job["status"], job["service"]) for job in jobs] == [("succeeded", "serve/jobs"), ("succeeded", "serve/b")]

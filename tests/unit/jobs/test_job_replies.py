@@ -30,7 +30,7 @@ def exchange(tmp_path, monkeypatch):
         gateway = Gateway(JobOptions(envoy_socket="envoy.sock"), None)
         try:
             request = StoredRequest("/generate", {}, b"", origin="https://api.example:8443")
-            return seen, await gateway.send("a/b", request, "job_1@shop", "10.0.0.1:80")
+            return seen, await gateway.send("a/b", request, "job_1@shop", "10.0.0.1:80", "a/b")
         finally:
             await gateway.close()
             await runner.cleanup()

@@ -174,11 +174,11 @@ def test_a_key_finds_the_job_that_an_earlier_release_stored_under_its_hash(play,
     assert play(lambda desk: desk.submit(key="k"), is_standalone=is_standalone) == "idempotency_key_reused"
 
 
-def test_an_expired_job_starts_again_with_its_key(play, virtual_redis):
+def test_an_expired_job_starts_again_with_its_key(play, clock):
     @play
     async def _(desk):
         job = await desk.submit(RED | {"X-Trimtab-Deadline": "1s"}, key="k")
-        virtual_redis.clock.advance(2)
+        clock.advance(2)
         await desk.step()
         await desk.record_endings()
         assert await desk.states() == {job: "expired"}

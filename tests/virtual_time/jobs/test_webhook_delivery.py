@@ -7,9 +7,10 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from support.eventually import PATIENCE_SECONDS
 from support.job_desk import RED, open_desk
+from support.job_scene import BlockingQueue
 
 from trimtab_gateway.jobs.webhooks import sender
-from trimtab_gateway.jobs.webhooks.delivery import QUEUE_NAME, Webhooks
+from trimtab_gateway.jobs.webhooks.delivery import Webhooks
 
 
 class Receiver:
@@ -52,7 +53,9 @@ def play(virtual_redis, monkeypatch):
                 receiver.webhooks = Webhooks(receiver.desk.options, receiver.desk.storage)
                 await scene(receiver, receiver.desk)
 
-    return lambda scene: asyncio.run(run(scene))
+    with virtual_redis.client() as client:
+        monkeypatch.setattr(Webhooks, "_open_queue", lambda *_: BlockingQueue(client))  # which has no threads
+        yield lambda scene: asyncio.run(run(scene))
 
 
 @pytest.mark.parametrize("call", ["DELETE /{}", "DELETE ?status=failed", "POST /{}/retry"])
@@ -66,11 +69,12 @@ def test_an_outcome_that_is_discarded_at_once_is_still_reported(play, call):
 
 
 @pytest.mark.parametrize("hanging", ["/hang/order-{}", "/hang?order={}", "/done?hang={}"])
-def test_a_call_does_not_wait_behind_those_that_hang(play, hanging):
+def test_a_call_does_not_wait_behind_those_that_hang(play, clock, hanging):
     @play
     async def _(receiver, _desk):
         for number in range(10):
             await receiver.store(hanging.format(number))
+        clock.advance(1)
         await receiver.store("/done")
         assert await receiver.first_call() == ("/done", "job.succeeded")
 
@@ -78,7 +82,7 @@ def test_a_call_does_not_wait_behind_those_that_hang(play, hanging):
 @pytest.mark.parametrize(("status", "unfinished"), [(200, 0), (410, 0), (404, 1), (500, 1)])
 def test_a_call_is_repeated_unless_it_succeeds_or_its_receiver_is_gone(play, status, unfinished):
     @play
-    async def _(receiver, desk):
+    async def _(receiver, _desk):
         await receiver.store(f"/done?status={status}")
         await receiver.first_call()
-        assert (await desk.storage.open_queue(desk.options.home, QUEUE_NAME).lanes.read()).unfinished == unfinished
+        assert (await receiver.webhooks._queue.lanes.read()).unfinished == unfinished

@@ -17,8 +17,9 @@ from trimtab_common.policy.schema import Routing
 from trimtab_common.policy.standalone import StandaloneSpec
 from trimtab_gateway.commands.serve.banner import describe_mode
 from trimtab_gateway.commands.serve.from_flags import TARGETS, describe_service
+from trimtab_gateway.request.service_names import service_name_of
 from trimtab_gateway.standalone.fleet import Fleet, SettingsByKind
-from trimtab_gateway.standalone.names import Entry, name_services, service_name_of
+from trimtab_gateway.standalone.names import Entry, name_services
 from trimtab_gateway.standalone.url_file import UrlFile
 from trimtab_gateway.standalone.urls import MAX_SERVERS, parse_server_url, split_urls, without_credentials
 

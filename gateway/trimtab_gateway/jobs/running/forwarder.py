@@ -36,7 +36,6 @@ from trimtab_gateway.jobs.storage.bodies import BodyLost, ResultNeverFits
 from trimtab_gateway.jobs.storage.store import Storage
 from trimtab_gateway.runtime.tasks import wait_for_event
 
-MODEL_HAS_GONE = "no listed server has the model; list one, or cancel the jobs"
 MAX_JITTER = 1.6
 """Delays are stretched by up to this factor, so that a job that crashed a server does not return with its victims."""
 ISOLATION_WAIT_SECONDS = 0.1
@@ -72,6 +71,7 @@ class Forwarder:
         self._clock = clock
         self._policy = policy
         self._queue = storage.jobs(policy)
+        self._open_queue = storage.jobs
         self._bodies = storage.bodies
         self._gateway = gateway
         self._services = gateway.services
@@ -90,10 +90,11 @@ class Forwarder:
     async def take(self) -> bool:
         """Start as many jobs as there is room for, or wait briefly for room or a job. Always return True."""
         backlog = await self._backlog.read()
-        await self._report(backlog)
+        obstacles = await self._find_obstacles(backlog)
+        await self._report(backlog, obstacles)
         self._outages.record_health(self._services.capacity(self._policy).healthy_servers)
         now = self._clock.monotonic()
-        lanes = {state.name: state for state in backlog.lanes if self._has_service(parse_lane(state.name))}
+        lanes = {state.name: state for state in backlog.lanes if parse_lane(state.name) not in obstacles}
         allowed = {name: self._pauses.allowed_starts(parse_lane(name), now) for name in lanes}
         starts = self._window.plan_starts(backlog, allowed, now) if self._bodies.may_start_jobs else {}
         started = [await self._start(lanes[name], count) for name, count in starts.items()]
@@ -105,9 +106,21 @@ class Forwarder:
         """Wait until the jobs that have started are stored."""
         await asyncio.gather(*self._tasks)
 
-    def _has_service(self, lane: Lane) -> bool:
-        """Return whether a lane's jobs have anywhere to go."""
-        return bool(self._services.find(self._policy, lane.model))
+    async def _find_obstacles(self, backlog: Backlog) -> dict[Lane, str]:
+        """Return the lanes whose service is missing, or is paused in a queue of its own, each with that reason."""
+        obstacles = {}
+        services = {
+            lane: self._services.find(self._policy, lane.model)
+            for lane in (parse_lane(each.name) for each in backlog.lanes)
+        }
+        others = {policy for policies in services.values() for policy in policies if policy != self._policy}
+        paused = {policy for policy in others if (await self._open_queue(policy).inspect()).paused}
+        for lane, policies in services.items():
+            if not policies:
+                obstacles[lane] = self._services.explain_absence(self._policy)
+            elif holding := paused.intersection(policies):
+                obstacles[lane] = f"an operator has paused {min(holding)}"
+        return obstacles
 
     async def _wait(self, backlog: Backlog) -> None:
         """Wait for a slot or a job. Any call to take jobs also requeues those whose delay or lease has ended."""
@@ -121,7 +134,7 @@ class Forwarder:
         while not await self._queue.idle(POLL_SECONDS) and self._clock.monotonic() < self._notice.due_at:
             pass
 
-    async def _report(self, backlog: Backlog) -> None:
+    async def _report(self, backlog: Backlog, obstacles: dict[Lane, str]) -> None:
         """Publish why lanes are paused, if that is due."""
         now = self._clock.monotonic()
         if not backlog.unfinished:
@@ -131,8 +144,7 @@ class Forwarder:
             return
         queued = {parse_lane(state.name) for state in backlog.lanes}
         self._pauses.forget_lanes_except({*queued, *self._window.open_jobs}, now)
-        reasons = {lane: MODEL_HAS_GONE for lane in queued if not self._has_service(lane)}
-        await self._notice.update(self._pauses.describe() | reasons, now)
+        await self._notice.update(self._pauses.describe() | obstacles, now)
 
     async def _start(self, state: LaneState, count: int) -> bool:
         """Take jobs from a lane and send them. Return whether there were any."""
@@ -208,7 +220,8 @@ class Forwarder:
         sent_at = self._clock.monotonic()
         try:
             request = await self._bodies.load(StoredRequest.unpack(job.payload))
-            reply = await self._gateway.send(self._policy, request, job.id, failed_on)
+            service = self._services.bound_service(self._policy, lane.model)
+            reply = await self._gateway.send(self._policy, request, job.id, failed_on, service)
         except (ResultTooLarge, BodyLost) as error:
             return _Run(sent_at, Outcome(Kind.FINAL, str(error)))
         except (UnknownFormat, ApiError) as error:  # another gateway, or a later attempt, may be able to read it
