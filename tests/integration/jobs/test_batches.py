@@ -188,3 +188,13 @@ def test_the_manuals_example_runs(shared, tmp_path):
     program = program.replace("http://127.0.0.1:10000", shared.url).replace("sleep(5)", "sleep(0.1)")
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True, timeout=PATIENCE_SECONDS)
     assert json.loads((tmp_path / "results.jsonl").read_text())["response"]["body"] == json.loads(line)["body"]
+
+
+def test_a_batch_whose_lines_all_fail_shows_the_error_also_once_it_is_cancelled(serve, server, connect):
+    sdk = connect(serve(server.url))
+    file = sdk.files.create(file=("in.jsonl", b'{"custom_id": "a", "body": {}}'), purpose="batch")
+    batch = sdk.batches.create(input_file_id=file.id, endpoint="/status/409", completion_window="24h")
+    eventually(lambda: sdk.batches.retrieve(batch.id).failed_attempts >= 2)
+    error = 'the server answered 409: {"detail": "no"}'
+    assert sdk.batches.cancel(batch.id).last_error == error
+    assert lines_of(sdk, wait(sdk, batch).error_file_id)["a"]["error"]["message"].endswith(error)
