@@ -281,3 +281,16 @@ def test_jobs_that_keep_following_one_that_kills_the_engine_succeed(play, seed, 
         assert (await scene.outcomes(harmful), scene.sent.count(harmful[0])) == ({500: 1}, 5)
 
     play(story, servers=1, slots=slots, seconds=2, seed=seed)
+
+
+@pytest.mark.parametrize("servers", [1, 3])
+@pytest.mark.parametrize("answer", ["hang", *BREAKAGES])
+def test_a_few_jobs_that_all_break_servers_are_not_taken_for_an_outage(play, monkeypatch, answer, servers):
+    monkeypatch.setattr(forwarder, "POLL_SECONDS", 2.0 if answer in ("hang", "deadlock") else 0.5)
+
+    async def story(scene):
+        ids = await scene.submit(6, answer=answer)
+        assert "queued" not in await scene.outcomes(ids, 2400)
+        assert max(map(scene.sent.count, ids)) <= 5
+
+    play(story, servers=servers)

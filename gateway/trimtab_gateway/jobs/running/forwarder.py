@@ -92,6 +92,7 @@ class Forwarder:
         backlog = await self._backlog.read()
         obstacles = await self._find_obstacles(backlog)
         await self._report(backlog, obstacles)
+        self._outages.record_backlog(backlog.unfinished)
         self._outages.record_health(self._services.capacity(self._policy).healthy_servers)
         now = self._clock.monotonic()
         lanes = {state.name: state for state in backlog.lanes if parse_lane(state.name) not in obstacles}

@@ -28,6 +28,9 @@ LOADING_SECONDS = 300.0
 """The same while no job succeeds at all. Loading a large model takes minutes."""
 TRUSTED_RESTARTS = 2
 """Servers that were all down count as working so often without a success. After that, they are in a crash loop."""
+MAX_HARMFUL_JOBS = 10
+"""A backlog this small may hold only jobs that break servers, so it excuses no crash or timeout. A larger number
+protects the servers from more such jobs, and fails more good ones on servers that crash or hang on any request."""
 MAX_RECORDS = 10_000
 """Bounds memory, since servers come and go, and clients choose the names of models."""
 _FLEET = "*"
@@ -79,6 +82,11 @@ class Outages:
         self._records: defaultdict[tuple[str, str], _Record] = defaultdict(_Record)
         self._healthy_servers = 0
         self._restarts = 0  # of all servers, since the last success
+        self._may_all_be_harmful = False
+
+    def record_backlog(self, unfinished: int) -> None:
+        """Note how many jobs are queued or running."""
+        self._may_all_be_harmful = unfinished <= MAX_HARMFUL_JOBS
 
     def clear(self) -> None:
         """Forget all results."""
@@ -87,8 +95,9 @@ class Outages:
     def record_health(self, healthy_servers: int) -> None:
         """Assume that each server works again once one has come back, since the picker does not say which."""
         if healthy_servers > self._healthy_servers:
+            is_fleet_restored = not self._healthy_servers and self._restarts < TRUSTED_RESTARTS
             for (address, _), record in self._records.items():
-                if address != _FLEET or (not self._healthy_servers and self._restarts < TRUSTED_RESTARTS):
+                if address != _FLEET or is_fleet_restored or self._may_all_be_harmful:
                     record.failures.clear()
             self._restarts += not self._healthy_servers
         self._healthy_servers = healthy_servers
@@ -111,6 +120,8 @@ class Outages:
         is_fresh = fleet.is_fresh(history)
         if kind in (Kind.NO_ANSWER, Kind.TIMEOUT):  # the picker avoids such a server until it is back
             server.failures.clear()
+            if self._may_all_be_harmful:
+                fleet.failures.clear()
         is_strike = kind is not Kind.NO_SERVER and not (server.was_failing(attempt) or fleet.was_failing(attempt))
         if kind is Kind.BUSY:
             refused_seconds = attempt.started_at - max(history.since, fleet.recovered_at)
