@@ -11,6 +11,8 @@ from collections.abc import Callable
 from datetime import datetime, timezone
 from typing import Protocol
 
+from trimtab._timers import TIMERS
+
 
 class Timer(Protocol):
     """A callback that is scheduled to run later."""
@@ -54,10 +56,7 @@ class Clock:
 
     def call_later(self, seconds: float, callback: Callable[[], object]) -> Timer:
         """Run `callback` after `seconds`, without blocking the caller."""
-        timer = threading.Timer(seconds, callback)
-        timer.daemon = True
-        timer.start()
-        return timer
+        return TIMERS.add(seconds, callback)
 
 
 SYSTEM_CLOCK = Clock()

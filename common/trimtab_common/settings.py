@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any, Self
 from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
-from trimtab._redis_topology import RedisTopology
 from trimtab_common.errors import ConfigError
 
 # Kubernetes puts such variables into every pod for each Service, one named `trimtab` among them.
@@ -236,6 +235,8 @@ def _parse_url(name: str, text: str) -> Url:
         url = Url(text)
         parts = urlsplit(url)
         if name == "redis_url":
+            from trimtab._redis_topology import RedisTopology  # noqa: PLC0415 - would triple the time of `--help`
+
             RedisTopology(url)
             is_valid = bool(parts.hostname or parts.path)
         else:

@@ -12,6 +12,8 @@ import pytest
 import structlog
 from plugins.tiers import tier_of
 
+from trimtab import _timers
+
 THREAD_EXIT_SECONDS = 20.0
 """How long a thread that was told to stop may take to end. Only a test that leaks one waits this long."""
 
@@ -106,6 +108,7 @@ def pytest_runtest_teardown(item):
 
 def _leaked_threads(item):
     started = set(threading.enumerate()) - item.stash[_threads_before] - item.config.stash[_shared_threads]
+    started = {thread for thread in started if thread.name != _timers.THREAD_NAME}  # it lasts as long as the process
     if tier_of(item) not in ("fast", "slow"):
         # Servers that tests share start a thread for each connection, so only the product's own can be attributed.
         started = {thread for thread in started if thread.name.startswith("trimtab")}

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from itertools import count
 from types import SimpleNamespace
 
 import pytest
 from support.fake_kube import StubKube
 
 from lab.clock import VirtualClock
+from lab.emulator.selectors import matches_labels
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import Denied, NotFound, Unreachable
 from trimtab_common.kubernetes.pods import PAGE_SIZE, UNFINISHED_FIELD_SELECTOR
@@ -307,6 +307,32 @@ def test_policy_that_needs_no_kubernetes_makes_no_calls(policy):
     assert (views[made.key].hpa, views[made.key].pods) == (NotAsked(), NotAsked())
 
 
+@pytest.mark.parametrize("is_malformed", [False, True])
+def test_workloads_share_one_list_of_only_their_pods_unless_that_fails(policy, is_malformed):
+    selectors = {"a": "app=a,tier=x", "b": "app=b,tier=y", "c": "app=c,tier notin (y)"}
+    pods = [
+        {"metadata": {"name": app + tier, "labels": {"app": app, "tier": tier}}, "spec": {"containers": []}}
+        for app in "abcd"
+        for tier in "xy"
+    ]
+    if is_malformed:
+        pods[1]["status"] = "not an object"
+    lists = []
+
+    def get(path, query=None, **_):
+        if path.endswith("/scale"):
+            return scale() | {"status": {"replicas": 3, "selector": selectors[path.split("/")[-2]]}}
+        if path != PODS:
+            return {"items": []}
+        lists.append(query["labelSelector"])
+        return {"items": [pod for pod in pods if matches_labels(lists[-1], pod["metadata"]["labels"])]}
+
+    policies = [policy(name=name, scaling={"scaleTargetRef": {"name": name}}) for name in selectors]
+    views, problems = read_kubernetes(SimpleNamespace(get=get), policies, Deadline.after(5, VirtualClock()))
+    assert [[pod.name for pod in views[each.key].pods.value] for each in policies] == [["ax"], ["by"], ["cx"]]
+    assert (lists[0], len(lists), problems) == ("app in (a,b),tier in (x,y)", 4 if is_malformed else 2, [])
+
+
 def test_pods_are_listed_with_pagination(policy):
     class Paged:
         def get(self, _path, *, query, **_):
@@ -357,9 +383,12 @@ def test_every_policy_is_eventually_read_under_a_short_deadline(policy):
     answers = {SCALE.replace("svc", name): scale() for name in targets}
     read_once = set()
     for _ in range(100):
-        clock = SimpleNamespace(monotonic=count().__next__)  # a second passes at each look at the time
-        views, (problem,) = read_kubernetes(stub_kube(answers), policies, Deadline(4, clock))
-        read_once |= {key for key, view in views.items() if view.scale == Known(ScaleView(3, 3))}
+        kube = stub_kube(answers)
+        clock = SimpleNamespace(monotonic=kube.asked.__len__)  # each call takes a second
+        views, (problem,) = read_kubernetes(kube, policies, Deadline(4, clock))
+        read_once |= {
+            key for key, view in views.items() if (view.scale, view.pods) == (Known(ScaleView(3, 3)), Known(()))
+        }
         assert problem.partial
     assert len(read_once) == 4
 

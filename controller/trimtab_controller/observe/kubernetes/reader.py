@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from random import sample
@@ -44,6 +45,9 @@ from trimtab_controller.scaler.parse import (
 )
 
 KUBERNETES_OFF_REASON = "Kubernetes is switched off (--kubernetes off)"
+
+WORKLOADS_PER_LIST = 25
+"""The workloads whose pods one call lists. More save calls, and make the URL too long for some proxies."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +119,14 @@ def read_kubernetes(
     """
     calls = TickReader(kube, deadline)
     # Shuffled, so that a short deadline does not starve the same policies in every tick.
-    views = {policy.key: _read_policy_view(calls, policy, hpas=hpas) for policy in sample(policies, len(policies))}
+    by_namespace = defaultdict(list)
+    for policy in sample(policies, len(policies)):
+        by_namespace[policy.metadata.namespace].append(policy)
+    views: dict[str, KubeView] = {}
+    for namespace, members in by_namespace.items():
+        for batch in _read_workloads(calls, members, deadline, hpas=hpas):
+            calls.prefetch_pods(namespace, (view.workload_selector for _, view in batch))
+            views |= {policy.key: _with_pods(calls, policy, view) for policy, view in batch}
     if spanning is not None:
         views |= {p.key: _with_service(calls, p, views[p.key], is_spanning=p.key in spanning) for p in policies}
     if hpas:
@@ -133,24 +144,31 @@ def read_pods(kube: KubeApi, namespaces: Iterable[str], deadline: Deadline) -> d
     return {namespace: calls.pods(namespace, all_teams=True) for namespace in namespaces}
 
 
+def _read_workloads(
+    calls: TickReader, policies: Iterable[LoadPolicy], deadline: Deadline, *, hpas: bool
+) -> Iterator[list[tuple[LoadPolicy, KubeView]]]:
+    """Yield the policies' views in batches, each of which leaves about half of the time for listing its pods."""
+    batch = []
+    reserved_seconds = deadline.remaining_seconds() / 2
+    for policy in policies:
+        batch.append((policy, _read_policy_view(calls, policy, hpas=hpas)))
+        if len(batch) == WORKLOADS_PER_LIST or deadline.remaining_seconds() <= reserved_seconds:
+            yield batch
+            batch = []
+            reserved_seconds = deadline.remaining_seconds() / 2
+    yield batch
+
+
 def _read_policy_view(calls: TickReader, policy: LoadPolicy, *, hpas: bool) -> KubeView:
-    """Read one policy's autoscaler, scale subresource and pods from Kubernetes."""
+    """Read one policy's autoscaler and scale subresource. `_with_pods` adds the pods that its workload selects."""
     namespace = policy.metadata.namespace
     scaling = policy.spec.scaling
     if scaling is None:
         return KubeView(pods=calls.pods(namespace)) if needs_kubernetes(policy) else KubeView()
     hpa = _read_autoscaler(calls, policy, scaling) if hpas or scaling.scaler != HPA else Unknown("not asked")
-    api = scaling.scaleTargetRef.api
-    kind = scaling.scaleTargetRef.kind
-    name = scaling.scaleTargetRef.name
-    if scaling.scaler != HPA:  # the autoscaler object names the workload
-        if isinstance(hpa, Unknown):
-            return KubeView(hpa, hpa, hpa, selected=True)
-        if hpa.value is not None:
-            spec = hpa.value.spec
-            api = spec.target_api
-            kind = spec.target_kind
-            name = spec.target_name
+    if scaling.scaler != HPA and isinstance(hpa, Unknown):
+        return KubeView(hpa, hpa, hpa, selected=True)
+    api, kind, name = _workload_of(scaling, hpa)
     scale = read_scale(calls, api, kind, namespace, name)
     if isinstance(scale, Unknown):  # routing does not need the scale, and the HPA's status has the replica count
         live = known(hpa) if kind not in PLURALS else None
@@ -161,12 +179,28 @@ def _read_policy_view(calls: TickReader, policy: LoadPolicy, *, hpas: bool) -> K
         return KubeView(hpa, fallback_scale, calls.pods(namespace))
     view, selector = scale.value
     if selector:
-        pods = calls.pods(namespace, selector)
-        view = view and replace(view, requests=_pod_requests(pods))
-        guarded_hpa = _guard_kserve_workload(hpa, pods, kind, name)
-        return KubeView(guarded_hpa, Known(view), pods, selected=True, workload_selector=selector)
+        return KubeView(hpa, Known(view), selected=True, workload_selector=selector)
     reason = "does not exist" if view is None else "selects no pods"
     return KubeView(hpa, Known(view), Unknown(f"{kind} {namespace}/{name} {reason}"), selected=True)
+
+
+def _workload_of(scaling: Scaling, hpa: Reading[HpaView | None]) -> tuple[str, str, str]:
+    """Return the API, kind and name of the scaled workload, which a ScaledObject names itself."""
+    if scaling.scaler != HPA and (live := known(hpa)) is not None:
+        return live.spec.target_api, live.spec.target_kind, live.spec.target_name
+    return scaling.scaleTargetRef.api, scaling.scaleTargetRef.kind, scaling.scaleTargetRef.name
+
+
+def _with_pods(calls: TickReader, policy: LoadPolicy, view: KubeView) -> KubeView:
+    """Add the pods that a view's workload selects, and what follows from them."""
+    scaling = policy.spec.scaling
+    scale = known(view.scale)
+    if scaling is None or scale is None or not view.workload_selector:
+        return view
+    pods = calls.pods(policy.metadata.namespace, view.workload_selector)
+    _, kind, name = _workload_of(scaling, view.hpa)
+    hpa = _guard_kserve_workload(view.hpa, pods, kind, name)
+    return replace(view, hpa=hpa, scale=Known(replace(scale, requests=_pod_requests(pods))), pods=pods)
 
 
 def _pod_requests(reading: Reading[tuple[Pod, ...]]) -> PodRequests | None:
@@ -274,8 +308,8 @@ def _find_non_hpa_scaler(calls: TickReader, namespace: str, target: tuple[str, s
 
 
 def _guard_kserve_workload(
-    hpa: Known[HpaView | None] | Unknown, pods: Known[tuple[Pod, ...]] | Unknown, kind: str, name: str
-) -> Known[HpaView | None] | Unknown:
+    hpa: Reading[HpaView | None], pods: Known[tuple[Pod, ...]] | Unknown, kind: str, name: str
+) -> Reading[HpaView | None]:
     """Substitute a foreign-owned placeholder for a missing HPA if KServe manages the pods, so that none is created.
 
     KServe overwrites any HPA named after its Deployment, by default with a maximum of one replica.

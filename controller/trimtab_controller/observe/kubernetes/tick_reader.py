@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar, cast
 
@@ -39,6 +41,7 @@ _BUILT_IN_GROUPS = frozenset({"", "apps", "autoscaling"})
 """API groups that the API server serves without webhooks or extension servers, so that their failures are its own."""
 OUTAGE_FAILURES = 2
 """The number of 5xx responses for built-in resources, before any success in the tick, that indicates an outage."""
+_LABEL_EQUALITY = re.compile(r"([\w./-]+)=([\w.-]+)")
 
 T = TypeVar("T")
 Selectors = dict[str, Mapping[str, str]]
@@ -94,6 +97,28 @@ class TickReader:
         return self._cached(
             (path, selector), lambda: list_pods_at(self._kube, path, query, self._deadline, all_teams=all_teams)
         )
+
+    def prefetch_pods(self, namespace: str, selectors: Iterable[str]) -> None:
+        """List the pods of all selectors that use the same labels in one call, so that `pods` needs no further one.
+
+        A selector such as `app in (a,b)` leaves out other teams' pods, which could make a whole list slower.
+        """
+        path = resource_path("v1", "pods", namespace)
+        groups: defaultdict[tuple[str, ...], dict[str, dict[str, str]]] = defaultdict(dict)
+        for selector in selectors:
+            if labels := _parse_equalities(selector):
+                groups[tuple(sorted(labels))][selector] = labels
+        for names, group in groups.items():
+            if len(group) == 1:
+                continue
+            values = {name: ",".join(sorted({labels[name] for labels in group.values()})) for name in names}
+            union = ",".join(f"{name} in ({values[name]})" for name in names)
+            pods = self._result(
+                (path, union), partial(list_pods_at, self._kube, path, {"labelSelector": union}, self._deadline)
+            )
+            if not isinstance(pods, DependencyError):  # otherwise one malformed pod would affect all of them
+                for selector, labels in group.items():
+                    self._results[path, selector] = tuple(pod for pod in pods if pod.has_labels(labels))
 
     def service_selectors(self, namespace: str) -> Known[Selectors] | Unknown:
         """Return the pod selectors of a namespace's Services by name. A failure is not reported as a problem."""
@@ -185,6 +210,13 @@ class TickReader:
             self._down = error
         else:  # a conversion webhook or an extension server may hang or fail while the rest works
             self._down_groups[group] = error
+
+
+def _parse_equalities(selector: str) -> dict[str, str]:
+    """Return the labels that a selector requires; none if it has any other kind of term."""
+    terms = selector.split(",")
+    labels = {match[1]: match[2] for match in map(_LABEL_EQUALITY.fullmatch, terms) if match}
+    return labels if len(labels) == len(terms) else {}
 
 
 def _list_selectors(kube: KubeApi, path: str, deadline: Deadline) -> Selectors:
