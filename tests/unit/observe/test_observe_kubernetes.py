@@ -385,7 +385,7 @@ def test_every_policy_is_eventually_read_under_a_short_deadline(policy):
     for _ in range(100):
         kube = stub_kube(answers)
         clock = SimpleNamespace(monotonic=kube.asked.__len__)  # each call takes a second
-        views, (problem,) = read_kubernetes(kube, policies, Deadline(4, clock))
+        views, (problem,) = read_kubernetes(kube, policies, Deadline(5, clock))  # the calls of one policy
         read_once |= {
             key for key, view in views.items() if (view.scale, view.pods) == (Known(ScaleView(3, 3)), Known(()))
         }
