@@ -46,7 +46,7 @@ def grpc_message(message: bytes) -> bytes:
     return bytes(1) + len(message).to_bytes(4, "big") + message
 
 
-def _for_each_frame(data: bytes, act: Callable[[int, int, int, bytes], None]) -> bytes:
+def for_each_frame(data: bytes, act: Callable[[int, int, int, bytes], None]) -> bytes:
     """Call `act` for each complete HTTP/2 frame, and return the remaining bytes."""
     at = 0
     while len(data) - at >= FRAME_HEADER.size:
@@ -106,7 +106,7 @@ class Peer:
 
     def send_bytes(self, data: bytes) -> None:
         """Deliver raw bytes to the server in a single read."""
-        self._sent = _for_each_frame(self._sent + data, self._track_credit)
+        self._sent = for_each_frame(self._sent + data, self._track_credit)
         self._connection.data_received(data)
 
     def start_call(self, stream_id: int, path: bytes, *messages: bytes, ends: bool = True) -> None:
@@ -163,7 +163,7 @@ class Peer:
 
     def write(self, data: bytes) -> None:
         """Receive bytes from the server, asserting that they are whole frames within the flow-control windows."""
-        if _for_each_frame(data, self._on_frame):
+        if for_each_frame(data, self._on_frame):
             raise AssertionError("half a frame")
 
     def _track_credit(self, kind: int, flags: int, stream_id: int, body: bytes) -> None:

@@ -29,9 +29,12 @@ local function may_close_unannounced(headers, info)
   local status = tonumber(headers:get(':status'))
   if status >= 400 then return true end -- an exception handler may choose any status
   if info:filterState():get('trimtab.https') then return false end -- a handshake would delay every first token
-  if (headers:get('content-type') or ''):find('^text/event%-stream') then return true end
-  if headers:get('content-length') or status == 204 or status == 304 then return false end
-  return not (info:dynamicMetadata():get('envoy.lb') or {})['trimtab-known-server']
+  local has_events = (headers:get('content-type') or ''):find('^text/event%-stream')
+  if not has_events and (headers:get('content-length') or status == 204 or status == 304) then return false end
+  local route = info:dynamicMetadata():get('envoy.lb') or {}
+  if route['trimtab-first-attempt'] then return true end -- a retry may have reached another kind of server
+  if has_events then return route['trimtab-reuse'] ~= 'streams' end
+  return not route['trimtab-reuse']
 end
 
 function borrow_pool(headers, info, route)

@@ -136,6 +136,7 @@ function envoy_on_request(request)
   local headers = request:headers()
   local metadata = request:streamInfo():dynamicMetadata()
   local route = metadata:get('envoy.lb')
+  metadata:set('trimtab.upload', 'body', false) -- Envoy would send it again with the response's headers
   borrow_pool(headers, request:streamInfo(), route)
   if route then return allow_failover(request, route) end
   local service = headers:get('x-trimtab-service')

@@ -1,9 +1,10 @@
 -- Applies the short idle timeout while a request's body arrives, and reports the size of a body without a length.
 -- It also gives the picker the client's address, the gateway's own cookies, a digest of the API key, which tells
--- tenants apart, and the time, which shows its backlog.
+-- tenants apart, the time, which shows its backlog, and a small prompt, which saves a round trip.
 
 local BUFFER_LIMIT_BYTES = 67108864 -- request_body_buffer_limit, up to which Envoy reads a request that waits
-local FIRST_REPORT_BYTES = 65536 -- smaller bodies are not worth a call
+local SMALL_BODY_BYTES = 65536 -- the picker is not told about the memory of such a body while it arrives
+local INLINE_BODY_BYTES = 8192 -- in base64 and with the headers, this fits into the picker's initial HTTP/2 window
 local REPORT_GROWTH = 1.25 -- each report covers the bytes until the next one
 local worker, upload_count = tostring(_G), 0
 
@@ -58,23 +59,29 @@ local function set_client(info)
   if address then info:dynamicMetadata():set('trimtab.upload', 'client', address) end
 end
 
-function envoy_on_request(request)
-  local headers = request:headers()
-  set_key_digest(headers)
-  set_client(request:streamInfo())
-  local cookies = headers:get('cookie')
-  if cookies then set_cookies(request, cookies) end
+local function set_sent_time(request)
   request:streamInfo():dynamicMetadata():set('trimtab.upload', 'sent_ms', request:timestamp())
-  local length = headers:get('content-length')
-  local is_empty = length == '0' or (not length and headers:get(':method') == 'GET')
-  if is_empty or may_pause_between_messages(headers) then return end
+end
+
+-- Hold the request until its body is complete, so that a slow client takes no slot.
+local function buffer_body(request, is_inline)
+  set_timer(request, 'upload')
+  local body = request:body()
+  if body and is_inline then -- metadata must be UTF-8
+    local encoded = request:base64Escape(body:getBytes(0, body:length()))
+    request:streamInfo():dynamicMetadata():set('trimtab.upload', 'body', encoded)
+  end
+  set_timer(request, 'response') -- Envoy restarts the timer when it passes the buffered body on
+end
+
+local function watch_upload(request, length)
   local id
   if not length then
     upload_count = upload_count + 1
     id = worker .. ' ' .. upload_count
     request:streamInfo():dynamicMetadata():set('trimtab.upload', 'id', id)
   end
-  local size, reported, is_timed = 0, FIRST_REPORT_BYTES, true
+  local size, reported, is_timed = 0, SMALL_BODY_BYTES, true
   local timed_bytes = set_timer(request, 'upload'):get('buffer_limit_bytes') or BUFFER_LIMIT_BYTES
   for chunk in request:bodyChunks() do
     size = size + chunk:length()
@@ -88,6 +95,24 @@ function envoy_on_request(request)
     end
   end
   if is_timed then stop_upload_timer(request) end
+end
+
+function envoy_on_request(request)
+  local headers = request:headers()
+  set_key_digest(headers)
+  set_client(request:streamInfo())
+  local cookies = headers:get('cookie')
+  if cookies then set_cookies(request, cookies) end
+  local length = tonumber(headers:get('content-length') or '')
+  local is_empty = length == 0 or (not length and headers:get(':method') == 'GET')
+  if is_empty or may_pause_between_messages(headers) then return set_sent_time(request) end
+  if length and length <= SMALL_BODY_BYTES then
+    -- The picker names a fallback server when it asks for a body. Only under /v1/ can responses.lua do without one.
+    buffer_body(request, length <= INLINE_BODY_BYTES and (headers:get(':path') or ''):find('^/v1/'))
+    return set_sent_time(request)
+  end
+  set_sent_time(request)
+  watch_upload(request, length)
 end
 
 function envoy_on_response(response)

@@ -112,6 +112,8 @@ class _Transport:
     def replenish(self, *_: object) -> None:
         """Do nothing, because there is no flow control."""
 
+    expect = replenish
+
     def finish(self, *_: object) -> None:
         """Do nothing, because Envoy closes the stream."""
 

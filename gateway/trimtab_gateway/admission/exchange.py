@@ -1,7 +1,8 @@
 """The task that runs a hold queue's rounds, and gets slots of the concurrency limit from Redis.
 
-A round runs whenever a request arrives or ends, or another gateway frees a slot. While Redis fails, rounds are
-decided locally, and a background probe finds out when it is back.
+A round runs whenever a request has to wait, or a slot is freed here or in another gateway. Other arrivals and ends
+are reported in batches. While Redis fails, rounds are decided locally, and a background probe finds out when it is
+back.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from trimtab_gateway.admission.ledger import SLOTS
 from trimtab_gateway.admission.shared_models import list_uses, record_uses, shares_models
 from trimtab_gateway.admission.waiter import Waiter
 from trimtab_gateway.runtime.redis_errors import explain_error
-from trimtab_gateway.runtime.tasks import is_cancelled, wait_for_event
+from trimtab_gateway.runtime.tasks import is_cancelled, release_later, wait_for_event
 
 SCRIPT = files("trimtab_gateway.admission").joinpath("permits.lua").read_text(encoding="utf-8")
 TIMEOUT_SHARE = 0.5
@@ -38,6 +39,8 @@ PAUSE_SECONDS_PER_WAITER = 20e-6
 """A round visits every waiting request, so this pause bounds the rounds' share of the CPU. More delays admissions."""
 MIN_PAUSE_SECONDS = 0.002
 """A shorter pause is skipped, because timers round it up, and rounds on a short queue are cheap."""
+REPORT_SECONDS = 0.25
+"""Least interval of the rounds that only report counts. Less costs Redis calls, and more delays the autoscaler."""
 RENEW_SECONDS = 1.0
 """Interval at which held permits are renewed, and at which a failed Redis is probed."""
 TASK_RENEW_SECONDS = 0.25
@@ -78,7 +81,8 @@ class PermitExchange:
         self._has_waited = asyncio.Event()
         self._has_freed_permit = self._has_row = False
         self._reported = queue.counters.totals()
-        self._models_read_at = -inf
+        self._models_read_at = self._next_report_at = -inf
+        self._is_report_scheduled = self._had_waiters = False
         self.error = ""
         queue.on_change = self._on_change
 
@@ -96,8 +100,18 @@ class PermitExchange:
                 await self._call([], is_leaving=True)
 
     def _on_change(self, frees_room: bool) -> None:
-        """Schedule a round."""
+        """Schedule a round: at once if a decision here or in another gateway may depend on it."""
         self._has_freed_permit = self._has_freed_permit or frees_room
+        queue = self._queue
+        if frees_room or self._had_waiters or queue.waiters or queue.jobs.were_seen or queue.pool.swaps_models:
+            self._wake.set()
+        elif not self._is_report_scheduled:
+            self._is_report_scheduled = True
+            release_later(max(self._next_report_at - self._clock.monotonic(), 0.0), self._start_report)
+
+    def _start_report(self) -> None:
+        self._is_report_scheduled = False
+        self._next_report_at = self._clock.monotonic() + REPORT_SECONDS
         self._wake.set()
 
     async def _run_rounds(self) -> None:
@@ -114,6 +128,7 @@ class PermitExchange:
             if granted is None:
                 granted = queue.grant_locally(claims)
             queue.settle(claims, granted, started_at)
+            self._had_waiters = bool(queue.waiters)
             if queue.needs_another_round or (needs_models and any(granted)):  # the next one reports the new models
                 self._wake.set()
             if not all(granted):

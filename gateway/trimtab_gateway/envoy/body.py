@@ -24,6 +24,8 @@ from trimtab_gateway.services.lookup import Destination
 from trimtab_gateway.services.service import Service
 from trimtab_gateway.state.follow_up import FollowUp
 
+_NO_ROUTE = replies.Route()
+
 
 class Body:
     """One request's body, which is read when the first stage needs it.
@@ -60,7 +62,7 @@ class Body:
         """Read the body before its service is known. Return False if the proxy cannot deliver it."""
         if not self._check_proxy():
             return False
-        await self._read(replies.Route(), may_be_skipped=False)
+        await self._read(_NO_ROUTE, may_be_skipped=False)
         return True
 
     async def read_for(self, destination: Destination) -> None:
@@ -76,8 +78,8 @@ class Body:
         service = destination.service
         if not self.is_read and follow_up.needs_body and self._transfer.is_possible:
             model = self._request.model
-            fallback = service.scheduler.suggest(self._request) or ""
-            await self._read(self._proxy.route_to(destination, fallback), may_be_skipped=False)
+            fallback = self._choose_fallback(destination) or self._proxy.route_to(destination, "")
+            await self._read(fallback, may_be_skipped=False)
             self._transfer.reserve(is_copied=False)
             self._request.model = model or self._request.model
             self.hash_prompts([service])
@@ -98,9 +100,9 @@ class Body:
         if not (service.reads_prompts or service.prefill or self.prompts):
             return
         is_wanted = service.reads_prompts and self._check_proxy() and service.needs_body(self._request)
-        if is_wanted and (fallback := service.scheduler.suggest(self._request)):
+        if is_wanted and (fallback := self._choose_fallback(destination)) is not None:
             try:
-                await self._read(self._proxy.route_to(destination, fallback), may_be_skipped=may_be_skipped)
+                await self._read(fallback, may_be_skipped=may_be_skipped)
             except OutOfMemory:
                 service.scheduler.metrics.unread_prompts += not self._transfer.is_streamed
                 raise
@@ -110,8 +112,7 @@ class Body:
     async def read_checkpoint(self, destination: Destination, passage: Passage) -> None:
         """Find the model that an inference request needs in memory, if its route names any and memory is spare."""
         request = self._request
-        service = destination.service
-        pool = service.pool
+        pool = destination.service.pool
         classification = pool.routes.classify(request)
         if not (classification.is_inference and request.content_length):
             return
@@ -119,14 +120,21 @@ class Body:
         sampler = history.model_sampler
         is_due = sampler.take_read(self._clock.monotonic(), swaps_models=pool.swaps_models)
         if not self.is_read:
-            if not (is_due and self._can_use_checkpoint(pool) and (address := service.scheduler.suggest(request))):
+            is_wanted = is_due and self._can_use_checkpoint(pool)
+            if not is_wanted or (fallback := self._choose_fallback(destination)) is None:
                 return
             scanner = self._new_scanner()
-            fallback = self._proxy.route_to(destination, address)
             data = await self._transfer.fetch_optional(fallback, scanner, may_be_skipped=passage.is_exempt)
             self.is_read = True
             request.checkpoint = scanner.find(None if data is None else parse_or_scan(data, scanner))
         sampler.record(request.checkpoint)
+
+    def _choose_fallback(self, destination: Destination) -> replies.Route | None:
+        """Return the route to send with a request for the body; None if that needs a server and there is none."""
+        if self._proxy.inline_body:
+            return _NO_ROUTE
+        address = destination.service.scheduler.suggest(self._request)
+        return self._proxy.route_to(destination, address) if address else None
 
     def _can_use_checkpoint(self, pool: Pool) -> bool:
         """Return whether the body could show a model that a server may have to load."""

@@ -1,7 +1,8 @@
 """Obtains a request's body from the proxy, and accounts for the memory that it takes on both sides.
 
-A body reaches the picker in one of two ways. Inference Extension gateways stream every body through it, so it collects
-the chunks before it answers the headers. The bundled Envoy sends one only when asked, as a single message.
+A body reaches the picker in one of three ways. Inference Extension gateways stream every body through it, so it
+collects the chunks before it answers the headers. The bundled Envoy sends a small one with the headers, and any other
+only when asked, as a single message.
 """
 
 from __future__ import annotations
@@ -132,9 +133,12 @@ class BodyTransfer:
     async def _fetch(self, fallback: replies.Route, scanner: ModelScanner, *, may_be_skipped: bool) -> bytes | None:
         if self.is_streamed:
             return await self._collect(scanner)
+        if self._proxy.inline_body:
+            return self._proxy.inline_body
         call = self._proxy.call
         self._proxy.phase = "request_body"
         call.max_message_bytes = MAX_BODY_BYTES + MESSAGE_OVERHEAD_BYTES
+        call.connection.expect(call, self._size_bytes)
         call.send(replies.request_body(fallback))
         try:
             return await self._receive_whole(scanner)

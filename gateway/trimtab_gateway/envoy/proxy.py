@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from binascii import a2b_base64
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple, NoReturn, Self
@@ -35,7 +36,7 @@ SUBSET = "x-gateway-destination-endpoint-subset"
 FIRST_ATTEMPT = "trimtab-first-attempt"
 """Metadata in which `attempts.lua` says why Envoy has retried: `refused` or `failed`."""
 UPLOAD_NAMESPACE = "trimtab.upload"
-"""Metadata in which the bundled Envoy notes a request's arrival, client and cookies, and names an unsized body."""
+"""Metadata in which the bundled Envoy notes a request's arrival, client and cookies, and its body or that body's id."""
 _BODIES: Final = ("request_body", "response_body")
 _LATER_PARTS: Final = ("request_body", "response_body", "request_trailers", "response_trailers", "response_headers")
 _ASSUMED_MODES = BodyModes()
@@ -80,6 +81,7 @@ class Proxy:
         request: available after `receive_request`.
         phase: the message whose answer routes the request.
         upload_id: the name under which the proxy reports the size of a body that has no length; empty if it does not.
+        inline_body: a small body that has come with the headers; empty if there is none.
         may_route_alone: whether it is the bundled Envoy, and would no longer send this request to the picker.
     """
 
@@ -91,6 +93,7 @@ class Proxy:
         self.modes = _ASSUMED_MODES
         self.phase: replies.Phase = "request_headers"
         self.upload_id = ""
+        self.inline_body = b""
         self.may_route_alone = False
         self.facts = Facts()
         self._extended_phase: replies.Phase | None = None
@@ -128,6 +131,10 @@ class Proxy:
         request.pool_ips = self.picker.directory.inference_pools.ips_for(self.call.authority)
         if "id" in upload and not request.content_length:
             self.upload_id = upload["id"].string_value
+        if "body" in upload:
+            body = a2b_base64(upload["body"].string_value)
+            if len(body) == request.content_length:  # otherwise a later filter has changed it, such as a decompressor
+                self.inline_body = body
         request.client_address = upload["client"].string_value if "client" in upload else _forwarded_for(headers)
         request.cookies = upload["cookies"].string_value if "cookies" in upload else headers.get("cookie", "")
         if self.picker.directory.shared.has_authenticated_tenants:

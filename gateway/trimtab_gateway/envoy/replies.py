@@ -25,8 +25,8 @@ FAILOVER = "trimtab-failover"
 """Metadata that extends that retry to a reset connection and a 500. An earlier envoy.yaml ignores it."""
 STATE_FIELD = "trimtab-state-field"
 """Metadata that names a JSON key. If the body has it, Envoy withdraws the failover."""
-KNOWN_SERVER = "trimtab-known-server"
-"""Metadata that lets Envoy reuse the connection after a response without a length."""
+REUSE = "trimtab-reuse"
+"""Metadata that keeps the connection after a response without a length (`chunked`), or also after SSE (`streams`)."""
 POOL = "trimtab-pool"
 """Metadata of requests and endpoints, which keeps Envoy's own choices to the servers that can answer."""
 REPORT = "report"
@@ -46,6 +46,7 @@ ECHO_CHUNK_BYTES = 1 << 16
 
 Phase = Literal["request_headers", "request_body"]
 Report = Literal["", "hang-up", "response-id"]
+Reuse = Literal["", "chunked", "streams"]
 
 CONTINUE_RESPONSE_HEADERS = ProcessingResponse(response_headers=HeadersResponse()).SerializeToString()
 
@@ -76,7 +77,7 @@ class Handling(NamedTuple):
     may_retry: bool
     may_fail_over: bool
     state_field: str
-    is_server_known: bool
+    reuse: Reuse
     report: Report
     marker: str
 
@@ -147,8 +148,7 @@ def _route_template(phase: Phase, destination: str, pool: str, handling: Handlin
     metadata = {REQUEST_ID: _ID_PLACEHOLDER.decode(), MAY_RETRY: "yes" if handling.may_retry else "no", POOL: pool}
     if handling.may_fail_over:
         metadata |= {FAILOVER: "yes", STATE_FIELD: handling.state_field}
-    if handling.is_server_known:
-        metadata[KNOWN_SERVER] = "yes"
+    metadata[REUSE] = handling.reuse
     response = _with_destination(phase, destination, metadata)
     if handling.report:
         add_metadata(response, "trimtab", {REPORT: handling.report, FIRST_TOKEN: handling.marker})

@@ -171,8 +171,9 @@ class RoutedRequest:
         may_retry = assignment.may_retry and not self._passage.holds_server_slot and self._fits_other_servers(prompts)
         may_repeat = may_retry and is_repeatable(request, listed)
         may_fail_over = may_repeat and has_spare_servers(self._service.scheduler, request, server)
-        is_server_known = not server.profile.is_generic
-        return replies.Handling(may_retry, may_fail_over, listed.state_field, is_server_known, report, marker)
+        profile = server.profile
+        reuse: replies.Reuse = "streams" if profile.keeps_connections else "" if profile.is_generic else "chunked"
+        return replies.Handling(may_retry, may_fail_over, listed.state_field, reuse, report, marker)
 
     def _time_out(self, seconds: float) -> None:
         """End the request with 504. Envoy accepts an immediate response at any time."""

@@ -8,6 +8,8 @@ BUDGET_BYTES = 16 << 20
 """Total size of the large messages that are received at once. More adds concurrency and costs memory."""
 LARGE_MESSAGE_BYTES = 1 << 17
 """A larger message takes over a millisecond to handle, so it gives way to smaller ones."""
+EXPECTED_BYTES = 2 << 20
+"""Total size of the messages that get their window before they begin. Any further one takes another round trip."""
 
 
 class ReceiveBudget:
@@ -16,6 +18,7 @@ class ReceiveBudget:
     def __init__(self) -> None:
         self._ordinary = _Lane(BUDGET_BYTES // 4)
         self._large = _Lane(BUDGET_BYTES)
+        self._expected: dict[GrpcStream, int] = {}  # apart from the lanes, which a stalled upload must not block
 
     @property
     def reserved_bytes(self) -> int:
@@ -27,8 +30,16 @@ class ReceiveBudget:
         lane = self._large if size_bytes > LARGE_MESSAGE_BYTES else self._ordinary
         return lane.reserve(stream, size_bytes)
 
+    def reserve_ahead(self, stream: GrpcStream, size_bytes: int) -> bool:
+        """Reserve room for a message of ordinary size that has not begun, and return whether there was any."""
+        if size_bytes > LARGE_MESSAGE_BYTES or sum(self._expected.values()) + size_bytes > EXPECTED_BYTES:
+            return False
+        self._expected[stream] = size_bytes
+        return True
+
     def release(self, stream: GrpcStream) -> list[GrpcStream]:
         """Drop a call's reservation or place in the queue, and return the calls that are admitted as a result."""
+        self._expected.pop(stream, None)
         return self._ordinary.release(stream) + self._large.release(stream)
 
 

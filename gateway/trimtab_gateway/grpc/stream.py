@@ -34,6 +34,9 @@ class StreamTransport(Protocol):
     def resume(self, stream: GrpcStream, action: Callable[[], None]) -> None:
         """Unpause a stream, run `action`, and deliver its buffered messages."""
 
+    def expect(self, stream: GrpcStream, size_bytes: int) -> None:
+        """Grow a stream's receive window for a message that the next response asks for, if memory is spare."""
+
     def replenish(self, stream: GrpcStream) -> None:
         """Grow a stream's receive window so that the peer can continue sending."""
 

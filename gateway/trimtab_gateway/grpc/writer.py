@@ -27,7 +27,7 @@ from trimtab_gateway.grpc.frames import (
 from trimtab_gateway.grpc.stream import INTERNAL, OK, GrpcError, GrpcStream
 
 INITIAL_STREAM_WINDOW_BYTES = 1 << 14
-"""A new stream's receive window. It bounds what a paused stream buffers; larger bodies need another round trip."""
+"""A new stream's receive window. It bounds what a paused stream buffers; larger messages need the budget."""
 LARGE_STREAM_WINDOW_BYTES = 1 << 20
 """The receive window of a stream that has been answered, while memory is plentiful."""
 WIDEN_BELOW_BYTES = 8 << 20
@@ -182,6 +182,12 @@ class ConnectionWriter(asyncio.Protocol):
         """Release a stream's receive budget, and open the windows of the streams that were waiting for it."""
         for admitted in self._memory.budget.release(stream):
             admitted.connection.replenish(admitted)
+
+    def expect(self, stream: GrpcStream, size_bytes: int) -> None:
+        """Grow a stream's receive window for a message that the next response asks for, if memory is spare."""
+        if size_bytes > INITIAL_STREAM_WINDOW_BYTES and self._memory.budget.reserve_ahead(stream, size_bytes):
+            self._send_window_update(stream, size_bytes)
+            stream.consumed_bytes -= size_bytes
 
     def replenish(self, stream: GrpcStream) -> None:
         """Let the peer send the message that the budget has just admitted."""

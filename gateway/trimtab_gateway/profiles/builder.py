@@ -51,6 +51,7 @@ def build_profile(document: Document, *, lists_models: bool) -> Profile:
         title=document.get("title", document["name"]),
         is_llm=is_llm,
         stops_on_disconnect=document.get("stopsOnDisconnect", is_llm),
+        keeps_connections=document.get("keepsConnections", False),
         lists_models=lists_models,
         has_allowlist=is_llm or document.get("unlistedRoutes") == "admin",
         model_test=_build_model_test(recognise.get("model")),

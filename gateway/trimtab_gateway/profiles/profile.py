@@ -105,6 +105,7 @@ class Profile:
     title: str
     is_llm: bool
     stops_on_disconnect: bool
+    keeps_connections: bool
     lists_models: bool
     has_allowlist: bool
     model_test: ModelTest | None

@@ -256,6 +256,9 @@ class ServerProfile(Section):
     stopsOnDisconnect: bool | None = Field(
         None, description="Whether it stops a request whose client has left, which frees the slot. Default: `llm`."
     )
+    keepsConnections: bool = Field(
+        False, description="Whether it keeps a connection open after a streamed response, so that it can be reused."
+    )
     unlistedRoutes: Annotated[Literal["open", "admin"], _ANY_CASE] = Field(
         "open", description="Whether other routes need the grant `admin`. They always do on an LLM engine."
     )

@@ -4,8 +4,11 @@ import socket
 import time
 
 import pytest
+import requests
 from integration.gateway.model_fleet import Fleet, Handler, be_patient, post
 from support.eventually import PATIENCE_SECONDS, eventually
+
+from trimtab.contract import Admission
 
 MIB = 1 << 20
 UPLOAD_IDLE_SECONDS = 1.0
@@ -24,6 +27,8 @@ def fleet(tmp_path_factory):
     with Fleet(tmp_path_factory.mktemp("uploads")) as fleet:
         fleet.publish("audio", [fleet.server("audio", ["whisper"], Busy)])
         fleet.publish("chat", [fleet.server("chat", ["m"])], llm=True, prefix_aware=True)
+        patient = Admission(max_wait_seconds=10 * PATIENCE_SECONDS)
+        fleet.publish("limited", [fleet.server("limited", ["other"])], limit=1, admission=patient)
         yield fleet
 
 
@@ -84,19 +89,47 @@ def test_a_body_without_a_length_is_refused_once_it_outgrows_its_share(fleet, sm
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("path", ["/services/audio/a", "/services/chat/v1/completions"], ids=["routed", "buffered"])
-def test_only_an_upload_that_stalls_times_out(fleet, impatient_gateway, path):
+@pytest.mark.parametrize("length", [8, 100_000], ids=["small", "large"])
+def test_only_an_upload_that_stalls_times_out(fleet, impatient_gateway, path, length):
     fleet.gate.clear()
     with (
-        begin(impatient_gateway, path, "Content-Length: 8") as stalled,
-        begin(impatient_gateway, path, "Content-Length: 8") as slow,
+        begin(impatient_gateway, path, f"Content-Length: {length}") as stalled,
+        begin(impatient_gateway, path, f"Content-Length: {length}") as slow,
     ):
         stalled.sendall(b"x")
         for _ in range(8):
             time.sleep(UPLOAD_IDLE_SECONDS / 5)
-            slow.sendall(b"x")
+            slow.sendall(b"x" * (length // 8))
         time.sleep(1.5 * UPLOAD_IDLE_SECONDS)  # a silent response
         fleet.gate.set()
         assert (status_of(stalled), status_of(slow)) == (408, 200)
+
+
+@pytest.mark.realtime
+def test_a_small_request_may_wait_in_the_gateway_for_longer_than_an_upload_may_stall(fleet, impatient_gateway):
+    fleet.gate.clear()
+    request = (impatient_gateway, "/services/limited/a", "Content-Length: 1")
+    with begin(*request) as first, begin(*request) as second:
+        first.sendall(b"x")
+        second.sendall(b"x")
+        fleet.await_waiting(1, impatient_gateway)
+        time.sleep(1.5 * UPLOAD_IDLE_SECONDS)
+        fleet.gate.set()
+        assert (status_of(first), status_of(second)) == (200, 200)
+
+
+def test_a_small_upload_takes_no_slot_until_it_is_complete(small_gateway):
+    with begin(small_gateway, "/services/limited/a", "Content-Length: 1", "Expect: 100-continue") as slow:
+        assert status_of(slow) == 100
+        assert post(small_gateway, "/services/limited/a", input="x").ok
+        slow.sendall(b"x")
+        assert status_of(slow) == 200
+
+
+def test_a_small_body_that_is_not_utf_8_is_routed_by_its_model(small_gateway):
+    form = {"data": {"model": "whisper"}, "files": {"file": bytes(range(256))}}
+    response = requests.post(f"{small_gateway.url}/v1/audio/transcriptions", **form, timeout=PATIENCE_SECONDS)
+    assert response.json()["server"] == "audio"
 
 
 @pytest.mark.realtime

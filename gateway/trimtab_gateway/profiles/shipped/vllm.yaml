@@ -4,6 +4,7 @@ kind: ServerProfile
 name: vllm
 extends: openai
 llm: true
+keepsConnections: true
 recognise:
   model: { owner: vllm }
   pages: [{ path: /metrics, matches: "^vllm:" }]
