@@ -11,7 +11,7 @@ from structlog.typing import EventDict, Processor, WrappedLogger
 
 from trimtab_common.terminal import printable
 
-NOISY_LOGGERS = ("apscheduler", "urllib3", "kubernetes", "requests", "httpx")
+NOISY_LOGGERS = ("apscheduler", "urllib3", "kubernetes", "requests", "httpx", "hpack")
 """Libraries that log every call. Only their errors are kept."""
 
 

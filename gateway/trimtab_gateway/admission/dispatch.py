@@ -16,6 +16,7 @@ from trimtab_gateway.admission.tenants import Tenants
 from trimtab_gateway.admission.waiter import Gate, Need, Waiter
 from trimtab_gateway.admission.working_set import WorkingSet
 from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.request.reasons import ChosenBy
 from trimtab_gateway.scheduling.context import NEGLIGIBLE_BYTES, detour_limit
 from trimtab_gateway.scheduling.filters.kv_cache import FULL_USAGE
 from trimtab_gateway.scheduling.scheduler import Scheduler
@@ -88,6 +89,8 @@ class Dispatcher:
             if self._waits_for_holder(waiter):  # this needs no search, so one busy server keeps no other idle
                 continue
             engine = self._choose_among(waiter, waiter.room.engines)
+            if finder.allowed:
+                _credit_model_order(waiter, engine, finder)
             if engine is None and self._scheduler.choose(waiter.request, waiter.prompt) is None:
                 yield waiter, None
             elif engine is None:
@@ -133,6 +136,8 @@ class Dispatcher:
                 waiter.room = finder.with_home(waiter, home)
             waiter.room = finder.guarded(waiter, waiter.room)
             engine = home if home in waiter.room.engines else self._choose_among(waiter, waiter.room.engines)
+            if finder.allowed:
+                _credit_model_order(waiter, engine, finder)
             if home is None or (engine and waiter.uncached_bytes_on(engine) <= detour_limit(waiter.uncached_bytes)):
                 yield waiter, engine
                 finder.record_admission(engine)
@@ -170,6 +175,13 @@ class Dispatcher:
             return None
         engine = self._scheduler.choose(waiter.request, waiter.prompt, with_room=free)
         return engine if engine in free else None
+
+
+def _credit_model_order(waiter: Waiter, engine: Engine | None, finder: RoomFinder) -> None:
+    """Correct the reason for a choice if the other engines only seemed full, because `model_order` withheld them."""
+    choices = waiter.request.reasons.choices
+    if choices.get(engine) is ChosenBy.ROOM and finder.is_limited_by_model(waiter):
+        choices[engine] = ChosenBy.LOADED_MODEL
 
 
 def _pause_seconds(waiter: Waiter, waiting: int) -> float:

@@ -23,11 +23,13 @@ from trimtab_gateway.admission.shared_models import shares_models
 from trimtab_gateway.admission.tally import Tally, count_waiting_for_prefill
 from trimtab_gateway.admission.tenants import FLOOD_FACTOR, Tenant, Tenants
 from trimtab_gateway.admission.terms import Terms
+from trimtab_gateway.admission.wait_causes import record_causes
 from trimtab_gateway.admission.wait_plan import expected_server_seconds, plan_wait
 from trimtab_gateway.admission.waiter import Gate, HeldRequest, Need, Permit, Room, Waiter
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.reporting.meter import TrafficMeter
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.reasons import WaitedFor
 from trimtab_gateway.runtime.averages import DecayingRatio
 from trimtab_gateway.scheduling.scheduler import Scheduler
 
@@ -74,6 +76,7 @@ class HoldQueue:
         self._dispatcher = Dispatcher(scheduler, self._tenants, self._standing_queue)
         self._awaiting_servers: dict[Waiter, None] = {}
         self._awaiting_permits: dict[Waiter, None] = {}
+        self._in_round: Sequence[Waiter] = ()  # leaves out those that arrive while Redis decides
         self.cold_start = cold_start
         self.cold_start_seconds = seconds
         self.decode_queues: list[HoldQueue] = []
@@ -144,6 +147,7 @@ class HoldQueue:
             self.refuse(waiter, Refusal.COLD_START)
             return
         waiter.had_cold_start = True
+        waiter.request.reasons.record_wait(WaitedFor.COLD_START, self._clock.monotonic())
         waiter.deadline = waiter.arrived_at + self.cold_start_seconds
         self._hold(waiter, self._awaiting_servers)
 
@@ -242,6 +246,7 @@ class HoldQueue:
             if not self.cold_start.is_active:
                 self._awaiting_servers.pop(waiter, None)
                 self.tally.record_end_of_wait(waiter)
+                waiter.request.reasons.record_wait(None, now)
                 waiter.held.on_cold_start_over()
             elif now >= waiter.deadline:
                 self.refuse(waiter, Refusal.COLD_START)
@@ -281,6 +286,7 @@ class HoldQueue:
         for waiter in with_room:
             waiter.room = waiter.room._replace(gate=None)
         unplaced = self._claim_servers(rules, now)
+        self._in_round = [*self._awaiting_permits]
         claims = sorted([*with_room, *self._waiting_for(Need.SLOT), *self.ledger.claims], key=_BY_SLOT_RANK)
         # A prediction without a server gets no slot, but its claim keeps its place among the gateways.
         return [*claims, *unplaced][:CLAIMS_PER_ROUND]
@@ -332,8 +338,19 @@ class HoldQueue:
         if used_slots < len(granted_to):
             self.on_change(True)
         self.needs_another_round = used_slots == CLAIMS_PER_ROUND
+        in_round, self._in_round = self._in_round, ()
         if self.needs_another_round:
             return
+        if self._awaiting_permits:
+            has_own_limit = bool(self.terms.limit) and not (rules.queue is None and rules.slots)
+            record_causes(
+                in_round,
+                engines,
+                now,
+                slots=self.ledger.slots,
+                has_own_limit=has_own_limit,
+                has_foreground=self._dispatcher.has_foreground,
+            )
         self._standing_queue.update(self.waiters, now)
         self.is_backed_up = any(not waiter.traffic.yields for waiter in self.waiters)
         for waiter in [each for each in self.waiters if each.deadline <= started_at]:
@@ -395,6 +412,8 @@ class HoldQueue:
         was_waiting = waiter in self._awaiting_permits
         self._awaiting_permits.pop(waiter, None)
         waiter.is_decided = True
+        if waiter.request.reasons.waiting_for is not None:
+            waiter.request.reasons.record_wait(None, now)
         waiter.has_slot = has_slot
         waiter.engine = engine
         if engine is not None:
@@ -421,6 +440,7 @@ class HoldQueue:
         self._awaiting_servers.pop(waiter, None)
         self._awaiting_permits.pop(waiter, None)
         waiter.is_decided = True
+        waiter.request.reasons.record_wait(None, self._clock.monotonic())
         self.tally.record_refusal(waiter, reason, was_waiting=was_waiting)
         if was_waiting or reason is not Refusal.ABANDONED:
             self.meter.record_refusal(waiter)

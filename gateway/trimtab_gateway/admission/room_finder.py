@@ -77,6 +77,10 @@ class RoomFinder:
             return room
         return room._replace(engines=[engine for engine in room.engines if engine in self.allowed[waiter]])
 
+    def is_limited_by_model(self, waiter: Waiter) -> bool:
+        """Return whether `model_order` keeps a request from an engine that has room for it."""
+        return waiter in self.allowed and not set(self._under_limits(waiter).engines) <= set(self.allowed[waiter])
+
     def _under_limits(self, waiter: Waiter) -> Room:
         """Return the engines that are below the limits of a request's class."""
         if waiter.is_prediction:

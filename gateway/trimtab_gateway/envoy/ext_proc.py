@@ -42,11 +42,13 @@ async def handle(picker: Picker, call: Call) -> None:
             picker.warn_once("requests with Prefer: respond-async go straight to a server; add --jobs to queue them")
         if proxy.may_route_alone and not (request.is_application or job_step):
             return
+        proxy.facts.outcomes = picker.directory.unrouted_outcomes if job_step in ("", "run") else None
         try:
             with BodyTransfer(proxy) as transfer:
                 body = Body(proxy, transfer)
                 destination = await ServiceFinder(picker.directory, picker.model_search, request, body).find()
                 service = destination.service
+                proxy.facts.outcomes = service.outcomes if proxy.facts.outcomes else None
                 check_priority(service.hold_queue, request)
                 proxy.facts.policy = service.policy
                 if job_step == "find":
@@ -63,7 +65,6 @@ async def handle(picker: Picker, call: Call) -> None:
                     if verification is not None and await is_verified(verification):
                         request.traffic = LEASED
                     with Passage(service.hold_queue, request, transfer) as passage:
-                        proxy.facts.arrived_at = passage.waiter.arrived_at
                         service.refresh_models_if_old()
                         await passage.wait_for_cold_start()
                         if passage.waiter.had_cold_start:  # its servers may have been recognised only now

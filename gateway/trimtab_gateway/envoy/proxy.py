@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from binascii import a2b_base64
 from collections.abc import Mapping
-from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple, NoReturn, Self
 
 from trimtab_gateway.envoy import replies
@@ -24,8 +24,8 @@ from trimtab_gateway.request.answer import NO_ROOM_FOR_BODY, Answer, WaitExpired
 from trimtab_gateway.request.headers import TENANT_HEADER, Request, as_integer
 from trimtab_gateway.request.proxy_buffers import UNKNOWN_SERVICE
 from trimtab_gateway.runtime import http_status
-from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.services.lookup import Destination
+from trimtab_gateway.services.outcomes import Facts
 
 PROXY_TIMEOUT_SECONDS = 3600
 """How long the proxy is asked to wait for a held request. Envoy ignores more than its `max_message_timeout`."""
@@ -40,21 +40,6 @@ UPLOAD_NAMESPACE = "trimtab.upload"
 _BODIES: Final = ("request_body", "response_body")
 _LATER_PARTS: Final = ("request_body", "response_body", "request_trailers", "response_trailers", "response_headers")
 _ASSUMED_MODES = BodyModes()
-
-
-@dataclass(slots=True)
-class Facts:
-    """What the stages have found out about a request, for the proxy's access log and spans.
-
-    Attributes:
-        arrived_at: the monotonic time at which it reached its service.
-        prefill_server: None unless its service has the decode role.
-    """
-
-    policy: str = UNKNOWN_SERVICE
-    arrived_at: float | None = None
-    assignment: Assignment | None = None
-    prefill_server: str | None = None
 
 
 class ResponseHeaders(NamedTuple):
@@ -95,7 +80,7 @@ class Proxy:
         self.upload_id = ""
         self.inline_body = b""
         self.may_route_alone = False
-        self.facts = Facts()
+        self.facts = Facts(arrived_at=picker.directory.shared.clock.monotonic())
         self._extended_phase: replies.Phase | None = None
 
     def __enter__(self) -> Self:
@@ -103,8 +88,18 @@ class Proxy:
         self.call.must_drain = True
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         self.picker.wait_deadlines.pop(self._expire_wait, None)
+        facts = self.facts
+        if facts.outcomes is None or (not facts.status and isinstance(error, GrpcError)):  # the proxy goes on alone
+            return
+        shared = self.picker.directory.shared
+        record = partial(facts.outcomes.record, self.request, facts, shared.clock.monotonic())
+        assignment = facts.assignment
+        if assignment is not None and assignment.status and assignment.id in shared.assignments:
+            assignment.on_finished = record  # Envoy may still report that the stream has failed
+        else:
+            record()
 
     @property
     def sees_first_token(self) -> bool:
@@ -141,7 +136,9 @@ class Proxy:
             request.owner = request.tenant
         if "sent_ms" in upload:
             now = self.picker.directory.shared.clock.time()
-            self.picker.bypass.record_wait(now - upload["sent_ms"].number_value / 1000)
+            lag_seconds = now - upload["sent_ms"].number_value / 1000
+            self.picker.bypass.record_wait(lag_seconds)
+            self.facts.lag_seconds = max(lag_seconds, 0.0)
             self.may_route_alone = self.picker.bypass.may_skip(request)
         return request
 
@@ -156,7 +153,7 @@ class Proxy:
         """Parse the response's headers, and note whether this proxy reports the server."""
         head = message.response_headers
         headers = header_map(head.headers)
-        status = as_integer(headers.get(":status", ""))
+        self.facts.status = status = as_integer(headers.get(":status", ""))
         served_by = metadata_string(message.metadata_context, "envoy.lb", SERVED)
         if served_by and self.call.connection not in self.picker.reporting_servers:
             self.picker.reporting_servers.add(self.call.connection)
@@ -197,6 +194,8 @@ class Proxy:
 
     def answer(self, answer: Answer) -> None:
         """Send one of the gateway's own responses, with the CORS headers that the servers give to its origin."""
+        self.facts.status = answer.status
+        self.facts.answer = answer
         reply = replies.json_response(answer)
         if origin := self.request.origin:
             reply = replies.with_headers(reply, self.picker.allowed_origins.headers_for(origin))
@@ -213,10 +212,14 @@ class Proxy:
         fields: dict[str, str | int] = {"policy": facts.policy, "model": self.request.model}
         if facts.assignment is not None:
             fields["server"] = facts.assignment.engine.name
+            fields["chosen_by"] = facts.assignment.chosen_by or ""
         if facts.prefill_server is not None:
             fields["prefill_server"] = facts.prefill_server
-        if facts.arrived_at is not None and not (facts.assignment and facts.assignment.status):
-            fields["wait_ms"] = wait_ms = round(1000 * (shared.clock.monotonic() - facts.arrived_at))
+        if facts.policy != UNKNOWN_SERVICE:
+            wait_ended_at = shared.clock.monotonic() if facts.assignment is None else facts.routed_at
+            wait_seconds = wait_ended_at - facts.arrived_at
+            fields["wait_ms"] = wait_ms = round(1000 * wait_seconds)
+            fields["waited_for"] = self.request.reasons.waited_for(wait_seconds) or ""
             if is_metered:
                 fields["arrived_ms"] = int(1000 * shared.clock.time()) - wait_ms
         if shared.has_authenticated_tenants:

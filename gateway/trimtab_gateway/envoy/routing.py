@@ -111,6 +111,7 @@ class RoutedRequest:
         self._service = destination.service
         self._passage = passage
         self._assignment = proxy.facts.assignment = assignment
+        proxy.facts.routed_at = assignment.ticket.started
         self._prefill = prefill
         self._issued: IssuedNames | None = None  # while the response's body is searched
         self._timeout: asyncio.TimerHandle | None = None

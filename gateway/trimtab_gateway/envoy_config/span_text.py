@@ -19,7 +19,7 @@ _LOGGED_ATTRIBUTES = {
     "gen_ai.request.model": "model",
     "gen_ai.usage.input_tokens": "input_tokens",
     "gen_ai.usage.output_tokens": "output_tokens",
-    **{f"trimtab.{field}": field for field in ("server", "wait_ms", "ttft_ms")},
+    **{f"trimtab.{field}": field for field in ("server", "wait_ms", "ttft_ms", "waited_for", "chosen_by")},
 }
 """The attributes that are the same as a field of the access log."""
 _ENVOY_ATTRIBUTES = {

@@ -14,6 +14,7 @@ from trimtab.balancer.prompt import MAX_BODY_BYTES, carries_prompt
 from trimtab.integrations.responses_api import creates_response, response_id_in_path
 from trimtab.integrations.target import SESSION_HEADER
 from trimtab_gateway.profiles.routes import PromptApi, Route
+from trimtab_gateway.request.reasons import Reasons
 from trimtab_gateway.request.route_history import RouteHistory
 from trimtab_gateway.request.traffic import (
     INTERACTIVE,
@@ -136,6 +137,7 @@ class Request:
     is_stored: bool = False
     classification: Classification | None = None
     holder: Holder | None = None
+    reasons: Reasons = field(default_factory=Reasons, compare=False)
     content_length: int = field(init=False)
     is_body_readable: bool = field(init=False)
     method: str = field(init=False)

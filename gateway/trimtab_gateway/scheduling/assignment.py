@@ -17,6 +17,7 @@ from trimtab_gateway.pool.host_check import warn_of_refused_host
 from trimtab_gateway.pool.pool import Engine, Pool, Server, Tier
 from trimtab_gateway.pool.progress import Attempt
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.reasons import ChosenBy
 from trimtab_gateway.runtime import http_status
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.scheduling.costs.prefix_cache import prefix_key
@@ -39,6 +40,8 @@ class Assignment:
         outcome: the same, or the status of a later failure in the body.
         was_excess: whether it is a job that the server refused while the gateway was searching for its slots.
         on_stored: called with the id under which the server has stored the response.
+        failure: what went wrong after the response's headers, or that the client left before its body.
+        on_finished: called when no more reports about the response can arrive.
     """
 
     __slots__ = (
@@ -60,8 +63,11 @@ class Assignment:
         "_server_metrics",
         "_times_prediction",
         "address",
+        "chosen_by",
+        "failure",
         "id",
         "may_retry",
+        "on_finished",
         "on_stored",
         "outcome",
         "rank",
@@ -95,6 +101,9 @@ class Assignment:
         self.was_excess = False
         self.task: Task | None = None  # the work that goes on after the response
         self.on_stored: Callable[[str], None] | None = None
+        self.on_finished: Callable[[], None] | None = None
+        self.failure: Failure | None = None
+        self.chosen_by = request.reasons.choices.get(engine)
         budget = engine.pool.state.retry_budget
         budget.deposit()
         placement = self.ticket.placement
@@ -194,6 +203,7 @@ class Assignment:
         self._update_health()
         self._is_timed = False  # the proxy does not say when the request reached the other server
         self.address = served_by
+        self.chosen_by = ChosenBy.RETRY if was_retried else ChosenBy.PROXY
         if server := _find_server(self._server.pool, served_by):
             rank = self.rank or 0
             self._start_on(server.engines[rank if rank < len(server.engines) else 0])
@@ -325,6 +335,7 @@ class Assignment:
         if self.status and (self.ticket.open or not self._classification.is_inference):
             self._metrics.failures[failure] += 1
             self.outcome = status
+            self.failure = failure
             self.ticket.release_with_status(status)
             if status >= http_status.INTERNAL_SERVER_ERROR:
                 self._record_fault()
@@ -334,6 +345,7 @@ class Assignment:
         """Record that the client left before the first byte of the response's body."""
         if self.ticket.open:
             self._metrics.failures[Failure.UNANSWERED] += 1
+            self.failure = Failure.UNANSWERED
             self._server.pool.state.release_unanswered(self.ticket)
             if self._server.stats.last_success_at < self.ticket.started:
                 self._server.pool.suspect(self._server)
@@ -347,6 +359,7 @@ class Assignment:
     def finish(self, *, is_complete: bool = True) -> None:
         """Stop counting the request as in flight, and report its outcome unless that has been done."""
         self._assignments.pop(self.id, None)
+        self._announce_end(is_complete=is_complete)
         is_success = http_status.OK <= self.status < http_status.MULTIPLE_CHOICES
         has_succeeded = is_complete and self.ticket.open and is_success
         self._leave_engine(succeeded=has_succeeded)
@@ -373,6 +386,14 @@ class Assignment:
             self.ticket.release(None)
         if self._server.stats.failures:
             self._update_health()
+
+    def _announce_end(self, *, is_complete: bool) -> None:
+        """Settle `failure`, and call `on_finished` once."""
+        if not is_complete:
+            self.failure = self.failure or Failure.CUT_STREAM
+        on_finished, self.on_finished = self.on_finished, None
+        if on_finished is not None:
+            on_finished()
 
     def _leave_engine(self, *, succeeded: bool) -> None:
         """Take the request out of its engine's state."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
 from random import Random
 from statistics import fmean
@@ -12,6 +12,7 @@ from trimtab.balancer.prompt import Prompt
 from trimtab_gateway.engines.speed import tolerate
 from trimtab_gateway.pool.pool import Engine, Pool
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.reasons import ChosenBy
 
 DEFAULT_SERVICE_SECONDS = 10.0
 """The time for which a request is assumed to hold a slot, before the first one has ended."""
@@ -37,6 +38,8 @@ class Context:
         with_room: the engines at which admission control would not hold the request; None for all.
         waiting: the requests in each pool's hold queue, if the choice is between several services.
         peer_load_draw: a random number from 0 to 1 that decides whether to use other clients' load.
+        cache_hits: the results of `cached_bytes` so far.
+        narrowed_by: the last filter that has dropped a server.
     """
 
     request: Request
@@ -48,6 +51,8 @@ class Context:
     with_room: Collection[Engine] | None
     waiting: Mapping[Pool, int]
     peer_load_draw: float
+    cache_hits: dict[Engine, int] = field(default_factory=dict)
+    narrowed_by: ChosenBy = ChosenBy.ONLY_SERVER
 
     def uses_peer_load(self, pool: Pool) -> bool:
         """Return whether other clients' load on a pool's servers is fresh enough to count."""
@@ -55,13 +60,15 @@ class Context:
 
     def cached_bytes(self, engine: Engine) -> int:
         """Return how much of the prompt a server is expected to have cached."""
-        prompt = self.prompts.get(engine.pool)
-        return 0 if prompt is None else engine.pool.state.cached_bytes(engine.stats, prompt)
+        if engine not in self.cache_hits:
+            prompt = self.prompts.get(engine.pool)
+            self.cache_hits[engine] = 0 if prompt is None else engine.pool.state.cached_bytes(engine.stats, prompt)
+        return self.cache_hits[engine]
 
     def uncached_bytes(self, engine: Engine) -> int:
         """Return how much of the prompt an engine would have to process; 0 if the prompt is unknown."""
         prompt = self.prompts.get(engine.pool)
-        return 0 if prompt is None else prompt.size_bytes - engine.pool.state.cached_bytes(engine.stats, prompt)
+        return 0 if prompt is None else prompt.size_bytes - self.cached_bytes(engine)
 
     def slowdowns(self, engines: Sequence[Engine]) -> Sequence[float] | None:
         """Return how many times slower than the fastest each server is; None if none is."""

@@ -15,6 +15,7 @@ from trimtab_gateway.prefill.link import PrefillLink
 from trimtab_gateway.profiles.profile import ModelCard
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.proxy_buffers import ProxyBuffers
+from trimtab_gateway.services.outcomes import Outcomes
 from trimtab_gateway.services.service import Service, Shared
 from trimtab_gateway.services.usage import Usage
 
@@ -99,6 +100,7 @@ class Directory:
         self.unrouted = Counter(dict.fromkeys(Unrouted, 0))
         self.proxy_buffers = ProxyBuffers()
         self.usage = Usage()
+        self.unrouted_outcomes = Outcomes()
         self.inference_pools = InferencePools()
         self.on_change: Callable[[], None] = lambda: None
         self.on_roles: Callable[[], None] = lambda: None

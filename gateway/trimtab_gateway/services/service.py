@@ -42,6 +42,7 @@ from trimtab_gateway.runtime.tasks import BackgroundTasks
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.scheduler import Scheduler
 from trimtab_gateway.services.direct import DirectService
+from trimtab_gateway.services.outcomes import Outcomes
 from trimtab_gateway.state.bindings import Bindings, Memory
 from trimtab_gateway.state.follow_up import FollowUp
 
@@ -148,6 +149,7 @@ class Service:
         self.prefill: PrefillLink | None = None
         self.is_bypassed = False
         self.overloads = 0
+        self.outcomes = Outcomes()
         self.model_labels: set[str] = set()
         self._has_announced_swaps = self._has_suggested_slots = False
         self.pool = pool = Pool(state, clock, shared.upstreams, shared.profiles)

@@ -7,6 +7,7 @@ import pytest
 from support.gateway_pools import Pools, answer, number_of
 
 from trimtab.contract import Admission
+from trimtab_gateway.request.reasons import ChosenBy
 from trimtab_gateway.scheduling import pipeline
 
 LLM = {"llm": True, "prefix_aware": True}
@@ -112,7 +113,7 @@ def test_a_new_cost_term_and_a_new_filter_steer_requests(pools, monkeypatch, kin
         return [server for server in servers if number_of(server.address) != 3]
 
     monkeypatch.setattr(pipeline, "_cost_terms", [*pipeline._cost_terms, prefer_second])
-    monkeypatch.setattr(pipeline, "_requirements", [*pipeline._requirements, drop_third])
+    monkeypatch.setattr(pipeline, "_requirements", [*pipeline._requirements, (drop_third, ChosenBy.HEALTH)])
     pools.add("llm", [1, 2, 3], **kind)
     counts = Counter(pools.play(200, lambda _: (200, 0.01), new_prompt))
     assert counts[2] >= 195  # without a prompt, 1 in 256 samples lacks it

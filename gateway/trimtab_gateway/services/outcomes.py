@@ -1,0 +1,188 @@
+"""How requests ended for their clients: the latency, and the recent slowest and failed requests."""
+
+from __future__ import annotations
+
+import logging
+from bisect import insort
+from collections import deque
+from dataclasses import dataclass
+from itertools import chain
+from operator import attrgetter
+from typing import NamedTuple
+
+from trimtab_gateway.profiles.routes import UNKNOWN_ROUTE, Route
+from trimtab_gateway.request.answer import Answer
+from trimtab_gateway.request.headers import TENANT_HEADER, Request
+from trimtab_gateway.request.proxy_buffers import UNKNOWN_SERVICE
+from trimtab_gateway.request.reasons import ChosenBy, WaitedFor
+from trimtab_gateway.request.redaction import redact_path
+from trimtab_gateway.runtime import http_status
+from trimtab_gateway.scheduling.assignment import Assignment, failure_of
+from trimtab_gateway.scheduling.metrics import RESPONSE_SECONDS_BUCKETS, Failure, Histogram
+
+LISTED_REQUESTS = 10
+"""The slowest requests that are kept for each minute, and the failed ones. More make the dashboard longer."""
+RECENT_MINUTES = 15
+"""How long a request is listed. This is the period of the dashboard's charts."""
+MAX_TEXT_CHARACTERS = 200
+"""The part of a path or a model's name that is kept, which bounds the memory."""
+_RANK = attrgetter("rank")
+
+log = logging.getLogger("gateway")
+
+
+@dataclass(slots=True)
+class Facts:
+    """What the stages have found out about a request, for the access log, spans and dashboard. Times are monotonic.
+
+    Attributes:
+        outcomes: where its end is recorded; None if it is not, as for the gateway's own calls.
+        lag_seconds: how long it took from the proxy to the picker, where it `arrived_at`.
+        routed_at: when it got its `assignment`.
+        prefill_server: None unless its service has the decode role.
+        status: the one that its client got; 0 if there is none yet.
+        answer: the gateway's own response, if any.
+    """
+
+    outcomes: Outcomes | None = None
+    policy: str = UNKNOWN_SERVICE
+    arrived_at: float = 0.0
+    lag_seconds: float = 0.0
+    routed_at: float = 0.0
+    assignment: Assignment | None = None
+    prefill_server: str | None = None
+    status: int = 0
+    answer: Answer | None = None
+
+
+class Outcome(NamedTuple):
+    """A request that has ended. Its path and model are the client's text, and must be redacted before they are shown.
+
+    Attributes:
+        tenant: the one that its API key names; empty if the gateway checks no keys.
+        reason: why it failed; empty if it did not.
+    """
+
+    ended_at: float
+    method: str
+    path: str
+    route: Route
+    model: str
+    tenant: str
+    is_job: bool
+    status: int
+    reason: str
+    seconds: float
+    wait_seconds: float
+    waited_for: WaitedFor | None
+    server: str | None
+    chosen_by: ChosenBy | None
+    rank: tuple[bool, float]
+
+
+class Outcomes:
+    """The ended requests of one service, or those that found none. Times are monotonic.
+
+    Attributes:
+        latency_seconds: from the arrival to the end, for each successful inference that a client waited for.
+        wait_seconds: the part of that before the request had a server.
+        server_seconds: the rest.
+    """
+
+    def __init__(self) -> None:
+        self.latency_seconds = Histogram(RESPONSE_SECONDS_BUCKETS)
+        self.wait_seconds = Histogram(RESPONSE_SECONDS_BUCKETS)
+        self.server_seconds = Histogram(RESPONSE_SECONDS_BUCKETS)
+        self._failed: deque[Outcome] = deque(maxlen=LISTED_REQUESTS)
+        self._slowest_by_minute: deque[list[Outcome]] = deque(maxlen=RECENT_MINUTES + 1)
+        self._minute: float | None = None
+        self._rank_to_beat: tuple[bool, float] | None = None
+
+    def record(self, request: Request, facts: Facts, ended_at: float) -> None:
+        """Count a request, and keep it if it has failed or is among the slowest. Any other builds no object."""
+        assignment = facts.assignment
+        seconds = ended_at - facts.arrived_at + facts.lag_seconds
+        server_seconds = 0.0 if assignment is None else ended_at - facts.routed_at
+        has_caller = request.traffic.has_caller
+        has_failed = not 0 < facts.status < http_status.BAD_REQUEST or bool(assignment and assignment.failure)
+        is_inference = assignment and request.classification and request.classification.is_inference
+        is_timed = is_inference and not has_failed and facts.status >= http_status.OK  # a WebSocket has 101
+        if is_timed and has_caller:
+            self.latency_seconds.observe(seconds)
+            self.wait_seconds.observe(seconds - server_seconds)
+            self.server_seconds.observe(server_seconds)
+        if self._minute is None or ended_at // 60 > self._minute:
+            self._minute = ended_at // 60
+            self._slowest_by_minute.append([])
+            self._rank_to_beat = None
+        rank = (has_caller, seconds)  # jobs are meant to wait, so they displace no client's request
+        is_slow = is_timed and (self._rank_to_beat is None or rank > self._rank_to_beat)
+        is_logged = log.isEnabledFor(logging.DEBUG)
+        if not (has_failed or is_slow or is_logged):
+            return
+        outcome = Outcome(
+            ended_at=ended_at,
+            method=request.method,
+            path=request.path[:MAX_TEXT_CHARACTERS],
+            route=request.classification.route if request.classification else UNKNOWN_ROUTE,
+            model=(request.model or request.checkpoint)[:MAX_TEXT_CHARACTERS],
+            tenant=request.owner and request.headers.get(TENANT_HEADER, ""),
+            is_job=not has_caller,
+            status=facts.status,
+            reason=_reason_of(facts) if has_failed else "",
+            seconds=seconds,
+            wait_seconds=seconds - server_seconds,
+            waited_for=request.reasons.waited_for(seconds - server_seconds),
+            server=assignment.engine.name if assignment else None,
+            chosen_by=assignment.chosen_by if assignment else None,
+            rank=rank,
+        )
+        if is_logged:
+            log.debug("%s: %s", facts.policy, _summarize(outcome))
+        if is_slow:
+            self._keep_slow(outcome)
+        elif has_failed and (has_caller or outcome.reason != "yielded"):  # such a job only returns to its queue
+            self._failed.appendleft(outcome)
+
+    def _keep_slow(self, outcome: Outcome) -> None:
+        """Add a request to this minute's slowest."""
+        slowest = self._slowest_by_minute[-1]
+        insort(slowest, outcome, key=_RANK)
+        del slowest[:-LISTED_REQUESTS]
+        if len(slowest) == LISTED_REQUESTS:
+            self._rank_to_beat = slowest[0].rank
+
+    def slowest(self, now: float) -> list[Outcome]:
+        """Return the slowest recent successes, slowest first."""
+        recent = (each for each in chain(*self._slowest_by_minute) if now - each.ended_at < 60 * RECENT_MINUTES)
+        return sorted(recent, key=_RANK, reverse=True)[:LISTED_REQUESTS]
+
+    def failed(self, now: float) -> list[Outcome]:
+        """Return the recent failures, latest first."""
+        return [each for each in self._failed if now - each.ended_at < 60 * RECENT_MINUTES]
+
+
+def _reason_of(facts: Facts) -> str:
+    """Return the code of the gateway's own error, or else the class of the failure."""
+    match facts.answer:
+        case Answer(document={"error": {"code": str(code)}}):
+            return code
+    if facts.status >= http_status.BAD_REQUEST:
+        return failure_of(facts.status)
+    failure = facts.assignment.failure if facts.assignment else None
+    return failure or Failure.UNANSWERED
+
+
+def _summarize(outcome: Outcome) -> str:
+    """Describe a request in one line, with the access log's field names."""
+    fields = {
+        "status": outcome.status,
+        "reason": outcome.reason or None,
+        "duration_ms": round(1000 * outcome.seconds),
+        "wait_ms": round(1000 * outcome.wait_seconds),
+        "waited_for": outcome.waited_for,
+        "server": outcome.server,
+        "chosen_by": outcome.chosen_by,
+    }
+    details = " ".join(f"{name}={value}" for name, value in fields.items() if value is not None)
+    return f"{outcome.method} {redact_path(outcome.path, outcome.route)} {details}"
