@@ -6,10 +6,13 @@ from contextlib import ExitStack, contextmanager
 import requests
 from prometheus_client.parser import text_string_to_metric_families
 from support.eventually import PATIENCE_SECONDS
-from support.gateway_pools import Pools
+from support.gateway_pools import Pools, answer
 
 from lab.clock import VirtualEventLoop
 from trimtab_gateway.metrics.collector import serve_metrics
+from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.reasons import WaitedFor
+from trimtab_gateway.services.outcomes import Facts
 
 
 class Dashboard(Pools):
@@ -29,6 +32,19 @@ class Dashboard(Pools):
             self.pass_time(0)
             fleet.play(5, rps, seed=len(fleet.calls), **options)
         self.pass_time(0)
+
+    def end_request(self, service, path, *, status=200, wait_seconds=0.0, tenant="", model=""):
+        """Record a request that has waited for a slot, and has then taken half a second on a server."""
+        headers = {":method": "POST", ":path": path, "x-trimtab-tenant": tenant}
+        request = Request(headers, has_body=True, owner=tenant)
+        now = self.shared.clock.monotonic()
+        facts = Facts(arrived_at=now - wait_seconds - 0.5, routed_at=now - 0.5, status=status)
+        request.reasons.record_wait(WaitedFor.SLOT, facts.arrived_at)
+        request.reasons.record_wait(None, facts.routed_at)
+        facts.assignment = service.scheduler.assign(request, {})
+        answer(facts.assignment, status)
+        request.model = model
+        service.outcomes.record(request, facts, now)
 
     def while_running(self, read, *arguments, **options):
         return self.loop.run_until_complete(asyncio.to_thread(read, *arguments, **options))

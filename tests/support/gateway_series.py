@@ -15,6 +15,8 @@ GATEWAY_SERIES = {
     "trimtab_gateway_admission_shared": {"policy"},
     "trimtab_gateway_unrouted_total": {"reason"},
     "trimtab_gateway_ttft_seconds_bucket": {"policy", "le"},
+    "trimtab_gateway_latency_seconds_bucket": {"policy", "le"},
+    "trimtab_gateway_upstream_seconds_bucket": {"policy", "le"},
     "trimtab_gateway_timed_tokens_total": {"policy"},
     "trimtab_gateway_servers": {"policy", "health"},
     "trimtab_gateway_server_running_requests": {"policy", "server"},

@@ -8,7 +8,7 @@ from support.gateway_pools import Pools, number_of
 from trimtab_gateway.envoy import ext_proc
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.envoy.proxy import FIRST_ATTEMPT, SERVED
-from trimtab_gateway.envoy.replies import DESTINATION
+from trimtab_gateway.envoy.replies import DESTINATION, FACTS
 
 
 class PlayedEnvoy(ProxyPeer):
@@ -85,6 +85,12 @@ class Exchange:
             each.dynamic_metadata["envoy.lb"] for each in self._replies() if "envoy.lb" in each.dynamic_metadata
         )
         return next((dict(each) for each in namespaces if "trimtab-request" in each), None)
+
+    @property
+    def facts(self):
+        """What Envoy has been told for its access log."""
+        parts = (dict(each.dynamic_metadata[FACTS]) for each in self._replies() if FACTS in each.dynamic_metadata)
+        return {name: value for part in parts for name, value in part.items()}
 
     @property
     def server(self):

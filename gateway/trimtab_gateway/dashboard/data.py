@@ -18,7 +18,8 @@ from trimtab_gateway.dashboard.bottleneck import Bottleneck, Diagnosis, EngineLo
 from trimtab_gateway.dashboard.fleet import is_unidentified
 from trimtab_gateway.dashboard.jobs import JobFigures
 from trimtab_gateway.dashboard.model_loads import ModelLoads, describe_loads
-from trimtab_gateway.dashboard.traffic import QUANTILE, EngineWork, Sample, Traffic, measure_traffic, read_work
+from trimtab_gateway.dashboard.recent_requests import describe_requests
+from trimtab_gateway.dashboard.traffic import QUANTILE, EngineWork, Latency, Sample, Traffic, measure_traffic, read_work
 from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.load import load_of, load_of_engine
@@ -93,6 +94,7 @@ class DashboardData:
             failures=service.scheduler.metrics.failures.copy(),
             wait_seconds=service.hold_queue.counters.wait_seconds.copy(),
             ttft_seconds=service.scheduler.metrics.ttft_seconds.copy(),
+            latency=_read_latency(service),
             model_loads={
                 server: ModelLoads(cache.loads, cache.load_seconds)
                 for server in totals
@@ -135,6 +137,7 @@ class DashboardData:
                 "problems": service.describe()[1],
                 "queue": _describe_queue(service.hold_queue, counted),
                 "failures": counted.failures,
+                "requests": describe_requests(service.outcomes, pool.models.cards(), self._clock),
                 "servers": servers,
                 "role": _find_role(service),
                 "prefill_policy": service.prefill.pool.policy if service.prefill else None,
@@ -144,6 +147,14 @@ class DashboardData:
                 "engines_reporting_tokens": len(latest.reported_work()),
                 "history": _describe_history(self._history.get(service, ())),
             }
+
+
+def _read_latency(service: Service) -> Latency | None:
+    """Copy the latencies of a service's clients. A prefill service has no clients of its own."""
+    if service.hold_queue.decode_queues:
+        return None
+    outcomes = service.outcomes
+    return Latency(outcomes.latency_seconds.copy(), outcomes.wait_seconds.copy(), outcomes.server_seconds.copy())
 
 
 def _find_role(service: Service) -> str | None:

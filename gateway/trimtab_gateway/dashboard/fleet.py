@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import Any
 
+from trimtab_gateway.dashboard.recent_requests import describe_requests
 from trimtab_gateway.pool.pool import Server, Tier
 from trimtab_gateway.services.directory import Directory
 
@@ -20,7 +21,7 @@ def is_unidentified(server: Server) -> bool:
 
 
 def describe_fleet(directory: Directory) -> dict[str, Any]:
-    """Describe the servers whose model is unknown, and the tenants with the most tokens since the start."""
+    """Describe the servers without a known model, the requests without a service, and the busiest tenants."""
     servers = (server for service in directory.all_services for server in service.pool.members.values())
     usage: dict[str, Counter[str]] = defaultdict(Counter)
     for (_, tenant, token_type), count in directory.usage.tokens.items():
@@ -34,6 +35,7 @@ def describe_fleet(directory: Directory) -> dict[str, Any]:
             for server in servers
             if is_unidentified(server)
         ],
+        "unrouted_requests": describe_requests(directory.unrouted_outcomes, (), directory.shared.clock)["failed"],
         "tenants": [
             {"tenant": tenant, **{name: counts[name] for name in ("input", "output", "unmetered")}}
             for tenant, counts in tenants

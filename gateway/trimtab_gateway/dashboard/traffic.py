@@ -29,6 +29,18 @@ class EngineWork(NamedTuple):
         return self.output_seconds / self.output_tokens if self.output_tokens else None
 
 
+class Latency(NamedTuple):
+    """The seconds from arrival to end, and their parts before and after the choice of the server."""
+
+    total: Histogram
+    wait: Histogram
+    server: Histogram
+
+    def since(self, earlier: Latency | None) -> Latency:
+        """Return the observations that an earlier copy lacks."""
+        return self if earlier is None else Latency(*map(Histogram.since, self, earlier))
+
+
 @dataclass(frozen=True, slots=True)
 class Sample:
     """A copy of one service's counters. The defaults are those of a new service."""
@@ -40,6 +52,7 @@ class Sample:
     wait_seconds: Histogram = field(default_factory=lambda: Histogram(WAIT_SECONDS_BUCKETS))
     ttft_seconds: Histogram = field(default_factory=lambda: Histogram(RESPONSE_SECONDS_BUCKETS))
     model_loads: Mapping[Server, ModelLoads] = field(default_factory=dict)
+    latency: Latency | None = None
 
     def since(self, earlier: Sample) -> Sample:
         """Return what has been counted since an earlier sample, for the servers that are still there."""
@@ -57,10 +70,13 @@ class Sample:
                 server: ModelLoads(*map(sub, total, earlier.model_loads.get(server, ModelLoads())))
                 for server, total in self.model_loads.items()
             },
+            self.latency.since(earlier.latency) if self.latency else None,
         )
 
     def latency_seconds(self) -> Histogram:
-        """Return the response times of all servers."""
+        """Return the times that clients saw, or those of the servers if the service has no clients of its own."""
+        if self.latency is not None:
+            return self.latency.total
         merged = Histogram(RESPONSE_SECONDS_BUCKETS)
         for metrics in self.servers.values():
             merged.add(metrics.latency_seconds)
@@ -80,6 +96,8 @@ class Traffic(NamedTuple):
     ttft_seconds: float | None = None
     itl_seconds: float | None = None
     latency_seconds: float | None = None
+    wait_seconds: float | None = None
+    server_seconds: float | None = None
 
 
 def read_work(engine: Engine) -> EngineWork:
@@ -102,4 +120,6 @@ def measure_traffic(counted: Sample, seconds: float) -> Traffic:
         ttft_seconds=counted.ttft_seconds.quantile(QUANTILE),
         itl_seconds=work.itl_seconds,
         latency_seconds=counted.latency_seconds().quantile(QUANTILE),
+        wait_seconds=counted.latency.wait.quantile(QUANTILE) if counted.latency else None,
+        server_seconds=counted.latency.server.quantile(QUANTILE) if counted.latency else None,
     )

@@ -211,6 +211,10 @@ def _routing_metrics(services: Sequence[Service]) -> Iterator[Metric]:
     text = "Time from a stream's arrival to its first token, including its wait for admission."
     llms = [service for service in services if service.pool.settings.llm]
     yield _histogram("ttft_seconds", text, llms, lambda s: s.scheduler.metrics.ttft_seconds)
+    text = "Time from arrival to the end of a successful inference, including the wait. Jobs are left out."
+    yield _histogram("latency_seconds", text, services, lambda s: s.outcomes.latency_seconds)
+    text = "The part of trimtab_gateway_latency_seconds after the choice of the server."
+    yield _histogram("upstream_seconds", text, services, lambda s: s.outcomes.server_seconds)
 
 
 def _health_of(server: Server) -> HealthState:

@@ -121,6 +121,7 @@ def test_a_streams_line_says_what_happened_without_the_prompt_or_the_key(fleet):
     expected = {"model": "m", "tenant": "red", "server": fleet.llm.url, "status": 200, "reason": None}
     assert {name: line[name] for name in expected} == expected
     assert 0 <= line["wait_ms"] <= line["ttft_ms"]
+    assert line["chosen_by"] == "only_server"
     assert "private" not in fleet.log.read_text()
     eventually(lambda: sample(fleet, "ttft_seconds_count") > streams)
 

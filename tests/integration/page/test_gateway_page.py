@@ -220,3 +220,26 @@ def test_a_server_that_swaps_shows_its_model_as_text(gateway, render):
     assert cells(page, "time loading") == ["10 %", "0 %"]
     assert "&lt;img" in page
     assert "<img" not in page
+
+
+def test_slow_and_failed_requests_show_their_reasons_and_their_markup_stays_text(gateway, render):
+    service = gateway.add("web", [1])
+    gateway.pass_time(1)
+    gateway.end_request(service, f"/generate/{MARKUP}?key=private", wait_seconds=5.0, model=MARKUP)
+    gateway.end_request(service, "/tasks/1234", status=500, tenant=MARKUP, model="sk-private")
+    gateway.pass_time(10)
+    page = render()
+    escaped = escape(MARKUP, quote=False)
+    assert cells(page, "request") == [f"POST /generate/* {escaped}", f"POST /tasks/* *, {escaped}"]
+    assert cells(page, "latency") == ["5.50 s", "500 ms"]
+    assert cells(page, "waited for") == ["slot"] * 2
+    assert cells(page, "chosen by") == ["only_server"] * 2
+    assert cells(page, "result") == ["500 server_error"]
+    assert {"total", "wait", "server"} <= set(re.findall(r">(\w+)</text>", page))
+    assert "<img" not in page
+
+
+def test_a_path_with_markup_stays_text_even_if_it_is_not_redacted(gateway, render, monkeypatch):
+    monkeypatch.setattr("trimtab_gateway.dashboard.recent_requests.redact_path", lambda path, _: path)
+    gateway.end_request(gateway.add("web", [1]), f"/{MARKUP}")
+    assert cells(render(), "request") == [f"POST /{escape(MARKUP, quote=False)}"]

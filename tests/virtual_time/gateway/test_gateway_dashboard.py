@@ -221,3 +221,26 @@ def test_a_blocked_event_loop_gives_503_instead_of_an_unsynchronised_read(gatewa
     monkeypatch.setattr(loop_reader, "TIMEOUT_SECONDS", 0.0)
     response = requests.get(gateway.url + path, timeout=PATIENCE_SECONDS)
     assert (response.status_code, response.text) == (503, "the gateway's event loop does not respond\n")
+
+
+def test_a_wait_in_the_gateway_violates_the_latency_target(gateway):
+    service = gateway.add("web", [1], admission=Admission(response_seconds=2.0))
+    gateway.end_request(service, "/generate", wait_seconds=4.5)
+    gateway.pass_time(1)
+    (shown,) = gateway.services()
+    times = [shown["traffic"][f"{part}_seconds"] for part in ("latency", "wait", "server")]
+    assert times == pytest.approx([5.0, 4.5, 0.5], rel=0.15)
+    assert shown["violated"] == ["latency_seconds"]
+    assert 'trimtab_gateway_latency_seconds_sum{policy="models/web"} 5.0' in gateway.request("/metrics").text
+
+
+@pytest.mark.parametrize(("role", "tenants"), [({}, {"red"}), ({"x-trimtab-admin": "true"}, {"red", "Red", "blue"})])
+def test_only_an_administrator_sees_the_requests_of_other_tenants(gateway, role, tenants):
+    service = gateway.add("web", [1])
+    gateway.directory.unrouted_outcomes = service.outcomes
+    for tenant in ("red", "Red", "blue"):
+        for status in (200, 400):
+            gateway.end_request(service, "/generate", status=status, tenant=tenant)
+    document = gateway.request("/trimtab/services", headers={"x-trimtab-tenant": "red", **role}).json()
+    lists = [*document["services"][0]["requests"].values(), document["unrouted_requests"]]
+    assert [{row["tenant"] for row in rows} for rows in lists] == [tenants] * 3

@@ -2,6 +2,7 @@
 
 const REFRESH_MS = 2000;
 const TIMEOUT_MS = 5000;
+const REQUEST_ROWS = 3; // until a list is expanded; more push the next service far down
 const MISSING = "–";
 const HEALTH = {
   healthy: ["healthy", "good"],
@@ -46,7 +47,7 @@ const GATES = {
   loaded_model: "a server with its model",
 };
 
-const expandedPolicies = new Set();
+const expandedTables = new Set();
 let answeredAt = null;
 
 const sum = (values) => values.reduce((total, value) => total + value, 0);
@@ -134,12 +135,21 @@ function historyChart({ history }, options) {
   return h("section", { class: "panel chart" }, head, h("p", { class: "caption" }, reason));
 }
 
-function latencyChart(service, title, field, ifEmpty) {
+function latencyChart(service, title, field, ifEmpty, parts = []) {
   const value = seconds(service.traffic[field]);
   const isViolated = service.violated.includes(field);
   const now = isViolated ? h("b", { class: "bad" }, `${value}, above the target`) : value;
-  const lines = [{ name: title, values: service.history[field], kind: isViolated ? "odd" : "main" }];
+  const lines = [{ name: title, values: service.history[field], kind: isViolated ? "odd" : "main", label: parts.length ? "total" : "" }];
+  lines.unshift(...parts); // the total is drawn on top
   return historyChart(service, { title, now, lines, ifEmpty, slo: service.slo?.[field], show: seconds });
+}
+
+function endToEndChart(service) {
+  const parts = [
+    { name: "wait in the gateway, p95", values: service.history.wait_seconds, kind: "waiting", label: "wait" },
+    { name: "time on the server, p95", values: service.history.server_seconds, kind: "second", label: "server" },
+  ];
+  return latencyChart(service, "Latency, p95", "latency_seconds", "No request has succeeded.", parts.filter((part) => part.values.some(known)));
 }
 
 function requestsChart(service) {
@@ -164,9 +174,7 @@ function tokenCharts(service) {
 
 function charts(service) {
   const generatesTokens = service.llm && service.role !== "prefill";
-  const showsLatency = !generatesTokens || known(service.slo?.latency_seconds);
-  return h("div", { class: "charts" }, requestsChart(service), generatesTokens ? tokenCharts(service) : null,
-    showsLatency ? latencyChart(service, "Latency, p95", "latency_seconds", "No request has succeeded.") : null);
+  return h("div", { class: "charts" }, requestsChart(service), generatesTokens ? tokenCharts(service) : null, endToEndChart(service));
 }
 
 function bottleneckLine({ bottleneck, violated, servers }) {
@@ -208,9 +216,9 @@ function serversPanel(service) {
   const title = h("h2", {}, "Servers");
   if (!service.servers.length) return h("section", { class: "panel" }, title, h("p", { class: "soft" }, service.asleep ? "None. The next request starts one." : "No server is known."));
   const columns = serverColumns(service);
-  const shown = expandedPolicies.has(service.policy) ? service.servers : service.servers.slice(0, MAX_ROWS);
+  const shown = expandedTables.has(service.policy) ? service.servers : service.servers.slice(0, MAX_ROWS);
   const hiddenCount = service.servers.length - shown.length;
-  const expand = () => { expandedPolicies.add(service.policy); refresh(); };
+  const expand = () => { expandedTables.add(service.policy); refresh(); };
   return h("section", { class: "panel" }, title,
     tableOf(columns, shown, `servers-${service.policy}`),
     hiddenCount ? h("button", { id: `more-${service.policy}`, click: expand }, `Show ${hiddenCount} more`) : null,
@@ -226,6 +234,26 @@ function yieldingPanel({ queue, policy }) {
     ["waiting for", "long", (row) => (row.reason === "job" && row.waits_for === "batch_slots" ? "a free slot" : GATES[row.waits_for] ?? MISSING)],
   ];
   return h("section", { class: "panel" }, h("h2", {}, "Yielding"), tableOf(columns, queue.yielding, `yielding-${policy}`));
+}
+
+// The reasons are spelled as in the access log, so that they can be searched for there and in the manual.
+const REQUEST_COLUMNS = [
+  ["request", "long", (row) => [`${row.method} ${row.path}`, label([row.job && "job", row.model, row.tenant].filter(Boolean).join(", "))]],
+  ["ended at", "", (row) => new Date(row.ended_at * 1000).toLocaleTimeString([], { hourCycle: "h23" })],
+  ["latency", "n", (row) => seconds(row.latency_seconds)],
+  ["wait", "n", (row) => seconds(row.wait_seconds)],
+  ["waited for", "", (row) => row.waited_for ?? MISSING],
+  ["sent to", "long", (row) => row.server ?? MISSING],
+  ["chosen by", "", (row) => row.chosen_by ?? MISSING],
+];
+const FAILED_REQUEST_COLUMNS = [...REQUEST_COLUMNS, ["result", "", (row) => [String(row.status || "client left"), label(row.reason)]]];
+
+function requestsPanel(title, columns, rows, id) {
+  if (!rows.length) return null;
+  const shown = expandedTables.has(id) ? rows : rows.slice(0, REQUEST_ROWS);
+  const expand = () => { expandedTables.add(id); refresh(); };
+  return h("section", { class: "panel" }, h("h2", {}, `${title}, last 15 minutes`), tableOf(columns, shown, id),
+    shown.length < rows.length ? h("button", { id: `more-${id}`, click: expand }, `Show ${rows.length - shown.length} more`) : null);
 }
 
 function modelsLine({ models, model_count: modelCount, llm }) {
@@ -245,7 +273,9 @@ function serviceSection(service) {
       service.swaps ? figure("model load time", seconds(service.swaps.load_seconds)) : null),
     charts(service),
     yieldingPanel(service),
-    serversPanel(service));
+    serversPanel(service),
+    requestsPanel("Slowest requests", REQUEST_COLUMNS, service.requests.slowest, `slowest-${service.policy}`),
+    requestsPanel("Failed requests", FAILED_REQUEST_COLUMNS, service.requests.failed, `failed-${service.policy}`));
 }
 
 // A single service is its own summary.
@@ -305,7 +335,8 @@ function draw(data) {
   const { services } = data;
   const focusedId = document.activeElement?.id;
   const scrolled = [...main.querySelectorAll(".scroll")].map((box) => [box.id, box.scrollLeft]);
-  const panels = [...fleetPanels(data), ...jobPanels(data)].filter(Boolean);
+  const unrouted = requestsPanel("Requests that reached no service", FAILED_REQUEST_COLUMNS, data.unrouted_requests, "unrouted");
+  const panels = [...fleetPanels(data), unrouted, ...jobPanels(data)].filter(Boolean);
   main.replaceChildren(...(panels.length ? [h("article", { class: "stack" }, panels)] : []), ...(services.length ? services.map(serviceSection) : [h("p", {}, "This gateway has no services.")]));
   for (const [id, left] of scrolled) document.getElementById(id)?.scrollTo(left, 0);
   if (focusedId) document.getElementById(focusedId)?.focus({ preventScroll: true });
