@@ -271,3 +271,7 @@ def test_a_full_disk_and_a_collector_that_is_down_cost_no_request(fleet, monkeyp
             eventually(lambda: serves_and(spans))
         finally:
             collector.stop(None).wait()
+
+
+def test_a_span_says_what_chose_its_server(fleet):
+    assert attributes_of(span_of_request(fleet, {}))["trimtab.chosen_by"] == "only_server"

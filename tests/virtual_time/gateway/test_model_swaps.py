@@ -177,3 +177,11 @@ def test_a_server_that_has_run_two_models_at_once_holds_no_request_back():
     cache.record_end(slow, 9, succeeded=True, is_serial=False)
     cache.record_sent("a", 10, has_free_slot=True)
     assert not cache.would_evict_in_use("b")
+
+
+def test_a_request_that_passes_up_a_free_server_names_its_model_as_the_reason(caplog):
+    with caplog.at_level("DEBUG", "gateway"):
+        play(burst("aa"), servers=2)
+    *_, first, second = (line for line in caplog.messages if "chosen_by" in line)
+    assert first.endswith("chosen_by=loaded_model")
+    assert "waited_for=loaded_model" in second
