@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from operator import attrgetter
 
 from trimtab_gateway.admission.waiter import Gate, Need, Waiter
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.request.reasons import WaitedFor
 
+_TIER = attrgetter("tier")
+"""Zero for a server in rotation. The free slots of any other are no alternative."""
 _CAUSE_BY_GATE = {
     Gate.PREFILL_TIME: WaitedFor.PREFILL,
     Gate.BATCH_SLOTS: WaitedFor.SLOT,
@@ -44,7 +47,7 @@ def record_causes(
             cause = limit
         elif room.waits_for_prefill:
             cause = WaitedFor.PREFILL
-        elif room.engines and waiter not in claimed:
+        elif room.engines and waiter not in claimed and not all(map(_TIER, room.engines)):
             cause = WaitedFor.OWN_SERVER
         elif room.is_flooding or (waiter.traffic.yields and has_foreground and not waiter.is_prediction):
             cause = WaitedFor.SPARE_CAPACITY

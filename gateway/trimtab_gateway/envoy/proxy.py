@@ -80,7 +80,7 @@ class Proxy:
         self.upload_id = ""
         self.inline_body = b""
         self.may_route_alone = False
-        self.facts = Facts(arrived_at=picker.directory.shared.clock.monotonic())
+        self.facts = Facts()
         self._extended_phase: replies.Phase | None = None
 
     def __enter__(self) -> Self:
@@ -134,11 +134,12 @@ class Proxy:
         request.cookies = upload["cookies"].string_value if "cookies" in upload else headers.get("cookie", "")
         if self.picker.directory.shared.has_authenticated_tenants:
             request.owner = request.tenant
+        self.facts.arrived_at = self.picker.directory.shared.clock.monotonic()
         if "sent_ms" in upload:
             now = self.picker.directory.shared.clock.time()
             lag_seconds = now - upload["sent_ms"].number_value / 1000
             self.picker.bypass.record_wait(lag_seconds)
-            self.facts.lag_seconds = max(lag_seconds, 0.0)
+            self.facts.arrived_at -= max(lag_seconds, 0.0)
             self.may_route_alone = self.picker.bypass.may_skip(request)
         return request
 

@@ -37,7 +37,7 @@ class Facts:
 
     Attributes:
         outcomes: where its end is recorded; None if it is not, as for the gateway's own calls.
-        lag_seconds: how long it took from the proxy to the picker, where it `arrived_at`.
+        arrived_at: when the bundled Envoy sent it to the picker, or else when the picker got it.
         routed_at: when it got its `assignment`.
         prefill_server: None unless its service has the decode role.
         status: the one that its client got; 0 if there is none yet.
@@ -47,7 +47,6 @@ class Facts:
     outcomes: Outcomes | None = None
     policy: str = UNKNOWN_SERVICE
     arrived_at: float = 0.0
-    lag_seconds: float = 0.0
     routed_at: float = 0.0
     assignment: Assignment | None = None
     prefill_server: str | None = None
@@ -101,7 +100,7 @@ class Outcomes:
     def record(self, request: Request, facts: Facts, ended_at: float) -> None:
         """Count a request, and keep it if it has failed or is among the slowest. Any other builds no object."""
         assignment = facts.assignment
-        seconds = ended_at - facts.arrived_at + facts.lag_seconds
+        seconds = ended_at - facts.arrived_at
         server_seconds = 0.0 if assignment is None else ended_at - facts.routed_at
         has_caller = request.traffic.has_caller
         has_failed = not 0 < facts.status < http_status.BAD_REQUEST or bool(assignment and assignment.failure)

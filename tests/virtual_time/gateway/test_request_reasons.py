@@ -68,6 +68,16 @@ def test_the_limit_is_named_while_servers_have_free_slots():
     assert list(map(waited_for, clients)) == [None, *["concurrency_limit"] * 3]
 
 
+def test_a_request_beside_an_idle_failing_server_waits_for_a_slot():
+    desk = Desk(2, llm=False, prefix_aware=False, admission=Admission(slots=1))
+    server = desk.engines[0].server
+    server.health.breaker.open(60.0, desk.now, is_hung=False)
+    desk.service.pool.update_health(server, desk.now)
+    clients = [desk.send(path="/generate") for _ in range(2)]
+    desk.run_round()
+    assert list(map(waited_for, clients)) == [None, "slot"]
+
+
 def test_a_request_that_arrives_during_a_round_is_not_taken_for_held():
     desk = Desk(llm=False, prefix_aware=False, admission=Admission(slots=2))
     desk.send(path="/generate")
