@@ -8,6 +8,7 @@ from support.gateway_pools import MODEL, Pools, answer, endpoint, number_of
 
 from lab.clock import VirtualClock
 from trimtab_gateway.engines.reading import EngineReading, Reading
+from trimtab_gateway.state.holders import is_up
 
 SYSTEM_PROMPT = "s" * 6000
 
@@ -147,6 +148,12 @@ def test_each_rank_has_its_own_state():
     fleet = Fleet(1, data_parallel_size=2)
     fleet.report(1, Reading([EngineReading(9, 0, 0.9), EngineReading(1, 0, 0.1)]))
     assert {fleet.send().rank for _ in range(5)} == {1}
+
+
+def test_a_rank_that_has_issued_an_id_is_up_for_its_follow_ups():
+    fleet = Fleet(1, data_parallel_size=2)
+    assert is_up(fleet.pool, fleet.send().engine.name)
+    assert not is_up(fleet.pool, endpoint(2))
 
 
 def test_a_model_stays_where_it_is_loaded_and_then_spreads_to_an_empty_server():

@@ -106,6 +106,13 @@ def test_a_tenants_error_reaches_the_dashboard_only_where_keys_protect_it(play, 
     assert reading["queues"][0]["jobs"] == dict.fromkeys(STATES, 0) | {"queued": 1, "succeeded": 1, "failed": 1}
 
 
+@pytest.mark.parametrize(("home", "is_shown"), [("serve/a", True), ("serve/b", False)])
+def test_the_dashboard_shows_the_home_queue_only_once_it_has_had_a_job(play, home, is_shown):
+    play(lambda desk: desk.submit(model="a"))
+    reading = play(lambda desk: JobMonitor(desk.options, desk.storage).read([]), home=home)
+    assert (home in [queue["policy"] for queue in reading["queues"]]) == is_shown
+
+
 def test_only_an_operator_pauses_a_queue_and_no_other_is_affected(play):
     @play
     async def _(desk):
