@@ -1,9 +1,7 @@
 """The gateway follows the pods of a real control plane, with the permissions that its manifests grant."""
 
 import json
-import threading
 from contextlib import ExitStack
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import grpc
 import pytest
@@ -17,6 +15,7 @@ from support.eventually import PATIENCE_SECONDS, eventually
 from support.objects import Paths
 
 from lab.gateway import Gateway
+from lab.mock_server import MockServer, Reply
 from lab.ports import free_port
 from trimtab.contract import Endpoint, Keys, ranking_document
 
@@ -38,21 +37,9 @@ spec:
 """
 
 
-class NamedServer(BaseHTTPRequestHandler):
-    def log_message(self, *_):
-        pass
-
-    def do_GET(self):
-        self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        issued = {"task": TASK} if self.path == "/tasks" else {}
-        body = json.dumps({"data": [{"id": "m"}], "pod": self.server.pod, **issued}).encode()
-        self.send_response(200)
-        self.send_header("Content-Type", "application/json")
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    do_POST = do_GET
+def answer_as(pod, call):
+    issued = {"task": TASK} if call.path == "/tasks" else {}
+    return Reply(json.dumps({"data": [{"id": "m"}], "pod": pod, **issued}).encode())
 
 
 class Site(ExitStack):
@@ -80,12 +67,7 @@ class Site(ExitStack):
         spec = {"containers": [{"name": "main", "image": "none"}]}
         api.post(self.pods, {"metadata": {"name": name, "labels": {"app": "llm", **labels}}, "spec": spec})
         ip = eventually(lambda: api.get(f"{self.pods}/{name}")["status"].get("podIP"))
-        server = ThreadingHTTPServer((ip, self.port), NamedServer)
-        server.pod = name
-        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
-        self.callback(server.server_close)
-        self.callback(server.shutdown)
-        return f"{ip}:{self.port}"
+        return self.enter_context(MockServer(lambda call: answer_as(name, call), ip, self.port)).address
 
     def start_gateway(self, target, redis_url=None, account="trimtab-gateway"):
         """Start a gateway, by default without any Redis."""

@@ -1,8 +1,5 @@
 """A real Prometheus, Redis and control plane around one Deployment, for tests that kill or pause them."""
 
-import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-
 import requests
 from plugins.planes import fresh_namespace, start_cluster
 from support.daemon import Daemon
@@ -10,6 +7,7 @@ from support.eventually import PATIENCE_SECONDS, eventually
 from support.objects import Paths, deployment
 from support.teams import write
 
+from lab.mock_server import METRICS_TYPE, MockServer, Reply
 from lab.prometheus import PrometheusServer, Target
 from lab.redis import RedisServer
 
@@ -18,16 +16,9 @@ REPLICAS = 3
 GAUGES = {"rate": 10.0, "latency": 0.05, "errors": 0.0, "cpu": 0.5, "inFlight": 0.5}
 
 
-class _Exporter(BaseHTTPRequestHandler):
-    def do_GET(self):
-        body = "".join(f"lab_{signal} {value}\n" for signal, value in GAUGES.items()).encode()
-        self.send_response(200)
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, *_):
-        pass
+def _export_gauges(_):
+    text = "".join(f"lab_{signal} {value}\n" for signal, value in GAUGES.items())
+    return Reply(text.encode(), content_type=METRICS_TYPE)
 
 
 class World:
@@ -41,11 +32,7 @@ class World:
         self._paths = Paths(self.namespace)
         pods = self._deploy()
 
-        exporter = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), _Exporter))
-        exporter.handle_error = lambda *_: None  # a killed Prometheus drops its connections
-        threading.Thread(target=exporter.serve_forever, daemon=True).start()
-        stack.callback(exporter.shutdown)
-        address = f"127.0.0.1:{exporter.server_address[1]}"
+        address = stack.enter_context(MockServer(_export_gauges)).address
         targets = [Target(address, {"service": "chat", "pod": pod}) for pod in pods]
         self.prometheus = stack.enter_context(PrometheusServer.start(folder / "prometheus", targets=targets))
         self.redis = stack.enter_context(RedisServer.start(folder / "redis"))

@@ -1,14 +1,12 @@
 """Metrics recorded from real model servers under load, with the labels that the Prometheus operator adds."""
 
-import contextlib
 import re
-import threading
 import time
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 from support import remote_write
 
+from lab.mock_server import METRICS_TYPE, MockServer, Reply
 from lab.prometheus import Target
 
 CAPTURED = Path(__file__).parents[1] / "unit" / "policy" / "captured"
@@ -29,7 +27,7 @@ _SAMPLE = re.compile(r"^([^#\s{]+)(?:\{(.*)\})? (\S+)$", re.MULTILINE)
 _LABEL = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 
 
-class Exporters:
+class Exporters(MockServer):
     """Serves each text at its name, without its failures; its counters rise by what the text says each second."""
 
     def __init__(self, **more):
@@ -37,31 +35,19 @@ class Exporters:
             "vllm": VLLM,
             **more,
         }
-        started, texts = time.monotonic(), self.texts
+        self._started_at = time.monotonic()
+        super().__init__(self._answer)
 
-        class Handler(BaseHTTPRequestHandler):
-            def do_GET(self):
-                past = time.monotonic() - started
-                text = texts[self.path.strip("/")]
-                body = _COUNTER.sub(lambda found: f"{found[1]} {past * float(found[2])}", text).encode()
-                self.send_response(200)
-                self.send_header("Content-Type", "text/plain; version=0.0.4")
-                self.send_header("Content-Length", str(len(body)))
-                self.end_headers()
-                with contextlib.suppress(ConnectionError):  # a Prometheus that stops waits for no answer
-                    self.wfile.write(body)
-
-            def log_message(self, *_):
-                pass
-
-        self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-        threading.Thread(target=self._server.serve_forever, args=(0.1,), daemon=True).start()
+    def _answer(self, call):
+        seconds = time.monotonic() - self._started_at
+        text = _COUNTER.sub(lambda match: f"{match[1]} {seconds * float(match[2])}", self.texts[call.path.strip("/")])
+        return Reply(text.encode(), content_type=METRICS_TYPE)
 
     def target(self, text, pod, *, port=8000, namespace="models", ip="10.0.0.1", **labels):
         """A target with the labels that a ServiceMonitor (`service=`) or a PodMonitor (`job=`) gives it."""
         labels = {"job": labels.get("service", ""), "container": "server", "endpoint": "http", **labels}
         named = {"namespace": namespace, "pod": pod, "instance": f"{ip}:{port}", "__metrics_path__": f"/{text}"}
-        return Target(f"127.0.0.1:{self._server.server_port}", {**labels, **named})
+        return Target(self.address, {**labels, **named})
 
     def scraped(self, target, times):
         """Return, for `remote_write.write`, what Prometheus would store if it scraped `target` at these times."""
@@ -78,10 +64,3 @@ class Exporters:
             ]
             series.append(({**own, **target_labels, "__name__": name}, samples, []))
         return series
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        self._server.shutdown()
-        self._server.server_close()

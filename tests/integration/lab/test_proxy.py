@@ -1,10 +1,8 @@
 """The lab's fault-injecting proxy."""
 
 import http.client
-import http.server
 import socket
 import ssl
-import threading
 import time
 from datetime import UTC, datetime, timedelta
 
@@ -14,41 +12,22 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from support.eventually import PATIENCE_SECONDS
 
+from lab.mock_server import MockServer, Reply
 from lab.process import wait_until
 from lab.proxy import Answer, Drip, DropReplies, FaultProxy, Hang, Latency, Refuse, Reset
 
 pytestmark = [pytest.mark.integration, pytest.mark.fault]
 
 
-class Handler(http.server.BaseHTTPRequestHandler):
-    protocol_version = "HTTP/1.1"
-
-    def do_GET(self):
-        self.server.seen.append(self.path)
-        self.send_response(200)
-        self.send_header("Content-Length", "5")
-        self.end_headers()
-        self.wfile.write(b"hello")
-
-    def do_POST(self):
-        self.rfile.read(int(self.headers["Content-Length"]))
-        self.do_GET()
-
-    def log_message(self, *_):
-        pass
-
-
 @pytest.fixture
 def server():
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        server.daemon_threads = True
-        server.block_on_close = False
+    def greet(call):
+        server.seen.append(call.path)
+        return Reply(b"hello")
+
+    with MockServer(greet, keep_alive=True) as server:
         server.seen = []
-        thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02})
-        thread.start()
         yield server
-        server.shutdown()
-        thread.join()
 
 
 @pytest.fixture

@@ -1,9 +1,7 @@
 """The lab's launchers for Prometheus and Redis."""
 
-import http.server
 import json
 import ssl
-import threading
 import time
 import urllib.error
 import urllib.parse
@@ -13,6 +11,7 @@ import pytest
 from support.eventually import PATIENCE_SECONDS, eventually
 
 from lab.cluster.certificates import Authority
+from lab.mock_server import METRICS_TYPE, MockServer, Reply
 from lab.process import LabError
 from lab.prometheus import PrometheusServer, Target
 from lab.redis import RedisServer, TlsFiles
@@ -20,27 +19,10 @@ from lab.redis import RedisServer, TlsFiles
 pytestmark = pytest.mark.integration
 
 
-class Metrics(http.server.BaseHTTPRequestHandler):
-    def do_GET(self):
-        body = b"demo_value 42\n"
-        self.send_response(200)
-        self.send_header("Content-Type", "text/plain; version=0.0.4")
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, *_):
-        pass
-
-
 @pytest.fixture
 def exporter():
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Metrics) as server:
-        thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02})
-        thread.start()
-        yield f"127.0.0.1:{server.server_address[1]}"
-        server.shutdown()
-        thread.join()
+    with MockServer(lambda _: Reply(b"demo_value 42\n", content_type=METRICS_TYPE)) as server:
+        yield server.address
 
 
 def query(prometheus, promql):
