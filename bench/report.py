@@ -8,6 +8,8 @@ import time
 from typing import Any
 
 Cell = str | int | float | None
+BUSY_LOAD_PER_CORE = 0.5
+"""Above this load average at the start, other programs may explain a poor timing."""
 
 
 def describe_machine() -> dict[str, Any]:
@@ -31,23 +33,40 @@ def text(value: Cell) -> str:
 class Report:
     """The rows and checks of one benchmark.
 
-    `row()` takes any columns, which appear in first-seen order. `check()` records a name, the measured value, the
-    target as text (`>= 2.0`) and whether it was met. `finish()` prints both, and returns the exit code.
+    `row()` takes any columns, which appear in first-seen order. A check has a name, the measured value, the target as
+    text (`>= 2.0`) and whether it was met. Create the report before the work starts, since it reads the machine's load.
     """
 
     def __init__(self, bench: str) -> None:
         self.bench = bench
-        self.machine = describe_machine()
+        self._cores = os.cpu_count() or 1
+        self._load = os.getloadavg()[0]
         self.rows: list[dict[str, Cell]] = []
-        self.checks: list[dict[str, Any]] = []
+        self._verdicts: list[str] = []
+        self._has_regression = False
 
     def row(self, **cells: Cell) -> None:
         """Add a table row, with a column for each keyword."""
         self.rows.append(cells)
 
     def check(self, name: str, value: Cell, target: str, ok: bool) -> None:
-        """Record a measured value, its target, and whether the target was met."""
-        self.checks.append({"name": name, "value": value, "target": target, "ok": bool(ok)})
+        """Record a limit that the product is known to keep, so that a miss is a regression."""
+        self._has_regression |= not ok
+        self._record("ok" if ok else "REGRESSION", name, value, target)
+
+    def check_timing(self, name: str, value: Cell, target: str, ok: bool) -> None:
+        """Record a limit that depends on real time. A miss is a regression only on an idle machine."""
+        if not ok and self._load > BUSY_LOAD_PER_CORE * self._cores:
+            self._record("busy machine", name, value, target)
+        else:
+            self.check(name, value, target, ok)
+
+    def goal(self, name: str, value: Cell, target: str, ok: bool) -> None:
+        """Record an ambition, which does not affect the exit code."""
+        self._record("ok" if ok else "unmet goal", name, value, target)
+
+    def _record(self, verdict: str, name: str, value: Cell, target: str) -> None:
+        self._verdicts.append(f"{verdict:13}{name}: {text(value)} (target {target})")
 
     def table(self) -> str:
         """Format the rows as an aligned text table."""
@@ -63,11 +82,10 @@ class Report:
         )
 
     def finish(self) -> int:
-        """Print the report. Return 1 if a check failed, otherwise 0."""
-        print(f"\n{self.bench}: {self.machine['cores']} cores, load {self.machine['load'][0]}\n")
+        """Print the report. Return 1 if it has a regression, otherwise 0."""
+        print(f"\n{self.bench}: {self._cores} cores, load {self._load:.2f}\n")
         if self.rows:
             print(self.table())
-        for check in self.checks:
-            mark = "ok  " if check["ok"] else "MISS"
-            print(f"{mark} {check['name']}: {text(check['value'])} (target {check['target']})")
-        return 0 if all(check["ok"] for check in self.checks) else 1
+        for verdict in self._verdicts:
+            print(verdict)
+        return int(self._has_regression)

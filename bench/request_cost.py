@@ -1,9 +1,8 @@
-"""Measure what a request costs `trimtab serve` under full load, with each `--balancer`, beside a plain Envoy.
+"""Measure the CPU time of a request in `trimtab serve`, beside smg, vllm-router, a plain Envoy and another revision.
 
-32 clients send requests in a closed loop to servers that answer at once: those of a classifier to eight plain servers,
-and chats to four LLM servers. The gateways take turns in short rounds. The clients and the servers share the machine,
-so the ceiling is derived: it is the rate at which the picker, or else one worker of Envoy, would take a whole core.
-A second classifier puts a fresh random id into each response, which no later request names.
+All proxies share the same mock servers, and take short turns with the same requests. A ratio is the median of those
+in each round, which cancels most changes in the machine's load. The ceiling is the rate at which the picker would take
+a whole core. Redis's own CPU time does not count, nor does the tokenization that vllm-router asks of the servers.
 """
 
 from __future__ import annotations
@@ -11,204 +10,215 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import resource
+import shlex
 import tempfile
 import time
-import uuid
-from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, ExitStack, closing, suppress
-from functools import partial
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
 from http import HTTPStatus
+from math import ceil
 from pathlib import Path
-from statistics import median
+from random import Random
+from statistics import median, quantiles
 from typing import NamedTuple
 
 import uvloop
 
-from bench.llm_routing.cpu import answer_at_once, cpu_seconds, make_bodies
-from bench.llm_routing.routers import Site, start_envoys
-from bench.llm_routing.servers import HttpServer
-from bench.real.clients import own_cpu_seconds
+from bench.arguments import positive
+from bench.llm_routing.routers import SMG, TRIMTAB, VLLM_ROUTER, Site, start_envoys, start_smgs, start_vllm_routers
+from bench.llm_routing.servers import Arrival, HttpServer
 from bench.report import Report
 from bench.revisions import ROOT, extract_revision, trimtab_command
 from lab.connections import Client
-from lab.http1 import CONNECTION_ERRORS, encode_message, read_message
-from lab.llm.api import CHAT_PATH
-from lab.process import LabError, Process, wait_until
+from lab.llm.api import CHAT_PATH, ApiServer, ResponseStream, write_response
+from lab.llm.profile import ENGINE
+from lab.llm.prompts import BLOCK_TOKENS, WORD_BYTES, chain_blocks, chat_body
+from lab.process import LabError, wait_until
+from lab.redis import RedisServer
 from lab.serve import Serve
+from lab.throttle import process_tree
 
-CLIENTS = 32
-"""Enough to keep a gateway busy while the responses are on their way."""
-ROUNDS = 5
-CLASSIFIER_SERVERS = 8
-CLASSIFIER_PATH = "/predict"
-CLASSIFIER_BYTES = 200
-CLASSIFIER_REQUESTS_PER_ROUND = 3000
-"""Rounds of a few seconds let all gateways see about the same load on the machine."""
-CHAT_SERVERS = 4
-CHAT_KB = 30
-CHAT_BATCHES_PER_ROUND = 5
-"""Calls of `make_bodies` for a round of about the same length."""
-BALANCERS = ("picker", "envoy")
-PLAIN_ENVOY = "plain Envoy"
+PEERS = {SMG: start_smgs, VLLM_ROUTER: start_vllm_routers}
+PREDICT_PATH = "/predict"
+SHARED_PROMPT_SHARE = 0.9
+"""Each pair of chats shares this much of its prompt, so that a router's prefix index both hits and grows."""
+TOKEN_SECONDS = 0.002
+"""The pause before each of a stream's two tokens. Without it, a proxy reads the whole response at once."""
+SETTLE_SECONDS = 0.03
+"""The end of a turn, for work that a proxy defers. A longer one adds more of its idle cost."""
+WARM_UP_ROUNDS = 3
+MIN_ROUNDS = 5
+"""Measured even if the time is up, because a single round can be off by half."""
 MAX_COST_RATIO = 1.1
-"""The CPU time that a request may take, relative to the revision of `--beside`."""
+"""More CPU time than this, relative to the revision of `--beside`, is a regression and not noise."""
 TIMEOUT_SECONDS = 60.0
 
 
-class Traffic(NamedTuple):
-    """One kind of request, with a function that returns the bodies for a round."""
+class Workload(NamedTuple):
+    """One kind of request from clients in a closed loop. `turn_requests` take Trimtab about 0.15 s."""
 
-    name: str
     path: str
-    make_round: Callable[[int], list[bytes]]
+    size_bytes: int
+    clients: int
+    turn_requests: int
+    has_redis: bool = False
+
+    def make_bodies(self, round_number: int) -> list[bytes]:
+        """Build the requests of one round. Its chats share no text with those of another."""
+        if self.path == PREDICT_PATH:
+            return [json.dumps({"text": "x" * self.size_bytes}).encode()] * self.turn_requests
+        tokens = self.size_bytes // WORD_BYTES
+        block_count = ceil(tokens / BLOCK_TOKENS)
+        shared_count = round(SHARED_PROMPT_SHARE * block_count)
+        bodies = []
+        for number in range(self.turn_requests):
+            labels = [number // 2] * shared_count + [number] * (block_count - shared_count)
+            bodies.append(chat_body(number, chain_blocks(labels, str(round_number)), tokens, output_tokens=2))
+        return bodies
 
 
-class Gateway(NamedTuple):
-    """A running gateway. With a picker, that is the process itself, and Envoy is its child."""
+WORKLOADS = {
+    "lone-chat": Workload(CHAT_PATH, 2000, clients=1, turn_requests=20, has_redis=True),
+    "busy-chats": Workload(CHAT_PATH, 30_000, clients=16, turn_requests=64),
+    "small": Workload(PREDICT_PATH, 200, clients=16, turn_requests=160),
+}
+
+
+class Proxy(NamedTuple):
+    """A running proxy. If its requests pass through a picker, that is the process itself, and Envoy is its child."""
 
     url: str
-    process: Process
-    has_picker: bool
-
-    def read_cpu_seconds(self) -> tuple[float, float]:
-        """Return the CPU time of the picker and of Envoy so far."""
-        picker_seconds = own_cpu_seconds(self.process) if self.has_picker else 0.0
-        return picker_seconds, cpu_seconds(self.process) - picker_seconds
+    pid: int
+    has_picker: bool = False
 
 
 class Cost(NamedTuple):
-    """The CPU time per request in one round, and the rate that was reached."""
+    """The CPU time per request in one turn, of all of a proxy's processes and of its main one."""
 
-    picker_ms: float
-    envoy_ms: float
-    reached_per_s: float
-
-    @property
-    def total_ms(self) -> float:
-        """The CPU time of both processes."""
-        return self.picker_ms + self.envoy_ms
+    total_ms: float
+    main_ms: float
 
 
-async def classify(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, issues_ids: bool) -> None:
-    """Answer a connection's requests at once, optionally with a fresh random id in each response."""
-    with closing(writer), suppress(*CONNECTION_ERRORS, asyncio.CancelledError):
-        while True:
-            head, _ = await read_message(reader)
-            status = "200 OK" if head.split(maxsplit=2)[1].decode() in (CLASSIFIER_PATH, "/health") else "404 Not Found"
-            result = {"id": str(uuid.uuid4()), "label": "positive", "score": 0.98} if issues_ids else {}
-            writer.write(encode_message(f"HTTP/1.1 {status}", json.dumps(result)))
+class Classifier(ApiServer):
+    """A server without metrics or a model list, which answers at once."""
+
+    def respond(self, path: str, body: bytes, writer: asyncio.StreamWriter) -> None:  # noqa: ARG002 - an override
+        status = HTTPStatus.OK if path in (PREDICT_PATH, "/health") else HTTPStatus.NOT_FOUND
+        write_response(writer, b'{"label": "positive", "score": 0.98}', status)
 
 
-def make_classifier_round(_: int) -> list[bytes]:
-    """Build requests that take their server no time."""
-    padding = CLASSIFIER_BYTES - len(json.dumps({"seconds": 0, "text": ""}))
-    return [json.dumps({"seconds": 0, "text": "x" * padding}).encode()] * CLASSIFIER_REQUESTS_PER_ROUND
+def stream_answer(arrival: Arrival) -> None:
+    """Stream two tokens, without simulating an engine."""
+    stream = ResponseStream(arrival.writer)
+    loop = asyncio.get_running_loop()
+    loop.call_later(TOKEN_SECONDS, stream.send_first_token)
+    loop.call_later(2 * TOKEN_SECONDS, stream.finish)
 
 
-def make_chat_round(round_number: int) -> list[bytes]:
-    """Build chats that share no text with those of another round."""
-    first = round_number * CHAT_BATCHES_PER_ROUND
-    return [body for number in range(first, first + CHAT_BATCHES_PER_ROUND) for body in make_bodies(CHAT_KB, number)]
+def read_cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process so far, including that of threads which have exited."""
+    # This is the ID that clock_getcpuclockid(3) returns on Linux. Python has no wrapper for it.
+    return time.clock_gettime((~pid << 3) | 2)
 
 
-CLASSIFIER = Traffic(f"classifier, {CLASSIFIER_BYTES} bytes", CLASSIFIER_PATH, make_classifier_round)
-CLASSIFIER_WITH_IDS = CLASSIFIER._replace(name="classifier, fresh ids")
-CHAT = Traffic(f"chat, {CHAT_KB} kB", CHAT_PATH, make_chat_round)
+def start_serve(site: Site, workload: Workload, source: Path, *flags: str, balancer: str = "picker") -> Proxy:
+    """Start `serve` from a source tree, and wait until it has identified all servers."""
+    folder = Path(tempfile.mkdtemp(dir=site.folder))
+    arguments = [*site.servers, f"--balancer={balancer}", *flags]
+    if workload.has_redis:
+        redis = site.stack.enter_context(RedisServer.start(folder))
+        arguments.append(f"--redis-url={redis.url}")
+    serve = site.stack.enter_context(Serve(folder / "serve.log", *arguments, trimtab=trimtab_command(source)))
+    wait_until(lambda: serve.output().count("is up") >= len(site.servers), TIMEOUT_SECONDS, "all servers to be up")
+    return Proxy(serve.url, serve.process.pid, has_picker=balancer == "picker")
 
 
-async def measure_round(gateway: Gateway, path: str, bodies: Sequence[bytes]) -> Cost:
-    """Send all bodies from `CLIENTS` clients. Raise `LabError` if a request fails."""
-    client = Client(path)
+def start_proxies(site: Site, workload: Workload, options: argparse.Namespace) -> dict[str, Proxy]:
+    """Start every proxy that can route a workload."""
+    proxies = {TRIMTAB: start_serve(site, workload, ROOT)}
+    if options.beside:
+        source = extract_revision(options.beside, site.folder / "revision")
+        proxies[options.beside] = start_serve(site, workload, source)
+    if options.flags:
+        proxies["with --flags"] = start_serve(site, workload, ROOT, *options.flags)
+    proxies["--balancer envoy"] = start_serve(site, workload, ROOT, balancer="envoy")
+    peers = options.peers if workload.path == CHAT_PATH else ()
+    instances = {name: PEERS[name](site, 1, flags=["--policy=cache_aware"]) for name in peers}
+    instances["plain Envoy"] = start_envoys(site, 1)
+    return proxies | {name: Proxy(each.url, each.processes[0].pid) for name, (each,) in instances.items()}
+
+
+async def measure_turn(name: str, proxy: Proxy, client: Client, bodies: Sequence[bytes], concurrency: int) -> Cost:
+    """Send all bodies through one proxy. Raise `LabError` if a request fails."""
     unsent = iter(bodies)
 
     async def send() -> None:
         for body in unsent:
-            if (status := await client.post(gateway.url, body)) != HTTPStatus.OK:
-                raise LabError(f"{gateway.url} answered with status {status}")
+            if (status := await client.post(proxy.url, body)) != HTTPStatus.OK:
+                raise LabError(f"{name} answered with status {status}")
 
-    started_at = time.monotonic()
-    before = gateway.read_cpu_seconds()
-    await asyncio.gather(*(send() for _ in range(CLIENTS)))
-    seconds = time.monotonic() - started_at
-    after = gateway.read_cpu_seconds()
-    client.close()
-    picker_ms, envoy_ms = (1000 * (end - start) / len(bodies) for start, end in zip(before, after, strict=True))
-    return Cost(picker_ms, envoy_ms, len(bodies) / seconds)
-
-
-def start_serve(site: Site, balancer: str, source: Path) -> Gateway:
-    """Start `serve` from a source tree, and wait until it has identified all servers."""
-    trimtab = trimtab_command(source)
-    log = site.folder / f"{source.name}-{balancer}.log"
-    serve = site.stack.enter_context(Serve(log, *site.servers, f"--balancer={balancer}", trimtab=trimtab))
-    wait_until(lambda: serve.output().count("is up") >= len(site.servers), TIMEOUT_SECONDS, "all servers to be up")
-    return Gateway(serve.url, serve.process, has_picker=True)
+    before = {pid: read_cpu_seconds(pid) for pid in process_tree(proxy.pid)}
+    try:
+        await asyncio.wait_for(asyncio.gather(*(send() for _ in range(concurrency))), TIMEOUT_SECONDS)
+    except (OSError, EOFError) as error:
+        raise LabError(f"{name} did not answer: {error!r}") from error
+    await asyncio.sleep(SETTLE_SECONDS)
+    used_ms = {pid: 1000 * (read_cpu_seconds(pid) - seconds) / len(bodies) for pid, seconds in before.items()}
+    return Cost(sum(used_ms.values()), used_ms[proxy.pid])
 
 
-def start_gateways(site: Site, revision: str | None) -> dict[str, Gateway]:
-    """Start `serve` with each balancer, also from another revision if there is one, and a plain Envoy."""
-    other_source = extract_revision(revision, site.folder / "other-revision") if revision else None
-    gateways = {}
-    for balancer in BALANCERS:
-        gateways[balancer] = start_serve(site, balancer, ROOT)
-        if other_source:
-            gateways[f"{balancer} at {revision}"] = start_serve(site, balancer, other_source)
-    (envoy,) = start_envoys(site, 1)
-    gateways[PLAIN_ENVOY] = Gateway(envoy.url, envoy.processes[0], has_picker=False)
-    return gateways
+async def measure_rounds(proxies: dict[str, Proxy], workload: Workload, seconds: float) -> list[dict[str, Cost]]:
+    """Return each proxy's cost in each round after the warm-up. The order of the turns changes with each round."""
+    rounds: list[dict[str, Cost]] = []
+    deadline = time.monotonic() + seconds
+    with closing(Client(workload.path)) as client:
+        while len(rounds) < WARM_UP_ROUNDS + MIN_ROUNDS or time.monotonic() < deadline:
+            bodies = workload.make_bodies(len(rounds))
+            order = Random(len(rounds)).sample(list(proxies), len(proxies))
+            costs = {name: await measure_turn(name, proxies[name], client, bodies, workload.clients) for name in order}
+            rounds.append(costs)
+    return rounds[WARM_UP_ROUNDS:]
 
 
-async def measure_traffic(report: Report, traffic: Traffic, urls: Sequence[str], options: argparse.Namespace) -> None:
-    """Add a row for each gateway, with the medians of the rounds after a warm-up, and compare the revisions."""
+async def measure_workload(report: Report, title: str, options: argparse.Namespace) -> None:
+    """Add a row for each proxy, and compare the revisions."""
+    workload = WORKLOADS[title]
     with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder, ExitStack() as stack:
-        gateways = await asyncio.to_thread(start_gateways, Site(urls, Path(folder), stack), options.beside)
-        rounds: dict[str, list[Cost]] = {name: [] for name in gateways}
-        for round_number in range(options.rounds + 1):
-            bodies = traffic.make_round(round_number)
-            for name in sorted(gateways, reverse=round_number % 2 == 0):
-                cost = await measure_round(gateways[name], traffic.path, bodies)
-                if round_number:
-                    rounds[name].append(cost)
-    for name, costs in rounds.items():
-        cost = Cost(*map(median, zip(*costs, strict=True)))
-        limiting_ms = cost.picker_ms if name.startswith("picker") else cost.envoy_ms
-        report.row(request=traffic.name, balancer=name, **cost._asdict(), ceiling_per_s=1000 / limiting_ms)
-        if others := rounds.get(f"{name} at {options.beside}"):
-            ratio = median(ours.total_ms / theirs.total_ms for ours, theirs in zip(costs, others, strict=True))
-            title = f"{traffic.name}, {name}: CPU time relative to {options.beside}"
-            report.check(title, ratio, f"<= {MAX_COST_RATIO}", ratio <= MAX_COST_RATIO)
-
-
-async def measure(report: Report, options: argparse.Namespace) -> None:
-    """Start the servers for each kind of request, and measure it."""
-    for name, traffic in (("classifier", CLASSIFIER), ("ids", CLASSIFIER_WITH_IDS)):
-        if name not in options.requests:
-            continue
-        async with AsyncExitStack() as stack:
-            handle = partial(classify, issues_ids=name == "ids")
-            urls = []
-            for _ in range(CLASSIFIER_SERVERS):
-                listener = stack.enter_context(
-                    closing(await asyncio.start_server(handle, "127.0.0.1", 0, backlog=1024))
-                )
-                urls.append(f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}")
-            await measure_traffic(report, traffic, urls, options)
-    if "chat" in options.requests:
-        engines = [HttpServer(answer_at_once) for _ in range(CHAT_SERVERS)]
-        for engine in engines:
-            await engine.listen()
-        await measure_traffic(report, CHAT, [engine.url for engine in engines], options)
+        urls = []
+        for _ in range(options.servers):
+            server = HttpServer(stream_answer) if workload.path == CHAT_PATH else Classifier(ENGINE)
+            await server.listen()
+            stack.callback(server.close)
+            urls.append(server.url)
+        proxies = await asyncio.to_thread(start_proxies, Site(urls, Path(folder), stack), workload, options)
+        rounds = await measure_rounds(proxies, workload, options.seconds)
+    print(f"{title}: {len(rounds)} rounds", flush=True)
+    for name, proxy in proxies.items():
+        lower, ratio, upper = quantiles(costs[TRIMTAB].total_ms / costs[name].total_ms for costs in rounds)
+        cells = {"cpu_ms": median(costs[name].total_ms for costs in rounds), "trimtab/this": ratio}
+        if proxy.has_picker:
+            cells["picker_ms"] = median(costs[name].main_ms for costs in rounds)
+            if workload.clients > 1:
+                cells["ceiling_per_s"] = 1000 / cells["picker_ms"]
+        report.row(workload=title, proxy=name, **cells)
+        if name == options.beside:
+            label = f"{title}: CPU time relative to {name} (quartiles {lower:.2f} and {upper:.2f})"
+            report.check_timing(label, ratio, f"<= {MAX_COST_RATIO}", ratio <= MAX_COST_RATIO)
 
 
 def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser("python -m bench request-cost", description=__doc__)
     parser.add_argument("--beside", metavar="REVISION", help="also run this Git revision, and compare the CPU times")
-    requests = ("classifier", "ids", "chat")
-    parser.add_argument("--requests", nargs="+", choices=requests, default=requests)
-    parser.add_argument("--rounds", type=int, default=ROUNDS, help=f"default: {ROUNDS}")
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), help="default: all")
+    parser.add_argument("--peers", nargs="*", choices=PEERS, default=list(PEERS), help="default: both; empty for none")
+    parser.add_argument("--seconds", type=positive(float), default=50.0, help="for each workload; default: 50")
+    parser.add_argument("--servers", type=positive(int), default=4, help="default: 4")
+    parser.add_argument("--flags", type=shlex.split, help="also run `serve` with these, as in --flags='--slo ttft=2s'")
     options = parser.parse_args(argv)
-    if options.rounds < 1:
-        parser.error("--rounds must be at least 1")
-    report = Report(f"CPU time per request with {CLIENTS} clients, median of the rounds")
-    uvloop.run(measure(report, options))
+    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # a large fleet needs many sockets
+    report = Report("CPU time per request, as medians of the rounds")
+    for title in options.workloads:
+        uvloop.run(measure_workload(report, title, options))
     return report.finish()

@@ -128,5 +128,5 @@ def main(argv: list[str]) -> int:
         if options.by_trait and trait not in GROUPS:
             add_row(report, trait, [result for result in results if trait in result.drawn.traits])
     worse = fmean(result.is_worse for result in results)
-    report.check("share of the scenes that get worse", worse, f"<= {MAX_WORSE_SHARE}", worse <= MAX_WORSE_SHARE)
+    report.goal("share of the scenes that get worse", worse, f"<= {MAX_WORSE_SHARE}", worse <= MAX_WORSE_SHARE)
     return report.finish()

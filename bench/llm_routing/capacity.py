@@ -185,7 +185,8 @@ def report_capacities(curves: dict[tuple[str, str, int], Curve]) -> int:
         for name, case in equals.items():
             if case in curves and curves[case] is not curve:
                 ratio = curve.mean_load / curves[case].mean_load
-                report.check(
+                record = report.check_timing if case[1] == PREVIOUS else report.goal
+                record(
                     f"{workload} x {instances}: capacity / that {name}", ratio, f">= {MIN_RATIO}", ratio >= MIN_RATIO
                 )
     return report.finish()

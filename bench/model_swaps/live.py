@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from statistics import geometric_mean
 
-from bench.model_swaps.comparison import MAX_RATIOS
+from bench.model_swaps.comparison import MAX_RATIOS, WORSE
 from bench.model_swaps.contenders import measure
 from bench.model_swaps.workloads import HOLDS, Workload, draw_workload
 from bench.report import Report
@@ -80,5 +80,8 @@ def main(argv: list[str]) -> int:
     for name, limit in ((TRIMTAB_SLOTS, stated_limit), (TRIMTAB, half_gain_limit)):
         for statistic, values in (("mean", means), ("p95", tails)):
             ratio = geometric_mean(values[seed, name] / values[seed, HAPROXY_SLOTS] for seed in seeds)
-            report.check(f"{name}: {statistic} relative to HAProxy", ratio, f"at most {limit}", ratio <= limit)
+            label = f"{name}: {statistic} relative to HAProxy"
+            report.goal(label, ratio, f"at most {limit}", ratio <= limit)
+            if name == TRIMTAB_SLOTS:
+                report.check_timing(label, ratio, f"at most {WORSE * limit:.3g}", ratio <= WORSE * limit)
     return report.finish()

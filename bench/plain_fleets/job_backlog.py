@@ -216,10 +216,12 @@ def main(argv: list[str]) -> int:
             longest_wait=longest,
         )
     lowest = min(ratios)
-    report.check(
+    report.check_timing(
         "the lowest throughput ratio", lowest, f"{MIN_THROUGHPUT_RATIO} or more", lowest >= MIN_THROUGHPUT_RATIO
     )
     if longest_waits:
         longest = max(longest_waits)
-        report.check("the longest wait in job durations", longest, f"at most {MAX_WAIT_JOBS}", longest <= MAX_WAIT_JOBS)
+        report.check_timing(
+            "the longest wait in job durations", longest, f"at most {MAX_WAIT_JOBS}", longest <= MAX_WAIT_JOBS
+        )
     return report.finish()

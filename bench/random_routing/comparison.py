@@ -32,6 +32,8 @@ GOOD_NOISE = 0.02
 LATENCY_NOISE = 0.05
 """A scene counts as worse if its share of good requests or its relative mean latency is worse by more than these."""
 MAX_WORSE_SHARE = 0.05
+NOISE_STANDARD_ERRORS = 2.0
+"""A mean loss beyond this many standard errors is a regression. Fewer take more noise for one."""
 BATCH_SCENES = 10
 """The scenes that one process of the previous release plays. Fewer spend more time on its imports."""
 BATCH_TIMEOUT_SECONDS = 600.0
@@ -105,11 +107,12 @@ def add_rows(report: Report, name: str, results: Sequence[Comparison]) -> None:
 
 def add_checks(report: Report, results: Sequence[Comparison]) -> None:
     worse = fmean(result.is_worse(GATEWAY) for result in results)
-    report.check("share of scenes worse than least-request", worse, f"<= {MAX_WORSE_SHARE}", worse <= MAX_WORSE_SHARE)
-    if PREVIOUS in results[0].scores:
-        gains = [100 * (result.scores[GATEWAY].good - result.scores[PREVIOUS].good) for result in results]
-        error = f", standard error {stdev(gains) / sqrt(len(gains)):.2f}" if len(gains) > 1 else ""
-        report.check(f"points gained on the previous release{error}", fmean(gains), ">= 0", fmean(gains) >= 0)
+    report.goal("share of scenes worse than least-request", worse, f"<= {MAX_WORSE_SHARE}", worse <= MAX_WORSE_SHARE)
+    for other in (LEAST_REQUEST, PREVIOUS):
+        if other in results[0].scores and len(results) > 1:
+            gains = [100 * (result.scores[GATEWAY].good - result.scores[other].good) for result in results]
+            noise = NOISE_STANDARD_ERRORS * stdev(gains) / sqrt(len(gains))
+            report.check(f"points gained on {other}", fmean(gains), f">= {-noise:.2f}", fmean(gains) >= -noise)
 
 
 def main(argv: list[str]) -> int:

@@ -7,9 +7,8 @@ from dataclasses import dataclass, replace
 from functools import cache
 from math import ceil, inf, sqrt
 
-from bench.scaling.cases import ALLOWED_VIOLATION_RATIO
 from bench.scaling.scene import Load, Mix, Result, Scene
-from bench.scaling.service import SYNC_SECONDS, Observation
+from bench.scaling.service import ALLOWED_VIOLATION_RATIO, SYNC_SECONDS, Observation
 from lab.sim.profile import ServerProfile
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, Read
 

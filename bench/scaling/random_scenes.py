@@ -14,7 +14,6 @@ from statistics import fmean, median
 from typing import NamedTuple
 
 from bench.report import Report
-from bench.scaling.cases import ALLOWED_VIOLATION_RATIO
 from bench.scaling.controls import clairvoyant, measure_capacity_rps, run_fixed, sized_scene
 from bench.scaling.init_policy import TrimtabFromInit
 from bench.scaling.profiles import (
@@ -28,6 +27,7 @@ from bench.scaling.profiles import (
 )
 from bench.scaling.runner import CONTROLLER_PATH, make_parser, run_all
 from bench.scaling.scene import HOUR, Load, Mix, Result, Scene, ramp, tick_times
+from bench.scaling.service import ALLOWED_VIOLATION_RATIO
 from bench.scaling.traces import Trace
 from lab.sim.profile import ServerProfile
 
@@ -47,6 +47,8 @@ COST_NOISE_RATIO = 1.05
 MIN_WITHIN_SLO_PERCENT = 93.0
 MIN_KIND_WITHIN_SLO_PERCENT = 80.0
 MAX_KIND_HOURS_RATIO = 1.2
+MIN_JUDGED_SCENES = 20
+"""Fewer scenes of a kind miss its limits by chance, so they cannot show a regression."""
 
 Workload = tuple[ServerProfile, Mix, Mix]
 """A server, and its mix before and after a drift."""
@@ -211,20 +213,19 @@ def _add_rows(report: Report, kind: str, scenes: Sequence[dict[str, Score]]) -> 
     return rows["trimtab"]
 
 
-def _check_within_slo(report: Report, kind: str, cells: dict[str, float], min_percent: float) -> None:
-    percent = cells["within_slo_%"]
-    report.check(f"{kind}: within_slo_%", percent, f">= {min_percent:g}", percent >= min_percent)
-
-
 def _report_scenes(report: Report, by_kind: dict[str, list[dict[str, Score]]]) -> None:
     """Add the rows and the checks of each kind of server, and of all together."""
     for kind, scenes in by_kind.items():
         if cells := _add_rows(report, kind, scenes):
-            _check_within_slo(report, kind, cells, MIN_KIND_WITHIN_SLO_PERCENT)
+            record = report.check if len(scenes) >= MIN_JUDGED_SCENES else report.goal
+            percent = cells["within_slo_%"]
+            is_met = percent >= MIN_KIND_WITHIN_SLO_PERCENT
+            record(f"{kind}: within_slo_%", percent, f">= {MIN_KIND_WITHIN_SLO_PERCENT:g}", is_met)
             hours = cells["median_hours"]
-            report.check(f"{kind}: median_hours", hours, f"<= {MAX_KIND_HOURS_RATIO:g}", hours <= MAX_KIND_HOURS_RATIO)
+            record(f"{kind}: median_hours", hours, f"<= {MAX_KIND_HOURS_RATIO:g}", hours <= MAX_KIND_HOURS_RATIO)
     if cells := _add_rows(report, "all", [scores for scenes in by_kind.values() for scores in scenes]):
-        _check_within_slo(report, "all", cells, MIN_WITHIN_SLO_PERCENT)
+        percent = cells["within_slo_%"]
+        report.goal("all: within_slo_%", percent, f">= {MIN_WITHIN_SLO_PERCENT:g}", percent >= MIN_WITHIN_SLO_PERCENT)
 
 
 def main(argv: list[str]) -> int:

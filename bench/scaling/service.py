@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count, pairwise
-from math import ceil, exp, inf
+from math import exp, inf
 from typing import Protocol
 
 from bench.scaling.traces import Trace
@@ -22,6 +22,8 @@ from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import Metric, Pod, Read, Replicas
 from trimtab_controller.hpa_model.sync import Controller, Hpa, SyncInputs, sync
 
+ALLOWED_VIOLATION_RATIO = 0.05
+"""The share of the requests that may miss the SLO of the shipped policies."""
 SYNC_SECONDS = 15.0
 COLD_START_SECONDS = 180.0
 RETENTION_SECONDS = 600.0
@@ -31,8 +33,6 @@ BUSY_CORES = 1.3
 """The CPU usage of a vLLM pod, which does not depend on its load."""
 REQUESTED_CORES = 8.0
 """The CPU request of a GPU server's pod."""
-LONG_PROMPT_FACTOR = 2.5
-"""How much longer prompts are during a profile's `long_prompt_interval`."""
 INPUT_SIGMA = 0.98
 """Standard deviation of the logarithm of the prompt length, as in Azure's 2023 conversation trace."""
 
@@ -65,10 +65,7 @@ class Observation:
 
 @dataclass
 class Outcome:
-    """The result of a run. `hours` is replica-hours including cold starts, and `replicas` has one count per sync.
-
-    `hours`, `requests` and `slo_violations` cover only the measured part of the run.
-    """
+    """The result of a run. `hours` is replica-hours with cold starts, and `replicas` has one count per sync."""
 
     hours: float = 0.0
     requests: int = 0
@@ -84,19 +81,6 @@ class Outcome:
     def starts(self) -> int:
         """The number of replicas that were started, in the whole run."""
         return sum(max(after - before, 0) for before, after in pairwise(self.replicas))
-
-    def overshoot(self, trace: Trace, profile: ServerProfile) -> float:
-        """Return the highest ratio of running to needed replicas, excluding the first 15 minutes.
-
-        The need at any time is its peak from seven minutes earlier to ten minutes later.
-        """
-        need = [ceil(trace(SYNC_SECONDS * n) / (0.9 * profile.knee.rps)) for n in range(len(self.replicas) + 1)]
-        syncs_per_minute = round(60.0 / SYNC_SECONDS)
-        highest = 0.0
-        for n in range(15 * syncs_per_minute, len(self.replicas)):
-            peak_need = max(need[n - 7 * syncs_per_minute : n + 10 * syncs_per_minute + 1])
-            highest = max(highest, self.replicas[n] / max(peak_need, 1))
-        return highest
 
 
 class Scaler(Protocol):
@@ -116,13 +100,11 @@ def generate_requests(trace: Trace, profile: ServerProfile, seed: int) -> Iterat
     peak_rps = 1.2 * max(trace.rate) * trace.scale
     median_input = profile.input_tokens / exp(INPUT_SIGMA**2 / 2.0)
     median_output = profile.output_tokens / exp(profile.output_sigma**2 / 2.0)
-    long_from, long_until = profile.long_prompt_interval
     while at < trace.seconds:
         at += rng.expovariate(peak_rps)
         if at < trace.seconds and rng.random() * peak_rps < trace(at):
             tokens = max(1.0, rng.lognormvariate(0.0, profile.output_sigma) * median_output)
-            prompt_factor = LONG_PROMPT_FACTOR if long_from <= at < long_until else 1.0
-            yield Request(at, rng.lognormvariate(0.0, INPUT_SIGMA) * median_input * prompt_factor, tokens, tokens)
+            yield Request(at, rng.lognormvariate(0.0, INPUT_SIGMA) * median_input, tokens, tokens)
 
 
 class Service:
@@ -215,7 +197,6 @@ def simulate_scaling(
     rollout_at: float = inf,
     controller: Controller | None = None,
     service: Service | None = None,
-    measure_from: float = 0.0,
     requests: Iterable[Request] | None = None,
     max_violations: float = inf,
 ) -> Outcome:
@@ -228,7 +209,6 @@ def simulate_scaling(
         rollout_at: when a rollout of all replicas begins.
         controller: settings of the HPA controller, if not the defaults.
         service: a service without replicas yet, if not a plain one.
-        measure_from: the time before which neither cost nor violations count.
         requests: the arrivals, if they have been generated already.
         max_violations: the run is abandoned once it has more violations than this.
     """
@@ -239,18 +219,10 @@ def simulate_scaling(
     service.resize(initial_replicas, -2.0 * max(warm_seconds, COLD_START_SECONDS), warm_seconds)
     service.update_ready(0.0)
     arrivals = generate_requests(trace, profile, seed) if requests is None else iter(requests)
-    earlier_violations = 0
     request: Request | None = next(arrivals, None)
     at = 0.0
     while at < trace.seconds:
-        if at <= measure_from < at + SYNC_SECONDS and at:
-            outcome = Outcome(replicas=outcome.replicas)
-            earlier_violations = service.slo_violations(at)
-        elif (
-            at > measure_from
-            and max_violations < inf
-            and service.finished_violations() - earlier_violations > max_violations
-        ):
+        if max_violations < inf and service.finished_violations() > max_violations:
             break
         outcome.hours += len(service.pods) * SYNC_SECONDS / 3600.0
         # Steps of one second interleave scrapes and requests closely enough.
@@ -269,7 +241,7 @@ def simulate_scaling(
             service.resize(desired, at, warm_seconds)
         if at >= rollout_at:
             service.step_rollout(rollout_at, at, warm_seconds)
-    outcome.slo_violations = service.slo_violations(at) - earlier_violations
+    outcome.slo_violations = service.slo_violations(at)
     return outcome
 
 

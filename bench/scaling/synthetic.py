@@ -119,8 +119,6 @@ SHAPES: dict[str, Callable[[random.Random, int], Trace]] = {
     "noise": noise,
     "hump": hump,
 }
-UNFORESEEABLE = ("surge", "event", "steps")
-"""The shapes whose rises do not recur."""
 
 
 def make_trace(name: str, hours: float = 1.0) -> Trace:

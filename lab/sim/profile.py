@@ -34,7 +34,6 @@ class ServerProfile:
         input_tokens: mean prompt length. With 0, the server has no prefill phase.
         output_tokens: mean response length.
         output_sigma: standard deviation of the logarithm of the response length.
-        long_prompt_interval: start and end of a period in which the workload has longer prompts, in seconds.
         prefill_seconds_per_token: compute time for one input token.
         max_batch_size: requests that run at once. Further requests wait in a FIFO queue.
         unbounded_batch: start every request at once, as a web server does. The step time then stops growing at
@@ -57,7 +56,6 @@ class ServerProfile:
     input_tokens: float = 0.0
     output_tokens: float = 1.0
     output_sigma: float = 0.86
-    long_prompt_interval: tuple[float, float] = (0.0, 0.0)
     prefill_seconds_per_token: float = 0.0
     max_batch_size: int = 256
     unbounded_batch: bool = False

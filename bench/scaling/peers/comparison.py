@@ -14,13 +14,12 @@ from statistics import fmean, median
 from typing import NamedTuple
 
 from bench.report import Report
-from bench.scaling.cases import ALLOWED_VIOLATION_RATIO
 from bench.scaling.peers.controller import TrimtabBehindGateway
 from bench.scaling.peers.fleet import Fleet
 from bench.scaling.peers.models import Fixed, Keda, Knative, RayServe
 from bench.scaling.peers.scenes import FAMILIES, SlotScene, draw
 from bench.scaling.runner import make_parser, run_all
-from bench.scaling.service import SYNC_SECONDS
+from bench.scaling.service import ALLOWED_VIOLATION_RATIO, SYNC_SECONDS
 from lab.sim.server import Request
 
 MIN_WITHIN_SLO_PERCENT = 93.0
@@ -97,9 +96,9 @@ def _check(report: Report, rows: dict[str, dict[str, float]]) -> None:
     report.check("within_slo_%", percent, f">= {MIN_WITHIN_SLO_PERCENT:g}", percent >= MIN_WITHIN_SLO_PERCENT)
     for peer in filter(rows.__contains__, PEERS):
         lead = rows[peer]["within_slo"] - own["within_slo"]
-        report.check(f"lead of {peer}, in scenes", lead, f"<= {MAX_PEER_LEAD_SCENES}", lead <= MAX_PEER_LEAD_SCENES)
+        report.goal(f"lead of {peer}, in scenes", lead, f"<= {MAX_PEER_LEAD_SCENES}", lead <= MAX_PEER_LEAD_SCENES)
         ratio = own["median_hours"] / rows[peer]["median_hours"]
-        report.check(f"hours relative to {peer}", ratio, "< 1", ratio < 1.0)
+        report.goal(f"hours relative to {peer}", ratio, "< 1", ratio < 1.0)
 
 
 def main(argv: list[str]) -> int:

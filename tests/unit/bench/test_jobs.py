@@ -1,8 +1,9 @@
-"""Without an SLO, the hold queue makes jobs finish sooner. These are small versions of `python -m bench jobs`."""
+"""Without an SLO, the hold queue makes bulk work finish sooner."""
 
 from dataclasses import replace
 
-from bench.admission.jobs import DESKTOP, H100_8B, JOBS, Job, run_job
+from support.scenes.bulk_work import DESKTOP, H100_8B, JOBS, Job, run_job
+
 from bench.admission.testbed import Deployment
 from lab.llm.profile import ENGINE
 

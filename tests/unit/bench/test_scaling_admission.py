@@ -1,13 +1,9 @@
-"""In a closed loop with the HPA model, admission control does not delay a scale-up.
-
-These are a sample of the cases of `bench/scaling/admission.py`.
-"""
+"""In a closed loop with the HPA model, admission control does not delay a scale-up."""
 
 from math import inf
 
 import pytest
-
-from bench.scaling.admission import run_step
+from support.scenes.admission import run_step
 
 SECONDS = 90.0
 

@@ -1,8 +1,8 @@
-"""A short sample of `python -m bench scaling-batch`."""
+"""A batch job of low priority uses spare capacity, and does not grow the fleet."""
 
 import pytest
+from support.scenes.batch_job import JOBS, BatchService, added_replicas, run_job
 
-from bench.scaling.batch_job import JOBS, BatchService, added_replicas, main, run_job
 from bench.scaling.profiles import PROFILES
 from lab.sim.server import Request
 
@@ -26,16 +26,3 @@ def test_refused_interactive_requests_count_as_misses():
     # Eight get a slot. The others are refused, or wait too long at the server.
     assert service.counters().refused > 0
     assert service.interactive_miss_ratio(120.0) == 12 / 20
-
-
-def test_the_control_run_is_reported_but_not_checked(capsys):
-    main(["--fleets", "few", "--jobs", "small", "--phases", "60", "30", "15", "--control"])
-    output = capsys.readouterr().out
-    assert "mean of 1:" in output
-    assert output.splitlines()[-1].startswith("control")
-
-
-@pytest.mark.parametrize("arguments", ["--peak-load 0.5", "--ramp 900", "--phases 420 90 0"])
-def test_an_impossible_rise_is_rejected(arguments):
-    with pytest.raises(SystemExit):
-        main(arguments.split())

@@ -4,23 +4,33 @@ from dataclasses import replace
 
 import pytest
 
-from bench.scaling import first_day
 from bench.scaling.profiles import PROFILES
 from bench.scaling.scalers import Trimtab
 from bench.scaling.service import COLD_START_SECONDS, SYNC_SECONDS, Service, simulate_scaling
 from bench.scaling.traces import Trace
 from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState, ReplicasState
 
-FLEET = first_day.FLEET_REPLICAS
+FLEET = 4
+RISE_AT = 900.0
+SUFFICIENT_LOAD = 0.7
+"""A load that the fleet serves within the SLO, as a share of its capacity."""
+EXCESSIVE_LOAD = 1.8
+"""A load that needs twice the fleet."""
 
 
-def run_start(name, fleet, minutes):
-    """Return the replicas from the rise on, and the share of SLO violations, for a shortened start."""
-    case = first_day.make_case(name, fleet, seed=1)
-    rise_at = first_day.STARTS[name].seconds
-    case = replace(case, shape=replace(case.shape, at=[*case.shape.at[:-1], rise_at + 60.0 * minutes]))
-    outcome = case.run(Trimtab(case.profile))
-    return outcome.replicas[int(rise_at / SYNC_SECONDS) :], outcome.violation_ratio
+def run_start(load, fleet, minutes):
+    """Return the replicas from the rise on, and the share of SLO violations. An existing HPA keeps `FLEET` replicas."""
+    profile = PROFILES[fleet]
+    trimtab = Trimtab(profile)
+
+    def scale(observation):
+        low, high, metric, read = trimtab(observation)
+        return max(low, FLEET), max(high, FLEET), metric, read
+
+    times = [0.0, RISE_AT + 1.0, RISE_AT + 60.0, RISE_AT + 60.0 * minutes]
+    rates = [FLEET * profile.knee.rps * each for each in (SUFFICIENT_LOAD / 5, SUFFICIENT_LOAD / 5, load, load)]
+    outcome = simulate_scaling(Trace("rise", times, rates), profile, scale, initial_replicas=FLEET, seed=1)
+    return outcome.replicas[int(RISE_AT / SYNC_SECONDS) :], outcome.violation_ratio
 
 
 def flat(rps, minutes):
@@ -30,7 +40,7 @@ def flat(rps, minutes):
 @pytest.mark.slow
 @pytest.mark.parametrize("fleet", ["cache", "few", "answers"])
 def test_a_fleet_that_was_first_seen_at_a_fifth_of_its_load_is_not_multiplied(fleet):
-    replicas, violation_ratio = run_start("quiet", fleet, minutes=20)
+    replicas, violation_ratio = run_start(SUFFICIENT_LOAD, fleet, minutes=20)
     assert max(replicas) <= 1.5 * FLEET
     assert violation_ratio <= 0.05
 
@@ -38,7 +48,7 @@ def test_a_fleet_that_was_first_seen_at_a_fifth_of_its_load_is_not_multiplied(fl
 @pytest.mark.slow
 @pytest.mark.parametrize("fleet", ["cache", "few"])
 def test_a_rise_beyond_the_capacity_gets_its_replicas_within_a_startup_time_and_at_most_twice(fleet):
-    replicas, _ = run_start("outgrown", fleet, minutes=10)
+    replicas, _ = run_start(EXCESSIVE_LOAD, fleet, minutes=10)
     assert replicas[int(COLD_START_SECONDS / SYNC_SECONDS)] >= 2 * FLEET
     assert max(replicas) <= 4 * FLEET
 

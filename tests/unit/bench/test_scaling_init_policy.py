@@ -1,9 +1,9 @@
 """The benchmark's stand-in for a new user: the policy from `trimtab init`, beside an HPA on CPU."""
 
 import pytest
+from support.scenes.init_situations import tokenless_loads
 
 from bench.scaling.init_policy import HPA_CPU_PERCENT, TrimtabFromInit, init_policy
-from bench.scaling.init_situations import tokenless_loads
 from bench.scaling.profiles import CACHE_BOUND, batching_server, cpu_server, embedding_server, gpu_web_server
 from bench.scaling.scene import Scene
 from bench.scaling.service import Observation

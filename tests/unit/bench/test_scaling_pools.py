@@ -1,10 +1,10 @@
-"""Short scenes of `python -m bench scaling-pools`, on slow servers so that few requests fill them."""
+"""Scaling of prefill and decode pools, on slow servers so that few requests fill them."""
 
 from dataclasses import replace
 
 import pytest
+from support.scenes.pools import STEP_CURVE, TTFT_SECONDS, PoolScene, Sizes
 
-from bench.scaling.pools import STEP_CURVE, TTFT_SECONDS, PoolScene, Sizes
 from bench.scaling.scene import Load, Mix, Scene, ramp, tick_times
 from lab.sim.profile import ServerProfile
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from bench.scaling import days, random_scenes
+from bench.scaling import random_scenes
 from bench.scaling.controls import Schedule, clairvoyant, measure_capacity_rps, run_fixed
 from bench.scaling.profiles import CACHE_BOUND, WORK_UNITS, cpu_server, embedding_server, job_server
 from bench.scaling.prometheus import observe_instances, preset_of, query_fleet_quantiles
@@ -77,30 +77,6 @@ def test_a_seed_determines_a_random_scene(kind, monkeypatch):
 def test_a_scene_does_not_count_if_the_clairvoyant_schedule_misses_the_slo():
     scene = Scene(job_server(60.0, 30.0), 20 * [Load(0.1, WORK)], 9, needed_replicas=20 * [9.0])
     assert random_scenes.score_scene(scene) == {}
-
-
-def test_a_traces_rates_of_requests_and_tokens_are_interpolated(tmp_path):
-    path = tmp_path / "trace.csv"
-    path.write_text("t_s,req_per_s,input_tokens,output_tokens\n0,1,100,10\n30,3,500,10\n")
-    assert days.read_loads(path, 1.0) == [Load(1.0, Mix(100.0, 10.0)), Load(2.0, Mix(400.0, 10.0))]
-
-
-@pytest.mark.parametrize(
-    ("text", "message"),
-    [
-        ("", "expected the columns"),
-        ("t_s,req_per_s\n0,1\n", "at least two rows"),
-        ("t_s,req_per_s\n0,1\n0,1\n", "line 3"),
-        ("t_s,req_per_s\n0,nan\n60,1\n", "line 2"),
-        ("t_s,req_per_s\n0,0\n60,0\n", "no requests"),
-    ],
-)
-def test_a_malformed_trace_is_rejected(text, message, tmp_path, capsys):
-    path = tmp_path / "trace.csv"
-    path.write_text(text)
-    with pytest.raises(SystemExit):
-        days.main([str(path)])
-    assert message in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -1,22 +1,23 @@
-"""The cluster of `python -m bench scaling-shared`, and a GPU pool in it."""
+"""Models that share the GPUs of a simulated cluster."""
 
 from dataclasses import replace
 
 import pytest
-
-from bench.scaling import gpu_cluster, shared_gpus
-from bench.scaling.controls import Schedule
-from bench.scaling.gpu_cluster import (
+from support.scenes import gpu_cluster
+from support.scenes.gpu_cluster import (
     Model,
+    independent_autoscalers,
     pooled_autoscalers,
-    schedule_by_priority,
-    schedule_oldest_first,
     simulate_cluster,
 )
-from bench.scaling.scene import HOUR, Load, Scene, ramp, tick_times
+
+from bench.scaling.controls import Schedule
+from bench.scaling.profiles import PROFILES, WORK_UNITS, gpu_web_server
+from bench.scaling.scene import HOUR, Load, Mix, Scene, ramp, tick_times
 from trimtab_controller.model.reason import Code
 
-SERVER, MIX = shared_gpus.SERVERS[0]
+SERVER = replace(PROFILES["few"], ttft_slo_seconds=5.0, itl_slo_seconds=0.25, queue_timeout_seconds=60.0)
+MIX = Mix(1000.0, 900.0)
 REPLICA_RPS = 0.365
 
 
@@ -29,41 +30,31 @@ def ramping(before, after, replicas, seed, hours=2.0):
 def test_gpus_follow_the_load_from_one_model_to_another(monkeypatch):
     monkeypatch.setattr(gpu_cluster, "INTERVAL_SECONDS", 15.0)  # the default of a policy
     models = [ramping(10.0, 3.0, 11, 1), ramping(3.0, 10.0, 4, 2)]
-    pooled = shared_gpus.run_pool(models, 15)
+    pooled = simulate_cluster(models, 15, pooled_autoscalers(models, 15))
     assert max(result.miss_ratio for result in pooled) <= 0.05
-    assert max(result.miss_ratio for result in shared_gpus.run_independent(models, 15)) > 0.15
+    assert max(result.miss_ratio for result in simulate_cluster(models, 15, independent_autoscalers(models))) > 0.15
 
 
 @pytest.mark.parametrize(
-    ("schedule", "first_replicas", "stop_seconds", "ticks_with_gpu"),
+    ("first_replicas", "stop_seconds", "ticks_with_gpu"),
     [
-        pytest.param(schedule_oldest_first, 2, 0.0, 0, id="a pod stays Pending in a full cluster"),
-        pytest.param(schedule_oldest_first, 1, 0.0, 19, id="it gets a GPU that is released"),
-        pytest.param(schedule_oldest_first, 1, 120.0, 11, id="only once the other pod has stopped"),
-        pytest.param(schedule_by_priority, 2, 120.0, 11, id="a PriorityClass preempts, and waits as long"),
+        pytest.param(2, 0.0, 0, id="a pod stays Pending in a full cluster"),
+        pytest.param(1, 0.0, 19, id="it gets a GPU that is released"),
+        pytest.param(1, 120.0, 11, id="only once the other pod has stopped"),
     ],
 )
-def test_a_pod_starts_only_on_free_gpus(schedule, first_replicas, stop_seconds, ticks_with_gpu):
+def test_a_pod_starts_only_on_free_gpus(first_replicas, stop_seconds, ticks_with_gpu):
     first = replace(ramping(0.0, 0.0, 2, 1, hours=20 / 240), stop_seconds=stop_seconds)
     second = replace(ramping(0.0, 0.0, 1, 2, hours=20 / 240), priority=1)
     scalers = [Schedule([first_replicas]), Schedule([2])]
-    _, result = simulate_cluster([first, second], 3, lambda *_: scalers, schedule)
+    _, result = simulate_cluster([first, second], 3, lambda *_: scalers)
     assert result.gpu_hours * 240 == pytest.approx(20 + ticks_with_gpu)
 
 
-def test_the_fixed_split_uses_the_peaks_and_respects_a_priority():
-    models = [replace(ramping(0.0, 0.0, 1, 1), gpus_per_replica=2), ramping(0.0, 0.0, 1, 2)]
-
-    def replicas(models):
-        return [model.scene.initial_replicas for model in shared_gpus.split_gpus(models, 12, [3.4, 3.4])]
-
-    assert replicas(models) == [4, 4]
-    assert replicas([replace(models[0], priority=1), models[1]]) == [5, 2]
-
-
 def test_a_starved_model_does_not_conclude_that_replicas_are_useless_or_stuck():
-    server, mix = shared_gpus.SERVERS[4]  # it has no queue gauge, so an overload starts a trial
-    models = [Model(Scene(server, [Load(1.0, mix)] * 100, 2, 60.0))]
+    # This server has no queue gauge, so an overload starts a trial.
+    server = replace(gpu_web_server(6.0, 25.0, 2, 0.1), queue_timeout_seconds=120.0)
+    models = [Model(Scene(server, [Load(1.0, Mix(0.0, WORK_UNITS))] * 100, 2, 60.0))]
     pooled = pooled_autoscalers(models, 2)
     seen = set()
 

@@ -1,19 +1,19 @@
-"""The situations of `python -m bench scaling-situations`. Those with the shipped policy run with fewer requests."""
+"""The autoscaler in situations that mislead its estimate of the capacity."""
 
 from dataclasses import replace
 
 import pytest
+from support.scenes.faulty_services import ClientResult, NewNodes, OutOfMemory, PinnedConnections, RandomCrashes, run_on
+from support.scenes.init_situations import INIT_SITUATIONS, tokenless_loads
+from support.scenes.situations import SITUATIONS, steady
 
 from bench.scaling.controls import Schedule
-from bench.scaling.faulty_services import ClientResult, NewNodes, OutOfMemory, PinnedConnections, RandomCrashes, run_on
-from bench.scaling.init_situations import INIT_SITUATIONS, tokenless_loads
 from bench.scaling.scene import HOUR, Load, Mix, Result, Totals, ramp, tick_times
-from bench.scaling.situations import SITUATIONS, main, steady
 
 
 def run(name: str, hours: float | None = None, **changes) -> Result:
     """Run a situation's first hours, or its scene with these changes."""
-    scene = replace(SITUATIONS[name].scene, **changes)
+    scene = replace(SITUATIONS[name], **changes)
     if hours is not None:
         scene = replace(scene, loads=scene.loads[: len(tick_times(hours * HOUR))])
     return scene.run(scene.trimtab())
@@ -60,7 +60,7 @@ def test_replicas_are_kept_for_the_fourth_peak_of_an_hourly_job():
     mix = Mix(1150.0, 210.0)
     peak = steady(3.0, mix, 0.1)
     loads = steady(1.0, mix, 0.2) + 3 * (peak + steady(1.0, mix, 0.9)) + peak
-    profile = replace(SITUATIONS["hourly-job"].scene.profile, max_batch_size=6)
+    profile = replace(SITUATIONS["hourly-job"].profile, max_batch_size=6)
     result = run("hourly-job", loads=loads, profile=profile, initial_replicas=2).between(2.3 * HOUR)
     assert result.miss_ratio <= 0.05
     assert result.hours <= 8
@@ -84,13 +84,6 @@ def test_every_limit_of_a_situation_can_fail():
         (10, 7),
         (2, 0),
     ]
-
-
-def test_the_command_fails_when_a_situation_exceeds_a_limit(monkeypatch, capsys):
-    situation = replace(INIT_SITUATIONS["slow-dependency"], scene=short_scene(rps=1.0, minutes=1), max_peak=1)
-    monkeypatch.setattr("bench.scaling.situations.ALL_SITUATIONS", {"short": situation})
-    assert main(["--processes", "1"]) == 1
-    assert "short: peak replicas" in capsys.readouterr().out
 
 
 def short_scene(rps, minutes=5):

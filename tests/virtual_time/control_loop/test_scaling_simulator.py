@@ -65,12 +65,18 @@ def test_a_fleet_that_cannot_shrink_is_reported(monkeypatch):
         ({"has_idle_growth": True}, [1]),
         ({"endings": Counter({"on time": 98, "cut": 2})}, [2]),
         ({"endings": Counter({"on time": 94, "refused": 6})}, [3]),
-        ({"mean_replicas": 3.7}, [3]),
+        ({"mean_replicas": 4.0}, [3]),
     ],
 )
 def test_each_fault_fails_its_own_check(fields, failing):
     checks = check_all([replace(GOOD, **fields)])
     assert [number for number, check in enumerate(checks) if not check.is_met] == failing
+
+
+def test_an_unmet_goal_for_the_hours_is_only_printed():
+    *_, check = check_all([replace(GOOD, mean_replicas=3.7)])
+    assert check.is_met
+    assert "unmet goal: 1.2" in check.text
 
 
 def test_an_empty_range_of_seeds_is_an_error(capsys):

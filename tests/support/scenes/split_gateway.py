@@ -23,7 +23,6 @@ class Pool(Service):
     def __init__(self, profile: ServerProfile, seed: int) -> None:
         super().__init__(profile, SYNC_SECONDS, seed)
         self.profile = profile
-        self.misses = 0
         self.totals: Counter[str] = Counter()
 
     def advance(self, at: float) -> None:
@@ -71,7 +70,6 @@ class SplitGateway:
         self._transfer(at)
         while self._has_admission and self._waiting and at - self._waiting[0].at > self._slo_seconds:
             self._waiting.popleft()
-            self._full_pool.misses += 1
             self._full_pool.totals.update(refused=1, arrived=self._full_pool is self._prefill)
         while self._waiting and self._admit_next(at):
             self._waiting.popleft()
@@ -120,9 +118,6 @@ class SplitGateway:
             if decoding.first_token_at - request.at <= self._slo_seconds:
                 self.on_time += 1
                 continue
-            seconds = {self._prefill: decoding.at - prompt.at, self._decode: decoding.first_token_at - decoding.at}
-            seconds[holder] += prompt.at - request.at
-            max(seconds, key=seconds.__getitem__).misses += 1
             if self._has_admission and was_held and decoding.first_token_at - prompt.at <= self._slo_seconds:
                 holder.totals["late"] += 1
         self._starting = [each for each in self._starting if not each[2].first_token_at]

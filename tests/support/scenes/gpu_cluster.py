@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import NamedTuple
 
-from bench.scaling.controls import Schedule
 from bench.scaling.init_policy import TrimtabFromInit
 from bench.scaling.scene import HOUR, Result, Scene, SceneService, Totals, tick_times
 from bench.scaling.service import SYNC_SECONDS, Observation, Replica, Scaler, sync_hpa
@@ -26,7 +25,7 @@ NEVER = 1e12
 """The startup time of a pod that has no GPUs yet."""
 SCRAPE_STEP_SECONDS = 5.0
 INTERVAL_SECONDS = 2.0 * SYNC_SECONDS
-"""The policies' `interval`. It is twice the default, which halves the benchmark's CPU time and slows each handover."""
+"""The policies' `interval`. It is twice the default, which halves the CPU time and slows each handover."""
 
 
 @dataclass(frozen=True)
@@ -44,8 +43,6 @@ class ModelResult(NamedTuple):
 
     miss_ratio: float
     gpu_hours: float
-    starts: int
-    was_pending: bool
 
 
 class Workload:
@@ -63,9 +60,7 @@ class Workload:
         self._arrivals = scene.requests()
         self._request = next(self._arrivals, None)
         self._lost = 0
-        self._starts = 0
         self._gpu_seconds = 0.0
-        self._was_pending = False
 
     @property
     def scheduled(self) -> list[Replica]:
@@ -85,7 +80,6 @@ class Workload:
     def serve(self, start: float) -> None:
         """Simulate the requests and scrapes of one tick."""
         self._gpu_seconds += SYNC_SECONDS * self.used_gpus
-        self._was_pending |= bool(self.pending)
         at = start
         while at < start + SYNC_SECONDS:
             at += SCRAPE_STEP_SECONDS
@@ -111,15 +105,6 @@ class Workload:
         ready_at = at + self.model.scene.startup_seconds * self._rng.uniform(0.9, 1.1)
         pod.ready_at = pod.server.at = pod.server.next_event_at = ready_at
         pod.scraped_at = ready_at + self._rng.uniform(0.0, SYNC_SECONDS)
-        self._starts += 1
-
-    def preempt(self, at: float) -> None:
-        """Delete the newest pod that has GPUs. Its ReplicaSet replaces it with a Pending one."""
-        victim = self.scheduled[-1]
-        self.service.pods.remove(victim)
-        self.service.terminated.append(victim)
-        self.service.resize(len(self.service.pods) + 1, at, NEVER)
-        self._stop(1, at)
 
     def result(self, at: float) -> ModelResult:
         """Return the result at the end of the run. Overdue and lost requests are misses."""
@@ -127,7 +112,7 @@ class Workload:
         violations = self.service.slo_violations(at) + self._lost
         totals = totals._replace(requests=totals.requests + self._lost, violations=violations)
         miss_ratio = Result([], [Totals(), totals]).miss_ratio
-        return ModelResult(miss_ratio, self._gpu_seconds / HOUR, self._starts, self._was_pending)
+        return ModelResult(miss_ratio, self._gpu_seconds / HOUR)
 
     def _stop(self, pods: int, at: float) -> None:
         if self.model.stop_seconds:
@@ -150,27 +135,6 @@ def schedule_oldest_first(workloads: Sequence[Workload], gpus: int, at: float) -
             free_gpus -= workload.model.gpus_per_replica
 
 
-def schedule_by_priority(workloads: Sequence[Workload], gpus: int, at: float) -> None:
-    """Bind Pending pods by PriorityClass. One that does not fit preempts lower ones, and their GPUs are kept for it."""
-    ordered = sorted(workloads, key=lambda workload: -workload.model.priority)
-    free_gpus = gpus - sum(workload.used_gpus for workload in ordered)
-    unclaimed_gpus = gpus - sum(len(w.scheduled) * w.model.gpus_per_replica for w in ordered)
-    for workload in ordered:
-        size = workload.model.gpus_per_replica
-        lower = [other for other in reversed(ordered) if other.model.priority < workload.model.priority]
-        for pod in workload.pending:
-            if unclaimed_gpus + sum(len(w.scheduled) * w.model.gpus_per_replica for w in lower) < size:
-                break
-            while unclaimed_gpus < size:
-                victim = next(other for other in lower if other.scheduled)
-                victim.preempt(at)
-                unclaimed_gpus += victim.model.gpus_per_replica
-            unclaimed_gpus -= size
-            free_gpus -= size
-            if free_gpus >= 0:
-                workload.bind(pod, at)
-
-
 class Autoscaler(TrimtabFromInit):
     """The controller with the policy of `trimtab init`. Between its ticks, the HPA runs with the last bounds."""
 
@@ -191,12 +155,6 @@ def independent_autoscalers(models: Sequence[Model]) -> Scalers:
     """Return a controller for each model, none of which knows of the others."""
     controllers = [Autoscaler(model) for model in models]
     return lambda _workloads, _at: controllers
-
-
-def fixed_replicas(models: Sequence[Model]) -> Scalers:
-    """Return autoscalers that keep each model's initial replicas."""
-    schedules = [Schedule([model.scene.initial_replicas]) for model in models]
-    return lambda _workloads, _at: schedules
 
 
 class PoolMember(Autoscaler):

@@ -6,14 +6,13 @@ requests and the same policy. The result is the time until enough replicas for t
 
 from __future__ import annotations
 
-import argparse
 from dataclasses import dataclass
 from functools import partial
 from math import ceil, inf
 from typing import Any, NamedTuple
 
-from bench.report import Report
-from bench.scaling.gateway import AdmittingService, LimitedService, LlmService
+from support.scenes.gateway import AdmittingService, LimitedService, LlmService
+
 from bench.scaling.profiles import PROFILES
 from bench.scaling.scalers import DesiredReplicas, Trimtab, TrimtabOverKeda
 from bench.scaling.service import SYNC_SECONDS, Observation, Service, simulate_scaling
@@ -27,8 +26,6 @@ BASE_LOAD = 0.6
 """The load before the step, as a share of the capacity of `REPLICAS`."""
 STEP_AT = 600.0
 SECONDS_AFTER_STEP = 300.0
-LOAD_FACTORS = (1.2, 1.5, 2.0, 3.0)
-"""The loads after the step, as multiples of the capacity of `REPLICAS`."""
 
 
 @dataclass(frozen=True)
@@ -38,14 +35,12 @@ class Setup:
     Args:
         per_instance: the concurrency limit per replica; None for an LLM's admission rule.
         follows_demand: whether the policy keeps `demand`.
-        has_default_steps: whether it has the default `steps`, instead of the shipped policy's faster ones.
     """
 
     fleet: str
     scaler: Any
     per_instance: int | None = None
     follows_demand: bool = True
-    has_default_steps: bool = False
 
 
 STEERED_KEDA = partial(TrimtabOverKeda, target=24)
@@ -53,10 +48,7 @@ SETUPS = {
     "llm-demand": Setup("cache", Trimtab),
     "llm-desired-replicas": Setup("cache", DesiredReplicas),
     "llm-keda-running": Setup("cache", STEERED_KEDA, follows_demand=False),
-    "llm-keda-running-default-steps": Setup("cache", STEERED_KEDA, follows_demand=False, has_default_steps=True),
-    "web-demand": Setup("web", Trimtab, per_instance=2),
     "web-cpu-hpa": Setup("web", Trimtab, per_instance=2, follows_demand=False),
-    "web-cpu-hpa-default-steps": Setup("web", Trimtab, per_instance=2, follows_demand=False, has_default_steps=True),
 }
 
 
@@ -94,8 +86,6 @@ def run_step(
         spec["scaling"]["minReplicas"] = REPLICAS
         if not setup.follows_demand:
             spec["scaling"]["demand"] = None
-        if setup.has_default_steps:
-            del spec["scaling"]["steps"]
         if setup.per_instance is not None:
             spec["concurrency"]["perInstance"] = setup.per_instance
         if admission:
@@ -130,33 +120,3 @@ def replica_capacity_rps(profile: ServerProfile) -> float:
 def _seconds_until(replicas: list[int], count: int) -> float:
     """Return when this many replicas were first requested, given the count before each sync."""
     return next((SYNC_SECONDS * sync for sync, running in enumerate(replicas) if running >= count), inf)
-
-
-def main(argv: list[str]) -> int:
-    """Run every setup, load factor and seed with and without admission control, and return the exit code."""
-    parser = argparse.ArgumentParser("python -m bench scaling-admission", description=__doc__)
-    parser.add_argument("--setups", nargs="+", choices=SETUPS, default=tuple(SETUPS))
-    parser.add_argument("--seeds", nargs="+", type=int, default=(1, 2, 3), metavar="N", help="default: 1 2 3")
-    options = parser.parse_args(argv)
-    report = Report("scale-up with and without admission control")
-    first_delays = []
-    enough_delays = []
-    for name in options.setups:
-        for load_factor in LOAD_FACTORS:
-            for seed in options.seeds:
-                without, admitted = (run_step(name, load_factor, seed, admission=on) for on in (False, True))
-                first_delays.append(admitted.first_seconds - without.first_seconds)
-                enough_delays.append(admitted.enough_seconds - without.enough_seconds)
-                report.row(
-                    setup=name,
-                    load=load_factor,
-                    seed=seed,
-                    first_s=f"{without.first_seconds:g} -> {admitted.first_seconds:g}",
-                    enough_s=f"{without.enough_seconds:g} -> {admitted.enough_seconds:g}",
-                    most_replicas=f"{without.most_replicas} -> {admitted.most_replicas}",
-                    over_slo_percent=f"{100 * without.violation_ratio:.0f} -> {100 * admitted.violation_ratio:.0f}",
-                )
-    for what, delays in (("the first new replica", first_delays), ("enough replicas", enough_delays)):
-        later = sum(not delay <= 0.0 for delay in delays)  # NaN, where neither run got there, counts as later
-        report.check(f"cases of {len(delays)} in which admission control delays {what}", later, "0", not later)
-    return report.finish()

@@ -13,7 +13,8 @@ from math import inf
 from types import SimpleNamespace
 from typing import cast
 
-from bench.scaling.observed_server import ObservedServer
+from support.scenes.observed_server import ObservedServer
+
 from bench.scaling.service import Service
 from lab.sim.profile import ServerProfile
 from lab.sim.server import Request, Server

@@ -6,21 +6,16 @@ get the same interactive requests and the same policy. A model of the gateway gi
 
 from __future__ import annotations
 
-import argparse
 import random
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
-from concurrent.futures import ProcessPoolExecutor
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
-from itertools import product
-from math import ceil, inf
+from math import inf
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from bench.report import Cell, Report
-from bench.scaling.gateway import LlmService
-from bench.scaling.observed_server import prompt_bytes
+from support.scenes.gateway import LlmService
+from support.scenes.observed_server import prompt_bytes
+
 from bench.scaling.profiles import PROFILES
 from bench.scaling.scalers import Trimtab
 from bench.scaling.service import SYNC_SECONDS, Observation, generate_requests, simulate_scaling
@@ -31,7 +26,6 @@ from trimtab_controller.hpa_model.replica_calculator import Metric, Read
 from trimtab_controller.model.snapshot import AdmissionCounters, Known
 from trimtab_gateway.admission import room
 
-FLEETS = ("cache", "slots", "few", "computing", "room")
 REPLICAS = 4
 HISTORY_SECONDS = 2400.0
 """A run with history first has this long without the job, including an overload from which it learns the capacity."""
@@ -39,10 +33,6 @@ PHASE_SECONDS = {"before": 1500.0, "peak": 900.0, "after": 1500.0}
 PACING_SECONDS = 0.2
 """A server gets at most one of the job's requests in this time. It saves CPU time; the gateway has no such limit."""
 JOB_WAITING = 500
-MAX_ADDED_REPLICAS = 1.0
-MAX_ADDED_MISS_POINTS = 2.0
-CONTROL_JITTER = 0.01
-"""A control run has no job, and changes each response's length by up to this fraction."""
 
 
 class Rise(NamedTuple):
@@ -64,7 +54,6 @@ class Job(NamedTuple):
 
 
 JOBS = {"small": Job(0.25, 0.25), "large": Job(3.0, 3.0), "prompts": Job(4.0, 0.2), "answers": Job(0.2, 3.0)}
-DEFAULT_JOBS = ("large", "prompts")
 
 
 @dataclass(slots=True)
@@ -164,28 +153,12 @@ class Run(NamedTuple):
 
     replicas: dict[str, list[int]]
     batch_requests: int
-    needed_replicas: int
     miss_ratio: float
 
     @property
     def mean_replicas(self) -> float:
         """The mean number of replicas over all phases."""
         return fmean(count for counts in self.replicas.values() for count in counts)
-
-    def seconds_until(self, replicas: int) -> float:
-        """Return how long after the rise this many replicas were requested."""
-        counts = enumerate(self.replicas["peak"])
-        return next((SYNC_SECONDS * sync for sync, count in counts if count >= replicas), inf)
-
-    @property
-    def first_seconds(self) -> float:
-        """How long after the rise the fleet first grew."""
-        return self.seconds_until(self.replicas["before"][-1] + 1)
-
-    @property
-    def enough_seconds(self) -> float:
-        """How long after the rise enough replicas for it were requested."""
-        return self.seconds_until(self.needed_replicas)
 
 
 def run_job(
@@ -196,13 +169,11 @@ def run_job(
     has_history: bool,
     phases: Mapping[str, float] = PHASE_SECONDS,
     rise: Rise = STEP,
-    jitter: float = 0.0,
 ) -> Run:
     """Simulate a fleet through the phases.
 
     Args:
         phases: the seconds before, during and after the peak.
-        jitter: the largest fraction by which a response's length is changed.
     """
     profile = PROFILES[fleet]
     job_at = HISTORY_SECONDS if has_history else 0.0
@@ -218,7 +189,7 @@ def run_job(
         return trimtab(observation)
 
     trace = _load_trace(profile, job_at, phases, rise)
-    requests = _jitter_lengths(generate_requests(trace, profile, seed), jitter, seed)
+    requests = generate_requests(trace, profile, seed)
     outcome = simulate_scaling(trace, profile, scale, initial_replicas=REPLICAS, service=service, requests=requests)
     replicas = {}
     start = round(job_at / SYNC_SECONDS)
@@ -227,15 +198,7 @@ def run_job(
         replicas[phase] = outcome.replicas[start:end]
         start = end
     miss_ratio = service.interactive_miss_ratio(trace.seconds)
-    return Run(replicas, service.counters().low_priority_admitted, ceil(REPLICAS * rise.peak_load), miss_ratio)
-
-
-def _jitter_lengths(requests: Iterable[Request], jitter: float, seed: int) -> Iterator[Request]:
-    """Yield the requests with each response's length changed by up to the fraction `jitter`."""
-    rng = random.Random(f"{seed}:jitter")
-    for request in requests:
-        tokens = request.output_tokens * (1.0 + rng.uniform(-jitter, jitter))
-        yield Request(request.at, request.input_tokens, tokens, tokens)
+    return Run(replicas, service.counters().low_priority_admitted, miss_ratio)
 
 
 def _load_trace(profile: ServerProfile, job_at: float, phases: Mapping[str, float], rise: Rise) -> Trace:
@@ -260,103 +223,3 @@ def _load_trace(profile: ServerProfile, job_at: float, phases: Mapping[str, floa
 def added_replicas(pairs: Iterable[tuple[Run, Run]]) -> float:
     """Return the replicas that a job adds on average, over pairs of runs without and with it."""
     return fmean(beside.mean_replicas - without.mean_replicas for without, beside in pairs)
-
-
-def added_miss_points(pairs: Iterable[tuple[Run, Run]]) -> float:
-    """Return the percentage points of SLO misses that a job adds on average."""
-    return 100.0 * fmean(beside.miss_ratio - without.miss_ratio for without, beside in pairs)
-
-
-def _compare_runs(without: Run, beside: Run) -> dict[str, str]:
-    """Return the report's cells for two runs."""
-    means = {
-        phase: f"{fmean(counts):.1f} -> {fmean(beside.replicas[phase]):.1f}"
-        for phase, counts in without.replicas.items()
-    }
-    return {
-        **means,
-        "most": f"{max(without.replicas['peak'])} -> {max(beside.replicas['peak'])}",
-        "first_s": f"{without.first_seconds:g} -> {beside.first_seconds:g}",
-        "enough_s": f"{without.enough_seconds:g} -> {beside.enough_seconds:g}",
-        "miss_%": f"{100 * without.miss_ratio:.1f} -> {100 * beside.miss_ratio:.1f}",
-    }
-
-
-def _summarize_pairs(pairs: list[tuple[Run, Run]]) -> dict[str, Cell]:
-    """Return the report's cells for the mean difference within pairs of runs."""
-    return {
-        "pairs": len(pairs),
-        "added_replicas": added_replicas(pairs),
-        "added_to_peak": fmean(max(b.replicas["peak"]) - max(a.replicas["peak"]) for a, b in pairs),
-        "added_miss_points": added_miss_points(pairs),
-    }
-
-
-def _parse_options(argv: list[str]) -> argparse.Namespace:
-    """Parse and validate the command line."""
-    parser = argparse.ArgumentParser("python -m bench scaling-batch", description=__doc__)
-    parser.add_argument("--fleets", nargs="+", choices=FLEETS, default=FLEETS)
-    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=DEFAULT_JOBS)
-    parser.add_argument("--history", action="store_true", help="let the policy see a peak before the job starts")
-    parser.add_argument("--seeds", nargs="+", type=int, default=(1,), metavar="N", help="default: 1")
-    load_help = f"a multiple of the capacity of {REPLICAS} replicas; default: %(default)s"
-    parser.add_argument("--base-load", type=float, default=STEP.base_load, help=load_help)
-    parser.add_argument("--peak-load", type=float, default=STEP.peak_load, help=load_help)
-    parser.add_argument("--ramp", type=float, default=STEP.ramp_seconds, help="the seconds that the rise takes")
-    parser.add_argument(
-        "--phases",
-        nargs=3,
-        type=float,
-        default=tuple(PHASE_SECONDS.values()),
-        metavar=("BEFORE", "PEAK", "AFTER"),
-        help="in seconds; default: %(default)s",
-    )
-    parser.add_argument("--control", action="store_true", help="measure noise with a perturbed run without a job")
-    options = parser.parse_args(argv)
-    options.phases = dict(zip(PHASE_SECONDS, options.phases, strict=True))
-    if not 0.0 < options.base_load < options.peak_load < inf:
-        parser.error("--base-load must be above 0 and below --peak-load")
-    if not all(SYNC_SECONDS <= seconds < inf for seconds in options.phases.values()):
-        parser.error(f"each of --phases must be at least {SYNC_SECONDS:g} seconds")
-    if not 0.0 < options.ramp < options.phases["peak"]:
-        parser.error("--ramp must be above 0 and shorter than the peak")
-    return options
-
-
-def main(argv: list[str]) -> int:
-    """Run each fleet with and without each job, and return the exit code."""
-    options = _parse_options(argv)
-    rise = Rise(options.base_load, options.peak_load, options.ramp)
-    run = partial(run_job, has_history=options.history, phases=options.phases, rise=rise)
-    report = Report("autoscaling without -> with a batch job")
-    pairs_by_job = defaultdict(list)
-    variants = {"none": partial(run, job=None)} | {name: partial(run, job=JOBS[name]) for name in options.jobs}
-    if options.control:
-        variants["control"] = partial(run, job=None, jitter=CONTROL_JITTER)
-    with ProcessPoolExecutor() as pool:
-        runs = {
-            (fleet, seed, name): pool.submit(variants[name], fleet, seed=seed)
-            for fleet, seed, name in product(options.fleets, options.seeds, variants)
-        }
-    for (fleet, seed, name), future in runs.items():
-        if name != "none":
-            without, beside = runs[fleet, seed, "none"].result(), future.result()
-            pairs_by_job[name].append((without, beside))
-            cells = _compare_runs(without, beside)
-            report.row(fleet=fleet, history=options.history, seed=seed, job=name, **cells, served=beside.batch_requests)
-    _add_checks(report, [pair for name in options.jobs for pair in pairs_by_job[name]])
-    exit_code = report.finish()
-    summary = Report("paired differences by job")
-    for name, pairs in pairs_by_job.items():
-        summary.row(job=name, **_summarize_pairs(pairs))
-    print(f"\n{summary.table()}")
-    return exit_code
-
-
-def _add_checks(report: Report, pairs: list[tuple[Run, Run]]) -> None:
-    """Check the replicas and the SLO misses that a job adds on average. A single pair of runs is mostly noise."""
-    for what, added, limit in (
-        ("replicas", added_replicas(pairs), MAX_ADDED_REPLICAS),
-        ("points of SLO misses", added_miss_points(pairs), MAX_ADDED_MISS_POINTS),
-    ):
-        report.check(f"{what} that a job adds, mean of {len(pairs)}", added, f"<= {limit:g}", added <= limit)

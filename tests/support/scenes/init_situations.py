@@ -7,9 +7,7 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from bench.scaling.cases import ALLOWED_VIOLATION_RATIO
-from bench.scaling.controls import Schedule
-from bench.scaling.faulty_services import (
+from support.scenes.faulty_services import (
     BalancedService,
     ClientResult,
     NewNodes,
@@ -19,6 +17,7 @@ from bench.scaling.faulty_services import (
     RandomService,
     run_on,
 )
+
 from bench.scaling.init_policy import TrimtabFromInit
 from bench.scaling.profiles import (
     PROFILES,
@@ -30,7 +29,7 @@ from bench.scaling.profiles import (
     job_server,
 )
 from bench.scaling.scene import HOUR, Load, Mix, Result, Scene, ramp, tick_times
-from bench.scaling.service import SYNC_SECONDS
+from bench.scaling.service import ALLOWED_VIOLATION_RATIO, SYNC_SECONDS
 from lab.sim.profile import ServerProfile
 from trimtab_common.policy.scaling_section import Scaling
 
@@ -78,12 +77,9 @@ class InitSituation:
     ready_by: tuple[float, int] | None = None
     seeds: tuple[int, ...] = (1,)
 
-    def run(self, seed: int = 1, *, is_control: bool = False) -> ClientResult:
-        """Return a run under Trimtab, or on the fixed fleet."""
+    def run(self, seed: int = 1) -> ClientResult:
+        """Return a run under Trimtab."""
         scene = replace(self.scene, seed=seed)
-        if is_control:
-            fixed_scene = replace(scene, initial_replicas=self.fixed_replicas)
-            return run_on(self.service, fixed_scene, Schedule([self.fixed_replicas]))
         scaler = TrimtabWithSchedules(scene, self.schedules) if self.schedules else TrimtabFromInit(scene)
         return run_on(self.service, scene, scaler)
 

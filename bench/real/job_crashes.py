@@ -10,6 +10,8 @@ from __future__ import annotations
 import argparse
 import os
 import signal
+import subprocess
+import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -19,18 +21,47 @@ from random import Random
 
 import requests
 
-from bench.http_jobs.large_results import count_files
-from bench.real.fastapi_admission import WORDS, start_server
+from bench.real.servers import APPS, ROOT
 from bench.report import Report
 from lab.ports import free_port
-from lab.process import LabError, wait_until
+from lab.process import LabError, Process, tcp_ready, wait_until
 from lab.redis import RedisServer
 from lab.serve import Serve
+from trimtab_gateway.jobs.storage.body_folder import FOLDER_NAME
 
 VICTIMS = ("forwarder", "Envoy", "gateway", "servers", "Redis")
 PATIENCE_SECONDS = 300.0
 TOLERANCE = 1e-4
 RUNS = ("private", "files", "external")
+EXAMPLE = Path("examples/embeddings")
+WORDS = ("cat", "market", "password", "river", "engine", "window", "music", "winter")
+"""Each is one token."""
+
+
+def start_server(folder: Path, port: int) -> Process:
+    """Install the example's environment, and start its service on one core."""
+    subprocess.run(["make", "--silent", f"PYTHON={sys.executable}", EXAMPLE / ".venv/.ready"], cwd=ROOT, check=True)
+    core = max(os.sched_getaffinity(0))
+    uvicorn = ROOT / EXAMPLE / ".venv/bin/uvicorn"
+    return Process.start(
+        "uvicorn",
+        ["taskset", "--cpu-list", str(core), str(uvicorn), "padded_service:app", f"--port={port}", "--no-access-log"],
+        log=folder / "uvicorn.log",
+        env={
+            **os.environ,
+            "OPENBLAS_NUM_THREADS": "1",
+            "HF_HUB_DISABLE_TELEMETRY": "1",
+            "PYTHONPATH": str(APPS),
+        },
+        folder=ROOT / EXAMPLE,
+        ready=tcp_ready("127.0.0.1", port),
+        ready_within_seconds=PATIENCE_SECONDS,
+    )
+
+
+def count_files(state_dir: Path) -> int:
+    """Return the number of bodies on the disk."""
+    return len(list(state_dir.glob(f"{FOLDER_NAME}/*")))
 
 
 class Deployment(ExitStack):
@@ -47,9 +78,7 @@ class Deployment(ExitStack):
         self._start_gateway()
 
     def _start_servers(self) -> None:
-        self._servers = [
-            self.enter_context(start_server(self._folder, port, "padded_service:app")) for port in self._ports
-        ]
+        self._servers = [self.enter_context(start_server(self._folder, port)) for port in self._ports]
 
     def _start_gateway(self) -> None:
         log = self._folder / f"serve-{free_port()}.log"

@@ -1,20 +1,17 @@
 """Measure how soon a job that is sent at once finishes without an SLO, in virtual time.
 
-The gateway with its default flags runs beside itself with --no-admission, and beside a model of least connections.
+The gateway with its default flags runs beside a model of least connections.
 """
 
 from __future__ import annotations
 
-import argparse
 from dataclasses import replace
 from functools import partial
 from random import Random
-from statistics import fmean
 from typing import NamedTuple
 
 from bench.admission.testbed import Call, Deployment, Testbed
 from bench.llm_routing.workloads import Turn
-from bench.report import Report
 from lab.llm.prompts import BLOCK_TOKENS, chain_blocks
 from lab.process import LabError
 from lab.sim.engine_profile import EngineProfile
@@ -30,15 +27,11 @@ H100_8B = EngineProfile(
 )
 """Estimates for an 8B model in BF16 on an H100."""
 DESKTOP = EngineProfile(0.025, 0.0, 0.0005, slots=1, max_step_tokens=512, kv_cache_tokens=32_000)
-ROUTERS = ("trimtab", "no-admission", "least-connections")
 START_SECONDS = 1.0
 """The gateway has read the servers by then."""
 SEND_SECONDS = 0.002
 """The time that the client needs for each request."""
 MAX_SECONDS = 3600
-MAX_SLOWDOWN = 1.03
-"""A job counts as slower above this ratio, which allows for the noise of its last few requests."""
-MAX_SHUFFLED_RATIO = 0.5
 
 
 class Job(NamedTuple):
@@ -67,11 +60,7 @@ QUESTIONS = Job(Deployment(H100_8B), 160, 22 * BLOCK_TOKENS + 50, (50, 150), gro
 """Questions on documents that are twice the size of the caches."""
 JOBS = {
     "shuffled": QUESTIONS._replace(is_shuffled=True),
-    "sorted": QUESTIONS,
-    "mixed-gpus": Job(Deployment(H100_8B, (1.0, 0.4) * 2), 1000, 2000, (100, 300)),
     "one-slot": Job(Deployment(DESKTOP, (1.0, 1.0, 1 / 3), reports_only_slots=True), 200, 100, (60, 120)),
-    "reasoning": Job(Deployment(H100_8B), 400, 200, (300, 6000)),
-    "rollouts": Job(Deployment(H100_8B, (1.0,) * 4), 128, 2 * BLOCK_TOKENS, (200, 3000), group_size=8),
 }
 
 
@@ -103,18 +92,3 @@ def send_to_least_loaded(testbed: Testbed, call: Call) -> None:
 
     request.on_tokens = on_tokens
     min((engine for (engine,) in testbed.engines.values()), key=lambda engine: engine.in_flight).submit(request)
-
-
-def main(argv: list[str]) -> int:
-    parser = argparse.ArgumentParser("python -m bench jobs", description=__doc__)
-    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(JOBS))
-    parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3], help="default: 1 2 3")
-    options = parser.parse_args(argv)
-    report = Report("seconds until a job has finished, as means of the seeds")
-    for name in options.jobs:
-        seconds = {router: fmean(run_job(JOBS[name], router, seed) for seed in options.seeds) for router in ROUTERS}
-        report.row(job=name, **seconds)
-        ratio = seconds.pop("trimtab") / min(seconds.values())
-        limit = MAX_SHUFFLED_RATIO if JOBS[name].is_shuffled else MAX_SLOWDOWN
-        report.check(f"{name}: time relative to the best alternative", ratio, f"<= {limit}", ratio <= limit)
-    return report.finish()

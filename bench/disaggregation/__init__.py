@@ -1,1 +1,0 @@
-"""Prefill/decode disaggregation: Trimtab and other routers in front of simulated servers."""

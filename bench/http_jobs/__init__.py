@@ -1,1 +1,0 @@
-"""Jobs over HTTP: crashes in front of a real model, and large batches."""

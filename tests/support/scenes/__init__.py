@@ -1,0 +1,1 @@
+"""Fixed scenes in virtual time, built on the simulators of the benchmarks."""
