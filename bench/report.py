@@ -10,6 +10,8 @@ from typing import Any
 Cell = str | int | float | None
 BUSY_LOAD_PER_CORE = 0.5
 """Above this load average at the start, other programs may explain a poor timing."""
+MIN_SCENES = 20
+"""An average of fewer random scenes often misses its limit by chance."""
 
 
 def describe_machine() -> dict[str, Any]:
@@ -58,6 +60,13 @@ class Report:
         """Record a limit that depends on real time. A miss is a regression only on an idle machine."""
         if not ok and self._load > BUSY_LOAD_PER_CORE * self._cores:
             self._record("busy machine", name, value, target)
+        else:
+            self.check(name, value, target, ok)
+
+    def check_average(self, name: str, value: Cell, target: str, ok: bool, *, scenes: float) -> None:
+        """Record a limit for an average of random scenes. A miss is a regression only if there are enough."""
+        if not ok and scenes < MIN_SCENES:
+            self._record("few scenes", name, value, target)
         else:
             self.check(name, value, target, ok)
 

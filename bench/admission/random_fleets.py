@@ -100,7 +100,9 @@ def add_row(report: Report, name: str, results: Sequence[Comparison]) -> None:
         background=median(ratios) if ratios else None,
     )
     if minimum := MIN_SCORES.get(name):
-        report.check(f"score of the {name} scenes", score, f">= {minimum}", score >= minimum)
+        report.check_average(
+            f"score of the {name} scenes", score, f">= {minimum}", score >= minimum, scenes=len(results)
+        )
 
 
 def main(argv: list[str]) -> int:

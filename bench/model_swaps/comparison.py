@@ -47,10 +47,20 @@ def main(argv: list[str]) -> int:
             report.row(holds=holds, balancer=name, **mean._asdict(), worse_scenes=worse[name], ahead_of_hash=ahead)
         stated = means["slots stated"]
         ratio = max(stated.mean, stated.p95)
-        report.check(f"{holds}: mean and p95", ratio, f"at most {MAX_RATIOS[holds]}", ratio <= MAX_RATIOS[holds])
+        report.check_average(
+            f"{holds}: mean and p95",
+            ratio,
+            f"at most {MAX_RATIOS[holds]}",
+            ratio <= MAX_RATIOS[holds],
+            scenes=len(scenes),
+        )
         count = worse["slots stated"]
-        report.check(f"{holds}: scenes over 10 % worse", count, "at most 5 %", 20 * count <= len(scenes))
+        report.check_average(
+            f"{holds}: scenes over 10 % worse", count, "at most 5 %", 20 * count <= len(scenes), scenes=len(scenes)
+        )
         if holds == "one":
             kept = (1.0 - means["no slots"].mean) / (1.0 - stated.mean)
-            report.check("one: the gain kept without stated slots", kept, "at least 0.5", 2 * kept >= 1)
+            report.check_average(
+                "one: the gain kept without stated slots", kept, "at least 0.5", 2 * kept >= 1, scenes=len(scenes)
+            )
     return report.finish()

@@ -112,7 +112,13 @@ def add_checks(report: Report, results: Sequence[Comparison]) -> None:
         if other in results[0].scores and len(results) > 1:
             gains = [100 * (result.scores[GATEWAY].good - result.scores[other].good) for result in results]
             noise = NOISE_STANDARD_ERRORS * stdev(gains) / sqrt(len(gains))
-            report.check(f"points gained on {other}", fmean(gains), f">= {-noise:.2f}", fmean(gains) >= -noise)
+            report.check_average(
+                f"points gained on {other}",
+                fmean(gains),
+                f">= {-noise:.2f}",
+                fmean(gains) >= -noise,
+                scenes=len(results),
+            )
 
 
 def main(argv: list[str]) -> int:

@@ -47,8 +47,7 @@ COST_NOISE_RATIO = 1.05
 MIN_WITHIN_SLO_PERCENT = 93.0
 MIN_KIND_WITHIN_SLO_PERCENT = 80.0
 MAX_KIND_HOURS_RATIO = 1.2
-MIN_JUDGED_SCENES = 20
-"""Fewer scenes of a kind miss its limits by chance, so they cannot show a regression."""
+
 
 Workload = tuple[ServerProfile, Mix, Mix]
 """A server, and its mix before and after a drift."""
@@ -217,12 +216,19 @@ def _report_scenes(report: Report, by_kind: dict[str, list[dict[str, Score]]]) -
     """Add the rows and the checks of each kind of server, and of all together."""
     for kind, scenes in by_kind.items():
         if cells := _add_rows(report, kind, scenes):
-            record = report.check if len(scenes) >= MIN_JUDGED_SCENES else report.goal
             percent = cells["within_slo_%"]
             is_met = percent >= MIN_KIND_WITHIN_SLO_PERCENT
-            record(f"{kind}: within_slo_%", percent, f">= {MIN_KIND_WITHIN_SLO_PERCENT:g}", is_met)
+            report.check_average(
+                f"{kind}: within_slo_%", percent, f">= {MIN_KIND_WITHIN_SLO_PERCENT:g}", is_met, scenes=len(scenes)
+            )
             hours = cells["median_hours"]
-            record(f"{kind}: median_hours", hours, f"<= {MAX_KIND_HOURS_RATIO:g}", hours <= MAX_KIND_HOURS_RATIO)
+            report.check_average(
+                f"{kind}: median_hours",
+                hours,
+                f"<= {MAX_KIND_HOURS_RATIO:g}",
+                hours <= MAX_KIND_HOURS_RATIO,
+                scenes=len(scenes),
+            )
     if cells := _add_rows(report, "all", [scores for scenes in by_kind.values() for scores in scenes]):
         percent = cells["within_slo_%"]
         report.goal("all: within_slo_%", percent, f">= {MIN_WITHIN_SLO_PERCENT:g}", percent >= MIN_WITHIN_SLO_PERCENT)

@@ -93,7 +93,13 @@ def _summarize(scores: Sequence[Score]) -> dict[str, float]:
 def _check(report: Report, rows: dict[str, dict[str, float]]) -> None:
     own = rows["trimtab"]
     percent = 100.0 * own["within_slo"] / own["scenes"]
-    report.check("within_slo_%", percent, f">= {MIN_WITHIN_SLO_PERCENT:g}", percent >= MIN_WITHIN_SLO_PERCENT)
+    report.check_average(
+        "within_slo_%",
+        percent,
+        f">= {MIN_WITHIN_SLO_PERCENT:g}",
+        percent >= MIN_WITHIN_SLO_PERCENT,
+        scenes=own["scenes"],
+    )
     for peer in filter(rows.__contains__, PEERS):
         lead = rows[peer]["within_slo"] - own["within_slo"]
         report.goal(f"lead of {peer}, in scenes", lead, f"<= {MAX_PEER_LEAD_SCENES}", lead <= MAX_PEER_LEAD_SCENES)

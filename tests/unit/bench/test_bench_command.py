@@ -1,5 +1,7 @@
 """Every benchmark starts, and only a regression makes it exit with 1."""
 
+from functools import partial
+
 import pytest
 
 from bench.__main__ import SCENARIOS, main
@@ -21,6 +23,8 @@ def test_each_scenario_prints_its_help(scenario, capsys):
         (Report.check, BUSY, 1, "REGRESSION"),
         (Report.check_timing, 0.0, 1, "REGRESSION"),
         (Report.check_timing, BUSY, 0, "busy machine"),
+        (partial(Report.check_average, scenes=20), BUSY, 1, "REGRESSION"),
+        (partial(Report.check_average, scenes=19), 0.0, 0, "few scenes"),
         (Report.goal, 0.0, 0, "unmet goal"),
     ],
 )

@@ -16,7 +16,9 @@ def test_the_default_seeds_cover_every_trait():
 
 def test_an_overloaded_scene_meets_its_target(capsys):
     assert main(["--seeds", "0", "1", "--processes", "1"]) == 0
-    assert "score of the overloaded scenes" in capsys.readouterr().out
+    output = " ".join(capsys.readouterr().out.split())
+    assert "ok score of the overloaded scenes" in output
+    assert "ok share of the scenes that get worse" in output
 
 
 def test_an_empty_selection_is_rejected():

@@ -48,7 +48,9 @@ def test_scene_scores_the_same_in_another_process():
 @pytest.mark.slow
 def test_long_answers_to_tiny_prompts_do_not_overflow_one_cache(capsys):
     assert main(["--seeds", "44", "45", "--no-previous", "--processes", "1"]) == 0
-    assert "tight cache" in capsys.readouterr().out
+    output = " ".join(capsys.readouterr().out.split())
+    assert "tight cache" in output
+    assert "ok share of scenes worse than least-request" in output
 
 
 def test_an_empty_selection_is_rejected():
