@@ -177,7 +177,8 @@ def test_a_new_gateway_starts_warm_and_no_prompt_is_stored_or_logged(llm, bundle
 
 def test_an_envoy_that_withholds_bodies_still_serves_and_is_reported(llm, tmp_path):
     with LlmGateway(llm, tmp_path, ignore_overrides) as outdated:
-        assert [outdated.post(CHAT, json=conversation()).status_code for _ in range(3)] == [200] * 3
+        chats = [conversation(10_000) for _ in range(3)]  # too long to come with the headers
+        assert [outdated.post(CHAT, json=chat).status_code for chat in chats] == [200] * 3
         assert outdated.metric("picks_total", method="load") == 2
     assert outdated.log.read_text().count("allow_mode_override") == 1
 

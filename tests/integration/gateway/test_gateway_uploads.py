@@ -12,6 +12,7 @@ from trimtab.contract import Admission
 
 MIB = 1 << 20
 UPLOAD_IDLE_SECONDS = 1.0
+LIMITED_PATH = "/services/limited/v1/embeddings"
 
 
 class Busy(Handler):
@@ -27,7 +28,7 @@ def fleet(tmp_path_factory):
     with Fleet(tmp_path_factory.mktemp("uploads")) as fleet:
         fleet.publish("audio", [fleet.server("audio", ["whisper"], Busy)])
         fleet.publish("chat", [fleet.server("chat", ["m"])], llm=True, prefix_aware=True)
-        patient = Admission(max_wait_seconds=10 * PATIENCE_SECONDS)
+        patient = Admission(max_wait_seconds=10 * PATIENCE_SECONDS, queue="jobs")
         fleet.publish("limited", [fleet.server("limited", ["other"])], limit=1, admission=patient)
         yield fleet
 
@@ -108,7 +109,7 @@ def test_only_an_upload_that_stalls_times_out(fleet, impatient_gateway, path, le
 @pytest.mark.realtime
 def test_a_small_request_may_wait_in_the_gateway_for_longer_than_an_upload_may_stall(fleet, impatient_gateway):
     fleet.gate.clear()
-    request = (impatient_gateway, "/services/limited/a", "Content-Length: 1")
+    request = (impatient_gateway, LIMITED_PATH, "Content-Length: 1")
     with begin(*request) as first, begin(*request) as second:
         first.sendall(b"x")
         second.sendall(b"x")
@@ -119,9 +120,9 @@ def test_a_small_request_may_wait_in_the_gateway_for_longer_than_an_upload_may_s
 
 
 def test_a_small_upload_takes_no_slot_until_it_is_complete(small_gateway):
-    with begin(small_gateway, "/services/limited/a", "Content-Length: 1", "Expect: 100-continue") as slow:
+    with begin(small_gateway, LIMITED_PATH, "Content-Length: 1", "Expect: 100-continue") as slow:
         assert status_of(slow) == 100
-        assert post(small_gateway, "/services/limited/a", input="x").ok
+        assert post(small_gateway, LIMITED_PATH, input="x").ok
         slow.sendall(b"x")
         assert status_of(slow) == 200
 
