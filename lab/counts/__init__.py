@@ -1,0 +1,1 @@
+"""Counts what a request costs the gateway, without measuring time."""
