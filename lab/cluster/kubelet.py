@@ -32,7 +32,7 @@ class Hooks:
 
     `on_start` returns the pod's IP address; if it raises, the pod stays Pending and the call is retried. `on_stop` is
     called once per started pod. `is_ready` is polled once `ready_after_seconds` have passed. A pod stays unscheduled
-    while `is_schedulable` returns false.
+    while `is_schedulable` returns false, and terminating while `may_stop` does, as during a preStop hook.
     """
 
     on_start: Callable[[Pod], str] | None = None
@@ -40,6 +40,7 @@ class Hooks:
     is_ready: Callable[[Pod], bool] | None = None
     ready_after_seconds: float | Callable[[Pod], float] = 0.0
     is_schedulable: Callable[[Pod], bool] | None = None
+    may_stop: Callable[[Pod], bool] | None = None
 
 
 @dataclass
@@ -122,6 +123,8 @@ class Kubelet:
         meta, uid = pod["metadata"], pod["metadata"]["uid"]
         path = f"/api/v1/namespaces/{meta['namespace']}/pods/{meta['name']}"
         if meta.get("deletionTimestamp"):
+            if uid in self._pods and self.hooks.may_stop and not self.hooks.may_stop(pod):
+                return
             self._stop_pod(uid)
             self._api.delete(path, {"gracePeriodSeconds": 0, "preconditions": {"uid": uid}})
             return

@@ -31,7 +31,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=1, help="draws the services, traffic and faults; default: 1")
     parser.add_argument("--mode", choices=MODES, default="cluster", help="default: cluster")
     parser.add_argument("--seconds", type=float, default=240, help="the length of the traffic; default: 240")
-    parser.add_argument("--rps", type=float, default=1.5, help="calls a second to each service; default: 1.5")
+    parser.add_argument("--load", type=float, default=0.75, help="the share of each fleet's capacity; default: 0.75")
     parser.add_argument("--jobs-keep", default="1h", metavar="DURATION", help="passed to the gateways; default: 1h")
     parser.add_argument("--faults", nargs="+", choices=KINDS, metavar="KIND", help="draw only from these: %(choices)s")
     parser.add_argument(
@@ -43,8 +43,8 @@ def parse_arguments() -> argparse.Namespace:
         arguments.faults = list(kinds)
     if unsupported := set(arguments.faults) - set(kinds):
         parser.error(f"only --mode cluster has {', '.join(sorted(unsupported))}")
-    if min(arguments.seconds, arguments.rps) <= 0:
-        parser.error("--seconds and --rps must be above 0")
+    if min(arguments.seconds, arguments.load) <= 0:
+        parser.error("--seconds and --load must be above 0")
     return arguments
 
 
@@ -59,7 +59,7 @@ async def soak(arguments: argparse.Namespace) -> int:
         try:
             await system.start()
             async with asyncio.TaskGroup() as group:
-                verdict = await Runner(system, group).run(arguments.rps)
+                verdict = await Runner(system, group).run(arguments.load)
         finally:
             await asyncio.to_thread(system.cleanup.close)
     for promise, violations in verdict.items():

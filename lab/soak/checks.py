@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from http import HTTPStatus
 
 from lab.soak.faults import KINDS
@@ -14,6 +14,10 @@ from lab.soak.traffic import PATIENCE_SECONDS, Call
 
 RECOVERY_SECONDS = 15.0
 """How long a fault's effects may outlast it. A killed gateway's jobs start again after 10 s."""
+BACKLOG_FACTOR = 2
+"""Jobs get about half of the capacity, so they take this many seconds to make up for each that a fault has cost."""
+MIN_SHARE_CALLS = 20
+"""With fewer requests during a fault, the few that detect it could exceed the faulty server's share."""
 
 _COUNTS = re.compile(
     r"trimtab_gateway_(buffered_bytes|waiting_requests|server_in_flight_requests|server_slots_in_use"
@@ -29,6 +33,7 @@ class Episode:
     started_at: float
     ended_at: float = math.inf
     evidence: str = ""
+    servers: list[str] = field(default_factory=list)
 
     def excuses(self, call: Call) -> bool:
         """Return whether this fault may have failed or delayed the call."""
@@ -38,11 +43,19 @@ class Episode:
         is_same_service = call.service == self.fault.service.name
         return {
             "none": False,
+            "server": any(address in self.servers for address in call.receipt.servers),
             "tenant": is_same_service and call.is_stored and call.tenant == self.fault.tenant,
             "service": is_same_service,
-            "jobs": call.is_stored,
+            "jobs": call.is_stored or call.kind == "task",  # gateways share the ids of tasks through Redis
             "all": True,
         }[KINDS[self.fault.kind].scope]
+
+    def backlog_seconds(self, call: Call) -> float:
+        """Return how long a job may wait behind the work that this fault has added or held up."""
+        is_affected = call.service == self.fault.service.name or KINDS[self.fault.kind].scope in ("jobs", "all")
+        if not (call.is_stored and is_affected) or self.started_at > (call.ended_at or math.inf):
+            return 0.0
+        return BACKLOG_FACTOR * (self.ended_at - self.started_at)
 
 
 def misdelivered(calls: Iterable[Call]) -> list[str]:
@@ -66,13 +79,32 @@ def bystanders(calls: Iterable[Call], episodes: Sequence[Episode]) -> list[Call]
     return [call for call in calls if call.kind != "impatient" and not any(each.excuses(call) for each in episodes)]
 
 
-def failed_or_late(calls: Iterable[Call]) -> list[str]:
+def failed_or_late(calls: Iterable[Call], episodes: Sequence[Episode] = ()) -> list[str]:
     """Find calls that did not get their result within the SLO."""
-    return [
-        str(call)
-        for call in calls
-        if not _has_result(call) or (call.ended_at or math.inf) - call.started_at > PATIENCE_SECONDS
-    ]
+
+    def is_late(call: Call) -> bool:
+        allowed_seconds = PATIENCE_SECONDS + sum(each.backlog_seconds(call) for each in episodes)
+        return (call.ended_at or math.inf) - call.started_at > allowed_seconds
+
+    return [str(call) for call in calls if not _has_result(call) or is_late(call)]
+
+
+def overused_servers(calls: Sequence[Call], episodes: Iterable[Episode]) -> list[str]:
+    """Find faulty servers that have failed more of their service's requests than round robin would have sent them."""
+    violations = []
+    for episode in (each for each in episodes if KINDS[each.fault.kind].scope == "server"):
+        service = episode.fault.service
+        requests = [
+            call
+            for call in calls
+            if call.service == service.name
+            and not call.is_stored
+            and episode.started_at < call.started_at < episode.ended_at
+        ]
+        failed = sum(episode.excuses(call) and not _has_result(call) for call in requests)
+        if failed > max(len(requests), MIN_SHARE_CALLS) / service.replicas:
+            violations.append(f"{episode.fault}: {failed} of {len(requests)} requests failed on that server")
+    return violations
 
 
 def leftover_counts(samples: dict[str, list[str]], urls: Iterable[str]) -> list[str]:
@@ -98,5 +130,5 @@ def _has_result(call: Call) -> bool:
         return False
     if call.is_poison:
         return call.status == HTTPStatus.INTERNAL_SERVER_ERROR
-    is_whole = call.is_padded == ('"(padding)"' in call.response)
+    is_whole = call.receipt.is_done and call.is_padded == ('"(padding)"' in call.response)
     return call.status == HTTPStatus.OK and is_whole and (call.kind != "stream" or "[DONE]" in call.response)

@@ -33,7 +33,7 @@ from lab.soak.system import DRAIN_SECONDS, System, child_pids, wait_for
 GATEWAYS = 2
 STARTUP_SECONDS = 2.0
 PRE_STOP_SECONDS = 3.0
-"""How long a deleted pod keeps listening, as with a preStop hook."""
+"""The least time for which a deleted pod keeps listening. Its preStop hook also waits until it is drained."""
 CORE = f"/api/v1/namespaces/{NAMESPACE}"
 DEPLOYMENTS = f"/apis/apps/v1/namespaces/{NAMESPACE}/deployments"
 
@@ -46,6 +46,7 @@ class ClusterSystem(System):
         self._loop = asyncio.get_running_loop()
         self._pod_port = free_port()
         self._pods: dict[str, Server] = {}
+        self._deleted_at: dict[str, float] = {}
         self._gpus = self.plan.gpus
         self._processes: dict[str, Process] = {}
         self._commands: dict[str, tuple[list[str], str]] = {}
@@ -75,7 +76,9 @@ class ClusterSystem(System):
 
     def ready_replicas(self, service: Service) -> list[Server]:
         """Return a service's servers whose pods are ready."""
-        ready = [self._pods.get(name) for name in self._cluster.kubelet.ready_pods(NAMESPACE)]
+        ready = [
+            self._pods.get(name) for name in self._cluster.kubelet.ready_pods(NAMESPACE) if name not in self._deleted_at
+        ]
         return [server for server in self.replicas(service) if server in ready]
 
     def oversized_fleets(self) -> list[str]:
@@ -133,6 +136,7 @@ class ClusterSystem(System):
         self._redis = keep(RedisServer.start(self.folder / "redis", persistent=True))
         self._prometheus = keep(PrometheusServer.start(self.folder / "prometheus", scrape_interval=f"{TICK_SECONDS}s"))
         hooks = Hooks(self._start_pod, self._stop_pod, self._is_ready, STARTUP_SECONDS)
+        hooks.may_stop = self._may_stop
         hooks.is_schedulable = lambda _: len(self._pods) < self._gpus
         timing: dict[str, Any] = {"hpa_sync_seconds": TICK_SECONDS, "hpa_downscale_stabilization_seconds": 30}
         self._cluster = keep(Cluster.start(self.folder / "kubernetes", hooks=hooks, **timing))
@@ -195,7 +199,7 @@ class ClusterSystem(System):
         host = self._cluster.kubelet.next_address()
 
         async def start() -> Server:
-            server = Server(service, host, self._pod_port)
+            server = Server(service, host, self._pod_port, self.receipts)
             await server.start()
             return server
 
@@ -207,12 +211,12 @@ class ClusterSystem(System):
     def _stop_pod(self, pod: Pod) -> None:
         server = self._pods.pop(pod["metadata"]["name"])
         self._publish_pods()
+        asyncio.run_coroutine_threadsafe(server.stop(), self._loop)
 
-        async def stop() -> None:
-            await asyncio.sleep(PRE_STOP_SECONDS)
-            await server.stop(DRAIN_SECONDS)
-
-        asyncio.run_coroutine_threadsafe(stop(), self._loop)
+    def _may_stop(self, pod: Pod) -> bool:
+        name = pod["metadata"]["name"]
+        seconds = time.monotonic() - self._deleted_at.setdefault(name, time.monotonic())
+        return seconds > (PRE_STOP_SECONDS if self._pods[name].is_drained else DRAIN_SECONDS)
 
     def _is_ready(self, pod: Pod) -> bool:
         server = self._pods[pod["metadata"]["name"]]

@@ -17,20 +17,22 @@ from lab.soak.traffic import Traffic
 
 STALL_SECONDS = 30.0
 """A hang lasts this much longer than other faults, because until then it looks like a slow request."""
-IMPATIENT_RPS = 5
+IMPATIENT_LOAD = 0.2
+"""Abandoned requests, as a share of the capacity. The gateway has to assume that a server finishes them."""
 POISON_JOBS = 2
-"""More would wait for minutes, by design, unless other jobs of their tenant succeed in between."""
-FLOOD_JOBS = 80
-"""A backlog of about the length of a fault."""
+"""More would pause their tenant's jobs, by design, until another of those succeeds."""
+FLOOD_SECONDS = 10
+"""A flood's work for the whole service. Beside the other traffic, it lasts several times as long."""
 
 
 @dataclass(frozen=True)
 class Injection:
-    """One fault, and the running system that it acts on."""
+    """One fault, the running system that it acts on, and the addresses of the servers that it has affected."""
 
     fault: Fault
     system: System
     traffic: Traffic
+    servers: list[str]
 
 
 @dataclass(frozen=True)
@@ -39,19 +41,21 @@ class Kind:
 
     Attributes:
         inject: causes the fault, and returns once it is over.
-        scope: the calls that it may fail or delay. `tenant` means one tenant's stored jobs in one service.
+        scope: the calls that it may fail or delay. `tenant` means one tenant's stored jobs in one service,
+            and `server` the calls that the faulty server has received.
         evidence: a pattern for a new log line or a changed metric, where SERVICE stands for the service's name.
         target: faults with the same target run one after the other, because one would undo or hide the other.
     """
 
     inject: Callable[[Injection], Awaitable[None]]
-    scope: Literal["none", "tenant", "service", "jobs", "all"]
+    scope: Literal["none", "server", "tenant", "service", "jobs", "all"]
     evidence: str = ""
     target: str = "SERVICE"
 
 
 async def _set_state(state: State, count: int | None, at: Injection) -> None:
     servers = at.system.replicas(at.fault.service)[:count]
+    at.servers.extend(server.address for server in servers)
     for server in servers:
         server.state = state
     await asyncio.sleep(at.fault.seconds)
@@ -66,6 +70,7 @@ async def _hang_server(at: Injection) -> None:
 
 async def _crash_servers(count: int | None, at: Injection) -> None:
     servers = at.system.replicas(at.fault.service)[:count]
+    at.servers.extend(server.address for server in servers)
     for server in servers:
         await server.stop()
     await asyncio.sleep(at.fault.seconds)
@@ -75,9 +80,10 @@ async def _crash_servers(count: int | None, at: Injection) -> None:
 
 
 async def _abandon_requests(at: Injection) -> None:
-    for number in range(int(at.fault.seconds * IMPATIENT_RPS)):
+    rps = IMPATIENT_LOAD * at.fault.service.capacity_rps
+    for number in range(int(at.fault.seconds * rps)):
         at.traffic.send("impatient", at.fault.service, at.fault.tenant, stream=bool(number % 2))
-        await asyncio.sleep(1 / IMPATIENT_RPS)
+        await asyncio.sleep(1 / rps)
 
 
 async def _submit_jobs(count: int, at: Injection, **fields: object) -> None:
@@ -118,16 +124,16 @@ _UNHEALTHY = r'^trimtab_gateway_(servers(?!.*"healthy")|failures_total(?=.*no_se
 _UNHEALTHY += r'|"removed": \["SERVICE-|kubectl describe pod SERVICE-'  # in a cluster, the controller names the pod
 
 SERVE_KINDS = {
-    "server-fails": Kind(partial(_set_state, "failing", 1), "service", _ERRORS),
+    "server-fails": Kind(partial(_set_state, "failing", 1), "server", _ERRORS),
     "service-fails": Kind(partial(_set_state, "failing", None), "service", _ERRORS),
-    "server-hangs": Kind(_hang_server, "service", _STALLED),
+    "server-hangs": Kind(_hang_server, "server", _STALLED),
     "service-loads": Kind(partial(_set_state, "loading", None), "service", _UNHEALTHY),
-    "server-leaves": Kind(partial(_crash_servers, 1), "service", _UNHEALTHY),
+    "server-leaves": Kind(partial(_crash_servers, 1), "server", _UNHEALTHY),
     "service-leaves": Kind(partial(_crash_servers, None), "service", _UNHEALTHY),
     "rollout": Kind(lambda at: at.system.roll_out(at.fault.service), "none"),
     "impatient-clients": Kind(_abandon_requests, "none"),
     "poison-jobs": Kind(partial(_submit_jobs, POISON_JOBS, poison=True), "tenant", _ERRORS),
-    "job-flood": Kind(partial(_submit_jobs, FLOOD_JOBS), "tenant"),
+    "job-flood": Kind(lambda at: _submit_jobs(int(FLOOD_SECONDS * at.fault.service.capacity_rps), at), "tenant"),
     "redis-killed": Kind(partial(_take_down, "redis"), "jobs", _warning("redis"), "gateway"),
     "redis-hangs": Kind(_freeze_redis, "jobs", _warning("redis"), "gateway"),
     "storage-full": Kind(_fill_storage, "jobs", "^trimtab_gateway_job_storage_full", "gateway"),

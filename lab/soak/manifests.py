@@ -7,7 +7,7 @@ from typing import Any
 
 import yaml
 
-from lab.soak.plan import Plan, Service
+from lab.soak.plan import SPARE_REPLICAS, Plan, Service
 
 NAMESPACE = "models"
 TICK_SECONDS = 5
@@ -17,7 +17,9 @@ TICK_SECONDS = 5
 def deployment(service: Service, port: int) -> dict[str, Any]:
     """Build a Deployment whose pods take one GPU each."""
     labels = {"app": service.name}
-    size = {"cpu": "2", "memory": "8G", "nvidia.com/gpu": "1"}
+    size = {"memory": "8G", "nvidia.com/gpu": "1"}
+    if service.requests_cpu:
+        size["cpu"] = "2"
     container = {
         "name": "server",
         "image": "model",
@@ -60,7 +62,7 @@ def _policy_spec(service: Service, port: int) -> dict[str, Any]:
         "scaling": {
             "scaleTargetRef": {"name": service.name},
             "minReplicas": 0,
-            "maxReplicas": service.replicas + 2,
+            "maxReplicas": service.replicas + SPARE_REPLICAS,
             "idleAfter": "30s",
             "gpuPool": {"name": "pool", "priority": service.priority},
         },

@@ -12,21 +12,20 @@ from dataclasses import asdict
 from lab.soak import checks, resources
 from lab.soak.checks import RECOVERY_SECONDS, Episode
 from lab.soak.faults import KINDS, Injection
+from lab.soak.idle_slots import IdleSlots
 from lab.soak.plan import Fault, Service
 from lab.soak.system import POLL_SECONDS, System, wait_for
 from lab.soak.traffic import Traffic
 from trimtab_common.traffic_report import SILENT_SECONDS
 
-SETTLE_SECONDS = 100.0
-"""The time for jobs to end. Two bad jobs are retried for 90 s."""
+SETTLE_SECONDS = 150.0
+"""The time for jobs to end, which covers the backlog of several faults."""
 SHRINK_SECONDS = 140.0
 """The gateways' rate window of up to 70 s, 20 s until their next report, `idleAfter`, and four ticks."""
 RESOURCE_SAMPLES = 30
 EVIDENCE_POLL_SECONDS = 2.0
 BACKLOG_SECONDS = 12
 """The final backlog, in jobs of one second for each slot. It must outlast `MAX_IDLE_SECONDS` on fewer servers."""
-MAX_IDLE_SECONDS = 6.0
-"""How long a service may have a free slot beside that backlog. This covers the discovery of a new pod."""
 
 
 class Runner:
@@ -34,24 +33,28 @@ class Runner:
 
     def __init__(self, system: System, group: asyncio.TaskGroup) -> None:
         self._system = system
+        self._group = group
         self._traffic = Traffic(system, group)
         self._episodes: list[Episode] = []
+        self._idle_slots = {service: IdleSlots(self._episodes) for service in system.plan.services}
         self._usage: list[dict[str, float]] = []
         self._targets: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._started_at = time.monotonic()
 
-    async def run(self, rps: float) -> dict[str, list[str]]:
+    async def run(self, load: float) -> dict[str, list[str]]:
         """Return the violations of each promise."""
         system = self._system
         plan = system.plan
-        loads = [self._traffic.run(service, rps) for service in plan.services]
+        watcher = self._group.create_task(self._watch_slots())
+        loads = [self._traffic.run(service, load) for service in plan.services]
         await asyncio.gather(*loads, *map(self._inject, plan.faults), self._sample_resources())
         last_fault_at = max((episode.ended_at for episode in self._episodes), default=0.0)
         await asyncio.sleep(last_fault_at + RECOVERY_SECONDS - time.monotonic())
         self._report("queueing a backlog in each service")
-        idle_slots = await asyncio.gather(*map(self._find_idle_slots, plan.services))
+        for service in plan.services:
+            self._queue_backlog(service)
         await wait_for(lambda: not self._traffic.clients, SETTLE_SECONDS)
-        for client in self._traffic.clients:
+        for client in (watcher, *self._traffic.clients):
             client.cancel()
         leftovers = await self._find_leftover_counts()
         await wait_for(lambda: not system.oversized_fleets(), self._hold_seconds() + SHRINK_SECONDS)
@@ -64,8 +67,13 @@ class Runner:
         verdict = {
             "no response goes to the wrong caller": checks.misdelivered(calls),
             "every accepted job ends with its own result": checks.lost_jobs(calls),
-            "a fault does not stop other services or tenants": checks.failed_or_late(bystanders),
-            "no slot idles beside waiting work": [line for lines in idle_slots for line in lines],
+            "a fault does not stop other servers, services or tenants": checks.failed_or_late(
+                bystanders, self._episodes
+            ),
+            "a faulty server attracts no requests": checks.overused_servers(calls, self._episodes),
+            "no slot idles beside waiting work": [
+                line for each in self._idle_slots.values() for line in each.violations.values()
+            ],
             "counts return to zero, and idle fleets shrink": leftovers + system.oversized_fleets(),
             "each lasting fault is named": checks.unnamed_faults(self._episodes),
             "no log has a traceback": checks.tracebacks(system.log_lines()),
@@ -88,7 +96,9 @@ class Runner:
             episode = Episode(fault, time.monotonic())
             self._episodes.append(episode)
             self._report(f"{fault.kind} begins ({target})")
-            injection = asyncio.ensure_future(kind.inject(Injection(fault, self._system, self._traffic)))
+            injection = asyncio.ensure_future(
+                kind.inject(Injection(fault, self._system, self._traffic, episode.servers))
+            )
             pattern = re.compile(kind.evidence.replace("SERVICE", fault.service.name))
             while kind.evidence and not episode.evidence and not injection.done():
                 await asyncio.wait([injection], timeout=EVIDENCE_POLL_SECONDS)
@@ -112,29 +122,17 @@ class Runner:
             self._usage.append(usage)
             self._report("usage: " + ", ".join(f"{name} {value:g}" for name, value in usage.items()))
 
-    async def _find_idle_slots(self, service: Service) -> list[str]:
-        """Queue a backlog, and watch the servers until they have received all of it."""
+    def _queue_backlog(self, service: Service) -> None:
         slots = 1 if service.is_llm else service.slots  # an LLM's batch size is the gateway's choice
-        count = BACKLOG_SECONDS * slots * max(1, len(self._system.replicas(service)))
-        tenant = self._system.plan.tenants[0]
-        waiting = [self._traffic.send("job", service, tenant, seconds=1, model=service.name) for _ in range(count)]
-        full_at = time.monotonic()
-        deadline = full_at + SETTLE_SECONDS
-        known: set[str] = set()
-        while waiting and (now := time.monotonic()) < deadline:
-            servers = self._system.ready_replicas(service)
-            waiting = [job for job in waiting if job.ended_at is None]  # its server may have left since
-            waiting = [job for job in waiting if not any(job.token in server.received for server in servers)]
-            in_flight = {server.address: server.in_flight for server in servers}
-            is_full = all(requests >= slots for requests in in_flight.values())
-            is_any_accepted = any(job.location for job in waiting)
-            if is_full or not is_any_accepted or in_flight.keys() - known:
-                full_at = now
-            known.update(in_flight)
-            if now - full_at > MAX_IDLE_SECONDS:
-                return [f"{service.name}: {len(waiting)} jobs wait, and servers with {slots} slots run {in_flight}"]
+        for _ in range(BACKLOG_SECONDS * slots * max(1, len(self._system.replicas(service)))):
+            self._traffic.send("job", service, self._system.plan.tenants[0], seconds=1, model=service.name)
+
+    async def _watch_slots(self) -> None:
+        while True:
+            for service, check in self._idle_slots.items():
+                calls = (call for call in self._traffic.calls if call.service == service.name)
+                check.sample(self._system.ready_replicas(service), calls, time.monotonic())
             await asyncio.sleep(POLL_SECONDS)
-        return [f"{service.name}: {len(waiting)} jobs reached no server"] if waiting else []
 
     async def _find_leftover_counts(self) -> list[str]:
         deadline = time.monotonic() + RECOVERY_SECONDS

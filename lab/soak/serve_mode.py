@@ -7,6 +7,7 @@ import os
 import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 
 import yaml
 from redis import Redis
@@ -65,7 +66,8 @@ class ServeSystem(System):
             self.servers.remove(server)
             await self._add_server(service)
             await asyncio.sleep(URL_FILE_SECONDS)
-            await server.stop(DRAIN_SECONDS)
+            await wait_for(partial(getattr, server, "is_drained"), DRAIN_SECONDS)
+            await server.stop()
 
     @asynccontextmanager
     async def outage(self, component: str) -> AsyncIterator[None]:
@@ -74,7 +76,7 @@ class ServeSystem(System):
         yield
 
     async def _add_server(self, service: Service) -> None:
-        server = Server(service, "127.0.0.1", free_port())
+        server = Server(service, "127.0.0.1", free_port(), self.receipts)
         await server.start()
         self.servers.append(server)
         draft = self.folder / "urls.part"

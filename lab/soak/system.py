@@ -15,7 +15,7 @@ import aiohttp
 from redis import Redis
 
 from lab.soak.plan import Plan, Service
-from lab.soak.server import Server
+from lab.soak.server import Receipt, Server
 
 POLL_SECONDS = 0.25
 SCRAPE_TIMEOUT = aiohttp.ClientTimeout(total=5)
@@ -25,7 +25,7 @@ ADMIN = "operator"
 OPTIONAL_FLAGS = (
     "--server-header",
     "--no-id-affinity",
-    "--timeout=12s",
+    "--timeout=20s",
     "--jobs-max-backlog=5000",
     "--balancer=picker",
 )
@@ -69,10 +69,12 @@ class System(ABC):
         self.urls: list[str] = []
         self.metrics_urls: list[str] = []
         self.servers: list[Server] = []
+        self.receipts: dict[str, Receipt] = {}
         self._rng = random.Random(plan.seed)  # noqa: S311 - not a secret
         keys = [f"{tenant} {credentials(tenant)['X-Api-Key']}" for tenant in (*plan.tenants, ADMIN)]
         (folder / "keys").write_text("version: 2\n" + "\n".join(keys) + " admin\n", encoding="utf-8")
         self._flags = ["--jobs", f"--jobs-keep={jobs_keep}", f"--api-keys-file={folder}/keys", "--log-format=json"]
+        self._flags.append(f"--profiles={Path(__file__).with_name('profile.yaml')}")
 
     def draw_flags(self) -> list[str]:
         """Draw the flags for one start of a gateway."""

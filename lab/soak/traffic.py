@@ -1,4 +1,4 @@
-"""Clients that send requests, streams, sessions, jobs and batches, and record what they get."""
+"""Clients that send requests, streams, sessions, tasks, jobs and batches, and record what they get."""
 
 from __future__ import annotations
 
@@ -14,12 +14,17 @@ from typing import Any
 import aiohttp
 
 from lab.soak.plan import Service
+from lab.soak.server import Receipt
 from lab.soak.system import System, credentials
 
 MIX = {"request": 8, "stream": 4, "session": 3, "job": 5, "cancelled job": 1, "batch": 0.5}
 BATCH_LINES = 6
+WORK_PER_ARRIVAL = 1 + ((BATCH_LINES - 1) * MIX["batch"] - MIX["cancelled job"]) / sum(MIX.values())
+LENGTHS = (0.1, 2.5, 0.4)
+"""The least, the most and the mode of a request's work, relative to its service's mean."""
+TASK_POLL_SECONDS = 0.25
 PATIENCE_SECONDS = 30.0
-"""The services' SLO, which is over a hundred times a request's work."""
+"""The services' SLO, which is about five times the longest request."""
 RETRY_SECONDS = 1.0
 PADDING = "~" * 40_000
 """Makes a body large enough to be stored as a file."""
@@ -44,6 +49,13 @@ class Call:
     status: int = NO_RESPONSE
     response: str = ""
     is_leaked: bool = False
+    receipt: Receipt = field(default_factory=Receipt)
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the gateway has it, and could send it to any server. A session prefers one."""
+        is_accepted = self.kind in ("request", "stream", "task") or (self.kind == "job" and bool(self.location))
+        return is_accepted and self.ended_at is None and not self.receipt.servers
 
     @property
     def is_stored(self) -> bool:
@@ -67,8 +79,9 @@ class Traffic:
         self._group = group
         self._rng = random.Random(system.plan.seed)  # noqa: S311 - not a secret
 
-    async def run(self, service: Service, rps: float) -> None:
-        """Send the mix to a service, with Poisson arrivals, for the length of the plan."""
+    async def run(self, service: Service, load: float) -> None:
+        """Send the mix to a service, with Poisson arrivals at a share of its capacity, for the length of the plan."""
+        rps = load * service.capacity_rps / WORK_PER_ARRIVAL
         plan = self._system.plan
         rng = random.Random(f"{plan.seed}/{service.name}")  # noqa: S311 - not a secret
         deadline = time.monotonic() + plan.seconds
@@ -79,6 +92,8 @@ class Traffic:
 
     def send(self, kind: str, service: Service, tenant: str, **fields: Any) -> Call:
         """Start a client in the background. `fields` override those of the body."""
+        if service.runs_tasks and kind in ("request", "stream", "session"):
+            kind = "task"
         call, body = self._draw_call(kind, service, tenant, fields)
         path = f"/services/{service.name}{service.route}"
         if kind == "batch":
@@ -99,7 +114,9 @@ class Traffic:
         call = Call(kind, service.name, tenant, f"token-{len(self.calls)}", is_poison="poison" in fields)
         call.is_padded = self._rng.random() < PADDED_SHARE
         self.calls.append(call)
-        body = {"model": service.name, "token": call.token, "seconds": service.work_seconds, "stream": kind == "stream"}
+        self._system.receipts[call.token] = call.receipt
+        seconds = service.work_seconds * self._rng.triangular(*LENGTHS)
+        body = {"model": service.name, "token": call.token, "seconds": seconds, "stream": kind == "stream"}
         if service.swaps_models and kind != "batch":  # a line's model selects its service
             body["model"] = self._rng.choice(("sdxl", "sdxl", "flux", "turbo"))
         if service.is_llm:
@@ -113,7 +130,13 @@ class Traffic:
         if call.kind == "session":
             headers["X-Session-Id"] = f"{call.tenant}-{self._rng.randrange(4)}"
         patience = self._rng.uniform(0.01, 0.2) if call.kind == "impatient" else PATIENCE_SECONDS
-        call.end(*await self._fetch("POST", path, headers, patience, json=body))
+        status, text = await self._fetch("POST", path, headers, patience, json=body)
+        if call.kind == "task" and status == HTTPStatus.OK:
+            path += f"/{json.loads(text)['render_id']}"
+            while status == HTTPStatus.OK and json.loads(text).get("state") != "done":
+                await asyncio.sleep(TASK_POLL_SECONDS)
+                status, text = await self._fetch("GET", path, headers)
+        call.end(status, text)
 
     async def _run_job(self, call: Call, path: str, body: Any) -> None:
         key = credentials(call.tenant)

@@ -2,21 +2,35 @@
 
 import json
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from lab.soak import checks, resources
 from lab.soak.faults import KINDS
+from lab.soak.idle_slots import IdleSlots
 from lab.soak.plan import Fault, draw_plan
+from lab.soak.server import Receipt
 from lab.soak.traffic import Call
 
 IMAGES = draw_plan(1, 60, []).services[0]
 ANSWER = json.dumps({"token": "token-1", "served": "images/red"})
-JOB = Call("job", "images", "red", "token-1", started_at=105, ended_at=106, location="/j", status=200, response=ANSWER)
+JOB = Call(
+    "job",
+    "images",
+    "red",
+    "token-1",
+    started_at=105,
+    ended_at=106,
+    location="/j",
+    status=200,
+    response=ANSWER,
+    receipt=Receipt(["a"], is_done=True),
+)
 
 
 def episode(kind):
-    return checks.Episode(Fault(kind, 100, 20, IMAGES, "red"), 100, 120)
+    return checks.Episode(Fault(kind, 100, 20, IMAGES, "red"), 100, 120, servers=["a"])
 
 
 def test_a_shorter_run_has_the_first_faults_of_the_same_seed():
@@ -35,6 +49,7 @@ def test_a_shorter_run_has_the_first_faults_of_the_same_seed():
         pytest.param(checks.lost_jobs, {"status": 404}, id="erased"),
         pytest.param(checks.lost_jobs, {"status": 500}, id="failed by an outage"),
         pytest.param(checks.lost_jobs, {"is_padded": True}, id="truncated"),
+        pytest.param(checks.lost_jobs, {"receipt": Receipt(["a"])}, id="its task never ended"),
         pytest.param(checks.failed_or_late, {"ended_at": 140}, id="late"),
         pytest.param(checks.failed_or_late, {"kind": "stream"}, id="cut stream"),
     ],
@@ -48,6 +63,8 @@ def test_a_wrong_outcome_is_a_violation(check, change):
     ("kind", "change"),
     [
         pytest.param("service-fails", {"service": "chat"}, id="another service"),
+        pytest.param("server-fails", {"receipt": Receipt(["b"])}, id="another server"),
+        pytest.param("server-hangs", {"receipt": Receipt()}, id="no server"),
         pytest.param("poison-jobs", {"tenant": "blue"}, id="another tenant"),
         pytest.param("redis-hangs", {"kind": "request"}, id="not stored"),
         pytest.param("gateway-killed", {"started_at": 140, "ended_at": 141}, id="after the recovery"),
@@ -57,6 +74,20 @@ def test_a_wrong_outcome_is_a_violation(check, change):
 def test_a_fault_excuses_only_the_calls_in_its_scope(kind, change):
     bystander = replace(JOB, **change)
     assert checks.bystanders([JOB, bystander], [episode(kind)]) == [bystander]
+
+
+@pytest.mark.parametrize(("failed", "is_violation"), [(5, False), (25, True)])
+def test_a_faulty_server_may_fail_only_its_share_of_the_requests(failed, is_violation):
+    calls = [replace(JOB, kind="request", status=500 if number < failed else 200) for number in range(40)]
+    assert bool(checks.overused_servers(calls, [episode("server-fails")])) == is_violation
+
+
+def test_only_a_healthy_server_with_a_free_slot_idles_beside_a_waiting_job():
+    servers = [SimpleNamespace(address=name, is_full=name == "full", full_at=0) for name in ("a", "full", "idle")]
+    check = IdleSlots([episode("server-fails")])
+    for now in (105, 115):
+        check.sample(servers, [replace(JOB, ended_at=None, receipt=Receipt())], now)
+    assert list(check.violations) == ["idle"]
 
 
 def test_open_work_and_missing_metrics_are_leftovers():
