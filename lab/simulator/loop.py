@@ -43,25 +43,25 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Return the virtual monotonic time."""
         return self._now
 
-    def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> Any:  # type: ignore[override]
+    def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> Any:  # type: ignore[override]  # untyped callbacks
         """Schedule a callback for the current instant."""
         handle = _Handle(callback, args, context)
         self._due.append(handle)
         return handle
 
-    call_soon_threadsafe = call_soon  # type: ignore[assignment]
+    call_soon_threadsafe = call_soon  # type: ignore[assignment]  # there is only one thread
 
-    def call_at(self, when: float, callback: Any, *args: Any, context: Context | None = None) -> Any:  # type: ignore[override]
+    def call_at(self, when: float, callback: Any, *args: Any, context: Context | None = None) -> Any:  # type: ignore[override]  # untyped callbacks
         """Schedule a callback. Those for the same time run in the order of these calls."""
         handle = _Handle(callback, args, context)
         heappush(self._timers, (when, next(self._sequence), handle))
         return handle
 
-    def call_later(self, delay: float, callback: Any, *args: Any, context: Context | None = None) -> Any:  # type: ignore[override]
+    def call_later(self, delay: float, callback: Any, *args: Any, context: Context | None = None) -> Any:  # type: ignore[override]  # untyped callbacks
         """Schedule a callback after a delay."""
         return self.call_at(self._now + delay, callback, *args, context=context)
 
-    def run_in_executor(self, _executor: Any, func: Any, *args: Any) -> Any:  # type: ignore[override]
+    def run_in_executor(self, _executor: Any, func: Any, *args: Any) -> Any:  # type: ignore[override]  # untyped callbacks
         """Run a blocking function on the loop, in no time."""
 
         async def call() -> Any:
@@ -92,7 +92,7 @@ class LoopClock(Clock):
     """The time of the running event loop."""
 
     def __init__(self) -> None:
-        self.monotonic = asyncio.get_running_loop().time  # type: ignore[method-assign]
+        self.monotonic = asyncio.get_running_loop().time  # type: ignore[method-assign]  # saves a call
 
     def time(self) -> float:
         """Return the virtual wall-clock time."""

@@ -312,4 +312,6 @@ def test_a_model_list_over_the_size_limit_is_read_as_far_as_it_fits(fleet):
     server = start(fleet, "chat")
     server.cards += [{"id": f"adapter{n}", "root": "x" * (MAX_RESPONSE_BYTES // 10)} for n in range(11)]
     fleet.publish("chat", [server], **LLM)
-    assert listed(fleet.gateway()) == [*(f"adapter{n}" for n in range(9)), "base"]
+    gateway = fleet.gateway()
+    eventually(lambda: get(gateway, "/v1/models").json().get("data"))  # it is ready even while a list is slow
+    assert listed(gateway) == [*(f"adapter{n}" for n in range(9)), "base"]
