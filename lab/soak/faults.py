@@ -12,7 +12,7 @@ from typing import Literal
 
 from lab.soak.plan import Fault
 from lab.soak.server import State
-from lab.soak.system import System
+from lab.soak.system import System, wait_for
 from lab.soak.traffic import Traffic
 
 STALL_SECONDS = 30.0
@@ -21,6 +21,8 @@ IMPATIENT_LOAD = 0.2
 """Abandoned requests, as a share of the capacity. The gateway has to assume that a server finishes them."""
 POISON_JOBS = 2
 """More would pause their tenant's jobs, by design, until another of those succeeds."""
+BACKLOG_WAIT_SECONDS = 180.0
+"""How long a fault's jobs may wait for earlier ones. The fault has no effect until then."""
 FLOOD_SECONDS = 10
 """A flood's work for the whole service. Beside the other traffic, it lasts several times as long."""
 
@@ -87,8 +89,8 @@ async def _abandon_requests(at: Injection) -> None:
 
 
 async def _submit_jobs(count: int, at: Injection, **fields: object) -> None:
-    for _ in range(count):
-        at.traffic.send("job", at.fault.service, at.fault.tenant, **fields)
+    jobs = [at.traffic.send("job", at.fault.service, at.fault.tenant, **fields) for _ in range(count)]
+    await wait_for(lambda: jobs[0].receipt.servers, BACKLOG_WAIT_SECONDS)
     await asyncio.sleep(at.fault.seconds)
 
 

@@ -32,7 +32,8 @@ _RELEASED_ALERTS = """absent actionsfailing admissionnotshared dependencydown fo
 _RELEASED_PAGES = """alerts.md commands.md from-cronhpa.md from-keda-cron.md gateway.md gitops.md gitops.md#scaledobject
     hpa.md hpa.md#operators install.md operate.md operate.md#graceful-shutdown-of-model-servers policies.md presets.md
     queue-protocol.md queue.md redis.md scaling.md scaling.md#schedules security.md servers.md signals.md uninstall.md
-    zero.md hpa.md#scale-on-desired-replicas jobs.md metrics.md profiles.md"""
+    zero.md hpa.md#scale-on-desired-replicas jobs.md metrics.md profiles.md hpa.md#targets policy-reference.md
+    requests.md"""
 RELEASED_LINKS = [*_RELEASED_PAGES.split(), *(f"alerts.md#trimtab{name}" for name in _RELEASED_ALERTS.split())]
 """The places in docs/ that the messages, alerts, manifests and templates of releases up to 0.8.0 name."""
 

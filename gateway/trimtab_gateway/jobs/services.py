@@ -23,6 +23,11 @@ class Capacity:
     job_slots: int = 0
 
     @property
+    def awaits_first_server(self) -> bool:
+        """Whether all servers are down, and get no trial because they have not been recognised yet."""
+        return bool(self.servers) and not (self.healthy_servers or self.job_slots)
+
+    @property
     def has_unhealthy_servers(self) -> bool:
         """Whether a server is down, so that its models may be unknown."""
         return self.healthy_servers < self.servers

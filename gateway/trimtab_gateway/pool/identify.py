@@ -92,6 +92,7 @@ class Inspection:
         identity: the last one, which stays while the server is down so that its models remain known.
         is_checked: whether the first attempt to reach the server has ended.
         is_identified: whether it has said what it is since it came up. Another model may have taken over its port.
+        was_ready: whether it passed for healthy at the last inspection, so that waiting would reveal no more.
         came_up_at: the Unix time at which its last outage ended.
     """
 
@@ -102,6 +103,7 @@ class Inspection:
     startup: Startup = field(default_factory=Startup)
     is_checked: bool = False
     is_identified: bool = False
+    was_ready: bool = False
     is_down: bool = False
     came_up_at: float | None = None
     due_at: float = -inf
@@ -110,6 +112,11 @@ class Inspection:
     def summary(self) -> object:
         """All that decides the server's service and its place there."""
         return self.identity, self.is_checked, self.is_identified, self.came_up_at
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the server has yet to start, and then say what it is."""
+        return not (self.identity.is_conclusive or self.was_ready)
 
     @property
     def interval_factor(self) -> float:
@@ -125,7 +132,7 @@ class Inspection:
     def record_outage(self) -> None:
         """Note that the server accepts no connections, so that it counts as new when it does again."""
         self.is_down = True
-        self.is_identified = self.startup.is_checked = False
+        self.is_identified = self.was_ready = self.startup.is_checked = False
         self.due_at = -inf
 
     def record(self, identity: Identity, clock: Clock) -> None:

@@ -192,6 +192,7 @@ class Watcher:
         was_identified = inspection.is_identified
         identity, _ = await asyncio.gather(inspection.ask(server.upstream), self._check_start(server))
         inspection.record(identity, self._clock)
+        inspection.was_ready = not (server.startup.is_starting or server.health.probe_error)
         if not identity.is_conclusive:
             if not was_identified and identity.error != last.error:
                 log.warning("%s is not identified yet: GET /v1/models: %s", server.endpoint, identity.error)

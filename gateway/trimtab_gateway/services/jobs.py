@@ -44,9 +44,9 @@ def _describe(service: Service, directory: Directory) -> dict[str, Any]:
 
 
 def _awaits_profile(service: Service) -> bool:
-    """Return whether no server has been looked at yet, so that a job's response could not be checked."""
-    are_unchecked = all(server.inspection and not server.inspection.is_checked for server in service.pool.servers)
-    return are_unchecked or service.discovery.awaits_first_look
+    """Return whether no server has been looked at while it was ready, so that a job's response could not be checked."""
+    are_pending = all(server.inspection and server.inspection.is_pending for server in service.pool.servers)
+    return are_pending or service.discovery.awaits_first_look
 
 
 def describe_swapping(service: Service) -> dict[str, Any] | None:

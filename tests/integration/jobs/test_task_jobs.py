@@ -115,3 +115,13 @@ def test_a_users_profile_fails_jobs_and_batch_lines_despite_status_200(serve, se
     assert json.loads(errors)["error"] == {"code": "work_failed", "message": message}
     headers = server.requests[-1].headers
     assert (headers["X-Session-Id"], headers["X-Forwarded-For"]) == ("s", "127.0.0.1")
+
+
+def test_a_job_that_waits_for_its_servers_first_start_says_so_and_is_checked(serve, comfyui):
+    port = free_port()
+    client = serve(f"images=http://127.0.0.1:{port}")
+    job = client.submit("/prompt", json=workflow("EmptyImage", color=1))
+    eventually(lambda: "no server is ready" in client.call("GET", "/trimtab/jobs/queues").text)
+    url, _ = comfyui(port, prompt_seconds=1)
+    result = client.result(job)
+    assert list(JobClient(url).status("/history")) == [result.json()["prompt_id"]]

@@ -1,10 +1,9 @@
 """A job holds a slot until its task ends, and goes to its client's server."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from trimtab.contract import Admission
+from trimtab_gateway.pool.identify import Inspection
 from trimtab_gateway.pool.model_lists import ModelLists
 from trimtab_gateway.services.jobs import describe_services
 from trimtab_gateway.state.names import id_keys
@@ -73,7 +72,7 @@ def test_no_job_starts_before_a_server_has_been_looked_at(envoy, monkeypatch, is
     (server,) = envoy.add("http", [1]).pool.servers
     assert next(describe_services(envoy.directory))[0]["job_slots"] > 0
     if is_listed:
-        server.inspection = SimpleNamespace(is_checked=False)
+        server.inspection = Inspection(None, None, None, is_checked=True)  # it was down or loading
     else:
         monkeypatch.setattr(ModelLists, "awaits_first_look", True)
     assert next(describe_services(envoy.directory))[0]["job_slots"] == 0

@@ -108,7 +108,7 @@ class Forwarder:
         await asyncio.gather(*self._tasks)
 
     async def _find_obstacles(self, backlog: Backlog) -> dict[Lane, str]:
-        """Return the lanes whose service is missing, or is paused in a queue of its own, each with that reason."""
+        """Return the lanes whose service is missing, not ready, or paused in its own queue, each with that reason."""
         obstacles = {}
         services = {
             lane: self._services.find(self._policy, lane.model)
@@ -121,6 +121,8 @@ class Forwarder:
                 obstacles[lane] = self._services.explain_absence(self._policy)
             elif holding := paused.intersection(policies):
                 obstacles[lane] = f"an operator has paused {min(holding)}"
+            elif self._services.capacity(self._policy, [lane.model]).awaits_first_server:
+                obstacles[lane] = "no server is ready"
         return obstacles
 
     async def _wait(self, backlog: Backlog) -> None:
