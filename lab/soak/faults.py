@@ -13,10 +13,9 @@ from typing import Literal
 from lab.soak.plan import Fault
 from lab.soak.server import State
 from lab.soak.system import System, wait_for
-from lab.soak.traffic import Traffic
+from lab.soak.traffic import LENGTHS, Traffic
+from trimtab_gateway.pool.progress import MIN_OVERDUE_SECONDS, OVERDUE_FACTOR
 
-STALL_SECONDS = 30.0
-"""A hang lasts this much longer than other faults, because until then it looks like a slow request."""
 IMPATIENT_LOAD = 0.2
 """Abandoned requests, as a share of the capacity. The gateway has to assume that a server finishes them."""
 POISON_JOBS = 2
@@ -66,7 +65,10 @@ async def _set_state(state: State, count: int | None, at: Injection) -> None:
 
 
 async def _hang_server(at: Injection) -> None:
-    longer = replace(at.fault, seconds=at.fault.seconds + STALL_SECONDS)
+    """Hang for longer than other faults last, because at first that looks like a slow request."""
+    service = at.fault.service
+    longest_seconds = 0.0 if service.is_llm or service.runs_tasks else max(LENGTHS) * service.work_seconds
+    longer = replace(at.fault, seconds=at.fault.seconds + max(MIN_OVERDUE_SECONDS, OVERDUE_FACTOR * longest_seconds))
     await _set_state("hanging", 1, replace(at, fault=longer))
 
 

@@ -129,7 +129,8 @@ class Assignment:
         self._attempt: Attempt | None = None
         if is_inference:
             server.pool.take_turn(engine)
-            timed_route = (history or route) if is_prediction and self._measures_speed else None
+            is_timed = is_prediction and (self._measures_speed or route.starts_task)  # a submission can hang too
+            timed_route = (history or route) if is_timed else None
             self._attempt = server.health.record_sent(timed_route, now)
             if server.health.breaker.is_open:
                 self._update_health()

@@ -99,3 +99,12 @@ def test_two_jobs_of_a_new_session_do_not_share_one_slot(envoy):
     jobs = [envoy.start("POST /prompt", {}, x_trimtab_job="run", x_session_id="new") for _ in range(2)]
     envoy.admit()
     assert sum(bool(job.server) for job in jobs) == 1
+
+
+def test_a_server_that_hangs_on_a_submission_is_stalled(envoy):
+    service = envoy.add("openai", [1, 2])
+    hung = envoy.start("POST /v1/videos", {})
+    for number in range(5):
+        envoy.start("POST /v1/videos", {}).respond({"id": str(number)}).end()
+        wait(envoy, service, 8.0)
+    assert service.pool.servers[hung.server - 1].health.state == "stalled"
