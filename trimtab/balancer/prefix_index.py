@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from bisect import bisect
 from collections import OrderedDict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from itertools import groupby
 from random import Random
 
 from trimtab.balancer.prompt import BLOCK_ENDS
@@ -23,16 +24,18 @@ class BlockHolders:
     def __len__(self) -> int:
         return len(self._names)
 
-    def add(self, block: str, holder: tuple[str]) -> None:
-        """Note that a server has a block. Most blocks have one holder, and share its tuple to save memory."""
-        self._names[block] = self._names.get(block, ()) + holder
+    def add(self, blocks: Iterable[str], holder: tuple[str]) -> None:
+        """Note that a server has these blocks. Most blocks have one holder, and share its tuple to save memory."""
+        for block in blocks:
+            self._names[block] = self._names.get(block, ()) + holder
 
-    def remove(self, block: str, name: str) -> None:
-        """Note that a server no longer has a block."""
-        names = self._names.pop(block)
-        if len(names) > 1:
-            position = names.index(name)
-            self._names[block] = names[:position] + names[position + 1 :]
+    def remove(self, blocks: Iterable[str], name: str) -> None:
+        """Note that a server no longer has these blocks."""
+        for block in blocks:
+            names = self._names.pop(block)
+            if len(names) > 1:
+                position = names.index(name)
+                self._names[block] = names[:position] + names[position + 1 :]
 
     def find_longest(
         self, hashes: Sequence[str], count: int, random: Random, among: Collection[str] | None = None
@@ -123,47 +126,57 @@ class PrefixIndex:
         """Mark a prompt's blocks as used at a monotonic time. Its end is evicted first, as in vLLM."""
         if not hashes:
             return
-        for block in dict.fromkeys(hashes):
-            if entry := self._blocks.pop(block, 0):
-                self._subtract(entry)
-            elif self._holders is not None:
-                self._holders.add(block, self._holder)
+        blocks = self._blocks
         second = int(used_at)
         stamp = second << _SIZE_BITS
-        size_bytes = 0
-        for position in reversed(range(len(hashes))):
-            if hashes[position] not in self._blocks:  # another client's record may repeat a hash
-                self._blocks[hashes[position]] = stamp | _BLOCK_BYTES[position]
-                size_bytes += _BLOCK_BYTES[position]
+        sizes = dict(zip(hashes, _BLOCK_BYTES, strict=False))  # another client's record may repeat a hash
+        replaced_entries = []
+        new_blocks = []
+        for block, block_bytes in reversed(sizes.items()):
+            if block in blocks:
+                replaced_entries.append(blocks[block])
+                blocks.move_to_end(block)
+            else:
+                new_blocks.append(block)
+            blocks[block] = stamp | block_bytes
+        self._subtract(replaced_entries)
+        if self._holders is not None:
+            self._holders.add(new_blocks, self._holder)
+        size_bytes = sum(sizes.values())
         self._size_bytes += size_bytes
         self._bytes_by_second[second] = self._bytes_by_second.get(second, 0) + size_bytes
         self.evict()
 
     def discard(self, hashes: Sequence[str]) -> None:
         """Forget these blocks."""
-        for block in hashes:
-            if entry := self._blocks.pop(block, 0):
-                self._forget(block, entry)
+        self._forget({block: self._blocks.pop(block) for block in hashes if block in self._blocks})
 
     def evict(self) -> None:
         """Drop the least recently used blocks until the index is within its limits."""
-        while self._blocks and (self._size_bytes > self.capacity_bytes or len(self._blocks) > self.max_blocks):
-            self._forget(*self._blocks.popitem(last=False))
+        excess_bytes = self._size_bytes - self.capacity_bytes
+        evicted = {}
+        while self._blocks and (excess_bytes > 0 or len(self._blocks) > self.max_blocks):
+            block, entry = self._blocks.popitem(last=False)
+            evicted[block] = entry
+            excess_bytes -= entry & _SIZE_MASK
+        if evicted:
+            self._forget(evicted)
 
     def clear(self) -> None:
         """Forget all blocks."""
         self.discard(list(self._blocks))
 
-    def _forget(self, block: str, entry: int) -> None:
-        """Take a block that has been removed for good out of the totals and the holders."""
-        self._subtract(entry)
+    def _forget(self, entries: dict[str, int]) -> None:
+        """Take blocks that have been removed for good out of the totals and the holders."""
+        self._subtract(entries.values())
         if self._holders is not None:
-            self._holders.remove(block, self._holder[0])
+            self._holders.remove(entries, self._holder[0])
 
-    def _subtract(self, entry: int) -> None:
-        """Take a block that has been removed out of the totals."""
-        size_bytes = entry & _SIZE_MASK
-        second = entry >> _SIZE_BITS
-        self._size_bytes -= size_bytes
-        if remaining_bytes := self._bytes_by_second.pop(second) - size_bytes:
-            self._bytes_by_second[second] = remaining_bytes
+    def _subtract(self, entries: Iterable[int]) -> None:
+        """Take removed or replaced entries out of the totals. Those of a prompt's first blocks are equal."""
+        for entry, repeats in groupby(entries):
+            size_bytes = (entry & _SIZE_MASK) * len(list(repeats))
+            second = entry >> _SIZE_BITS
+            self._size_bytes -= size_bytes
+            if remaining_bytes := self._bytes_by_second.pop(second) - size_bytes:
+                self._bytes_by_second[second] = remaining_bytes

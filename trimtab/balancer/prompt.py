@@ -7,6 +7,7 @@ two requests that begin with the same text also begin with the same tokens.
 from __future__ import annotations
 
 import json
+import re
 from array import array
 from base64 import b64encode
 from bisect import bisect
@@ -30,6 +31,8 @@ MEDIA_BYTES = 4096
 HASH_CHARACTERS = 8
 """Length of a hash in base64. With 48 bits, a false match is unlikely even among millions of blocks."""
 
+_HASH_BYTES = HASH_CHARACTERS * 3 // 4
+_ENCODED_HASH = re.compile("." * HASH_CHARACTERS)
 _PROMPT_PATHS = ("/completions", "/responses", "/messages")
 _CONVERSATION_FIELDS = ("messages", "input", "prompt")
 _PREAMBLE_FIELDS = ("system", "instructions")
@@ -51,6 +54,7 @@ def _block_ends() -> tuple[int, ...]:
 
 
 BLOCK_ENDS = _block_ends()
+_BLOCKS = tuple(map(slice, (0, *BLOCK_ENDS), BLOCK_ENDS))
 
 
 def least_uncached_bytes(prompt_bytes: int, cached_bytes: int) -> int:
@@ -140,15 +144,19 @@ def _hash_request(request: Mapping[str, Any], key: bytes) -> Prompt | None:
     text = b"".join([tools, *_flatten([*map(request.get, _PREAMBLE_FIELDS), conversation])])
     # Servers keep separate caches for each model, adapter and salt.
     scope = repr((request.get("model"), request.get("cache_salt"), previous_response))
-    digest = sha256(key + sha256(_encode(scope)).digest())
-    hashes = []
-    view = memoryview(text)
-    start = 0
-    for end in BLOCK_ENDS[: bisect(BLOCK_ENDS, len(text))]:
-        digest.update(view[start:end])
-        hashes.append(b64encode(digest.digest()[:6]).decode())
-        start = end
-    return Prompt(tuple(hashes), len(text), previous_response)
+    hashes = _hash_prefixes(text, key + sha256(_encode(scope)).digest())
+    return Prompt(hashes, len(text), previous_response)
+
+
+def _hash_prefixes(text: bytes, key: bytes) -> tuple[str, ...]:
+    """Return the keyed hash of the text up to the end of each whole block."""
+    digest = sha256(key)
+    digests = []
+    for block in _BLOCKS[: bisect(BLOCK_ENDS, len(text))]:
+        digest.update(text[block])
+        digests.append(digest.digest()[:_HASH_BYTES])
+    # A hash needs no padding, so one call can encode them all.
+    return tuple(_ENCODED_HASH.findall(b64encode(b"".join(digests)).decode()))
 
 
 def _flatten(root: Sequence[Any]) -> list[bytes]:

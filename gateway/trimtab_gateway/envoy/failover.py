@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import islice
-
 from trimtab_gateway.pool.pool import Server, Tier
 from trimtab_gateway.profiles.routes import Route
 from trimtab_gateway.request.headers import Request
@@ -26,9 +24,10 @@ def has_spare_servers(scheduler: Scheduler, request: Request, chosen: Server) ->
     servers = pool.serving()
     if pool.models.servers_differ:
         servers = list({engine.server for engine in scheduler.eligible(request)})
-    others = (each for each in servers if each is not chosen and _is_healthy(each))
-    return len(list(islice(others, MIN_OTHER_SERVERS))) == MIN_OTHER_SERVERS
-
-
-def _is_healthy(server: Server) -> bool:
-    return server.tier is Tier.NORMAL and not server.engines[0].is_failing
+    spare_count = 0
+    for server in servers:
+        if server is not chosen and server.tier is Tier.NORMAL and not server.engines[0].is_failing:
+            spare_count += 1
+            if spare_count == MIN_OTHER_SERVERS:
+                return True
+    return False

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from trimtab_gateway.envoy_config.api_keys import protect_status_route
-from trimtab_gateway.envoy_config.config import DISABLED, EnvoyConfig, named
+from trimtab_gateway.envoy_config.config import DISABLED, ROUTER, EnvoyConfig, named
 from trimtab_gateway.standalone.urls import LOOPBACK, Address
 
 DASHBOARD_PATH = "/trimtab"
@@ -40,6 +40,9 @@ def adapt_config(config: EnvoyConfig, addresses: Addresses) -> None:
     listener["enable_reuse_port"] = addresses.is_shared
     listener["traffic_direction"] = "INBOUND"  # lets it close while the listener for jobs stays open
     named(config.clusters, "picker")["load_assignment"] = _on_loopback("picker", addresses.picker_port)
+    for manager in config.connection_managers:
+        # Statistics by status code cost CPU time for each response, and nothing reads them from the private socket.
+        named(manager["http_filters"], ROUTER)["typed_config"]["dynamic_stats"] = False
     if addresses.status_port is not None:
         assignment = _on_loopback(_STATUS_CLUSTER, addresses.status_port)
         config.clusters.append({"name": _STATUS_CLUSTER, "connect_timeout": "1s", "load_assignment": assignment})
