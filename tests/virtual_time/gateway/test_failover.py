@@ -5,7 +5,7 @@ from support.gateway_pools import endpoint
 
 from trimtab.contract import Admission
 from trimtab_gateway.envoy.failover import is_repeatable
-from trimtab_gateway.envoy.replies import FAILOVER, KNOWN_SERVER, STATE_FIELD
+from trimtab_gateway.envoy.replies import FAILOVER, REUSE, STATE_FIELD
 from trimtab_gateway.profiles.catalog import Profiles
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.traffic import JOB
@@ -106,4 +106,4 @@ def test_only_a_retried_refusal_shows_that_a_server_is_busy(envoy, cause):
 @pytest.mark.parametrize(("profile", "is_known"), [("ollama", True), ("openai", False), ("http", False)])
 def test_envoy_learns_whether_a_server_is_recognised(envoy, profile, is_known):
     envoy.add(profile)
-    assert (KNOWN_SERVER in envoy.start(EMBED, {}).routing) == is_known
+    assert (REUSE in envoy.start(EMBED, {}).routing) == is_known
