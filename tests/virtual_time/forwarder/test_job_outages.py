@@ -294,3 +294,15 @@ def test_a_few_jobs_that_all_break_servers_are_not_taken_for_an_outage(play, mon
         assert max(map(scene.sent.count, ids)) <= 5
 
     play(story, servers=servers)
+
+
+@pytest.mark.parametrize("field", ["tenant", "model"])
+def test_the_only_job_of_a_tenant_or_model_survives_an_outage_that_others_reveal(play, field):
+    async def story(scene):
+        scene.fault = 500
+        ids = [each for name in "abc" for each in await scene.submit(**{field: name})]
+        await sleep(60)
+        scene.fault = None
+        assert await scene.outcomes(ids, 30) == {200: 3}
+
+    play(story)

@@ -60,6 +60,11 @@ class _Record:
     timed_out: Attempt | None = None
     failures: defaultdict[Lane, dict[str, Attempt]] = field(default_factory=lambda: defaultdict(dict))
 
+    def add_failure(self, attempt: Attempt) -> None:
+        """Keep a fresh job's first failure, unless there are enough for an outage."""
+        if len(self.failures[attempt.lane]) < OUTAGE_JOBS:
+            self.failures[attempt.lane].setdefault(attempt.job_id, attempt)
+
     def was_failing(self, attempt: Attempt) -> bool:
         """Return whether a run failed in an outage that had begun before it."""
         others = (each for each in self.failures.get(attempt.lane, {}).values() if each.job_id != attempt.job_id)
@@ -80,6 +85,7 @@ class Outages:
 
     def __init__(self) -> None:
         self._records: defaultdict[tuple[str, str], _Record] = defaultdict(_Record)
+        self._since_success = _Record()  # of all lanes together, each of which may be too short to reveal an outage
         self._healthy_servers = 0
         self._restarts = 0  # of all servers, since the last success
         self._may_all_be_harmful = False
@@ -91,6 +97,7 @@ class Outages:
     def clear(self) -> None:
         """Forget all results."""
         self._records.clear()
+        self._since_success.failures.clear()
 
     def record_health(self, healthy_servers: int) -> None:
         """Assume that each server works again once one has come back, since the picker does not say which."""
@@ -99,12 +106,15 @@ class Outages:
             for (address, _), record in self._records.items():
                 if address != _FLEET or is_fleet_restored or self._may_all_be_harmful:
                     record.failures.clear()
+            if is_fleet_restored or self._may_all_be_harmful:
+                self._since_success.failures.clear()
             self._restarts += not self._healthy_servers
         self._healthy_servers = healthy_servers
 
     def record_success(self, attempt: Attempt) -> None:
         """Note that a server was working when it got this job."""
         self._restarts = 0
+        self._since_success.failures.clear()
         for record in self._open_records(attempt):
             record.succeeded_at = max(record.succeeded_at, attempt.started_at)
             record.timed_out = None
@@ -122,13 +132,18 @@ class Outages:
             server.failures.clear()
             if self._may_all_be_harmful:
                 fleet.failures.clear()
-        is_strike = kind is not Kind.NO_SERVER and not (server.was_failing(attempt) or fleet.was_failing(attempt))
+        in_any_lane = attempt._replace(lane=Lane())
+        is_common_error = kind is Kind.ERROR and self._since_success.was_failing(in_any_lane)
+        is_outage = server.was_failing(attempt) or fleet.was_failing(attempt) or is_common_error
+        is_strike = kind is not Kind.NO_SERVER and not is_outage
         if kind is Kind.BUSY:
             refused_seconds = attempt.started_at - max(history.since, fleet.recovered_at)
             is_strike &= refused_seconds >= (LOADING_SECONDS if fleet.succeeded_at < history.since else BUSY_SECONDS)
-        for record, is_evidence in ((server, is_fresh or attempt.number == 1), (fleet, is_fresh)):
-            if is_evidence and len(record.failures[attempt.lane]) < OUTAGE_JOBS:
-                record.failures[attempt.lane].setdefault(attempt.job_id, attempt)
+        if is_fresh or attempt.number == 1:
+            server.add_failure(attempt)
+        if is_fresh:
+            fleet.add_failure(attempt)
+            self._since_success.add_failure(in_any_lane)
 
         if kind is Kind.TIMEOUT:
             if is_strike and not (history.timeouts and server.was_hanging(attempt)):
@@ -137,6 +152,7 @@ class Outages:
         history = replace(history, strikes=history.strikes + is_strike)
         is_final = history.timeouts >= MAX_TIMEOUTS or (history.strikes >= MAX_STRIKES and attempt.number >= MIN_RUNS)
         if is_final:  # its failures say nothing about the servers
+            self._since_success.failures[Lane()].pop(attempt.job_id, None)
             for record in self._records.values():
                 record.failures.get(attempt.lane, {}).pop(attempt.job_id, None)
         return Verdict(history, is_final, is_fresh)
