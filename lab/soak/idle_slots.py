@@ -11,6 +11,8 @@ from lab.soak.traffic import Call
 
 MAX_IDLE_SECONDS = 6.0
 """How long a server may have a free slot beside waiting work. This covers the discovery of a new pod."""
+TRANSIT_SECONDS = 1.0
+"""A younger call may only be on its way."""
 
 
 class IdleSlots:
@@ -28,7 +30,8 @@ class IdleSlots:
     def sample(self, servers: Iterable[Server], calls: Iterable[Call], now: float) -> None:
         """Take in the service's ready servers and its calls."""
         recent = [each for each in self._episodes if now < each.ended_at + RECOVERY_SECONDS]
-        waiting = [call for call in calls if call.is_waiting and not any(each.excuses(call) for each in recent)]
+        held = (call for call in calls if call.is_waiting and now - call.started_at > TRANSIT_SECONDS)
+        waiting = [call for call in held if not any(each.excuses(call) for each in recent)]
         # Without the controller or Redis, the limit and the shares of the slots do not follow the fleet.
         if not waiting or any(KINDS[each.fault.kind].target != "SERVICE" for each in recent):
             self._idle_since.clear()

@@ -17,7 +17,8 @@ from lab.soak.plan import Service
 from lab.soak.server import Receipt
 from lab.soak.system import System, credentials
 
-MIX = {"request": 8, "stream": 4, "session": 3, "job": 5, "cancelled job": 1, "batch": 0.5}
+MIX = {"request": 6, "stream": 3, "session": 2, "job": 8, "cancelled job": 1, "batch": 0.5}
+"""Half of the work can wait, so one of two servers can still serve the rest, and refusals need no excuse."""
 BATCH_LINES = 6
 WORK_PER_ARRIVAL = 1 + ((BATCH_LINES - 1) * MIX["batch"] - MIX["cancelled job"]) / sum(MIX.values())
 LENGTHS = (0.1, 2.5, 0.4)

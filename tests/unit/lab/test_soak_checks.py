@@ -85,7 +85,7 @@ def test_a_faulty_server_may_fail_only_its_share_of_the_requests(failed, is_viol
 def test_only_a_healthy_server_with_a_free_slot_idles_beside_a_waiting_job():
     servers = [SimpleNamespace(address=name, is_full=name == "full", full_at=0) for name in ("a", "full", "idle")]
     check = IdleSlots([episode("server-fails")])
-    for now in (105, 115):
+    for now in (107, 117):
         check.sample(servers, [replace(JOB, ended_at=None, receipt=Receipt())], now)
     assert list(check.violations) == ["idle"]
 
