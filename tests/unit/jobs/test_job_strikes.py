@@ -53,3 +53,10 @@ def test_a_crash_after_a_restart_counts_until_the_servers_are_in_a_crash_loop():
         outages.record_health(1)
         strikes.append(outages.record_failure(run("job", at + 5), Kind.NO_ANSWER, History(0)).history.strikes)
     assert strikes == [1, 1, 0, 0]
+
+
+@pytest.mark.parametrize(("strikes", "working", "avoided"), [(0, "a", ""), (0, "b", "a"), (1, "a", "a")])
+def test_the_trials_of_an_outage_may_return_to_their_server_once_it_works(strikes, working, avoided):
+    outages = Outages()
+    outages.record_success(run("other", 5, working))
+    assert outages.server_to_avoid(Lane(), History(0, "a", strikes)) == avoided

@@ -198,7 +198,7 @@ class Forwarder:
             # It could crash a server that has just restarted, and that would not count.
             return _Run(self._clock.monotonic(), Outcome(Kind.NO_SERVER, "no server is ready")), history
         if not needs_isolation(history):
-            return await self._send(job, lane, history.server), history
+            return await self._send(job, lane, self._outages.server_to_avoid(lane, history)), history
         run = await self._send_isolated(job, lane, history)
         return (run, history) if run else None
 

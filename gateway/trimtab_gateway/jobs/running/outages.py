@@ -157,6 +157,12 @@ class Outages:
                 record.failures.get(attempt.lane, {}).pop(attempt.job_id, None)
         return Verdict(history, is_final, is_fresh)
 
+    def server_to_avoid(self, lane: Lane, history: History) -> str:
+        """Return where a job last failed. The trials of a past outage avoid no server, which would otherwise idle."""
+        record = self._records.get((history.server, lane.model))
+        has_recovered = record is not None and record.succeeded_at > history.since and not record.failures.get(lane)
+        return "" if has_recovered and not history.strikes else history.server
+
     def _open_records(self, attempt: Attempt) -> tuple[_Record, _Record]:
         """Return the records of a run's server and of all servers."""
         if len(self._records) >= MAX_RECORDS:
