@@ -198,11 +198,6 @@ async def serve(
     """
     stop = asyncio.Event()
 
-    async def run_jobs(status_port: int | None) -> None:
-        """Start any jobs beside the picker, and return when it is to stop."""
-        await server.start_jobs(metrics_listen, status_port)
-        await server.drain_jobs_after(stop)
-
     async with PickerServer(shared, names_server=names_server) as server:
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, stop.set)
@@ -212,8 +207,9 @@ async def serve(
         with PolicyServices(sources, server.directory, server.tasks):
             await server.wait_for_servers()
             status_port = server.serve_metrics(metrics_listen) if metrics_listen else None
+            await server.start_jobs(metrics_listen, status_port)  # first, or a ready pod would refuse jobs
             async with server.listener(listen, certificate):
-                jobs = server.tasks.start(partial(run_jobs, status_port))
+                jobs = server.tasks.start(partial(server.drain_jobs_after, stop))
                 jobs.add_done_callback(lambda _: server.wake())
                 await server.run(until=jobs.done)
                 jobs.result()

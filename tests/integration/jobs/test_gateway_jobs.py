@@ -47,6 +47,7 @@ def start_gateway(fleet, *flags):
     log = fleet.folder / "picker.log"
     picker = Process.start("the picker", command, log=log, ready=tcp_ready("127.0.0.1", picker_port))
     fleet.callback(picker.kill)
+    assert list(fleet.folder.rglob("jobs.sock")), "a pod would be ready before its job routes"
     command = [str(Path(sys.executable).with_name("envoy")), "-c", str(fleet.folder / "envoy/envoy.yaml")]
     ready = http_ready(f"http://127.0.0.1:{admin_port}/ready")
     envoy = Process.start("Envoy", [*command, "--disable-hot-restart"], log=fleet.folder / "envoy.log", ready=ready)
