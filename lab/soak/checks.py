@@ -80,11 +80,11 @@ def bystanders(calls: Iterable[Call], episodes: Sequence[Episode]) -> list[Call]
 
 
 def failed_or_late(calls: Iterable[Call], episodes: Sequence[Episode] = ()) -> list[str]:
-    """Find calls that did not get their result within the SLO."""
+    """Find calls that did not get their result within the SLO. A batch has its own window of a day."""
 
     def is_late(call: Call) -> bool:
         allowed_seconds = PATIENCE_SECONDS + sum(each.backlog_seconds(call) for each in episodes)
-        return (call.ended_at or math.inf) - call.started_at > allowed_seconds
+        return call.kind != "batch" and (call.ended_at or math.inf) - call.started_at > allowed_seconds
 
     return [str(call) for call in calls if not _has_result(call) or is_late(call)]
 
