@@ -2,7 +2,7 @@
 
 from collections import Counter, defaultdict
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import chain, pairwise
 
 from support.queue_run.jobs import CANCELLED, DEAD, DONE, EXPIRED, read
 
@@ -48,7 +48,9 @@ class Past:
 
 def attempts_of(name, marks, gone):
     """Every attempt of one worker, and when it stood still."""
-    running, found, stalls, kept = {}, [], [], LEAST_KEPT_SECONDS
+    # A worker that backs off uses up no attempt, so a number can repeat while its first handler still hangs.
+    running = defaultdict(list)
+    found, stalls, kept = [], [], LEAST_KEPT_SECONDS
     for mark in marks:
         key = mark.request, mark.values[0] if mark.values else ""
         if mark.event == "began":
@@ -58,15 +60,15 @@ def attempts_of(name, marks, gone):
             attempt = Attempt(mark.request, int(number), int(slots), float(leased), mark.at, name, kept)
             if seconds != "-":
                 attempt.end, attempt.how = mark.at + float(seconds), "timed out"
-            running[key] = attempt
+            running[key].append(attempt)
             found.append(attempt)
         elif mark.event in {"ok", "failed", "forgot"}:
-            attempt = running.pop(key)
+            attempt = running[key].pop(0)
             if mark.at < attempt.end:
                 attempt.end, attempt.how = mark.at, mark.event
         elif mark.event == "stalled":
             stalls.append((float(mark.values[0]), mark.at))
-    for attempt in running.values():
+    for attempt in chain.from_iterable(running.values()):
         if name in gone and gone[name] < attempt.end:
             attempt.end, attempt.how = gone[name], "killed"
     return found, stalls
