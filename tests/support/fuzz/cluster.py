@@ -91,7 +91,7 @@ class FakeKubeApi:
             return self._read_hpa(f"{namespace}/{parts[-1]}")
         if kind == "pods":
             services = (
-                [query["labelSelector"].removeprefix("app=")]
+                query["labelSelector"].removeprefix("app=").removeprefix("app in (").removesuffix(")").split(",")
                 if "labelSelector" in query
                 else [k.partition("/")[2] for k in self._policies_in(namespace)]
             )
