@@ -89,6 +89,7 @@ def test_two_gateways_share_one_redis_and_say_when_it_is_away_or_full(serve, ser
         assert error_of(first.post()) == (429, "queue_full")
         assert error_of(first.call("POST", "/v1/files", files={"file": b"{}"})) == (429, "queue_full")
     store.process.kill()
+    eventually(lambda: "cannot measure the storage" in first.gateway.output())
     assert error_of(first.post()) == (503, "jobs_unavailable")
     assert first.call("POST", "/predict", data=b"interactive").content == b"interactive"
     eventually(lambda: "will keep trying" in first.gateway.output())

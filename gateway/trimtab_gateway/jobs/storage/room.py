@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
 
-from redis import ResponseError
+from redis import RedisError, ResponseError
 
 from trimtab_gateway.jobs.storage.body_store import Database
 
@@ -174,7 +174,12 @@ class Room:
         """Take a reading, and log a change. May raise `RedisError`."""
         async with self._measuring:
             counted_bytes = self._unmeasured_bytes
-            self._usage = await read_usage(self._database, self._state_dir)
+            try:
+                self._usage = await read_usage(self._database, self._state_dir)
+            except RedisError:
+                if not self._state_dir:  # a shared Redis that is down must not be reported as full
+                    self._usage = Usage()
+                raise
             self._unmeasured_bytes -= counted_bytes
         stopped = next((work for work in (Work.START, Work.SUBMISSION) if self._usage.room_bytes(work) < 0), None)
         if stopped and stopped != self._stopped_work:
