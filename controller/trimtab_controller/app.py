@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import signal
 import socket
@@ -62,6 +63,8 @@ POD_NAMESPACE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 
 TICK_SHARE = 0.9
 """A tick ends within this share of the interval, so that the next one starts on time."""
+GC_THRESHOLD = 50_000
+"""New objects between garbage collections. The default of 700 scans a tick's snapshot repeatedly. More frees later."""
 
 REDIS_SHARE = 0.25
 """The share of the interval that one Redis command may take. A tick can wait for two, and must still end on time."""
@@ -325,6 +328,17 @@ class App:
 
 
 @contextlib.contextmanager
+def _collect_garbage_rarely() -> Iterator[None]:
+    """Apply `GC_THRESHOLD` during the block."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(GC_THRESHOLD)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
+
+
+@contextlib.contextmanager
 def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Clock = SYSTEM_CLOCK) -> Iterator[App]:
     """Load the policies, construct every part and close it in the end. Asks Redis only if a policy file is faulty.
 
@@ -341,7 +355,7 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
     store.refresh()
     journal = Journal(Path(settings.journal)) if settings.journal and daemon else None
     installation = _installation_name(settings)
-    with contextlib.ExitStack() as closing:
+    with _collect_garbage_rarely(), contextlib.ExitStack() as closing:
         patience = min(settings.redis_timeout_seconds, REDIS_SHARE * shortest_interval(store.policies))
         redis = connect_redis(replace(settings, redis_timeout_seconds=patience))
         closing.callback(redis.close)
