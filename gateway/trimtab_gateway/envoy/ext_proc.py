@@ -52,7 +52,7 @@ async def handle(picker: Picker, call: Call) -> None:
                 check_priority(service.hold_queue, request)
                 proxy.facts.policy = service.policy
                 if job_step == "find":
-                    raise Answered(name_service(destination, request))  # noqa: TRY301 - as in any stage
+                    raise Answered(name_service(destination, request))  # noqa: TRY301 - ends the request
                 if job_step in (POLL_STEP, END_STEP):
                     apply_task_step(service, request, picker.directory.shared.clock.monotonic())
                 reset = check_command(picker.directory, destination, request)

@@ -19,7 +19,7 @@ BACKOFF_SECONDS = (1.0, 2.0, 4.0, 8.0)
 EXIT_SECONDS = 0.5
 """The time that a crashed server gets to close its port. More protects other jobs better, and ends bad ones later."""
 MAX_SPACED_RUNS = 10
-"""After so many last runs have failed in a row, the rest skip that wait, so that many bad jobs also end soon."""
+"""Consecutive failed final attempts after which `EXIT_SECONDS` is skipped. More delays the end of many bad jobs."""
 IDLE_SECONDS = 60.0
 """After this long without a run, as while the servers are down, a lane's failures are no longer one outage."""
 
@@ -119,5 +119,5 @@ class Pauses:
 
 
 def backoff_seconds(runs: int) -> float:
-    """Return the delay after a job has failed so many runs."""
+    """Return the retry delay for a job with this number of failed runs."""
     return BACKOFF_SECONDS[min(runs, len(BACKOFF_SECONDS)) - 1]

@@ -22,7 +22,7 @@ return redis.call('EXISTS', is_present)
 
 
 async def probe_for_earlier_release(database: Database, policy: str) -> bool:
-    """Restore a queue's marker, and return whether an earlier release has removed it lately. May raise `RedisError`."""
+    """Restore a queue's marker, and return whether an earlier release recently removed it. May raise `RedisError`."""
     queue_keys = database.jobs(policy).protocol.keys
     keys = (queue_keys.ended, f"{queue_keys.prefix}:has_probed", f"{queue_keys.prefix}:earlier_release")
     return bool(await database.client(policy).eval(_PROBE, len(keys), *keys, MARKER, PRESENCE_SECONDS))
