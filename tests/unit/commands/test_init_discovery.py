@@ -129,7 +129,6 @@ def test_the_window_holds_four_scrapes(every, window):
     ("preset", "slow", "latency"),
     [
         ("tgi", None, "20s"),
-        ("fastapi", None, "500ms"),
         ("vllm", 4.8, "8s"),
         ("fastapi", 0.001, "10ms"),
         ("fastapi", 0.09, "150ms"),
@@ -149,6 +148,25 @@ def test_suggested_slo_is_between_one_and_a_half_and_two_times_any_p95():
     for p95_seconds in (0.01 * 1.05**step for step in range(200)):
         service = DiscoveredService("models", "api", target, 1, "pod", "http://{pod_ip}:8000", p95_seconds, None, ())
         assert 1.5 <= suggest_slo(service).targets[Signal.LATENCY] / p95_seconds <= 2.0
+
+
+@pytest.mark.parametrize(
+    ("means", "slo"),
+    [
+        pytest.param([], None, id="never had a request"),
+        pytest.param([math.nan], None, id="idle for an hour"),
+        pytest.param([0.01], {"latency": "30ms"}, id="has requests"),
+    ],
+)
+def test_the_latency_of_scrapes_and_probes_does_not_become_a_target(means, slo):
+    def ask(query):
+        values = [0.02] if "histogram_quantile" in query else means
+        return QueryResult([{}] * len(values), values)
+
+    (service,), _ = group_into_services(pods("a", service="api", preset="fastapi"), ClusterInventory(), ask)
+    text = templates.render_policy(service)
+    assert yaml.safe_load(text)["spec"].get("slo") == slo
+    assert "latency" in yaml.safe_load(text.replace("# slo:", "slo:"))["spec"]["slo"]
 
 
 def written_slo(preset, **latencies):

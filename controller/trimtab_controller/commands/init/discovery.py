@@ -296,6 +296,8 @@ def _build_service(
         response_times[signal] = [series.value for series in (run_query(query).series if query else ())]
     p95_seconds = _highest_latency(response_times.pop(Signal.LATENCY_QUANTILE))
     mean_seconds = _highest_latency(response_times.pop(Signal.LATENCY))
+    if p95_seconds is not None and (mean_seconds is None or math.isnan(mean_seconds)):
+        p95_seconds = math.nan  # a histogram without route labels has counted only scrapes and probes
     key, endpoint = _choose_key_and_endpoint(group, cluster)
     urls = {url for server in group if (url := render_endpoint(endpoint, server.labels, None))}
     name = _slug(next(named[name] for name in (*titles, *GROUPING_LABELS, "job") if name in named))

@@ -24,14 +24,13 @@ MIN_TOKEN_SECONDS = {Signal.TTFT: 1.0, Signal.ITL: 0.05}
 """An LLM's lowest targets. A few short prompts on an idle server are much faster than any real load, and admission
 control would refuse requests to keep that speed.
 """
-DEFAULT_LATENCY_SECONDS = 0.5
 DEFAULT_LLM_LATENCY_SECONDS = 20.0
 """For an LLM server that exports no token latencies, and so has only the time of a whole response."""
 _NO_REQUESTS = "there were no requests in the last hour"
 
 
 class SuggestedSlo(NamedTuple):
-    """Latency targets in seconds, and what they are based on. There are none if the preset measures no latency."""
+    """Latency targets in seconds, and what they are based on. There are none without a basis."""
 
     targets: dict[Signal, float]
     basis: str
@@ -74,9 +73,10 @@ def _suggest_latency_target(service: DiscoveredService) -> SuggestedSlo:
         seconds = _round_up(MEAN_HEADROOM_FACTOR * service.mean_seconds)
         basis = f"the mean was {float(f'{mean_seconds:.2g}'):g} s in the last hour"
     else:
-        seconds = DEFAULT_LLM_LATENCY_SECONDS if service.target.preset.llm else DEFAULT_LATENCY_SECONDS
         has_series = service.p95_seconds is not None or service.mean_seconds is not None
         basis = _NO_REQUESTS if has_series else "its latency is not measured"
+        # Other models take from milliseconds to minutes, and a target that is too low would add replicas.
+        return SuggestedSlo({Signal.LATENCY: DEFAULT_LLM_LATENCY_SECONDS} if service.target.preset.llm else {}, basis)
     if seconds < round(P95_HEADROOM_FACTOR * mean_seconds, 6):  # beyond the round values
         seconds = 60.0 * math.ceil(MEAN_HEADROOM_FACTOR * mean_seconds / 60.0)
     return SuggestedSlo({Signal.LATENCY: seconds}, basis)

@@ -11,6 +11,7 @@ from trimtab_common.policy.quantity import duration_text
 from trimtab_common.policy.roles import Role
 from trimtab_common.policy.scaling import DEFAULT_API_VERSIONS
 from trimtab_common.scaler_kinds import HPA, SCALED_OBJECT
+from trimtab_common.signals import Signal
 from trimtab_common.terminal import printable
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.init.gateway import in_cluster_url, namespace_flags
@@ -23,6 +24,7 @@ PICKER_FLAGS = ("--listen=0.0.0.0:9002", "--metrics-listen=0.0.0.0:9003", "--tls
 """The picker's flags in the gateway component. A patch replaces the whole argument list, so it must repeat them."""
 MAX_REPLICAS_FACTOR = 2
 """A suggested maximum is this multiple of the current replicas: room for a peak, at a bounded cost."""
+SLO_HINT = "# slo: {latency: 60s}  # set a target above the duration of a request"
 SLOTS_HINT = (
     "  # concurrency: {perInstance: 1}  # the requests that one pod runs at once; set it to scale before they queue\n"
 )
@@ -67,7 +69,7 @@ def _render_without_metrics(service: DiscoveredService) -> str:
     selector: {{service: {quote(service.target.selector["service"])}}}  # the Service that selects its pods
     endpoint: "{service.endpoint}"  # where the gateway reaches a pod
   routing: {{}}  # it has no known metrics, so only requests through the gateway count as load
-  # slo: {{latency: 60s}}  # set a target above the duration of a request
+  {SLO_HINT}
   # admission: {{}}  # refuse requests that wait too long; needs slo or concurrency
   # jobs: {{}}  # accept jobs over HTTP; needs components/gateway-jobs
 """
@@ -122,6 +124,8 @@ def _render_models_hint(service: DiscoveredService) -> str:
 def _render_slo(service: DiscoveredService) -> str:
     """Render a policy's `slo` section, or a YAML comment that explains why it has none."""
     targets, basis = suggest_slo(service)
+    if not targets and Signal.LATENCY in service.target.preset.queries:
+        return f"{SLO_HINT}; {basis}"
     if not targets:  # a target that cannot be measured counts as missing data, which blocks every decrease
         return f"# no `slo`: {basis}"
     fields = ", ".join(f"{signal}: {duration_text(seconds)}" for signal, seconds in targets.items())
