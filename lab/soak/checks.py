@@ -16,6 +16,8 @@ RECOVERY_SECONDS = 15.0
 """How long a fault's effects may outlast it. A killed gateway's jobs start again after 10 s."""
 BACKLOG_FACTOR = 2
 """Jobs get about half of the capacity, so they take this many seconds to make up for each that a fault has cost."""
+PROMISED_RUNS = 5
+"""The runs that docs/jobs.md promises before errors or crashes end a job."""
 MIN_SHARE_CALLS = 20
 """With fewer requests during a fault, the few that detect it could exceed the faulty server's share."""
 
@@ -34,6 +36,11 @@ class Episode:
     ended_at: float = math.inf
     evidence: str = ""
     servers: list[str] = field(default_factory=list)
+
+    @property
+    def breaks_servers(self) -> bool:
+        """Whether this fault can fail a run on a model server."""
+        return KINDS[self.fault.kind].scope in ("server", "service") or self.fault.kind == "node-lost"
 
     def excuses(self, call: Call) -> bool:
         """Return whether this fault may have failed or delayed the call."""
@@ -69,9 +76,16 @@ def misdelivered(calls: Iterable[Call]) -> list[str]:
     ]
 
 
-def lost_jobs(calls: Iterable[Call]) -> list[str]:
-    """Find accepted jobs and batch lines that have not ended with their own result. No fault excuses that."""
-    return [str(call) for call in calls if call.location and not _has_result(call)]
+def lost_jobs(calls: Iterable[Call], episodes: Sequence[Episode] = ()) -> list[str]:
+    """Find accepted jobs and batch lines that have not ended with their own result. No single fault excuses that."""
+    return [str(call) for call in calls if call.location and not (_has_result(call) or _looks_harmful(call, episodes))]
+
+
+def _looks_harmful(call: Call, episodes: Sequence[Episode]) -> bool:
+    """Return whether a job ended because servers broke twice while it used up its runs, as if it had broken them."""
+    breakages = sum(each.breaks_servers and each.excuses(call) for each in episodes)
+    has_last_response = f'"{call.token}"' in call.response
+    return breakages > 1 and len(call.receipt.servers) >= PROMISED_RUNS and has_last_response
 
 
 def bystanders(calls: Iterable[Call], episodes: Sequence[Episode]) -> list[Call]:

@@ -66,7 +66,7 @@ class Runner:
         self._report(f"calls: {dict(Counter(call.kind for call in calls))}; no fault excuses {len(bystanders)}")
         verdict = {
             "no response goes to the wrong caller": checks.misdelivered(calls),
-            "every accepted job ends with its own result": checks.lost_jobs(calls),
+            "every accepted job ends with its own result": checks.lost_jobs(calls, self._episodes),
             "a fault does not stop other servers, services or tenants": checks.failed_or_late(
                 bystanders, self._episodes
             ),

@@ -100,3 +100,17 @@ def test_steady_growth_is_a_leak_and_a_warm_up_is_not():
     assert resources.growing([{"redis keys": 10 * step} for step in range(30)])
     assert not resources.growing([{"redis keys": 10 * min(step, 10)} for step in range(30)])
     assert resources.growing([])
+
+
+@pytest.mark.parametrize(
+    ("kinds", "runs", "response", "is_lost"),
+    [
+        pytest.param(["service-fails", "node-lost"], 5, ANSWER, False, id="two faults of its servers"),
+        pytest.param(["service-fails", "redis-hangs"], 5, ANSWER, True, id="one fault of its servers"),
+        pytest.param(["service-fails", "node-lost"], 4, ANSWER, True, id="a run is left"),
+        pytest.param(["service-fails", "node-lost"], 5, "", True, id="it never ended"),
+    ],
+)
+def test_a_job_may_fail_only_after_all_its_runs_and_two_faults_of_its_servers(kinds, runs, response, is_lost):
+    job = replace(JOB, status=500, response=response, receipt=Receipt(["a"] * runs))
+    assert bool(checks.lost_jobs([job], [*map(episode, kinds)])) == is_lost
