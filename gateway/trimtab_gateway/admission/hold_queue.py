@@ -314,8 +314,8 @@ class HoldQueue:
             else:
                 self.ledger.claim(waiter, engine)
         unplaced = (each for each in waiters if not (each.is_decided or each in self.ledger.claims))
-        # One that has declined a free server must not keep it from the other gateways.
-        return [each for each in unplaced if each.gate is not Gate.LOADED_MODEL]
+        last_rank = max(map(_BY_SLOT_RANK, self.ledger.claims), default=-inf)
+        return [each for each in unplaced if not _has_declined_a_server(each, last_rank)]
 
     def settle(self, claims: Sequence[Waiter], granted: Sequence[bool], started_at: float) -> None:
         """Send the requests whose claims were granted, and refuse those that have waited too long.
@@ -459,3 +459,11 @@ class HoldQueue:
         if reason is Refusal.CACHE_FULL:
             return as_retry_after(self._dispatcher.working_set.window_seconds() / 2)  # a session has to end first
         return as_retry_after(longest_wait_seconds(waiter, rules))  # by then, all that wait now are gone
+
+
+def _has_declined_a_server(waiter: Waiter, last_placed_rank: float) -> bool:
+    """Return whether a request has left a server free, or to a later request.
+
+    It must not keep that server from the other gateways, or two of them could wait for each other.
+    """
+    return bool(waiter.room.engines) or waiter.gate is Gate.LOADED_MODEL or waiter.slot_rank < last_placed_rank
