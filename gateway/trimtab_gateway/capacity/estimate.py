@@ -78,7 +78,7 @@ def estimate_slots(recent: Collection[Sample], unqueued: Collection[Sample], sol
 
     Args:
         unqueued: responses that probably did not wait, also from before `recent`. There must be one.
-        solo_seconds: the latencies of jobs that found the server idle.
+        solo_seconds: the estimated latencies of jobs that run alone.
     """
     samples = dict.fromkeys((*unqueued, *recent))
     may_sort = median(each.batch for each in recent) > 1  # a server may sort its queue by length to form its batches

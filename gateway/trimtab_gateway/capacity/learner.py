@@ -356,7 +356,10 @@ class Learner:
             # Beside callers, no job may find the server idle. Any baseline is then better than none.
             is_substitute = len(self._solo_seconds) < MIN_QUEUED and not all(each.is_backlog for each in self._recent)
             if sample.worst_load == 1 or is_substitute:
-                self._solo_seconds.append(sample.seconds)
+                # Requests beside it may have shared its GPU. A baseline that is too slow makes sharing look like slots.
+                overlapping = sample.served + len(self._in_flight)
+                mean_load = (sample.load + overlapping) / 2
+                self._solo_seconds.append(sample.seconds / mean_load)
             if self._phase_responses >= self._rest_load - 1 + MIN_QUEUED:
                 self._start(_Phase.TRIAL)
         elif self._phase is _Phase.TRIAL:

@@ -7,6 +7,8 @@ from statistics import fmean
 
 import pytest
 
+from lab.simulator.player import play_gateway
+from lab.simulator.scenes import Scene
 from trimtab.balancer.selector import REFRESH_SECONDS
 from trimtab_gateway.capacity.learner import Learner
 
@@ -85,3 +87,10 @@ def test_a_first_request_that_is_still_running_does_not_keep_jobs_from_a_paralle
     learner.record_end(learner.record_sent(1.0), 2.0, succeeded=True)
     learner.update()
     assert learner.backlog_window(has_foreground=True) == 2
+
+
+@pytest.mark.parametrize("seed", [3, 6])
+def test_callers_that_slow_the_first_jobs_do_not_make_a_shared_gpu_look_parallel(seed):
+    traffic = {"requests": 600, "work_seconds": 0.213, "load": 0.5, "sigma": 0.3, "patience": 5.4}
+    outcome = play_gateway(Scene(seed=seed, servers=3, kind="share", has_jobs=True, **traffic))
+    assert outcome.lost_share < 0.25  # the trial itself delays some callers
