@@ -6,6 +6,7 @@ from contextlib import aclosing
 import pytest
 from redis.asyncio import Redis
 
+from trimtab._redis_topology import RedisTopology
 from trimtab_gateway.state import bindings
 from trimtab_gateway.state.bindings import RETRY_SECONDS, Binding, Bindings, Memory
 
@@ -37,6 +38,17 @@ def test_a_name_that_two_gateways_see_on_two_servers_has_both_holders(run):
         await start().add({"file": A})
         await start().add({"file": B})
         assert await start().read(["file", "unknown"]) == {"file": Binding(("a", "b"))}
+
+    run(scene)
+
+
+def test_an_id_is_shared_although_redis_has_closed_the_idle_connections(run, virtual_redis, clock):
+    async def scene(start, redis):
+        async with aclosing(RedisTopology(virtual_redis.url).asyncio_client("key")) as own_client:
+            await redis.client_kill_filter(_id=await own_client.client_id())
+            await redis.ping()  # by its reply, the event loop has seen the other connection close
+            await Bindings("models/app", Memory(), own_client, 60.0, clock).add({"task": A})
+        assert await start().read(["task"]) == {"task": A}
 
     run(scene)
 
