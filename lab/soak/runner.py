@@ -46,8 +46,11 @@ class Runner:
         system = self._system
         plan = system.plan
         watcher = self._group.create_task(self._watch_slots())
-        loads = [self._traffic.run(service, load) for service in plan.services]
-        await asyncio.gather(*loads, *map(self._inject, plan.faults), self._sample_resources())
+        loads = [self._group.create_task(self._traffic.run(service, load)) for service in plan.services]
+        # A fault that waits for another on the same target can outlast the plan, and still needs traffic.
+        await asyncio.gather(asyncio.sleep(plan.seconds), *map(self._inject, plan.faults), self._sample_resources())
+        for task in loads:
+            task.cancel()
         last_fault_at = max((episode.ended_at for episode in self._episodes), default=0.0)
         await asyncio.sleep(last_fault_at + RECOVERY_SECONDS - time.monotonic())
         self._report("queueing a backlog in each service")

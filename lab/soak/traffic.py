@@ -81,12 +81,11 @@ class Traffic:
         self._rng = random.Random(system.plan.seed)  # noqa: S311 - not a secret
 
     async def run(self, service: Service, load: float) -> None:
-        """Send the mix to a service, with Poisson arrivals at a share of its capacity, for the length of the plan."""
+        """Send the mix to a service, with Poisson arrivals at a share of its capacity, until cancelled."""
         rps = load * service.capacity_rps / WORK_PER_ARRIVAL
         plan = self._system.plan
         rng = random.Random(f"{plan.seed}/{service.name}")  # noqa: S311 - not a secret
-        deadline = time.monotonic() + plan.seconds
-        while time.monotonic() < deadline:
+        while True:
             (kind,) = rng.choices(list(MIX), list(MIX.values()))
             self.send(kind, service, rng.choice(plan.tenants))
             await asyncio.sleep(rng.expovariate(rps))
