@@ -67,7 +67,7 @@ class OutlierRecord:
         uid: of its pod. A new pod with the same name starts without a record.
         fault: its current fault, if any.
         value: its latency or error ratio when the fault was last seen.
-        since: when the fault began.
+        since: when the fault began, or after a panic, when it begins to count.
         until: when its latest ejection ends; None if it was never ejected.
         ejections: the number of ejections in a row.
         by_clients: whether only gateways and clients have seen it fail, and its own metrics have not.

@@ -265,6 +265,14 @@ def test_panic_mode_gives_equal_weights_when_more_than_half_fail(bad):
     assert weights(plan) == pytest.approx(dict.fromkeys("abc", 1 / 3))
 
 
+@pytest.mark.parametrize(("ticks", "is_ejected"), [(2, False), (6, True)], ids=["old errors", "it still fails"])
+def test_after_an_outage_of_all_instances_only_later_errors_eject_one(ticks, is_ejected):
+    outage = [instance(name, errors=0.9) for name in "ab"]
+    recovery = [instance("a", errors=0.6), instance("b", errors=0.0)]
+    plan = run([outage] * 3 + [recovery] * ticks)[-1]
+    assert (weights(plan)["a"] == 0) == is_ejected
+
+
 def test_a_hung_instance_loses_its_share():
     """No utilisation is told, as by vLLM: its requests stay inside, and none ends."""
     llm = policy(signals={"preset": "vllm"}, routing={})

@@ -82,7 +82,10 @@ def update_ejections(view: ServiceView, before: Mapping[str, OutlierRecord]) -> 
                 times = min(record.ejections + 1, MAX_EJECTION_MULTIPLE)
                 records[name] = replace(record, until=now + times * _ejection_seconds(spec), ejections=times)
                 ejected_names.add(name)
-    if not panic:
+    if panic:
+        # A shared outage stays in the metrics for a window. The last instance to show it is not an outlier.
+        records |= {name: replace(records[name], since=now + spec.signals.window) for name in failing}
+    else:
         records |= _ejected_by_clients(view, fleet, records)
     return ejections_in_force(view, records, panic=panic)
 
