@@ -462,8 +462,10 @@ class HoldQueue:
 
 
 def _has_declined_a_server(waiter: Waiter, last_placed_rank: float) -> bool:
-    """Return whether a request has left a server free, or to a later request.
+    """Return whether a request has passed over a free server, or was overtaken by a later request.
 
     It must not keep that server from the other gateways, or two of them could wait for each other.
     """
-    return bool(waiter.room.engines) or waiter.gate is Gate.LOADED_MODEL or waiter.slot_rank < last_placed_rank
+    has_passed_over_a_server = bool(waiter.room.engines) or waiter.gate is Gate.LOADED_MODEL
+    was_overtaken = waiter.slot_rank < last_placed_rank
+    return has_passed_over_a_server or was_overtaken

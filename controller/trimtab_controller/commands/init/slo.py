@@ -30,7 +30,7 @@ _NO_REQUESTS = "there were no requests in the last hour"
 
 
 class SuggestedSlo(NamedTuple):
-    """Latency targets in seconds, and what they are based on. There are none without a basis."""
+    """Latency targets in seconds, and what they are based on. `targets` is empty if none can be suggested."""
 
     targets: dict[Signal, float]
     basis: str
@@ -75,8 +75,10 @@ def _suggest_latency_target(service: DiscoveredService) -> SuggestedSlo:
     else:
         has_series = service.p95_seconds is not None or service.mean_seconds is not None
         basis = _NO_REQUESTS if has_series else "its latency is not measured"
+        if service.target.preset.llm:
+            return SuggestedSlo({Signal.LATENCY: DEFAULT_LLM_LATENCY_SECONDS}, basis)
         # Other models take from milliseconds to minutes, and a target that is too low would add replicas.
-        return SuggestedSlo({Signal.LATENCY: DEFAULT_LLM_LATENCY_SECONDS} if service.target.preset.llm else {}, basis)
+        return SuggestedSlo({}, basis)
     if seconds < round(P95_HEADROOM_FACTOR * mean_seconds, 6):  # beyond the round values
         seconds = 60.0 * math.ceil(MEAN_HEADROOM_FACTOR * mean_seconds / 60.0)
     return SuggestedSlo({Signal.LATENCY: seconds}, basis)
