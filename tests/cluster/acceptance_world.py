@@ -254,6 +254,16 @@ class World:
         more = () if body is None else ("-f", "-")
         return self.cluster.kubectl("-n", self.namespace, *args, *more, stdin=stdin, **options)
 
+    def replace(self, body, manager="kubectl-replace"):
+        """Replace an HPA or a Deployment, whatever its current resourceVersion.
+
+        `kubectl replace` sends the version that it has read, and fails if a controller has written the status since.
+        """
+        collections = {"HorizontalPodAutoscaler": self.paths.hpas, "Deployment": self.paths.deployments}
+        metadata = {key: value for key, value in body["metadata"].items() if key != "resourceVersion"}
+        path = f"{collections[body['kind']]}/{metadata['name']}"
+        self.api.put(path, {**body, "metadata": metadata}, fieldManager=manager)
+
     def settings(self, **changes):
         base = {
             "policies": str(self.policies),

@@ -2,7 +2,6 @@
 
 import pytest
 from acceptance_world import outcome_of
-from support.eventually import eventually
 from support.objects import hpa
 
 from trimtab_controller.model.outcome import Result
@@ -12,13 +11,8 @@ TICKS_A_MINUTE = 4
 
 
 def by_replace(world, body):
-    """Replace the whole HPA as `kubectl replace` does, dropping Trimtab's annotation. Retry on conflict."""
-
-    def replace():
-        told = world.kubectl("replace", body=body, check=False)
-        return "replaced" in told
-
-    eventually(replace)
+    """Replace the whole HPA as `kubectl replace` does, dropping Trimtab's annotation."""
+    world.replace(body)
 
 
 def by_apply(world, body):
@@ -31,14 +25,10 @@ def by_forced_apply(world, body):
 
 
 def by_update(world, body):
-    """Read, modify and PUT the HPA as a typed client does. Retry on conflict with the HPA controller."""
-
-    def update():
-        live = world.hpa()
-        live["spec"] |= body["spec"]
-        return world.api.put(f"{world.paths.hpas}/web", live, fieldManager="argocd-controller")
-
-    eventually(update)
+    """Read, modify and PUT the HPA as a typed client does."""
+    live = world.hpa()
+    live["spec"] |= body["spec"]
+    world.replace(live, "argocd-controller")
 
 
 @pytest.mark.parametrize(

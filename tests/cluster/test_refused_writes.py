@@ -60,8 +60,7 @@ def by_argo(world):
     """Whatever it is: a program puts its values back for ever."""
     live = world.hpa()
     live["spec"]["minReplicas"] = 7
-    del live["metadata"]["resourceVersion"]  # unconditional: the HPA controller may write the status in between
-    world.api.put(f"{world.paths.hpas}/web", live, fieldManager="argocd-controller")
+    world.replace(live, "argocd-controller")
     return "argocd-controller keeps minReplicas"
 
 

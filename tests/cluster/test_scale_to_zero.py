@@ -152,7 +152,7 @@ def test_a_sync_that_reapplies_the_zero_does_not_prevent_waking(lonely):
 
 def replace_hpa(world):
     """Replace the HPA by its manifest, which drops Trimtab's annotations."""
-    world.kubectl("replace", body=hpa(least=1))
+    world.replace(hpa(least=1))
     assert not marked(world)
 
 
@@ -166,7 +166,7 @@ def recreate_deployment(world):
 
 
 def replace_both(world):
-    world.kubectl("replace", body=deployment(replicas=0))
+    world.replace(deployment(replicas=0))
     replace_hpa(world)
 
 
