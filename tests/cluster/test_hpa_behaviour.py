@@ -60,7 +60,7 @@ def test_hpa_scales_to_the_maximum_under_load_and_to_the_minimum_when_idle(api, 
     assert replicas(api, paths) == 2
     use(1.5)
     eventually(lambda: ready(api, paths) == 10)
-    eventually(lambda: conditions(api, paths)["ScalingLimited"] == ("True", "TooManyReplicas"))
+    eventually(lambda: conditions(api, paths).get("ScalingLimited") == ("True", "TooManyReplicas"))
     use(0.1, memory=0.1)
     eventually(lambda: ready(api, paths) == 2)
 
@@ -101,7 +101,7 @@ def test_missing_metrics_hold_the_fleet(api, paths, use, scaling_cluster, namesp
     api.apply(f"{paths.hpas}/web", hpa(most=4), "trimtab")
     eventually(lambda: ready(api, paths) == 4)
     scaling_cluster.metrics.clear(namespace)
-    eventually(lambda: conditions(api, paths)["ScalingActive"] == ("False", "FailedGetResourceMetric"))
+    eventually(lambda: conditions(api, paths).get("ScalingActive") == ("False", "FailedGetResourceMetric"))
     assert replicas(api, paths) == 4
 
 
