@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -30,6 +31,9 @@ from trimtab_controller.scaler.parse import (
     with_moved,
     with_status,
 )
+
+WRITE_ATTEMPTS = 3
+"""The attempts at a write that conflicts, as with a status update. Fewer delay more writes by a tick."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +79,16 @@ class HpaWriter:
         Args:
             at: when the plan was made, in seconds since the epoch.
         """
+        for _ in range(WRITE_ATTEMPTS):
+            with suppress(Conflict):
+                return self._read_and_write(write, policy, scaling, at=at, fence=fence, deadline=deadline)
+        name = f"{scaling.scaler.word} {write.name}"
+        return Written(Result.REFUSED, f"{name}: it changed while being written; the next tick looks again")
+
+    def _read_and_write(
+        self, write: HpaWrite, policy: str, scaling: Scaling, *, at: float, fence: Fence, deadline: Deadline
+    ) -> Written:
+        """Check a write against the current object, and apply it. Raise `Conflict` if the object changes in between."""
         scaler = scaling.scaler
         live = self.read(scaler, write.namespace, write.name, deadline)
         live = None if live is None else restricted_to(seen_by_policy(live, policy), scaling.handed_over)
@@ -119,8 +133,6 @@ class HpaWriter:
             fields = ", ".join(field.removeprefix(".") for field in conflict.fields)
             detail = f"{name}: {', '.join(conflict.managers)} holds {fields}, and that stays"
             return Written(Result.REFUSED, detail, live, held=True)
-        except Conflict:
-            return Written(Result.REFUSED, f"{name}: it changed while being written; the next tick looks again", live)
         backoff.record_write(answer if live is None else replace(answer, moved=live.moved))
         adopts = live is not None and not live.adopted
         adoption = _describe_adoption(live, write, policy) if live is not None and adopts else ""

@@ -215,26 +215,68 @@ def test_hpa_taken_by_another_manager_since_the_read_is_skipped_and_reported_onc
 
 
 @pytest.mark.parametrize(
-    ("answer", "result", "words"),
+    ("answer", "words"),
     [
-        pytest.param(refusal(403, "cannot patch"), "failed", "403 cannot patch", id="403"),
-        pytest.param(refusal(422, "maxReplicas must be greater"), "failed", "422 maxReplicas", id="422"),
-        pytest.param(refusal(429, "slow down", headers={"Retry-After": "600"}), "failed", "429 slow down", id="429"),
-        pytest.param(refusal(500, "etcd is gone"), "failed", "500 etcd is gone", id="500"),
-        pytest.param(refusal(409, "the object has been modified"), "refused", "changed while being written", id="409"),
-        pytest.param(Answer(how="close"), "failed", "closed connection", id="close"),
-        pytest.param(Answer(how="hang"), "failed", f"no answer within {PATIENCE_SECONDS} s", id="hang"),
+        pytest.param(refusal(403, "cannot patch"), "403 cannot patch", id="403"),
+        pytest.param(refusal(422, "maxReplicas must be greater"), "422 maxReplicas", id="422"),
+        pytest.param(refusal(429, "slow down", headers={"Retry-After": "600"}), "429 slow down", id="429"),
+        pytest.param(refusal(500, "etcd is gone"), "500 etcd is gone", id="500"),
+        pytest.param(Answer(how="close"), "closed connection", id="close"),
+        pytest.param(Answer(how="hang"), f"no answer within {PATIENCE_SECONDS} s", id="hang"),
     ],
 )
-def test_a_refused_write_is_one_line_and_stops_nothing_else(actor, api, hpas, redis, answer, result, words):
+def test_a_refused_write_is_one_line_and_stops_nothing_else(actor, api, hpas, redis, answer, words):
     script_after_get(api, answer)
     outcomes = act(actor, make_task())
-    assert results(outcomes) == [("svc", "publish", "done"), ("svc", "hpa", result)]
+    assert results(outcomes) == [("svc", "publish", "done"), ("svc", "hpa", "failed")]
     assert words in outcomes[1].detail
     assert "\n" not in outcomes[1].detail
-    assert outcomes[1].system == ("Kubernetes" if result == "failed" else "")
+    assert outcomes[1].system == "Kubernetes"
     assert redis.get(Keys("models/svc").limit) == "40"
     assert hpas.events == []
+
+
+def change_before_writes(api, hpas, changes):
+    """Let each of the next writes lose a race against one of these changes to the HPA."""
+    pending = list(changes)
+
+    def handler(request):
+        if not (pending and request.method == "PATCH"):
+            return hpas(request)
+        live = hpas.hpas["svc-hpa"]
+        for section, fields in pending.pop(0).items():
+            live[section].update(fields)
+        live["metadata"]["resourceVersion"] = str(int(live["metadata"]["resourceVersion"]) + 1)
+        return refusal(409, "the object has been modified")
+
+    api.handler = handler
+
+
+STATUS_UPDATE = {"status": {"currentReplicas": 2}}
+
+
+def test_a_write_that_conflicts_with_status_updates_succeeds_in_the_same_tick(actor, api, hpas):
+    change_before_writes(api, hpas, [STATUS_UPDATE] * 2)
+    outcomes = act(actor, make_task(publish=False))
+    assert results(outcomes) == [("svc", "hpa", "done"), ("svc", "event", "done")]
+    assert [request.body["metadata"]["resourceVersion"] for request in api.sent("PATCH")] == ["7", "8", "9"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        pytest.param([{"spec": {"maxReplicas": 3}}], "changed since it was read", id="an edit"),
+        pytest.param([{"metadata": {"annotations": {"trimtab/paused": "true"}}}], "paused", id="a pause"),
+        pytest.param([STATUS_UPDATE] * 3, "changed while being written", id="constant status updates"),
+    ],
+)
+def test_a_write_is_abandoned_after_a_concurrent_edit_or_repeated_conflicts(actor, api, hpas, changes, words):
+    change_before_writes(api, hpas, changes)
+    outcomes = act(actor, make_task())
+    assert results(outcomes) == [("svc", "publish", "done"), ("svc", "hpa", "refused")]
+    assert words in outcomes[1].detail
+    assert outcomes[1].system == ""
+    assert len(api.sent("PATCH")) == len(changes)
 
 
 @pytest.mark.usefixtures("hpas")
