@@ -59,6 +59,9 @@ class Breaker:
     def record_fault(self, peers: Sequence[Breaker], usual_seconds: float, now: float) -> None:
         """Count an error. While the last request failed on every peer too, the inputs or a dependency are the cause."""
         self.faults += 1
+        # The long pauses after a hang spare clients a timeout, which a server that returns errors does not cost them.
+        if self.is_hung:
+            self._trial_at = min(self._trial_at, now + _longest_pause(usual_seconds))
         if self.faults >= FAULTS_TO_OPEN and not self.is_open and not all(peer.faults for peer in peers):
             self.open(usual_seconds, now, is_hung=False)
 
@@ -68,7 +71,7 @@ class Breaker:
         first_seconds = max(pause_seconds, least_seconds)
         self.is_open = True
         self.is_hung = is_hung
-        self._longest_pause_seconds = max(LONGEST_PAUSE_FACTOR * first_seconds, LONGEST_PAUSE_SECONDS)
+        self._longest_pause_seconds = _longest_pause(first_seconds)
         self._pause_seconds = max(self._pause_seconds, first_seconds)
         self._pause(now)
 
@@ -79,3 +82,8 @@ class Breaker:
     def _pause(self, now: float) -> None:
         self._trial_at = now + self._pause_seconds
         self._pause_seconds = min(2.0 * self._pause_seconds, self._longest_pause_seconds)
+
+
+def _longest_pause(first_seconds: float) -> float:
+    """Return the seconds up to which pauses grow, given the first one."""
+    return max(LONGEST_PAUSE_FACTOR * first_seconds, LONGEST_PAUSE_SECONDS)

@@ -53,6 +53,26 @@ def test_a_restart_allows_a_trial_and_an_error_does_not_pass_it():
     assert [server.breaker.is_trial_due(now) for now in (53.0, 54.0)] == [False, True]
 
 
+@pytest.mark.parametrize(
+    ("usual_seconds", "is_error", "pause_seconds"),
+    [
+        pytest.param(1.0, False, 120.0, id="it still hangs"),
+        pytest.param(1.0, True, 20.0, id="an error"),
+        pytest.param(10.0, True, 40.0, id="an error among long requests"),
+    ],
+)
+def test_a_stalled_server_that_returns_errors_is_tried_as_soon_as_a_failing_one(usual_seconds, is_error, pause_seconds):
+    server, peer = abandon(wait=60.0, gap=60.0, peer_seconds=(usual_seconds,))
+    trial = server.record_sent(ROUTE, 250.0)
+    if is_error:
+        server.record_end(trial, 300.0, is_fault=True)
+        server.record_fault([peer], 300.0)
+    else:
+        server.record_abandoned(trial, [peer], 300.0)
+    assert not server.breaker.is_trial_due(299.0 + pause_seconds)
+    assert server.breaker.is_trial_due(300.0 + pause_seconds)
+
+
 def test_a_request_that_is_stuck_on_a_working_server_stalls_it_only_once():
     server, peer = abandon(count=0, peer_answers_at=39.0)
     server.record_sent(ROUTE, 1.0)
