@@ -42,6 +42,7 @@ class StoredBacklog:
         self._storage = _Storage(self._options)
         self._submitted: dict[str, tuple[Call, float]] = {}
         self._unsent: set[str] = set()
+        self._open_calls: dict[asyncio.Task[Any], None] = {}
         self._progress = asyncio.Event()
         self.records: list[Record] = []
 
@@ -88,6 +89,8 @@ class StoredBacklog:
                 for task in tasks:
                     task.cancel()
         finally:
+            for task in self._open_calls:  # the end of a real jobs process closes their connections
+                task.cancel()
             await self._storage.jobs(self._policy).close()
             await self._storage.redis.aclose()
 
@@ -108,6 +111,9 @@ class StoredBacklog:
     ) -> Reply:
         call, submitted_at = self._submitted[job_id]
         self._unsent.discard(job_id)
+        if task := asyncio.current_task():
+            self._open_calls[task] = None
+            task.add_done_callback(self._open_calls.pop)
         headers = (*call.headers, (JOB_HEADER, f"run {failed_on}".strip()))
         reply = await gateway.envoy.send(replace(call, headers=headers))
         if reply.status == 200:

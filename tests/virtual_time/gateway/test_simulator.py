@@ -125,3 +125,9 @@ def test_stored_results_are_compared_in_pairs(tmp_path, capsys):
 def test_an_invalid_scene_is_explained(scene, capsys):
     assert main(["show", scene]) == 2
     assert "invalid scene" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_a_job_that_still_hangs_at_the_end_of_a_scene_is_not_reported_as_a_leak():
+    scene = replace(SHARED, requests=6, load=0.1, work_seconds=0.05, hang_at=0.9, fault_share=1.0)
+    assert "leak" not in play_gateway(scene).violations
