@@ -285,3 +285,15 @@ async def test_the_files_of_another_process_are_swept_only_after_it_has_ended(ri
     other.stdin.close()
     await other.communicate()
     assert await rig.swept_files() == []
+
+
+@in_rig
+async def test_a_sweep_does_not_blame_the_disk_for_a_redis_outage(rig, monkeypatch):
+    async def time_out(*_, **__):
+        raise QueueUnavailable("Redis: no answer within 2 s")
+
+    await rig.submit()
+    monkeypatch.setattr(rig.queue, "statuses", time_out)
+    with pytest.raises(QueueUnavailable, match="Redis: no answer"):
+        await rig.bodies.collect_garbage()
+    assert rig.files() == [b"q"]

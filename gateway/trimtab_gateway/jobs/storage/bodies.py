@@ -300,6 +300,8 @@ class Bodies:
         """Take the sweeper's next step. Always return False."""
         try:
             await self._sweeper.step()
+        except STORAGE_ERRORS:  # `QueueUnavailable` is also an `OSError`
+            raise
         except OSError as error:
             raise _translate(error) from error
         return False
