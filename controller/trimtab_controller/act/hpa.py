@@ -33,7 +33,7 @@ from trimtab_controller.scaler.parse import (
 )
 
 WRITE_ATTEMPTS = 3
-"""The attempts at a write that conflicts, as with a status update. Fewer delay more writes by a tick."""
+"""Maximum attempts when a write conflicts. Fewer delay more writes by a tick, and more cost API calls."""
 
 
 @dataclass(frozen=True, slots=True)

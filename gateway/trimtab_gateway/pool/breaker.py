@@ -59,9 +59,9 @@ class Breaker:
     def record_fault(self, peers: Sequence[Breaker], usual_seconds: float, now: float) -> None:
         """Count an error. While the last request failed on every peer too, the inputs or a dependency are the cause."""
         self.faults += 1
-        # The long pauses after a hang spare clients a timeout, which a server that returns errors does not cost them.
+        # A trial that hangs costs a client its whole timeout. One that returns an error is cheaper, so try sooner.
         if self.is_hung:
-            self._trial_at = min(self._trial_at, now + _longest_pause(usual_seconds))
+            self._trial_at = min(self._trial_at, now + _max_pause_seconds(usual_seconds))
         if self.faults >= FAULTS_TO_OPEN and not self.is_open and not all(peer.faults for peer in peers):
             self.open(usual_seconds, now, is_hung=False)
 
@@ -71,7 +71,7 @@ class Breaker:
         first_seconds = max(pause_seconds, least_seconds)
         self.is_open = True
         self.is_hung = is_hung
-        self._longest_pause_seconds = _longest_pause(first_seconds)
+        self._longest_pause_seconds = _max_pause_seconds(first_seconds)
         self._pause_seconds = max(self._pause_seconds, first_seconds)
         self._pause(now)
 
@@ -84,6 +84,6 @@ class Breaker:
         self._pause_seconds = min(2.0 * self._pause_seconds, self._longest_pause_seconds)
 
 
-def _longest_pause(first_seconds: float) -> float:
+def _max_pause_seconds(first_seconds: float) -> float:
     """Return the seconds up to which pauses grow, given the first one."""
     return max(LONGEST_PAUSE_FACTOR * first_seconds, LONGEST_PAUSE_SECONDS)

@@ -240,15 +240,18 @@ def test_hpa_write_conflict_is_a_refused_decision_and_not_an_outage(world, contr
 
 
 def test_a_single_conflict_does_not_delay_an_hpa_write(world, controller):
-    conflicts = [True]
+    writes = []
 
     def is_first_write(method, target):
-        return is_hpa_write(method, target) and conflicts and conflicts.pop()
+        if not is_hpa_write(method, target):
+            return False
+        writes.append(target)
+        return len(writes) == 1
 
     controller.clear_log()
     api_error(409, "Conflict", is_first_write)(world.to_kubernetes)
     world.raise_max_replicas()
     world.run_ticks(1)
 
-    assert not conflicts
+    assert len(writes) == 2
     assert world.hpa_bounds() == (REPLICAS, 11)

@@ -130,4 +130,4 @@ def test_an_invalid_scene_is_explained(scene, capsys):
 @pytest.mark.slow
 def test_a_job_that_still_hangs_at_the_end_of_a_scene_is_not_reported_as_a_leak():
     scene = replace(SHARED, requests=6, load=0.1, work_seconds=0.05, hang_at=0.9, fault_share=1.0)
-    assert "leak" not in play_gateway(scene).violations
+    assert not FATAL_HARMS.intersection(play_gateway(scene).violations)
