@@ -7,7 +7,15 @@ import sys
 
 import pytest
 
-TIMEOUT_SECONDS = {"fast": 120, "slow": 120, "integration": 300, "cluster": 300, "servers": 300, "realtime": 600}
+TIMEOUT_SECONDS = {
+    "fast": 120,
+    "slow": 120,
+    "integration": 300,
+    "cluster": 300,
+    "servers": 300,
+    "realtime": 600,
+    "release": 1800,
+}
 """These only end a test that hangs, so they leave room for a heavily loaded machine. No assertion relies on them."""
 
 VIRTUAL_TIME_FOLDERS = frozenset({"unit", "surface", "virtual_time"})
@@ -30,11 +38,13 @@ def _parse_shard(text):
 
 def tier_of(item):
     """Return the tier of a test: by its markers, its fixtures and its folder."""
+    folder = _folder_of(item.path, item.config)
+    if folder == "release" or item.get_closest_marker("release"):
+        return "release"
     if item.get_closest_marker("realtime"):
         return "realtime"
     if item.get_closest_marker("cluster") or CONTROL_PLANE_FIXTURES & set(getattr(item, "fixturenames", ())):
         return "cluster"
-    folder = _folder_of(item.path, item.config)
     if folder == "servers":
         return "servers"
     if folder not in VIRTUAL_TIME_FOLDERS:
