@@ -29,14 +29,7 @@ class Client:
 
     async def post(self, endpoint: str, body: bytes, on_first_chunk: Callable[[], object] = lambda: None) -> int:
         """Send a POST request, read the whole response, and return its status code."""
-        return (await self.post_with_server(endpoint, body, on_first_chunk))[0]
-
-    async def post_with_server(
-        self, endpoint: str, body: bytes, on_first_chunk: Callable[[], object] = lambda: None
-    ) -> tuple[int, str]:
-        """Send a POST request and return its status code and `X-Served-By` header (empty if absent)."""
-        response = await self.request(endpoint, body, on_first_chunk)
-        return response.status, response.header("x-served-by")
+        return (await self.request(endpoint, body, on_first_chunk)).status
 
     async def request(
         self, endpoint: str, body: bytes, on_first_chunk: Callable[[], object], headers: Mapping[str, str] | None = None

@@ -178,7 +178,6 @@ class ModelServer:
 
     async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
-        here = "http://{}:{}".format(*writer.get_extra_info("sockname"))
         if task is not None:
             self._connections.add(task)
             task.add_done_callback(self._connections.discard)
@@ -187,7 +186,7 @@ class ModelServer:
                 method, path, body = request
                 status, text, kind = await self._route(method, path, body)
                 head = f"HTTP/1.1 {status} {'OK' if status < 300 else 'Error'}\r\n"
-                head += f"Content-Type: {kind}\r\nContent-Length: {len(text)}\r\nX-Served-By: {here}\r\n\r\n"
+                head += f"Content-Type: {kind}\r\nContent-Length: {len(text)}\r\n\r\n"
                 writer.write(head.encode() + text)
                 await writer.drain()
         except (OSError, EOFError, ValueError, asyncio.LimitOverrunError, asyncio.CancelledError):
