@@ -6,7 +6,7 @@
         assert old.wait(name) == "did a payload"
 
 `releases/COMMIT.zip` is `git archive COMMIT trimtab`. The release "today" is this checkout's.
-The last release also has `COMMIT.tar.xz`, which adds `common controller gateway manifests/components/gateway`.
+`COMMIT.tar.xz` adds `common controller gateway manifests`. That of 50e483d6 has only the gateway's manifests.
 """
 
 import json
@@ -18,13 +18,29 @@ import threading
 from concurrent.futures import Future
 from pathlib import Path
 
+import pytest
 from support.eventually import PATIENCE_SECONDS
 
 FOLDER = Path(__file__).parent / "releases"
-EARLIER = ("c0f410a", "95a846f", "864f028", "8760708", "2843da6", "0ed1141a", "7c6d0f69", "50e483d6")
-SAME_FORMAT = ("864f028", "8760708", "2843da6", "0ed1141a", "7c6d0f69", "50e483d6")
+COMMITS = ("c0f410a", "95a846f", "864f028", "8760708", "2843da6", "0ed1141a", "7c6d0f69", "50e483d6", "68575361")
+LAST = COMMITS[-1]
+FIRST_OF_QUEUE_FORMAT = {1: "c0f410a", 2: "95a846f", 3: "864f028"}
+SAME_FORMAT = COMMITS[COMMITS.index(FIRST_OF_QUEUE_FORMAT[3]) :]
 """The earlier releases that store requests as today's does, and know cancelled requests."""
 TODAY = "today"
+
+
+def releases_since(first: str) -> list:
+    """Return this release and the later ones, as the parameters of a test that runs their processes.
+
+    Each change is tested with the last release and with one of each queue format. The others are in the tier `release`.
+    """
+    in_ci = {LAST, *FIRST_OF_QUEUE_FORMAT.values()}
+    commits = COMMITS[COMMITS.index(first) :]
+    return [commit if commit in in_ci else pytest.param(commit, marks=pytest.mark.release) for commit in commits]
+
+
+EARLIER = releases_since(COMMITS[0])
 
 
 def environment(release: str) -> dict[str, str]:
@@ -34,9 +50,9 @@ def environment(release: str) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": python_path}
 
 
-def unpack_last_release(folder: Path) -> Path:
-    """Unpack the source of the last release's controller and gateway, and return its root."""
-    with tarfile.open(FOLDER / f"{EARLIER[-1]}.tar.xz") as archive:
+def unpack_release(release: str, folder: Path) -> Path:
+    """Unpack the source of a release's controller and gateway, and return its root."""
+    with tarfile.open(FOLDER / f"{release}.tar.xz") as archive:
         archive.extractall(folder, filter="data")
     return folder
 

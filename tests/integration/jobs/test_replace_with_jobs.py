@@ -16,6 +16,7 @@ import requests
 import yaml
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.job_server import ASYNC, JobClient, JobServer, jsonl
+from support.releases import releases_since, unpack_release
 
 from lab.ports import free_port
 from lab.process import Process
@@ -37,8 +38,9 @@ def client(port):
 
 @pytest.fixture
 def start(stack, server, port, tmp_path):
-    def start(*arguments):
-        gateway = stack.enter_context(Serve(tmp_path / f"{uuid4()}.log", server.url, *arguments, port=port))
+    def start(*arguments, trimtab=TRIMTAB):
+        log = tmp_path / f"{uuid4()}.log"
+        gateway = stack.enter_context(Serve(log, server.url, *arguments, trimtab=trimtab, port=port))
         stack.callback(gateway.process.kill)
         return gateway
 
@@ -48,6 +50,13 @@ def start(stack, server, port, tmp_path):
 @pytest.fixture
 def jobs(tmp_path):
     return "--replace", "--jobs", "--slots=1", f"--state-dir={tmp_path / ('too long for a socket ' * 5)}"
+
+
+@pytest.fixture(scope="module", params=releases_since("68575361"))
+def released_trimtab(request, tmp_path_factory):
+    """The command of an earlier release."""
+    source = unpack_release(request.param, tmp_path_factory.mktemp("release"))
+    return "env", f"PYTHONPATH={source}", "PYTHONSAFEPATH=1", *TRIMTAB
 
 
 def fail_to_start(port, *arguments):
@@ -168,6 +177,44 @@ def test_follow_ups_reach_their_server_whether_their_id_was_issued_before_or_aft
         tasks.append(late.result())
     for task, holder in tasks:
         assert {client.call("GET", f"/tasks/{task}").headers["x-trimtab-server"] for _ in range(8)} == {holder}
+
+
+def test_the_successor_of_an_earlier_release_takes_over_its_jobs(start, jobs, server, client, released_trimtab):
+    bodies = [b"finished" + LARGE_BODY, b"running" + LARGE_BODY, b"queued" + LARGE_BODY, b"later"]
+    old = start(*jobs, trimtab=released_trimtab)
+    finished = client.submit(data=bodies[0])
+    client.wait(finished)
+    running = client.submit("/hold", data=bodies[1])
+    eventually(lambda: len(server.requests) == 2)
+    queued = client.submit(data=bodies[2])
+
+    start(*jobs)
+    assert [client.status(job)["status"] for job in (finished, running, queued)] == ["succeeded", "running", "queued"]
+    server.gate.set()
+    wait_for_exit(old)
+    later = client.submit(data=bodies[3])
+    assert [client.result(job).content for job in (finished, running, queued, later)] == bodies
+    assert [request.body for request in server.requests] == bodies
+
+
+def test_sticky_cookies_of_an_earlier_release_keep_their_servers(start, client, stack, released_trimtab):
+    other_urls = [stack.enter_context(JobServer()).url for _ in range(2)]
+    flags = [*other_urls, "--sticky=cookie", "--server-header", "--replace"]
+    cookies = {}
+
+    def collect_cookie():
+        response = client.call("POST", "/predict")
+        cookies[response.headers["x-trimtab-server"]] = response.headers["Set-Cookie"].partition(";")[0]
+        return cookies
+
+    old = start(*flags, trimtab=released_trimtab)
+    eventually(lambda: len(collect_cookie()) == 3)
+    start(*flags)
+    wait_for_exit(old)
+    for holder, cookie in cookies.items():
+        replies = [client.call("POST", "/predict", {"Cookie": cookie}) for _ in range(8)]
+        assert {(reply.status_code, reply.headers["x-trimtab-server"]) for reply in replies} == {(200, holder)}
+        assert not any("Set-Cookie" in reply.headers for reply in replies)
 
 
 def test_each_process_tells_systemd_that_it_is_the_main_one(start, monkeypatch):

@@ -9,7 +9,7 @@ import pytest
 from redis import Redis
 from support.eventually import PATIENCE_SECONDS
 from support.redis_lab import RedisServer, oldest_redis, until
-from support.releases import EARLIER, SAME_FORMAT, TODAY, Program, Raised
+from support.releases import EARLIER, SAME_FORMAT, TODAY, Program, Raised, releases_since
 from support.virtual_redis import VirtualRedis
 
 from trimtab import RedisFull, RequestQueue
@@ -140,10 +140,9 @@ def test_old_and_new_clients_see_the_same_outcome(start, earlier):
     assert sorted(job["payload"] for job in new.take(9)) == ["new dead", "old dead"]
 
 
-@pytest.mark.parametrize(
-    ("earlier", "stores_finish_time"), [("0ed1141a", False), ("7c6d0f69", True), ("50e483d6", True)]
-)
-def test_status_and_deletion_cover_the_requests_of_earlier_releases(start, earlier, stores_finish_time):
+@pytest.mark.parametrize("earlier", releases_since("0ed1141a"))
+def test_status_and_deletion_cover_the_requests_of_earlier_releases(start, earlier):
+    stores_finish_time = earlier != "0ed1141a"
     old, new = start(earlier), start(TODAY)
     name = old.enqueue("x")
     assert (new.status(name)["state"], new.status(name)["position"]) == ("queued", 1)
@@ -158,7 +157,7 @@ def test_status_and_deletion_cover_the_requests_of_earlier_releases(start, earli
         old.wait(name)
 
 
-@pytest.mark.parametrize("earlier", ["0ed1141a", "7c6d0f69", "50e483d6"])
+@pytest.mark.parametrize("earlier", releases_since("0ed1141a"))
 def test_an_earlier_release_finds_a_deferred_result_when_it_is_due(earlier, clock, tmp_path):
     with (
         VirtualRedis(tmp_path, program=oldest_redis()) as server,

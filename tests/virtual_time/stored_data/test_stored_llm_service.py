@@ -6,7 +6,7 @@ The files in each release's folder were written by that release and must never b
 - `envoy.yaml`: the configuration that users may have copied. `test_gateway_upgrade.py` runs the picker behind it.
 - `permits.lua`: the gateways' admission script. `test_admission_script.py` runs it beside today's.
 - `state.json`: the controller's state after two hours on the scaling benchmark's `cache` servers. It ends at
-  24 requests/s, with a measured capacity. That of 50e483d6 belongs to `test_stored_slots.py`.
+  24 requests/s, with a measured capacity. Those since 50e483d6 belong to `test_stored_slots.py`.
 """
 
 import json
@@ -56,6 +56,7 @@ RELEASES = (
     Release("0ed1141a", ranking_seq=80, ports=(15968, 15969), replicas=8),
     Release("7c6d0f69", ranking_seq=54, ports=(18525, 18526), replicas=8),
     Release("50e483d6", ranking_seq=3, ports=(19207, 19208)),
+    Release("68575361", ranking_seq=2, ports=(14942, 14943)),
 )
 
 
