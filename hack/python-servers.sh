@@ -1,15 +1,21 @@
 #!/usr/bin/env bash
-# Install model servers from pinned wheels into the user's cache, where tests/support/python_servers.py looks.
-# usage: hack/python-servers.sh PYTHON, where PYTHON has pip
+# Install model servers from pinned wheels into the user's cache, which all checkouts share.
+# usage: hack/python-servers.sh PYTHON NAME..., where PYTHON has pip
+# Each NAME gets its own environment from constraints/servers-NAME.txt, because their requirements conflict.
 set -euo pipefail
 python=$1
+shift
 constraints=$(dirname "${BASH_SOURCE[0]}")/constraints
 target=${XDG_CACHE_HOME:-$HOME/.cache}/trimtab/python-servers
 
 install() {
     local pins=$constraints/servers-$1.txt venv=$target/$1
+    if command -v flock >/dev/null; then
+        exec 9>"$venv.lock"
+        flock 9
+    fi
     cmp -s "$pins" "$venv/installed.txt" && return
-    echo "servers: installing $2"
+    echo "servers: installing $1"
     "$python" -m venv --clear --without-pip "$venv"
     "$python" -m pip --python "$venv" install --quiet --disable-pip-version-check --no-compile --no-deps \
         --require-hashes --only-binary :all: --requirement "$pins"
@@ -17,12 +23,12 @@ install() {
 }
 
 mkdir -p "$target"
-if command -v flock >/dev/null; then
-    exec 9>"$target/lock"
-    flock 9
-fi
-# MLServer gets its own environment, because it needs an older FastAPI.
-install kserve "MLServer and Triton's client" &
-install web "FastAPI, Gradio, BentoML and Cog"
-wait $!
+installers=()
+for name in "$@"; do
+    install "$name" &
+    installers+=($!)
+done
+for installer in "${installers[@]}"; do
+    wait "$installer"
+done
 echo "servers: ready in $target"

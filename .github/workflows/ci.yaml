@@ -1,4 +1,4 @@
-# Runs the checks and each test tier as jobs of their own, and builds the image. `release.yaml` waits for all of them.
+# Runs the checks and each test tier but `release` as jobs of their own, and builds the image. `release.yaml` waits for all of them.
 name: ci
 on:
   push:

@@ -1,4 +1,4 @@
-# Once ci.yaml has passed, a tag `v1.2.3` publishes the image, the chart and both Python packages of that commit, signed by this workflow's identity.
+# Once ci.yaml and `make test-release` have passed, a tag `v1.2.3` publishes the image, the chart and both Python packages of that commit, signed by this workflow's identity.
 # It needs the variable REGISTRY, such as registry.example/team, the secrets REGISTRY_USERNAME and REGISTRY_PASSWORD, and a trusted publisher
 # (this file, environment `release`) for `trimtab` and `trimtab-controller` at the package index.
 name: release
@@ -15,8 +15,32 @@ jobs:
     uses: ./.github/workflows/ci.yaml
     permissions: { contents: read }
 
-  image-and-chart:
+  test-release:
     needs: ci
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    permissions: { contents: read }
+    # As root on Debian, hack/tools.sh installs Prometheus, Redis and the other system packages itself.
+    container:
+      image: python:3.11-slim-bookworm
+      options: --init
+    steps:
+      - name: Install the prerequisites
+        run: |
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends ca-certificates curl gcc git libc6-dev make openssl
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with: { persist-credentials: false, fetch-depth: 0 } # older releases run from the history
+      - name: Run make test-release
+        env:
+          NO_SKIPS: "1"
+          PIP_NO_CACHE_DIR: "1" # the runner's disk is small
+        run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          make test-release
+
+  image-and-chart:
+    needs: test-release
     runs-on: ubuntu-24.04
     timeout-minutes: 60 # the arm64 image is built under emulation
     environment: release

@@ -14,6 +14,7 @@ WORKFLOWS = ROOT / ".github" / "workflows"
 CI = yaml.safe_load((WORKFLOWS / "ci.yaml").read_text())
 RELEASE = yaml.safe_load((WORKFLOWS / "release.yaml").read_text())
 MATRIX = CI["jobs"]["make"]["strategy"]["matrix"]["include"]
+CI_TIERS = [tier for tier in TIMEOUT_SECONDS if tier != "release"]
 
 
 def make_target(tier):
@@ -25,16 +26,16 @@ def claimed_versions(project):
     return set(re.findall(r"Python :: (3\.\d+)", "\n".join(classifiers)))
 
 
-@pytest.mark.parametrize("target", ["check", *map(make_target, TIMEOUT_SECONDS)])
+@pytest.mark.parametrize("target", ["check", *map(make_target, CI_TIERS)])
 def test_the_checks_and_every_shard_of_every_tier_have_a_job(target):
     shards = {job.get("shard", "1/1") for job in MATRIX if job["target"] == target}
     assert shards
     assert shards == {f"{number + 1}/{len(shards)}" for number in range(len(shards))}
 
 
-def test_the_local_run_includes_every_tier():
+def test_the_local_run_includes_every_tier_but_release():
     (targets,) = re.findall(r"^test-all:.*\n\t@\S+ \$\(FIRST\) (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    assert set(targets.split()) == set(map(make_target, TIMEOUT_SECONDS))
+    assert set(targets.split()) == set(map(make_target, CI_TIERS))
     assert "make test-all" in (ROOT / ".ci" / "run").read_text()
 
 
@@ -58,6 +59,21 @@ def test_nothing_is_published_before_the_tests_have_passed():
     jobs = RELEASE["jobs"]
     assert jobs["ci"]["uses"] == "./.github/workflows/ci.yaml"
     assert [name for name, job in jobs.items() if "needs" not in job] == ["ci"]
+
+
+def test_nothing_is_published_before_the_release_tier_has_passed():
+    jobs = RELEASE["jobs"]
+    step = jobs["test-release"]["steps"][-1]
+    assert "make test-release" in step["run"].splitlines()
+    assert step["env"]["NO_SKIPS"] == "1"
+    needs = {name: job["needs"] for name, job in jobs.items() if name != "ci"}
+    assert needs == {"test-release": "ci", "image-and-chart": "test-release", "packages": "image-and-chart"}
+
+
+@pytest.mark.parametrize("tier", TIMEOUT_SECONDS)
+def test_each_tier_has_a_make_target_that_runs_it(tier):
+    (recipe,) = re.findall(rf"^{make_target(tier)}:.*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    assert f"$(PYTEST) --tier {tier}" in recipe
 
 
 @pytest.mark.parametrize("workflow", [CI, RELEASE], ids=["ci", "release"])
