@@ -14,6 +14,7 @@ import json
 import os
 import signal
 import subprocess
+from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
 
@@ -31,11 +32,11 @@ from lab.ports import free_port
 from lab.process import READY_WITHIN_SECONDS
 
 ETCD, API_SERVER, CONTROLLERS = "etcd", "kube-apiserver", "kube-controller-manager"
-_CONTROLLERS = (  # what Deployments, HPAs and namespaces need; the whole set takes 5 s longer to start
+_HPA_CONTROLLER = "horizontal-pod-autoscaler-controller"
+_CONTROLLERS = (  # what Deployments and namespaces need; the whole set takes 5 s longer to start
     "deployment-controller",
     "replicaset-controller",
     "statefulset-controller",
-    "horizontal-pod-autoscaler-controller",
     "resourcequota-controller",
     "node-lifecycle-controller",  # pods stay unready without it
     "serviceaccount-controller",
@@ -60,18 +61,21 @@ class Cluster(ControlPlane):
         metrics: what the pods use, behind metrics.k8s.io.
         kubelet: the stand-in kubelet; its `hooks` may be changed while it runs.
         has_controllers: False with the binaries of envtest alone: no pods, no HPA then.
+        has_hpa_controller: whether the HPA controller runs at present.
     """
 
     def __init__(self, folder: Path, binaries: Binaries, hooks: Hooks) -> None:
         super().__init__()
         self.folder = folder.resolve()
         self.has_controllers = binaries.has_controllers
+        self.has_hpa_controller = False
         self.metrics = PodUsageTable()
         self._binaries = binaries
         self._run = self.folder / "run"
         self._pki = self._run / "pki"
         self.ca_file = self._pki / "ca.crt"
         self._argv: dict[str, list[str]] = {}
+        self._controller_flags: list[str] = []
         self._pids: dict[str, int] = {}
         self._custom: list[str] = []
         self._run.mkdir(parents=True)
@@ -94,8 +98,11 @@ class Cluster(ControlPlane):
         hooks: Hooks | None = None,
         hpa_sync_seconds: float = 1.0,
         hpa_downscale_stabilization_seconds: float = 5.0,
+        with_hpa_controller: bool = True,
     ) -> Cluster:
         """Start everything and return when it serves. `folder` must not hold another cluster.
+
+        If `with_hpa_controller` is false, HPAs scale and get a status only inside `run_hpa_controller`.
 
         Raises:
             StartError: no binaries (the message says what to do), or a process failed (its last log lines).
@@ -105,6 +112,7 @@ class Cluster(ControlPlane):
             raise StartError(located)
         for retries_left in reversed(range(_TRIES)):
             cluster = cls(folder, located, hooks or Hooks())
+            cluster.has_hpa_controller = with_hpa_controller and cluster.has_controllers
             try:
                 cluster._start(hpa_sync_seconds, hpa_downscale_stabilization_seconds)
             except StartError as error:
@@ -152,6 +160,25 @@ class Cluster(ControlPlane):
         if not is_registered:
             self._metrics_server.register(self._admin, self._ca_bundle(), EXTERNAL)
 
+    @contextlib.contextmanager
+    def run_hpa_controller(self) -> Iterator[None]:
+        """Run the HPA controller as a separate process. It reconciles from the start of the block to its end.
+
+        Raises:
+            StartError: it is already running, or it failed to start.
+        """
+        if self.has_hpa_controller:
+            raise StartError("the HPA controller is already running")
+        argv = [self._binaries.path(CONTROLLERS), *self._controller_flags, f"--controllers={_HPA_CONTROLLER}"]
+        self._processes.start(_HPA_CONTROLLER, argv)
+        self.has_hpa_controller = True
+        try:
+            self._await_hpa_controller()
+            yield
+        finally:
+            self.kill(_HPA_CONTROLLER)
+            self.has_hpa_controller = False
+
     def pids(self) -> dict[str, int]:
         """Return the process ID of each control plane program."""
         return dict(self._pids)
@@ -179,10 +206,12 @@ class Cluster(ControlPlane):
             self._admin.delete(f"/api/v1/namespaces/{namespace}")
 
     def _start(self, hpa_sync_seconds: float, hpa_downscale_stabilization_seconds: float) -> None:
+        self._controller_flags = self._controllers_argv(hpa_sync_seconds, hpa_downscale_stabilization_seconds)
+        controllers = (*_CONTROLLERS, _HPA_CONTROLLER) if self.has_hpa_controller else _CONTROLLERS
         self._argv = {
             ETCD: self._etcd_argv(),
             API_SERVER: self._api_server_argv(),
-            CONTROLLERS: self._controllers_argv(hpa_sync_seconds, hpa_downscale_stabilization_seconds),
+            CONTROLLERS: [*self._controller_flags, f"--controllers={','.join(controllers)}"],
         }
         self._launch(ETCD)
         self._launch(API_SERVER)  # it waits for etcd by itself
@@ -200,6 +229,20 @@ class Cluster(ControlPlane):
         self.kubelet.start()
         self._metrics_server.register(self._admin, self._ca_bundle())
         self._processes.wait("the controllers", self._is_settled, watched, READY_WITHIN_SECONDS)
+
+    def _await_hpa_controller(self) -> None:
+        """Wait until a temporary HPA gets a status, which shows that the controller's caches are filled."""
+        hpas = "/apis/autoscaling/v2/namespaces/kube-system/horizontalpodautoscalers"
+        target = {"apiVersion": "apps/v1", "kind": "Deployment", "name": "probe"}
+        self._admin.post(hpas, {"metadata": {"name": "probe"}, "spec": {"scaleTargetRef": target, "maxReplicas": 1}})
+
+        def has_status() -> bool:
+            return bool(self._admin.get(f"{hpas}/probe")["status"].get("conditions"))
+
+        try:
+            self._processes.wait("the HPA controller", has_status, [_HPA_CONTROLLER], READY_WITHIN_SECONDS)
+        finally:
+            self._admin.delete(f"{hpas}/probe")
 
     @cached_property
     def _feature_gates(self) -> list[str]:
@@ -285,7 +328,6 @@ class Cluster(ControlPlane):
             "--secure-port=0",
             "--leader-elect=false",
             *self._feature_gates,
-            f"--controllers={','.join(_CONTROLLERS)}",
             f"--service-account-private-key-file={self._pki / 'service-account.key'}",
             f"--root-ca-file={self._pki / 'ca.crt'}",
             f"--horizontal-pod-autoscaler-sync-period={hpa_sync_seconds:g}s",

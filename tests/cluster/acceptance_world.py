@@ -3,7 +3,9 @@
 import contextlib
 import io
 import json
+import os
 import shutil
+import subprocess
 import threading
 from pathlib import Path
 from unittest import mock
@@ -11,6 +13,7 @@ from unittest import mock
 import structlog
 import yaml
 from support import remote_write
+from support.daemon import environment
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.objects import Paths, deployment
 
@@ -18,6 +21,7 @@ from lab.cluster.api import ApiError
 from trimtab.contract import Keys
 from trimtab_common.settings import Settings
 from trimtab_controller.app import build
+from trimtab_controller.cli import main
 from trimtab_controller.model.outcome import Result
 
 ROOT = Path(__file__).parents[2]
@@ -107,6 +111,17 @@ class Exporter:
             thread.join()
 
 
+def run_command(*arguments):
+    """Run a `trimtab` command in this process, on the system clock, and return a CompletedProcess with text."""
+    with (
+        mock.patch.dict(os.environ, environment(), clear=True),
+        contextlib.redirect_stdout(io.StringIO()) as stdout,
+        contextlib.redirect_stderr(io.StringIO()) as stderr,
+    ):
+        code = main(arguments)
+    return subprocess.CompletedProcess(arguments, code, stdout.getvalue(), stderr.getvalue())
+
+
 def repeat_until(step, describe):
     """Call `step`, which runs a tick, until it returns a truthy value; return that value."""
     for _ in range(EAGER_TICKS):
@@ -126,7 +141,7 @@ class Daemon:
 
     def tick(self, after_seconds=INTERVAL_SECONDS):
         """Let Kubernetes settle, advance the clock, publish metrics, and return the report of one tick."""
-        eventually(self.world.is_settled, every_seconds=0.02)
+        self.world.settle()
         self.world.clock.advance(after_seconds)
         self.world.exporter.publish()
         self.app.store.refresh()
@@ -207,17 +222,25 @@ class World:
         self.api.post(self.paths.deployments, deployment(name, replicas))
         eventually(lambda: self.ready(name) == replicas)
 
-    def is_settled(self):
-        """Return whether each Deployment is within the bounds of its HPA, with exactly its replicas ready.
+    def settle(self):
+        """Wait until each Deployment is within the bounds of its HPA, with exactly its replicas ready.
 
-        Otherwise, what a tick sees would depend on how fast the control plane is.
+        Otherwise, what a tick sees would depend on how fast the control plane is. Without the HPA controller, this
+        enforces the bounds itself, because Trimtab raises a minimum at most one step above the running replicas.
         """
+        eventually(self._try_to_settle, every_seconds=0.02)
+
+    def _try_to_settle(self):
         workloads = {thing["metadata"]["name"]: thing for thing in self.api.get(self.paths.deployments)["items"]}
         for scaler in self.api.get(self.paths.hpas)["items"]:
             spec = scaler["spec"]
-            workload = workloads.get(spec["scaleTargetRef"]["name"])
-            replicas = workload["spec"]["replicas"] if workload else 0
-            if replicas and not spec["minReplicas"] <= replicas <= spec["maxReplicas"]:  # an HPA leaves 0 alone
+            name = spec["scaleTargetRef"]["name"]
+            replicas = workloads[name]["spec"]["replicas"] if name in workloads else 0
+            bounded = min(max(replicas, spec["minReplicas"]), spec["maxReplicas"])
+            if replicas and replicas != bounded:  # an HPA leaves 0 alone
+                if not self.cluster.has_hpa_controller:
+                    path = f"{self.paths.deployments}/{name}/scale"
+                    self.api.merge(path, {"spec": {"replicas": bounded}}, fieldManager="kube-controller-manager")
                 return False
         return all(map(_is_rolled_out, workloads.values()))
 

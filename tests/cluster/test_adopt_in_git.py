@@ -30,6 +30,7 @@ def marks(world):
 
 
 @pytest.mark.parametrize("name", TOOLS)
+@pytest.mark.usefixtures("hpa_controller")
 def test_declared_annotations_survive_adoption_deployments_and_release(steered, helm_program, name):
     world = steered
     tool = TOOLS[name](world, helm_program)

@@ -9,6 +9,8 @@ from support.objects import hpa
 from trimtab._clock import Clock
 from trimtab_controller.act import bounds_watch
 
+pytestmark = pytest.mark.usefixtures("hpa_controller")
+
 MANIFEST = hpa(least=2, most=12)
 PEAK = 6
 

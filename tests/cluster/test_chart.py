@@ -140,7 +140,7 @@ def ordered(value):
 
 def objects(text):
     """By kind, namespace and name."""
-    found = [ordered(thing) for thing in yaml.safe_load_all(text) if thing]
+    found = [ordered(thing) for thing in yaml.load_all(text, yaml.CSafeLoader) if thing]
     named = {(o["kind"], o["metadata"].get("namespace"), o["metadata"]["name"]): o for o in found}
     assert len(named) == len(found)
     return named

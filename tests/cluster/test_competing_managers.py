@@ -68,7 +68,6 @@ def test_a_target_that_keeps_being_reverted_is_left_alone_while_the_floor_still_
     theirs = hpa(least=2, most=12)
     del theirs["spec"]["minReplicas"]
     world.policy(most=None, cpu={"target": 50})
-    world.cluster.metrics.set(world.namespace, "*", 0.5, 0.5 * 2**30)  # or the HPA adds pods while that target stands
     by_apply(world, theirs)
 
     def cpu_target():

@@ -1,10 +1,12 @@
-"""The test control plane itself: its metrics API and fault injection."""
+"""The test control plane itself: its metrics API, HPA controller and fault injection."""
+
+import time
 
 import pytest
 import requests
-from plugins.planes import start_cluster
+from plugins.planes import HPA_SYNC_SECONDS, start_cluster
 from support.eventually import PATIENCE_SECONDS, eventually
-from support.objects import Paths, deployment
+from support.objects import Paths, deployment, hpa
 
 from lab.cluster.api import ApiError
 from lab.cluster.metrics import ROOT
@@ -14,6 +16,29 @@ from lab.cluster.processes import Processes, StartError
 @pytest.fixture
 def api(cluster):
     return cluster.api()
+
+
+def test_an_hpa_gets_a_status_and_scales_only_while_its_controller_runs(scaling_cluster, api, namespace):
+    paths = Paths(namespace)
+
+    def replicas(name):
+        return api.get(f"{paths.deployments}/{name}")["spec"]["replicas"]
+
+    def assert_new_hpa_is_ignored(name):
+        api.post(paths.deployments, deployment(name, replicas=1))
+        created = api.post(paths.hpas, hpa(name, least=2))
+        eventually(lambda: api.get(f"{paths.deployments}/{name}")["status"].get("readyReplicas"))
+        time.sleep(4 * HPA_SYNC_SECONDS)  # no event signals the absence of a write
+        assert api.get(f"{paths.hpas}/{name}") == created
+        assert replicas(name) == 1
+
+    assert_new_hpa_is_ignored("before")
+    with scaling_cluster.run_hpa_controller():
+        eventually(lambda: api.get(f"{paths.hpas}/before")["status"].get("conditions"))
+        eventually(lambda: replicas("before") == 2)
+        with pytest.raises(StartError, match="already running"), scaling_cluster.run_hpa_controller():
+            pass
+    assert_new_hpa_is_ignored("after")
 
 
 class TestMetrics:
@@ -58,14 +83,19 @@ class TestMetrics:
             requests.get(f"https://localhost:{port}{ROOT}", verify=cluster.ca_file, timeout=PATIENCE_SECONDS)
 
 
+@pytest.fixture(scope="class")
+def breakable_cluster(tmp_path_factory):
+    """A separate control plane for tests that break it and then repair it."""
+    with start_cluster(tmp_path_factory.mktemp("breakable") / "plane") as running:
+        yield running
+
+
 # Python's ssl leaks a socket that is reset between connecting and wrapping, which a kill may just hit.
 @pytest.mark.filterwarnings("ignore:Exception ignored in. <ssl.SSLSocket:pytest.PytestUnraisableExceptionWarning")
 class TestFaults:
     @pytest.fixture
-    def cluster(self, tmp_path):
-        """A control plane of this test's own, because the test breaks it."""
-        with start_cluster(tmp_path / "plane") as running:
-            yield running
+    def cluster(self, breakable_cluster):
+        return breakable_cluster
 
     def test_a_paused_api_server_hangs_and_resumes(self, cluster):
         api, hasty = cluster.api(), cluster.api(timeout_seconds=0.5)

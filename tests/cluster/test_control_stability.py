@@ -1,10 +1,13 @@
 """The limiter, routing weights and a real HPA do not oscillate under a spike, with or without the controller."""
 
+import pytest
 from acceptance_world import History
 from stability_world import ENOUGH, HIGH, LOW, SLOTS, TARGET, Fleet, direction_changes, policy
 from support.objects import hpa
 
 from trimtab.contract import Keys
+
+pytestmark = pytest.mark.usefixtures("hpa_controller")
 
 PLATEAU_SECONDS = 10
 DITHER = 0.4

@@ -3,13 +3,15 @@
 import json
 
 import pytest
+from acceptance_world import run_command
 from aibrix import define, pod_autoscaler
-from support.daemon import trimtab
 from support.eventually import eventually
 from support.objects import hpa, scaled_object
 from test_restored_hpa import removes, turns_until
 
 from lab.cluster.keda import Keda
+
+pytestmark = pytest.mark.usefixtures("hpa_controller")  # an HPA is released only if its status shows replicas
 
 QUERY = "sum(vllm:num_requests_running)"
 TARGET_COOLDOWN_SECONDS = 61
@@ -83,7 +85,7 @@ def test_a_released_autoscaler_has_the_spec_that_the_user_wrote(world, body, rel
             turns_until(daemon, lambda: "trimtab/policy" not in read(world, body)["metadata"]["annotations"])
     if release == "uninstall":
         flags = [flag for flag in world.flags() if not flag.startswith("--policies")]
-        assert trimtab("uninstall", world.namespace, *flags).returncode == 0
+        assert run_command("uninstall", world.namespace, *flags).returncode == 0
     after = read(world, body)
     assert after["spec"] == before["spec"]
     assert after["metadata"]["annotations"] == before["metadata"]["annotations"]

@@ -1,10 +1,13 @@
 """Under an HPA whose own metric asks for nothing, a vLLM fleet grows with its load or reports that it cannot."""
 
+import pytest
 from acceptance_world import holds
 from support.objects import hpa
 from vllm_fleet import CAPACITY_RPS, POLICY_SECTIONS, VllmFleet
 
 from trimtab_controller.model.reason import Code
+
+pytestmark = pytest.mark.usefixtures("hpa_controller")
 
 WARM_UP_TICKS = 8
 """Enough for two rate windows, after which Trimtab has a first estimate of a replica's throughput."""

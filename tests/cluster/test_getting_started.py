@@ -162,6 +162,7 @@ def test_the_documented_secrets_have_the_keys_that_the_gateway_reads(scaling_clu
     assert keys == {"trimtab-tls": {"tls.crt", "tls.key"}, "trimtab-api-keys": {"keys"}}
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_every_documented_getting_started_command_succeeds(scaling_cluster, namespace, fleet, tmp_path):
     api, (redis, prometheus) = scaling_cluster.api(), fleet.values()
     before = objects(api, namespace)

@@ -172,6 +172,7 @@ def steer(site, hand_over=GITOPS, **policy):
         return site.raise_to_peak(daemon)
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_deployments_and_rollbacks_of_the_recommended_hpa_stop_no_replica(site):
     site.use(ALL_TOOLS)
     site.deploy()
@@ -192,6 +193,7 @@ def test_deployments_and_rollbacks_of_the_recommended_hpa_stop_no_replica(site):
         daemon.tick_until(lambda _: {low for low, _ in site.bounds().values()} == {PEAK + 1})
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_removing_min_replicas_resets_it_only_client_side_and_stops_no_replica(site):
     site.use(ALL_TOOLS)
     site.deploy(minReplicas=2)
@@ -208,6 +210,7 @@ def test_removing_min_replicas_resets_it_only_client_side_and_stops_no_replica(s
     site.assert_still_running(pods)
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_helm_4_needs_force_conflicts_to_roll_back_to_min_replicas_and_then_stops_replicas(site):
     site.use(["helm4"])
     site.deploy(minReplicas=2)
@@ -219,6 +222,7 @@ def test_helm_4_needs_force_conflicts_to_roll_back_to_min_replicas_and_then_stop
     eventually(lambda: site.world.ready("helm4") == 2)  # Trimtab is not running: the loss that the recipes prevent
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_ignored_bounds_and_metrics_survive_a_sync(site):
     site.use(GITOPS, ignore_rules("/spec/maxReplicas", "/spec/metrics"))
     site.deploy(minReplicas=2, maxReplicas=2)
@@ -235,6 +239,7 @@ def test_ignored_bounds_and_metrics_survive_a_sync(site):
     site.assert_still_running(pods)
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_argo_cd_resets_an_ignored_minimum_without_respect_ignore_differences(site):
     argo, flux = ignore_rules()
     site.use(["argo"], (argo | {"respect_ignore": False}, flux))
@@ -251,6 +256,7 @@ def idle_keda(world):
     return Keda(world.cluster, world.clock, namespace=world.namespace, fetch=lambda *_: json.dumps(answer))
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_deployments_of_the_recommended_scaled_object_stop_no_replica(site):
     site.kind = "ScaledObject"
     site.use(ALL_TOOLS, ignore_rules())
@@ -274,6 +280,7 @@ def test_deployments_of_the_recommended_scaled_object_stop_no_replica(site):
         site.assert_still_running(pods)
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_a_scaled_object_that_only_omits_its_minimum_scales_to_zero_despite_the_policy(site):
     site.kind = "ScaledObject"
     site.use(["kubectl"])

@@ -150,6 +150,7 @@ def pool(world, request):
 
 
 @pytest.mark.parametrize("pool", [None, "embed"], ids=["HPA", "ScaledObject"], indirect=True)
+@pytest.mark.usefixtures("hpa_controller")
 def test_gpus_follow_the_load_across_a_restart_and_uninstall_restores_the_bounds(pool):
     world = pool.world
     with pool.controller() as tick_until:
@@ -174,6 +175,7 @@ def test_gpus_follow_the_load_across_a_restart_and_uninstall_restores_the_bounds
         )
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_a_schedule_of_higher_priority_takes_gpus_from_running_replicas(pool):
     with pool.controller() as tick_until:
         pool.set_load(chat=5)
@@ -183,6 +185,7 @@ def test_a_schedule_of_higher_priority_takes_gpus_from_running_replicas(pool):
         tick_until(lambda: pool.ready() == (2, 4))
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_a_rollout_completes_in_a_full_pool(pool):
     world = pool.world
     with pool.controller() as tick_until:
@@ -226,6 +229,7 @@ def test_a_former_member_gets_its_own_maximum_back_after_a_restart(pool, change)
 
 
 @pytest.mark.parametrize("is_created", [False, True], ids=["adopted HPA", "created HPA"])
+@pytest.mark.usefixtures("hpa_controller")
 def test_removing_a_members_policy_restores_its_maximum(pool, is_created):
     world = pool.world
     if is_created:
@@ -247,6 +251,7 @@ def test_removing_a_members_policy_restores_its_maximum(pool, is_created):
     assert OWN_MAX not in world.hpa("chat")["metadata"].get("annotations", {})
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_a_broken_pool_releases_no_member_at_startup(pool):
     with pool.controller() as tick_until:
         tick_until(pool.is_divided)

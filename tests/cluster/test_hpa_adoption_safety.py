@@ -58,6 +58,7 @@ def test_an_adopted_hpa_keeps_the_bounds_that_the_policy_does_not_name(steered, 
 
 
 @pytest.mark.parametrize("theirs", [None, hpa(least=2, most=12)], ids=["created by Trimtab", "applied by a person"])
+@pytest.mark.usefixtures("hpa_controller")
 def test_deleted_hpa_is_not_recreated_until_requested(steered, theirs):
     # A write that conflicts with the HPA's status takes another tick, which must not be time to lower the floor.
     steered.policy(steps={"replicas": 2, "every": "1s", "lowerEvery": "1h"})
@@ -137,6 +138,7 @@ def test_a_new_workload_of_the_same_name_gets_an_hpa_of_its_own(steered, daemon)
     daemon.tick_until(lambda _: steered.hpa() is not None)
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_created_hpa_starts_at_the_running_replicas_and_steps_down(world):
     world.policy(least=(2, 6), most=(10, 20))
     world.deploy(replicas=7)

@@ -4,6 +4,8 @@ import pytest
 from support.eventually import eventually
 from support.objects import Paths, deployment, hpa
 
+pytestmark = pytest.mark.usefixtures("hpa_controller")
+
 
 @pytest.fixture
 def api(scaling_cluster):

@@ -2,6 +2,7 @@
 
 import json
 
+import pytest
 from acceptance_world import done, holds, outcome_of
 from support.objects import deployment, hpa
 
@@ -28,6 +29,7 @@ def test_fields_of_other_managers_are_preserved(steered, daemon):
     assert live["spec"]["metrics"][2]["external"] == external
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_hpa_without_metrics_is_not_lowered_and_is_reported(steered, daemon):
     steered.backlog(9)
     daemon.tick_until(lambda _: steered.bounds()[0] == 4)
@@ -44,6 +46,7 @@ def test_hpa_without_metrics_is_not_lowered_and_is_reported(steered, daemon):
     daemon.tick_until(lambda _: steered.bounds()[0] == 2)
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_hpas_of_two_workloads_with_the_same_labels_are_left_alone(steered, daemon):
     daemon.tick_until(done("hpa"))
     double = deployment("double", 1)

@@ -155,7 +155,7 @@ def fleets(cluster):
     """One Deployment for each case, its pods ready and its numbers told before its HPA is there."""
     if not cluster.has_controllers:
         pytest.skip(find_binaries().note)
-    with fresh_namespace(cluster) as namespace:
+    with cluster.run_hpa_controller(), fresh_namespace(cluster) as namespace:
         api, paths = cluster.api(), Paths(namespace)
         for name, case in CASES.items():
             api.post(paths.deployments, deployment(name, case.replicas))

@@ -13,6 +13,8 @@ from vllm_fleet import CAPACITY_RPS, POLICY_SECTIONS, VllmFleet
 from trimtab_common.policy.presets import load_preset
 from trimtab_controller.commands.init import scaled_object
 
+pytestmark = pytest.mark.usefixtures("hpa_controller")
+
 NO_STABILIZATION = {"horizontalPodAutoscalerConfig": {"behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}}}}
 """Makes the HPA act on a low value at once, where it would otherwise wait in real time."""
 OBSERVE = {**POLICY_SECTIONS, "mode": "observe"}

@@ -77,6 +77,7 @@ def test_hpa_is_adopted_with_its_bounds_and_then_moved_in_steps(steered, daemon,
     assert any("min 3, max 12" in note and "requests wait" in note for note in notes), notes
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_bounds_move_in_steps_and_the_maximum_stays_above_what_runs(steered, daemon):
     steered.policy(least=(2, 6), most=(4, 8))
     steered.backlog(9)
@@ -165,6 +166,7 @@ def test_a_missing_target_gets_no_hpa_until_it_is_there(world):
         assert world.bounds() == (2, 10)
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_a_workload_switched_off_by_hand_stays_off(steered, daemon):
     daemon.tick_until(done("hpa"))
     steered.kubectl("scale", "deployment", "web", "--replicas=0")
@@ -178,6 +180,7 @@ def test_a_workload_switched_off_by_hand_stays_off(steered, daemon):
     assert [r for r, note in steered.events() if "switched off" in note] == ["TrimtabHeld"]
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_nothing_is_written_while_nothing_changes(steered, daemon, monkeypatch):
     daemon.tick_until(done("hpa"))
 

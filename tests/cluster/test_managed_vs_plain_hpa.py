@@ -2,10 +2,13 @@
 
 import time
 
+import pytest
 from support.eventually import PATIENCE_SECONDS
 from twin import STEERED, STEPS, Counted, compared, hpa_writes, killed, never_fewer_than_the_plain_one
 
 from trimtab_common.deadline import Deadline
+
+pytestmark = pytest.mark.usefixtures("hpa_controller")
 
 
 def test_managed_hpa_keeps_at_least_the_plain_hpas_pods_through_a_spike(twin):

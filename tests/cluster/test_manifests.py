@@ -1,5 +1,6 @@
 """The manifests pass strict validation and "restricted" Pod Security on a real API server."""
 
+import functools
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -23,13 +24,16 @@ def kubectl(cluster, namespace):
     return lambda *args, **options: cluster.kubectl("-n", namespace, *args, **options)
 
 
-@pytest.fixture
-def rendered(cluster, namespace, tmp_path):
+@pytest.fixture(scope="module")
+def rendered(cluster, tmp_path_factory):
     """The objects of the single-namespace overlay, by kind and name."""
 
+    @functools.cache
+    def kustomize(more):
+        return cluster.kubectl("kustomize", str(overlay_for(tmp_path_factory.mktemp("tree"), "default", more)))
+
     def render(more=""):
-        text = cluster.kubectl("kustomize", str(overlay_for(tmp_path / "tree", namespace, more)))
-        objects = list(yaml.safe_load_all(text))
+        objects = yaml.load_all(kustomize(more), yaml.CSafeLoader)
         return {(o["kind"], o["metadata"]["name"]): o for o in objects}
 
     return render
@@ -51,10 +55,10 @@ def test_overlay_applies_with_its_components(kubectl, namespace, tmp_path, more)
     assert ("rolebinding.rbac.authorization.k8s.io/trimtab-leader-election created" in told) == bool(more)
 
 
-def test_unknown_manifest_field_is_rejected(kubectl, rendered):
+def test_unknown_manifest_field_is_rejected(cluster, rendered):
     deployment = rendered()["Deployment", "trimtab"]
     deployment["spec"]["template"]["spec"]["containers"][0]["readynessProbe"] = {}
-    told = kubectl(*DRY_RUN, "-f", "-", stdin=yaml.safe_dump(deployment), check=False)
+    told = cluster.kubectl(*DRY_RUN, "-f", "-", stdin=yaml.safe_dump(deployment), check=False)
     assert 'unknown field "spec.template.spec.containers[0].readynessProbe"' in told
 
 

@@ -47,6 +47,7 @@ def test_no_hpa_is_created_while_the_owner_applies_the_replicas(world):
 
 
 @pytest.mark.parametrize("has_owner", [True, False])
+@pytest.mark.usefixtures("hpa_controller")
 def test_repeated_resets_of_the_replicas_are_reported_until_they_stop(world, has_owner):
     create(world, owned_deployment(world) if has_owner else deployment())
     world.policy(least=(3, 6))
@@ -67,6 +68,7 @@ def test_repeated_resets_of_the_replicas_are_reported_until_they_stop(world, has
         assert "resets the replicas" not in holds(daemon.tick())
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_an_owner_that_leaves_the_replicas_alone_is_named_once_and_holds_nothing(world):
     create(world, owned_deployment(world))
     world.policy()

@@ -26,6 +26,7 @@ def ticks(daemon, aibrix, condition):
 
 
 @pytest.mark.parametrize("strategy", ["APA", "HPA"])
+@pytest.mark.usefixtures("hpa_controller")
 def test_pod_autoscaler_bounds_follow_load_and_are_restored_on_policy_removal(steered, aibrix, strategy):
     world = steered
     world.policy(least=(1, 6), most=(4, 8), scaleTargetRef=REFERENCE)

@@ -2,7 +2,10 @@
 
 import itertools
 
+import pytest
 from acceptance_world import BUSY, CALM, History
+
+pytestmark = pytest.mark.usefixtures("hpa_controller")
 
 STEP = 1
 QUICK = {"replicas": STEP, "every": "1s", "lowerEvery": "1s"}

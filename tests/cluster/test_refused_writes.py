@@ -6,8 +6,7 @@ import shlex
 from datetime import timedelta
 
 import pytest
-from acceptance_world import outcome_of
-from support.daemon import trimtab
+from acceptance_world import outcome_of, run_command
 from support.objects import hpa
 
 from trimtab_controller.commands.plan import plan
@@ -94,9 +93,8 @@ def test_a_sufficient_floor_from_another_manager_stays_and_is_reported_everywher
         assert str(hold.reason) in world.output_of(plan)
         assert str(hold.reason) in world.output_of(status, watch_seconds=None)
         soon = (world.clock.now() + timedelta(seconds=1)).strftime("%Y-%m-%dT%H:%M:%SZ")
-        assert (
-            str(hold.reason) in trimtab("explain", "web", f"--journal={journal}", f"--at={soon}", *world.flags()).stdout
-        )
+        explanation = run_command("explain", "web", f"--journal={journal}", f"--at={soon}", *world.flags())
+        assert str(hold.reason) in explanation.stdout
 
         # Word for word, as a person would copy it from any of these places.
         _, *arguments = shlex.split(COMMAND.search(str(hold.reason)).group())

@@ -7,6 +7,8 @@ import yaml
 from acceptance_world import ROOT
 from support.eventually import eventually
 
+pytestmark = pytest.mark.usefixtures("hpa_controller")
+
 WARM_UP_SECONDS = 2
 
 

@@ -10,6 +10,8 @@ from support.objects import hpa, managers
 from trimtab.contract import Keys
 from trimtab_common.deadline import Deadline
 
+pytestmark = pytest.mark.usefixtures("hpa_controller")  # an HPA is released only if its status shows replicas
+
 MARKS = {"trimtab/policy", "trimtab/original", "trimtab/installation"}
 
 

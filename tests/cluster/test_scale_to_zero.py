@@ -3,8 +3,8 @@
 import time
 
 import pytest
-from acceptance_world import holds
-from support.daemon import Daemon, trimtab
+from acceptance_world import holds, run_command
+from support.daemon import Daemon
 from support.eventually import eventually
 from support.objects import deployment, hpa
 from test_restored_hpa import let_go, removes, turn, turns_until
@@ -61,11 +61,6 @@ def sleeps(world, daemon):
     eventually(lambda: world.ready() == 0)
 
 
-def suspend_hpa(world):
-    """Remove the HPA's metrics. Within its stabilization window, it would restore the replicas from before a sleep."""
-    world.cluster.metrics.clear(world.namespace)
-
-
 def test_idle_service_scales_to_zero_and_wakes_on_demand(lonely):
     with lonely.daemon() as daemon:
         sleeps(lonely, daemon)
@@ -73,7 +68,6 @@ def test_idle_service_scales_to_zero_and_wakes_on_demand(lonely):
         assert marked(lonely)
         assert "the next request wakes it" in holds(daemon.tick())
         assert "asleep since" in lonely.output_of(status, watch_seconds=None)
-        suspend_hpa(lonely)
         waits(lonely)
         daemon.tick()
         assert lonely.replicas() == 1
@@ -95,7 +89,6 @@ def test_wake_up_does_not_wait_for_the_next_tick(realtime_world):
         eventually(lambda: lonely.replicas() == 0 and lonely.ready() == 0)
         lonely.policy(least=None, minReplicas=0, idleAfter="1s", sections={"interval": "1h"})
         eventually(lambda: len(daemon.lines("policies loaded")) == 1 and ranking(lonely).asleep)
-        suspend_hpa(lonely)
         waits(lonely)
         eventually(lambda: lonely.ready() == 1)
         eventually(lambda: ranking(lonely).endpoints)
@@ -128,6 +121,7 @@ def paused(world):
         pytest.param(paused, id="the HPA is paused"),
     ],
 )
+@pytest.mark.usefixtures("hpa_controller")
 def test_manual_override_keeps_a_service_at_zero_despite_waiting_requests(lonely, word):
     with lonely.daemon() as daemon:
         sleeps(lonely, daemon)
@@ -139,6 +133,7 @@ def test_manual_override_keeps_a_service_at_zero_despite_waiting_requests(lonely
         assert not ranking(lonely).asleep, "clients do not wait in vain"
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_a_sync_that_reapplies_the_zero_does_not_prevent_waking(lonely):
     """Argo CD does this with server-side apply when it is told to ignore `/spec/replicas`."""
     with lonely.daemon() as daemon:
@@ -181,6 +176,7 @@ def observe(world):
 
 
 @pytest.mark.parametrize("redeploy", [replace_both, recreate_both, delete_hpa])
+@pytest.mark.usefixtures("hpa_controller")
 def test_a_service_that_is_redeployed_while_asleep_wakes_even_after_a_restart(lonely, redeploy):
     with lonely.daemon() as daemon:
         sleeps(lonely, daemon)
@@ -195,6 +191,7 @@ def test_a_service_that_is_redeployed_while_asleep_wakes_even_after_a_restart(lo
         eventually(lambda: lonely.ready() > 0)
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_a_count_that_was_changed_after_a_redeployment_stays_at_zero(lonely):
     with lonely.daemon() as daemon:
         sleeps(lonely, daemon)
@@ -233,6 +230,7 @@ def test_switching_to_observe_wakes_the_service_even_after_a_restart(lonely, hpa
     assert not marked(lonely)
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_manual_zero_stays_at_zero_and_manual_start_stays_awake(lonely):
     scaled(0)(lonely)
     with lonely.daemon() as daemon:
@@ -277,6 +275,7 @@ def test_controller_killed_after_any_write_leaves_no_service_stuck_at_zero(lonel
         daemon.tick_until(lambda _: lonely.replicas() > 0 and not marked(lonely) and ranking(lonely).endpoints)
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_removing_the_policy_wakes_a_sleeping_service(lonely):
     lonely.policy("other", least=(1, 2), most=(3, 4))
     with lonely.daemon() as daemon:
@@ -288,6 +287,7 @@ def test_removing_the_policy_wakes_a_sleeping_service(lonely):
 
 
 @pytest.mark.parametrize("hpa_is_replaced", [False, True])
+@pytest.mark.usefixtures("hpa_controller")
 def test_uninstall_wakes_a_sleeping_service(lonely, hpa_is_replaced):
     with lonely.daemon() as daemon:
         sleeps(lonely, daemon)
@@ -295,7 +295,7 @@ def test_uninstall_wakes_a_sleeping_service(lonely, hpa_is_replaced):
     if hpa_is_replaced:
         replace_hpa(lonely)
     flags = [flag for flag in lonely.flags() if not flag.startswith("--policies")]
-    done = trimtab("uninstall", lonely.namespace, *flags)
+    done = run_command("uninstall", lonely.namespace, *flags)
     assert (done.returncode, done.stderr) == (0, "")
     assert "woken with" in done.stdout
     assert lonely.replicas() > 0

@@ -1,11 +1,13 @@
 """KEDA scales a service to zero and back by `trimtab_desired_replicas`."""
 
 import pytest
+from acceptance_world import run_command
 from keda_world import REFERENCE, KedaDriver
-from support.daemon import trimtab
 from support.eventually import eventually
 from test_restored_hpa import removes, turn
 from test_scale_to_zero import QUIET, ranking, waits
+
+pytestmark = pytest.mark.usefixtures("hpa_controller")
 
 
 @pytest.fixture
@@ -64,7 +66,7 @@ def test_uninstall_wakes_the_workload_and_names_the_trigger(world, keda, mode):
     let_it_sleep(world, keda, mode)
     keda.daemon.app.last_good.write(keda.daemon.app.store)
     flags = [flag for flag in world.flags() if not flag.startswith("--policies")]
-    done = trimtab("uninstall", world.namespace, *flags)
+    done = run_command("uninstall", world.namespace, *flags)
     assert (done.returncode, done.stderr) == (0, "")
     assert f"ScaledObject {REFERENCE['name']}: its trigger reads trimtab_desired_replicas" in done.stdout
     eventually(lambda: world.ready() > 0)

@@ -4,8 +4,7 @@ import json
 import time
 
 import pytest
-from acceptance_world import QUIET, SIGNALS, holds, outcome_of
-from support.daemon import trimtab
+from acceptance_world import QUIET, SIGNALS, holds, outcome_of, run_command
 from support.eventually import eventually
 from support.objects import hpa, managers, scaled_object
 from test_restored_hpa import removes, turns_until
@@ -73,6 +72,7 @@ def ticks(daemon, keda, condition):
     return daemon.tick_until(turn)
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_scaled_object_bounds_follow_load_and_are_restored_on_policy_removal(steered, keda):
     world, theirs = steered, {"pollingInterval": 5, "minReplicaCount": 2, "maxReplicaCount": 4}
     keda.apply(**theirs)
@@ -125,6 +125,7 @@ CRON = {
 }
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_concurrency_target_moves_when_enabled_and_is_restored(steered, keda):
     """Each replica answers 10 requests a second, which stay for 2 s."""
     world, inside = steered, {"inFlight": {"query": "20 * max by ($by) (up{$selector})"}}
@@ -151,7 +152,7 @@ def test_concurrency_target_moves_when_enabled_and_is_restored(steered, keda):
         ticks(daemon, keda, lambda _: keda.bounds()[0] > 2)
         assert threshold() == 15
     keda.reconcile()
-    done = trimtab("uninstall", world.namespace, "--queues", *world.flags())
+    done = run_command("uninstall", world.namespace, "--queues", *world.flags())
     assert done.returncode == 0, done.stderr
     assert keda.live()["spec"] == before
 
@@ -162,13 +163,14 @@ def owned(live):
     return {name.removeprefix("f:") for entry in entries for name in entry["fieldsV1"].get("f:spec", {})}
 
 
+@pytest.mark.usefixtures("hpa_controller")
 def test_uninstall_restores_the_scaled_object(steered, keda):
     keda.apply(minReplicaCount=2, maxReplicaCount=8)
     with steered.daemon() as daemon:
         steered.backlog(9)
         ticks(daemon, keda, lambda _: keda.bounds()[0] == 6)
     keda.reconcile()
-    done = trimtab("uninstall", steered.namespace, "--queues", *steered.flags())
+    done = run_command("uninstall", steered.namespace, "--queues", *steered.flags())
     assert (done.returncode, done.stderr) == (0, "")
     assert f"ScaledObject {SCALER}: policy" in done.stdout
     assert keda.bounds() == (2, 8)

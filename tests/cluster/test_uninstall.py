@@ -5,12 +5,15 @@ import re
 
 import pytest
 import yaml
+from acceptance_world import run_command
 from support.daemon import trimtab
 from support.eventually import eventually
 from support.objects import hpa, objects
 from test_restored_hpa import let_go, removes, turn, turns_until
 
 from trimtab.contract import Keys
+
+pytestmark = pytest.mark.usefixtures("hpa_controller")  # an HPA is released only if its status shows replicas
 
 
 def keys(world):
@@ -20,9 +23,9 @@ def keys(world):
 
 @pytest.fixture
 def uninstall(world):
-    def run(*flags):
+    def run(*flags, runner=run_command):
         settings = [flag for flag in world.flags() if not flag.startswith("--policies")]
-        return trimtab("uninstall", world.namespace, *settings, *flags)
+        return runner("uninstall", world.namespace, *settings, *flags)
 
     return run
 
@@ -48,7 +51,7 @@ def used(world):
 
 
 def test_uninstall_restores_the_original_cluster_state(world, used, uninstall):
-    done = uninstall()
+    done = uninstall(runner=trimtab)
     assert (done.returncode, done.stderr) == (0, "")
     assert "HPA web: policy" in done.stdout
     assert "back to min 2, max 6" in done.stdout

@@ -4,6 +4,8 @@ import pytest
 from support.objects import hpa
 from twin import STEERED, Counted, hpa_writes, killed, never_fewer_than_the_plain_one
 
+pytestmark = pytest.mark.usefixtures("hpa_controller")
+
 TICKS_A_MINUTE = 4
 
 

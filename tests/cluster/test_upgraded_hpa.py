@@ -10,6 +10,8 @@ from support.objects import deployment, hpa, utilization
 from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT
 from trimtab_controller.commands.plan import plan
 
+pytestmark = pytest.mark.usefixtures("hpa_controller")
+
 IDLE = (*CALM, 0.0)
 
 

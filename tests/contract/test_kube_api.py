@@ -8,6 +8,7 @@ from support.eventually import eventually
 from support.objects import deployment, hpa, managers, utilization
 
 from lab.cluster.api import ApiError
+from lab.emulator.emulator import Emulator
 
 
 @pytest.fixture
@@ -36,7 +37,7 @@ class TestApply:
             return api.apply(f"{paths.hpas}/web", hpa(), "trimtab")["metadata"]["resourceVersion"]
 
         apply()
-        if plane.has_controllers:  # without a Deployment, the HPA controller writes the status only once
+        if isinstance(plane, Emulator):  # without a Deployment, its HPA controller writes the status only once
             eventually(lambda: api.get(f"{paths.hpas}/web").get("status", {}).get("conditions"))
         assert apply() == apply()
 
@@ -278,7 +279,9 @@ class TestPods:
         plane.kubelet.set_ready(paths.namespace, name, ready=None)
         eventually(lambda: self.ready(api, paths) == 1)
 
-    def test_pods_start_and_stop_at_once_when_the_bounds_require_it(self, plane, api, paths):
+    def test_pods_start_and_stop_at_once_when_the_bounds_require_it(self, plane, api, paths, request):
+        if not isinstance(plane, Emulator):
+            request.getfixturevalue("hpa_controller")
         plane.metrics.set(paths.namespace, "*", cpu_cores=0.7, memory_bytes=2**29)
         api.post(paths.deployments, deployment(replicas=2))
         api.apply(f"{paths.hpas}/web", hpa(), "trimtab")

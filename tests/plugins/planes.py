@@ -40,7 +40,7 @@ def pytest_collection_modifyitems(items):
 
 
 def start_cluster(folder):
-    """Start a control plane with the timing of the tests; skip the test if its programs are not installed."""
+    """Start a control plane without the HPA controller; skip the test if its programs are not installed."""
     found = find_binaries()
     if isinstance(found, str):
         pytest.skip(found)
@@ -49,6 +49,7 @@ def start_cluster(folder):
         binaries=found,
         hpa_sync_seconds=HPA_SYNC_SECONDS,
         hpa_downscale_stabilization_seconds=HPA_STABILIZATION_SECONDS,
+        with_hpa_controller=False,
     )
     running.kubelet.period_seconds = KUBELET_PERIOD_SECONDS
     return running
@@ -63,10 +64,21 @@ def cluster(tmp_path_factory):
 
 @pytest.fixture
 def scaling_cluster(cluster):
-    """The same, if its controllers are there: Deployments make pods and HPAs scale."""
+    """The same, if its controllers are there: Deployments make pods. HPAs act only with `hpa_controller`."""
     if not cluster.has_controllers:
         pytest.skip(find_binaries().note)
     return cluster
+
+
+@pytest.fixture
+def hpa_controller(scaling_cluster):
+    """Run the HPA controller during this test.
+
+    Its status updates race with other writes to an HPA. Request it only if the test needs an HPA's scaling or status,
+    or asserts that an HPA did not scale.
+    """
+    with scaling_cluster.run_hpa_controller():
+        yield
 
 
 @pytest.fixture

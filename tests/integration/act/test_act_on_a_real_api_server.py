@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from support.eventually import PATIENCE_SECONDS, eventually
+from support.eventually import PATIENCE_SECONDS
 from support.objects import Paths, hpa, managers
 
 from trimtab_common.deadline import Deadline
@@ -31,19 +31,12 @@ def kube(cluster):
 
 
 @pytest.fixture
-def step(cluster, kube, namespace):
+def step(kube, namespace):
     """Moves minReplicas of the HPA `web`; None as `before` creates it. Returns the outcomes."""
     client = connect(Settings())
     actor = Actor(Settings(), kube=kube, redis=client)
 
-    def has_status():
-        """Return whether the HPA controller has made its only write, which would conflict with ours."""
-        hpas = cluster.api().get(Paths(namespace).hpas)["items"]
-        return all(found["status"].get("conditions") for found in hpas)
-
     def move(before, after):
-        if cluster.has_controllers:
-            eventually(has_status)
         spec = {
             "instances": {"selector": {"service": "web"}},
             "signals": {"preset": "fastapi"},
