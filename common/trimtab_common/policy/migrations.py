@@ -25,7 +25,7 @@ REMOVED_FIELDS: Mapping[str, str] = {
     ),
     "spec.scaling.behavior": "leave it out; the HPA keeps its own",
     "spec.scaling.cpu.pointsPerDay": "leave it out; a tuned target rises by 5 points a day at most",
-    "spec.scaling.demand.drain": "leave it out; what waits should be served within a minute",
+    "spec.scaling.demand.drain": "leave it out; the time for a backlog follows from the SLO and the startup time",
     "spec.scaling.demand.utilisation": "leave it out; what a replica serves within the SLO is learned",
     "spec.scaling.drain": (
         "leave it out; the HPA and the ReplicaSet choose which pods go, and a preStop hook lets them finish"

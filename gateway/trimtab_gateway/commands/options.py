@@ -200,7 +200,7 @@ OPTIONS = {
         Option(
             "--timeout DURATION",
             "end an inference request or a job's attempt with 504 if its server has not begun to respond after this "
-            "time, such as 90s; default: none",
+            "time, such as 90s; default: only an hour of silence ends a request",
             has_variable=True,
             default="",
         ),
