@@ -35,6 +35,7 @@ plugins:
 nav:
   - Home: README.md
   - Tutorials:
+      - introduction.md
       - Balance, queue and scale a model: tutorial.md
       - serve.md
       - install.md
@@ -51,11 +52,15 @@ nav:
       - metrics.md
       - python-api.md
       - presets.md
+      - serve-reference.md
+      - admission-reference.md
+      - jobs-reference.md
+      - scaling-reference.md
       - errors.md
+      - platforms.md
       - redis.md
       - queue-protocol.md
       - formats.md
   - Explanation:
-      - introduction.md
       - routing.md
       - results.md

@@ -17,7 +17,7 @@ RECOVERY_SECONDS = 15.0
 BACKLOG_FACTOR = 2
 """Jobs get about half of the capacity, so they take this many seconds to make up for each that a fault has cost."""
 PROMISED_RUNS = 5
-"""The runs that docs/jobs.md promises before errors or crashes end a job."""
+"""The runs that docs/jobs-reference.md promises before errors or crashes end a job."""
 MIN_SHARE_CALLS = 20
 """With fewer requests during a fault, the few that detect it could exceed the faulty server's share."""
 

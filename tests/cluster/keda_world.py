@@ -15,7 +15,7 @@ METRICS_URL = "http://trimtab.trimtab:8080/metrics"
 
 
 def desired_replicas_trigger(world):
-    """Return the trigger of docs/scaling.md, which reads `trimtab_desired_replicas` from the daemon."""
+    """Return the trigger of docs/scaling-reference.md, which reads `trimtab_desired_replicas` from the daemon."""
     series = f'trimtab_desired_replicas{{policy="{world.key()}"}}'
     metadata = {"url": METRICS_URL, "format": "prometheus", "valueLocation": series, "targetValue": "1"}
     return {"type": "metrics-api", "metadata": metadata}

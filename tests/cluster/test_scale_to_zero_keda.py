@@ -12,7 +12,7 @@ pytestmark = pytest.mark.usefixtures("hpa_controller")
 
 @pytest.fixture
 def keda(world):
-    """Run a daemon and KEDA on two pods, with the ScaledObject of docs/scaling.md and no cooldown."""
+    """Run a daemon and KEDA on two pods, with the ScaledObject of docs/scaling-reference.md and no cooldown."""
     world.policy(least=None, scaleTargetRef=REFERENCE, minReplicas=0, idleAfter="1s")
     world.deploy()
     with world.daemon() as daemon, KedaDriver(world, daemon) as driver:
