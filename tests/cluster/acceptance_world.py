@@ -30,6 +30,8 @@ CALM, BUSY = (0.1, 0.3), (1.0, 0.95)
 """(response time in seconds, utilisation): half the SLO or less, and far over it."""
 QUIET = (*CALM, 1.0)
 """Calm at 1 request/s per pod instead of 10, so that fewer pods can serve the load."""
+IDLE = (*CALM, 0.0)
+"""Calm without any requests, so that the load does not delay a scale-in."""
 
 SIGNALS = {
     "latency": {"query": "max by ($by) (model_latency_seconds{$selector})"},

@@ -273,6 +273,62 @@ def test_the_documented_kustomize_patch_gives_the_same_gateway_as_the_chart(helm
     assert chart == objects(kustomize(components=["../components/gateway"], patches=patches))
 
 
+def render_pods(helm, **values):
+    """Return the pod spec of each workload, by its name."""
+    chart = objects(helm("template", "trimtab", CHART, components=["gateway", "gateway-jobs", "redis"], **values))
+    workloads = [each for each in chart.values() if each["kind"] in ("Deployment", "StatefulSet")]
+    return {each["metadata"]["name"]: each["spec"]["template"]["spec"] for each in workloads}
+
+
+def test_pod_values_reach_every_workload_and_change_nothing_else(helm):
+    term = {"matchExpressions": [{"key": "gpu", "operator": "DoesNotExist"}]}
+    values = {
+        "imagePullSecrets": [{"name": "registry-login"}],
+        "nodeSelector": {"pool": "system"},
+        "tolerations": [{"key": "system", "operator": "Exists"}],
+        "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}},
+    }
+    assert render_pods(helm, **values) == {name: pod | values for name, pod in render_pods(helm).items()}
+
+
+def test_a_patch_overrides_the_pod_values_of_only_its_workload(helm):
+    pods = render_pods(helm, nodeSelector={"pool": "a"}, patches=[in_pod({"nodeSelector": {"pool": "b"}})])
+    pools = {name: pod["nodeSelector"]["pool"] for name, pod in pods.items()}
+    assert pools == {"trimtab": "b", "trimtab-gateway": "a", "trimtab-redis": "a"}
+
+
+def test_pod_values_override_each_containers_limit_and_keep_its_requests(helm):
+    memory = {"trimtab": "3Gi", "picker": "4Gi", "envoy": "5Gi", "redis": "6Gi"}
+    resources = {name: {"limits": {"memory": size}} for name, size in memory.items()}
+    expected = render_pods(helm)
+    for pod in expected.values():
+        for container in pod["containers"] + pod.get("initContainers", []):
+            container["resources"] |= resources[container["name"]]
+    assert expected == render_pods(
+        helm,
+        resources=resources["trimtab"],
+        gateway={"resources": {"picker": resources["picker"], "envoy": resources["envoy"]}},
+        redis={"resources": resources["redis"]},
+    )
+
+
+def test_pod_values_may_be_absent_as_after_an_upgrade_with_reused_values(helm):
+    names = ("resources", "imagePullSecrets", "nodeSelector", "tolerations", "affinity", "gateway", "redis")
+    assert render_pods(helm, **dict.fromkeys(names)) == render_pods(helm)
+
+
+@pytest.mark.parametrize(
+    ("values", "field"),
+    [
+        ({"resources": {"memory": "1Gi"}}, "memory"),
+        ({"gateway": {"resources": {"limits": {"memory": "1Gi"}}}}, "limits"),
+        ({"imagePullSecrets": ["registry-login"]}, "imagePullSecrets"),
+    ],
+)
+def test_malformed_pod_values_are_refused(helm, values, field):
+    assert field in helm("template", "trimtab", CHART, fails=True, **values)
+
+
 def test_the_pod_monitor_scrapes_the_picker_and_envoy(helm):
     chart = objects(helm("template", "trimtab", CHART, components=["monitoring"], gateway={"enabled": True}))
     monitor = chart["PodMonitor", None, "trimtab-gateway"]["spec"]
@@ -359,7 +415,7 @@ def test_chart_installs_under_restricted_pod_security_and_uninstalls_cleanly(sca
 
 def test_a_release_names_its_image_and_its_runbook(helm_program, helm, tmp_path):
     workflow = yaml.safe_load((ROOT / ".github" / "workflows" / "release.yaml").read_text())
-    (step,) = (s for s in workflow["jobs"]["image-and-chart"]["steps"] if s.get("name") == "Chart")
+    (step,) = (s for s in workflow["jobs"]["build"]["steps"] if s.get("name") == "Chart")
     for part in ("manifests", "charts"):
         shutil.copytree(ROOT / part, tmp_path / part, symlinks=True)
     environ = {
@@ -371,7 +427,7 @@ def test_a_release_names_its_image_and_its_runbook(helm_program, helm, tmp_path)
         "GITHUB_REF_NAME": "v0.8.0",
     }
     subprocess.run(["bash", "-euc", step["run"]], cwd=tmp_path, env=environ, capture_output=True, check=True)
-    (package,) = tmp_path.glob("trimtab-*.tgz")
+    (package,) = tmp_path.glob("out/trimtab-*.tgz")
     chart = objects(helm("template", "trimtab", package, components=["monitoring"]))
     (container,) = chart["Deployment", None, "trimtab"]["spec"]["template"]["spec"]["containers"]
     assert container["image"] == "registry.example/team/trimtab:0.8.0"

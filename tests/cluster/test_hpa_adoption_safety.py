@@ -5,7 +5,7 @@ import re
 import shlex
 
 import pytest
-from acceptance_world import done, holds, outcome_of
+from acceptance_world import IDLE, done, holds, outcome_of
 from support.eventually import eventually
 from support.objects import hpa, managers, utilization
 
@@ -138,11 +138,10 @@ def test_a_new_workload_of_the_same_name_gets_an_hpa_of_its_own(steered, daemon)
     daemon.tick_until(lambda _: steered.hpa() is not None)
 
 
-@pytest.mark.usefixtures("hpa_controller")
 def test_created_hpa_starts_at_the_running_replicas_and_steps_down(world):
     world.policy(least=(2, 6), most=(10, 20))
     world.deploy(replicas=7)
-    world.cluster.metrics.set(world.namespace, "*", 0.1, 0.1 * 2**30)
+    world.exporter.set(IDLE)
     lows = []
     with world.daemon() as daemon:
         while 2 not in lows:

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from acceptance_world import done, holds, outcome_of
+from acceptance_world import IDLE, done, holds, outcome_of
 from support.objects import deployment, hpa
 
 
@@ -31,6 +31,7 @@ def test_fields_of_other_managers_are_preserved(steered, daemon):
 
 @pytest.mark.usefixtures("hpa_controller")
 def test_hpa_without_metrics_is_not_lowered_and_is_reported(steered, daemon):
+    steered.exporter.set(IDLE)
     steered.backlog(9)
     daemon.tick_until(lambda _: steered.bounds()[0] == 4)
     steered.cluster.metrics.clear(steered.namespace)

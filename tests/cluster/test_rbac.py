@@ -54,7 +54,8 @@ COMPONENTS = "components: [../../components/leader-election]"
 
 def install(cluster, namespace, folder):
     """Apply the single-namespace overlay with leader election, and return the kubeconfig of its ServiceAccount."""
-    cluster.kubectl("apply", "-k", str(overlay_for(folder / "tree", namespace, COMPONENTS)))
+    # Validation doubles kubectl's CPU time, and test_manifests.py covers it.
+    cluster.kubectl("apply", "--validate=false", "-k", str(overlay_for(folder / "tree", namespace, COMPONENTS)))
     return cluster.kubeconfig_for(namespace, "trimtab")
 
 

@@ -4,7 +4,7 @@ import json
 import time
 
 import pytest
-from acceptance_world import QUIET, SIGNALS, holds, outcome_of, run_command
+from acceptance_world import IDLE, QUIET, SIGNALS, holds, outcome_of, run_command
 from support.eventually import eventually
 from support.objects import hpa, managers, scaled_object
 from test_restored_hpa import removes, turns_until
@@ -100,6 +100,7 @@ def test_scaled_object_bounds_follow_load_and_are_restored_on_policy_removal(ste
 
 
 def test_scaled_object_minimum_follows_a_schedule(steered, keda):
+    steered.exporter.set(IDLE)
     keda.apply(minReplicaCount=2, maxReplicaCount=8)
     opens, closes = (time.strftime("%H:%M", time.gmtime(steered.clock.time() + seconds)) for seconds in (-3600, 3600))
     office = {"name": "office", "from": opens, "to": closes, "timezone": "UTC", "minReplicas": 5}

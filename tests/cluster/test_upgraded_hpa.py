@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from acceptance_world import CALM, holds
+from acceptance_world import IDLE, holds
 from support.eventually import eventually
 from support.objects import deployment, hpa, utilization
 
@@ -11,8 +11,6 @@ from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT
 from trimtab_controller.commands.plan import plan
 
 pytestmark = pytest.mark.usefixtures("hpa_controller")
-
-IDLE = (*CALM, 0.0)
 
 
 @pytest.fixture
