@@ -14,6 +14,7 @@ components: []
 # Run a Redis with a volume, in place of TRIMTAB_REDIS_URL. Its password is the key `password` of the existing Secret trimtab-redis.
 redis:
   enabled: false
+  resources: {}
 
 # One gateway for all services, at http://trimtab-gateway.NAMESPACE (docs/gateway.md).
 gateway:
@@ -26,6 +27,10 @@ gateway:
   replicas: null
   # Autoscale by CPU use, from `replicas` up to this many pods. It needs the metrics server.
   maxReplicas: null
+  # Requests and limits of the two containers. Envoy's memory limit must cover its buffers (docs/gateway.md#uploads).
+  resources:
+    picker: {}
+    envoy: {}
   # Names of existing Secrets, whose changes apply without a restart.
   tlsSecret: "" # `tls.crt` and `tls.key`: serve clients over HTTPS, on port 443
   apiKeysSecret: "" # `keys`: the clients' API keys (docs/security.md)
@@ -59,6 +64,15 @@ namespaces: []
 
 # Overrides the image that was released with this chart.
 image: ""
+
+# The controller's requests and limits, such as { limits: { memory: 512Mi } }. All `resources` are merged into the defaults.
+resources: {}
+
+# These apply to the pods of the controller, the gateway and Redis. To set one for a single workload, use `patches`.
+imagePullSecrets: [] # such as [{ name: registry-login }]
+nodeSelector: {}
+tolerations: []
+affinity: {}
 
 # Patches, each merged into the object of the same kind and name. Lists whose items have a `name` are merged by it; other lists are replaced.
 #   - { kind: Deployment, metadata: { name: trimtab }, spec: { template: { spec: { nodeSelector: { pool: system } } } } }

@@ -42,6 +42,26 @@
   {{- with $values.replicas }}{{ $_ := set $deployment.spec "replicas" . }}{{ end }}
 {{- end }}
 
+{{- /* Renders the patch that gives a workload its placement, pull secrets and resources. Takes the workload and all values. */}}
+{{- define "podValuesPatch" }}
+  {{- $workload := first . }}
+  {{- $values := last . }}
+  {{- $pod := dict }}
+  {{- range $field := list "imagePullSecrets" "nodeSelector" "tolerations" "affinity" }}
+    {{- with index $values $field }}{{ $_ := set $pod $field . }}{{ end }}
+  {{- end }}
+  {{- $gateway := ($values.gateway).resources | default dict }}
+  {{- $resources := dict "trimtab" $values.resources "picker" $gateway.picker "envoy" $gateway.envoy "redis" ($values.redis).resources }}
+  {{- range $field := list "initContainers" "containers" }}
+    {{- $containers := list }}
+    {{- range $container := index $workload.spec.template.spec $field }}
+      {{- with get $resources $container.name }}{{ $containers = append $containers (dict "name" $container.name "resources" .) }}{{ end }}
+    {{- end }}
+    {{- with $containers }}{{ $_ := set $pod $field . }}{{ end }}
+  {{- end }}
+  {{- dict "kind" $workload.kind "metadata" (pick $workload.metadata "name") "spec" (dict "template" (dict "spec" $pod)) | toYaml }}
+{{- end }}
+
 {{- /* Appends kustomize's hash of its data to a ConfigMap's name, and to the volumes that name it, so that a change restarts their pods. Takes it and all objects. */}}
 {{- define "appendHash" }}
   {{- $configMap := first . }}

@@ -94,6 +94,12 @@
   {{- end }}
 {{- end }}
 
+{{- range $object := $objects }}
+  {{- if has $object.kind (list "Deployment" "StatefulSet") }}
+    {{- $patches = include "podValuesPatch" (list $object $.Values) | fromYaml | append $patches }}
+  {{- end }}
+{{- end }}
+
 {{- range $patch := concat $optional $patches .Values.patches }}
   {{- $found := false }}
   {{- range $object := $objects }}
