@@ -8,7 +8,7 @@ COPY hack/constraints/image.txt hack/constraints/build.txt hack/constraints/
 RUN pip install --no-cache-dir --require-hashes --requirement hack/constraints/build.txt \
     && python -m venv --without-pip /opt/trimtab \
     && pip --python /opt/trimtab install --no-cache-dir --require-hashes --requirement hack/constraints/image.txt
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml README.md LICENSE NOTICE ./
 COPY common common
 COPY controller controller
 COPY gateway gateway

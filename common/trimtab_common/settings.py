@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Self
 from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
+from trimtab._project import DOCS
 from trimtab_common.errors import ConfigError
 
 # Kubernetes puts such variables into every pod for each Service, one named `trimtab` among them.
@@ -81,7 +82,7 @@ class Settings:
         "policies", "Folder with the policy files. If the default has none of your own, fleet is used."
     )
     prometheus_url: Url = setting(  # noqa: RUF009
-        "http://localhost:9090", "URL of Prometheus or a compatible store; see docs/signals.md."
+        "http://localhost:9090", f"URL of Prometheus or a compatible store; see {DOCS}/signals.md."
     )
     prometheus_token_file: str = setting("", "File with a bearer token; reread on every tick.")
     prometheus_username: str = setting("", "User for basic authentication.")

@@ -14,6 +14,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 
 from trimtab import __version__
+from trimtab._project import DOCS
 from trimtab_common.errors import ConfigError, PolicyError, TrimtabError
 from trimtab_common.settings import Settings, check_secret_path, env_var_name, flag_name, hide_credentials
 from trimtab_common.terminal import print_safe
@@ -29,7 +30,7 @@ EXIT_USAGE = 2
 EXIT_INTERRUPTED = 130
 REMOVED_COMMANDS = {
     "demo": "in a clone of Trimtab, run: make demo",
-    "drill": "docs/operate.md describes what happens while Prometheus, Redis or Kubernetes is unavailable",
+    "drill": f"{DOCS}/operate.md describes what happens while Prometheus, Redis or Kubernetes is unavailable",
 }
 """Commands of earlier releases, and what to do instead."""
 

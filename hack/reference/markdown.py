@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 
-_MANUAL_PAGE = re.compile(r"\bdocs/([\w-]+\.md(?:#[\w-]+)?)")
+from trimtab._project import DOCS
+
+_MANUAL_PAGE = re.compile(rf"\b(?:{re.escape(DOCS)}|docs)/([\w-]+\.md(?:#[\w-]+)?)")
 _CODE_SPAN = re.compile(r"(`[^`]*`)")
 _FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*[a-z]")
 

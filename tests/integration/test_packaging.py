@@ -123,7 +123,7 @@ def test_the_image_has_the_versions_that_the_tests_ran_with():
     assert build.items() <= everything.items()
 
 
-@pytest.mark.parametrize("name", ["all", "image", "build"])
+@pytest.mark.parametrize("name", ["all", "image", "build", "release"])
 def test_the_locks_name_no_index(name):
     assert not re.search(r"https?://|^--", (ROOT / f"hack/constraints/{name}.txt").read_text(), re.MULTILINE)
 
@@ -131,6 +131,13 @@ def test_the_locks_name_no_index(name):
 def test_the_serve_extra_includes_the_gateway_extra():
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     assert set(extras["gateway"]) < set(extras["serve"])
+
+
+def test_the_notice_names_paths_that_exist_and_goes_into_the_image():
+    paths = re.findall(r"\w+/[\w/.]+", (ROOT / "NOTICE").read_text())
+    assert paths
+    assert [path for path in paths if not (ROOT / path).exists()] == []
+    assert "NOTICE" in shipped()[0]
 
 
 def test_the_example_policies_are_valid():
@@ -169,6 +176,8 @@ def test_a_wheel_from_the_sdist_finds_all_manifests_outside_the_clone(tmp_path):
     code = "from trimtab_common.manifests import manifests_folder; print(manifests_folder())"
     folder = Path(run(sys.executable, "-c", code, cwd=site).stdout.strip())
     assert folder.is_relative_to(site)
+    (notice,) = site.glob("*.dist-info/licenses/NOTICE")
+    assert notice.read_text() == (ROOT / "NOTICE").read_text()
     for file in run("git", "ls-files", *DATA, cwd=ROOT).stdout.split():
         assert (folder.parent / file).read_bytes() == (ROOT / file).read_bytes()
 

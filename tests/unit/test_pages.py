@@ -117,11 +117,12 @@ def test_every_page_that_the_programs_and_manifests_name_is_there():
         "manifests/**/*.yaml",
     )
     sources = [path for pattern in (*patterns, "charts/*/*.yaml", "policies/*.*") for path in ROOT.glob(pattern)]
-    links = {link for path in sources for link in re.findall(r"(docs/[\w/-]+\.md)(?:#([\w-]+))?", path.read_text())}
+    citation = re.compile(r"(?:docs|\{DOCS\}|%s)/([\w/-]+\.md)(?:#([\w-]+))?")
+    links = {link for path in sources for link in citation.findall(path.read_text())}
     assert len(links) > 20
     for page, anchor in links:
-        assert (ROOT / page).exists(), page
-        assert not anchor or anchor in anchors(ROOT / page), f"{page}#{anchor}"
+        assert (ROOT / "docs" / page).exists(), page
+        assert not anchor or anchor in anchors(ROOT / "docs" / page), f"{page}#{anchor}"
 
 
 SITE = yaml.safe_load((ROOT / "mkdocs.yml").read_text())

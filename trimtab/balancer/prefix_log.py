@@ -12,6 +12,7 @@ from hashlib import sha1
 from importlib.resources import files
 from typing import Any
 
+from trimtab._project import DOCS
 from trimtab.balancer.prefix_router import Record
 from trimtab.balancer.prompt import BLOCK_ENDS, HASH_CHARACTERS
 from trimtab.balancer.selector import Selector
@@ -116,9 +117,10 @@ class PrefixLog:
         self.has_news = True
         if not self.is_rejected:
             log.warning(
-                "%s: cannot share the prefix index, so this client uses only its own: %s; see docs/security.md",
+                "%s: cannot share the prefix index, so this client uses only its own: %s; see %s/security.md",
                 self._keys.policy,
                 error,
+                DOCS,
             )
         self.is_rejected = True
 

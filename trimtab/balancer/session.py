@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
+from trimtab._project import DOCS
 from trimtab._redis_topology import RedisTopology, describe_error
 from trimtab.balancer.heartbeat import JITTER, REWRITE_SECONDS, ROW_TTL_SECONDS, Heartbeat
 from trimtab.balancer.prefix_log import PrefixLog
@@ -240,7 +241,7 @@ class Session:
         """Stop sending wake requests and log a warning, because Redis denies the write."""
         self._next_wake_request_at = math.inf
         log.warning(
-            "%s: cannot request a scale-up for waiting requests: %s; see docs/security.md", self.keys.policy, error
+            "%s: cannot request a scale-up for waiting requests: %s; see %s/security.md", self.keys.policy, error, DOCS
         )
 
     def _period_seconds(self) -> float:

@@ -11,6 +11,7 @@ from typing import Any, get_args
 from pydantic import BaseModel
 from pydantic_core import ErrorDetails
 
+from trimtab._project import DOCS
 from trimtab_common.policy.base import DNS_NAME, LABEL_NAME, QUEUE_NAME
 from trimtab_common.policy.calendar import CALENDAR_DATE, TIME_OF_DAY, WEEKDAYS, expand_days
 from trimtab_common.policy.gpu_pool import POOL_REFERENCE, RESOURCE_NAME
@@ -26,9 +27,9 @@ FOREIGN_SCHEDULE_FIELDS = {
     "targetSize": "minReplicas",
     "desiredReplicas": "minReplicas",
     "maxReplicas": "the policy's own `scaling.maxReplicas`, which holds all day",
-    "type": "the fields of docs/scaling.md#schedules",
-    "metadata": "the fields of docs/scaling.md#schedules",
-    "schedule": "`days`, `from` and `to`: docs/scaling.md#schedules",
+    "type": f"the fields of {DOCS}/scaling.md#schedules",
+    "metadata": f"the fields of {DOCS}/scaling.md#schedules",
+    "schedule": f"`days`, `from` and `to`: {DOCS}/scaling.md#schedules",
 }
 """Field names of KEDA's cron trigger and kubernetes-cronhpa, and their equivalents here."""
 _SWITCHED_SECTIONS: Mapping[str, tuple[str, str]] = {

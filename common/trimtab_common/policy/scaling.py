@@ -7,6 +7,7 @@ from typing import Annotated, Any, ClassVar, Self
 
 from pydantic import BeforeValidator, Discriminator, Field, Tag, model_validator
 
+from trimtab._project import DOCS
 from trimtab_common.policy.base import DNS_NAME, Section
 from trimtab_common.policy.quantity import PERCENT_POINTS, Duration
 from trimtab_common.scaler_kinds import HPA, KINDS
@@ -40,7 +41,7 @@ _KIND_ALIASES = {kind.lower(): kind for kind in DEFAULT_API_VERSIONS} | {
 _UNSUPPORTED_KIND_ADVICE = {
     "HorizontalPodAutoscaler": "name the workload that the HPA scales, and Trimtab finds the HPA",
     "InferenceService": "KServe scales that. Annotate it with serving.kserve.io/autoscalerClass=external, "
-    "give its Deployment an HPA of another name, and name that Deployment here (docs/hpa.md)",
+    f"give its Deployment an HPA of another name, and name that Deployment here ({DOCS}/hpa.md)",
 }
 
 Replicas = Annotated[int, Field(ge=1, le=100_000)]

@@ -8,6 +8,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field, model_validator
 
+from trimtab._project import DOCS
 from trimtab_common.policy.address import validate_server_url
 from trimtab_common.policy.base import Section
 from trimtab_common.policy.quantity import Interval
@@ -73,7 +74,7 @@ class Signals(Section):
     """The source of metrics: a preset, plus PromQL to add or override signals. A signal set to null is disabled."""
 
     preset: str | None = Field(
-        None, description="Name of a built-in set of queries for a common server; see docs/presets.md."
+        None, description=f"Name of a built-in set of queries for a common server; see {DOCS}/presets.md."
     )
     prometheus: Annotated[str, AfterValidator(validate_server_url)] | None = Field(
         None, description="URL of a Prometheus to use instead of the controller's default."

@@ -12,6 +12,7 @@ from functools import partial
 import redis as redis_py
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab._project import DOCS
 from trimtab_common.deadline import BackgroundCall, Deadline
 from trimtab_common.kubernetes.client import SYSTEM as KUBERNETES
 from trimtab_common.kubernetes.client import KubeApi
@@ -189,7 +190,7 @@ class Actor:
             outcomes.append(Outcome(policy, PUBLISH, Result.DONE, f"seq {seq}"))
             if key := self._publisher.foreign.get(policy):
                 warning = (
-                    f"{key} was written by something else: check which Redis users may write it (docs/security.md)"
+                    f"{key} was written by something else: check which Redis users may write it ({DOCS}/security.md)"
                 )
                 outcomes.append(Outcome(policy, PUBLISH, Result.REPLACED, warning))
         if plan.hpa_seen is not None:

@@ -11,6 +11,7 @@ from math import inf
 from structlog.typing import FilteringBoundLogger
 
 from trimtab._clock import Clock
+from trimtab._project import DOCS
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import DependencyError, Rejected
 from trimtab_common.kubernetes.client import SYSTEM, KubeApi
@@ -208,7 +209,7 @@ class BoundsWatch:
         reason = str(restore_reason(live, restored[0]))
         if after.max_replicas < live.spec.max_replicas:
             manager = taken_by(live, "maxReplicas")
-            reason = f"{manager} raised the maximum above the GPU pool's grant; let it ignore that (docs/gitops.md)"
+            reason = f"{manager} raised the maximum above the GPU pool's grant; let it ignore that ({DOCS}/gitops.md)"
         return HpaWrite(live.namespace, live.name, live.spec, after, reason, overrides_holder=True)
 
     def _restore_later(self, key: tuple[ScalerKind, str, str], guarded: _Guarded) -> None:

@@ -12,6 +12,7 @@ from math import inf
 from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab._project import DOCS
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.scaler.parse import INSTALLATION, MANAGER, field_managers, field_values, is_handed_over
 
@@ -91,7 +92,7 @@ def _record_revert(record: _Record, live: HpaView, who: str, now: float) -> _Rec
     quiet = min(max(BACKOFF_SECONDS, 2.0 * record.backoff_seconds), MAX_BACKOFF_SECONDS)
     why = (
         f"{who} back again; for {quiet / 60:.0f} min nothing is written except needed raises. "
-        f"Let it ignore {live.moved_names} (docs/gitops.md), "
+        f"Let it ignore {live.moved_names} ({DOCS}/gitops.md), "
         f"take the {scaler.word} out of what it applies, or set mode: observe"
     )
     return _Record(stands, now, quiet, now + quiet, why)

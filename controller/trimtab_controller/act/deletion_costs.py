@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from trimtab._clock import Clock, Timer
+from trimtab._project import DOCS
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import Denied, DependencyError, NotFound
 from trimtab_common.kubernetes.client import FIELD_MANAGER, KubeApi, resource_path
@@ -161,7 +162,7 @@ class DeletionCosts:
         failure = (namespace, type(error))
         if failure not in self._reported:
             self._reported.add(failure)
-            remedy = "; add the component deletion-cost (docs/operate.md)" if isinstance(error, Denied) else ""
+            remedy = f"; add the component deletion-cost ({DOCS}/operate.md)" if isinstance(error, Denied) else ""
             self._warn(f"a scale-down in {namespace} may remove busy pods before idle ones: {error.message}{remedy}")
 
 

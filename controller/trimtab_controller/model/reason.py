@@ -7,6 +7,8 @@ from dataclasses import dataclass, field, fields, is_dataclass, replace
 from enum import Enum, unique
 from typing import Any
 
+from trimtab._project import DOCS
+
 
 @unique
 class Code(Enum):
@@ -62,12 +64,12 @@ class Code(Enum):
     AboveRange = "above the policy's ceiling {ceiling}"
     Created = "created from the policy, and not below the {replicas} replicas that run"
     Adopted = "adopted with its current bounds"
-    WillConflict = "the next apply by {by} will conflict with Trimtab or reset {fields} (docs/gitops.md)"
-    WillReset = "the next apply by {by} will reset {fields} (docs/gitops.md)"
+    WillConflict = f"the next apply by {{by}} will conflict with Trimtab or reset {{fields}} ({DOCS}/gitops.md)"
+    WillReset = f"the next apply by {{by}} will reset {{fields}} ({DOCS}/gitops.md)"
     OmitFromManifest = "remove {field} from the manifest"
     MayResetReplicas = "{controller} has set the replicas of {target}, and may undo its autoscaler. If so, {advice}"
     BoundRestored = (
-        "{manager} lowered it to {lowered}, which would stop needed replicas (docs/gitops.md); "
+        f"{{manager}} lowered it to {{lowered}}, which would stop needed replicas ({DOCS}/gitops.md); "
         "to keep a lower value, pause Trimtab first: {command}"
     )
     FollowsMinimum = "following minReplicas, because the HPA has no metric to scale on"
@@ -94,7 +96,7 @@ class Code(Enum):
     Started = "it was scaled up externally"
     SleepUndone = (
         "scaling to zero was reverted at once, so idleAfter starts anew; "
-        "if a deployment tool does this, omit replicas from the workload's manifest (docs/scaling.md)"
+        f"if a deployment tool does this, omit replicas from the workload's manifest ({DOCS}/scaling.md)"
     )
     StillAsleep = "the HPA or its workload was replaced while asleep; the next request still wakes it"
 

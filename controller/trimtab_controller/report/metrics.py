@@ -17,6 +17,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.utils import floatToGoString
 
 from trimtab import __version__
+from trimtab._project import DOCS
 from trimtab_common.errors import Fault
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import ERRORS, LATENCY
@@ -374,7 +375,7 @@ POLICY_METRICS: tuple[tuple[str, str, str, Callable[[PolicyHistory, PolicyTick],
         "of", _hpa_replica_counts),
     ("trimtab_desired_replicas",
         ("Replicas that schedules, demand and overload require now, also in observe mode; at least the "
-        "current count while metrics are missing. See docs/hpa.md#scale-on-desired-replicas."),
+        f"current count while metrics are missing. See {DOCS}/hpa.md#scale-on-desired-replicas."),
         "",
         lambda _, tick: {(): tick.plan.desired_replicas}),
     ("trimtab_held",

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from trimtab._project import DOCS
 from trimtab_common.scaler_kinds import BOUNDS, FIELDS
 from trimtab_controller.model.plan import HpaWrite
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
@@ -129,7 +130,7 @@ def _scale_down_warning(live: HpaView, minimum: int) -> str:
         f". Warning: {scaler.min} falls from {live.spec.min_replicas} to {minimum}, "
         f"so the HPA stops up to {at_risk} of "
         f"the {running} running replicas within 15 s, without stabilisation, unless its own metrics need them. "
-        "To avoid that, use `trimtab uninstall --keep-bounds`, or see docs/hpa.md before removing a policy. "
+        f"To avoid that, use `trimtab uninstall --keep-bounds`, or see {DOCS}/hpa.md before removing a policy. "
         f"To raise it again: {command}"
     )
 

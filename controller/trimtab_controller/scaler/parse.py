@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from trimtab._project import DOCS
 from trimtab_common.errors import Rejected
 from trimtab_common.kubernetes.api_types import (
     SYSTEM,
@@ -67,7 +68,7 @@ _FOREIGN_KINDS = (*KINDS, "PodAutoscaler", "VariantAutoscaling")
 _INSTEAD = {
     "InferenceService": " (set minReplicas and maxReplicas there; "
     "or annotate it with serving.kserve.io/autoscalerClass=external, "
-    "and give its Deployment an HPA of another name: docs/hpa.md)"
+    f"and give its Deployment an HPA of another name: {DOCS}/hpa.md)"
 }
 """Advice for owners that keep the bounds themselves."""
 _MANIFEST_TOOLS = ("kubectl-client-side-apply", "kubectl", "helm", "before-first-apply")

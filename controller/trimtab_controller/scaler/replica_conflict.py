@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from trimtab._project import DOCS
 from trimtab_common.kubernetes.api_types import Raw, Workload, parse_object
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaView, WorkloadControl
@@ -110,5 +111,5 @@ def describe(code: Code, control: WorkloadControl, target: str) -> Reason:
         )
     elif not control.manager:
         advice += " (kubectl get -o yaml --show-managed-fields on the workload shows who wrote them last)"
-    advice += "; otherwise remove scaling from the policy and delete any autoscaler (docs/hpa.md#operators)"
+    advice += f"; otherwise remove scaling from the policy and delete any autoscaler ({DOCS}/hpa.md#operators)"
     return code(controller=controller, target=target, advice=advice)

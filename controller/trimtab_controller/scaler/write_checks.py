@@ -7,6 +7,7 @@ import textwrap
 from dataclasses import dataclass
 from datetime import datetime
 
+from trimtab._project import DOCS
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import Condition, FieldOwner, HpaView
 from trimtab_controller.scaler.advice import annotate_command
@@ -59,7 +60,7 @@ def describe_holder(holder: FieldOwner, hpa: HpaView, name: str, namespace: str)
     if mark == POLICY:  # otherwise it says `adopt` already
         command = annotate_command(hpa.scaler, name, namespace, f"{POLICY}={ADOPT}")
     return (
-        f"not steered: {holder.manager} keeps {holder.field}. Let it ignore {hpa.moved_names} (docs/gitops.md), "
+        f"not steered: {holder.manager} keeps {holder.field}. Let it ignore {hpa.moved_names} ({DOCS}/gitops.md), "
         f"then: {command}"
     )
 

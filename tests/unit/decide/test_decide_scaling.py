@@ -16,6 +16,7 @@ from decide_world import (
     whole_policy,
 )
 
+from trimtab._project import DOCS
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.reason import Code
@@ -271,7 +272,7 @@ def test_server_side_apply_conflict_is_reported_before_the_next_apply_fails():
     (why,) = [str(change.reason) for change in plan.changes if change.field == "hpa manager"]
     assert (
         "the next apply by helm will conflict with Trimtab or reset minReplicas, maxReplicas "
-        "(docs/gitops.md); remove minReplicas"
+        f"({DOCS}/gitops.md); remove minReplicas"
     ) in why
 
 

@@ -16,6 +16,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from trimtab._clock import SYSTEM_CLOCK
+from trimtab._project import DOCS
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import ConfigError, DependencyError
 from trimtab_common.kubernetes.client import KubeApi
@@ -113,7 +114,7 @@ def init(
         problems.append(
             f"to install the new ones too, add them to `files` in {folder / templates.KUSTOMIZATION}: "
             f"{', '.join(new)}. "
-            "A new namespace also needs RBAC permissions, and a --namespace flag for the gateway: docs/install.md"
+            f"A new namespace also needs RBAC permissions, and a --namespace flag for the gateway: {DOCS}/install.md"
         )
     _write_files(folder, new)
     copies = _copy_manifests(folder, problems, overwrite=overwrite) if fleet else []
@@ -288,9 +289,9 @@ def _explain_empty_search(
     """Say what was not found, and what may help."""
     where = f" in {' or '.join(only)}" if only else ""
     if search is Search.GPU_WORKLOADS:
-        return [f"no pod with a GPU was found{where}; docs/policies.md shows a policy for any other server"]
+        return [f"no pod with a GPU was found{where}; {DOCS}/policies.md shows a policy for any other server"]
     others = {target.labels["namespace"] for target in targets if "namespace" in target.labels} - set(only)
-    advice = "configure it to scrape your model servers; docs/presets.md has their metrics ports and paths"
+    advice = f"configure it to scrape your model servers; {DOCS}/presets.md has their metrics ports and paths"
     if others:
         advice = f"there are model servers in {', '.join(sorted(others))}"
     hints = discovery.suggest_other_servers(ask, only) or [advice]

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from trimtab._project import DOCS
 from trimtab_common.endpoints import render_endpoint
 from trimtab_common.errors import Rejected
 from trimtab_common.policy.instance_labels import INSTANCE_KEY_LABELS
@@ -197,7 +198,7 @@ def suggest_other_servers(run_query: RunQuery, only: Sequence[str]) -> list[str]
     for series in candidates:
         name = series.labels["__name__"]
         how = f"`preset: {required[name]}`" if name in required else "`latency` and `rate` as PromQL"
-        hints.append(f"job {series.labels.get('job')} has {name}: write a policy with {how}, see docs/policies.md")
+        hints.append(f"job {series.labels.get('job')} has {name}: write a policy with {how}, see {DOCS}/policies.md")
     return hints
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from trimtab._project import DOCS
 from trimtab_common.policy.scaling import DEFAULT_API_VERSIONS
 from trimtab_common.scaler_kinds import SCALED_OBJECT
 from trimtab_controller.commands.init import templates
@@ -68,7 +69,7 @@ def _render_scaled_object(service: DiscoveredService, prometheus: str) -> str:
     kind, name = service.workload or ("", "")
     return f"""\
 # Written by `trimtab init --scaled-object`, for KEDA: look at the numbers, then kubectl apply -f this file.
-# Applying it again resets what Trimtab has moved. To deploy it regularly, see docs/gitops.md#scaledobject.
+# Applying it again resets what Trimtab has moved. To deploy it regularly, see {DOCS}/gitops.md#scaledobject.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata: {{name: {templates.scalar(name)}, namespace: {templates.scalar(service.namespace)}}}

@@ -7,6 +7,7 @@ import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from trimtab._project import DOCS
 from trimtab_common.policy.quantity import duration_text
 from trimtab_common.policy.roles import Role
 from trimtab_common.policy.scaling import DEFAULT_API_VERSIONS
@@ -188,12 +189,12 @@ def manifest_advice(fleet: Sequence[DiscoveredService]) -> list[str]:
     if hpas := ", ".join(name for scaler, name in moved if scaler == HPA):
         advice.append(
             f"Once its policy is in `mode: enforce`, remove minReplicas from the manifest of HPA {hpas}. "
-            "Otherwise each deployment resets the minimum. See docs/gitops.md."
+            f"Otherwise each deployment resets the minimum. See {DOCS}/gitops.md."
         )
     if scaled_objects := ", ".join(name for scaler, name in moved if scaler == SCALED_OBJECT):
         advice.append(
             f"Deployments can reset the minReplicaCount of ScaledObject {scaled_objects}, and omitting it means 0. "
-            "See docs/gitops.md#scaledobject."
+            f"See {DOCS}/gitops.md#scaledobject."
         )
     return advice
 

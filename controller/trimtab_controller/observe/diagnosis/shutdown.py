@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from math import ceil
 from typing import Any
 
+from trimtab._project import DOCS
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import DependencyError
 from trimtab_common.kubernetes.client import KubeApi, resource_path
@@ -17,7 +18,7 @@ from trimtab_common.signals import Signal
 from trimtab_controller.model.snapshot import ServiceSnapshot, known
 from trimtab_controller.observe.kubernetes.roster import Roster
 
-MANUAL = "docs/operate.md#graceful-shutdown-of-model-servers"
+MANUAL = f"{DOCS}/operate.md#graceful-shutdown-of-model-servers"
 MIN_PRE_STOP_SECONDS = 5
 """Load balancers drop a terminating pod within about 2 s. The rest is a margin for a busy control plane."""
 LONG_STREAM_SECONDS = 60
