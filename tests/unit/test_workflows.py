@@ -67,7 +67,36 @@ def test_nothing_is_published_before_the_release_tier_has_passed():
     assert "make test-release" in step["run"].splitlines()
     assert step["env"]["NO_SKIPS"] == "1"
     needs = {name: job["needs"] for name, job in jobs.items() if name != "ci"}
-    assert needs == {"test-release": "ci", "image-and-chart": "test-release", "packages": "image-and-chart"}
+    assert needs == {
+        "test-release": "ci",
+        "build": "test-release",
+        "image-and-chart": "build",
+        "packages": "image-and-chart",
+        "manual": "packages",
+    }
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["pyproject-build", "check --strict", "make docs", "buildx build", "docker run", "helm package", "helm lint"],
+)
+def test_artefacts_are_built_and_checked_only_before_the_first_upload(command):
+    assert [name for name, job in RELEASE["jobs"].items() if command in str(job)] == ["build"]
+
+
+def test_the_job_that_builds_has_no_credentials_to_publish():
+    job = RELEASE["jobs"]["build"]
+    assert job["permissions"] == {"contents": "read"}
+    assert "secrets." not in str(job)
+
+
+@pytest.mark.parametrize("name", ["image-and-chart", "packages", "manual"])
+def test_a_job_that_publishes_has_only_the_checked_files(name):
+    upload = RELEASE["jobs"]["build"]["steps"][-1]
+    download, *others = RELEASE["jobs"][name]["steps"]
+    assert download["uses"].startswith("actions/download-artifact@")
+    assert download["with"].items() <= upload["with"].items()
+    assert "actions/checkout" not in str(others)
 
 
 @pytest.mark.parametrize("tier", TIMEOUT_SECONDS)
