@@ -3,7 +3,7 @@
 # Any other user is told how to: this script never calls sudo.
 # `tests` adds a C compiler, for Redis in virtual time. `integration` adds libfaketime, for skewed clocks, and chromium,
 # for the dashboard. Tests that need one of these three are skipped where it cannot be installed.
-# `vllm` adds libnuma, which vLLM's CPU build links to, and a C++ compiler for the kernels that PyTorch generates.
+# `vllm` adds libnuma, which vLLM's CPU build links to.
 # `lint` installs only luacheck, for the Lua filters of the gateway.
 # Daemons that the packages start by themselves are left alone: ours run on free loopback ports.
 set -euo pipefail
@@ -25,7 +25,6 @@ integration)
     ;;
 vllm)
     PATH=$PATH:/sbin ldconfig -p | grep libnuma.so.1 >/dev/null || missing+=(libnuma1)
-    command -v g++ >/dev/null || missing+=(g++)
     ;;
 esac
 if [ ${#extra[@]} -gt 0 ]; then
