@@ -7,6 +7,8 @@ from lab.clock import VirtualClock
 pytest_plugins = [
     "pytester",
     "plugins.tiers",
+    "plugins.durations",
+    "plugins.overhead",
     "plugins.isolation",
     "plugins.skips",
     "plugins.planes",

@@ -62,8 +62,9 @@ def _restore_environment():
     try:
         yield
     finally:
-        os.environ.clear()
-        os.environ.update(variables)
+        if os.environ != variables:
+            os.environ.clear()
+            os.environ.update(variables)
         os.chdir(folder)
 
 

@@ -2,6 +2,7 @@
 
 import argparse
 import faulthandler
+import functools
 import re
 import sys
 
@@ -19,7 +20,11 @@ TIMEOUT_SECONDS = {
 """These only end a test that hangs, so they leave room for a heavily loaded machine. No assertion relies on them."""
 
 VIRTUAL_TIME_FOLDERS = frozenset({"unit", "surface", "virtual_time"})
+SLOW_FOLDERS = ("tests/unit/bench", "tests/unit/demo", "tests/unit/lab")
+"""The tests of the tools around the product, and those that replay the benchmarks' scenes."""
 CONTROL_PLANE_FIXTURES = frozenset({"cluster", "scaling_cluster"})
+
+_has_failed = pytest.StashKey[bool]()
 
 
 def pytest_addoption(parser):
@@ -38,7 +43,7 @@ def _parse_shard(text):
 
 def tier_of(item):
     """Return the tier of a test: by its markers, its fixtures and its folder."""
-    folder = _folder_of(item.path, item.config)
+    folder = _folder_of(item.path, item.config.rootpath)
     if folder == "release" or item.get_closest_marker("release"):
         return "release"
     if item.get_closest_marker("realtime"):
@@ -49,19 +54,51 @@ def tier_of(item):
         return "servers"
     if folder not in VIRTUAL_TIME_FOLDERS:
         return "integration"
-    return "slow" if item.get_closest_marker("slow") else "fast"
+    return "slow" if _is_slow(item) else "fast"
 
 
-def _folder_of(path, config):
+def _is_slow(item):
+    """Return whether a test is slow by its folder, or by a marker that does not exempt its case."""
+    if _is_slow_folder(item.path.parent, item.config.rootpath):
+        return True
+    marker = item.get_closest_marker("slow")
+    return marker is not None and _case_of(item) not in marker.kwargs.get("except_for", ())
+
+
+@functools.cache
+def _is_slow_folder(path, root):
+    return any(path == root / folder for folder in SLOW_FOLDERS)
+
+
+def _case_of(item):
+    """Return the id of a parametrized test's case; None for any other test."""
+    return item.callspec.id if hasattr(item, "callspec") else None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem(name):
+    """Refuse an unknown id in `except_for`, because renaming a case would silently take it out of the fast tier."""
+    items = yield
+    if isinstance(items, list) and items:
+        fast_cases = {case for marker in items[0].iter_markers("slow") for case in marker.kwargs.get("except_for", ())}
+        if unknown := fast_cases.difference(map(_case_of, items)):
+            pytest.fail(f"{name} has no case {sorted(unknown)}; correct its marker's except_for", pytrace=False)
+    return items
+
+
+@functools.cache
+def _folder_of(path, root):
     """Return the name of the folder directly below `tests/` that holds `path`; None for any other path."""
-    tests = config.rootpath / "tests"
+    tests = root / "tests"
     return path.relative_to(tests).parts[0] if tests in path.parents else None
 
 
 def pytest_ignore_collect(collection_path, config):
     """Save the fast and slow tiers the seconds that importing all other tests takes."""
+    if config.getoption("tier") == ["fast"] and _is_slow_folder(collection_path, config.rootpath):
+        return True
     if config.getoption("tier") in (["fast"], ["slow"]) and collection_path.is_dir():
-        folder = _folder_of(collection_path, config)
+        folder = _folder_of(collection_path, config.rootpath)
         if folder is not None and folder not in VIRTUAL_TIME_FOLDERS:
             return True
     return None
@@ -85,9 +122,15 @@ def _select(config, items, is_wanted):
     items[:] = filter(is_wanted, items)
 
 
+def pytest_exception_interact(node):
+    node.stash[_has_failed] = True
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown(item):
     """End the process if a teardown hangs, because pytest-timeout stops watching a test once it has failed."""
+    if _has_failed not in item.stash:
+        return (yield)
     faulthandler.dump_traceback_later(TIMEOUT_SECONDS[tier_of(item)], exit=True, file=sys.__stderr__)
     try:
         return (yield)

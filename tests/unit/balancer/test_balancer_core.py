@@ -38,6 +38,7 @@ def shares(made, picks, *, ok=True, **kwargs):
     return {name: count / picks for name, count in counts.items()}
 
 
+@pytest.mark.slow(except_for=["1"])
 @pytest.mark.parametrize("choices", [1, 2, 5])
 def test_shares_follow_the_weights_when_nothing_waits(choices):
     made, _ = core(choices=choices)
@@ -271,6 +272,7 @@ def test_pick_avoids_excluded_endpoints_and_uses_weight_zero_last(situation, see
             assert made.take(exclude).endpoint in (with_weight or allowed)
 
 
+@pytest.mark.slow
 @given(situations(), st.integers(0, 99), st.randoms(use_true_random=False))
 def test_picks_do_not_depend_on_endpoint_names(situation, seed, shuffler):
     weights, exclude, busy, samples = situation

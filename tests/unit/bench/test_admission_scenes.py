@@ -20,7 +20,6 @@ def good_share(scene, **options):
     return tally.good / tally.sent
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("deployment", "changes", "minimum"),
     [
@@ -38,7 +37,6 @@ def test_an_overloaded_fleet_keeps_serving_within_the_slo(deployment, changes, m
     assert good_share(scene) >= minimum
 
 
-@pytest.mark.slow
 def test_a_lax_itl_target_still_protects_the_first_token():
     scene = Scene(PREFILL_BOUND, (Client("app", 2400, 1, rps=6.0, spread=0.0),))
     assert good_share(replace(scene, itl_seconds=1.0)) >= max(0.7 * good_share(scene), 0.3)
@@ -63,7 +61,6 @@ def test_a_batch_job_uses_a_nearly_idle_engine():
     assert tallies["app"].good >= 0.95 * tallies["app"].sent
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("priority", ["normal", "low"], ids=["flood", "batch job"])
 def test_an_application_keeps_its_slo_beside_a_background(priority):
     background = Client("background", 1000, 100, workers=80, priority=priority)

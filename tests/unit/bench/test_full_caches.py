@@ -13,7 +13,6 @@ def play(name, *, has_admission=False, has_readings=True, ttft_slo_seconds=2.0, 
     return Fleet(run, has_admission=has_admission, has_readings=has_readings, ttft_slo_seconds=ttft_slo_seconds).play()
 
 
-@pytest.mark.slow
 def test_long_answers_stall_only_without_readings():
     result = play("reasoning")
     assert result.stalled <= 0.025 < play("reasoning", has_readings=False).stalled
@@ -25,7 +24,6 @@ def test_a_server_that_is_full_of_direct_traffic_is_avoided_only_with_readings()
     assert play("direct", **scene).within_slo >= 0.98 > play("direct", has_readings=False, **scene).within_slo
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_admission", [False, True], ids=["no admission", "admission"])
 def test_prefixes_stay_cached_and_requests_are_served_after_a_burst(has_admission):
     result = play("burst", has_admission=has_admission, load=6.0)
@@ -34,14 +32,12 @@ def test_prefixes_stay_cached_and_requests_are_served_after_a_burst(has_admissio
     assert result.hit_rate >= 0.8  # system prompts are 84 % of the input
 
 
-@pytest.mark.slow
 def test_a_fleet_whose_caches_are_at_their_limit_recovers_from_a_burst_with_an_slo():
     result = play("burst", has_admission=True, load=7.0)
     assert result.within_slo >= 0.9
     assert result.hit_rate >= 0.8
 
 
-@pytest.mark.slow
 def test_no_identical_server_is_left_idle_by_agents_near_the_capacity():
     result = play("agents", ttft_slo_seconds=5.0, load=22, warm_up_share=1 / 3)
     assert result.longest_idle_seconds <= 120

@@ -39,13 +39,11 @@ def test_scene_is_worse_by_either_figure(good, latency_seconds, is_worse):
     assert Comparison(0, "", "", scores).is_worse(GATEWAY) is is_worse
 
 
-@pytest.mark.slow
 def test_scene_scores_the_same_in_another_process():
     scene = burst(10, 3000)
     assert play_in_checkout(ROOT, [scene]) == [GatewayFleet(scene).score()]
 
 
-@pytest.mark.slow
 def test_long_answers_to_tiny_prompts_do_not_overflow_one_cache(capsys):
     assert main(["--seeds", "44", "45", "--no-previous", "--processes", "1"]) == 0
     output = " ".join(capsys.readouterr().out.split())

@@ -8,7 +8,6 @@ from support.scenes.admission import run_step
 SECONDS = 90.0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setup", "load_factor", "seed"),
     [("llm-demand", 3.0, 3), ("llm-desired-replicas", 1.5, 2), ("llm-keda-running", 1.2, 1), ("web-cpu-hpa", 1.2, 1)],
@@ -20,6 +19,5 @@ def test_the_fleet_scales_up_no_later_than_without_admission_control(setup, load
     assert admitted.enough_seconds < inf
 
 
-@pytest.mark.slow
 def test_without_the_gateways_counters_admission_control_hides_the_overload():
     assert run_step("llm-demand", 3.0, 3, admission=True, reports=False, seconds=SECONDS).enough_seconds == inf

@@ -1,13 +1,11 @@
 """A batch job of low priority uses spare capacity, and does not grow the fleet."""
 
-import pytest
 from support.scenes.batch_job import JOBS, BatchService, added_replicas, run_job
 
 from bench.scaling.profiles import PROFILES
 from lab.sim.server import Request
 
 
-@pytest.mark.slow
 def test_an_endless_batch_job_adds_at_most_one_replica_on_average():
     phases = {"before": 420.0, "peak": 90.0, "after": 30.0}
     without, beside = (run_job("few", job, 1, has_history=False, phases=phases) for job in (None, JOBS["large"]))

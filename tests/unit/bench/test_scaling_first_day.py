@@ -37,7 +37,6 @@ def flat(rps, minutes):
     return Trace("flat", [0.0, 60.0 * minutes], [rps, rps])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fleet", ["cache", "few", "answers"])
 def test_a_fleet_that_was_first_seen_at_a_fifth_of_its_load_is_not_multiplied(fleet):
     replicas, violation_ratio = run_start(SUFFICIENT_LOAD, fleet, minutes=20)
@@ -45,7 +44,6 @@ def test_a_fleet_that_was_first_seen_at_a_fifth_of_its_load_is_not_multiplied(fl
     assert violation_ratio <= 0.05
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fleet", ["cache", "few"])
 def test_a_rise_beyond_the_capacity_gets_its_replicas_within_a_startup_time_and_at_most_twice(fleet):
     replicas, _ = run_start(EXCESSIVE_LOAD, fleet, minutes=10)
@@ -53,7 +51,6 @@ def test_a_rise_beyond_the_capacity_gets_its_replicas_within_a_startup_time_and_
     assert max(replicas) <= 4 * FLEET
 
 
-@pytest.mark.slow
 def test_a_stored_capacity_that_is_far_too_low_is_corrected_within_an_hour():
     profile = PROFILES["few"]
     capacity = CapacityState(0.0, capacity=profile.knee.rps / 6)
@@ -78,7 +75,6 @@ class ReplacedGpus(Service):
         super().step_rollout(*arguments)
 
 
-@pytest.mark.slow
 def test_a_rollout_to_faster_gpus_keeps_its_replicas_and_then_learns_their_capacity():
     fast = PROFILES["few"]
     curve = tuple((size, 2 * seconds) for size, seconds in fast.step_curve)

@@ -20,7 +20,6 @@ def scene(first, second, seconds, *, has_admission=False, decode=SERVER):
     return PoolScene(Scene(decode, loads, 0, startup_seconds=60.0), prefill, has_admission)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("order", [1, -1], ids=["to long prompts", "to long answers"])
 def test_each_pool_follows_its_own_work(order):
     run = scene(*(ANSWERS, PROMPTS)[::order], 3000.0).run()
@@ -29,7 +28,6 @@ def test_each_pool_follows_its_own_work(order):
     assert for_answers.decode > for_prompts.decode
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_admission", [False, True])
 @pytest.mark.parametrize(("most", "other"), [(Sizes(20, 2), "prefill"), (Sizes(1, 20), "decode")])
 def test_a_full_pool_buys_no_servers_for_the_other(most, other, has_admission):

@@ -8,7 +8,6 @@ from upgrade_scenes import SCENES, Upgraded
 STATES = Path(__file__).parent / "upgrade_states"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("release", ["0ed1141a", None], ids=["state of 0ed1141a", "no state"])
 @pytest.mark.parametrize("name", SCENES)
 def test_an_upgrade_does_not_move_a_steady_healthy_fleet(name, release):

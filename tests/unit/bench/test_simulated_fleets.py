@@ -15,7 +15,6 @@ def fleet(name, *, servers=2, options=None, **changes):
     return Fleet(Run(workload, 7, TracePaths()), **options or {})
 
 
-@pytest.mark.slow
 def test_a_pod_with_ranks_has_the_goodput_of_separate_servers_only_if_it_is_routed_by_rank():
     traffic = {"load": 16, "seconds": 450.0, "warm_up_share": 2 / 3}
     separate = fleet("agents", servers=4, **traffic).play()
@@ -24,7 +23,6 @@ def test_a_pod_with_ranks_has_the_goodput_of_separate_servers_only_if_it_is_rout
     assert by_rank.goodput_rps >= 0.9 * separate.goodput_rps > by_pod.goodput_rps
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_admission", [True, False], ids=["admission", "no admission"])
 def test_adding_slow_gpus_does_not_lower_the_goodput(has_admission):
     traffic = {"load": 0.3, "seconds": 900.0, "options": {"has_admission": has_admission}}
@@ -41,7 +39,6 @@ def test_sessions_that_began_on_slow_gpus_move_to_fast_ones_that_have_room():
     assert max(requests[1::2]) <= MIN_SAMPLES + 450 // 60 < min(requests[::2])
 
 
-@pytest.mark.slow
 def test_no_running_session_fails_when_there_are_more_agents_than_the_caches_hold():
     overloaded = fleet("agents", load=26, seconds=700.0, warm_up_share=0.6)
     result = overloaded.play()

@@ -152,6 +152,7 @@ def test_overloaded_embedding_servers_are_scaled_up():
     assert replica_counts(policy(scaling=SCALING), embeddings_at(300.0), hours=0.5)[-1] > 6
 
 
+@pytest.mark.slow
 def test_underused_embedding_servers_are_scaled_down():
     assert replica_counts(policy(scaling=SCALING), embeddings_at(20.0), replicas=8)[-1] < 8
 

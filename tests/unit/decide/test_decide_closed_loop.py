@@ -109,6 +109,7 @@ def test_slowed_instance_loses_weight_and_regains_it():
     assert fleet.shares == pytest.approx(dict.fromkeys("abcd", 0.25), rel=0.05)
 
 
+@pytest.mark.slow
 def test_doubled_load_lowers_the_limit_and_raises_min_replicas_reversibly():
     fleet = world().run(10)
     assert (fleet.limit, fleet.spec.min_replicas) == (16, 2)
@@ -149,6 +150,7 @@ def test_an_outage_moves_nothing_and_recovers_within_two_ticks():
     assert not fleet.plans[-1].holds
 
 
+@pytest.mark.slow(except_for=["12"])
 @pytest.mark.parametrize("at", [3, 12, 14, 18, 25])
 def test_a_restart_never_lowers_a_bound_earlier(at):
     on, again = (world(follows_demand=True).run(10) for _ in range(2))

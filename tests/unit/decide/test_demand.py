@@ -77,6 +77,7 @@ def test_request_queue_backlog_counts_fully_towards_demand():
     assert found[-1].floor.replicas == 9, "(40 + 30,000 / 300) / 16"
 
 
+@pytest.mark.slow
 def test_demand_of_a_burst_is_stabilized_for_some_minutes():
     found, _ = run([(fleet(rate, size=30), {}) for rate in [40.0] * 240 + [400.0] * 12 + [40.0] * 60])
     assert found[251].floor.replicas >= 25

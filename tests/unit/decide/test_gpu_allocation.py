@@ -161,6 +161,7 @@ def test_grants_never_exceed_the_pool_cut_a_minimum_or_rise_into_used_gpus(pool,
             assert sum(used) <= gpus
 
 
+@pytest.mark.slow
 @seed(79)
 @settings(max_examples=100, deadline=None)
 @given(pools(), st.integers(0, 4))

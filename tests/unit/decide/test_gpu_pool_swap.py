@@ -119,6 +119,7 @@ def seconds_until_answer(holder, called_at):
     return called.scheduled_at + called.startup_seconds - called_at
 
 
+@pytest.mark.slow(except_for=["40-20"])
 @pytest.mark.parametrize("startup_seconds", [5, 20, 150])
 @pytest.mark.parametrize("idle_seconds", [0, 40])
 def test_a_sleeping_model_answers_within_two_startups_and_two_ticks(startup_seconds, idle_seconds):

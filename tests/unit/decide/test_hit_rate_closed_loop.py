@@ -124,6 +124,7 @@ def test_low_hit_rate_changes_nothing(actuator):
     assert after_load_drop(0.1, actuator)[0] == after_load_drop(0.1, actuator, reports=False)[0]
 
 
+@pytest.mark.slow(except_for=["minReplicas"])
 @ACTUATORS
 def test_short_gap_in_the_hit_rate_releases_no_replicas_and_a_long_one_does(actuator):
     fleet = Fleet(16, lambda _: 0.8, actuator)

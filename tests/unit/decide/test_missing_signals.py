@@ -1,6 +1,7 @@
 """When one signal of one instance goes missing, that instance never benefits from the gap."""
 
 from dataclasses import replace
+from functools import cache
 
 import pytest
 from decide_world import (
@@ -157,9 +158,7 @@ def test_no_bound_is_lowered_while_requests_are_in_flight_and_none_ends():
         assert any(p.hpa is not None and p.hpa.after.min_replicas < 6 for p in plans) is lowered
 
 
-@pytest.mark.parametrize("signal", [s for s in Signal if s not in {Signal.LATENCY, Signal.QUEUE, *OPTIONAL_SIGNALS}])
-@kinds
-def test_no_bound_is_lowered_while_a_signal_is_missing(signal, gap):
+def underused_fleet(demand_signal):
     extra = {
         Signal.IN_FLIGHT: 1.0,
         Signal.MEMORY: 0.5,
@@ -168,20 +167,40 @@ def test_no_bound_is_lowered_while_a_signal_is_missing(signal, gap):
         Signal.TTFT: 0.1,
         Signal.ITL: 0.01,
         Signal.AWAKE: 1.0,
-        **({signal: 5.0} if signal in DEMAND_SIGNALS else {}),
+        **({demand_signal: 5.0} if demand_signal else {}),
     }
-    seen = [instance(n, cpu=0.1, extra=extra) for n in "abcd"]
+    return [instance(n, cpu=0.1, extra=extra) for n in "abcd"]
+
+
+MINIMUM_OF_SIX = {"hpa": hpa(6, 12, current_replicas=4, desired_replicas=4), "scale": scale(4)}
+
+
+def lowers_minimum(first, later):
+    plans, _ = play(whole_policy(), [first] + [later] * 50, **MINIMUM_OF_SIX)
+    return any(p.hpa is not None and p.hpa.after.min_replicas < 6 for p in plans)
+
+
+@cache
+def lowers_minimum_with_all_signals(demand_signal):
+    seen = underused_fleet(demand_signal)
+    return lowers_minimum(seen, seen)
+
+
+@pytest.mark.slow(except_for=["stale-cpu", "absent-arrived", "invalid-ttft"])
+@pytest.mark.parametrize("signal", [s for s in Signal if s not in {Signal.LATENCY, Signal.QUEUE, *OPTIONAL_SIGNALS}])
+@kinds
+def test_no_bound_is_lowered_while_a_signal_is_missing(signal, gap):
+    demand_signal = signal if signal in DEMAND_SIGNALS else None
+    seen = underused_fleet(demand_signal)
     dark = [without(seen[0], signal, gap), *seen[1:]]
-    fields = {"hpa": hpa(6, 12, current_replicas=4, desired_replicas=4), "scale": scale(4)}
-    for last, lowered in ((seen, True), (dark, False)):
-        plans, _ = play(whole_policy(), [seen] + [last] * 50, **fields)
-        assert any(p.hpa is not None and p.hpa.after.min_replicas < 6 for p in plans) is lowered
+    assert lowers_minimum_with_all_signals(demand_signal)
+    assert not lowers_minimum(seen, dark)
     # A wish to lower it that is already there is held with the reason.
     memory = remember(
         instances={n: InstanceState(uid=f"uid-{n}", known=frozenset(seen[0].signals)) for n in "abcd"},
         at=985.0, calm_since=0.0, hpa_min=6, hpa_max=12, hpa_seen_at=0.0,
     )  # fmt: skip
-    plan, after = decide(whole_policy(), snapshot(dark, **fields), memory)
+    plan, after = decide(whole_policy(), snapshot(dark, **MINIMUM_OF_SIX), memory)
     assert after.replicas.calm_since is None
     assert plan.hpa is None
 
@@ -218,6 +237,7 @@ an_instance = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(
     st.lists(an_instance, min_size=2, max_size=5),
     st.sampled_from(SIGNALS),

@@ -397,7 +397,12 @@ def test_the_unedited_fleet_is_steady_and_its_minimum_is_set_by_demand(fleet):
 @pytest.mark.parametrize(
     ("fleet", "edit"),
     [
-        pytest.param(fleet, edit, id=f"{fleet}-{edit.path}-{edit.expect.__name__}")
+        pytest.param(
+            fleet,
+            edit,
+            id=f"{fleet}-{edit.path}-{edit.expect.__name__}",
+            marks=() if fleet == edit.fleets[0] else pytest.mark.slow,
+        )
         for edit in EDITS
         for fleet in edit.fleets
     ],

@@ -83,6 +83,7 @@ def test_requests_of_twice_the_work_halve_the_requests_that_a_replica_serves(sat
     assert (plan.demand.unit, plan.demand.arriving) == ("tokens/s", pytest.approx(8 * 400, rel=0.01))
 
 
+@pytest.mark.slow(except_for=["appears"])
 @pytest.mark.parametrize("prompts", [(None, 5000.0), (5000.0, None)], ids=["appears", "disappears"])
 def test_a_token_signal_that_comes_or_goes_does_not_change_the_capacity(prompts):
     controller = Controller()
@@ -117,6 +118,7 @@ def test_a_ceiling_limits_probing_until_replicas_serve_clearly_more(saturated):
     assert saturated.show(llm(20.0)).capacity.rps >= 17.0
 
 
+@pytest.mark.slow
 def test_a_measured_capacity_outlasts_a_quiet_night(saturated):
     assert saturated.show(llm(1.0, size=1), 360, tick=60.0).capacity.rps == pytest.approx(9.0, rel=0.01)
 
@@ -187,6 +189,7 @@ def test_an_empty_histogram_of_a_scraped_server_is_not_missing_data(ttft, is_mis
     assert bool(controller.show(llm(ttft=ttft), 1).level.missing) == is_missing
 
 
+@pytest.mark.slow(except_for=["0.1"])
 @pytest.mark.parametrize("cpu", [None, 0.1, 0.4, 1.0])
 def test_the_capacity_of_a_web_server_within_the_slo_is_a_lower_bound_at_any_cpu_usage(cpu):
     plan = Controller(WEB).show(web(10.0, cpu=cpu), SETTLE_MINUTES)

@@ -37,6 +37,7 @@ def run(rate, speeds, shares, slots=None, **spec):
     return found
 
 
+@pytest.mark.slow(except_for=["half as fast-no limit"])
 @pytest.mark.parametrize("concurrency", [None, {"perInstance": 5}], ids=["no limit", "more inside than perInstance"])
 @pytest.mark.parametrize(
     ("rate", "speed", "least", "most"),

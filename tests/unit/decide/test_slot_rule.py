@@ -101,6 +101,7 @@ def test_the_calculation_fits_one_line() -> None:
     assert str(calculation) == "2 requests/s arriving x 3 s each x 1.33 margin / 2 slots per replica = 4 replicas"
 
 
+@pytest.mark.slow(except_for=["four-slots"])
 @pytest.mark.parametrize("slots", [1, 4], ids=["one-slot", "four-slots"])
 def test_a_steady_load_of_five_minute_jobs_is_never_cut(slots: int) -> None:
     run = Run(build_scene(lambda _: 1 / 60, 300.0, 1200.0, hours=1.5, slots=slots, are_jobs=True))
@@ -110,6 +111,7 @@ def test_a_steady_load_of_five_minute_jobs_is_never_cut(slots: int) -> None:
     assert run.fleet.hours < 1.5 * 9
 
 
+@pytest.mark.slow(except_for=["four-slots"])
 @pytest.mark.parametrize("slots", [1, 4], ids=["one-slot", "four-slots"])
 def test_replicas_stay_until_their_last_jobs_end(slots: int) -> None:
     scene = changed(steady(slots=slots, are_jobs=True), initial_replicas=8)
@@ -138,6 +140,7 @@ def test_a_server_with_unknown_slots_does_not_grow_while_nothing_waits() -> None
     assert max(Run(scene, knows_slots=False).sizes) <= 3
 
 
+@pytest.mark.slow(except_for=["unknown-hung", "stated-slow-dependency"])
 @pytest.mark.parametrize(
     ("factor", "first_tick", "hold"),
     [(10.0, 20, Code.RequestsSlowedDown), (1e6, 20, Code.RequestsSlowedDown), (1e6, 0, Code.NothingSucceeds)],
@@ -162,6 +165,7 @@ def test_longer_requests_get_their_replicas_if_no_target_is_stated() -> None:
     assert Code.RequestsSlowedDown not in run.holds
 
 
+@pytest.mark.slow(except_for=["60s-with-a-target"])
 @pytest.mark.parametrize("sections", [{}, {"slo": {}}], ids=["with-a-target", "without"])
 @pytest.mark.parametrize("seconds", [2.0, 60.0], ids=["2s", "60s"])
 def test_unknown_slots_do_not_count_as_one(seconds: float, sections: dict[str, Any]) -> None:
@@ -169,6 +173,7 @@ def test_unknown_slots_do_not_count_as_one(seconds: float, sections: dict[str, A
     assert max(Run(scene, knows_slots=False, **sections).sizes) == 1
 
 
+@pytest.mark.slow(except_for=["60s-without"])
 @pytest.mark.parametrize("sections", [{}, {"slo": {}}], ids=["with-a-target", "without"])
 @pytest.mark.parametrize("seconds", [2.0, 60.0], ids=["2s", "60s"])
 def test_unknown_slots_that_are_overloaded_from_the_start_get_replicas(
@@ -251,6 +256,7 @@ GAPS: dict[str, Edit] = {
 }
 
 
+@pytest.mark.slow(except_for=["bare-failing", "bare-unreadable", "bare-partial"])
 @pytest.mark.parametrize("gap", GAPS)
 @pytest.mark.parametrize("sections", [{}, {"signals": FASTAPI}], ids=["bare", "with-metrics"])
 def test_missing_gateway_data_is_not_low_load(gap: str, sections: dict[str, Any]) -> None:
@@ -282,6 +288,7 @@ def test_traffic_that_bypasses_the_gateway_is_taken_from_the_servers(served_rps:
     assert demand.arriving >= 0.9 * served_rps
 
 
+@pytest.mark.slow(except_for=["missed"])
 @pytest.mark.parametrize(
     ("slo_seconds", "startup", "is_kept"),
     [(15.0, 120.0, True), (400.0, 120.0, False), (15.0, 35.0, False)],

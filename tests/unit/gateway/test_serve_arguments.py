@@ -188,6 +188,7 @@ def test_invalid_arguments_give_one_line(arguments, cause, capfd):
     assert cause in printed.err
 
 
+@pytest.mark.slow
 def test_a_missing_envoy_gives_one_line_with_both_remedies(monkeypatch, tmp_path):
     monkeypatch.setenv("PATH", str(tmp_path))
     result = run(SERVER, code="sys.modules['envoy'] = None\nfrom trimtab_controller.cli import main")
@@ -206,6 +207,7 @@ def test_a_busy_port_gives_one_line_even_if_its_owner_would_share_it(flag):
     assert f"{flag} {address}: cannot listen there: Address already in use" in result.stderr
 
 
+@pytest.mark.slow
 def test_serve_imports_neither_kubernetes_nor_prometheus():
     code = "import sys, trimtab_controller.cli, trimtab_gateway.commands.serve.command; print(*sys.modules)"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=100, check=True)

@@ -20,6 +20,7 @@ from trimtab_controller.replay.validation import Doubt, score_on_holdout
 SLO = policy().spec.slo
 
 
+@pytest.mark.slow(except_for=["less than a day"])
 @pytest.mark.parametrize(
     ("given", "serves"),
     [
@@ -55,6 +56,7 @@ def test_slo_violations_uncorrelated_with_load_imply_no_capacity_limit():
     assert not fit_capacity(build_timeline(world, SLO)).reached
 
 
+@pytest.mark.slow
 def test_violations_unrelated_to_load_are_not_claimed_as_fixed():
     world = past(days=0.5, ran=3, peak=9.0)
     for minute in range(0, 720, 20):
@@ -159,6 +161,7 @@ def test_warm_up_time_is_measured_from_history():
     assert warm_up_seconds(build_timeline(past(), SLO)) is None
 
 
+@pytest.mark.slow
 def test_a_policy_saves_at_night_and_keeps_the_slo():
     verdict = run_backtest(policy(), past(days=0.6, ran=8, peak=24.0))
     ran, ours = verdict.runs["ran"], verdict.runs["policy"]
@@ -167,6 +170,7 @@ def test_a_policy_saves_at_night_and_keeps_the_slo():
     assert min(ours.replicas) <= 5
 
 
+@pytest.mark.slow
 def test_no_claim_is_made_outside_the_observed_load_range():
     verdict = run_backtest(policy(), past(days=0.6, ran=8, peak=12.0))
     ours, most = verdict.runs["policy"], verdict.capacity.per_second
@@ -252,6 +256,7 @@ def adapted(kind, name, **target):
     return {"type": kind, kind.lower(): {"metric": {"name": name}, "target": target}}
 
 
+@pytest.mark.slow(except_for=["KEDA, both"])
 @pytest.mark.parametrize(
     "metric",
     [
@@ -273,6 +278,7 @@ def test_common_llm_autoscaler_metrics_are_simulated(metric):
     assert run.part(60, world.minutes).hours == pytest.approx(sum(needed[60:]) / 60.0, rel=0.2)
 
 
+@pytest.mark.slow(except_for=["no queue in the history"])
 @pytest.mark.parametrize(
     ("found", "words"),
     [

@@ -45,6 +45,7 @@ def test_refused_requests_count_as_load_and_as_slo_violations():
     assert re.search(r"gateway [\d,]+ requests refused", one_line(build_report(result)))
 
 
+@pytest.mark.slow
 def test_a_history_without_the_gateways_metrics_gets_a_note():
     result = run_backtest(admitting_policy(), admitted_past(has_gateway_metrics=False))
     assert any("no gateway metrics" in note for note in result.notes)

@@ -184,6 +184,7 @@ def test_a_clear_change_in_violations_is_stated_as_certain(bounds, direction, wo
     assert_sentences_follow_from_tables(figures)
 
 
+@pytest.mark.slow
 def test_a_limit_inside_a_gap_of_the_observed_loads_has_the_gap_as_its_range():
     world = past(days=0.5, ran=4, tokens=lambda _: (nan, nan))
     world.columns[Column.RATE][:] = [26.0 if minute % 180 >= 150 else 5.0 for minute in range(world.minutes)]

@@ -62,6 +62,7 @@ def test_simulated_replicas_report_their_backlog_as_a_queue(snapshots):
     assert queued == pytest.approx(20.0 * result.capacity.rps_at_half_breach)
 
 
+@pytest.mark.slow(except_for=["vllm-500.0"])
 @pytest.mark.parametrize(("preset", "expected"), [("vllm", 500.0), ("nim", 0.0)])
 def test_warm_start_counts_uncached_input_tokens_only_if_the_live_policy_does(snapshots, preset, expected):
     spec = policy().spec

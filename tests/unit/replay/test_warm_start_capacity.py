@@ -15,6 +15,7 @@ def history(cycles):
     return past(days=cycles * CYCLE_MINUTES / 1440, cycle_minutes=CYCLE_MINUTES, serves=CAPACITY_RPS)
 
 
+@pytest.mark.slow(except_for=["ends in an overload"])
 @pytest.mark.parametrize("cycles", [0.5, 1.0], ids=["ends in an overload", "ends after an overload"])
 def test_an_overload_gives_a_measured_capacity_and_leaves_no_trial(cycles):
     state = seed_state(policy(), history(cycles)).capacity
@@ -23,6 +24,7 @@ def test_an_overload_gives_a_measured_capacity_and_leaves_no_trial(cycles):
     assert state.trial is None
 
 
+@pytest.mark.slow
 def test_a_violation_at_low_load_does_not_lower_the_capacity():
     slow_at_night = history(1.0)
     slow_at_night.columns[Column.TTFT][-30:] = [5.0] * 30

@@ -41,6 +41,7 @@ def _pool(world):
     write_chat(world)
 
 
+@pytest.mark.slow(except_for=["observe"])
 @pytest.mark.parametrize("change", [{"membership": None}, {"mode": "observe"}], ids=["left", "observe"])
 def test_a_former_member_gets_its_own_maximum_back_in_the_next_tick(world, change):
     world.start_controller()
@@ -50,6 +51,7 @@ def test_a_former_member_gets_its_own_maximum_back_in_the_next_tick(world, chang
     assert world.hpa_bounds() == (REPLICAS, 10)
 
 
+@pytest.mark.slow(except_for=["status"])
 @pytest.mark.parametrize("command", [plan, partial(status, watch_seconds=None)], ids=["plan", "status"])
 def test_commands_show_what_each_member_has(world, capsys, command):
     add_member(world)
@@ -70,6 +72,7 @@ def test_a_grant_is_lowered_during_a_backoff_from_another_manager(world, monkeyp
     assert world.hpa_bounds() == (REPLICAS, GPUS - 2)
 
 
+@pytest.mark.slow
 def test_members_with_different_intervals_are_decided_together(world):
     add_member(world, interval="5m")
     controller = world.start_controller()
@@ -79,6 +82,7 @@ def test_members_with_different_intervals_are_decided_together(world):
         world.run_ticks(1)
 
 
+@pytest.mark.slow(except_for=["member"])
 @pytest.mark.parametrize(("membership", "remains"), [(MEMBERSHIP, False), (None, True)], ids=["member", "alone"])
 def test_a_members_wake_request_ends_once_it_has_servers(world, membership, remains):
     scaling = {"scaleTargetRef": {"name": "chat"}, "minReplicas": 0, "idleAfter": "30m", "gpuPool": membership}
@@ -89,6 +93,7 @@ def test_a_members_wake_request_ends_once_it_has_servers(world, membership, rema
     assert world.redis.exists(Keys(world.chat).wanted) == remains
 
 
+@pytest.mark.slow
 def test_one_of_two_shards_has_all_members(world):
     for name in "abcdefghij":
         scaling = {"scaleTargetRef": {"name": name}, "gpuPool": MEMBERSHIP}
@@ -99,6 +104,7 @@ def test_one_of_two_shards_has_all_members(world):
     assert sorted(sum(map(one.app.loop.leader.fence().covers, members)) for one in replicas) == [0, 11]
 
 
+@pytest.mark.slow
 def test_the_journal_of_an_unchanged_member_replays_with_the_same_bounds(world, tmp_path, capsys):
     journal = str(tmp_path / "journal")
     add_member(world)

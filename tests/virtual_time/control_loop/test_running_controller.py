@@ -164,6 +164,7 @@ def test_only_the_leader_acts_and_the_standby_takes_over_once_the_lease_expires(
     assert standby.lines("tick missed", "bug") == []
 
 
+@pytest.mark.slow(except_for=["wrong password"])
 @pytest.mark.parametrize(
     ("password", "advice"),
     [("", "--redis-password-file"), ("wrong", "invalid username-password pair")],

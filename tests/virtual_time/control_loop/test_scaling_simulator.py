@@ -25,6 +25,7 @@ def test_random_fleets_follow_their_load():
     assert [each.describe() for each in outcomes if each.scene.states_slots and "slo" in each.faults] == []
 
 
+@pytest.mark.slow(except_for=["{'kind': 'comfyui'}"])
 @pytest.mark.parametrize("fields", [{}, {"kind": "comfyui"}, {"has_sessions": True}], ids=str)
 def test_pods_that_request_only_a_gpu_serve_their_load_and_return_to_the_minimum(fields):
     scene = replace(SHORT, **fields)
@@ -42,11 +43,13 @@ def test_a_polling_core_and_full_memory_add_no_replicas():
     assert play(IDLE).mean_replicas == pytest.approx(1)
 
 
+@pytest.mark.slow
 def test_an_adopted_target_that_grows_an_idle_fleet_is_named():
     outcome = play(replace(IDLE, adopted_metrics="memory"))
     assert (outcome.names_target, outcome.final_replicas, outcome.faults) == (True, 10, [])
 
 
+@pytest.mark.slow
 def test_growth_without_a_named_target_is_reported(monkeypatch):
     monkeypatch.setattr("lab.simulator.scaling.player.names_target", lambda *_: False)
     assert play(replace(IDLE, adopted_metrics="memory")).faults == ["stuck", "grew"]

@@ -64,6 +64,7 @@ def test_a_job_waits_one_run_beside_a_stream_for_another_model(play, servers, sl
     play(story, servers=servers, slots=slots)
 
 
+@pytest.mark.slow(except_for=["a tenant"])
 @pytest.mark.parametrize(
     ("options", "share"), [({"tenant": "other"}, 0.5), ({"priority": -1}, 0.25)], ids=["a tenant", "low priority"]
 )

@@ -45,12 +45,13 @@ def random_outages(seed, max_seconds):
     return story, {**fleet, "seed": seed}
 
 
+@pytest.mark.slow(except_for=["4-0"])
 @pytest.mark.parametrize(
     ("seed", "max_seconds"),
     [
         *((seed, 0) for seed in range(3, 6)),
         *((seed, 30) for seed in range(3)),
-        *(pytest.param(seed, 3600, marks=pytest.mark.slow) for seed in (6, 8, 9, 10, 11, 103)),
+        *((seed, 3600) for seed in (6, 8, 9, 10, 11, 103)),
     ],
 )
 @pytest.mark.timeout(600)
@@ -128,6 +129,7 @@ def test_a_failed_job_can_be_requeued(play):
     play(story)
 
 
+@pytest.mark.slow(except_for=["1"])
 @pytest.mark.parametrize("broken", [1, 3])
 def test_broken_servers_fail_no_job_while_another_works(play, broken):
     async def story(scene):
@@ -148,6 +150,7 @@ def test_a_bad_job_goes_behind_the_untried_ones_and_ends_within_a_minute_of_them
     play(story)
 
 
+@pytest.mark.slow(except_for=["2"])
 @pytest.mark.parametrize("seed", range(3))
 def test_bad_jobs_that_outlast_the_good_ones_are_not_taken_for_an_outage(play, seed):
     async def story(scene):
@@ -167,6 +170,7 @@ def test_a_tenants_bad_batch_does_not_pause_another_tenants_jobs(play):
     play(story)
 
 
+@pytest.mark.slow
 def test_bad_jobs_at_the_head_do_not_hide_the_good_ones(play):
     async def story(scene):
         bad = await scene.submit(200, answer=500)
@@ -212,6 +216,7 @@ def test_a_job_waits_for_a_model_that_has_gone_but_not_for_one_that_was_never_li
     play(story)
 
 
+@pytest.mark.slow
 def test_random_errors_fail_at_most_one_job_in_a_thousand(play):
     async def story(scene):
         scene.error_share = 0.1
@@ -221,6 +226,7 @@ def test_random_errors_fail_at_most_one_job_in_a_thousand(play):
     play(story, slots=8)
 
 
+@pytest.mark.slow(except_for=["1"])
 @pytest.mark.parametrize("slots", [1, 4])
 def test_a_job_hangs_only_two_servers_and_its_victims_succeed(play, slots):
     async def story(scene):
@@ -271,6 +277,7 @@ def test_a_retry_does_not_wait_for_the_whole_of_a_long_batch(play):
     play(story, servers=1, seconds=0.1)
 
 
+@pytest.mark.slow(except_for=["1-4"])
 @pytest.mark.parametrize(("seed", "slots"), [(0, 1), (1, 4), (2, 16)])
 def test_jobs_that_keep_following_one_that_kills_the_engine_succeed(play, seed, slots):
     async def story(scene):
@@ -283,6 +290,7 @@ def test_jobs_that_keep_following_one_that_kills_the_engine_succeed(play, seed, 
     play(story, servers=1, slots=slots, seconds=2, seed=seed)
 
 
+@pytest.mark.slow(except_for=["crash-3", "kill engine-3"])
 @pytest.mark.parametrize("servers", [1, 3])
 @pytest.mark.parametrize("answer", ["hang", *BREAKAGES])
 def test_a_few_jobs_that_all_break_servers_are_not_taken_for_an_outage(play, monkeypatch, answer, servers):

@@ -158,6 +158,7 @@ def play_and_find_stalls(scene, clients, *steps):
     return play(Fleet.of(scene), calls, scene.flags, steps=[*steps, *observations], clients=clients), stalled
 
 
+@pytest.mark.slow(except_for=["nothing stated"])
 @pytest.mark.parametrize(
     "changes",
     [{}, {"states_slots": False}, {"slots": 4, "burst_size": 6, "load": 0.13}],
@@ -188,6 +189,7 @@ def test_a_server_is_also_stalled_while_its_client_keeps_waiting():
     assert (stalled, played.count(200)) == ({0}, 99)
 
 
+@pytest.mark.slow(except_for=["1"])
 @pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 70))])
 def test_impatient_clients_stall_no_healthy_server(seed):
     random = Random(seed)

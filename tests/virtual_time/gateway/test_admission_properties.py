@@ -65,6 +65,7 @@ def test_at_twice_the_capacity_a_third_of_the_requests_meet_the_slo(has_metrics,
     assert mean(call.meets_slo for call in calls) > 1 / 3
 
 
+@pytest.mark.slow(except_for=["streamed"])
 @EACH_SIGNAL
 def test_a_flood_does_not_get_a_light_tenant_refused(has_metrics, stream):
     calls = Fleet(has_metrics=has_metrics).play(40, OVERLOAD_RPS, tenants=["light", *["flood"] * 15], stream=stream)
@@ -76,6 +77,7 @@ def test_equal_tenants_get_equal_shares_of_an_overloaded_engine():
     assert 0.4 < mean(call.waiter.tenant.name == "a" for call in calls if not call.refusal) < 0.6
 
 
+@pytest.mark.slow(except_for=["no metrics"])
 @pytest.mark.parametrize("has_metrics", [True, False], ids=["metrics", "no metrics"])
 def test_without_an_slo_an_overload_refuses_nothing(has_metrics):
     fleet = Fleet(has_metrics=has_metrics)

@@ -439,6 +439,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(STEPS, st.sampled_from([WEB, LLM, LLM | WEB]))
 def test_every_request_is_decided_exactly_once_whatever_happens(steps, ranking):
     async def scenario(proxy):
@@ -495,6 +496,7 @@ def test_without_an_slo_or_metrics_only_low_priority_waits_for_a_busy_server(str
     run(scenario, **LLM)
 
 
+@pytest.mark.slow(except_for=["shutdown", "full queue"])
 @pytest.mark.parametrize("cause", ["full queue", "shutdown", "long wait"])
 def test_without_an_slo_the_oldest_request_is_forwarded_when_its_wait_must_end(cause):
     async def scenario(proxy):

@@ -23,6 +23,7 @@ def gateway(clock):
         yield dashboard
 
 
+@pytest.mark.slow(except_for=["decode-no slo", "slots-no admission", "prefill-no admission", "cache-no admission"])
 @pytest.mark.parametrize("mode", ["slo", "no slo", "no admission"])
 @pytest.mark.parametrize("kind", SCENES)
 def test_the_bottleneck_is_named_for_as_long_as_it_lasts(gateway, kind, mode):

@@ -81,6 +81,7 @@ def test_a_dead_server_costs_one_request_and_returns_as_soon_as_it_is_up(run, fa
     run(scenario)
 
 
+@pytest.mark.slow(except_for=["hangs"])
 @pytest.mark.parametrize("fault", [HANGS, UNHEALTHY], ids=["hangs", "reports an error"])
 def test_a_health_route_that_fails_on_every_server_takes_none_out(run, fault):
     async def scenario(fleet):

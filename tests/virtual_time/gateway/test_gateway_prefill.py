@@ -120,6 +120,7 @@ def test_the_excess_waits_in_the_gateway_and_counts_for_the_full_pool(clock, adm
     assert fleet.decodes.served >= 0.9 * 5 * 28
 
 
+@pytest.mark.slow(except_for=["prefill is full"])
 @pytest.mark.parametrize(("prefill_rps", "decode_rps"), [(20, 5), (5, 20)], ids=["decode is full", "prefill is full"])
 def test_the_dashboard_blames_prefill_only_if_the_prefill_pool_is_full(clock, prefill_rps, decode_rps):
     fleet = Fleet(clock, SLO, prefill_rps, decode_rps)
@@ -142,6 +143,7 @@ def test_a_short_prompt_overtakes_those_that_wait_for_a_prefill_server(clock):
     assert short.waiter.permit is not None
 
 
+@pytest.mark.slow(except_for=["timed out"])
 @pytest.mark.parametrize(("status", "is_bypassed"), [(200, False), (504, True)], ids=["slow", "timed out"])
 def test_a_silent_prefill_server_is_bypassed_only_after_a_timeout(clock, status, is_bypassed):
     fleet = Fleet(clock, None, 0.1, 20)

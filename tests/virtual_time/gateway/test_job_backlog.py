@@ -22,6 +22,7 @@ def learned_slots(run):
     return [engine.state.slot_usage.slots for engine in run.service.pool.engines]
 
 
+@pytest.mark.slow(except_for=["three slots"])
 @pytest.mark.parametrize(
     ("spec", "sigma", "seconds"),
     [
@@ -47,6 +48,7 @@ def test_learned_slots_shrink_when_the_server_loses_some():
     assert learned_slots(run) == [1]
 
 
+@pytest.mark.slow(except_for=["an SLO"])
 @pytest.mark.parametrize(
     "policy",
     [
@@ -79,6 +81,7 @@ def keep_jobs_open(fleet, seconds, count=None):
     return sum(not call.is_open for call in calls) - ended_before, sum(queued) / len(queued)
 
 
+@pytest.mark.slow(except_for=["default"])
 @pytest.mark.parametrize("admission", [PACING, None], ids=["default", "--no-admission"])
 def test_jobs_fill_an_engines_batch_but_not_its_queue(admission):
     with_jobs, flooded = Fleet(admission=admission), Fleet(admission=None)

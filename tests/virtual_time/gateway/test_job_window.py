@@ -89,6 +89,7 @@ def test_a_first_request_that_is_still_running_does_not_keep_jobs_from_a_paralle
     assert learner.backlog_window(has_foreground=True) == 2
 
 
+@pytest.mark.slow(except_for=["3"])
 @pytest.mark.parametrize("seed", [3, 6])
 def test_callers_that_slow_the_first_jobs_do_not_make_a_shared_gpu_look_parallel(seed):
     traffic = {"requests": 600, "work_seconds": 0.213, "load": 0.5, "sigma": 0.3, "patience": 5.4}

@@ -42,6 +42,7 @@ def backlog_share(kind, seed):
     return (reference[last][0] - reference[first][0]) / (started[last] - started[first])
 
 
+@pytest.mark.slow(except_for=["batching-varying"])
 @pytest.mark.parametrize("seed", [0, 2], ids=["equal", "varying"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_backlog_fills_each_kind_of_server_within_a_minute(kind, seed):
@@ -123,6 +124,7 @@ def last_burst_seconds(run):
     return [record.seconds - HOP_SECONDS for record in run.records[-8:]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("servers", [1, 2])
 @pytest.mark.parametrize("slots", [1, 3])
 def test_direct_requests_learn_from_two_bursts_of_refusals_and_rarely_test_that(servers, slots):
@@ -143,6 +145,7 @@ def test_a_limit_is_lifted_when_the_server_accepts_more():
     assert last_burst_seconds(run) == pytest.approx([1.0] * 8)
 
 
+@pytest.mark.slow(except_for=["seen"])
 @pytest.mark.parametrize(("down_seconds", "later_bursts"), [(3.0, 3), (0.0, 35)], ids=["seen", "unseen"])
 def test_a_well_confirmed_limit_is_lifted_after_a_restart_with_more_slots(down_seconds, later_bursts):
     steps = [
@@ -154,6 +157,7 @@ def test_a_well_confirmed_limit_is_lifted_after_a_restart_with_more_slots(down_s
     assert last_burst_seconds(run) == pytest.approx([1.0] * 8)
 
 
+@pytest.mark.slow(except_for=["a queue"])
 @pytest.mark.parametrize(
     ("slots", "flags", "suggestions"),
     [(1, [], 1), (500, [], 0), (1, ["--slots=8"], 0)],
@@ -167,6 +171,7 @@ def test_stated_slots_are_suggested_once_where_requests_queue(slots, flags, sugg
     assert sum("--slots" in message for message in caplog.messages) == suggestions
 
 
+@pytest.mark.slow(except_for=["bursts-0.05"])
 @pytest.mark.parametrize("share", [0.05, 0.3, 0.7])
 @pytest.mark.parametrize("burst_size", [1, 4], ids=["steady", "bursts"])
 def test_conflicting_input_does_not_throttle_a_server(share, burst_size):

@@ -37,6 +37,7 @@ def burst(models, gap=0.01):
     return [Call(gap * number, 1.0, model) for number, model in enumerate(models)]
 
 
+@pytest.mark.slow(except_for=["one-3-no slots"])
 @with_and_without_slots
 @pytest.mark.parametrize(("holds", "seed"), [("one", 3), ("two", 1)])
 def test_a_random_fleet_is_learned_and_is_faster_than_fifo(flags, holds, seed):
@@ -48,6 +49,7 @@ def test_a_random_fleet_is_learned_and_is_faster_than_fifo(flags, holds, seed):
     assert learned.models_per_server == workload.fleet.spec.held_models
 
 
+@pytest.mark.slow(except_for=["2"])
 @pytest.mark.parametrize("seed", range(3))
 def test_parallel_servers_that_hold_all_models_are_not_throttled(seed):
     fleet, calls = draw_workload(seed, "all", requests=300, slots=64)
@@ -96,6 +98,7 @@ def test_a_load_evicts_the_less_popular_model():
     assert play(calls, servers=2).seconds[-1] == pytest.approx(1 + HOP_SECONDS)
 
 
+@pytest.mark.slow(except_for=["1?"])
 @pytest.mark.parametrize(
     ("flags", "slots"), [(ONE_SLOT, 1), ((), 1), (["--slots=4"], 4), ((), 4)], ids=["1", "1?", "4", "4?"]
 )

@@ -35,6 +35,7 @@ def after_hop(seconds):
     return pytest.approx(seconds + HOP_SECONDS)
 
 
+@pytest.mark.slow(except_for=["its share of a limit"])
 @pytest.mark.parametrize(
     ("concurrency", "slots"),
     [
@@ -112,12 +113,14 @@ def test_a_server_that_answers_200_without_doing_the_work_does_not_attract_all_r
     assert sum(seconds < 0.05 for seconds in latencies) < 0.5 * len(calls)
 
 
+@pytest.mark.slow
 def test_a_server_that_fails_quickly_does_not_drain_the_queue():
     calls = traffic(replace(ONE_SLOT, servers=3, load=0.95), burst=50)
     fail = (0.0, lambda run: run.servers[0].set_state(State.FAILING))
     assert play(Fleet.of(ONE_SLOT), calls, ["--slots=1"], steps=[fail]).count(500) <= 0.05 * len(calls)
 
 
+@pytest.mark.slow(except_for=["one at a time", "in parallel, with equal jobs"])
 @pytest.mark.parametrize(
     ("scene", "slots"),
     [
@@ -145,6 +148,7 @@ def test_without_admission_no_request_waits_for_a_server_that_refuses():
     assert max(run.latencies) == after_hop(1.0)
 
 
+@pytest.mark.slow(except_for=["SLO"])
 @pytest.mark.parametrize(
     "rules", [None, Admission(max_wait_seconds=1.0), Admission(response_seconds=200.0)], ids=["none", "maxWait", "SLO"]
 )
@@ -155,6 +159,7 @@ def test_inferred_slots_refuse_nothing_however_long_or_full_the_queue(rules):
     assert run.count(429) == 0
 
 
+@pytest.mark.slow(except_for=["dynamic-batch-unknown slots"])
 @pytest.mark.parametrize("flags", [[], ["--slots=2"]], ids=["unknown slots", "--slots"])
 @pytest.mark.parametrize("kind", ["queue", "dynamic-batch"])
 def test_an_slo_refuses_nothing_at_half_of_the_capacity_and_keeps_most_of_it_useful_at_twice(kind, flags):

@@ -138,6 +138,7 @@ def test_clients_and_servers_see_the_same_from_every_source(play, name, source, 
     assert play(source, flags, sections, scene, owner) == (on_servers, refused)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["flags", "ranking"])
 def test_without_a_target_a_prediction_waits_for_its_slot_beyond_five_minutes(play, source):
     assert play(source, "--slots 1", ONE_SLOT, partial(Gateway.burst, seconds=305, count=3)) == ([1, 1], 0)

@@ -48,6 +48,7 @@ def test_a_seed_keeps_its_scene():
     assert draw_scene(3) == Scene(3, 240, 2.6, 0.57, servers=4, slots=4, kind="batch", sigma=0.3, states_slots=True)
 
 
+@pytest.mark.slow(except_for=["alone"])
 @pytest.mark.parametrize("scene", [replace(SMALL, restart_at=0.3, has_jobs=True), SHARED], ids=["alone", "shared"])
 def test_a_scene_always_has_the_same_outcome(scene):
     outcome = play_gateway(scene)

@@ -9,6 +9,7 @@ from trimtab.contract import Admission
 from trimtab_gateway.request.headers import Holder
 
 
+@pytest.mark.slow(except_for=["2"])
 @pytest.mark.parametrize("servers", [1, 2])
 def test_gateways_that_both_let_a_loaded_model_overtake_do_not_wait_for_each_other(servers):
     traffic = {"requests": 60, "work_seconds": 0.1, "load": 0.9, "models": 4, "sigma": 0.3, "burst_size": 8}

@@ -311,6 +311,7 @@ def test_a_wrong_address_fails_within_seconds(fetch, clock):
     assert clock.elapsed <= 3
 
 
+@pytest.mark.slow(except_for=["500"])
 @pytest.mark.parametrize("status", [400, 403, 422, 500])
 def test_a_service_whose_queries_fail_does_not_stop_the_others(store, fetch, status):
     store.differs = lambda call: failure(status) if '"bad"' in call.query else None

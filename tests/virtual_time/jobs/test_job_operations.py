@@ -70,11 +70,18 @@ CALLS = [
     [(RED, True), (ADMIN, True), (BLUE, False), (WITHOUT_ROLES, False), (ADMIN | BLUE, False), ({}, False)],
     ids=["owner", "admin", "other tenant", "file without roles", "claims to be admin", "no keys on a shared Redis"],
 )
-def test_only_the_owner_and_an_admin_see_or_change_a_job(play, caller, is_allowed, call):
-    ids = play(fill)
-    before = play(lambda desk: desk.states())
-    status, document = play(lambda desk: desk.call(call.format(**ids), caller), has_api_keys=bool(caller))
-    has_changed = play(lambda desk: desk.states()) != before
+def test_only_the_owner_and_an_admin_see_or_change_a_job(play, virtual_redis, caller, is_allowed, call):
+    async def scene(desk):
+        ids = await fill(desk)
+        before = await desk.states()
+        if caller:
+            answer = await desk.call(call.format(**ids), caller)
+        else:
+            async with open_desk(virtual_redis.url, has_api_keys=False) as without_keys:
+                answer = await without_keys.call(call.format(**ids), caller)
+        return *answer, await desk.states() != before
+
+    status, document, has_changed = play(scene)
     assert has_changed == (is_allowed and not call.startswith("GET"))
     assert status == (404 if "{" in call and not is_allowed else 200)
     assert not document.get("skipped")
@@ -222,6 +229,7 @@ def test_a_failed_jobs_result_is_an_attachment_with_the_servers_headers(play, gi
             assert "Access-Control-Allow-Origin" not in response.headers
 
 
+@pytest.mark.slow(except_for=["0"])
 @pytest.mark.parametrize("seed", range(6))
 def test_each_list_agrees_with_the_jobs_whether_or_not_their_ends_are_recorded(play, clock, seed):
     draw = random.Random(seed)

@@ -1,5 +1,7 @@
 """The Redis of the virtual-time tests follows the test's clock."""
 
+import pytest
+
 from lab.clock import START
 
 
@@ -21,6 +23,7 @@ def test_keys_expire_in_virtual_time(virtual_redis, clock):
         assert client.get("key") is None
 
 
+@pytest.mark.slow
 def test_a_restarted_server_still_follows_the_clock(virtual_redis, clock):
     virtual_redis.kill()
     clock.advance(5)

@@ -166,6 +166,7 @@ def test_a_measured_capacity_and_every_other_field_of_a_stored_state_are_kept(co
     assert stored_data.changed_paths(text) == removed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", [each for each in RELEASES if each.replicas], ids=lambda release: release.commit)
 def test_a_steady_fleet_neither_drops_nor_spikes_in_the_ten_minutes_after_an_upgrade(release):
     controller = UpgradedController(release)
