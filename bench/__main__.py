@@ -13,6 +13,7 @@ SCENARIOS = {
     "request-cost": ("request_cost", "CPU time per request, beside smg, vllm-router, Envoy and another revision"),
     "tick-cost": ("tick_cost.run", "the controller's CPU time and memory for each tick, at 10 to 1,000 policies"),
     "capacity": ("llm_routing.capacity", "the highest load within the SLO, beside Dynamo, vllm-router, smg and Envoy"),
+    "real-models": ("real_models.comparison", "pretrained models on real servers, beside nginx and smg"),
     "random-routing": ("random_routing.comparison", "random scenes, beside least-request and the previous release"),
     "random-fleets": ("admission.random_fleets", "admission control beside its absence, on random fleets and traffic"),
     "model-swaps": ("model_swaps.comparison", "servers that swap models, beside one FIFO queue and a hash"),

@@ -4,6 +4,7 @@
 # `tests` adds a C compiler, for Redis in virtual time. `integration` adds libfaketime, for skewed clocks, and chromium,
 # for the dashboard. Tests that need one of these three are skipped where it cannot be installed.
 # `vllm` adds libnuma, which vLLM's CPU build links to.
+# `nginx` adds nginx, which the benchmark on real models compares with.
 # `lint` installs only luacheck, for the Lua filters of the gateway.
 # Daemons that the packages start by themselves are left alone: ours run on free loopback ports.
 set -euo pipefail
@@ -25,6 +26,9 @@ integration)
     ;;
 vllm)
     PATH=$PATH:/sbin ldconfig -p | grep libnuma.so.1 >/dev/null || missing+=(libnuma1)
+    ;;
+nginx)
+    PATH=$PATH:/usr/sbin command -v nginx >/dev/null || missing+=(nginx)
     ;;
 esac
 if [ ${#extra[@]} -gt 0 ]; then

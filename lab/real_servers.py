@@ -27,10 +27,15 @@ class RealServers(ExitStack):
         self.folder = folder
         self.processes: dict[str, Process] = {}  # by URL
 
-    def start_ollama(self, *models: str, room: int = 1) -> str:
-        """Start an Ollama that has these models and room for some of them, and return its URL."""
+    def start_ollama(self, *models: str, room: int = 1, library: Path | None = None) -> str:
+        """Start an Ollama that has these models and room for some of them, and return its URL.
+
+        `library` is a folder for its models, which several servers can share.
+        """
         port = free_port()
         settings = {"OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_NO_CLOUD": "1", "OLLAMA_MAX_LOADED_MODELS": str(room)}
+        if library:
+            settings |= {"OLLAMA_MODELS": str(library), "OLLAMA_NOPRUNE": "1"}
         url = self._start("ollama", ["serve"], port, settings)
         for model in models:
             create_ollama_model(url, model)
@@ -63,8 +68,12 @@ class RealServers(ExitStack):
 
 def create_ollama_model(url: str, name: str) -> None:
     """Add a generated model to an Ollama's library."""
-    data = build_model(name)
+    upload_ollama_model(url, name, build_model(name))
+
+
+def upload_ollama_model(url: str, name: str, data: bytes, **fields: str) -> None:
+    """Add a GGUF model to an Ollama's library, with any further fields of `/api/create`."""
     digest = f"sha256:{sha256(data).hexdigest()}"
     requests.post(f"{url}/api/blobs/{digest}", data=data, timeout=TIMEOUT_SECONDS).raise_for_status()
     model = {"model": name, "files": {"model.gguf": digest}, "parameters": {"num_thread": 1}, "stream": False}
-    requests.post(f"{url}/api/create", json=model, timeout=TIMEOUT_SECONDS).raise_for_status()
+    requests.post(f"{url}/api/create", json=model | fields, timeout=TIMEOUT_SECONDS).raise_for_status()

@@ -1,0 +1,1 @@
+"""Routers in front of real servers with pretrained models."""

@@ -1,0 +1,125 @@
+"""Measure `trimtab serve` beside nginx and smg, on real servers with pretrained models. Needs an idle Linux machine.
+
+Servers and models are installed on first use. Ctrl-C prints the summary of the finished runs.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shlex
+from collections.abc import Collection, Sequence
+from dataclasses import asdict
+from fnmatch import fnmatch
+from pathlib import Path
+from random import Random
+from typing import NamedTuple
+
+from bench.real_models.fleets import ServerOptions
+from bench.real_models.install import SMOLLM_LAYERS, install_model_tools
+from bench.real_models.routers import ROUTERS, install_routers
+from bench.real_models.runs import Run, measure_run
+from bench.real_models.summary import describe_run, summarize
+from bench.real_models.workloads import WORKLOADS
+from bench.report import Report
+from lab.process import LabError
+
+EXIT_INTERRUPTED = 130
+
+
+class PlannedRun(NamedTuple):
+    workload: str
+    router: str
+    seed: int
+
+
+def plan_runs(workloads: Collection[str], routers: Collection[str], seeds: range) -> list[PlannedRun]:
+    """Return the runs seed by seed, with each workload's routers back to back in a seeded random order."""
+    plan = []
+    for seed in seeds:
+        for workload in workloads:
+            order = [router for router in WORKLOADS[workload].routers if router in routers]
+            Random(f"{workload} {seed}").shuffle(order)
+            plan += [PlannedRun(workload, router, seed) for router in order]
+    return plan
+
+
+def measure_plan(plan: Sequence[PlannedRun], options: ServerOptions, output: Path, runs: list[Run]) -> None:
+    """Measure one kind of fleet after another, and append each run to `runs` and `output` as it ends."""
+    fleets = [kind(options) for kind in dict.fromkeys(WORKLOADS[planned.workload].fleet for planned in plan)]
+    with output.open("a") as file:
+        install_routers({planned.router for planned in plan})
+        install_model_tools()
+        for fleet in fleets:
+            fleet.install()
+        for fleet in fleets:
+            print(f"\n{len(fleet.weights)} servers: {fleet.describe()}", flush=True)
+            fleet_plan = [planned for planned in plan if isinstance(fleet, WORKLOADS[planned.workload].fleet)]
+            with fleet:
+                for planned in fleet_plan:
+                    run = measure_run(fleet, *planned)
+                    runs.append(run)
+                    print(json.dumps(asdict(run)), file=file, flush=True)
+                    print(describe_run(run), flush=True)
+
+
+def match_workloads(pattern: str) -> list[str]:
+    names = [name for name in WORKLOADS if fnmatch(name, pattern)]
+    if not names:
+        raise argparse.ArgumentTypeError(f"unknown workload {pattern}; expected one of {', '.join(WORKLOADS)}")
+    return names
+
+
+def build_parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser("python -m bench real-models", description=__doc__)
+    parser.add_argument(
+        "--seeds", nargs=2, type=int, default=[0, 5], metavar=("FIRST", "END"), help="END is excluded (default: 0 5)"
+    )
+    parser.add_argument(
+        "--workloads",
+        nargs="+",
+        type=match_workloads,
+        default=[list(WORKLOADS)],
+        metavar="NAME",
+        help=f"names, or patterns such as 'llama-*' (default: {' '.join(WORKLOADS)})",
+    )
+    parser.add_argument(
+        "--routers", nargs="+", choices=ROUTERS, default=list(ROUTERS), help="smg plays only chats and documents"
+    )
+    parser.add_argument(
+        "--llama-layers",
+        type=int,
+        choices=range(1, SMOLLM_LAYERS + 1),
+        default=1,
+        metavar="N",
+        help=f"how many of SmolLM2's {SMOLLM_LAYERS} layers llama.cpp runs (default: 1)",
+    )
+    parser.add_argument(
+        "--llama-flags", type=shlex.split, default=[], metavar="FLAGS", help="such as --llama-flags='-np 2'"
+    )
+    parser.add_argument(
+        "--output", type=Path, default=os.devnull, metavar="FILE", help="append each run as a JSON line"
+    )
+    return parser
+
+
+def main(argv: list[str]) -> int:
+    parser = build_parser()
+    arguments = parser.parse_args(argv)
+    workloads = dict.fromkeys(name for names in arguments.workloads for name in names)
+    plan = plan_runs(workloads, arguments.routers, range(*arguments.seeds))
+    if not plan:
+        parser.error("these seeds, workloads and routers leave nothing to run")
+    report = Report("real-models")
+    runs: list[Run] = []
+    try:
+        measure_plan(plan, ServerOptions(arguments.llama_layers, arguments.llama_flags), arguments.output, runs)
+    except KeyboardInterrupt:
+        return EXIT_INTERRUPTED
+    except OSError as error:  # the output file, or a server that no longer responds
+        raise LabError(str(error)) from error
+    finally:
+        summarize(report, runs)
+        exit_code = report.finish()
+    return exit_code

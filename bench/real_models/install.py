@@ -1,0 +1,64 @@
+"""Install servers and pretrained models into the user's cache, unless they are already there."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from bench.real.servers import APPS, ROOT
+from lab.process import LabError
+
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "trimtab"
+MODELS = CACHE / "models"
+PYTHON = CACHE / "python-servers/models/bin/python"
+"""The environment that downloads and converts models, and serves MiniLM."""
+SMOLLM_LAYERS = 30
+TIMEOUT_SECONDS = 1800.0
+
+
+def run_installer(script: str, *arguments: str) -> None:
+    """Run a script of `hack/`."""
+    _run(ROOT / "hack" / script, *arguments)
+
+
+def install_model_tools() -> None:
+    run_installer("python-servers.sh", sys.executable, "models")
+
+
+def install_minilm() -> Path:
+    """Download MiniLM in ONNX format, and return its folder."""
+    return _download("Xenova/all-MiniLM-L6-v2", "onnx/model.onnx")
+
+
+def install_smollm() -> Path:
+    """Download SmolLM2, and return its folder."""
+    return _download("HuggingFaceTB/SmolLM2-135M-Instruct", "model.safetensors")
+
+
+def install_gguf(name: str, layers: int) -> Path:
+    """Convert SmolLM2's first layers to a GGUF model with this name, and return its path."""
+    path = MODELS / f"{name}-{layers}-layers-Q8_0.gguf"
+    if not path.exists():
+        _run(PYTHON, APPS / "convert_gguf.py", install_smollm(), path, name, str(layers))
+    return path
+
+
+def _download(repository: str, weights: str) -> Path:
+    folder = MODELS / repository.partition("/")[2]
+    marker = folder / ".complete"
+    if not marker.exists():
+        print(f"downloading {repository} into {folder}", flush=True)
+        patterns = ["--include=*.json", f"--include={weights}"]
+        _run(PYTHON.with_name("hf"), "download", repository, *patterns, f"--local-dir={folder}", "--quiet")
+        marker.touch()
+    return folder
+
+
+def _run(*command: str | Path) -> None:
+    env = {**os.environ, "HF_HUB_DISABLE_TELEMETRY": "1", "HF_HUB_DISABLE_UPDATE_CHECK": "1"}
+    try:
+        subprocess.run(command, check=True, env=env, timeout=TIMEOUT_SECONDS)
+    except subprocess.SubprocessError as error:
+        raise LabError(f"installation failed: {error}") from error

@@ -1,0 +1,84 @@
+"""Start each router on loopback."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Callable, Collection
+
+from bench.llm_routing.routers import SMG, TRIMTAB, Site, install_peer, start_smgs
+from bench.llm_routing.setups import SETTINGS
+from bench.real_models.install import run_installer
+from lab.ports import free_port
+from lab.process import Process, tcp_ready
+from lab.serve import Serve
+
+__all__ = ["NGINX", "ROUTERS", "SMG", "TRIMTAB", "install_routers"]
+
+NGINX = "nginx"
+SMG_DISCOVERY_SECONDS = 1.5
+"""smg is ready with its first server, and checks the others each second."""
+NGINX_CONFIG = """
+daemon off;
+master_process off;
+pid nginx.pid;
+events {{}}
+http {{
+    access_log off;
+    client_body_buffer_size 1m;
+    # Only root may write to the default folders.
+    client_body_temp_path temp;
+    proxy_temp_path temp;
+    fastcgi_temp_path temp;
+    scgi_temp_path temp;
+    uwsgi_temp_path temp;
+    upstream fleet {{
+        least_conn;
+        {servers}
+    }}
+    server {{
+        listen 127.0.0.1:{port};
+        location / {{
+            proxy_pass http://fleet;
+            proxy_http_version 1.1;
+            proxy_set_header Host localhost;  # Ollama refuses other names
+            proxy_buffering off;
+            proxy_read_timeout 600s;
+        }}
+    }}
+}}
+"""
+
+
+def install_routers(names: Collection[str]) -> None:
+    if NGINX in names:
+        run_installer("tools.sh", NGINX)
+    if SMG in names:
+        install_peer(SMG)
+
+
+def start_trimtab(site: Site) -> str:
+    return site.stack.enter_context(Serve(site.folder / "serve.log", *site.servers)).url
+
+
+def start_nginx(site: Site) -> str:
+    port = free_port()
+    servers = " ".join(f"server {url.removeprefix('http://')};" for url in site.servers)
+    config = site.folder / "nginx.conf"
+    config.write_text(NGINX_CONFIG.format(servers=servers, port=port))
+    program = shutil.which(NGINX) or "/usr/sbin/nginx"
+    command = [program, "-e", "stderr", "-p", str(site.folder), "-c", str(config)]
+    process = Process.start(NGINX, command, log=site.folder / "nginx.log", ready=tcp_ready("127.0.0.1", port))
+    site.stack.enter_context(process)
+    return f"http://127.0.0.1:{port}"
+
+
+def start_smg(site: Site) -> str:
+    # Its default thresholds are for far more requests in flight, and would send nearly all chats to one server.
+    [instance] = start_smgs(site, 1, flags=SETTINGS[SMG]["cache_aware+balanced"].flags)
+    time.sleep(SMG_DISCOVERY_SECONDS)
+    return instance.url
+
+
+ROUTERS: dict[str, Callable[[Site], str]] = {TRIMTAB: start_trimtab, NGINX: start_nginx, SMG: start_smg}
+"""Each function starts a router, and returns its URL."""
