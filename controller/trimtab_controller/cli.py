@@ -22,7 +22,7 @@ from trimtab_controller.commands.help_layout import arrange_help
 from trimtab_controller.commands.parser import Parser
 from trimtab_controller.commands.queue.arguments import add_queue_command
 from trimtab_controller.commands.replay.arguments import add_replay_command
-from trimtab_gateway.commands.options import add_gateway_arguments, add_serve_arguments
+from trimtab_gateway.commands.options import add_compare_arguments, add_gateway_arguments, add_serve_arguments
 
 EXIT_OK = 0
 EXIT_FAILED = 1
@@ -48,6 +48,7 @@ SETTINGS_IN_HELP = {
 GATEWAY_SETTINGS = ("redis_", "kube", "log_")
 """The prefixes of the only settings that `gateway` accepts."""
 SERVE_SETTINGS = ("redis_", "log_")
+INSTALL_SERVE = "install Trimtab with its extra `serve`, as in: pip install '.[serve]'"
 VERSION_TEXT = f"trimtab {__version__}"
 
 
@@ -199,9 +200,17 @@ def _serve(arguments: argparse.Namespace) -> int:
     try:
         from trimtab_gateway.commands.serve import command
     except ImportError as error:
-        raise ConfigError(
-            f"{error.name} is missing; install Trimtab with its extra `serve`, as in: pip install '.[serve]'"
-        ) from error
+        raise ConfigError(f"{error.name} is missing; {INSTALL_SERVE}") from error
+    command.run(arguments)
+    return EXIT_OK
+
+
+def _compare(arguments: argparse.Namespace) -> int:
+    """Handle `trimtab compare`: measure a private gateway against least connections on the given servers."""
+    try:
+        from trimtab_gateway.commands.compare import command
+    except ImportError as error:
+        raise ConfigError(f"{error.name} is missing; {INSTALL_SERVE}") from error
     command.run(arguments)
     return EXIT_OK
 
@@ -249,6 +258,7 @@ def _build_parser() -> argparse.ArgumentParser:
     add_serve_arguments(serve)
     _add_settings(serve, SERVE_SETTINGS, accepted=SERVE_SETTINGS, without_default=("redis_url",))
     serve.set_defaults(run=_serve)
+    _add_compare(commands)
     init = commands.add_parser("init", help="discover model servers and write a policy for each; changes nothing else")
     init.add_argument("folder", nargs="?", metavar="DIR", help="output folder; default: --policies, or fleet")
     init.add_argument(
@@ -316,6 +326,13 @@ def _build_parser() -> argparse.ArgumentParser:
     for name, command in commands.choices.items():
         arrange_help(name, command)
     return parser
+
+
+def _add_compare(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+    """Add the `compare` subcommand and its options."""
+    compare = commands.add_parser("compare", help="measure Trimtab against least connections on your own servers")
+    add_compare_arguments(compare)
+    compare.set_defaults(run=_compare)
 
 
 def _add_gateway(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:

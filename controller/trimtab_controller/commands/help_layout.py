@@ -8,6 +8,7 @@ import argparse
 
 EXAMPLES = {
     "serve": "http://gpu1:8000 http://gpu2:8000 --slo latency=5s",
+    "compare": "http://gpu1:8000 http://gpu2:8000",
     "gateway": "--namespace models --envoy-dir /run/trimtab",
     "init": "--prometheus-url http://localhost:9090",
     "run": "--policies fleet --dry-run",

@@ -17,7 +17,7 @@ class AppendToList(argparse.Action):
 
 
 def parse_slots(text: str) -> int:
-    """Return the value of `--slots`."""
+    """Return the value of `--slots` or `--concurrency`."""
     digits = text.strip()
     if not (digits.isdecimal() and len(digits) < 10 and 1 <= int(digits) <= MAX_SLOTS):
         raise argparse.ArgumentTypeError(f"expected a whole number from 1 to {MAX_SLOTS}, found {text[:40]!r}")
@@ -26,14 +26,23 @@ def parse_slots(text: str) -> int:
 
 def parse_wait_seconds(text: str) -> float:
     """Parse `--wait-seconds` as a number or a duration of at most 3500 s, which is just under Envoy's timeout."""
+    return _parse_seconds(text, 0, 3500)
+
+
+def parse_duration(text: str) -> float:
+    """Parse `--duration` as a number of seconds or a duration, of at most a day."""
+    return _parse_seconds(text, 1, 86_400)
+
+
+def _parse_seconds(text: str, lowest: int, highest: int) -> float:
     from trimtab_common.policy.quantity import duration_seconds  # noqa: PLC0415 - it loads slowly
 
     try:
         seconds = duration_seconds(f"{text}s" if text.replace(".", "", 1).isdecimal() else text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from error
-    if not 0.0 <= seconds <= 3500.0:
-        raise argparse.ArgumentTypeError(f"{text!r} is not between 0 and 3500 seconds")
+    if not lowest <= seconds <= highest:
+        raise argparse.ArgumentTypeError(f"{text!r} is not between {lowest} and {highest} seconds")
     return seconds
 
 

@@ -1,12 +1,19 @@
-"""The options of `trimtab serve` and `trimtab gateway`. cli.py imports this for every command, so it imports little."""
+"""The options of `serve`, `gateway` and `compare`. cli.py imports this for every command, so it imports little."""
 
 from __future__ import annotations
 
 import argparse
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from trimtab_common.settings import env_var_name
-from trimtab_gateway.commands.option_values import AppendToList, parse_address, parse_slots, parse_wait_seconds
+from trimtab_gateway.commands.option_values import (
+    AppendToList,
+    parse_address,
+    parse_duration,
+    parse_slots,
+    parse_wait_seconds,
+)
 
 SERVE = "serve"
 GATEWAY = "gateway"
@@ -30,7 +37,8 @@ class Option:
         if self.names[-1].isupper():
             details["metavar"] = self.names.pop()
         self.only = only
-        self.variable = env_var_name(self.names[-1].removeprefix("--").replace("-", "_")) if has_variable else ""
+        self.name = self.names[-1].removeprefix("--").replace("-", "_")
+        self.variable = env_var_name(self.name) if has_variable else ""
         self.details = details | {"help": f"{text} [{self.variable}]" if has_variable else text}
 
 
@@ -378,6 +386,27 @@ OPTIONS = {
 }
 """By their heading in `--help`."""
 
+PASSED_TO_SERVE = ("slo", "slots", "server_ca_file", "server_keys_file", "server_name", "host_header", "envoy")
+"""The options that `compare` passes on to its private gateway."""
+COMPARE_OPTIONS = {
+    POSITIONAL: (Option("urls URL", "two or more servers that can all answer the same requests", nargs="+"),),
+    "common options": (
+        Option("--duration DURATION", "about how long to send load; default: 5m", type=parse_duration, default=300.0),
+        Option("--concurrency N", "the requests in flight; default: 2 for each server", type=parse_slots),
+        Option(
+            "--model NAME",
+            "the model to chat with; repeat it to add a mix of models, which evicts loaded ones; default: one that "
+            "all servers list",
+            action="append",
+            default=[],
+        ),
+        Option("--requests FILE", "send these requests instead of chats, each at most once; in the Batch API's format"),
+        Option("--repeat", "allow sending the lines of --requests more than once", action="store_true"),
+        Option("-o --output", "default: text", choices=("text", "json"), default="text"),
+    ),
+    "as for serve": tuple(option for group in OPTIONS.values() for option in group if option.name in PASSED_TO_SERVE),
+}
+
 
 def add_serve_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `trimtab serve`."""
@@ -385,20 +414,30 @@ def add_serve_arguments(parser: argparse.ArgumentParser) -> None:
         "Load balance model servers, with cache-aware routing and admission control for LLMs. "
         "Needs no Kubernetes, Prometheus, Redis or policy file."
     )
-    _add_options(parser, SERVE)
+    _add_options(parser, OPTIONS, SERVE)
     parser.set_defaults(listener_tls_prefix="--tls")
 
 
 def add_gateway_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `trimtab gateway`, whose --tls-cert is for the picker's gRPC port."""
-    _add_options(parser, GATEWAY)
+    _add_options(parser, OPTIONS, GATEWAY)
     parser.set_defaults(listener_tls_prefix="--listener-tls")
 
 
-def _add_options(parser: argparse.ArgumentParser, command: str) -> None:
+def add_compare_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `trimtab compare`."""
+    parser.description = (
+        "Alternate rounds of requests through a private gateway with rounds that go directly to the servers. "
+        "API keys come from --server-keys-file, or else from OPENAI_API_KEY."
+    )
+    _add_options(parser, COMPARE_OPTIONS, SERVE)
+    parser.set_defaults(api_keys_file=None)
+
+
+def _add_options(parser: argparse.ArgumentParser, table: Mapping[str, Sequence[Option]], command: str) -> None:
     """Add a command's rows of the table, and list their variables for `load_settings`."""
     variables = {}
-    for heading, options in OPTIONS.items():
+    for heading, options in table.items():
         group = parser if heading == POSITIONAL else parser.add_argument_group(heading)
         for option in options:
             if option.only in ("", command):

@@ -72,6 +72,8 @@ async def send_request(
                     for line in lines:
                         reader.read_line(line, now() - started)
                 reader.read_line(rest, now() - started)
+                if not response.content.total_bytes:
+                    result.failure = "incomplete response"
             else:
                 reader.read_document(parse_json(await response.read()))
     except TimeoutError:

@@ -57,7 +57,8 @@ class ResponseReader:
 
     def read_document(self, document: Any) -> None:
         """Record the error and token counts of a whole response or an event."""
-        if look_up(document, "error") or look_up(document, "type") in ("error", "response.failed"):
+        error = look_up(document, "error")  # a number could be a model's output
+        if (error and isinstance(error, str | dict)) or look_up(document, "type") in ("error", "response.failed"):
             self.result.failure = "error in the response"
         if isinstance(tokens := look_up(document, "usage", "prompt_tokens"), int):
             self.result.prompt_tokens = tokens

@@ -26,7 +26,7 @@ _HOST_HEADERS = ("auto", "client", "server")
 def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
     """Set the fields of `shared`, and return the features that are turned on. May raise `ConfigError`."""
     try:
-        features = _configure_upstreams(arguments, shared.upstreams)
+        features = configure_upstreams(arguments, shared.upstreams)
         if arguments.models_key_file:
             features.append(ModelKeys(arguments.models_key_file, shared.model_client))
     except ValueError as error:
@@ -34,7 +34,7 @@ def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
     return features
 
 
-def _configure_upstreams(arguments: argparse.Namespace, upstreams: Upstreams) -> list[Feature]:
+def configure_upstreams(arguments: argparse.Namespace, upstreams: Upstreams) -> list[Feature]:
     """Turn on server URLs if an option or a server needs them, or a file may list one. May raise `ValueError`."""
     options = vars(arguments)
     credentials = upstreams.credentials

@@ -1,0 +1,178 @@
+"""`trimtab compare`: check the arguments and the servers, play the rounds, and print the results."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import re
+import signal
+import sys
+from contextlib import closing
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from random import SystemRandom
+from tempfile import TemporaryDirectory
+
+from trimtab_common.errors import ConfigError, TrimtabError
+from trimtab_common.settings import check_secret_path, flag_name
+from trimtab_common.terminal import print_safe
+from trimtab_gateway.commands.compare.plans import REQUESTS_PER_SERVER, Plan, plan_chats, plan_file
+from trimtab_gateway.commands.compare.player import Send, open_session, send_request
+from trimtab_gateway.commands.compare.private_gateway import PrivateGateway
+from trimtab_gateway.commands.compare.report import format_report
+from trimtab_gateway.commands.compare.request_file import read_lines
+from trimtab_gateway.commands.compare.rounds import Comparison, LeastConnections
+from trimtab_gateway.commands.compare.servers import KEY_VARIABLE, Server, choose_model
+from trimtab_gateway.commands.compare.verdict import Round, summarise
+from trimtab_gateway.commands.gateway.upstream_options import configure_upstreams
+from trimtab_gateway.commands.options import PASSED_TO_SERVE
+from trimtab_gateway.pool.upstream import ANY_SERVER, Upstreams, tls_context
+from trimtab_gateway.standalone.names import parse_entry, split_entries
+
+MIN_TIMEOUT_SECONDS = 150
+"""A request may take half of `--duration`, but at least this long, which leaves time to load a model."""
+
+
+def run(arguments: argparse.Namespace) -> None:
+    """Compare the gateway with least connections, and print the results, even if the run ends early.
+
+    Raises:
+        ConfigError: an argument or a line is invalid.
+        TrimtabError: a server or the gateway cannot be used.
+        KeyboardInterrupt: a signal has ended the run.
+    """
+    arguments.urls = _parse_urls(arguments.urls)
+    if arguments.requests is not None and arguments.model:
+        raise ConfigError("--model has no effect with --requests, whose lines name their models")
+    if arguments.repeat and arguments.requests is None:
+        raise ConfigError("--repeat needs --requests FILE")
+    plan = None if arguments.requests is None else _plan_file(arguments)
+    with TemporaryDirectory(prefix="trimtab-") as folder:
+        try:
+            asyncio.run(_compare(arguments, plan, Path(folder)))
+        except asyncio.CancelledError:
+            raise KeyboardInterrupt from None
+
+
+async def _compare(arguments: argparse.Namespace, plan: Plan | None, folder: Path) -> None:
+    _cancel_on_signals()
+    upstreams = _load_credentials(arguments, folder)
+    cas = upstreams.credentials.trusted_cas
+    tls = tls_context(cas) if cas else None
+    timeout_seconds = max(MIN_TIMEOUT_SECONDS, arguments.duration / 2)
+    async with open_session(timeout_seconds=timeout_seconds, tls=tls) as session:
+        servers = [Server(url, upstreams, session) for url in arguments.urls]
+        for server in servers:
+            await server.read_models(are_required=not (plan or arguments.model))
+        plan = plan or _plan_chats(arguments, servers)
+        with closing(PrivateGateway(_list_serve_arguments(arguments), folder)) as gateway:
+            through_gateway = partial(send_request, session, await gateway.wait_for_url())
+            _announce(arguments, plan)
+            await asyncio.gather(*map(Server.try_requests, servers, plan.trials))
+            direct = LeastConnections([server.send for server in servers])
+            try:
+                async with asyncio.timeout(arguments.duration + 2 * timeout_seconds):
+                    await _measure(arguments, plan, gateway, trimtab=through_gateway, direct=direct.send)
+            except TimeoutError:
+                raise TrimtabError(
+                    "the servers are too slow to finish; raise --duration or lower --concurrency"
+                ) from None
+
+
+async def _measure(
+    arguments: argparse.Namespace, plan: Plan, gateway: PrivateGateway, *, trimtab: Send, direct: Send
+) -> None:
+    """Play the rounds with a line of progress for each, and print the results however they end."""
+    now = asyncio.get_running_loop().time
+    started = now()
+
+    def show_progress(workload: str, side: str, played: Round) -> None:
+        gateway.check_running()
+        outcome = f"{len(played.results)} requests in {played.seconds:.1f} s, {summarise([played]).failures} failed"
+        print_safe(f"[{now() - started:3.0f}/{arguments.duration:g} s] {workload}, {side}: {outcome}", sys.stderr)
+
+    comparison = Comparison(plan.sources, trimtab=trimtab, direct=direct, on_round=show_progress)
+    is_complete = False
+    try:
+        await comparison.run(plan.warm_up, arguments.duration)
+        is_complete = True
+    finally:
+        for warning in gateway.read_warnings():
+            print_safe(f"gateway: {warning}", sys.stderr)
+        rows = comparison.judge()
+        if arguments.output == "json":
+            document = {"servers": arguments.urls, "concurrency": plan.concurrency, "complete": is_complete}
+            print_safe(json.dumps(document | {"workloads": [asdict(row) for row in rows]}, indent=2))
+        else:
+            print_safe(f"\n{format_report(rows)}")
+        sys.stdout.flush()
+
+
+def _cancel_on_signals() -> None:
+    if task := asyncio.current_task():
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup ignores it
+                task.get_loop().add_signal_handler(number, task.cancel)
+
+
+def _parse_urls(values: list[str]) -> list[str]:
+    """Return the distinct servers, which are written as for `serve`."""
+    entries = split_entries(" ".join(values))
+    urls = {}
+    for entry in entries:
+        try:
+            urls[parse_entry(entry, own_url="").url] = entry
+        except ValueError as error:
+            raise ConfigError(f"server {entry.describe()!r}: {error}") from error
+    if len(urls) < 2 or len({entry.name for entry in entries}) > 1:
+        raise ConfigError("name two or more servers of one service, as in `trimtab compare gpu1:8000 gpu2:8000`")
+    return list(urls)
+
+
+def _load_credentials(arguments: argparse.Namespace, folder: Path) -> Upstreams:
+    """Complete the arguments from the environment, and read their keys and CAs."""
+    for name, action in arguments.variables.items():
+        setattr(arguments, action.dest, getattr(arguments, action.dest) or os.environ.get(name))
+    check_secret_path("--server-keys-file", arguments.server_keys_file or "")
+    if not arguments.server_keys_file and (key := os.environ.get(KEY_VARIABLE, "").strip()):
+        if not re.fullmatch(r"[!-~]+", key):
+            raise ConfigError(f"{KEY_VARIABLE}: expected one key of ASCII text, without spaces")
+        arguments.server_keys_file = str(folder / "keys")  # only this user can open the folder
+        Path(arguments.server_keys_file).write_text(f'{ANY_SERVER} "{key}"\n')
+    upstreams = Upstreams()
+    try:
+        configure_upstreams(arguments, upstreams)
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
+    return upstreams
+
+
+def _plan_file(arguments: argparse.Namespace) -> Plan:
+    count = len(arguments.urls)
+    concurrency = arguments.concurrency or REQUESTS_PER_SERVER * count
+    lines = read_lines(arguments.requests)
+    return plan_file(lines, SystemRandom(), server_count=count, concurrency=concurrency, repeat=arguments.repeat)
+
+
+def _plan_chats(arguments: argparse.Namespace, servers: list[Server]) -> Plan:
+    models = tuple(dict.fromkeys(arguments.model)) or (choose_model(servers),)
+    tokens = min(server.find_context_tokens(model) for server in servers for model in models)
+    return plan_chats(
+        models, SystemRandom(), server_count=len(servers), context_tokens=tokens, concurrency=arguments.concurrency
+    )
+
+
+def _list_serve_arguments(arguments: argparse.Namespace) -> list[str]:
+    values = vars(arguments) | {"slo": ",".join(arguments.slo)}
+    return [*arguments.urls, *(f"{flag_name(name)}={values[name]}" for name in PASSED_TO_SERVE if values[name])]
+
+
+def _announce(arguments: argparse.Namespace, plan: Plan) -> None:
+    heading = (
+        f"Comparing Trimtab with least connections on {len(arguments.urls)} servers, for about "
+        f"{arguments.duration:g} s, at a concurrency of {plan.concurrency}. Ctrl-C prints the results so far."
+    )
+    print_safe("\n".join([heading, *plan.description]), sys.stderr)
