@@ -22,7 +22,7 @@ def test_table(size): ...
 def run_tier(pytester):
     def run(tier, case="small"):
         pytester.makeini("[pytest]\nmarkers =\n slow\n release")
-        pytester.makepyfile(**{"tests/unit/test_sample": TESTS.format(case=case)})
+        pytester.makepyfile(**{"tests/unit/test_tiered_example": TESTS.format(case=case)})
         plugins = ["-p", "plugins.tiers", "-p", "plugins.durations"]
         return pytester.runpytest_inprocess(*plugins, "-v", "--timeout=0", f"--tier={tier}").stdout.str()
 
@@ -35,7 +35,7 @@ def run_tier(pytester):
 def test_a_tier_runs_its_own_cases_and_lists_their_file(run_tier, tier, names):
     output = run_tier(tier)
     assert sorted(re.findall(r"::test_(\S+) PASSED", output)) == names
-    assert "s in fixtures)  tests/unit/test_sample.py" in output
+    assert "s in fixtures)  tests/unit/test_tiered_example.py" in output
 
 
 def test_an_unknown_fast_case_is_an_error(run_tier):

@@ -411,6 +411,7 @@ def test_an_edit_moves_a_steady_fleet_only_if_it_asks_for_that(fleet, edit):
     edit.expect(run(warmed_up(fleet), edit.also | {edit.path: edit.value}), control(fleet)[-1])
 
 
+@pytest.mark.slow(except_for=["fastapi-arrived", "fastapi-cpu", "vllm-itl", "vllm-prefillTokens"])
 @pytest.mark.parametrize(
     ("fleet", "signal"), [(fleet, signal) for fleet in FLEETS for signal in load_preset(fleet).queries]
 )

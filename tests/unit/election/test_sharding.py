@@ -96,6 +96,7 @@ def turn(fleet, chance):
             fleet.stop(name)
 
 
+@pytest.mark.slow(except_for=[str(seed) for seed in range(10)])
 @pytest.mark.parametrize("seed", range(50))
 def test_policy_never_has_two_owners_and_eventually_has_one(seed):
     chance = random.Random(seed)

@@ -224,6 +224,7 @@ def test_a_shard_that_loses_a_write_conflict_retries_without_waiting_for_the_nex
     assert first.api.write_times == pytest.approx([0, 4.05])
 
 
+@pytest.mark.slow(except_for=["0-leaders", "0-mixed", "0-shards"])
 @pytest.mark.parametrize("kinds", ["LLL", "SSS", "LSS"], ids=["leaders", "shards", "mixed"])
 @pytest.mark.parametrize("seed", range(5))
 def test_two_replicas_never_act_on_one_policy_under_random_faults(election, clock, kinds, seed):

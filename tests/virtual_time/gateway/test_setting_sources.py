@@ -127,6 +127,12 @@ SETTINGS = {
 }
 
 
+@pytest.mark.slow(
+    except_for=[
+        *(f"{name}-ranking-plain" for name in SETTINGS),
+        *(f"a target in an overload-{source}-OpenAI-compatible" for source in SOURCES),
+    ]
+)
 @pytest.mark.parametrize(("owner", "line"), [("", PREDICT), ("acme", CHAT)], ids=["plain", "OpenAI-compatible"])
 @pytest.mark.parametrize(
     ("name", "source"),

@@ -130,6 +130,7 @@ TRANSIENT = {
 }
 
 
+@pytest.mark.slow(except_for=["discovery-429", "detection-429", *(f"column-{kind}" for kind in TRANSIENT)])
 @pytest.mark.parametrize("kind", TRANSIENT)
 @pytest.mark.parametrize("position", [1, 3, 12], ids=["discovery", "detection", "column"])
 def test_one_failed_call_loses_nothing(store, fetch, kind, position):
