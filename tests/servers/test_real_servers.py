@@ -132,6 +132,13 @@ def test_no_completion_is_lost_when_one_of_three_llamacpp_servers_is_killed(serv
     assert any(each.headers["x-envoy-attempt-count"] == "2" for each in responses)
 
 
+@pytest.mark.parametrize(("flags", "tokens"), [((), 2048), (("-np", "2"), 1024)], ids=["shared", "for each slot"])
+def test_the_context_of_llamacpp_is_read_from_its_list_of_models(servers, flags, tokens):
+    server = servers.start_llamacpp("--model", str(servers.write_model("tiny")), "--ctx-size", "2048", *flags)
+    (listed,) = get(serve(servers, {server: "llama-cpp"}), "/v1/models")["data"]
+    assert listed["meta"] == {"n_ctx": tokens}
+
+
 def test_a_sleeping_llamacpp_is_woken_only_by_a_request_for_it(servers):
     model = str(servers.write_model("tiny"))
     llamacpp = servers.start_llamacpp("--model", model, "--metrics", "--sleep-idle-seconds", "1")

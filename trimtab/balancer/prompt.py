@@ -64,7 +64,8 @@ def least_uncached_bytes(prompt_bytes: int, cached_bytes: int) -> int:
     conversation, that is more than the new turn.
     """
     uncached_bytes = prompt_bytes - cached_bytes
-    return max(uncached_bytes - cached_bytes // BLOCK_GROWTH_DIVISOR, uncached_bytes // 4)
+    next_block_bytes = max(MIN_BLOCK_BYTES, cached_bytes // BLOCK_GROWTH_DIVISOR) if cached_bytes else 0
+    return max(uncached_bytes - next_block_bytes, uncached_bytes // 4)
 
 
 @dataclass(frozen=True, slots=True)

@@ -418,15 +418,9 @@ class Selector:
             ticket.open = False
             if ticket.generation != self.generation:
                 return  # taken before a fork: the parent counts it
-            endpoint.in_flight -= ticket.cost
-            self.held -= ticket.cost
-            if ticket.placement is not None:
-                endpoint.work -= ticket.placement.work
-                if ok is False:
-                    self.prefixes.retract(ticket.engine, ticket.placement)
-            if ticket.engine is not endpoint:
-                ticket.engine.in_flight -= ticket.cost
-                ticket.engine.work -= 0 if ticket.placement is None else ticket.placement.work
+            self.release_load(ticket)
+            if ok is False and ticket.placement is not None:
+                self.prefixes.retract(ticket.engine, ticket.placement)
             elapsed = now - ticket.started if seconds is None else seconds
             self._observe(endpoint, elapsed, ok, now)
             if ok and 0.0 <= elapsed < inf:
@@ -436,6 +430,20 @@ class Selector:
                         work, service_time.MAX_SLOWDOWN * self._peer_load.fleet_service_time * endpoint.inverse_weight
                     )
                 endpoint.speed.observe(work, now)
+
+    def release_load(self, ticket: Ticket) -> None:
+        """Stop counting a ticket as in flight, although its outcome may still follow. Repeated calls do nothing."""
+        with self._lock:
+            if not ticket.is_load:
+                return
+            ticket.is_load = False
+            work = 0 if ticket.placement is None else ticket.placement.work
+            self.held -= ticket.cost
+            ticket.slot.in_flight -= ticket.cost
+            ticket.slot.work -= work
+            if ticket.engine is not ticket.slot:
+                ticket.engine.in_flight -= ticket.cost
+                ticket.engine.work -= work
 
     def release_with_status(self, ticket: Ticket, status: int) -> None:
         """Release a ticket, judging the endpoint by the HTTP status of its response.

@@ -210,6 +210,10 @@ class SharedState(AsyncBalancer):
         is_pinned = self.server_of_previous_response(prompt) in (stats.name, server.name)
         return self._selector.open_ticket_for_prompt(stats, prompt, 1, now, is_pinned=is_pinned)
 
+    def release_load(self, ticket: Ticket) -> None:
+        """Stop counting a request as in flight. Its ticket must still be released, with the outcome."""
+        self._selector.release_load(ticket)
+
     def release_unanswered(self, ticket: Ticket) -> None:
         """Release the ticket of a request whose client gave up before the first byte of the response."""
         self._selector.release_unanswered(ticket)

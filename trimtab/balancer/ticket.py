@@ -45,7 +45,19 @@ class Ticket:
         engine: the data-parallel rank that it was sent to; the same as `slot` if there is none.
     """
 
-    __slots__ = ("_selector", "cost", "endpoint", "engine", "generation", "met", "open", "placement", "slot", "started")
+    __slots__ = (
+        "_selector",
+        "cost",
+        "endpoint",
+        "engine",
+        "generation",
+        "is_load",
+        "met",
+        "open",
+        "placement",
+        "slot",
+        "started",
+    )
 
     def __init__(self, core: TicketIssuer, slot: Endpoint, started: float, cost: float = 1) -> None:
         self._selector = core
@@ -57,6 +69,7 @@ class Ticket:
         self.generation = core.generation
         self.met = slot.in_flight + slot.shared
         self.open = False
+        self.is_load = True  # a gateway clears this if the response ends before its outcome is known
         self.placement: Placement | None = None
 
     def release(self, ok: bool | None = True, seconds: float | None = None) -> None:

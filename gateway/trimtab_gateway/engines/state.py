@@ -28,6 +28,8 @@ STEADY_BATCH_FACTOR = 1.1
 """A batch that has grown by more since the last reading is not full, although requests wait for their prefills."""
 DURATION_WEIGHT = 0.1
 """The weight of one response in the mean time for which a request holds a slot."""
+RECENT_RESPONSES = 12
+"""The responses that are kept to tell prefill time from answer time. More are steadier, and follow a change later."""
 OVERLAP_SECONDS = 0.1
 """Two requests have run at once if they overlap by this much. Less could be reordering in the proxy."""
 FULL_KV_USAGE = 0.9
@@ -47,7 +49,9 @@ class SentRequest:
         batches_ahead: the requests that had to end before it could start, relative to the batch size.
         is_prefill_visible: whether its response is a stream that begins as soon as the prefill ends.
         prefix: identifies the cached part of its prompt; empty if there is none.
+        hashes: those of its whole prompt.
         answered_at: when its response began.
+        has_ended: whether it has left the engine, and only its outcome is outstanding.
     """
 
     model: str
@@ -57,7 +61,9 @@ class SentRequest:
     batches_ahead: float
     is_prefill_visible: bool = False
     prefix: str = ""
+    hashes: tuple[str, ...] = ()
     answered_at: float = inf
+    has_ended: bool = False
 
 
 class EngineState:
@@ -72,6 +78,7 @@ class EngineState:
         is_frozen: whether the metrics have stopped changing, and contradict the gateways' counts.
         direct_requests: the requests that no known gateway has sent.
         service_seconds: the mean time for which a request holds a slot; None before the first response.
+        recent_responses: the uncached bytes of the last requests, each with the time for which it held a slot.
         progressed_at: when the engine was last seen to produce output.
         models_in_flight: this gateway's requests by model.
         prefixes_in_flight: this gateway's requests by their cached prefix.
@@ -104,6 +111,7 @@ class EngineState:
         self.is_frozen = False
         self.direct_requests = 0.0
         self.service_seconds: float | None = None
+        self.recent_responses: deque[tuple[int, float]] = deque(maxlen=RECENT_RESPONSES)
         self.progressed_at = -inf
         self.models_in_flight: Counter[str] = Counter()
         self.prefixes_in_flight: Counter[str] = Counter()
@@ -114,6 +122,11 @@ class EngineState:
     def requests(self) -> float:
         """The requests on the engine, whoever has sent them."""
         return self._stats.fleet_requests() + self.direct_requests
+
+    @property
+    def own_requests(self) -> list[SentRequest]:
+        """The requests that this gateway has in flight on the engine."""
+        return [sent for sent in self._sent if not sent.has_ended]
 
     @property
     def running(self) -> float:
@@ -237,6 +250,11 @@ class EngineState:
         while sent in self._unstarted:
             del self._unstarted[next(iter(self._unstarted))]
 
+    def record_departure(self, sent: SentRequest) -> None:
+        """Note that a request has left the engine. `record_end` follows with its outcome."""
+        sent.has_ended = True
+        self._end_prefill(sent)
+
     def record_end(self, sent: SentRequest, now: float, *, succeeded: bool) -> None:
         """Stop following a request, and learn from it if it has succeeded."""
         self._sent.remove(sent)
@@ -250,6 +268,7 @@ class EngineState:
             return
         self.progressed_at = now
         seconds = (now - sent.sent_at) / (1.0 + sent.batches_ahead)
+        self.recent_responses.append((sent.uncached_bytes, seconds))
         mean_seconds = self.service_seconds or seconds
         self.service_seconds = mean_seconds + DURATION_WEIGHT * (seconds - mean_seconds)
         if self.capacity.batch.assumed:

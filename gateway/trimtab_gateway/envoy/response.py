@@ -17,7 +17,7 @@ from trimtab_gateway.scheduling.assignment import Assignment, failure_of
 from trimtab_gateway.scheduling.metrics import Failure
 
 LOG_GRACE_SECONDS = 0.02
-"""Time for which a finished request stays in flight if its access log entry may arrive just after."""
+"""Time for which a finished request's outcome stays open, if its access log entry may arrive just after."""
 _HTTP_STATUS_BY_GRPC_STATUS = {"0": 200, "2": 500, "8": 429, "13": 500, "14": 503, "15": 500}
 """OK, and the gRPC statuses that blame the server. Any other counts like a 400."""
 
@@ -89,8 +89,9 @@ class ResponseTracker:
         return True
 
     def on_closed(self) -> None:
-        """Stop counting the request, after a short grace period for its access log entry."""
+        """Stop counting the request, and record its outcome after a short grace period for its access log entry."""
         if self._may_be_logged:
+            self.assignment.release_load()
             release_later(LOG_GRACE_SECONDS, self.assignment.finish)
             return
         if not self._has_bytes and self._is_llm:

@@ -20,6 +20,14 @@ MAX_ALIASES = 16
 """Aliases that are read for one model."""
 _CARD_FIELDS = {"owned_by": str, "parent": str, "max_model_len": int}
 """Fields that are passed on to clients. vLLM's `created` changes on every call, and its `root` reveals a file path."""
+_DERIVED_PROPERTIES = (
+    "profiles",
+    "has_slot_caches",
+    "servers_differ",
+    "shortest_context_tokens",
+    "_aliases",
+    "_vllm_endpoints",
+)
 
 
 class ModelList(dict[str, ModelCard]):
@@ -47,6 +55,8 @@ def _reduce(entry: ModelCard) -> ModelCard:
     valid = {name: value for name, value in fields.items() if isinstance(value, int) or is_valid_name(value)}
     if (aliases := entry.get("aliases")) and isinstance(aliases, list):
         valid["aliases"] = list(filter(is_valid_name, aliases[:MAX_ALIASES]))
+    if isinstance(meta := entry.get("meta"), dict) and type(meta.get("n_ctx")) is int and meta["n_ctx"] > 0:
+        valid["meta"] = {"n_ctx": meta["n_ctx"]}
     return {"id": entry["id"], **valid}
 
 
@@ -182,7 +192,7 @@ class ModelCatalog:
         self.version += 1
         self._lacking = {}
         self._remembered = remembered
-        for name in ("profiles", "servers_differ", "shortest_context_tokens", "_aliases", "_vllm_endpoints"):
+        for name in _DERIVED_PROPERTIES:
             vars(self).pop(name, None)
 
     @property
@@ -212,6 +222,11 @@ class ModelCatalog:
     def profiles(self) -> set[Profile]:
         """The profiles of the servers that have listed their models, or have been recognised otherwise."""
         return set(self._profiles.values()) - {self.all_profiles.http}
+
+    @cached_property
+    def has_slot_caches(self) -> bool:
+        """Whether any server holds a copy of the prompt in each slot."""
+        return not all(profile.cache.shares_prefixes for profile in self.profiles)
 
     @cached_property
     def _aliases(self) -> dict[str, str]:
@@ -273,6 +288,14 @@ class ModelCatalog:
         default = next(iter(cards.values()))
         card = cards.get(self._aliases.get(model, model), default)
         return context_tokens_of(card if "max_model_len" in card else cards.get(card.get("parent", ""), card))
+
+    def shared_context_tokens(self, endpoint: str, model: str) -> float:
+        """Return the length of the context that a server's slots share; infinity if none is shared or listed."""
+        cards = self._lists.get(endpoint)
+        if not cards or not self.profile_of(endpoint).cache.shares_context:
+            return inf
+        card = cards.get(self.listed_name(model)) or next(iter(cards.values()))
+        return card["meta"]["n_ctx"] if "meta" in card else self.context_tokens(endpoint, model)
 
     def is_blank(self) -> bool:
         """Return whether nothing is known about the models, because no server has ever been asked."""

@@ -9,7 +9,15 @@ from typing import Any
 from trimtab_gateway.engines.readers import build_reader
 from trimtab_gateway.profiles.outcome import OutcomeRules, as_text
 from trimtab_gateway.profiles.patterns import RoutePattern
-from trimtab_gateway.profiles.profile import ModelCard, ModelListing, ModelTest, PageTest, Profile, StateRules
+from trimtab_gateway.profiles.profile import (
+    CacheRules,
+    ModelCard,
+    ModelListing,
+    ModelTest,
+    PageTest,
+    Profile,
+    StateRules,
+)
 from trimtab_gateway.profiles.routes import PromptApi, Route, RouteClass, RouteTable
 
 Document = Mapping[str, Any]
@@ -35,7 +43,7 @@ def merge(base: Document, extension: Document) -> Document:
     for name in base.keys() & extension.keys():
         if isinstance(base[name], list):
             merged[name] = [*extension[name], *base[name]]
-        elif name in ("recognise", "models", "state"):
+        elif name in ("recognise", "models", "cache", "state"):
             merged[name] = merge(base[name], extension[name])
     return merged
 
@@ -63,6 +71,7 @@ def build_profile(document: Document, *, lists_models: bool) -> Profile:
         accepts_any_model=models.get("acceptsAnyName", False),
         swaps_models=models.get("swaps", False),
         listing=_build_listing(models["listing"]) if "listing" in models else None,
+        cache=_build_cache(document.get("cache", {})),
         state=_build_state(document.get("state", {})),
         own_routes=RouteTable(map(_build_route, document.get("routes", ()))),
     )
@@ -80,6 +89,14 @@ def _build_page_test(fields: Document) -> PageTest:
 def _build_listing(fields: Document) -> ModelListing:
     pattern = RoutePattern(fields["route"])
     return ModelListing(pattern.methods[0], pattern.paths[0], fields.get("field", ""), fields.get("where", {}))
+
+
+def _build_cache(fields: Document) -> CacheRules:
+    return CacheRules(
+        shares_prefixes=fields.get("sharedPrefixes", True),
+        shares_context=fields.get("sharedContext", False),
+        is_only_in_slots=fields.get("onlyInSlots", False),
+    )
 
 
 def _build_state(fields: Document) -> StateRules:

@@ -57,6 +57,14 @@ class ModelListing(NamedTuple):
         return all(entry.get(name) == value for name, value in self.where.items())
 
 
+class CacheRules(NamedTuple):
+    """How an LLM server caches prompts."""
+
+    shares_prefixes: bool
+    shares_context: bool
+    is_only_in_slots: bool
+
+
 class StateRules(NamedTuple):
     """The names by which a request refers to what one server holds.
 
@@ -117,6 +125,7 @@ class Profile:
     accepts_any_model: bool
     swaps_models: bool
     listing: ModelListing | None
+    cache: CacheRules
     state: StateRules
     own_routes: RouteTable
 

@@ -124,6 +124,20 @@ class Models(Section):
     swaps: bool = Field(False, description="Whether it lists a library of models, and loads them on demand.")
 
 
+class Cache(Section):
+    """How an LLM server caches prompts. The defaults describe vLLM and SGLang."""
+
+    sharedPrefixes: bool = Field(
+        True, description="Whether concurrent requests share a cached prefix. If false, each slot holds its own copy."
+    )
+    sharedContext: bool = Field(
+        False, description="Without `sharedPrefixes`: whether all slots' prompts must fit into one context length."
+    )
+    onlyInSlots: bool = Field(
+        False, description="Without `sharedPrefixes`: whether a prompt is lost when another one takes its slot."
+    )
+
+
 class State(Section):
     """What one server holds between requests. A name is a placeholder, a query parameter or a top-level JSON field."""
 
@@ -266,5 +280,6 @@ class ServerProfile(Section):
     ready: Page | None = Field(None, description="The page that shows that its model has loaded.")
     load: Load | None = Field(None, description="The page that reports its load.")
     models: Models | None = Field(None, description="Its models.")
+    cache: Cache | None = Field(None, description="How it caches prompts.")
     state: State | None = Field(None, description="What it holds between requests.")
     routes: list[RouteGroup] = Field([], description="Its routes. The first match applies, before inherited ones.")

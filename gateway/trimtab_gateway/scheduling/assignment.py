@@ -23,6 +23,7 @@ from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.scheduling.costs.prefix_cache import prefix_key
 from trimtab_gateway.scheduling.filters.context_length import is_last_resort
 from trimtab_gateway.scheduling.metrics import Failure, Histogram, PickerMetrics, metrics_of
+from trimtab_gateway.scheduling.slot_cache import usable_bytes
 
 BUSY_STATUSES = frozenset({*REFUSAL_STATUSES, HTTPStatus.CONFLICT})
 ABORTED_STATUS = 499
@@ -149,11 +150,13 @@ class Assignment:
             engine.state.predictions.record_sent(now)
         if self._request.calls_generation_api:
             size_bytes = self._request.body_bytes if prompt is None else prompt.size_bytes
-            cached_bytes = 0 if prompt is None else server.pool.state.cached_bytes(engine.stats, prompt)
+            cached_bytes = 0 if prompt is None else usable_bytes(engine, prompt)
             shows_start = self._request.awaits_first_token and not self._request.may_withhold_output
             self._sent = SentRequest(model, now, size_bytes, size_bytes - cached_bytes, engine.state.batches_ahead)
             self._sent.is_prefill_visible = self._request.is_streaming and not self._request.may_withhold_output
-            self._sent.prefix = "" if prompt is None else prefix_key(prompt, cached_bytes)
+            if prompt is not None:
+                self._sent.prefix = prefix_key(prompt, cached_bytes)
+                self._sent.hashes = prompt.hashes
             engine.state.record_sent(self._sent, shows_start=shows_start)
         self.ticket = server.pool.state.open_ticket(engine.stats, prompt, now)
         self._server_metrics = metrics_of(server)
@@ -184,6 +187,7 @@ class Assignment:
             self._judge_response()
             if self._sent is not None:
                 self._sent.answered_at = self._clock.monotonic()
+                self._sent.has_ended = not self._request.is_streaming
             elif status == http_status.OK:
                 chosen.pool.record_command(chosen, self._request.path)
             if chosen.tier is Tier.DOWN and http_status.OK <= status < http_status.BAD_REQUEST:
@@ -356,6 +360,12 @@ class Assignment:
         self.ticket.record_response(response_id)
         if self.on_stored is not None:
             self.on_stored(response_id)
+
+    def release_load(self) -> None:
+        """Note that the server is free before the outcome is known, as the client's next request may come first."""
+        self._server.pool.state.release_load(self.ticket)
+        if self._sent is not None:
+            self._engine.state.record_departure(self._sent)
 
     def finish(self, *, is_complete: bool = True) -> None:
         """Stop counting the request as in flight, and report its outcome unless that has been done."""

@@ -13,6 +13,7 @@ from trimtab_gateway.engines.speed import tolerate
 from trimtab_gateway.pool.pool import Engine, Pool
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.reasons import ChosenBy
+from trimtab_gateway.scheduling.slot_cache import usable_bytes
 
 DEFAULT_SERVICE_SECONDS = 10.0
 """The time for which a request is assumed to hold a slot, before the first one has ended."""
@@ -54,15 +55,20 @@ class Context:
     cache_hits: dict[Engine, int] = field(default_factory=dict)
     narrowed_by: ChosenBy = ChosenBy.ONLY_SERVER
 
+    @property
+    def has_slot_caches(self) -> bool:
+        """Whether any candidate holds a copy of the prompt in each slot."""
+        return any(pool.models.has_slot_caches for pool in self.pools)
+
     def uses_peer_load(self, pool: Pool) -> bool:
         """Return whether other clients' load on a pool's servers is fresh enough to count."""
         return self.peer_load_draw < pool.state.peer_load_confidence
 
     def cached_bytes(self, engine: Engine) -> int:
-        """Return how much of the prompt a server is expected to have cached."""
+        """Return how much of the prompt a server is expected to take from its cache."""
         if engine not in self.cache_hits:
             prompt = self.prompts.get(engine.pool)
-            self.cache_hits[engine] = 0 if prompt is None else engine.pool.state.cached_bytes(engine.stats, prompt)
+            self.cache_hits[engine] = 0 if prompt is None else usable_bytes(engine, prompt)
         return self.cache_hits[engine]
 
     def uncached_bytes(self, engine: Engine) -> int:

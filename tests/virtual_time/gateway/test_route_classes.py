@@ -89,6 +89,7 @@ def test_only_inference_waits_for_a_slot(envoy, profile, line, route_class):
         ("kserve", "POST /v2/repository/models/m/load", "fleet_command"),
         ("sglang-diffusion", "POST /v1/set_lora", "fleet_command"),
         ("vllm", "POST /v1/omni/sleep", "fleet_command"),
+        ("llama-cpp-router", "POST /models/unload", "fleet_command"),
         ("http", "POST /pause", None),
     ],
 )

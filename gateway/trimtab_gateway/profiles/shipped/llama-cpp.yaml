@@ -8,6 +8,8 @@ recognise:
   model: { owner: llamacpp }
 load: { path: /props, slots: total_slots }
 models: { aliases: listed, acceptsAnyName: true }
+# With --parallel and without --kv-unified, each slot has a context of its own, but the server does not report that.
+cache: { sharedPrefixes: false, sharedContext: true }
 routes:
   - class: inference
     repeatable: true
@@ -24,7 +26,11 @@ routes:
       - GET /props
       - POST (/v1|/v2)?/apply-template
   - class: command
+    fleet: refuse
+    onAnyServer: true
+    match: [/models/unload]
+  - class: command
     onAnyServer: true
     match:
-      - /(slots|models/(un)?load|cors-proxy)
+      - /(slots|models/load|cors-proxy)
       - POST|PUT|PATCH|DELETE /(props|lora-adapters|tools)

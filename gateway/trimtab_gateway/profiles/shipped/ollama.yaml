@@ -15,6 +15,7 @@ models:
   aliases: tag
   swaps: true
   listing: { route: GET /api/tags, field: models }
+cache: { sharedPrefixes: false, onlyInSlots: true }
 routes:
   - class: inference
     repeatable: true

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from statistics import StatisticsError, fmean, linear_regression
 
 from trimtab.balancer.shared_state import request_bound
 from trimtab_gateway.pool.pool import Engine
@@ -13,5 +14,43 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     """Drop the servers that have many times the requests of the least loaded one."""
     if not context.is_by_prompt:
         return engines
+    if context.has_slot_caches:
+        engines = _drop_costly_hits(engines, context)
     most_requests = request_bound([engine.stats for engine in engines], context.now)
     return [engine for engine in engines if engine.stats.fleet_requests() <= most_requests]
+
+
+def _drop_costly_hits(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
+    """Drop the busier engines whose cache hit saves less time than their other requests would add.
+
+    This applies to engines with a cache for each slot. Their batches are small, and their requests largely take turns.
+    """
+    working = [engine for engine in engines if not engine.is_failing]
+    responses = [response for engine in engines for response in engine.state.recent_responses]
+    if not (working and responses):
+        return engines
+    lightest = min(working, key=lambda engine: (engine.state.requests, context.uncached_bytes(engine)))
+    seconds_per_byte, answer_seconds = _fit_response_time(responses)
+    # After a series of cache hits, the fit says little about a long prefill.
+    seconds_per_byte = max(seconds_per_byte, lightest.prefill_seconds(1, context.now))
+
+    def is_costly_hit(engine: Engine) -> bool:
+        saved_bytes = context.cached_bytes(engine) - context.cached_bytes(lightest)
+        if saved_bytes <= 0 or engine.server.profile.cache.shares_prefixes:
+            return False
+        # A prefill delays every request on its engine.
+        saved_seconds = saved_bytes * seconds_per_byte * (lightest.state.requests + 1.0)
+        added_seconds = answer_seconds * (engine.state.requests - lightest.state.requests)
+        return added_seconds > saved_seconds
+
+    return [engine for engine in engines if not is_costly_hit(engine)]
+
+
+def _fit_response_time(responses: Sequence[tuple[int, float]]) -> tuple[float, float]:
+    """Regress response times on uncached bytes, and return the seconds for each byte and those for the answer."""
+    uncached_bytes, seconds = zip(*responses, strict=True)
+    try:
+        seconds_per_byte = max(linear_regression(uncached_bytes, seconds).slope, 0.0)
+    except StatisticsError:  # all sizes are equal
+        seconds_per_byte = 0.0
+    return seconds_per_byte, fmean(seconds) - seconds_per_byte * fmean(uncached_bytes)

@@ -1,4 +1,4 @@
-"""Keeps requests away from a KV cache that is filling up, because the engine would preempt running answers."""
+"""Keeps requests away from a KV cache that is filling up, because the engine would preempt or fail answers."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from collections.abc import Sequence
 
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import Context, detour_limit
+from trimtab_gateway.scheduling.filters.context_length import MIN_BYTES_PER_TOKEN
+from trimtab_gateway.scheduling.slot_cache import context_bytes
 
 FULL_USAGE = 0.7
 """Above this usage, a cache needs the rest for its answers to grow. Lower overrules the cost terms more often."""
@@ -13,6 +15,8 @@ FULL_USAGE = 0.7
 
 def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     """Drop the full engines for which there is an emptier one with about as much of the prompt."""
+    if context.is_by_prompt and context.has_slot_caches:
+        engines = _avoid_overflow(engines, context)
     if all(engine.state.reading.kv_usage is None for engine in engines):
         return engines
     uncached = {engine: context.uncached_bytes(engine) for engine in engines}
@@ -30,3 +34,18 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     if emptiest is None:
         return engines
     return [engine for engine, usage in usages.items() if usage is None or usage <= max(FULL_USAGE, emptiest)]
+
+
+def _avoid_overflow(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
+    """Drop the engines whose slots may overflow their shared context. No cache hit is worth failing their requests."""
+    usages = {engine: _context_usage(engine, context) for engine in engines}
+    emptiest = min((usage for engine, usage in usages.items() if not engine.is_failing), default=None)
+    if emptiest is None:
+        return engines
+    return [engine for engine, usage in usages.items() if usage <= max(1.0, emptiest)]
+
+
+def _context_usage(engine: Engine, context: Context) -> float:
+    """Return the part of a shared context that the prompts would take as dense text. Prose leaves half for answers."""
+    tokens = context_bytes(engine, context.prompts[engine.pool]) / MIN_BYTES_PER_TOKEN
+    return tokens / engine.pool.models.shared_context_tokens(engine.endpoint, context.request.model)
