@@ -8,6 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from itertools import cycle
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
@@ -17,7 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from bench.real.servers import APPS
 from bench.real_models import install
-from bench.real_models.cpu import read_cpu_seconds
+from bench.real_models.cpu import read_cpu_seconds, take_turns
 from bench.real_models.traffic import Chats, build_embedding_mix, play_arrivals
 from lab.ports import free_port
 from lab.process import READY_WITHIN_SECONDS, LabError, Process, http_ready
@@ -189,13 +190,14 @@ class MiniLmFleet(Fleet):
         self.capacity_rps = self._measure_capacity()
 
     def _measure_capacity(self) -> float:
-        """Warm up each server, and return the requests served per CPU second."""
-        arrivals = [(0.0, request) for request in build_embedding_mix(Random(0))]
-        cpu_before = sum(map(read_cpu_seconds, self.processes.values()))
-        for url in self.processes:  # one at a time, as in a run
-            asyncio.run(_warm_up([play_arrivals(url, arrivals)]))
-        cpu_seconds = sum(map(read_cpu_seconds, self.processes.values())) - cpu_before
-        return len(arrivals) * len(self.processes) / cpu_seconds
+        """Warm up the servers, and return the requests served per CPU second."""
+        processes = list(self.processes.values())
+        mix = build_embedding_mix(Random(0))
+        urls = [url for url, weight in zip(self.processes, self.weights, strict=True) for _ in range(weight)]
+        cpu_before = sum(map(read_cpu_seconds, processes))
+        with take_turns(processes, self.weights):  # switching costs CPU time too
+            asyncio.run(_warm_up(play_arrivals(url, [(0, request)]) for url, request in zip(cycle(urls), mix)))
+        return len(mix) / (sum(map(read_cpu_seconds, processes)) - cpu_before)
 
 
 async def _warm_up(loads: Iterable[Awaitable[list[Result]]]) -> None:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import cycle, islice
 from random import Random
 
 from trimtab_gateway.commands.compare.player import Request, open_session, play_chats, send_request
@@ -43,7 +44,9 @@ class Embeddings:
         random = Random(seed)
         mix = build_embedding_mix(random)
         count = round(self.utilization * capacity_rps * self.seconds)
-        return await play_arrivals(url, [(random.uniform(0, self.seconds), random.choice(mix)) for _ in range(count)])
+        random.shuffle(mix)
+        requests = islice(cycle(mix), count)  # independent draws would overload the servers in some short runs
+        return await play_arrivals(url, [(random.uniform(0, self.seconds), request) for request in requests])
 
 
 def build_embedding_mix(random: Random) -> list[Request]:

@@ -29,7 +29,7 @@ def _chats(name: str, concurrency: int, models: tuple[str, ...] = (MODEL,), **sh
 
 
 WORKLOADS = {
-    "embeddings": Workload(MiniLmFleet, Embeddings(utilization=0.6, seconds=20)),
+    "embeddings": Workload(MiniLmFleet, Embeddings(utilization=0.6, seconds=15)),
     "ollama-models": Workload(
         OllamaFleet,
         _chats("models", concurrency=3, models=OLLAMA_MODELS, users=30, question_bytes=50, answer_tokens=6),
@@ -57,7 +57,7 @@ WORKLOADS = {
     ),
     "llama-system": Workload(
         LlamaCppFleet,
-        _chats("system", concurrency=3, users=32, system_bytes=3000, answer_tokens=16),
+        _chats("system", concurrency=3, users=18, system_bytes=3000, answer_tokens=16),
     ),
     "llama-long-system": Workload(
         LlamaCppFleet,
@@ -80,7 +80,7 @@ WORKLOADS = {
     ),
     "vllm-system": Workload(
         VllmFleet,
-        _chats("system", concurrency=3, users=12, system_bytes=2000, answer_tokens=6),
+        _chats("system", concurrency=3, users=12, system_bytes=1500, answer_tokens=3),
         is_checked=False,
     ),
 }
