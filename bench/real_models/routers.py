@@ -16,8 +16,8 @@ from lab.serve import Serve
 __all__ = ["NGINX", "ROUTERS", "SMG", "TRIMTAB", "install_routers"]
 
 NGINX = "nginx"
-SMG_DISCOVERY_SECONDS = 1.5
-"""smg is ready with its first server, and checks the others each second."""
+DISCOVERY_SECONDS = 1.5
+"""Trimtab and smg may accept requests before they have identified every server."""
 NGINX_CONFIG = """
 daemon off;
 master_process off;
@@ -58,7 +58,9 @@ def install_routers(names: Collection[str]) -> None:
 
 
 def start_trimtab(site: Site) -> str:
-    return site.stack.enter_context(Serve(site.folder / "serve.log", *site.servers)).url
+    gateway = site.stack.enter_context(Serve(site.folder / "serve.log", *site.servers))
+    time.sleep(DISCOVERY_SECONDS)
+    return gateway.url
 
 
 def start_nginx(site: Site) -> str:
@@ -76,7 +78,7 @@ def start_nginx(site: Site) -> str:
 def start_smg(site: Site) -> str:
     # Its default thresholds are for far more requests in flight, and would send nearly all chats to one server.
     [instance] = start_smgs(site, 1, flags=SETTINGS[SMG]["cache_aware+balanced"].flags)
-    time.sleep(SMG_DISCOVERY_SECONDS)
+    time.sleep(DISCOVERY_SECONDS)
     return instance.url
 
 
