@@ -20,6 +20,7 @@ NOT_RUN = {
     "helm .*upgrade ": "the tests' cluster has no Prometheus operator; test_chart.py renders the same",
     r"\.venv/bin/|curl ": "has fixed ports; tests/integration/gateway starts the same programs on free ones",
     "trimtab serve ": "does not end; test_serve.py runs the same on free ports",
+    "trimtab compare ": "takes minutes; test_compare.py runs the same briefly, on free ports",
     "redis-server |trimtab run --redis-url": "does not end; test_redis_users.py runs both with the same users",
     "redis-cli SUBSCRIBE ": "does not end",
 }

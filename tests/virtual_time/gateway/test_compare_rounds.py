@@ -30,7 +30,7 @@ class Server:
         self.bodies.append(request.body)
         self.batch_size += 1
         drift = 1 + 0.2 * math.sin(asyncio.get_running_loop().time() / 40)
-        work = request.body["max_tokens"] / 32 * (0.6 + 0.2 * self.batch_size)
+        work = request.body["max_tokens"] / 20 * (0.6 + 0.2 * self.batch_size)
         seconds = self.seconds * work * drift * self.random.lognormvariate(0, 0.2)
         await asyncio.sleep(seconds)
         self.batch_size -= 1
@@ -42,7 +42,7 @@ def chats(random, models=("m",), server_count=2, context_tokens=4096):
 
 
 def file(random, count=1000, repeat=False):
-    bodies = [{"line": number, "max_tokens": random.randint(8, 56)} for number in range(count)]
+    bodies = [{"line": number, "max_tokens": random.randint(5, 35)} for number in range(count)]
     lines = [Line(body["line"], Request("/", body), ("/", "", 0)) for body in bodies]
     return plan_file(lines, random, server_count=2, concurrency=4, repeat=repeat)
 
@@ -87,6 +87,12 @@ def test_a_run_takes_its_duration_and_the_sides_take_turns_to_start():
     assert sum(row.direct.requests for row in scene.rows) == len(scene.direct) - 4  # the warm-up does not count
 
 
+def test_a_workload_with_long_rounds_gets_as_many_as_the_others():
+    rounds = [row.rounds for row in Scene(chats, seconds=1.5).rows]
+    assert max(rounds) - min(rounds) <= 2
+    assert min(rounds) >= 4
+
+
 def test_both_sides_get_the_same_sizes_but_no_common_text():
     scene = Scene(chats, duration=60)
     sides = (scene.trimtab, scene.direct)
@@ -103,6 +109,10 @@ def test_the_requests_in_flight_fit_one_context(server_count, context_tokens):
         sum(len(each["content"]) / 4 + 8 for each in body["messages"]) + body["max_tokens"] for body in scene.direct
     ]
     assert context_tokens / 2 < max(sizes) * scene.plan.concurrency <= context_tokens
+
+
+def test_no_answer_is_long_enough_for_ollama_to_cut_it_for_repetition():
+    assert max(body["max_tokens"] for body in Scene(chats, duration=1).direct) < 30
 
 
 def test_several_models_add_a_last_row_and_a_warning():

@@ -20,7 +20,8 @@ REQUESTS_PER_SERVER = 2
 MIN_REQUEST_TOKENS = 256
 MAX_REQUEST_TOKENS = 4096
 """Longer prompts gain more from a cache, but leave time for fewer rounds."""
-MAX_ANSWER_TOKENS = 32
+MAX_ANSWER_TOKENS = 20
+"""Of the mean answer. Ollama cuts a stream after about 30 equal tokens, which random words can draw from a model."""
 CHAT_TURNS = 3
 TEMPLATE_TOKENS = 100
 """Room for the chat template and the instructions of all turns."""
@@ -44,6 +45,7 @@ class ChatSource:
 
     def __init__(self, workload: ChatWorkload, concurrency: int, random: Random) -> None:
         self.name = workload.name
+        self.weight = workload.users * workload.turns + 2 * concurrency  # a round also has a tail and a pause
         self._workload = workload
         self._concurrency = concurrency
         self._draw_seed = partial(random.getrandbits, 64)
@@ -59,6 +61,7 @@ class FileSource:
     """Deals a file's lines in their order. Of two similar lines, each side gets one at random."""
 
     name = "requests"
+    weight = 1
 
     def __init__(self, lines: Sequence[Line], concurrency: int, random: Random, *, repeat: bool) -> None:
         self.unsent = cycle(lines) if repeat else iter(lines)

@@ -23,6 +23,8 @@ class Source(Protocol):
     """The requests of one row."""
 
     name: str
+    weight: int
+    """Its relative share of the time, so that all rows get about as many rounds."""
 
     def deal(self, suggested_requests: int) -> list[Play]:
         """Return two new rounds with equal work, or none if the requests have run out."""
@@ -67,14 +69,14 @@ class Comparison:
         self._pairs: dict[str, list[Pair]] = {}
 
     async def run(self, warm_up: Source, duration_seconds: float) -> None:
-        """Warm up both sides, and then give each source an equal share of the time, but at least one pair of rounds."""
+        """Warm up both sides, and then give each source its share of the time, but at least one pair of rounds."""
         now = asyncio.get_running_loop().time
         deadline = now() + duration_seconds
         # Until its next reading of the servers, the gateway would still count the direct round's load.
         pause_seconds = min(SHARED_SECONDS, MAX_PAUSE_SHARE * duration_seconds)
         pair = await self._play_pair("warm-up", warm_up.deal(0), pause_seconds)
         for index, source in enumerate(self._sources):
-            share_seconds = (deadline - now()) / (len(self._sources) - index)
+            share_seconds = (deadline - now()) * source.weight / sum(each.weight for each in self._sources[index:])
             share_end = now() + share_seconds
             while plays := source.deal(_suggest_round_size(pair, share_seconds)):
                 pair = await self._play_pair(source.name, plays, pause_seconds)
