@@ -52,6 +52,7 @@ class SentRequest:
         hashes: those of its whole prompt.
         answered_at: when its response began.
         has_ended: whether it has left the engine, and only its outcome is outstanding.
+        is_prefill_delayed: whether it has waited for a slot, or its prefill has overlapped with another.
     """
 
     model: str
@@ -64,6 +65,7 @@ class SentRequest:
     hashes: tuple[str, ...] = ()
     answered_at: float = inf
     has_ended: bool = False
+    is_prefill_delayed: bool = False
 
 
 class EngineState:
@@ -230,6 +232,9 @@ class EngineState:
         self.models_in_flight[sent.model] += 1
         self.prefixes_in_flight[sent.prefix] += 1
         self.backlog.add(sent, sent.uncached_bytes, sent.sent_at)
+        sent.is_prefill_delayed = bool(self._prefilling or sent.batches_ahead)
+        if len(self._prefilling) == 1:  # several have already delayed each other
+            next(iter(self._prefilling)).is_prefill_delayed = True
         if sent.is_prefill_visible:
             self._prefilling.add(sent)
             self.pending_prefill_bytes += sent.uncached_bytes

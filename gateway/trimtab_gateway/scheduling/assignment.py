@@ -323,12 +323,18 @@ class Assignment:
         self._record_elapsed(self._server_metrics.ttft_seconds)
         if self._sent is not None:
             self._engine.state.record_first_token(self._sent, self._clock.monotonic())
-        if self._is_timed and self._prefills and not may_be_withheld:
+        if self._is_timed and self._prefills and not may_be_withheld and self._shows_prefill_speed:
             ticket = self.ticket
             now = self._clock.monotonic()
             cached_bytes = 0 if ticket.placement is None else ticket.placement.cached_bytes
             speeds = self._server.pool.speeds
             speeds.record(ticket.endpoint, now - ticket.started, self._least_uncached_bytes(), now, cached_bytes)
+
+    @property
+    def _shows_prefill_speed(self) -> bool:
+        """Whether its first token is a fair sample. A server with few slots gives too few to outweigh a delayed one."""
+        is_delayed = self._sent is not None and self._sent.is_prefill_delayed
+        return not is_delayed or self._server.profile.cache.shares_prefixes
 
     def _least_uncached_bytes(self) -> int:
         """Return a low estimate of the text that the server prefills; 0 if the request has no prompt."""

@@ -11,6 +11,7 @@ from trimtab.balancer.prompt import least_uncached_bytes
 from trimtab_gateway.engines.reading import EngineReading, Reading
 from trimtab_gateway.engines.speed import MIN_SAMPLE_BYTES
 from trimtab_gateway.pool.models import parse_cards
+from trimtab_gateway.request.headers import Request
 
 
 def ratio(scenes, measure="mean_seconds"):
@@ -103,3 +104,23 @@ def test_the_rest_of_a_cached_document_is_no_sample_of_the_prefill_speed():
     assert least_uncached_bytes(prompt_bytes=3200, cached_bytes=2048) < MIN_SAMPLE_BYTES
     assert least_uncached_bytes(prompt_bytes=3500, cached_bytes=2048) < MIN_SAMPLE_BYTES
     assert least_uncached_bytes(prompt_bytes=3500, cached_bytes=0) == 3500
+
+
+def test_prefills_that_overlap_are_no_samples_of_the_speed(clock):
+    pools = fleet(clock, "llamacpp", 4, servers=[1])
+    (service,) = pools.directory
+
+    def prefill(letters):
+        """Have prompts of 2,000 bytes processed in one batch, at a second each."""
+        streams = []
+        for letter in letters:
+            request = Request({":method": "POST", ":path": "/v1/responses"}, has_body=True, is_streaming=True)
+            prompt = service.scheduler.read_prompt(request, {"input": letter * 2000})
+            streams.append(service.scheduler.assign(request, {service.pool: prompt}))
+        clock.advance(len(letters))
+        for stream in streams:
+            stream.on_first_token()
+            answer(stream)
+        return streams[0].engine.prefill_seconds(2000, clock.monotonic(), may_guess=False)
+
+    assert [prefill(letters) for letters in ("ab", "c", "d")] == pytest.approx([0, 0, 1], abs=0.05)

@@ -30,9 +30,7 @@ def _drop_costly_hits(engines: Sequence[Engine], context: Context) -> Sequence[E
     if not (working and responses):
         return engines
     lightest = min(working, key=lambda engine: (engine.state.requests, context.uncached_bytes(engine)))
-    seconds_per_byte, answer_seconds = _fit_response_time(responses)
-    # After a series of cache hits, the fit says little about a long prefill.
-    seconds_per_byte = max(seconds_per_byte, lightest.prefill_seconds(1, context.now))
+    seconds_per_byte, answer_seconds = _fit_response_time(responses, lightest.prefill_seconds(1, context.now))
 
     def is_costly_hit(engine: Engine) -> bool:
         saved_bytes = context.cached_bytes(engine) - context.cached_bytes(lightest)
@@ -46,11 +44,15 @@ def _drop_costly_hits(engines: Sequence[Engine], context: Context) -> Sequence[E
     return [engine for engine in engines if not is_costly_hit(engine)]
 
 
-def _fit_response_time(responses: Sequence[tuple[int, float]]) -> tuple[float, float]:
-    """Regress response times on uncached bytes, and return the seconds for each byte and those for the answer."""
+def _fit_response_time(responses: Sequence[tuple[int, float]], least_seconds_per_byte: float) -> tuple[float, float]:
+    """Regress response times on uncached bytes, and return the seconds for each byte and those for the answer.
+
+    The slope has a lower bound, because a series of cache hits says little about a long prefill.
+    """
     uncached_bytes, seconds = zip(*responses, strict=True)
     try:
-        seconds_per_byte = max(linear_regression(uncached_bytes, seconds).slope, 0.0)
+        slope = linear_regression(uncached_bytes, seconds).slope
     except StatisticsError:  # all sizes are equal
-        seconds_per_byte = 0.0
-    return seconds_per_byte, fmean(seconds) - seconds_per_byte * fmean(uncached_bytes)
+        slope = 0.0
+    seconds_per_byte = max(slope, least_seconds_per_byte)
+    return seconds_per_byte, max(fmean(seconds) - seconds_per_byte * fmean(uncached_bytes), 0.0)
