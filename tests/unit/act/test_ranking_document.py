@@ -48,6 +48,7 @@ def document_of(ranking):
     return ranking_document(**{name: getattr(ranking, name) for name in Ranking.__slots__})
 
 
+@pytest.mark.slow
 @given(rankings)
 def test_ranking_document_round_trips(ranking):
     text = document_of(ranking)

@@ -258,6 +258,7 @@ def prepared(weights, busy, samples, seed):
     return made
 
 
+@pytest.mark.slow
 @given(situations(), st.integers(0, 99))
 def test_pick_avoids_excluded_endpoints_and_uses_weight_zero_last(situation, seed):
     weights, exclude, busy, samples = situation

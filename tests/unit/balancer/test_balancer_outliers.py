@@ -52,6 +52,7 @@ def broken(names, status):
     return lambda server: (status, 0.005) if server in names else SERVED
 
 
+@pytest.mark.slow(except_for=["401-no sessions"])
 @pytest.mark.parametrize("with_sessions", [False, True], ids=["no sessions", "sessions"])
 @pytest.mark.parametrize("status", [500, 429, 404, 401])
 def test_a_failing_server_is_avoided_and_gets_its_share_back(status, with_sessions):

@@ -127,6 +127,7 @@ def test_doubled_load_lowers_the_limit_and_raises_min_replicas_reversibly():
     assert directions == sorted(directions, reverse=True), "up, then down, and no flapping"
 
 
+@pytest.mark.slow
 def test_default_demand_keeps_a_steady_fleet_and_follows_doubled_load_without_flapping():
     fleet = world(follows_demand=True).run(40)
     assert len(fleet.speeds) == 4

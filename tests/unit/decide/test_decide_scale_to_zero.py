@@ -121,6 +121,7 @@ def test_missing_data_does_not_count_as_idle(gap):
     assert not stopped(plans), "a longer gap may hide a request"
 
 
+@pytest.mark.slow(except_for=["paused in"])
 @pytest.mark.parametrize(
     ("stands", "sleeps"),
     [
@@ -179,6 +180,7 @@ def test_removing_idle_after_wakes_the_service_and_disables_sleep():
     assert memory.replicas.idle is None
 
 
+@pytest.mark.slow
 def test_manual_scale_up_of_a_sleeping_service_is_respected():
     _, memory = play(lambda _: asleep(), 3600.0)
     awake = {"hpa": hpa(1, 4, annotations=MARK)}

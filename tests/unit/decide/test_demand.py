@@ -185,6 +185,7 @@ def test_demand_above_the_policy_ceiling_is_reported_as_a_hold():
     assert hold(plan, "minReplicas").reason.startswith("already at 12, the policy's maximum; ")
 
 
+@pytest.mark.slow
 def test_min_replicas_follows_the_floor_down_to_one_replica():
     memory, low = MEASURED, 8
     for number in range(300):

@@ -16,6 +16,7 @@ def demand_of(plan):
     return reasons(plan)[Code.Demand].values
 
 
+@pytest.mark.slow(except_for=["a decline"])
 @pytest.mark.parametrize(
     ("rps_by_minute", "rise_rps"),
     [

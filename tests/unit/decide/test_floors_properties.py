@@ -94,6 +94,7 @@ def test_bounds_stay_valid_under_schedules_demand_and_faults(rules, at, loads, r
         running, at = done.desired, at + 15.0
 
 
+@pytest.mark.slow
 @given(policies(), st.integers(0, 10 * 96).map(lambda q: START + 900.0 * q))
 def test_schedule_floor_never_falls_before_its_window_opens(rules, at):
     scaling = rules.spec.scaling

@@ -147,6 +147,7 @@ def run_ticks(gpus, claims, stop_ticks, ticks=40):
         claims = after
 
 
+@pytest.mark.slow
 @seed(79)
 @settings(max_examples=100, deadline=None)
 @given(pools(), st.integers(0, 4))

@@ -117,6 +117,7 @@ def test_a_controller_that_starts_inside_a_window_catches_up_in_steps():
     assert [low for _, low, _ in moves] == [4, 6, 8]
 
 
+@pytest.mark.slow
 def test_after_a_window_min_goes_no_lower_than_the_load_allows():
     moves = day(ruled(BERLIN), "2026-05-05T17:30", "2026-05-05T19:00", load=5.0)
     assert [low for _, low, _ in moves] == [4, 6, 8, 6], "five would be full, and six keep the SLO"

@@ -133,6 +133,7 @@ def test_killed_controller_resumes_with_identical_decisions(seed):
     assert list(story(20, 21, 50, 90)) == list(story())
 
 
+@pytest.mark.slow
 def test_controller_uses_its_in_memory_state_without_redis():
     def story(*, lost):
         world = World(1)

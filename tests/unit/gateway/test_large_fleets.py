@@ -48,6 +48,7 @@ def test_a_choice_scores_only_a_few_engines(monkeypatch):
     assert 1 < len(scored) <= 16
 
 
+@pytest.mark.slow
 def test_each_conversation_returns_to_its_server_although_many_have_its_system_prompt():
     desk = Desk(SERVERS, admission=None)
     first_turns = [desk.send(chat(number)) for number in range(400)]

@@ -65,6 +65,7 @@ def test_broken_worker_keeps_backing_off_past_outage_seconds_while_others_comple
     assert not result.dead_at
 
 
+@pytest.mark.slow(except_for=["1"])
 @pytest.mark.parametrize("threads", [1, 64])
 def test_worker_in_an_outage_tries_only_a_few_jobs_a_second(threads):
     short, long = (simulate(Scene([GOOD] * 20, threads=threads, outages=[(0, end)])).failures for end in (100, 200))

@@ -52,6 +52,7 @@ def test_gap_in_the_history_starts_no_replicas():
     assert (runs["ran"]["replica_starts"], runs["policy"]["replica_starts"]) == (0, 0)
 
 
+@pytest.mark.slow(except_for=["slo1-errors <= 5% (implied by p95)", "slo2-errors <= 5% (as set)"])
 @pytest.mark.parametrize(
     ("slo", "words"),
     [

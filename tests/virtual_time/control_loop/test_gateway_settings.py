@@ -16,6 +16,7 @@ def ranking(world, policy):
     return parse_ranking(world.redis.get(Keys(policy).ranking))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("controller")
 def test_the_index_lists_each_ranking_with_its_expiry_and_is_rebuilt_after_data_loss(world):
     world.redis.flushall()

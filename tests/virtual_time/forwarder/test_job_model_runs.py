@@ -49,6 +49,7 @@ def test_a_run_does_not_overtake(play, urgent, others):
     play(story, servers=1)
 
 
+@pytest.mark.slow(except_for=["2-4-other"])
 @pytest.mark.parametrize("tenant", ["", "other"])
 @pytest.mark.parametrize(("servers", "slots"), [(1, 1), (3, 1), (2, 4)])
 def test_a_job_waits_one_run_beside_a_stream_for_another_model(play, servers, slots, tenant):

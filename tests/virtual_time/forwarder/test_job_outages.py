@@ -62,6 +62,7 @@ def test_good_jobs_survive_random_outages_and_bad_ones_end(play, seed, max_secon
     play(story, **settings)
 
 
+@pytest.mark.slow(except_for=["500-30-500"])
 @pytest.mark.parametrize(
     ("answer", "seconds", "expected"),
     [(422, 1, 422), (307, 1, 307), (500, 5, "queued"), (500, 30, 500), (503, 100, "queued"), ("reset", 30, "failed")],

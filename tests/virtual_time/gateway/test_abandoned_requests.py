@@ -176,6 +176,7 @@ def test_a_server_that_hangs_is_named_and_gets_single_trials(changes):
     assert min(end - start for start, end in pairwise(times[-3:])) > LONGEST_PAUSE_SECONDS
 
 
+@pytest.mark.slow
 def test_a_stalled_server_returns_after_a_successful_trial():
     recover = (90.0, lambda played: played.servers[0].set_state(State.HEALTHY))
     played, stalled = play_and_find_stalls(replace(THREE_SERVERS, requests=200), IMPATIENT, HANG, recover)

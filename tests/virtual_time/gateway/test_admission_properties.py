@@ -72,6 +72,7 @@ def test_a_flood_does_not_get_a_light_tenant_refused(has_metrics, stream):
     assert {call.waiter.tenant.name for call in calls if call.refusal} == {"flood"}
 
 
+@pytest.mark.slow
 def test_equal_tenants_get_equal_shares_of_an_overloaded_engine():
     calls = Fleet().play(60, OVERLOAD_RPS, tenants="ab")
     assert 0.4 < mean(call.waiter.tenant.name == "a" for call in calls if not call.refusal) < 0.6

@@ -107,6 +107,7 @@ def test_under_a_light_load_requests_prefer_the_faster_of_two_idle_servers():
     assert sum(play(fleet, calls).latencies) < 0.7 * sum(play_peer(fleet, calls, Haproxy).latencies)
 
 
+@pytest.mark.slow
 def test_a_server_that_answers_200_without_doing_the_work_does_not_attract_all_requests():
     calls = traffic(ONE_SLOT, seconds=200.0)
     latencies = play(Fleet(ServerSpec(), (1.0, 1.0, 1.0, 1000.0)), calls).latencies

@@ -159,6 +159,7 @@ def test_a_full_queue_refuses_requests_instead_of_exceeding_the_slots(play, sour
     assert play(source, "--slots 1", ONE_SLOT, scene) == ([1, 1], 10)
 
 
+@pytest.mark.slow(except_for=["concurrency: {perInstance: 1}, slo: {latency: 2s}-[1, 1]-ranking"])
 @pytest.mark.parametrize("source", ON_KUBERNETES)
 @pytest.mark.parametrize(
     ("sections", "on_servers"),

@@ -62,6 +62,7 @@ def test_a_server_gets_requests_only_while_the_url_file_lists_it(event):
     assert 0 < changing < steady / 2
 
 
+@pytest.mark.slow(except_for=["silence"])
 @pytest.mark.parametrize("name", RULES)
 def test_each_rule_can_be_turned_off(name):
     assert "exception" not in play_gateway(SMALL, without=[name]).violations

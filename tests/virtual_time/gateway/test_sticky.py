@@ -34,6 +34,7 @@ class Client:
         return {exchange.end().server for exchange in exchanges}
 
 
+@pytest.mark.slow(except_for=["openai-POST /ui/upload-cookie"])
 @EACH_MODE
 @pytest.mark.parametrize(
     ("profile", "line"),

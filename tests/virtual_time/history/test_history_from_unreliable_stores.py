@@ -147,6 +147,7 @@ def test_an_outage_of_50_seconds_loses_nothing_and_the_chunks_grow_back(store, f
     assert min(call.span for call in store.ranges[-10:]) >= DAY - 60
 
 
+@pytest.mark.slow(except_for=["negative"])
 @pytest.mark.parametrize(
     ("header", "seconds"),
     [
@@ -239,6 +240,7 @@ def test_an_unreadable_hour_costs_little_of_its_day(store, fetch):
     assert len(lost) <= 180
 
 
+@pytest.mark.slow
 def test_many_unreadable_days_are_not_each_retried(store, fetch, clock):
     old = range(UNTIL + 60 - DAY)
     store.differs = lambda call: TRANSIENT["warnings"](call) if overlaps(call, old) and call.step < HOUR else None

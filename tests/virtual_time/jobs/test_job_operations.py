@@ -370,6 +370,18 @@ def test_an_interrupted_backfill_is_completed_once(play, clock, monkeypatch):
         assert "cmdstat_hkeys" not in await desk.storage.redis.info("commandstats")
 
 
+@pytest.mark.slow(
+    except_for=[
+        "--pause --tenant blue-2-{}",
+        "--retry /trimtab/jobs/{failed} {succeeded}-1-{'failed': 'queued'}",
+        "--status done-2-{}",
+        "--cancel --batch batch_1-0-{'line': 'cancelled'}",
+        "--pause serve/a-2-{}",
+        "--cancel-2-{}",
+        "--cancel --tenant red --limit 1-2-{}",
+        "--cancel --tenant=-2-{}",
+    ]
+)
 @pytest.mark.parametrize(
     ("line", "code", "changes"),
     [

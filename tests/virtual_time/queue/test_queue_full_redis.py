@@ -68,6 +68,7 @@ def test_no_job_starts_while_results_fill_redis(make, clock, fill, caplog, relie
     assert queue.take()
 
 
+@pytest.mark.slow(except_for=["asyncio-524288"])
 @pytest.mark.parametrize("result_bytes", [0, MB // 2, MB // 2 + 1000])
 def test_a_redis_that_is_full_of_payloads_drains(make, fill, result_bytes):
     queue = make()
