@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Collection
 
 from bench.llm_routing.routers import SMG, TRIMTAB, Site, install_peer, start_smgs
-from bench.llm_routing.setups import SETTINGS
 from bench.real_models.install import run_installer
 from lab.ports import free_port
 from lab.process import Process, tcp_ready
@@ -18,6 +17,8 @@ __all__ = ["NGINX", "ROUTERS", "SMG", "TRIMTAB", "install_routers"]
 NGINX = "nginx"
 DISCOVERY_SECONDS = 1.5
 """Trimtab and smg may accept requests before they have identified every server."""
+SMG_FLAGS = ("--policy=cache_aware", "--balance-abs-threshold=0", "--balance-rel-threshold=1.2")
+"""With four requests in flight, an absolute threshold of 2 or more never acts, and one server gets nearly all chats."""
 NGINX_CONFIG = """
 daemon off;
 master_process off;
@@ -76,8 +77,7 @@ def start_nginx(site: Site) -> str:
 
 
 def start_smg(site: Site) -> str:
-    # Its default thresholds are for far more requests in flight, and would send nearly all chats to one server.
-    [instance] = start_smgs(site, 1, flags=SETTINGS[SMG]["cache_aware+balanced"].flags)
+    [instance] = start_smgs(site, 1, flags=SMG_FLAGS)
     time.sleep(DISCOVERY_SECONDS)
     return instance.url
 
