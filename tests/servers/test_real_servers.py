@@ -12,6 +12,7 @@ from support.job_server import jsonl
 from lab.key_roles import GATEWAY_REFUSALS, call, hung_picker, spellings
 from lab.real_servers import PROGRAMS, RealServers, create_ollama_model
 from lab.serve import Serve
+from trimtab_gateway.pool.models import parse_cards
 
 pytestmark = pytest.mark.skipif(not PROGRAMS.is_dir(), reason="no Ollama and llama.cpp; run `make test-servers`")
 CHAT = "/v1/chat/completions"
@@ -135,8 +136,8 @@ def test_no_completion_is_lost_when_one_of_three_llamacpp_servers_is_killed(serv
 @pytest.mark.parametrize(("flags", "tokens"), [((), 2048), (("-np", "2"), 1024)], ids=["shared", "for each slot"])
 def test_the_context_of_llamacpp_is_read_from_its_list_of_models(servers, flags, tokens):
     server = servers.start_llamacpp("--model", str(servers.write_model("tiny")), "--ctx-size", "2048", *flags)
-    (listed,) = get(serve(servers, {server: "llama-cpp"}), "/v1/models")["data"]
-    assert listed["meta"] == {"n_ctx": tokens}
+    (card,) = parse_cards(get(server, "/v1/models")["data"]).values()
+    assert card["meta"] == {"n_ctx": tokens}
 
 
 def test_a_sleeping_llamacpp_is_woken_only_by_a_request_for_it(servers):
