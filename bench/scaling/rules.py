@@ -23,25 +23,25 @@ from bench.scaling.random_scenes import KINDS, draw_scene
 from bench.scaling.runner import make_parser, run_all
 
 ABLATIONS: dict[str, tuple[str, object]] = {
-    "trend": ("forecast.TREND_MINUTES", 10**6),
-    "reserve": ("error_budget.CAPACITY_MARGIN", 1e9),
-    "scale-down-margin": ("demand.SCALE_DOWN_MARGIN", 1.0),
-    "token-work": ("fleet_load.TOKEN_WEIGHTS", {}),
-    "quantile-averaging": ("fleet_load.QUANTILE_AVERAGING_FACTOR", 1e-9),
-    "standing-queue": ("server_queues.STANDING_SECONDS", inf),
-    "probing": ("replica_capacity.MAX_PROBE_STEP", 0.0),
-    "queue-warning": ("replica_capacity.BUSY_QUEUED_SHARE", inf),
-    "caution": ("replica_capacity.QUICK_RECOVERY_SECONDS", inf),
-    "ceiling": ("replica_capacity.DOUBLING_RECOVERIES", 1e-9),
+    "trend": ("size.forecast.TREND_MINUTES", 10**6),
+    "reserve": ("size.reserve.CAPACITY_MARGIN", 1e9),
+    "scale-down-margin": ("size.by_capacity.SCALE_DOWN_MARGIN", 1.0),
+    "token-work": ("measure.fleet_load.TOKEN_WEIGHTS", {}),
+    "quantile-averaging": ("measure.fleet_load.QUANTILE_AVERAGING_FACTOR", 1e-9),
+    "standing-queue": ("measure.server_queues.STANDING_SECONDS", inf),
+    "probing": ("measure.replica_capacity.MAX_PROBE_STEP", 0.0),
+    "queue-warning": ("measure.replica_capacity.BUSY_QUEUED_SHARE", inf),
+    "caution": ("measure.replica_capacity.QUICK_RECOVERY_SECONDS", inf),
+    "ceiling": ("measure.replica_capacity.DOUBLING_RECOVERIES", 1e-9),
 }
 """By rule, a constant of `decide/replicas/` and the value that disables the rule."""
 SLOT_ABLATIONS: dict[str, tuple[str, object]] = {
-    "proven-throughput": ("slots.demand._proven_replicas", lambda *_: 0),
-    "contention": ("slots.speed._contended_at", lambda *_: None),
-    "slowdown": ("slots.speed.is_slowed_down", lambda *_: False),
-    "sustained-rate": ("slots.demand._sustained_rps", lambda *_: 0.0),
-    "growth": ("slots.demand.GROWTH_PER_SECOND", 0.0),
-    "surge-reserve": ("slots.surges.MIN_STARTUP_SECONDS", inf),
+    "proven-throughput": ("size.by_slots._proven_replicas", lambda *_: 0),
+    "contention": ("measure.slot_speed._contended_at", lambda *_: None),
+    "slowdown": ("measure.slot_speed.is_slowed_down", lambda *_: False),
+    "sustained-rate": ("size.by_slots._sustained_rps", lambda *_: 0.0),
+    "growth": ("size.by_slots.GROWTH_PER_SECOND", 0.0),
+    "surge-reserve": ("hold.surges.MIN_STARTUP_SECONDS", inf),
 }
 FAULTS = ("none", "overstated slots", "slow dependency")
 

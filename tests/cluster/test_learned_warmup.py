@@ -1,6 +1,6 @@
 """Learning the warm-up time from pods on a real API server."""
 
-from trimtab_controller.decide.replicas.warmup import warm_up_seconds
+from trimtab_controller.decide.replicas.measure.warmup import warm_up_seconds
 
 
 def test_warm_up_is_learned_from_running_pods_and_survives_a_restart(world):

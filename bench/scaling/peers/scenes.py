@@ -13,7 +13,7 @@ from bench.scaling.profiles import WORK_UNITS, gpu_web_server
 from bench.scaling.random_scenes import draw_scene
 from bench.scaling.scene import HOUR, Load, Mix, Scene, tick_times
 from bench.scaling.service import SYNC_SECONDS
-from trimtab_controller.decide.replicas.slots.queueing import late_share
+from trimtab_controller.decide.replicas.size.queueing import late_share
 
 KINDS = ("gpu-fastapi", "jobs", "cpu", "embeddings", "batching-triton")
 MAX_REPLICAS = 30

@@ -16,8 +16,8 @@ from trimtab_common.settings import Settings
 from trimtab_common.terminal import print_safe
 from trimtab_controller.commands.explain_text import Style, format_explanation
 from trimtab_controller.commands.time_args import parse_time
-from trimtab_controller.decide.replicas.guards import MAX, MIN
-from trimtab_controller.decide.replicas.scale_to_zero import REPLICAS
+from trimtab_controller.decide.replicas.plan.guards import MAX, MIN
+from trimtab_controller.decide.replicas.plan.scale_to_zero import REPLICAS
 from trimtab_controller.journal.read import Record, recorded_policies, records_after
 
 MAX_SCALING_CHANGES = 10

@@ -15,7 +15,7 @@ from trimtab_controller.commands.gpu_pool_text import format_gpu_pool
 from trimtab_controller.commands.slo_text import format_slo
 from trimtab_controller.commands.table import format_number, format_value, table
 from trimtab_controller.commands.time_args import format_age
-from trimtab_controller.decide.replicas.guards import replicas_forced_by_bounds
+from trimtab_controller.decide.replicas.plan.guards import replicas_forced_by_bounds
 from trimtab_controller.model.codec import ALWAYS_WRITTEN
 from trimtab_controller.model.plan import format_rounded
 from trimtab_controller.model.snapshot import HpaView

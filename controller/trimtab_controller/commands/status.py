@@ -24,7 +24,7 @@ from trimtab_controller.clients.state_codec import decode_state
 from trimtab_controller.commands.gpu_pool_text import format_gpu_pool, pool_reports
 from trimtab_controller.commands.slo_text import format_slo
 from trimtab_controller.commands.table import format_number, table
-from trimtab_controller.decide.replicas.preconditions import why_replicas_are_contested
+from trimtab_controller.decide.replicas.plan.preconditions import why_replicas_are_contested
 from trimtab_controller.decide.slo import unmeasurable_objectives
 from trimtab_controller.decide.view import build_view
 from trimtab_controller.model.codec import encode_reading

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from math import isnan
 
 from trimtab_common.policy.base import Slo
-from trimtab_controller.decide.replicas.admission_load import MAX_LOAD_FACTOR, MIN_OVERLOAD_LATENCY_SHARE
+from trimtab_controller.decide.replicas.measure.admission_load import MAX_LOAD_FACTOR, MIN_OVERLOAD_LATENCY_SHARE
 from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 
 

@@ -9,7 +9,7 @@ from math import ceil, isnan
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.decide.replicas.effective_spec import resolve_scaling
-from trimtab_controller.decide.replicas.warmup import DEFAULT_WARM_UP_SECONDS
+from trimtab_controller.decide.replicas.measure.warmup import DEFAULT_WARM_UP_SECONDS
 from trimtab_controller.model.metric_history import Column, MetricHistory
 from trimtab_controller.model.plan import DemandCalculation
 from trimtab_controller.model.snapshot import HpaView

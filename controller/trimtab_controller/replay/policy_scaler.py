@@ -8,8 +8,8 @@ from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.schedule import schedule_floor
-from trimtab_controller.decide.replicas.warmup import DEFAULT_WARM_UP_SECONDS
+from trimtab_controller.decide.replicas.measure.warmup import DEFAULT_WARM_UP_SECONDS
+from trimtab_controller.decide.replicas.size.schedule import schedule_floor
 from trimtab_controller.model.metric_history import Column, MetricHistory
 from trimtab_controller.model.plan import DemandCalculation
 from trimtab_controller.model.sample import Fresh, Sample

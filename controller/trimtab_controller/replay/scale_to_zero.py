@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from math import isnan
 
 from trimtab_common.policy.scaling_section import Scaling
-from trimtab_controller.decide.replicas.schedule import schedule_floor
+from trimtab_controller.decide.replicas.size.schedule import schedule_floor
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.replay.simulator import Run
 from trimtab_controller.replay.timeline import Timeline

@@ -12,8 +12,8 @@ from typing import Literal, TypedDict
 
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.policy.schema import Mode, Spec
-from trimtab_controller.decide.replicas.guards import MAX, MIN
-from trimtab_controller.decide.replicas.scale_to_zero import REPLICAS
+from trimtab_controller.decide.replicas.plan.guards import MAX, MIN
+from trimtab_controller.decide.replicas.plan.scale_to_zero import REPLICAS
 from trimtab_controller.model.plan import Actuator, Change, Hold
 from trimtab_controller.model.reason import WAITING, Code, Reason
 from trimtab_controller.model.snapshot import known

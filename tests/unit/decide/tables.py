@@ -7,7 +7,7 @@ from decide_world import view
 from rule_world import fleet, web_policy
 
 from trimtab_controller.decide.admission import AdmissionView, AdmissionWindow
-from trimtab_controller.decide.replicas.observation import Observation
+from trimtab_controller.decide.replicas.measure.observation import Observation
 from trimtab_controller.model.plan import AdmissionLevel
 from trimtab_controller.model.replicas_state import AdmissionState, AdmissionTotals
 from trimtab_controller.model.snapshot import AdmissionCounters

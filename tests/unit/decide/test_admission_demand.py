@@ -8,7 +8,7 @@ from decide_world import NOTHING, change, demand_policy, hpa, instance, policy, 
 from trimtab_controller.decide.admission import counter_increase
 from trimtab_controller.decide.concurrency.controller import may_be_set_each_second
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.arrival_rate import arrival_rps
+from trimtab_controller.decide.replicas.measure.arrival_rate import arrival_rps
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import CapacityState, ReplicasState
 from trimtab_controller.model.snapshot import AdmissionCounters, Callers, Known, Unknown

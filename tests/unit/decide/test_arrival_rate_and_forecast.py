@@ -4,8 +4,8 @@ import pytest
 from decide_world import instance, policy, view
 
 from trimtab_common.signals import Signal
-from trimtab_controller.decide.replicas.arrival_rate import arrival_rps, count_arrivals
-from trimtab_controller.decide.replicas.forecast import expected_rise
+from trimtab_controller.decide.replicas.measure.arrival_rate import arrival_rps, count_arrivals
+from trimtab_controller.decide.replicas.size.forecast import expected_rise
 from trimtab_controller.model.replicas_state import ArrivalsState
 from trimtab_controller.model.sample import Absent
 

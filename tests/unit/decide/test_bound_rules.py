@@ -11,13 +11,15 @@ from rule_world import fleet, server, web_policy
 from tables import assert_fields, code_of, service, table
 
 from trimtab_controller.decide.proposal import Move
-from trimtab_controller.decide.replicas import bounds, guards, hpa_plan, learning, protection, schedule
-from trimtab_controller.decide.replicas.concurrency_target import propose_requests_target
-from trimtab_controller.decide.replicas.cpu_target import propose_cpu_target, record_cpu_evidence
-from trimtab_controller.decide.replicas.floor import Floor
-from trimtab_controller.decide.replicas.guards import MAX, MIN, GuardContext
-from trimtab_controller.decide.replicas.unused_replicas import limit_to_running
-from trimtab_controller.decide.replicas.warmup import PendingReplicas, pending_replicas
+from trimtab_controller.decide.replicas import learning
+from trimtab_controller.decide.replicas.measure.warmup import PendingReplicas, pending_replicas
+from trimtab_controller.decide.replicas.plan import bounds, guards, hpa_plan, protection
+from trimtab_controller.decide.replicas.plan.concurrency_target import propose_requests_target
+from trimtab_controller.decide.replicas.plan.cpu_target import propose_cpu_target, record_cpu_evidence
+from trimtab_controller.decide.replicas.plan.guards import MAX, MIN, GuardContext
+from trimtab_controller.decide.replicas.size import schedule
+from trimtab_controller.decide.replicas.size.floor import Floor
+from trimtab_controller.decide.replicas.size.unused_replicas import limit_to_running
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import (

@@ -9,7 +9,11 @@ from dataclasses import replace
 import pytest
 from tables import assert_fields, observation, table
 
-from trimtab_controller.decide.replicas.replica_capacity import is_far_above_earlier_load, learn_capacity, planned_work
+from trimtab_controller.decide.replicas.measure.replica_capacity import (
+    is_far_above_earlier_load,
+    learn_capacity,
+    planned_work,
+)
 from trimtab_controller.model.replicas_state import CapacityState, Trial, TrialPhase
 
 STATE = CapacityState(at=980, capacity=100, sustained=100)

@@ -7,8 +7,9 @@ from hypothesis import strategies as st
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.arrival_rate import count_arrivals, record_work
-from trimtab_controller.decide.replicas.demand import estimate_demand
+from trimtab_controller.decide.replicas.hold.stabilization import hold_demand
+from trimtab_controller.decide.replicas.measure.arrival_rate import count_arrivals, record_work
+from trimtab_controller.decide.replicas.size.by_capacity import estimate_demand
 from trimtab_controller.model.replicas_state import RecentDemandState, ReplicasState
 from trimtab_controller.model.sample import Stale
 from trimtab_controller.model.snapshot import Unknown
@@ -31,9 +32,8 @@ def run(ticks, *, before=None, start=1000.0, answers=16.0):
         seen = view(instances, at=start + TICK * number, **fields)
         came = record_work(count_arrivals(seen, came), 1.0)
         capacity = answers and measured_capacity(answers, seen.now)
-        found.append(
-            estimate_demand(seen, ReplicasState(arrivals=came, recent_demand=needed, capacity=capacity), 180.0)
-        )
+        state = ReplicasState(arrivals=came, recent_demand=needed, capacity=capacity)
+        found.append(hold_demand(seen, state, estimate_demand(seen, state, 180.0), 180.0))
         needed = found[-1].state
     return found, (came, needed)
 

@@ -13,11 +13,14 @@ from tables import assert_fields, code_of, gateways, replicas_of, service, table
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.admission import AdmissionWindow
-from trimtab_controller.decide.replicas import due_jobs, error_budget
-from trimtab_controller.decide.replicas.demand import DemandEstimate, estimate_demand
-from trimtab_controller.decide.replicas.desired import desired_replicas
-from trimtab_controller.decide.replicas.floor import Floor
-from trimtab_controller.decide.replicas.stabilization import RecentPeak, stabilize
+from trimtab_controller.decide.replicas.hold.stabilization import hold_demand, stabilize
+from trimtab_controller.decide.replicas.measure.arrival_rate import exclude_due_jobs
+from trimtab_controller.decide.replicas.plan.keda_metric import desired_replicas
+from trimtab_controller.decide.replicas.size import due_jobs
+from trimtab_controller.decide.replicas.size.by_capacity import estimate_demand
+from trimtab_controller.decide.replicas.size.demand import DemandEstimate, RecentPeak
+from trimtab_controller.decide.replicas.size.floor import Floor
+from trimtab_controller.decide.replicas.size.reserve import reserve_reason, update_reserve
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import (
     ArrivalsState,
@@ -43,7 +46,9 @@ def estimate(view=None, *, rps=400, history=(), warm_up=180, reserve=None, recen
         capacity=measured_capacity(200),
         recent_demand=RecentDemandState(recent, reserve=reserve),
     )
-    return estimate_demand(view or service(), replace(state, **fields), warm_up)
+    view = view or service()
+    state = replace(state, **fields)
+    return hold_demand(view, state, estimate_demand(view, state, warm_up), warm_up)
 
 
 @table(
@@ -213,7 +218,7 @@ def test_a_replica_is_removed_only_if_the_others_can_serve_a_fifth_more(rps, kep
 
 def reserve_for(rates, warm_up_seconds=60):
     history = tuple((60.0 * minute, rate) for minute, rate in enumerate(rates, 1))
-    return error_budget.update_reserve(Reserve(), ArrivalsState(0, rate_history=history), warm_up_seconds, 0.95)
+    return update_reserve(Reserve(), ArrivalsState(0, rate_history=history), warm_up_seconds, 0.95)
 
 
 def peaks_every(minutes):
@@ -269,7 +274,7 @@ def test_the_headroom_is_the_least_that_would_have_kept_the_error_budget(rates, 
     },
 )
 def test_a_reserve_is_explained_by_its_backtest(reserve, code, supporting):
-    reason = error_budget.reserve_reason(reserve, 5, 400, 60)
+    reason = reserve_reason(reserve, 5, 400, 60)
     assert (reason.code, reason.values.get("minutes", 18)) == (code, 18)
     assert [more.values["share"] for more in reason.more] == supporting
 
@@ -315,7 +320,7 @@ def test_the_reason_says_when_deferred_jobs_are_due(seconds, hours):
 @pytest.mark.parametrize(("before", "total"), [(None, 100), (4, 97), (9, 100)], ids=["first", "growth", "reset"])
 def test_started_deferred_jobs_are_no_arrivals(before, total):
     view = service(queue=Known(QueueView(0, 0, due_starts=7)))
-    assert due_jobs.exclude_due_jobs(view, ArrivalsState(0, total=100, due_starts=before)).total == total
+    assert exclude_due_jobs(view, ArrivalsState(0, total=100, due_starts=before)).total == total
 
 
 def floor_of(replicas):

@@ -8,8 +8,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.arrival_rate import arrival_rps, count_arrivals
-from trimtab_controller.decide.replicas.due_jobs import due_jobs_floor
+from trimtab_controller.decide.replicas.measure.arrival_rate import arrival_rps, count_arrivals
+from trimtab_controller.decide.replicas.size.due_jobs import due_jobs_floor
 from trimtab_controller.model.snapshot import Callers, DueWork, Known, QueueView
 from trimtab_controller.model.state import PolicyState
 

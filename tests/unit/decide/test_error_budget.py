@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.error_budget import MAX_HEADROOM, update_reserve
+from trimtab_controller.decide.replicas.size.reserve import MAX_HEADROOM, update_reserve
 from trimtab_controller.model.replicas_state import ArrivalsState, Reserve
 
 QUIET, PEAK = 10.0, 30.0

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.schedule import schedule_floor
+from trimtab_controller.decide.replicas.size.schedule import schedule_floor
 from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import Pod, PodMetric, Replicas, Utilization
 from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, sync

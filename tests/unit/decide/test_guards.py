@@ -6,7 +6,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trimtab_controller.decide.proposal import Move
-from trimtab_controller.decide.replicas.guards import MAX, MIN, GuardContext, guard_bounds, replicas_forced_by_bounds
+from trimtab_controller.decide.replicas.plan.guards import (
+    MAX,
+    MIN,
+    GuardContext,
+    guard_bounds,
+    replicas_forced_by_bounds,
+)
 from trimtab_controller.hpa_model.behavior import Behavior, Event, History
 from trimtab_controller.hpa_model.replica_calculator import Pod, PodMetric, Replicas, Utilization
 from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, sync

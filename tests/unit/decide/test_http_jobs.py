@@ -7,8 +7,8 @@ from decide_world import change, demand_policy, hpa, instance, policy, published
 
 from trimtab_controller.decide.concurrency.controller import may_be_set_each_second
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.due_jobs import due_jobs_floor
-from trimtab_controller.decide.replicas.saturation import scale_up_pressure
+from trimtab_controller.decide.replicas.measure.saturation import scale_up_pressure
+from trimtab_controller.decide.replicas.size.due_jobs import due_jobs_floor
 from trimtab_controller.model.codec import decode_snapshot, encode_snapshot
 from trimtab_controller.model.snapshot import Callers, DueWork, Known, QueueView, Unknown
 from trimtab_controller.model.state import PolicyState

@@ -11,7 +11,8 @@ from rule_world import fleet, server, web_policy
 from tables import assert_fields, gateways, replicas_of, service, table
 
 from trimtab_common.signals import Signal
-from trimtab_controller.decide.replicas import arrival_rate, fleet_load, hit_rate
+from trimtab_controller.decide.replicas.hold import hit_rate
+from trimtab_controller.decide.replicas.measure import arrival_rate, fleet_load
 from trimtab_controller.model.replicas_state import ArrivalsState, HitRateState, LoadState
 
 LOAD = LoadState(

@@ -12,7 +12,9 @@ from tables import code_of, gateways, replicas_of, service, table
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.admission import AdmissionWindow
-from trimtab_controller.decide.replicas import admission_load, crashes, saturation, server_queues
+from trimtab_controller.decide.replicas.measure import admission_load, saturation, server_queues
+from trimtab_controller.decide.replicas.size import crashes
+from trimtab_controller.decide.replicas.size.overload import overload_floor, queue_floor, trial_floor
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import (
     ArrivalsState,
@@ -107,7 +109,7 @@ def test_an_instance_without_a_latency_is_not_slow():
 def test_without_demand_a_trial_plans_for_the_lower_of_the_arriving_and_the_served_work(arriving_rps, replicas):
     rules = web_policy({"demand": None})
     state = on_trial(arriving_rps=arriving_rps)  # a request is 2 units of work, and a replica gets 70
-    floor = saturation.trial_floor(service(slow(), rules, hpa=hpa()), rules.spec.scaling, state, PRESSURE)
+    floor = trial_floor(service(slow(), rules, hpa=hpa()), rules.spec.scaling, state, PRESSURE)
     assert (floor.replicas, floor.reason.more[-1].values) == (replicas, {"share": 0.7})
 
 
@@ -183,7 +185,7 @@ def test_servers_are_full_if_half_of_them_share_a_backlog_while_they_work(server
 
 @pytest.mark.parametrize(("seconds", "replicas"), [(59, None), (60, 4), (900, 4)])
 def test_a_queue_that_stands_for_a_minute_needs_one_more_replica(seconds, replicas):
-    floor = server_queues.queue_floor(service(queues(5, 5, 5)), 1000 - seconds)
+    floor = queue_floor(service(queues(5, 5, 5)), 1000 - seconds)
     assert replicas_of(floor) == replicas
     assert floor is None or floor.reason.values == {"waiting": 15, "replicas": 3, "seconds": seconds}
 
@@ -245,7 +247,7 @@ def test_the_offered_load_includes_what_gateways_keep_from_the_servers(rps, admi
     },
 )
 def test_an_overloaded_fleet_is_planned_to_be_four_fifths_full(admission, replicas):
-    assert replicas_of(admission_load.overload_floor(service(admission=admission))) == replicas
+    assert replicas_of(overload_floor(service(admission=admission))) == replicas
 
 
 @table(

@@ -7,7 +7,7 @@ import pytest
 from decide_world import change, hpa, instance, policy, scale, snapshot
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.schedule import schedule_floor
+from trimtab_controller.decide.replicas.size.schedule import schedule_floor
 from trimtab_controller.model.state import PolicyState
 
 BERLIN = {"name": "office", "days": ["mon", "tue", "wed", "thu", "fri"], "from": "08:00", "to": "20:00",

@@ -8,7 +8,7 @@ from tables import gateways, service, table
 
 from trimtab_common.scaler_kinds import SCALED_OBJECT
 from trimtab_common.signals import Signal
-from trimtab_controller.decide.replicas.scale_to_zero import plan_sleep_and_wake, wake_seconds
+from trimtab_controller.decide.replicas.plan.scale_to_zero import plan_sleep_and_wake, wake_seconds
 from trimtab_controller.model.plan import Actuator, AdmissionLevel, Change, Hold, Plan, Publish
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import IdleState, PodStartup, ReplicasState, SleepRecord

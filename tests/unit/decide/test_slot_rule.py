@@ -14,7 +14,7 @@ from bench.scaling.peers.scenes import SlotScene, build_scene
 from bench.scaling.profiles import cpu_server
 from bench.scaling.scene import Load, Mix
 from trimtab_common.signals import Signal
-from trimtab_controller.decide.replicas.slots.queueing import late_share, replicas_for
+from trimtab_controller.decide.replicas.size.queueing import late_share, replicas_for
 from trimtab_controller.model.plan import SlotCalculation
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.sample import IDLE, Fresh

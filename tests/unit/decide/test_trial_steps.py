@@ -8,7 +8,7 @@ from dataclasses import asdict, replace
 import pytest
 from tables import assert_fields, observation, table
 
-from trimtab_controller.decide.replicas.trial import continue_trial, is_nearly_idle, repeat_trial, start_trial
+from trimtab_controller.decide.replicas.measure.trial import continue_trial, is_nearly_idle, repeat_trial, start_trial
 from trimtab_controller.model.replicas_state import Trial, TrialPhase
 
 ADDING, IMPROVING, GROWING, FAILED = TrialPhase.ADDING, TrialPhase.IMPROVING, TrialPhase.GROWING, TrialPhase.FAILED

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.warmup import (
+from trimtab_controller.decide.replicas.measure.warmup import (
     MAX_STARTUP_SAMPLES,
     PendingReplicas,
     pending_replicas,

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_controller.decide.replicas.guards import replicas_forced_by_bounds
+from trimtab_controller.decide.replicas.plan.guards import replicas_forced_by_bounds
 from trimtab_controller.hpa_model.behavior import Behavior, Direction, History, RatePolicy, Select
 from trimtab_controller.hpa_model.replica_calculator import (
     AverageValue,

@@ -8,8 +8,8 @@ from trimtab_common.policy.scaling_section import Bound
 from trimtab_common.policy.schema import Mode
 from trimtab_common.scaler_kinds import HPA
 from trimtab_controller.decide.gpu_pools.member import Decision, Member
-from trimtab_controller.decide.replicas.guards import MAX, MIN
-from trimtab_controller.decide.replicas.scale_to_zero import REPLICAS
+from trimtab_controller.decide.replicas.plan.guards import MAX, MIN
+from trimtab_controller.decide.replicas.plan.scale_to_zero import REPLICAS
 from trimtab_controller.model.gpu_pool import GpuAllocation, GpuShare
 from trimtab_controller.model.plan import Actuator, BoundsGuard, Change, Hold, HpaWrite, Plan
 from trimtab_controller.model.reason import Code, Reason

@@ -5,32 +5,31 @@ from __future__ import annotations
 from dataclasses import replace
 
 from trimtab_common.policy.scaling_section import Scaling
-from trimtab_controller.decide.replicas import admission_load, hpa_plan, preconditions, warmup
 from trimtab_controller.decide.replicas.assessment import assess_by_capacity, assess_by_slots
-from trimtab_controller.decide.replicas.concurrency_target import current_requests_target, propose_requests_target
-from trimtab_controller.decide.replicas.crashes import why_crashes_add_no_more
-from trimtab_controller.decide.replicas.desired import desired_replicas, keep_during_backlog
-from trimtab_controller.decide.replicas.due_jobs import deadline_miss_reason
 from trimtab_controller.decide.replicas.effective_spec import effective_scaling, why_minimum_is_not_managed
-from trimtab_controller.decide.replicas.floor import Floor, highest_floor
-from trimtab_controller.decide.replicas.guards import (
-    GuardContext,
-)
-from trimtab_controller.decide.replicas.hpa_plan import with_hold
 from trimtab_controller.decide.replicas.learning import update_state
-from trimtab_controller.decide.replicas.need import summarize_need
-from trimtab_controller.decide.replicas.resize import plan_resize, sets_replicas
-from trimtab_controller.decide.replicas.saturation import (
+from trimtab_controller.decide.replicas.measure import admission_load, gateway_traffic, warmup
+from trimtab_controller.decide.replicas.measure.open_work import count_open_work
+from trimtab_controller.decide.replicas.measure.saturation import (
     detect_overload,
     is_trying_replicas,
     overload_without_more_replicas,
     scale_up_pressure,
 )
-from trimtab_controller.decide.replicas.scale_to_zero import REPLICAS, plan_sleep_and_wake
-from trimtab_controller.decide.replicas.slots import limits, scope
-from trimtab_controller.decide.replicas.slots.open_work import count_open_work
-from trimtab_controller.decide.replicas.stabilization import STABILIZATION_SECONDS
-from trimtab_controller.decide.replicas.surplus import explain_surplus
+from trimtab_controller.decide.replicas.plan import hpa_plan, preconditions
+from trimtab_controller.decide.replicas.plan.concurrency_target import current_requests_target, propose_requests_target
+from trimtab_controller.decide.replicas.plan.guards import GuardContext
+from trimtab_controller.decide.replicas.plan.hpa_plan import with_hold
+from trimtab_controller.decide.replicas.plan.keda_metric import desired_replicas, keep_during_backlog
+from trimtab_controller.decide.replicas.plan.pool_request import summarize_need
+from trimtab_controller.decide.replicas.plan.resize import plan_resize, sets_replicas
+from trimtab_controller.decide.replicas.plan.scale_to_zero import REPLICAS, plan_sleep_and_wake
+from trimtab_controller.decide.replicas.plan.surplus import explain_surplus
+from trimtab_controller.decide.replicas.size import slot_limits
+from trimtab_controller.decide.replicas.size.crashes import why_crashes_add_no_more
+from trimtab_controller.decide.replicas.size.demand import STABILIZATION_SECONDS
+from trimtab_controller.decide.replicas.size.due_jobs import deadline_miss_reason
+from trimtab_controller.decide.replicas.size.floor import Floor, highest_floor
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.reason import Code, Reason
@@ -51,11 +50,11 @@ def decide_scaling(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple
 
 def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, ReplicasState]:
     """Add the HPA's bounds and targets, the desired replicas and any overload to the plan; return it and the state."""
-    state = replace(state, slots=scope.track_traffic(view, state.slots))
+    state = replace(state, slots=gateway_traffic.track_traffic(view, state.slots))
     rules, is_sized_by_slots = _choose_rules(view, state)
     view = admission_load.with_callers_latency(view.without_canaries())
     if is_sized_by_slots:
-        view = scope.without_optional_metrics(view)
+        view = gateway_traffic.without_optional_metrics(view)
     pressure = scale_up_pressure(view, is_on_trial=is_trying_replicas(view, rules, state))
     state = update_state(view, rules, state, pressure)
     sustained_pressure = pressure if _is_sustained(view, state.pressure_since) else None
@@ -70,8 +69,8 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
         assessment = assess_by_slots(view, rules, state, state.slots, sustained_pressure)
     else:
         assessment = assess_by_capacity(view, rules, state, pressure, sustained_pressure)
-    state, demand, signals, scheduled, required, held, for_trial, under_pressure = assessment
-    desired = desired_replicas(view, rules, demand, required, signals.scale_in_floor, under_pressure=under_pressure)
+    state, demand, signals, floors, held, under_pressure = assessment
+    desired = desired_replicas(view, rules, demand, floors.required, floors.scale_in, under_pressure=under_pressure)
     state = replace(state, desired_replicas=keep_during_backlog(view, rules, desired, state.desired_replicas))
     plan = replace(
         plan,
@@ -88,9 +87,9 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
     is_sampled = preconditions.has_fresh_samples(view) if view.hpa is None else state.sampled
     obstacle = preconditions.first_obstacle(rules, view, sampled=is_sampled)
     if rules.gpuPool is not None:
-        firm = highest_floor((required, for_trial))
+        firm = highest_floor((floors.required, floors.for_trial))
         need = summarize_need(
-            view, rules, demand, signals, required=firm, scheduled=scheduled, desired=state.desired_replicas
+            view, rules, demand, signals, required=firm, scheduled=floors.scheduled, desired=state.desired_replicas
         )
         if_capped = overload_without_more_replicas(request_view, request_pressure)
         plan = replace(plan, need=replace(need, obstacle=obstacle, overload=if_capped))
@@ -103,7 +102,9 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
         and preconditions.is_only_held_by_manager(rules, view, sampled=state.sampled)
     )
     if view.scale is None or (obstacle is not None and not is_held_by_manager):
-        return _plan_blocked(with_hold(plan, obstacle), view, rules, state, obstacle=obstacle, scheduled=scheduled)
+        return _plan_blocked(
+            with_hold(plan, obstacle), view, rules, state, obstacle=obstacle, scheduled=floors.scheduled
+        )
     if view.hpa is None:
         return hpa_plan.create_hpa(plan, view, rules, view.scale), state
 
@@ -123,8 +124,8 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
 
 def _choose_rules(view: ServiceView, state: ReplicasState) -> tuple[Scaling | None, bool]:
     """Return the scaling rules in force, and whether the gateways' counts size the fleet."""
-    is_sized_by_slots = scope.is_sized_by_slots(view, state)
-    has_queue = state.slots is not None and limits.has_queue(view, state.slots, count_open_work(view, state.slots))
+    is_sized_by_slots = gateway_traffic.is_sized_by_slots(view, state)
+    has_queue = state.slots is not None and slot_limits.has_queue(view, state.slots, count_open_work(view, state.slots))
     is_urgent = has_queue and view.policy.spec.follows_demand
     rules = effective_scaling(
         view, is_counted_by_gateways=is_sized_by_slots or is_urgent, has_gateways=state.slots is not None

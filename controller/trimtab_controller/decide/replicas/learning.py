@@ -6,18 +6,19 @@ from dataclasses import replace
 
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.outliers import failing_error_ratio
-from trimtab_controller.decide.replicas import preconditions, protection, warmup
-from trimtab_controller.decide.replicas.arrival_rate import count_arrivals, record_work
-from trimtab_controller.decide.replicas.concurrency_target import current_requests_target
-from trimtab_controller.decide.replicas.cpu_target import record_cpu_evidence
-from trimtab_controller.decide.replicas.crashes import track_crashes
-from trimtab_controller.decide.replicas.fleet_load import measure_load, observe_fleet
-from trimtab_controller.decide.replicas.hit_rate import track_hit_rate
-from trimtab_controller.decide.replicas.replica_capacity import back_off, learn_capacity
-from trimtab_controller.decide.replicas.saturation import why_replicas_did_not_help
-from trimtab_controller.decide.replicas.server_queues import are_servers_full, has_backlog
-from trimtab_controller.decide.replicas.trial import MIN_LOAD_SHARE
-from trimtab_controller.decide.replicas.unused_replicas import count_missed_requests, unused_replicas
+from trimtab_controller.decide.replicas.hold.hit_rate import track_hit_rate
+from trimtab_controller.decide.replicas.measure import warmup
+from trimtab_controller.decide.replicas.measure.arrival_rate import count_arrivals, record_work
+from trimtab_controller.decide.replicas.measure.fleet_load import measure_load, observe_fleet
+from trimtab_controller.decide.replicas.measure.replica_capacity import back_off, learn_capacity
+from trimtab_controller.decide.replicas.measure.saturation import why_replicas_did_not_help
+from trimtab_controller.decide.replicas.measure.server_queues import are_servers_full, has_backlog
+from trimtab_controller.decide.replicas.measure.trial import MIN_LOAD_SHARE
+from trimtab_controller.decide.replicas.plan import preconditions, protection
+from trimtab_controller.decide.replicas.plan.concurrency_target import current_requests_target
+from trimtab_controller.decide.replicas.plan.cpu_target import record_cpu_evidence
+from trimtab_controller.decide.replicas.size.crashes import track_crashes
+from trimtab_controller.decide.replicas.size.unused_replicas import count_missed_requests, unused_replicas
 from trimtab_controller.decide.view import GAP_INTERVALS, ServiceView
 from trimtab_controller.model.reason import Reason
 from trimtab_controller.model.replicas_state import ReplicasState

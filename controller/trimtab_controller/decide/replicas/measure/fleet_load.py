@@ -1,0 +1,162 @@
+"""Measure the work that a replica serves, and how well it does so.
+
+The work of a request is its output tokens plus its weighted uncached input tokens. It is tracked as a chain index: each
+tick multiplies the cost of a request by the change in the token counts that were measured before. A signal that
+appears, disappears or gets another query therefore changes nothing, and without tokens every request costs the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from math import fsum
+from statistics import fmean
+
+from trimtab_common.signals import Signal
+from trimtab_controller.decide.instance_arrivals import signal_source
+from trimtab_controller.decide.instances import Member
+from trimtab_controller.decide.replicas.measure.admission_load import full_replica_rps, overload_reason
+from trimtab_controller.decide.replicas.measure.arrival_rate import (
+    ENOUGH_REQUESTS,
+    MAX_AVERAGING_SECONDS,
+    RATE_WINDOW_SECONDS,
+    arrival_rps,
+)
+from trimtab_controller.decide.replicas.measure.observation import Observation
+from trimtab_controller.decide.replicas.measure.rollout import serving_revision
+from trimtab_controller.decide.replicas.measure.saturation import only_slow_instance
+from trimtab_controller.decide.replicas.measure.server_queues import has_backlog, has_standing_queue, queued_share
+from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.replicas_state import ArrivalsState, LoadState
+
+TOKEN_WEIGHTS = {Signal.TOKENS: 1.0, Signal.PREFILL_TOKENS: 0.2}
+"""The work of a token, in output tokens. The true ratio varies by server; the learned capacity absorbs the rest."""
+QUANTILE_AVERAGING_FACTOR = 3.0
+"""A quantile is averaged over this many times more requests than a mean, because it rests on the few slowest."""
+MAX_SLO_RATIO = 2.0
+"""Higher latencies count as this multiple of the target, so that one late request does not dominate the mean."""
+QUEUE_AVERAGING_SECONDS = 300.0
+"""The time constant of the share of servers with a queue, which comes from point samples of a gauge."""
+USUAL_ERRORS_SECONDS = 8 * 3600.0
+"""The time constant of the usual error ratio. Shorter gets used to refusals."""
+
+
+def measure_load(
+    view: ServiceView, before: LoadState | None, arrivals: ArrivalsState, unused: Collection[str] = ()
+) -> LoadState | None:
+    """Add this tick to the averages. Return None if no replica has served requests for a whole rate window.
+
+    Args:
+        unused: the replicas that the load balancer leaves out, which say nothing about the capacity.
+    """
+    spec = view.policy.spec
+    members = [member for member in view.serving if _has_full_window(view, member) and member.name not in unused]
+    served_rps = fmean(member.facts.served for member in members) if members else 0.0
+    if not served_rps or view.level.latency is None or view.now < arrivals.rates_valid_at:
+        return None
+    before = before or LoadState(view.now)
+    elapsed_seconds = min(view.now - before.at, max(spec.signals.window, spec.interval))
+
+    def average(mean: float, value: float, seconds: float) -> float:
+        """Move a mean towards a value with a time constant, or faster while it has few samples."""
+        weight = max(min(elapsed_seconds / seconds, 1.0), 1.0 / (before.samples + 1))
+        return (1.0 - weight) * mean + weight * value
+
+    seconds = _averaging_seconds(arrival_rps(arrivals))
+    mean_rps = average(before.served_rps, served_rps, seconds)
+    source = signal_source(spec, *TOKEN_WEIGHTS)
+    earlier_tokens = before.tokens_per_request if source == before.source else {}
+    tokens = dict(earlier_tokens)
+    for signal, count in _count_tokens(members).items():
+        earlier_rate = earlier_tokens.get(signal, count) * before.served_rps
+        tokens[signal] = average(earlier_rate, count * served_rps, seconds) / mean_rps
+    cost_change = _work({signal: tokens[signal] for signal in earlier_tokens}) / _work(earlier_tokens)
+    slo_ratio = min(view.level.latency / spec.slo.latency, MAX_SLO_RATIO)
+    response_seconds = _mean_response_seconds(members) or view.level.latency
+    cache_usage = _mean_cache_usage(members)
+    excess_errors = (view.level.errors or 0.0) - before.usual_errors
+    return LoadState(
+        at=view.now,
+        source=source,
+        samples=before.samples + 1,
+        served_rps=mean_rps,
+        in_flight=average(before.in_flight, fmean(member.facts.in_flight or 0.0 for member in members), seconds),
+        response_seconds=average(before.response_seconds or response_seconds, response_seconds, seconds),
+        cache_usage=cache_usage
+        and average(before.cache_usage or cache_usage, cache_usage, seconds + spec.signals.window),
+        tokens_per_request=tokens,
+        request_cost=before.request_cost * cost_change,
+        slo_ratio=average(before.slo_ratio, slo_ratio, QUANTILE_AVERAGING_FACTOR * seconds),
+        queued_share=average(before.queued_share, queued_share(view), QUEUE_AVERAGING_SECONDS),
+        usual_errors=before.usual_errors + excess_errors * min(elapsed_seconds / USUAL_ERRORS_SECONDS, 1.0),
+    )
+
+
+def observe_fleet(view: ServiceView, load: LoadState, queue_since: float | None, max_replicas: int) -> Observation:
+    """Summarize a tick for the capacity model."""
+    admitted_rps = full_replica_rps(view)
+    averaging_seconds = _averaging_seconds(load.served_rps * len(view.serving))
+    # The mean outlasts a violation, and one slow replica says nothing about the capacity of the others.
+    is_slow = view.level.slow is not None and only_slow_instance(view) is None
+    is_held_at_gateways = overload_reason(view) is not None  # they count the excess, so no trial has to find it
+    return Observation(
+        at=view.now,
+        lag_seconds=view.policy.spec.signals.window + max(averaging_seconds, RATE_WINDOW_SECONDS),
+        replicas=len(view.serving),
+        is_at_maximum=len(view.serving) >= max_replicas,
+        throughput=load.request_cost * max(load.served_rps, admitted_rps),
+        counts_tokens=bool(load.tokens_per_request),
+        in_flight=load.in_flight,
+        response_seconds=load.response_seconds / load.request_cost,
+        slo_ratio=load.slo_ratio if is_slow and not is_held_at_gateways else min(load.slo_ratio, 1.0),
+        error_ratio=((view.level.errors or 0.0) - load.usual_errors) / view.policy.spec.slo.max_error_ratio,
+        queued_share=load.queued_share,
+        has_backlog=has_backlog(view) or is_held_at_gateways,
+        has_standing_queue=bool(admitted_rps or has_standing_queue(view, queue_since)),
+        revision=serving_revision(view),
+        cache_usage=load.cache_usage,
+    )
+
+
+def tokens_per_request(load: LoadState | None) -> float:
+    """Return the work of a request in tokens; 1 without token metrics."""
+    return 1.0 if load is None else _work(load.tokens_per_request)
+
+
+def _averaging_seconds(fleet_rps: float) -> float:
+    """Return the time constant with the same lag and noise as a plain mean over enough requests."""
+    span_seconds = ENOUGH_REQUESTS / max(fleet_rps, ENOUGH_REQUESTS / MAX_AVERAGING_SECONDS)
+    return span_seconds / 2.0
+
+
+def _mean_response_seconds(members: Sequence[Member]) -> float:
+    """Return the mean response time of the requests that these replicas have served; 0 if that is unknown."""
+    timed = [member.facts for member in members if member.facts.latency is not None and member.facts.served]
+    return fmean([facts.latency or 0.0 for facts in timed], [facts.served for facts in timed]) if timed else 0.0
+
+
+def _mean_cache_usage(members: Sequence[Member]) -> float:
+    """Return the mean usage of the replicas' KV caches; 0 if that is unknown. It is read only for decode servers."""
+    values = [member.seen.fresh_value(Signal.CACHE_USAGE) for member in members if member.seen]
+    return fmean([min(value, 1.0) for value in values if value is not None] or [0.0])
+
+
+def _work(tokens: Mapping[Signal, float]) -> float:
+    """Return the work of a request. Its first token is added, because `tokens` counts the gaps between tokens."""
+    return 1.0 + fsum(tokens.values())
+
+
+def _count_tokens(members: Sequence[Member]) -> dict[Signal, float]:
+    """Return the weighted tokens per served request, for each signal that busy replicas report."""
+    counts = {}
+    for signal, weight in TOKEN_WEIGHTS.items():
+        rates = [(m.seen.fresh_value(signal), m.facts.served) for m in members if m.seen is not None]
+        if served_rps := fsum(rps for tokens, rps in rates if tokens is not None):
+            counts[signal] = weight * fsum(tokens or 0.0 for tokens, _ in rates) / served_rps
+    return counts
+
+
+def _has_full_window(view: ServiceView, member: Member) -> bool:
+    """Return whether a replica takes requests, and its rates cover a whole window. A rate of 0 counts."""
+    ready_at = None if member.seen is None else member.seen.ready_at
+    is_new = ready_at is not None and view.now - ready_at < view.policy.spec.signals.window
+    return member.facts.rate is not None and not is_new and member.name not in view.ejected

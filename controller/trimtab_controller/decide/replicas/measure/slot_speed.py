@@ -1,0 +1,124 @@
+"""Measure how long a request holds a slot, and the most that one replica has served."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from math import inf
+
+from trimtab_controller.decide.replicas.measure.rollout import serving_revision
+from trimtab_controller.decide.replicas.measure.traffic_history import span_of, steady_sample
+from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.slots_state import ReplicaSpeed, SlotsState
+
+ENOUGH_FINISHED = 80
+"""A steady duration covers this many requests. Fewer are noisy; more follow a drift later."""
+RECORD_FINISHED = 20
+"""A record of speed or throughput covers this many requests. Fewer keep a lucky streak as the record."""
+SLOW_REQUEST_FACTOR = 1.4
+"""A slow request as a multiple of the mean. The rest of the latency target may be spent waiting."""
+CONTENTION_FACTOR = 1.5
+"""Requests that take this multiple of their fastest time are waiting for each other in the server."""
+CONTENTION_SECONDS = 24 * 3600.0
+"""How long slots are distrusted after such requests have missed the SLO. Shorter repeats that miss more often."""
+SLOWDOWN_FACTOR = 2.0
+"""Slots that serve this many times less than they have, outside the SLO, are waiting for something else."""
+SLOWDOWN_HALF_LIFE_SECONDS = 2 * 3600.0
+"""How fast a lasting slowdown becomes the norm. Shorter lets a long outage add more replicas."""
+
+
+def has_known_slots(state: SlotsState) -> bool:
+    """Return whether the gateways know the slots, and a replica meets the SLO with all of them in use."""
+    return state.slots is not None and state.speed.contended_at is None
+
+
+def known_slots(state: SlotsState) -> float | None:
+    """Return the slots of a replica, or None if the fleet must be sized by its throughput alone."""
+    return state.slots if has_known_slots(state) else None
+
+
+def units_per_replica(state: SlotsState) -> float:
+    """Return how many units of capacity a replica has. The unit is a slot, or else the whole replica."""
+    return known_slots(state) or 1.0
+
+
+def unit_seconds(state: SlotsState) -> float:
+    """Return how much of a unit's time one request takes.
+
+    A busy replica with unknown slots may not be full, so its record counts while its requests are as fast as ever.
+    """
+    speed = state.speed
+    if has_known_slots(state) or is_contended(state) or not speed.peak_rps:
+        return speed.request_seconds
+    return min(speed.request_seconds, 1.0 / speed.peak_rps)
+
+
+def is_slowed_down(view: ServiceView, state: SlotsState) -> bool:
+    """Return whether requests miss a stated target even without waiting, and take far longer than they did."""
+    slo = view.policy.spec.slo
+    seconds = unit_seconds(state)
+    slowdown = state.speed.peak_rps * seconds / units_per_replica(state)
+    if not has_known_slots(state):
+        seconds = max(seconds, slowdown * state.speed.fastest_seconds)
+    return slo.sets_latency_target and slowdown > SLOWDOWN_FACTOR and SLOW_REQUEST_FACTOR * seconds > slo.latency
+
+
+def server_seconds(state: SlotsState) -> float:
+    """Return the mean time that the latest requests have spent on a server, including any wait there."""
+    recent = span_of(state.spans, finished=RECORD_FINISHED)
+    return recent.busy_seconds / max(recent.finished, 1)
+
+
+def is_contended(state: SlotsState) -> bool:
+    """Return whether the latest requests have spent clearly longer on a server than the fastest did."""
+    return server_seconds(state) > CONTENTION_FACTOR * state.speed.fastest_seconds > 0.0
+
+
+def measure_speed(view: ServiceView, state: SlotsState) -> ReplicaSpeed:
+    """Update the speed from spans that include this tick. Another revision sets its own records."""
+    speed = state.speed
+    revision = serving_revision(view)
+    if revision not in {None, speed.revision}:
+        speed = ReplicaSpeed(speed.request_seconds, revision=revision)
+    if not speed.request_seconds and state.spans[-1].finished == state.spans[-1].failed:
+        return speed
+    speed = replace(speed, request_seconds=_request_seconds(state), contended_at=_contended_at(view, state, speed))
+    if is_slowed_down(view, state):
+        speed = replace(speed, peak_rps=speed.peak_rps * 0.5 ** (state.spans[0].seconds / SLOWDOWN_HALF_LIFE_SECONDS))
+    recent = span_of(state.spans, finished=RECORD_FINISHED)
+    completed = recent.finished - recent.failed
+    if state.slots is None and not speed.peak_rps and completed and recent.completed_seconds:
+        # In an overload, only the very first requests have not waited. Few may be short by chance, hence the margin.
+        first_seconds = recent.completed_seconds / completed * (1.0 + 1.0 / completed)
+        speed = replace(speed, fastest_seconds=min(speed.fastest_seconds or inf, first_seconds))
+    if completed < RECORD_FINISHED / 2 or not recent.replica_seconds:
+        return speed
+    return replace(
+        speed,
+        fastest_seconds=min(speed.fastest_seconds or inf, recent.busy_seconds / completed),
+        peak_rps=max(speed.peak_rps, completed / recent.replica_seconds),
+    )
+
+
+def _request_seconds(state: SlotsState) -> float:
+    """Divide the slots' busy time by the finished requests. Without any, the duration can only have grown."""
+    finished, seconds = steady_sample(((span.finished, span.slot_seconds) for span in state.spans), ENOUGH_FINISHED)
+    slots = units_per_replica(state) * state.reading.replicas
+    running = min(state.reading.open_requests, slots)
+    # Requests that began within the span and still run have added to its time, by half of theirs on average.
+    span = next((span for span in state.spans if span.slot_seconds >= seconds), state.spans[-1])
+    unfinished = max(running - max(state.reading.open_requests + state.reading.queued - span.opened, 0), 0) / 2.0
+    if not finished:
+        return max(state.speed.request_seconds, seconds / max(running, 1.0))
+    return seconds / (finished + unfinished)
+
+
+def _contended_at(view: ServiceView, state: SlotsState, speed: ReplicaSpeed) -> float | None:
+    """Return when a replica last proved to have fewer slots than the gateways use; None if that is long ago."""
+    slo = view.policy.spec.slo
+    seconds = state.speed.request_seconds
+    if slo.sets_latency_target and units_per_replica(state) > 1 and speed.fastest_seconds:
+        has_become_late = speed.fastest_seconds < slo.latency / SLOW_REQUEST_FACTOR < seconds
+        if has_become_late and seconds > CONTENTION_FACTOR * speed.fastest_seconds and not is_slowed_down(view, state):
+            return view.now
+    is_recent = speed.contended_at is not None and view.now - speed.contended_at < CONTENTION_SECONDS
+    return speed.contended_at if is_recent else None

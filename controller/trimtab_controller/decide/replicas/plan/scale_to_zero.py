@@ -1,0 +1,417 @@
+"""Scale an idle service to zero ("sleep"), and wake it when a caller waits. This overrides the plan for the bounds.
+
+Clients are told to wait one tick before the servers stop. A request that arrives in between is held by its client and
+keeps the service awake, so no request reaches a stopping server. Only fresh data can prove that a service is idle, and
+a workload that someone else scaled to zero stays there.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from math import fsum
+
+from trimtab_common.policy.scaling_section import Scaling
+from trimtab_common.policy.schema import Mode
+from trimtab_common.scaler_kinds import HPA
+from trimtab_common.signals import Signal
+from trimtab_controller.decide.replicas.effective_spec import effective_scaling
+from trimtab_controller.decide.replicas.measure.warmup import (
+    DEFAULT_WARM_UP_SECONDS,
+    MIN_STARTUP_SAMPLES,
+    warm_up_seconds,
+    without_pending,
+)
+from trimtab_controller.decide.replicas.plan import preconditions
+from trimtab_controller.decide.replicas.plan.guards import MIN
+from trimtab_controller.decide.replicas.size import due_jobs, schedule
+from trimtab_controller.decide.replicas.size.floor import Floor, highest_floor
+from trimtab_controller.decide.slo import list_instances
+from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.plan import Actuator, Change, Hold, HpaWrite, Plan, ScaleWrite
+from trimtab_controller.model.reason import Code, Reason
+from trimtab_controller.model.replicas_state import IdleState, ReplicasState, RequestCount, SleepRecord
+from trimtab_controller.model.snapshot import HpaView, Known, Unknown, known
+from trimtab_controller.scaler import own_metric, sleep_marks
+from trimtab_controller.scaler.parse import ASLEEP
+from trimtab_controller.scaler.write_checks import parse_pause
+
+REPLICAS = "replicas"
+MAX_ATTEMPTS = 4
+"""The consecutive ticks in which stopping or waking a workload is attempted before giving up."""
+UNKNOWN_CALLERS = "whether somebody waits for a server"
+MIN_IN_FLIGHT = 0.5
+"""Clients' counts are fractional, so less than half a request counts as none."""
+MIN_NOTICE_SECONDS = 2.0
+"""The least time for clients to learn of a sleep, since a tick out of turn may come just before a regular one."""
+RATE_MEMORY_WINDOWS = 2.0
+"""A rate that lasts for this many windows after the last counted request shows requests that nothing counts."""
+UNDONE_SECONDS = 60.0
+"""A sleep that ends within this time and two intervals counts as reverted.
+A longer time would also warn about deliberate starts."""
+
+
+def plan_sleep_and_wake(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, ReplicasState]:
+    """Override the autoscaler's plan to scale to zero and back, where the policy has `idleAfter`."""
+    scale, hpa = view.scale, view.hpa
+    is_marked = hpa is not None and ASLEEP in hpa.annotations
+    if not (view.policy.spec.sleeps or is_marked or state.asleep):
+        return _keep_awake_under_keda(plan, view), state if state.idle is None else replace(state, idle=None)
+    previous = state.asleep
+    if scale is not None and scale.spec_replicas > 0:
+        state = replace(state, asleep=None)
+    # Where others serve beside the workload, such as a canary, requests go to them.
+    rules = None if view.service.others else effective_scaling(view)
+    if rules is None or scale is None or not isinstance(view.service.hpa, Known):
+        return _keep_callers_waiting(plan, view, rules, state), replace(state, idle=None)
+    warm_up = warm_up_seconds(rules.warmUp, state.warm_ups)
+    scheduled = schedule.schedule_floor(rules, view.now, view.policy.spec.interval, warm_up)
+    if scale.spec_replicas == 0:
+        record = _current_record(view, rules, previous)
+        if hpa is not None or record is not None:
+            plan = _plan_at_zero(plan, view, rules, state, scheduled, record=record)
+        return plan, replace(state, idle=None, request_count=None, asleep=_record_to_keep(plan, view, record, previous))
+    if hpa is None:
+        return plan, replace(state, idle=None)
+    # One sync can replace the HPA, with its annotations, and start the workload.
+    lost_mark = previous is not None and not previous.wake_attempts and not hpa.adopted
+    if is_marked or lost_mark:
+        plan = _started_by_others(plan, view, scale.spec_replicas, previous)
+        state = replace(state, idle=None)
+    if view.none_ready and rules.idleAfter is not None:  # a server is starting, so clients should wait
+        plan = _announce_asleep(plan, view, rules, state, desired=max(plan.desired_replicas or 0, 1))
+    return _plan_while_running(_clear_answered_wake_request(plan, view), view, rules, state, scheduled)
+
+
+def _clear_answered_wake_request(plan: Plan, view: ServiceView) -> Plan:
+    """End a pool member's wake request once it has a server, or that would hold its GPUs until it expires."""
+    callers = known(view.service.callers)
+    is_requested = view.policy.gpu_pool is not None and callers is not None and callers.wait
+    if not is_requested or plan.publish is None or not plan.publish.endpoints:
+        return plan
+    return replace(plan, publish=replace(plan.publish, clears_wake_request=True))
+
+
+def _keep_callers_waiting(plan: Plan, view: ServiceView, rules: Scaling | None, state: ReplicasState) -> Plan:
+    """Keep an empty ranking marked as asleep while the workload cannot be read, or a cold start's callers get 503."""
+    is_unread = isinstance(view.service.scale, Unknown) or isinstance(view.service.hpa, Unknown)
+    is_empty = view.none_ready or (plan.publish is not None and plan.publish.endpoints == ())
+    if rules is None or not (is_unread and is_empty):
+        return plan
+    return _announce_asleep(plan, view, rules, state, desired=plan.desired_replicas)
+
+
+def _keep_awake_under_keda(plan: Plan, view: ServiceView) -> Plan:
+    """Keep the number that KEDA reads above zero: without `idleAfter`, nothing watches for callers who wait."""
+    if view.hpa is None or view.scale is None or not own_metric.reads_trimtab(view.hpa):
+        return plan
+    if view.queue is not None and view.queue.has_counters:
+        return plan  # its callers use the request queue, which wakes it
+    if view.scale.spec_replicas == 0:
+        return replace(plan, desired_replicas=plan.desired_replicas or 1)
+    return _keep_one_replica(plan)
+
+
+def _started_by_others(plan: Plan, view: ServiceView, replicas: int, record: SleepRecord | None) -> Plan:
+    """Plan to remove the sleep annotations of a workload that runs again."""
+    is_undone = False
+    if record is not None and not record.wake_attempts:
+        with suppress(ValueError):  # the annotation can be edited
+            asleep_seconds = view.now - datetime.fromisoformat(record.since).timestamp()
+            is_undone = asleep_seconds <= UNDONE_SECONDS + 2.0 * view.policy.spec.interval
+    reason = Code.SleepUndone() if is_undone else Code.Started()
+    return _with_scale_write(plan, view, replicas, reason)
+
+
+def _new_record(view: ServiceView, rules: Scaling) -> SleepRecord:
+    """Return a sleep record for the policy's workload, starting now."""
+    target = rules.scaleTargetRef
+    return SleepRecord(
+        policy=view.policy.key,
+        since=datetime.fromtimestamp(view.now, UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
+        namespace=view.policy.metadata.namespace,
+        api=target.api,
+        kind=target.kind,
+        name=target.name,
+        workload_uid="" if view.scale is None else view.scale.uid,
+    )
+
+
+def _current_record(view: ServiceView, rules: Scaling, previous: SleepRecord | None) -> SleepRecord | None:
+    """Return the sleep of a workload that is at zero; None if the zero is not Trimtab's."""
+    hpa, fresh = view.hpa, _new_record(view, rules)
+    if rules.scaler != HPA:
+        return None
+    if previous is not None and (previous.kind, previous.name) != (fresh.kind, fresh.name):
+        previous = None
+    if hpa is None:
+        # Without an HPA, a wake that is refused leaves no annotation that would end the attempts.
+        return previous if previous is not None and previous.wake_attempts < MAX_ATTEMPTS else None
+    if not sleep_marks.has_marks(hpa):
+        return previous if hpa.foreign_owner is None else None
+    marked = sleep_marks.record_of(hpa)
+    if marked is None:
+        return None
+    workload_uid = marked.workload_uid or (previous or fresh).workload_uid
+    return replace(fresh, since=marked.since, workload_uid=workload_uid)
+
+
+def _record_to_keep(
+    plan: Plan, view: ServiceView, record: SleepRecord | None, previous: SleepRecord | None
+) -> SleepRecord | None:
+    """Return the record for the next tick."""
+    if record is None:
+        return None
+    if view.policy.spec.mode is not Mode.ENFORCE:  # the annotations may be those of another installation
+        return previous
+    is_waking = plan.scale is not None and plan.scale.after > 0
+    return replace(record, wake_attempts=record.wake_attempts + 1 if is_waking else 0)
+
+
+def _plan_while_running(
+    plan: Plan, view: ServiceView, rules: Scaling, state: ReplicasState, scheduled: Floor | None
+) -> tuple[Plan, ReplicasState]:
+    """Track how long a running service has been idle. After `idleAfter`, tell clients to wait, then scale it to
+    zero.
+    """
+    missing = _missing_usage_data(view)
+    count = None if missing or scheduled is not None else _count_requests(view)
+    quiet_since = _quiet_since(view, state, count)
+    use_evidence = _evidence_of_use(view) if quiet_since is None else None
+    before = state.idle or (None if quiet_since is None else IdleState(quiet_since, quiet_since))
+    idle = None if use_evidence is not None or scheduled is not None else _track_idle_time(view, before, missing)
+    state = replace(state, request_count=count)
+    if missing and use_evidence is None and rules.idleAfter is not None and not view.none_ready:
+        plan = _with_hold(plan, Code.MissingData(what=missing))
+    if idle is None or rules.idleAfter is None or view.hpa is None or view.scale is None:
+        return _keep_one_replica(plan), replace(state, idle=None)
+    idle_seconds = view.now - idle.since
+    unused = Code.Unused(seconds=idle_seconds)
+    is_due = idle_seconds >= rules.idleAfter
+    if plan.need is not None and not missing and (is_due or _may_sleep_early(view, rules, state, idle_seconds)):
+        plan = replace(plan, need=replace(plan.need, may_sleep=True))
+        if idle.wanted_by:
+            is_due = True
+            unused = unused.and_(Code.GpusWanted(policy=idle.wanted_by))
+    if missing or not is_due:
+        plan = _with_hold(_keep_one_replica(plan), unused.and_(Code.SleepsAfter(seconds=rules.idleAfter)))
+        return plan, replace(state, idle=replace(idle, announced_ticks=0))
+    pause = parse_pause(view.hpa.paused, view.now)
+    reason = preconditions.first_obstacle(rules, view, sampled=state.sampled) or (
+        Code.Paused(why=pause.why) if pause.lowering else None
+    )
+    if rules.scaler != HPA:
+        if reason is None and view.hpa.adopted:
+            plan = _lower_keda_minimum(plan, view, view.hpa, rules, unused)
+        return replace(_with_hold(plan, unused), desired_replicas=0), replace(state, idle=idle)
+    if reason is not None or not view.hpa.adopted:
+        return _with_hold(_keep_one_replica(plan), unused.and_(reason)), replace(
+            state, idle=replace(idle, announced_ticks=0)
+        )
+    plan = _announce_asleep(replace(plan, changes=_hpa_changes(plan), breakdown=None), view, rules, state, desired=0)
+    notice_seconds = min(MIN_NOTICE_SECONDS, view.policy.spec.interval / 2.0)
+    is_too_soon = idle.announced_ticks == 1 and before is not None and view.now - before.seen_at < notice_seconds
+    if idle.announced_ticks and not is_too_soon:
+        record = _new_record(view, rules)
+        plan = _with_scale_write(plan, view, 0, unused, record)
+        state = replace(state, asleep=record if view.policy.spec.mode is Mode.ENFORCE else None)
+    else:
+        plan = _with_hold(plan, unused.and_(Code.FallsAsleep()))
+    # A workload that cannot be stopped must serve again. The next attempt follows after another `idleAfter`.
+    return plan, replace(
+        state,
+        idle=None if idle.announced_ticks >= MAX_ATTEMPTS else replace(idle, announced_ticks=idle.announced_ticks + 1),
+    )
+
+
+def _may_sleep_early(view: ServiceView, rules: Scaling, state: ReplicasState, idle_seconds: float) -> bool:
+    """Return whether the service has been idle for one startup time, and has no session or unfetched task."""
+    traffic = known(view.service.traffic)
+    if traffic is not None and not all(work.is_idle for work in traffic.endpoints.values()):
+        return False
+    startup_seconds = wake_seconds(rules, replace(state, warm_ups=without_pending(state.warm_ups)))
+    return idle_seconds >= (DEFAULT_WARM_UP_SECONDS if startup_seconds is None else startup_seconds)
+
+
+def _lower_keda_minimum(plan: Plan, view: ServiceView, scaled_object: HpaView, rules: Scaling, reason: Reason) -> Plan:
+    """Reset a raised minReplicaCount in one write and hold it, as KEDA scales to zero only from a minimum of 0."""
+    before = scaled_object.spec
+    minimum = min(before.min_replicas, rules.min.floor)
+    changes = tuple(change for change in plan.changes if change.actuator is not Actuator.HPA)
+    holds = tuple(hold for hold in plan.holds if hold.field != MIN)
+    if minimum == before.min_replicas:
+        return replace(plan, hpa=None, changes=changes, holds=holds)
+    after = replace(before, min_replicas=minimum)
+    write = HpaWrite(view.policy.metadata.namespace, plan.hpa_name, before, after, str(reason))
+    change = Change(MIN, before.min_replicas, minimum, reason, minimum, Actuator.HPA)
+    return replace(plan, hpa=write, changes=(*changes, change), holds=holds)
+
+
+def _plan_at_zero(
+    plan: Plan,
+    view: ServiceView,
+    rules: Scaling,
+    state: ReplicasState,
+    scheduled: Floor | None,
+    *,
+    record: SleepRecord | None,
+) -> Plan:
+    """Wake the workload when it is needed, if Trimtab put it to sleep. Under KEDA, only publish the number."""
+    hpa = view.hpa
+    pause = parse_pause(None if hpa is None else hpa.paused, view.now)
+    due_floor = due_jobs.due_jobs_floor(view, 0.0, warm_up_seconds(rules.warmUp, state.warm_ups))
+    scheduled = highest_floor((scheduled, due_floor))
+    reason = _evidence_of_use(view) or (None if scheduled is None else scheduled.reason)
+    reason = reason or (Code.SleepsNoMore() if rules.idleAfter is None else None)
+    minimum = 1 if hpa is None else max(1, hpa.spec.min_replicas)
+    maximum = rules.max.ceiling if hpa is None else hpa.spec.max_replicas
+    desired = 0 if reason is None else max(minimum, 0 if scheduled is None else scheduled.replicas)
+    if record is None and rules.scaler == HPA:
+        return replace(plan, desired_replicas=desired)
+    plan = replace(plan, holds=tuple(hold for hold in plan.holds if hold.reason.code is not Code.AtZero))
+    if pause.raising:
+        return _with_hold(replace(plan, desired_replicas=desired), Code.Paused(why=f"asleep, and {pause.why}"))
+    plan = _announce_asleep(plan, view, rules, state, desired=desired)
+    if reason is not None and rules.scaler == HPA:
+        return _with_scale_write(plan, view, min(desired, maximum), reason, record)
+    if record is not None and _was_replaced(view, record):
+        plan = _with_scale_write(plan, view, 0, Code.StillAsleep(), record)
+    if not isinstance(view.service.callers, Known):
+        plan = _with_hold(plan, Code.MissingData(what=UNKNOWN_CALLERS))
+    seconds = wake_seconds(rules, state)
+    return _with_hold(
+        plan,
+        Code.Asleep(since="KEDA scaled it to 0" if record is None else record.since).and_(
+            None if seconds is None else Code.WakesIn(seconds=seconds)
+        ),
+    )
+
+
+def _was_replaced(view: ServiceView, record: SleepRecord) -> bool:
+    """Return whether the HPA has lost its annotations, or the workload was recreated, since the sleep was recorded."""
+    if view.hpa is None or view.scale is None:
+        return False
+    return ASLEEP not in view.hpa.annotations or view.scale.uid not in {"", record.workload_uid}
+
+
+def wake_seconds(rules: Scaling, state: ReplicasState) -> float | None:
+    """Return how long a cold start takes, or None if no pod startup has been seen."""
+    if rules.warmUp is None and len(state.warm_ups) < MIN_STARTUP_SAMPLES:
+        return max((pod.seconds for pod in state.warm_ups), default=None)
+    return warm_up_seconds(rules.warmUp, state.warm_ups)
+
+
+def _count_requests(view: ServiceView) -> RequestCount | None:
+    """Add up a pool member's request counters; None if it has open work, or if they could miss a request."""
+    traffic = known(view.service.traffic)
+    if view.policy.gpu_pool is None or traffic is None or not traffic.is_complete:
+        return None
+    if _evidence_of_use(view, uses_rates=False) is not None:
+        return None
+    totals = traffic.totals
+    counters: list[float | None] = [totals.arrivals, totals.completions, totals.failures]
+    if view.policy.spec.has_signals:  # these also show the requests that bypass the gateways
+        counters += [None if m.seen is None else m.seen.fresh_value(Signal.ARRIVED) for m in view.serving]
+    return None if None in counters else RequestCount(fsum(filter(None, counters)), view.now)
+
+
+def _quiet_since(view: ServiceView, state: ReplicasState, count: RequestCount | None) -> float | None:
+    """Return since when the counters show no request, while rates may still include the last one; None otherwise."""
+    previous = state.request_count
+    if count is None or previous is None or count.total != previous.total:
+        return None
+    since = previous.at if state.idle is None else state.idle.since
+    return since if view.now - since <= RATE_MEMORY_WINDOWS * view.policy.spec.signals.window else None
+
+
+def _evidence_of_use(view: ServiceView, *, uses_rates: bool = True) -> Reason | None:
+    """Return what shows that the service is in use or that a caller waits for it; None if nothing does."""
+    callers, queue = view.service.callers, view.queue
+    if isinstance(callers, Known) and callers.value.wait:
+        return Code.SomebodyWaits()
+    if queue is not None and (queue.depth > 0 or queue.in_flight > 0):
+        return Code.RequestsWaiting(waiting=queue.depth, in_flight=queue.in_flight)
+    if (admission := view.admission) is not None:
+        level = admission.level
+        if level.waiting or level.in_flight or admission.recent.refused or view.low_priority is not None:
+            waiting = level.waiting + level.low_priority_waiting
+            return Code.RequestsWaiting(waiting=waiting, in_flight=level.in_flight + level.low_priority_in_flight)
+    if (traffic := known(view.service.traffic)) is not None and traffic.open_requests:
+        return Code.RequestsWaiting(waiting=traffic.waiting, in_flight=traffic.running)
+    by_clients = callers.value.in_flight if isinstance(callers, Known) else 0.0
+    measured = view.serving if uses_rates or view.policy.spec.has_signals else ()  # a gateway's figure is a rate too
+    in_flight = max(by_clients, fsum(m.facts.in_flight or 0.0 for m in measured))
+    if in_flight >= MIN_IN_FLIGHT or (uses_rates and any(m.facts.rate for m in view.serving)):
+        return Code.RequestsWaiting(waiting=0, in_flight=round(in_flight))
+    return None
+
+
+def _missing_usage_data(view: ServiceView) -> str:
+    """Describe the missing data that prevents concluding that the service is idle; empty if there is none."""
+    if not isinstance(view.service.callers, Known):
+        return UNKNOWN_CALLERS
+    without_rate = [m.name for m in view.serving if m.facts.rate is None]
+    return "; ".join(view.level.missing) or (
+        f"no fresh request rate from {list_instances(without_rate)}" if without_rate else ""
+    )
+
+
+def _track_idle_time(view: ServiceView, before: IdleState | None, missing: str) -> IdleState | None:
+    """Extend the idle period by this tick. A gap in the data restarts it only if the gap is longer than the rate
+    window.
+    """
+    max_gap_seconds = max(view.policy.spec.signals.window, 2.0 * view.policy.spec.interval)
+    if before is not None and view.now - before.seen_at > max_gap_seconds:
+        before = None
+    if missing:
+        return before
+    return IdleState(view.now, view.now) if before is None else replace(before, seen_at=view.now)
+
+
+def _keep_one_replica(plan: Plan) -> Plan:
+    """Return the plan with at least one desired replica, so that KEDA does not scale the service to zero yet."""
+    return plan if plan.desired_replicas is None else replace(plan, desired_replicas=max(plan.desired_replicas, 1))
+
+
+def _announce_asleep(
+    plan: Plan, view: ServiceView, rules: Scaling, state: ReplicasState, *, desired: int | None
+) -> Plan:
+    """Publish an empty ranking marked as asleep and a limit of 0, so that clients and the queue hold their requests."""
+    publish = plan.publish
+    if publish is not None:
+        publish = replace(
+            publish,
+            endpoints=None if view.policy.spec.routing is None else (),  # no server takes requests
+            limit=None if publish.limit is None else 0,
+            limit_carried=False,
+            overload=None,
+            asleep=True,
+            wake_seconds=wake_seconds(rules, state),
+        )
+    return replace(plan, publish=publish, overload=None, desired_replicas=desired)
+
+
+def _with_scale_write(
+    plan: Plan, view: ServiceView, after: int, reason: Reason, record: SleepRecord | None = None
+) -> Plan:
+    """Add a write of the workload's replica count to the plan. Any HPA write is postponed to the next tick."""
+    before = 0 if view.scale is None else view.scale.spec_replicas
+    is_undone = reason.code is Code.SleepUndone
+    write = ScaleWrite(view.policy.metadata.namespace, plan.hpa_name, before, after, str(reason), record, is_undone)
+    others = tuple(change for change in plan.changes if change.actuator is not Actuator.HPA)
+    change = Change(REPLICAS, before, after, reason, after, Actuator.HPA)
+    if before == after:
+        marked_before, marked_after = ("yes", "no") if after else (None, "yes")
+        change = Change("asleep", marked_before, marked_after, reason, actuator=Actuator.HPA)
+    return replace(plan, hpa=None, scale=write, changes=(*others, change))
+
+
+def _hpa_changes(plan: Plan) -> tuple[Change, ...]:
+    """Return the plan's changes that concern the HPA."""
+    return tuple(change for change in plan.changes if change.actuator is Actuator.HPA)
+
+
+def _with_hold(plan: Plan, reason: Reason) -> Plan:
+    """Return the plan with a hold on the replica count for this reason."""
+    return replace(plan, holds=(*plan.holds, Hold(REPLICAS, reason, actuator=Actuator.HPA)))
