@@ -49,6 +49,8 @@ from trimtab_controller.scaler.triggers import REQUESTS
 POLICIES = Path(__file__).parents[2] / "policies"
 CPU_WINDOW_SECONDS = 30.0
 """The window of the metrics API's CPU usage."""
+UNREACHABLE_CPU_PERCENT = 1000
+"""The HPA's target if the policy states none, so that only its bounds move the replicas."""
 SpecEdit = Callable[[dict[str, Any]], None]
 """Changes a policy's `spec` in place."""
 
@@ -203,7 +205,8 @@ class Trimtab(ControllerLoop):
         scaling = document["spec"]["scaling"]
         scaling |= {"scaleTargetRef": {"name": "m"}, "minReplicas": MIN_REPLICAS, "maxReplicas": MAX_REPLICAS}
         document["spec"]["mode"] = "enforce"
-        targets = (ResourceTarget("cpu", scaling["cpu"]["target"]),)
+        cpu_percent = scaling["cpu"]["target"] if "cpu" in scaling else UNREACHABLE_CPU_PERCENT
+        targets = (ResourceTarget("cpu", cpu_percent),)
         self.customize_policy(scaling)
         if edit_spec is not None:
             edit_spec(document["spec"])
@@ -229,7 +232,7 @@ class TrimtabOverKeda(Trimtab):
     @staticmethod
     def customize_policy(scaling: dict[str, Any]) -> None:
         """Point the policy at a ScaledObject, and let it tune the request target instead of a CPU target."""
-        del scaling["cpu"]
+        scaling.pop("cpu", None)
         scaling["scaleTargetRef"]["kind"] = "ScaledObject"
         scaling["requests"] = {"between": [4, 1000]}
 
