@@ -25,6 +25,7 @@ SCENARIOS = {
     "queue-outages": ("request_queue.outages", "a worker's backoff beside its absence, in random outages"),
     "scaling-random": ("scaling.random_scenes", "random servers and traffic, beside a clairvoyant and a fixed fleet"),
     "scaling-peers": ("scaling.peers.comparison", "servers with slots, beside models of Knative, Ray Serve and KEDA"),
+    "scaling-days": ("scaling.days.comparison", "whole days of real traffic, beside a fixed fleet, an HPA and KEDA"),
     "scaling-rules": ("scaling.rules", "each scaling rule beside its absence"),
     "replay-example": ("replay.example", "regenerate the history of `trimtab replay --example`"),
 }

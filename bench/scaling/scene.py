@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from math import exp, inf
@@ -179,7 +179,7 @@ class Scene:
         }
         return {name: f"{1000.0 * seconds:.0f}ms" for name, seconds in targets.items() if seconds < inf}
 
-    def run(self, scaler: Scaler, max_violations: float = inf) -> Result:
+    def run(self, scaler: Scaler, max_violations: float = inf, requests: Iterable[Request] | None = None) -> Result:
         """Simulate the scene under a scaler, until its end or until it has more violations than given."""
         service = SceneService(self.profile, self.seed)
         totals = [Totals()]
@@ -196,7 +196,7 @@ class Scene:
             initial_replicas=self.initial_replicas,
             warm_seconds=self.startup_seconds,
             service=service,
-            requests=self.requests(),
+            requests=self.requests() if requests is None else requests,
             max_violations=max_violations,
         )
         totals[-1] = totals[-1]._replace(violations=outcome.slo_violations)  # includes an unserved backlog

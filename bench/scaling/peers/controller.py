@@ -59,10 +59,15 @@ class TrimtabBehindGateway:
         self.plans.append(plan)
         if plan.hpa is not None:
             self._hpa = plan.hpa.after
-        hpa = Hpa((AverageValue(1000),), self._hpa.min_replicas, self._hpa.max_replicas)
-        inputs = SyncInputs(Replicas(len(fleet.pods), len(fleet.pods)), (), (1,))
+        metric, value = self._read_hpa_metric(fleet)
+        hpa = Hpa((metric,), self._hpa.min_replicas, self._hpa.max_replicas)
+        inputs = SyncInputs(Replicas(len(fleet.pods), len(fleet.pods)), (), (value,))
         result, self._history = sync(hpa, inputs, self._history, at=fleet.at)
         return result.desired
+
+    def _read_hpa_metric(self, _fleet: Fleet, /) -> tuple[AverageValue, int]:
+        """Return the HPA's own metric and its value."""
+        return AverageValue(1000), 1
 
     def observe(self, fleet: Fleet) -> ServiceSnapshot:
         """Return what Kubernetes, Redis and the gateway would report."""

@@ -13,8 +13,7 @@ from operator import attrgetter
 from random import Random
 from typing import Protocol
 
-from bench.scaling.peers.scenes import SlotScene
-from bench.scaling.scene import HOUR
+from bench.scaling.scene import HOUR, Scene
 from bench.scaling.service import SYNC_SECONDS
 from lab.sim.server import Request
 
@@ -49,13 +48,14 @@ class Fleet:
     """The pods of one scene, and the counters that a gateway would have.
 
     Args:
+        slot_scene: the scene, the slots of one server, and whether its requests are stored jobs.
         stops_idle_first: whether pods have a deletion cost. Otherwise the newest stops first.
         enforces_slots: whether requests wait for a slot in the common queue. Otherwise they wait in the servers.
     """
 
     def __init__(
         self,
-        slot_scene: SlotScene,
+        slot_scene: tuple[Scene, int, bool],
         *,
         grace_seconds: float = DEFAULT_GRACE_SECONDS,
         stops_idle_first: bool = True,

@@ -1,0 +1,130 @@
+"""The scenes, the peers and the command of `bench scaling-days`."""
+
+import xml.etree.ElementTree as ET
+from dataclasses import replace
+
+import pytest
+
+from bench.scaling.controls import run_fixed
+from bench.scaling.days.comparison import main, worst_hour_miss_ratio
+from bench.scaling.days.scalers import SCALERS, find_cheapest
+from bench.scaling.days.scenes import KINDS, build_scene, parse_day
+from bench.scaling.days.simulation import DirectSimulation, GatewaySimulation
+from bench.scaling.scene import HOUR, Load, Result, Totals
+
+HEADER = "t_s,req_per_s\n"
+on_both_routes = pytest.mark.parametrize("route", [DirectSimulation, GatewaySimulation])
+
+
+def constant_scene(kind, peak, seconds):
+    return build_scene(parse_day(f"{kind}:constant:0:{peak}:direct"), None, 1, seconds)
+
+
+def simulate(route, kind):
+    return route(constant_scene(kind, 4, 900.0), KINDS[kind])
+
+
+def test_a_day_counts_from_the_first_row_and_is_scaled_to_its_own_peak(tmp_path):
+    (tmp_path / "t.csv").write_text("req_per_s,other,t_s\n900,x,1000\n10,x,87400\n40,x,130600\n")
+    scene = build_scene(parse_day("gpu:t:1:40:direct"), tmp_path, 1)
+    assert (scene.needed_replicas[0], max(scene.needed_replicas)) == (10.0, 40.0)
+    assert (len(scene.loads), scene.min_replicas, scene.max_replicas) == (5760, 2, 100)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_six_replicas_begin_to_miss_the_slo_near_the_recorded_capacity(kind):
+    scene = constant_scene(kind, 6, 1000.0 / KINDS[kind].capacity_rps)
+    below, above = (
+        run_fixed(replace(scene, loads=[Load(share * rps, mix) for rps, mix in scene.loads]), 6) for share in (0.9, 1.1)
+    )
+    assert below.miss_ratio < 0.05 < above.miss_ratio
+
+
+def test_a_run_leaves_the_requests_unchanged_for_the_next_scaler():
+    simulation = simulate(DirectSimulation, "llm")
+    simulation.run_fixed(2)
+    assert simulation.run_fixed(4) == run_fixed(simulation.scene, 4)
+
+
+@on_both_routes
+def test_the_hpa_scales_cpu_servers_and_leaves_gpu_servers_with_a_backlog_that_counts(route):
+    assert simulate(route, "cpu").run_hpa().replicas[-1] >= 5
+    gpu = simulate(route, "gpu").run_hpa()
+    assert gpu.replicas[-1] == 2
+    assert gpu.miss_ratio > 0.55
+
+
+@on_both_routes
+def test_the_fixed_fleet_is_the_smallest_within_the_slo(route):
+    simulation = simulate(route, "gpu")
+    result = SCALERS["fixed"](simulation).result
+    assert result.miss_ratio <= 0.05 < simulation.run_fixed(result.replicas[0] - 1).miss_ratio
+
+
+@pytest.mark.parametrize(("route", "kind"), [(DirectSimulation, "llm"), (GatewaySimulation, "gpu")])
+def test_tuned_keda_meets_the_slo_in_fewer_hours_than_at_70_percent(route, kind):
+    simulation = simulate(route, kind)
+    tuned = SCALERS["keda-tuned"](simulation).result
+    assert simulation.meets_slo(tuned)
+    assert tuned.hours < SCALERS["keda-70"](simulation).result.hours
+
+
+@on_both_routes
+def test_an_abandoned_run_does_not_meet_the_slo(route):
+    simulation = simulate(route, "gpu")
+    result = simulation.run_fixed(2, 0)
+    assert len(result.replicas) < 10
+    assert not simulation.meets_slo(result)
+
+
+@pytest.mark.parametrize(("passing", "expected"), [({0, 1, 2, 3, 4, 7}, 7), (range(10), 9), ((), 0)])
+def test_the_search_looks_past_chance_failures_and_falls_back_to_the_safest_setting(passing, expected):
+    def run(setting, _max_violations):
+        return Result([20 - setting] * 60, [Totals(), Totals(100, 5 if setting in passing else 6)])
+
+    assert find_cheapest(simulate(DirectSimulation, "gpu"), run, range(10), 3)[0] == expected
+
+
+def test_the_worst_hour_is_not_diluted_by_the_others():
+    ticks = round(HOUR / 15.0)
+    totals = [Totals(10 * tick, max(tick - ticks, 0)) for tick in range(2 * ticks + 1)]
+    assert worst_hour_miss_ratio(Result([1] * 2 * ticks, totals)) == 0.1
+
+
+def test_without_traces_the_command_says_that_only_the_constant_rate_runs(capsys):
+    assert main(["--hours", "0.1", "--scalers", "trimtab", "--seeds", "1", "3", "--processes", "1"]) == 0
+    output = capsys.readouterr().out
+    assert "only the constant rate runs" in output
+    assert output.count("gpu:constant:0:8:gateway seed") == 2
+
+
+def test_the_chart_says_that_it_is_simulated_and_credits_its_trace(tmp_path):
+    (tmp_path / "servegen_a&b.csv").write_text(HEADER + "0,2\n600,1\n")
+    svg = tmp_path / "day.svg"
+    flags = ["--traces", str(tmp_path), "--svg", str(svg), "--hours", "0.1", "--processes", "1"]
+    assert main([*flags, "--days", "gpu:servegen_a&b:0:4:direct"]) == 0
+    text = "".join(ET.parse(svg).getroot().itertext())
+    for label in ("Simulated", "Alibaba ServeGen", "Trimtab", "KEDA", "fixed fleet", "Needed"):
+        assert label in text
+
+
+@pytest.mark.parametrize(
+    ("day", "content", "message"),
+    [
+        ("gpu:t", "", "expected KIND:TRACE"),
+        ("tpu:t:0:8:direct", "", "unknown kind"),
+        ("llm:t:0:8:gateway", "", "not modelled"),
+        ("gpu:other:0:8:direct", "", "other.csv: No such file"),
+        ("gpu:t:0:8:direct", "a,b\n", "expected the columns"),
+        ("gpu:t:0:8:direct", HEADER + "0,1\n", "at least two rows"),
+        ("gpu:t:0:8:direct", HEADER + "0,1\n0,1\n", "line 3"),
+        ("gpu:t:0:8:direct", HEADER + "0,nan\n", "line 2"),
+        ("gpu:t:0:8:direct", HEADER + "0,0\n43200,0\n", "no requests"),
+        ("gpu:t:1:8:direct", HEADER + "0,1\n43200,1\n", "covers only 24 hours"),
+    ],
+)
+def test_a_wrong_day_or_trace_is_a_usage_error(tmp_path, capsys, day, content, message):
+    (tmp_path / "t.csv").write_text(content)
+    with pytest.raises(SystemExit, match="2"):
+        main(["--traces", str(tmp_path), "--days", day])
+    assert message in capsys.readouterr().err
