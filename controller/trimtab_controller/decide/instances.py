@@ -5,9 +5,12 @@ A metric without a fresh sample is None.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
+from functools import lru_cache
+from math import inf
 from operator import attrgetter
 from statistics import median_high, median_low
 from typing import NamedTuple
@@ -35,12 +38,15 @@ LATE_SAMPLE_WINDOW_SHARE = 0.3
 UTILISATION_DELAY_SECONDS = 180.0
 """How long a new instance may lack a utilisation: a CPU rate covers two minutes, scraped once a minute."""
 UTILISATIONS = frozenset({Signal.CPU, Signal.UTILISATION})
-COMPARABLE_SIGNALS = UTILISATIONS | {Signal.ERRORS}
-CAPACITY_SIGNALS = COMPARABLE_SIGNALS | {Signal.IN_FLIGHT}
+SCALE_SIGNALS = UTILISATIONS | {Signal.IN_FLIGHT}
+CAPACITY_SIGNALS = SCALE_SIGNALS | {Signal.ERRORS}
 """The signals besides the rate that a capacity rests on. Without one of them, the estimate would be too high."""
 PER_REQUEST_SIGNALS = frozenset({_LATENCY, _QUANTILE, _ERRORS, Signal.TTFT, Signal.ITL, Signal.TOKENS, Signal.ITL_MEAN})
 """The signals that do not exist while an instance gets no requests."""
 NONE: frozenset[Signal] = frozenset()
+
+Scale = frozenset[Signal]
+"""The signals that a utilisation was computed from. Capacities on different scales cannot be compared."""
 
 
 @dataclass(slots=True)
@@ -238,84 +244,135 @@ def _update_instance_state(instance: Instance, before: InstanceState) -> Instanc
     return replace(before, uid=uid, endpoint=endpoint, routable=routable)
 
 
-def learn_capacities(fleet: tuple[Member, ...], window: float, now: float, *, trusted: bool) -> tuple[Member, ...]:
+def learn_capacities(
+    fleet: tuple[Member, ...], window: float, now: float, slots: int | None, *, trusted: bool
+) -> tuple[Member, ...]:
     """Return the members with their capacity estimates, in requests/s, updated from this tick's metrics.
 
     Capacity is rate / (utilisation + error ratio), as in gRPC's weighted round robin (proposal A58). Unlike latency,
     that hardly changes with load, so it stays valid while samples age.
 
+    Each source of utilisation gives another scale. A remembered capacity is always on the scale of its instance's
+    `known` signals: nothing is measured during a gap, and the estimate starts over when the scale changes.
+
     Args:
         window: the seconds that a rate covers.
+        slots: how many requests an instance serves at once, if the policy says so.
         trusted: whether Prometheus has answered completely. Partial sums are too low, so nothing is learned from them.
     """
-    # If no instance reports a utilisation, use requests in flight, which makes the capacity 1 / response time.
-    # That is another scale, so it is never mixed with real capacities, even during a gap in one utilisation.
-    lacks_utilisation = all(
-        member.facts.utilisation is None and UTILISATIONS.isdisjoint(member.facts.gaps) for member in fleet
-    )
-    majority_signals = _majority_signals(member.facts.fresh for member in fleet if member.seen is not None)
-    measured = {}
-    for member in fleet if trusted else ():
-        metrics = member.facts
-        utilisation = (
-            metrics.in_flight
-            if lacks_utilisation
-            and not (metrics.awaits_utilisation and _started_within(member, now, UTILISATION_DELAY_SECONDS))
-            else metrics.utilisation
-        )
-        if (
-            metrics.rate == 0.0
-            and metrics.in_flight
-            and metrics.in_flight >= MIN_REQUESTS_FOR_EVIDENCE
-            and utilisation
-            and member.memory.capacity
-        ):
-            # No request has finished in a whole window: the server hangs, or its answers are very long.
-            measured[member.name] = min(member.memory.capacity, 1.0 / (window * utilisation))
-            continue
-        # With a signal missing or a partial rate window, the measurement is wrong, so the last estimate stays.
-        if (
-            not metrics.rate
-            or not utilisation
-            or utilisation < MIN_UTILISATION
-            or (metrics.gaps and not CAPACITY_SIGNALS.isdisjoint(metrics.gaps))
-        ):
-            continue
-        if metrics.age is not None and metrics.age > LATE_SAMPLE_WINDOW_SHARE * window:
-            continue
-        if member.memory.capacity is None and (
-            not majority_signals <= metrics.fresh or _started_within(member, now, window)
-        ):
-            continue
-        measured[member.name] = metrics.served / (utilisation + (metrics.errors or 0.0))
-    if not lacks_utilisation:
-        measured |= _latency_adjusted_capacities(measured, fleet)
-    max_capacity = MAX_CAPACITY_MEDIAN_FACTOR * median_low(measured.values()) if measured else 0.0
+    measured = _measure_capacities(fleet, window, now, slots) if trusted else {}
     members = []
     for member in fleet:
-        memory, new, signals_seen = (
-            member.memory,
-            measured.get(member.name),
-            member.facts.signals_seen or member.memory.known,
-        )
+        memory = member.memory
+        new = measured.get(member.name)
+        known = (member.facts.signals_seen or memory.known) if new is None else _signals_in_use(member)
+        capacity = _remembered_capacity(memory, known, slots)
         if new is not None:
-            new = min(new, max_capacity) if max_capacity > 0.0 else new
-            before = new if memory.capacity is None else memory.capacity
-            capacity = before + CAPACITY_SMOOTHING * (new - before)
-            memory = InstanceState(
-                memory.uid, capacity, memory.endpoint, memory.routable, memory.serving_since, signals_seen
-            )
-        elif signals_seen != memory.known:
-            memory = replace(memory, known=signals_seen)
+            capacity = new if capacity is None else capacity + CAPACITY_SMOOTHING * (new - capacity)
+        if capacity != memory.capacity or known != memory.known:
+            memory = InstanceState(memory.uid, capacity, memory.endpoint, memory.routable, memory.serving_since, known)
         members.append(member if memory is member.memory else Member(member.name, member.seen, memory, member.facts))
     return tuple(members)
 
 
-def estimate_capacities(fleet: tuple[Member, ...]) -> dict[str, float]:
-    """Return each instance's capacity in requests/s. An unknown one gets the fleet's median, or 1 if none is known."""
-    capacities = [member.memory.capacity for member in fleet if member.memory.capacity]
-    middle = median_low(capacities) if capacities else 1.0
-    return {member.name: middle if member.memory.capacity is None else member.memory.capacity for member in fleet}
+@lru_cache(maxsize=256)
+def _scale_of(signals: frozenset[Signal], slots: int | None) -> Scale:
+    """Return those of an instance's signals that its utilisation is computed from."""
+    ignores_in_flight = _UTILISATION in signals or (_CPU in signals and slots is None)
+    return signals & (UTILISATIONS if ignores_in_flight else SCALE_SIGNALS)
+
+
+def _signals_in_use(member: Member) -> frozenset[Signal]:
+    """Return a measured instance's known signals, less any utilisation that is no longer defined or stays at zero."""
+    metrics = member.facts
+    known = metrics.signals_seen
+    if metrics.fresh is not known and member.seen is not None:
+        known -= SCALE_SIGNALS.difference(member.seen.signals)
+    if metrics.utilisation is None:
+        known -= UTILISATIONS - metrics.gaps
+    return known
+
+
+def _remembered_capacity(memory: InstanceState, signals: frozenset[Signal], slots: int | None) -> float | None:
+    """Return an instance's last estimate; None if these signals give another scale."""
+    if signals is memory.known or not memory.known:
+        return memory.capacity
+    return memory.capacity if _scale_of(signals, slots) == _scale_of(memory.known, slots) else None
+
+
+def _measure_capacities(fleet: tuple[Member, ...], window: float, now: float, slots: int | None) -> dict[str, float]:
+    """Return this tick's capacity of each instance that can be measured, on its own scale."""
+    listed = [member for member in fleet if member.seen is not None]
+    # If no instance has a utilisation, requests in flight stand in, which makes the capacity 1 / response time.
+    lacks_utilisation = all(member.facts.utilisation is None for member in listed)
+    waits_for_utilisation = lacks_utilisation or any(UTILISATIONS & member.facts.fresh for member in listed)
+    needs_errors = 2 * sum(member.facts.errors is not None for member in listed) > len(listed)
+    by_scale = defaultdict[Scale, dict[str, float]](dict)
+    for member in listed:
+        metrics = member.facts
+        if member.memory.capacity is None:
+            is_waiting = waits_for_utilisation and metrics.awaits_utilisation
+            delay = max(window, UTILISATION_DELAY_SECONDS) if is_waiting else window
+            if _started_within(member, now, delay) or (needs_errors and metrics.errors is None):
+                continue
+        utilisation = (metrics.in_flight or 0.0) / (slots or 1) if lacks_utilisation else metrics.utilisation
+        if not utilisation:
+            continue
+        signals = _signals_in_use(member)
+        if _is_stalled(member):
+            before = _remembered_capacity(member.memory, signals, slots) or inf
+            capacity = min(before, 1.0 / (window * utilisation))
+        elif utilisation >= MIN_UTILISATION and _has_complete_samples(metrics, window):
+            capacity = metrics.served / (utilisation + (metrics.errors or 0.0))
+        else:
+            continue
+        by_scale[_scale_of(signals, slots)][member.name] = capacity
+    measured: dict[str, float] = {}
+    for peers in by_scale.values():
+        if not lacks_utilisation:
+            peers.update(_latency_adjusted_capacities(peers, listed))
+        max_capacity = MAX_CAPACITY_MEDIAN_FACTOR * median_low(peers.values()) or inf
+        measured |= {name: min(capacity, max_capacity) for name, capacity in peers.items()}
+    return measured
+
+
+def _is_stalled(member: Member) -> bool:
+    """Return whether a server that has worked finished no request in a whole window, although it has several."""
+    in_flight = member.facts.in_flight or 0.0
+    return member.facts.rate == 0.0 and in_flight >= MIN_REQUESTS_FOR_EVIDENCE and bool(member.memory.capacity)
+
+
+def _has_complete_samples(metrics: InstanceMetrics, window: float) -> bool:
+    """Return whether an instance has served requests, with no signal missing and no partial rate window."""
+    is_late = metrics.age is not None and metrics.age > LATE_SAMPLE_WINDOW_SHARE * window
+    return bool(metrics.rate) and not is_late and CAPACITY_SIGNALS.isdisjoint(metrics.gaps)
+
+
+def estimate_capacities(fleet: tuple[Member, ...], slots: int | None, *, is_relative: bool) -> dict[str, float]:
+    """Return each instance's capacity on one scale. An unknown one gets the fleet's median, or 1 if none is known.
+
+    An instance is compared only with those that were measured from the same signals. The median instances of these
+    groups are assumed to be equally fast.
+
+    Args:
+        slots: how many requests an instance serves at once, if the policy says so.
+        is_relative: whether the capacities are shares of a healthy LLM server's, and so have one scale already.
+    """
+    by_scale = defaultdict[Scale, dict[str, float]](dict)
+    for member in fleet:
+        if member.memory.capacity:
+            scale = NONE if is_relative else _scale_of(member.memory.known, slots)
+            by_scale[scale][member.name] = member.memory.capacity
+    capacities = max(by_scale.values(), key=len, default={})
+    if len(by_scale) > 1:
+        # Of two unequal instances, the faster is more likely the healthy one.
+        reference = median_high(capacities.values())
+        capacities = {}
+        for peers in by_scale.values():
+            typical = median_high(peers.values())
+            capacities |= {name: capacity / typical * reference for name, capacity in peers.items()}
+    middle = median_low(capacities.values()) if capacities else 1.0
+    return {m.name: middle if m.memory.capacity is None else capacities.get(m.name, 0.0) for m in fleet}
 
 
 def _latency_adjusted_capacities(measured: Mapping[str, float], fleet: Iterable[Member]) -> dict[str, float]:
@@ -339,14 +396,6 @@ def _latency_adjusted_capacities(measured: Mapping[str, float], fleet: Iterable[
             )  # a smaller one is slower, and its utilisation says so already
             capacities[member.name] = capacity * min(1.0, expected / latency) ** (1.0 - in_flight * in_flight)
     return capacities
-
-
-def _majority_signals(fresh: Iterable[AbstractSet[Signal]]) -> frozenset[Signal]:
-    """Return the capacity signals that most instances report. An instance without them cannot be compared."""
-    every = list(fresh)
-    return frozenset(
-        signal for signal in COMPARABLE_SIGNALS if 2 * sum(signal in signals for signals in every) > len(every)
-    )
 
 
 def _started_within(member: Member, now: float, seconds: float) -> bool:

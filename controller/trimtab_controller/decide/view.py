@@ -126,7 +126,7 @@ def build_view(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState
         slowdowns = measure_slowdowns(fleet, spec.signals.window)
         fleet = learn_speeds(fleet, slowdowns, trusted=trusted)
     else:
-        fleet = learn_capacities(fleet, spec.signals.window, service.at, trusted=trusted)
+        fleet = learn_capacities(fleet, spec.signals.window, service.at, slots, trusted=trusted)
     serving = tuple(m for m in fleet if m.seen is not None and m.seen.serving)
     ejected = frozenset(m.name for m in serving if ranking.get(m.name) == 0.0)
     faults = find_faults(spec, fleet, service.at, slowdowns) if trusted else {}

@@ -223,7 +223,10 @@ def compute_weights(
     rules, equal = view.policy.spec.routing, 1.0 / len(instances)
     assert rules is not None  # noqa: S101  weights are decided only when the policy has the section
     facts = {m.name: m.facts for m in instances}
-    capacities = estimate_capacities(instances)
+    is_llm = view.policy.spec.is_llm
+    concurrency = view.policy.spec.concurrency
+    slots = None if concurrency is None else concurrency.perInstance
+    capacities = estimate_capacities(instances, slots, is_relative=is_llm)
     ramps = _slow_start_factors(instances, back_at, current_weights, rules.slowStart, view.now)
     overloaded = _mean_response_seconds(facts) > slow_latency_seconds(view.policy.spec)
     # The others are full and the new ones are not, whatever their first samples say.
@@ -235,7 +238,6 @@ def compute_weights(
     }
     total = fsum(aims.values())
     by_capacity = {name: aim / total for name, aim in aims.items()}
-    is_llm = view.policy.spec.is_llm
     # An LLM server's requests in flight reflect the length of its responses, and are no backlog.
     targets = by_capacity if is_llm else _balance_backlogs(aims, by_capacity, facts, view.policy.spec.interval)
     floor, most = max(rules.floor, MIN_FLOOR_SHARE) * equal, max_share(rules, len(instances))
@@ -243,7 +245,9 @@ def compute_weights(
     high = dict.fromkeys(aims, most)
     # A missing signal might have lowered the weight, so such an instance keeps at most its current share.
     here = fsum(current_weights.get(name, 0.0) for name in aims) or 1.0
-    gapped = {name for name, f in facts.items() if f.gaps and name in current_weights}
+    gapped = {
+        m.name for m in instances if m.facts.gaps and m.name in current_weights and not _was_starting(m, view, rules)
+    }
     high |= {name: max(low[name], min(most, current_weights[name] / here)) for name in gapped}
     if gapped and fsum(high.values()) < 1.0:  # the others get the most that one may, and these the rest
         low |= dict.fromkeys(low.keys() - gapped, most)
@@ -252,15 +256,20 @@ def compute_weights(
     breakdown = Breakdown(
         facts, capacities, ramps, aims, by_capacity, targets, floor, most, current_weights, weights, is_llm
     )
-    per_request = not is_llm and _lacks_utilisation(view, instances)
+    per_request = not is_llm and _lacks_utilisation(instances, slots)
     return breakdown, {m.name: _weight_reason(m, breakdown, per_request=per_request) for m in instances}
 
 
-def _lacks_utilisation(view: ServiceView, instances: tuple[Member, ...]) -> bool:
+def _was_starting(m: Member, view: ServiceView, rules: Routing) -> bool:
+    """Return whether an instance's current weight may still be reduced by its slow start."""
+    since = m.memory.serving_since
+    weight_age = 2.0 * view.policy.spec.interval  # allows for a late tick
+    return since is not None and 0.0 <= view.now - since < rules.slowStart + weight_age
+
+
+def _lacks_utilisation(instances: tuple[Member, ...], slots: int | None) -> bool:
     """Return whether capacities are only 1 / latency, because nothing tells how full an instance is."""
-    concurrency = view.policy.spec.concurrency
-    has_slots = concurrency is not None and concurrency.perInstance is not None
-    return not has_slots and all(UTILISATIONS.isdisjoint(m.memory.known) for m in instances)
+    return slots is None and all(UTILISATIONS.isdisjoint(m.memory.known) for m in instances)
 
 
 def _memory_factor(f: InstanceMetrics) -> float:
