@@ -27,6 +27,7 @@ from trimtab_controller.commands.init import (
     discovery,
     gateway,
     gpu_workloads,
+    hpa_metrics,
     manifest_copy,
     operators,
     scaled_object,
@@ -84,6 +85,7 @@ def init(
     """
     search = Search.BOTH if with_prometheus else Search.GPU_WORKLOADS
     cluster, fleet, problems = discover_fleet(settings, only, SYSTEM_CLOCK.time(), None, search)
+    problems += hpa_metrics.check_readable(fleet, cluster)
     cluster_known = bool(cluster.ports) and not cluster.refused
     files = {file_name(service): templates.render_policy(service, cluster_known=cluster_known) for service in fleet}
     url = _in_cluster_url("Prometheus", settings.prometheus_url, cluster.prometheus(), [])

@@ -62,6 +62,13 @@ class PodPorts(NamedTuple):
     non_serving: tuple[int, ...] = ()
 
 
+class ResourceRequests(NamedTuple):
+    """The names of the resources that a pod requests as a whole, and that each container or sidecar requests."""
+
+    pod: frozenset[str]
+    containers: Mapping[str, frozenset[str]]
+
+
 @dataclass(slots=True)
 class ClusterInventory:
     """The Services, workloads and autoscalers found in a cluster. `refused` holds the errors of failed API calls."""
@@ -81,6 +88,8 @@ class ClusterInventory:
     """The Services that select a pod, by namespace and pod."""
     gpu_pods: dict[tuple[str, str], str | None] = field(default_factory=dict)
     """The IP address of each pod with an accelerator, by namespace and pod."""
+    requests: dict[tuple[str, str], ResourceRequests] = field(default_factory=dict)
+    """By namespace and pod."""
     scalers: dict[tuple[str, Workload], AutoscalerInfo] = field(default_factory=dict)
     refused: list[str] = field(default_factory=list)
 
@@ -139,12 +148,26 @@ def _add_pod(cluster: ClusterInventory, namespace: str, pod: Raw, services: Mapp
     cluster.workloads[pod_key], cluster.parents[pod_key] = _owning_workloads(pod["metadata"])
     cluster.pod_ports[pod_key] = _classify_ports(pod, list(services.values()))
     cluster.services[pod_key] = [name for name, service in services.items() if _selects(service, pod)]
+    spec = pod.get("spec") or {}
+    by_container = {each.get("name", ""): _requested_resources(each) for each in _running_containers(spec)}
+    cluster.requests[pod_key] = ResourceRequests(_requested_resources(spec), by_container)
     if _has_gpu(pod):
         cluster.gpu_pods[pod_key] = pod["ip"]
     if role := (pod["metadata"].get("labels") or {}).get(ROLE_LABEL):
         cluster.roles[pod_key] = role
     if cluster.workloads[pod_key][0] == "Job":
         cluster.no_traffic_reasons[pod_key] = "it is a batch Job, which serves no clients"
+
+
+def _running_containers(spec: Raw) -> list[Raw]:
+    """Return a pod's containers and native sidecars."""
+    sidecars = [each for each in spec.get("initContainers") or () if each.get("restartPolicy") == "Always"]
+    return [*spec.get("containers", ()), *sidecars]
+
+
+def _requested_resources(spec: Raw) -> frozenset[str]:
+    """Return the names of the resources that the spec of a pod or container requests."""
+    return frozenset((spec.get("resources") or {}).get("requests") or ())
 
 
 def find_gpu_namespaces(kube: KubeApi, deadline: Deadline, problems: list[str]) -> set[str]:
@@ -197,11 +220,7 @@ def _owning_workloads(pod: Raw) -> tuple[Workload, tuple[Workload, ...]]:
 
 def _classify_ports(pod: Raw, services: Sequence[Raw]) -> PodPorts:
     """Classify a pod's ports as Service targets, declared serving ports, and non-serving ports such as metrics."""
-    spec = pod.get("spec") or {}
-    sidecars = [
-        container for container in spec.get("initContainers") or () if container.get("restartPolicy") == "Always"
-    ]
-    ports = [port for container in (*spec.get("containers", ()), *sidecars) for port in container.get("ports") or ()]
+    ports = [port for container in _running_containers(pod.get("spec") or {}) for port in container.get("ports") or ()]
     names = {port["name"]: port["containerPort"] for port in ports if port.get("name")}
     targets = [
         names.get(port.get("targetPort") or port["port"], port.get("targetPort") or port["port"])
