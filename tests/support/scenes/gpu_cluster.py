@@ -106,6 +106,14 @@ class Workload:
         pod.ready_at = pod.server.at = pod.server.next_event_at = ready_at
         pod.scraped_at = ready_at + self._rng.uniform(0.0, SYNC_SECONDS)
 
+    def preempt(self, at: float) -> None:
+        """Delete the newest pod that has GPUs. Its ReplicaSet replaces it with a Pending one."""
+        victim = self.scheduled[-1]
+        self.service.pods.remove(victim)
+        self.service.terminated.append(victim)
+        self.service.resize(len(self.service.pods) + 1, at, NEVER)
+        self._stop(1, at)
+
     def result(self, at: float) -> ModelResult:
         """Return the result at the end of the run. Overdue and lost requests are misses."""
         totals = self.service.totals(at)
@@ -133,6 +141,27 @@ def schedule_oldest_first(workloads: Sequence[Workload], gpus: int, at: float) -
         if workload.model.gpus_per_replica <= free_gpus:
             workload.bind(pod, at)
             free_gpus -= workload.model.gpus_per_replica
+
+
+def schedule_by_priority(workloads: Sequence[Workload], gpus: int, at: float) -> None:
+    """Bind Pending pods by PriorityClass. One that does not fit preempts lower ones, and their GPUs are kept for it."""
+    ordered = sorted(workloads, key=lambda workload: -workload.model.priority)
+    free_gpus = gpus - sum(workload.used_gpus for workload in ordered)
+    unclaimed_gpus = gpus - sum(len(w.scheduled) * w.model.gpus_per_replica for w in ordered)
+    for workload in ordered:
+        size = workload.model.gpus_per_replica
+        lower = [other for other in reversed(ordered) if other.model.priority < workload.model.priority]
+        for pod in workload.pending:
+            if unclaimed_gpus + sum(len(w.scheduled) * w.model.gpus_per_replica for w in lower) < size:
+                break
+            while unclaimed_gpus < size:
+                victim = next(other for other in lower if other.scheduled)
+                victim.preempt(at)
+                unclaimed_gpus += victim.model.gpus_per_replica
+            unclaimed_gpus -= size
+            free_gpus -= size
+            if free_gpus >= 0:
+                workload.bind(pod, at)
 
 
 class Autoscaler(TrimtabFromInit):
