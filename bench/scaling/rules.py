@@ -33,6 +33,11 @@ ABLATIONS: dict[str, tuple[str, object]] = {
     "queue-warning": ("measure.replica_capacity.BUSY_QUEUED_SHARE", inf),
     "caution": ("measure.replica_capacity.QUICK_RECOVERY_SECONDS", inf),
     "ceiling": ("measure.replica_capacity.DOUBLING_RECOVERIES", 1e-9),
+    "new-load": ("size.by_capacity._growth_limit", lambda *_: None),
+    "new-replica-hold": ("hold.stabilization.STABILIZATION_SECONDS", -inf),
+    "ceiling-review": ("measure.replica_capacity._review_ceiling", lambda state, *_: state),
+    "trial-review": ("measure.replica_capacity._review_trial", lambda state, *_: state),
+    "severity": ("measure.trial._severity", lambda *_: 1.0),
 }
 """By rule, a constant of `decide/replicas/` and the value that disables the rule."""
 SLOT_ABLATIONS: dict[str, tuple[str, object]] = {
@@ -40,6 +45,7 @@ SLOT_ABLATIONS: dict[str, tuple[str, object]] = {
     "contention": ("measure.slot_speed._contended_at", lambda *_: None),
     "slowdown": ("measure.slot_speed.is_slowed_down", lambda *_: False),
     "sustained-rate": ("size.by_slots._sustained_rps", lambda *_: 0.0),
+    "noise": ("size.by_slots.NOISE_DEVIATIONS", 0.0),
     "growth": ("size.by_slots.GROWTH_PER_SECOND", 0.0),
     "surge-reserve": ("hold.surges.MIN_STARTUP_SECONDS", inf),
 }

@@ -35,6 +35,7 @@ from bench.scaling.service import ALLOWED_VIOLATION_RATIO, SYNC_SECONDS
 
 BASELINES = ("fixed", "keda-tuned")
 GOAL_HOURS_RATIO = 1.05
+MAX_STARTS_PER_DAY = 45
 GOAL_STARTS_PER_DAY = 12
 
 Runs = Mapping[str, Run]
@@ -86,6 +87,9 @@ def _check(report: Report, real_days: Sequence[Runs], constant_days: Sequence[Ru
         report.goal("hours relative to keda-tuned", ratio, f"<= {GOAL_HOURS_RATIO:g}", ratio <= GOAL_HOURS_RATIO)
     if constant_days:
         starts = fmean(runs["trimtab"].result.starts for runs in constant_days) * 24.0 / hours
+        report.check(
+            "starts per day at a constant rate", starts, f"<= {MAX_STARTS_PER_DAY}", starts <= MAX_STARTS_PER_DAY
+        )
         is_met = starts <= GOAL_STARTS_PER_DAY
         report.goal("mean starts per day at a constant rate", starts, f"<= {GOAL_STARTS_PER_DAY}", is_met)
 

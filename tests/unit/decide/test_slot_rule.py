@@ -96,6 +96,31 @@ def test_only_a_queue_beyond_the_usual_wait_adds_replicas(waiting: int, is_backl
     assert (run.sizes[-1] > 1.3 * run.replicas_at(690)) == is_backlog
 
 
+def after_a_rise(factor: float, ticks: int, *, waiting: int = 0) -> int:
+    """Return the size of a fleet of nine, after its exact counts have shown 7 busy slots and then a rise."""
+    scene = changed(build_scene(lambda _: 0.0, 3.0, 10.0, hours=(60 + ticks) / 240), initial_replicas=9)
+
+    def edit(seen: ServiceSnapshot, fleet: Fleet) -> ServiceSnapshot:
+        count = round(2.34 * (fleet.at + (factor - 1.0) * max(fleet.at - 900.0, 0.0)))
+        seen = with_totals(seen, arrivals=count, completions=count, busy_seconds=3.0 * count)
+        return with_traffic(seen, running=9, waiting=waiting if fleet.at > 900.0 else 0)
+
+    scaling = {"scaleTargetRef": {"name": "m"}, "minReplicas": 2, "maxReplicas": 20, "warmUp": "180s"}
+    return Run(scene, edit, scaling=scaling).sizes[-1]
+
+
+@pytest.mark.parametrize(
+    ("factor", "ticks", "waiting", "grows"),
+    [(1.12, 12, 0, False), (1.12, 140, 0, True), (1.35, 12, 0, True), (1.12, 12, 40, True)],
+    ids=["within-the-noise", "lasting", "beyond-the-noise", "with-a-backlog"],
+)
+def test_a_rise_starts_a_replica_only_if_chance_does_not_explain_it(
+    factor: float, ticks: int, waiting: int, grows: bool
+) -> None:
+    replicas = after_a_rise(factor, ticks, waiting=waiting)
+    assert replicas > 9 if grows else replicas == 9
+
+
 def test_the_calculation_fits_one_line() -> None:
     calculation = SlotCalculation("requests/s", 2.0, 4 / 3, 2 / 3, 4, 3.0, 2.0, 0)
     assert str(calculation) == "2 requests/s arriving x 3 s each x 1.33 margin / 2 slots per replica = 4 replicas"

@@ -9,7 +9,7 @@ If the slots are unknown, the divisor is the measured throughput of a replica, a
 from __future__ import annotations
 
 from dataclasses import replace
-from math import ceil
+from math import ceil, sqrt
 from typing import NamedTuple
 
 from trimtab_controller.decide.replicas.measure.gateway_traffic import missing_traffic
@@ -21,7 +21,7 @@ from trimtab_controller.decide.replicas.measure.slot_speed import (
     unit_seconds,
     units_per_replica,
 )
-from trimtab_controller.decide.replicas.measure.traffic_history import span_of, steady_arrivals
+from trimtab_controller.decide.replicas.measure.traffic_history import ENOUGH_ARRIVALS, span_of, steady_arrivals
 from trimtab_controller.decide.replicas.size import queueing, slot_limits
 from trimtab_controller.decide.replicas.size.demand import (
     MAX_REPLICAS,
@@ -43,6 +43,8 @@ BUDGET_SHARE = 0.8
 """The part of the SLO's error budget for waits under a steady load. Rounding up and the hold add more margin."""
 GROWTH_PER_SECOND = 0.3 / 600.0
 """How fast the load may rise unannounced during a startup. Higher costs replicas where startups are slow."""
+NOISE_DEVIATIONS = 2.0
+"""A rise within this many standard errors starts no replica. More saves starts, and follows a real rise later."""
 DRAIN_STARTUP_SHARE = 0.25
 """A backlog gets at least this share of a startup time to drain. Less starts replicas that find it gone."""
 USUAL_WAIT_SHARE = 0.5
@@ -70,6 +72,15 @@ class Sizing(NamedTuple):
     arrival_rps: float
     calculation: DemandCalculation | None
     held: Reason | None = None
+
+
+class _Count(NamedTuple):
+    """The replicas for one load, with and without its backlog, and the slots that both fill."""
+
+    replicas: int
+    steady_replicas: int
+    busy_slots: float
+    backlog_slots: float
 
 
 def size_fleet(view: ServiceView, state: SlotsState, warm_up_seconds: float) -> Sizing:
@@ -100,7 +111,7 @@ def _slack(view: ServiceView, seconds: float) -> float:
 
 
 def _size_for_load(view: ServiceView, state: SlotsState, work: OpenWork, warm_up_seconds: float) -> Sizing:
-    """Size a fleet whose request duration is known."""
+    """Size a fleet whose request duration is known. It grows only if it would without the noise in its load."""
     slo = view.policy.spec.slo
     slots = units_per_replica(state)
     seconds = unit_seconds(state)
@@ -113,18 +124,27 @@ def _size_for_load(view: ServiceView, state: SlotsState, work: OpenWork, warm_up
         arrivals / max(span_seconds, slack * seconds), _sustained_rps(state, slack * seconds, arrivals, span_seconds)
     )
     rps *= _own_share(view)
-    busy_slots = min(rps * seconds * (1.0 + GROWTH_PER_SECOND * warm_up_seconds), MAX_REPLICAS)
-    steady = queueing.replicas_for(busy_slots, slots, slack, BUDGET_SHARE * (1.0 - slo.quantile))
-    if span_seconds < seconds:  # too short to tell a new rate from a single burst
-        steady = min(steady, max(at_once, ceil(rps * seconds / slots)))
     drain_seconds = max(slack * seconds - warm_up_seconds, slack * seconds / 2.0, DRAIN_STARTUP_SHARE * warm_up_seconds)
-    usual_queue = USUAL_WAIT_SHARE * slack * min(busy_slots, work.running) if has_known_slots(state) else 0.0
-    backlog_slots = max(waiting - usual_queue, 0.0) * seconds / drain_seconds
-    if has_known_slots(state) or slot_limits.has_queue(view, state, work):
+    in_servers = work.in_servers if has_known_slots(state) or slot_limits.has_queue(view, state, work) else 0.0
+
+    def count_replicas(load_slots: float) -> _Count:
+        busy_slots = min(load_slots * (1.0 + GROWTH_PER_SECOND * warm_up_seconds), MAX_REPLICAS)
+        steady = queueing.replicas_for(busy_slots, slots, slack, BUDGET_SHARE * (1.0 - slo.quantile))
+        if span_seconds < seconds:  # too short to tell a new rate from a single burst
+            steady = min(steady, max(at_once, ceil(load_slots / slots)))
+        usual_queue = USUAL_WAIT_SHARE * slack * min(busy_slots, work.running) if has_known_slots(state) else 0.0
+        backlog_slots = max(waiting - usual_queue, 0.0) * seconds / drain_seconds
         # New replicas cannot take a queue inside a server. They can only relieve it of the new arrivals.
-        backlog_slots += min(max(work.in_servers - usual_queue, 0.0) * seconds / drain_seconds, busy_slots)
-        waiting += work.in_servers
-    replicas = max(steady, min(ceil((busy_slots + backlog_slots) / slots), at_once))
+        backlog_slots += min(max(in_servers - usual_queue, 0.0) * seconds / drain_seconds, busy_slots)
+        with_backlog = min(ceil((busy_slots + backlog_slots) / slots), at_once)
+        return _Count(max(steady, with_backlog), steady, busy_slots, backlog_slots)
+
+    replicas, steady, busy_slots, backlog_slots = count_replicas(rps * seconds)
+    current = 0 if view.scale is None else view.scale.spec_replicas
+    if replicas > current >= count_replicas(_without_noise(view, state, rps * seconds, arrivals)).replicas:
+        replicas = current
+        steady = min(steady, current)
+    waiting += in_servers
     margin = replicas * slots / (rps * seconds) if rps else 1.0
     figures = ("requests/s", rps, margin, slots / seconds, replicas)
     if has_known_slots(state):
@@ -136,6 +156,15 @@ def _size_for_load(view: ServiceView, state: SlotsState, work: OpenWork, warm_up
         reason = Code.Demand(rate=rps, expected=expected_rps, waiting=waiting, serves=1.0 / seconds, needed=replicas)
     busy_replicas = min((rps * seconds + backlog_slots) / slots, replicas)
     return Sizing(Floor(replicas, reason), steady, busy_replicas, rps, calculation)
+
+
+def _without_noise(view: ServiceView, state: SlotsState, load_slots: float, arrivals: float) -> float:
+    """Return the load in slots, without as much of its excess over the last half hour's mean as chance explains."""
+    history = state.spans[-1]
+    mean_slots = _own_share(view) * history.slot_seconds / history.seconds
+    # Fewer arrivals mean a sudden change or rare requests, and neither can wait for more evidence.
+    standard_error = load_slots / sqrt(max(arrivals, ENOUGH_ARRIVALS))
+    return max(min(mean_slots, load_slots), load_slots - NOISE_DEVIATIONS * standard_error)
 
 
 def _sustained_rps(state: SlotsState, wait_seconds: float, arrivals: float, span_seconds: float) -> float:
