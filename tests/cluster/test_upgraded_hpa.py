@@ -5,9 +5,8 @@ from pathlib import Path
 import pytest
 from acceptance_world import IDLE, holds
 from support.eventually import eventually
-from support.objects import deployment, hpa, utilization
+from support.objects import CORES_PLACEHOLDER, PERCENT_PLACEHOLDER, deployment, hpa
 
-from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT
 from trimtab_controller.commands.plan import plan
 
 pytestmark = pytest.mark.usefixtures("hpa_controller")
@@ -22,8 +21,14 @@ def kubeconfig(world):
     return str(world.cluster.kubeconfig_for(world.namespace, "trimtab"))
 
 
+@pytest.mark.parametrize("has_pod_metrics", [True, False])
 @pytest.mark.parametrize(("cpu", "memory"), [(70, 80), (1000, None)])
-def test_an_earlier_hpa_is_corrected_and_pods_without_requests_return_to_the_minimum(world, kubeconfig, cpu, memory):
+def test_an_earlier_hpa_is_corrected_and_pods_without_requests_return_to_the_minimum(
+    world, kubeconfig, cpu, memory, has_pod_metrics
+):
+    if not has_pod_metrics:
+        world.cluster.metrics.clear(world.namespace)
+    placeholder = CORES_PLACEHOLDER if has_pod_metrics else PERCENT_PLACEHOLDER
     workload = deployment(replicas=5)
     del workload["spec"]["template"]["spec"]["containers"][0]["resources"]
     world.api.post(world.paths.deployments, workload)
@@ -31,14 +36,16 @@ def test_an_earlier_hpa_is_corrected_and_pods_without_requests_return_to_the_min
     earlier["metadata"]["labels"] = {"app.kubernetes.io/managed-by": "trimtab"}
     earlier["metadata"]["annotations"] = {"trimtab/policy": world.key()}
     world.kubectl("apply", "--server-side", "--field-manager=trimtab", body=earlier)
+    failure = "missing request" if has_pod_metrics else "no metrics returned"
+    eventually(lambda: failure in str(world.hpa()["status"]))
     world.policy(least=(1, 6), demand={})
     world.exporter.set(IDLE)
     with world.daemon(kubeconfig=kubeconfig) as daemon:
-        daemon.tick_until(lambda _: world.hpa()["spec"]["metrics"] == [utilization("cpu", UNREACHABLE_CPU_PERCENT)])
+        daemon.tick_until(lambda _: world.hpa()["spec"]["metrics"] == [placeholder])
         assert (world.bounds(), world.replicas()) == ((5, 10), 5)
         report = daemon.tick_until(lambda _: world.replicas() == 1)
     assert not report.snapshot.problems
-    assert any("replicas 5 -> 3" in note for _, note in world.events())
+    assert any("replicas 5 -> 3" in note for _, note in world.events()) != has_pod_metrics
 
 
 def test_an_adopted_hpa_keeps_all_metrics_and_the_one_that_holds_replicas_is_named(world, kubeconfig):

@@ -35,6 +35,13 @@ def utilization(resource, percent):
     return {"type": "Resource", "resource": {"name": resource, "target": target}}
 
 
+PERCENT_PLACEHOLDER = utilization("cpu", 100_000_000)
+CORES_PLACEHOLDER = {
+    "type": "Resource",
+    "resource": {"name": "cpu", "target": {"type": "AverageValue", "averageValue": "1M"}},
+}
+
+
 def hpa(name="web", least=2, most=10, cpu=70, memory=80):
     """An HPA on the Deployment of the same name. None leaves a field out."""
     spec = {"scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": name}}

@@ -14,7 +14,6 @@ from trimtab.contract import InvalidDocument, Keys, Ranking, parse_ranking
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import DependencyError
 from trimtab_common.logs import configure
-from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.settings import Settings
 from trimtab_common.terminal import print_safe
@@ -31,11 +30,20 @@ from trimtab_controller.model.codec import encode_reading
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.slo_status import slo_report
-from trimtab_controller.model.snapshot import FieldOwner, HpaView, Known, Snapshot, known, total_in_flight
+from trimtab_controller.model.snapshot import (
+    FieldOwner,
+    HpaView,
+    Known,
+    ResourceTarget,
+    Snapshot,
+    known,
+    total_in_flight,
+)
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick_record import admission_status
 from trimtab_controller.report.traffic_share import measure_shares
 from trimtab_controller.scaler.parse import ASLEEP
+from trimtab_controller.scaler.triggers import PLACEHOLDERS
 from trimtab_controller.scaler.write_checks import describe_holder
 
 READ_TIMEOUT_SECONDS = 6.0
@@ -217,7 +225,7 @@ def _format_hpa(hpa: dict[str, Any]) -> str:
         return f"not known: {hpa['unknown']}"
     if "absent" in hpa:
         return f"none: {hpa['held']}" if hpa.get("held") else "none yet"
-    real = (target for target in hpa["targets"] if target["percent"] != UNREACHABLE_CPU_PERCENT)
+    real = (target for target in hpa["targets"] if ResourceTarget(**target) not in PLACEHOLDERS)
     targets = ", ".join(f"{target['name']} {target['percent']} %" for target in real)
     notes = [f"owned by {hpa['foreign_owner']}"] if hpa["foreign_owner"] else []
     notes += [f"paused: {hpa['paused']}"] if hpa["paused"] else []

@@ -1,1 +1,1 @@
-"""A model of Kubernetes' HPA controller, for backtests and simulations."""
+"""A model of Kubernetes' HPA controller, for backtests, simulations and the direct scale-down."""

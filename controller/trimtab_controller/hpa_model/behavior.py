@@ -6,11 +6,13 @@ to twice the replicas or four, whichever is larger.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from math import ceil
-from typing import Literal
+from typing import Any, Literal
+
+from trimtab_controller.scaler.triggers import parse_quantity
 
 SCALE_UP_LIMIT_FACTOR = 2
 SCALE_UP_LIMIT_MINIMUM = 4
@@ -194,3 +196,26 @@ def _longest_period_seconds(direction: Direction) -> float:
 def _recent_events(events: Sequence[Event], period_seconds: float, at: float) -> tuple[Event, ...]:
     """Return the events within `period_seconds` before `at`."""
     return tuple(e for e in events if e.at >= at - period_seconds)
+
+
+def parse_behavior(raw: Mapping[str, Any] | None) -> Behavior | None:
+    """Parse an HPA's `spec.behavior`, filling in the API server's defaults; None if it is not set."""
+    if not raw:
+        return None
+    return Behavior(
+        _parse_direction(raw.get("scaleUp") or {}, DEFAULT_UP),
+        _parse_direction(raw.get("scaleDown") or {}, DEFAULT_DOWN),
+    )
+
+
+def _parse_direction(raw: Mapping[str, Any], defaults: Direction) -> Direction:
+    """Parse the `scaleUp` or `scaleDown` part of an HPA's behavior, taking omitted values from `defaults`."""
+    rates: Sequence[Mapping[str, Any]] = raw.get("policies") or ()
+    window = raw.get("stabilizationWindowSeconds")
+    tolerance = parse_quantity(raw.get("tolerance"))
+    return Direction(
+        tuple(RatePolicy(one["type"], one["value"], one["periodSeconds"]) for one in rates) or defaults.policies,
+        defaults.window_seconds if window is None else window,
+        Select(raw.get("selectPolicy") or "Max"),
+        tolerance,
+    )

@@ -73,6 +73,7 @@ class Code(Enum):
         "to keep a lower value, pause Trimtab first: {command}"
     )
     FollowsMinimum = "following minReplicas, because the HPA has no metric to scale on"
+    ScaleDownBehavior = "limited by the HPA's behavior.scaleDown"
     TargetRetired = "the policy names no such target"
     Placeholder = "a placeholder that is never reached, because an HPA needs a metric"
     KeptForRetiredTarget = "keeping the {replicas} running replicas while a target is removed"

@@ -133,8 +133,8 @@ def total_in_flight(instances: Iterable[Instance]) -> float | None:
 
 @dataclass(frozen=True, slots=True)
 class ResourceTarget:
-    """One metric target: percent of the request for `cpu` and `memory`, or running requests per replica for
-    `requests`.
+    """One metric target: percent of the request for `cpu` and `memory`, and otherwise an amount per replica, of
+    running `requests` or `cpu cores`.
     """
 
     name: str
@@ -257,6 +257,13 @@ class HpaView:
         """Return the condition that says that it cannot read a metric, and so lowers no replicas; None without one."""
         inactive = (each for each in self.conditions if each.type == "ScalingActive" and not each.true)
         return next((each for each in inactive if each.reason not in {"ScalingDisabled", "AmbiguousSelector"}), None)
+
+    @property
+    def has_pod_metrics(self) -> bool:
+        """Return whether its last sync received the pods' usage, provided that all its targets are on resources."""
+        if self.metrics_failure is not None:  # Kubernetes looks for the requests only once it has the usage
+            return "missing request for" in self.metrics_failure.message
+        return any(each.type == "ScalingActive" and each.true for each in self.conditions)
 
     @property
     def moved_names(self) -> str:

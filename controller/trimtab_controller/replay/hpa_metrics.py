@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
-
-from trimtab_controller.hpa_model.behavior import DEFAULT_DOWN, DEFAULT_UP, Behavior, Direction, RatePolicy, Select
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Value
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.replay.replica_model import ReplicaMetrics
@@ -16,7 +12,6 @@ from trimtab_controller.scaler.triggers import (
     WAIT,
     Trigger,
     display_name,
-    parse_quantity,
     parse_trigger,
 )
 
@@ -60,26 +55,3 @@ def triggers_of(autoscaler: HpaView) -> tuple[list[Trigger], list[str]]:
         else:
             supported.append(trigger)
     return supported, unsupported
-
-
-def parse_behavior(raw: Mapping[str, Any] | None) -> Behavior | None:
-    """Parse an HPA's `spec.behavior`, filling in the API server's defaults; None if it is not set."""
-    if not raw:
-        return None
-    return Behavior(
-        _parse_direction(raw.get("scaleUp") or {}, DEFAULT_UP),
-        _parse_direction(raw.get("scaleDown") or {}, DEFAULT_DOWN),
-    )
-
-
-def _parse_direction(raw: Mapping[str, Any], defaults: Direction) -> Direction:
-    """Parse the `scaleUp` or `scaleDown` part of an HPA's behavior, taking omitted values from `defaults`."""
-    rates: Sequence[Mapping[str, Any]] = raw.get("policies") or ()
-    window = raw.get("stabilizationWindowSeconds")
-    tolerance = parse_quantity(raw.get("tolerance"))
-    return Direction(
-        tuple(RatePolicy(one["type"], one["value"], one["periodSeconds"]) for one in rates) or defaults.policies,
-        defaults.window_seconds if window is None else window,
-        Select(raw.get("selectPolicy") or "Max"),
-        tolerance,
-    )

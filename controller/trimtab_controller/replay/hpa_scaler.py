@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from trimtab_controller.hpa_model.behavior import History as Remembered
+from trimtab_controller.hpa_model.behavior import parse_behavior
 from trimtab_controller.hpa_model.replica_calculator import Failed, Pod, Replicas, Value
 from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, sync
 from trimtab_controller.model.snapshot import HpaSpec, HpaView
 from trimtab_controller.replay.hpa_metrics import (
     QUANTITY_NAMES,
-    parse_behavior,
     to_hpa_metric,
     trigger_value,
     triggers_of,

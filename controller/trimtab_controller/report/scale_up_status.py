@@ -22,6 +22,7 @@ from trimtab_controller.report.dashboard_data import ready_servers, service_stat
 
 UNRELATED_TO_SCALE_UP = WAITING | {
     Code.SurplusReplicas,
+    Code.ScaleDownBehavior,
     Code.RecurringPeaks,
     Code.FastRises,
     Code.ScalesOnLowPriority,

@@ -29,7 +29,7 @@ from trimtab_controller.model.snapshot import (
     ResourceTarget,
 )
 from trimtab_controller.model.state import read_only
-from trimtab_controller.scaler.triggers import REQUESTS, RESOURCES, movable_target
+from trimtab_controller.scaler.triggers import CORES_PLACEHOLDER, REQUESTS, RESOURCES, movable_target
 
 MANAGER = "trimtab"
 POLICY = "trimtab/policy"
@@ -99,13 +99,14 @@ def parse_autoscaler(raw: Raw) -> HpaView:
     status = live.status
     conditions = tuple(map(_condition, (status and status.conditions) or ()))
     modifiers = spec.advanced and spec.advanced.scalingModifiers
+    is_created = (metadata.labels or {}).get(MANAGED_BY) == MANAGER
     view = HpaView(
         HpaSpec(
             spec.scaleTargetRef.kind or "Deployment",
             spec.scaleTargetRef.name,
             low,
             high,
-            _movable_targets(metrics),
+            _movable_targets(metrics, is_created=is_created),
             spec.scaleTargetRef.apiVersion or "apps/v1",
         ),
         name=metadata.name,
@@ -113,7 +114,7 @@ def parse_autoscaler(raw: Raw) -> HpaView:
         scaler=scaler,
         metrics=metrics,
         behavior=_behavior(raw["spec"]),
-        created=(metadata.labels or {}).get(MANAGED_BY) == MANAGER,
+        created=is_created,
         foreign_owner=_foreign_owner(live, raw["spec"].get(scaler.part)),
         paused=_pause_value(annotations),
         annotations=read_only(annotations),
@@ -382,11 +383,11 @@ def _pause_value(annotations: Mapping[str, str]) -> str | None:
     return next(by_keda, annotations.get(PAUSED))
 
 
-def _movable_targets(metrics: Sequence[Raw]) -> tuple[ResourceTarget, ...]:
-    """Return the cpu, memory and requests targets among the metrics, taking the first of each name."""
+def _movable_targets(metrics: Sequence[Raw], *, is_created: bool) -> tuple[ResourceTarget, ...]:
+    """Return the first target of each name among the metrics. In a user's HPA, a target in cores is never moved."""
     targets = dict[str, ResourceTarget]()
     for target in map(movable_target, metrics):
-        if target is not None:
+        if target is not None and (is_created or target != CORES_PLACEHOLDER):
             targets.setdefault(target.name, target)
     return tuple(targets.values())
 

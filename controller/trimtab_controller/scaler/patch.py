@@ -6,7 +6,6 @@ import json
 from dataclasses import replace
 from typing import Any
 
-from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.scaler_kinds import FIELDS, HPA
 from trimtab_controller.model.plan import HpaWrite
@@ -27,7 +26,7 @@ from trimtab_controller.scaler.parse import (
     policy_annotation,
 )
 from trimtab_controller.scaler.spelling import AS_WRITTEN, live_spellings, original_spellings
-from trimtab_controller.scaler.triggers import RESOURCES, movable_target, with_target
+from trimtab_controller.scaler.triggers import PLACEHOLDERS, RESOURCES, movable_target, with_target
 from trimtab_controller.scaler.write_checks import ownership_objection as may_write
 from trimtab_controller.scaler.write_checks import parse_pause
 
@@ -118,7 +117,7 @@ def write_objection(live: HpaView | None, write: HpaWrite, at: float, *, is_pool
 
 def describe_spec(spec: HpaSpec) -> str:
     """Format a spec for messages, such as `min 2, max 10, cpu 70 %, memory 80 %`."""
-    real = (target for target in spec.targets if target.percent != UNREACHABLE_CPU_PERCENT)
+    real = (target for target in spec.targets if target not in PLACEHOLDERS)
     targets = "".join(f", {t.name} {t.percent}{' %' if t.name in RESOURCES else ''}" for t in real)
     return f"min {spec.min_replicas}, max {spec.max_replicas}{targets}"
 

@@ -5,12 +5,20 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
 
+from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT
 from trimtab_controller.model.snapshot import ResourceTarget
 
 RESOURCES, REQUESTS = ("cpu", "memory"), "requests"
+PERCENT_PLACEHOLDER = ResourceTarget("cpu", UNREACHABLE_CPU_PERCENT)
+CORES_PLACEHOLDER = ResourceTarget("cpu cores", 1_000_000)
+PLACEHOLDERS = (PERCENT_PLACEHOLDER, CORES_PLACEHOLDER)
+"""The two forms of a target that no pod reaches. An HPA can read the percentage only if the pods request CPU."""
+_CORES_RESOURCE = {"name": "cpu", "target": {"type": "AverageValue", "averageValue": "1M"}}
+"""`CORES_PLACEHOLDER` in the API server's canonical spelling."""
 CPU, RATE, IN_FLIGHT, WAIT = "used", "rate", "inside", "wait"
 SUM = r"(?:sum|(?P<mean>avg))\s*(?:by\s*\([^()]*\))?"
 SERIES = r"(?P<name>[a-zA-Z_:][\w:]*)\s*(?:\{[^{}]*\})?"
@@ -48,8 +56,10 @@ class Trigger:
 
 
 def movable_target(raw: Mapping[str, Any]) -> ResourceTarget | None:
-    """Return the cpu, memory or running-requests target of a raw metric or trigger; None for any other."""
+    """Return the cpu, memory, running-requests or placeholder target of a raw metric or trigger; otherwise None."""
     resource = raw.get("resource") or {}
+    if resource == _CORES_RESOURCE:
+        return CORES_PLACEHOLDER
     if raw.get("type") == "Resource":
         percent = (resource.get("target") or {}).get("averageUtilization")
         return ResourceTarget(resource["name"], percent) if percent and resource["name"] in RESOURCES else None
@@ -86,6 +96,8 @@ def requests_index(metrics: Sequence[Mapping[str, Any]]) -> int | None:
 
 def with_target(raw: Mapping[str, Any] | None, target: ResourceTarget) -> dict[str, Any]:
     """Return a copy of a metric or trigger with a new target, or a new Resource metric for cpu or memory."""
+    if target == CORES_PLACEHOLDER:
+        return {"type": "Resource", "resource": deepcopy(_CORES_RESOURCE)}
     if raw is None:
         raw = {"type": "Resource", "resource": {"name": target.name, "target": {"type": "Utilization"}}}
     if target.name in RESOURCES:
@@ -113,7 +125,7 @@ def parse_trigger(raw: Mapping[str, Any]) -> Trigger | None:
     source = raw.get(_source_key(raw)) or {}
     target = source.get("target") or {}
     if kind in {"Resource", "ContainerResource"}:
-        percent = target.get("averageUtilization")
+        percent = UNREACHABLE_CPU_PERCENT if source == _CORES_RESOURCE else target.get("averageUtilization")
         return Trigger((CPU,), percent) if source.get("name") == "cpu" and percent else None
     counts = _classify_metric(str((source.get("metric") or {}).get("name", "")))
     amount = parse_quantity(target.get("averageValue") or target.get("value"))

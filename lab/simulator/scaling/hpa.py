@@ -11,8 +11,16 @@ from lab.simulator.scaling.manifests import Document
 from lab.simulator.scaling.scenes import ScalingScene
 from trimtab_controller.hpa_model import replica_calculator
 from trimtab_controller.hpa_model.behavior import History
-from trimtab_controller.hpa_model.replica_calculator import Failed, PodMetric, Replicas, Timing, Utilization
+from trimtab_controller.hpa_model.replica_calculator import (
+    Failed,
+    PodMetric,
+    PodsAverage,
+    Replicas,
+    Timing,
+    Utilization,
+)
 from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, SyncResult, sync
+from trimtab_controller.scaler.triggers import parse_quantity
 
 DEFAULT_METRICS = (Utilization(80),)
 FIRST_METRIC_SECONDS = 30
@@ -21,7 +29,7 @@ GPU_SERVER_CORES = 1.0
 """What a full server uses to feed its GPU. One without a GPU uses its whole request."""
 
 Usage = dict[str, PodMetric] | Failed
-"""In thousandths of the request, by pod."""
+"""In thousandths of the request, or of a core for a target in cores, by pod."""
 
 
 class HpaController:
@@ -44,10 +52,9 @@ class HpaController:
             await asyncio.sleep(Timing().sync)
 
     def _reconcile(self, spec: Document, status: Document) -> None:
-        resources = (metric["resource"] for metric in spec.get("metrics", ()))
-        stated = tuple(Utilization(each["target"]["averageUtilization"], each["name"]) for each in resources)
+        stated = tuple(_parse_metric(metric["resource"]) for metric in spec.get("metrics", ()))
         metrics = stated or DEFAULT_METRICS
-        usage = {metric.resource: self._read(metric.resource) for metric in metrics}
+        usage = {metric: self._read(metric) for metric in metrics}
         replicas = self._deployment.replicas
         pods = tuple(map(_as_model_pod, self._deployment.pods.values()))
         inputs = SyncInputs(Replicas(replicas, replicas), pods, tuple(usage.values()))
@@ -73,11 +80,14 @@ class HpaController:
             if reason:
                 self._conditions[name] = {"type": name, "status": str(is_true), "reason": reason, "message": message}
 
-    def _read(self, resource: str) -> Usage:
+    def _read(self, metric: Utilization | PodsAverage) -> Usage:
+        resource = metric.resource
         scene = self._scene
         pods = [pod for pod in self._deployment.pods.values() if pod.created_at + FIRST_METRIC_SECONDS <= self._now()]
         if not (scene.has_metrics_server and pods):
             return Failed(f"failed to get {resource} utilization: unable to fetch metrics from resource metrics API")
+        if isinstance(metric, PodsAverage):
+            return {pod.name: PodMetric(round(1000 * self._used_cores(pod))) for pod in pods}
         if resource == "memory" and scene.memory_percent:
             return {pod.name: PodMetric(10 * scene.memory_percent) for pod in pods}
         if resource == "cpu" and scene.cpu_request:
@@ -91,13 +101,21 @@ class HpaController:
         return max(full_cores * min(len(pod.server.running) / scene.slots, 1), idle_cores)
 
 
+def _parse_metric(resource: Document) -> Utilization | PodsAverage:
+    target = resource["target"]
+    if cores := parse_quantity(target.get("averageValue")):
+        return PodsAverage(round(1000 * cores), resource["name"])
+    return Utilization(target["averageUtilization"], resource["name"])
+
+
 def _as_model_pod(pod: Pod) -> replica_calculator.Pod:
     changed_at = pod.ready_at if pod.is_ready else pod.created_at
     return replica_calculator.Pod(pod.name, "Running", pod.is_ready, pod.is_terminating, pod.created_at, changed_at)
 
 
-def _describe_usage(resource: str, usage: Usage) -> Document:
+def _describe_usage(metric: Utilization | PodsAverage, usage: Usage) -> Document:
     if isinstance(usage, Failed):
         return {"type": ""}
-    percent = sum(each.value_milli for each in usage.values()) // (10 * len(usage))
-    return {"type": "Resource", "resource": {"name": resource, "current": {"averageUtilization": percent}}}
+    mean = sum(each.value_milli for each in usage.values()) // len(usage)
+    current = {"averageValue": f"{mean}m"} if isinstance(metric, PodsAverage) else {"averageUtilization": mean // 10}
+    return {"type": "Resource", "resource": {"name": metric.resource, "current": current}}

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from decide_world import hpa, policy, view
 from rule_world import SCALING, Controller, fleet, reasons, web_policy
-from support.objects import utilization
+from support.objects import CORES_PLACEHOLDER, utilization
 
 from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT
 from trimtab_common.scaler_kinds import SCALED_OBJECT
@@ -28,6 +28,10 @@ BARE_POD = PodRequests(cpu=False, gpu=False)
 PLACEHOLDER = {"cpu": UNREACHABLE_CPU_PERCENT}
 OLD_DEFAULTS = {"cpu": 70, "memory": 80}
 UNREADABLE = (Condition("ScalingActive", False, "FailedGetResourceMetric"),)
+NO_REQUEST = (Condition("ScalingActive", False, "FailedGetResourceMetric", "missing request for cpu in container m"),)
+READABLE = (Condition("ScalingActive", True, "ValidMetricFound"),)
+AT_ZERO = (Condition("ScalingActive", False, "ScalingDisabled"),)
+CORES = {"cpu cores": 1_000_000}
 STEPS = {"replicas": 2, "lowerEvery": "1m"}
 
 
@@ -42,9 +46,9 @@ class Service:
         self.scale = ScaleView(6, 6, requests=pods, control=control or WorkloadControl())
         self.replicas = 6
 
-    def tick(self, rps=0.0, **readings):
+    def tick(self, rps=0.0, *, ready=True, **readings):
         scale = replace(self.scale, spec_replicas=self.replicas, status_replicas=self.replicas)
-        servers = fleet(rps / self.replicas, size=self.replicas)
+        servers = fleet(rps / self.replicas, size=self.replicas, ready=ready)
         plan = self.controller.tick(servers, hpa=Known(self.hpa), scale=Known(scale), **readings)
         if plan.hpa:
             self.hpa = replace(self.hpa, spec=plan.hpa.after)
@@ -176,6 +180,107 @@ def test_a_program_that_keeps_restoring_the_replicas_is_named_and_left_alone():
         plan = service.tick()
     assert sum(bool(each.resize) for each in service.controller.plans) == 3
     assert reasons(plan)[Code.ReplicasDeclared].values["controller"] == "argocd-controller"
+
+
+@pytest.mark.parametrize("targets", [PLACEHOLDER, OLD_DEFAULTS, CORES | {"cpu": 1000}], ids=str)
+@pytest.mark.parametrize("conditions", [NO_REQUEST, READABLE], ids=["no request", "readable"])
+def test_with_pod_metrics_the_placeholder_is_in_cores_and_the_hpa_scales_down_by_itself(targets, conditions):
+    service = Service(targets, conditions=conditions)
+    after = service.tick().hpa.after
+    assert (after.min_replicas, targets_of(after)) == (6, CORES)
+    assert not any(plan.resize for plan in service.run(5))
+    assert (service.hpa.spec.min_replicas, targets_of(service.hpa.spec)) == (1, CORES)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"conditions": UNREADABLE},
+        {"conditions": ()},
+        {"conditions": AT_ZERO},
+        {"created": False},
+        {"created": False, "targets": {}},
+        {"paused": "in"},
+        {"targets": {"cpu": 1000}, "scaling": {"cpu": {"target": 1000}}},
+        {"targets": CORES, "scaling": {"cpu": {"target": 70}}, "paused": "out"},
+    ],
+    ids=str,
+)
+def test_a_target_stays_if_it_is_the_users_or_paused_or_no_pod_metrics_were_seen(options):
+    service = Service(**{"conditions": NO_REQUEST} | options)
+    before = service.hpa.spec.targets
+    service.run(1)
+    assert service.hpa.spec.targets == before
+
+
+def test_a_stated_target_replaces_the_placeholder_in_cores():
+    service = Service(CORES, {"memory": {"target": 80}}, conditions=READABLE)
+    assert targets_of(service.tick().hpa.after) == {"memory": 80}
+
+
+def test_the_percentage_returns_only_after_ten_minutes_in_a_row_without_pod_metrics():
+    service = Service(CORES)
+    for conditions, minutes in ((UNREADABLE, 9), (READABLE, 1), (UNREADABLE, 10)):
+        service.hpa = replace(service.hpa, conditions=conditions)
+        service.run(minutes)
+        assert (targets_of(service.hpa.spec), service.replicas) == (CORES, 1)
+    assert targets_of(service.tick().hpa.after) == PLACEHOLDER
+    assert not any(plan.hpa for plan in service.run(1))
+
+
+def test_a_long_cold_start_is_no_loss_of_pod_metrics():
+    service = Service(CORES)
+    service.run(11, ready=False)
+    service.tick()
+    assert targets_of(service.hpa.spec) == CORES
+
+
+def test_the_placeholder_in_cores_is_never_named_as_keeping_replicas():
+    used = ({"resource": {"name": "cpu", "current": {"averageValue": "900m"}}},)
+    service = Service(CORES, conditions=READABLE, metrics=(CORES_PLACEHOLDER,), current_metrics=used)
+    assert not any(Code.SurplusReplicas in reasons(plan) for plan in service.run(2))
+
+
+def scale_downs(behavior, minimum=6):
+    """Return the seconds from the first tick to each direct write, by the replicas that it leaves."""
+    plans = Service(minimum=minimum, behavior=behavior).run()
+    return {plan.resize.after: plan.at - plans[0].at for plan in plans if plan.resize}
+
+
+def rate(kind, value, seconds=120):
+    return {"type": kind, "value": value, "periodSeconds": seconds}
+
+
+@pytest.mark.parametrize("minimum", [1, 6])
+def test_no_replica_is_removed_while_the_hpa_disables_scale_down(minimum):
+    plans = Service(minimum=minimum, behavior={"scaleDown": {"selectPolicy": "Disabled"}}).run(5)
+    assert not any(plan.resize for plan in plans)
+    assert Code.ScaleDownBehavior in reasons(plans[-1])
+
+
+def test_a_behavior_that_states_nothing_about_scale_down_keeps_the_pace():
+    defaulted = {"scaleUp": {"selectPolicy": "Disabled"}, "scaleDown": {"policies": [rate("Percent", 100, 15)]}}
+    assert scale_downs(defaulted) == scale_downs(None) == {4: 60, 2: 120, 1: 180}
+
+
+@pytest.mark.parametrize(("minimum", "expected"), [(6, {4: 375, 2: 435, 1: 495}), (1, {4: 315, 2: 375, 1: 435})])
+def test_a_stated_window_delays_each_direct_scale_down(minimum, expected):
+    assert scale_downs({"scaleDown": {"stabilizationWindowSeconds": 300}}, minimum) == expected
+
+
+@pytest.mark.parametrize(
+    ("select", "expected"),
+    [("Min", {5: 60, 4: 195, 3: 330, 2: 465, 1: 600}), ("Max", {4: 60, 3: 120, 2: 195, 1: 255})],
+)
+def test_stated_rate_policies_limit_the_direct_scale_down(select, expected):
+    policies = [rate("Pods", 1), rate("Percent", 50)]
+    assert scale_downs({"scaleDown": {"selectPolicy": select, "policies": policies}}) == expected
+
+
+def test_fleet_sizes_are_forgotten_after_the_longest_possible_window():
+    service = Service(behavior={"scaleDown": {"selectPolicy": "Max"}})
+    service.run(65)
+    assert [size.replicas for size in service.controller.state.replicas.fleet_sizes] == [1]
 
 
 QUEUE = {"metric": {"name": "queue"}, "target": {"averageValue": "2"}, "current": {"averageValue": "1900m"}}

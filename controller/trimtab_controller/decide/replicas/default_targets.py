@@ -10,7 +10,7 @@ from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT, CpuTarget
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.policy.schema import Spec
 from trimtab_controller.model.snapshot import HpaView, PodRequests
-from trimtab_controller.scaler.triggers import RESOURCES
+from trimtab_controller.scaler.triggers import CORES_PLACEHOLDER, RESOURCES
 
 PLACEHOLDER = CpuTarget.model_construct(target=UNREACHABLE_CPU_PERCENT)
 """Stands in where there is no target, because Kubernetes reads an empty list of metrics as CPU 80 %."""
@@ -32,7 +32,8 @@ def default_targets(
 
 def has_other_metrics(hpa: HpaView | None) -> bool:
     """Return whether an HPA has a metric that no policy could have given it."""
-    return hpa is not None and len(hpa.metrics) > sum(target.name in RESOURCES for target in hpa.spec.targets)
+    own_names = {*RESOURCES, CORES_PLACEHOLDER.name}
+    return hpa is not None and len(hpa.metrics) > sum(target.name in own_names for target in hpa.spec.targets)
 
 
 def _may_cpu_follow_load(spec: Spec, hpa: HpaView | None, requests: PodRequests | None) -> bool:

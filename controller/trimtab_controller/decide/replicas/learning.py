@@ -17,6 +17,8 @@ from trimtab_controller.decide.replicas.measure.trial import MIN_LOAD_SHARE
 from trimtab_controller.decide.replicas.plan import preconditions, protection
 from trimtab_controller.decide.replicas.plan.concurrency_target import current_requests_target
 from trimtab_controller.decide.replicas.plan.cpu_target import record_cpu_evidence
+from trimtab_controller.decide.replicas.plan.placeholder import has_lost_pod_metrics
+from trimtab_controller.decide.replicas.plan.stated_behavior import track_fleet_sizes
 from trimtab_controller.decide.replicas.size.crashes import track_crashes
 from trimtab_controller.decide.replicas.size.unused_replicas import count_missed_requests, unused_replicas
 from trimtab_controller.decide.view import GAP_INTERVALS, ServiceView
@@ -119,7 +121,7 @@ def _learn_from_crashes(view: ServiceView, state: ReplicasState) -> ReplicasStat
 
 
 def _track_hpa(view: ServiceView, state: ReplicasState) -> ReplicasState:
-    """Record the HPA's bounds and requests target, and when each last changed, for the cooldowns."""
+    """Record the HPA's bounds, requests target and loss of pod metrics, and when each last changed."""
     if view.service.hpa == Known(None):  # a future HPA is a new object, whose cooldowns start again
         return replace(state, hpa_min=None, hpa_max=None, hpa_seen_at=None, min_changed_at=None, max_changed_at=None)
     if view.hpa is None:
@@ -136,4 +138,11 @@ def _track_hpa(view: ServiceView, state: ReplicasState) -> ReplicasState:
     if state.hpa_seen_at is None:
         state = replace(state, hpa_seen_at=view.now)
     state = protection.remember_own_bounds(state, view.hpa)
-    return replace(state, hpa_min=spec.min_replicas, hpa_max=spec.max_replicas)
+    missing_since = _true_since(state.pod_metrics_missing_since, view.now, is_true=has_lost_pod_metrics(view))
+    return replace(
+        state,
+        hpa_min=spec.min_replicas,
+        hpa_max=spec.max_replicas,
+        pod_metrics_missing_since=missing_since,
+        fleet_sizes=track_fleet_sizes(view, state.fleet_sizes),
+    )

@@ -26,13 +26,14 @@ from trimtab_controller.decide.replicas.plan.guards import (
     apply_guards,
     guard_bounds,
 )
+from trimtab_controller.decide.replicas.plan.placeholder import placeholder_percent, propose_cores_placeholder
 from trimtab_controller.decide.replicas.plan.surplus import needed_replicas
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Actuator, Change, Hold, HpaWrite, Plan
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget, ScaleView
 from trimtab_controller.scaler.advice import manifest_warning
-from trimtab_controller.scaler.triggers import REQUESTS, RESOURCES
+from trimtab_controller.scaler.triggers import CORES_PLACEHOLDER, REQUESTS, RESOURCES
 from trimtab_controller.scaler.write_checks import parse_pause
 
 
@@ -76,6 +77,7 @@ def adjust_hpa(
         for name in RESOURCES:
             move = proposed_targets[name]
             targets[name] = move if why_kept is None else move.keep(why_kept)
+    targets[CORES_PLACEHOLDER.name] = propose_cores_placeholder(hpa, targets.values())
 
     stays_capped = capped if maximum.after == maximum.before else None
     cannot_scale = preconditions.why_hpa_cannot_scale(hpa, needs_metrics=not context.sets_replicas)
@@ -200,7 +202,7 @@ def _propose_resource_target(name: str, hpa: HpaView, context: GuardContext) -> 
     if rule is None:
         return TargetMove(field, current, None, Code.TargetRetired())
     if rule == PLACEHOLDER:
-        return TargetMove(field, current, rule.target, Code.Placeholder())
+        return TargetMove(field, current, placeholder_percent(hpa, context), Code.Placeholder())
     if name == "cpu" and context.rules.cpu is not None and current is not None:
         return propose_cpu_target(context.rules.cpu, context.state.cpu_target, current, context.now)
     return TargetMove(field, current, rule.target)

@@ -16,6 +16,7 @@ from trimtab_controller.decide.replicas.default_targets import PLACEHOLDER, has_
 from trimtab_controller.decide.replicas.plan.bounds import ScalingSignals
 from trimtab_controller.decide.replicas.plan.guards import TARGET_GUARDS, GuardContext, apply_guards
 from trimtab_controller.decide.replicas.plan.scale_to_zero import REPLICAS
+from trimtab_controller.decide.replicas.plan.stated_behavior import fewest_replicas_allowed
 from trimtab_controller.decide.replicas.plan.surplus import needed_replicas
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Actuator, Plan, ScaleWrite
@@ -23,6 +24,7 @@ from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import ReplicasState, ResizeRecord
 from trimtab_controller.model.snapshot import HpaView, ScaleView
 from trimtab_controller.scaler import replica_conflict
+from trimtab_controller.scaler.triggers import CORES_PLACEHOLDER
 
 RETRY_UNDONE_SECONDS = 3600.0
 """How long a count stays that a program keeps restoring. Each new attempt may restart pods."""
@@ -45,6 +47,8 @@ def plan_resize(
     hpa, scale, state = view.hpa, view.scale, context.state
     if hpa is None or scale is None or view.policy.spec.mode is not Mode.ENFORCE:
         return plan, state
+    if CORES_PLACEHOLDER in hpa.spec.targets and hpa.has_pod_metrics:  # its failure was about the previous target
+        return plan, state
     planned = hpa.spec if plan.hpa is None else plan.hpa.after
     replicas = scale.spec_replicas
     if replicas <= planned.min_replicas or planned.targets != hpa.spec.targets:
@@ -52,6 +56,8 @@ def plan_resize(
     move = Move(REPLICAS, replicas, planned.min_replicas, Code.FollowsMinimum())
     if replicas > hpa.spec.min_replicas:
         move = _limit_step(move, signals, context)
+    allowed = fewest_replicas_allowed(hpa, state.fleet_sizes, view.now)
+    move = move.to(max(move.after or 0, allowed), Code.ScaleDownBehavior())
     move = apply_guards(move, context, TARGET_GUARDS)
     attempts = _earlier_attempts(state.resize, hpa, scale, view.now)
     if scale.control.applies or (scale.control.manager and attempts >= replica_conflict.RESETS_TO_REPORT):
