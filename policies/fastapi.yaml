@@ -25,6 +25,6 @@ spec:
     # The HPA follows its highest target, whatever the load needs. Weights that fill the memory request, or a polling
     # core, take an idle fleet to maxReplicas; without a request or metrics-server, it never shrinks.
     # So remove `cpu` for a GPU model, and keep `memory` only if it falls as replicas are added (docs/hpa.md#targets).
-    memory: {target: 80}
+    memory: {target: 80}              # remove both targets unless every container requests CPU and memory
     # demand: null                    # raise minReplicas only when the SLO is missed; by default, it follows the forecast load
     steps: {replicas: 4, percent: 50, every: 15s, lowerEvery: 1m}   # scale up and down as fast as an HPA

@@ -27,6 +27,4 @@ spec:
     scaleTargetRef: {name: llm}       # a Deployment, unless `kind` is set
     minReplicas: 2                    # raised under load; lowered one replica at a time while the cache hit rate is high
     maxReplicas: 16                   # the number of replicas that your GPUs allow
-    cpu: {target: 1000}               # an HPA needs a metric, but vLLM busy-waits, so this target is unreachable (request at least one core)
-    memory: null                      # vLLM preallocates its memory, so usage does not reflect load
     steps: {replicas: 4, percent: 50, every: 15s, lowerEvery: 1m}   # no other metric scales it, so the bounds change as fast as an HPA would
