@@ -75,10 +75,11 @@ test-realtime: test-tools cluster  ## kills, hangs, failovers, the demo and pack
 	@hack/tools.sh integration
 	@$(PYTEST) --tier realtime
 
-test-release: test-tools  ## too heavy for each change: real vLLM, NIXL and LiteLLM, and older releases (installs 7 GB)
+test-release: test-tools  ## too heavy for each change: real vLLM, NIXL and LiteLLM, older releases, and installations (installs 7 GB)
 	@hack/tools.sh integration
 	@hack/tools.sh vllm
 	@hack/python-servers.sh $(BIN)/python vllm litellm
+	@hack/pythons.sh
 	@$(PYTEST) --tier release
 
 test-all:  ## all tiers but test-release, also after one fails, with a summary; FIRST="check docs" runs those before

@@ -43,7 +43,7 @@ BUDGET_SHARE = 0.8
 """The part of the SLO's error budget for waits under a steady load. Rounding up and the hold add more margin."""
 GROWTH_PER_SECOND = 0.3 / 600.0
 """How fast the load may rise unannounced during a startup. Higher costs replicas where startups are slow."""
-NOISE_DEVIATIONS = 2.0
+NOISE_DEVIATIONS = 3.0
 """A rise within this many standard errors starts no replica. More saves starts, and follows a real rise later."""
 DRAIN_STARTUP_SHARE = 0.25
 """A backlog gets at least this share of a startup time to drain. Less starts replicas that find it gone."""
@@ -159,12 +159,13 @@ def _size_for_load(view: ServiceView, state: SlotsState, work: OpenWork, warm_up
 
 
 def _without_noise(view: ServiceView, state: SlotsState, load_slots: float, arrivals: float) -> float:
-    """Return the load in slots, without as much of its excess over the last half hour's mean as chance explains."""
+    """Return the last half hour's mean load if chance explains the rise above it, and otherwise the load."""
     history = state.spans[-1]
     mean_slots = _own_share(view) * history.slot_seconds / history.seconds
     # Fewer arrivals mean a sudden change or rare requests, and neither can wait for more evidence.
     standard_error = load_slots / sqrt(max(arrivals, ENOUGH_ARRIVALS))
-    return max(min(mean_slots, load_slots), load_slots - NOISE_DEVIATIONS * standard_error)
+    is_noise = 0.0 < load_slots - mean_slots < NOISE_DEVIATIONS * standard_error
+    return mean_slots if is_noise else load_slots
 
 
 def _sustained_rps(state: SlotsState, wait_seconds: float, arrivals: float, span_seconds: float) -> float:
