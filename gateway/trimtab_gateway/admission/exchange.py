@@ -48,7 +48,7 @@ TASK_RENEW_SECONDS = 0.25
 MAX_SLOTS = 1 << 30
 """Stands for unlimited slots, because JSON has no infinity."""
 LEASED = -1
-"""Stands in a claim for a slot of the limit that a worker already holds."""
+"""Stands in a claim that needs no slot of the limit, as when a worker already holds one."""
 
 log = logging.getLogger("gateway")
 
@@ -84,6 +84,7 @@ class PermitExchange:
         self._models_read_at = self._next_report_at = -inf
         self._is_report_scheduled = self._had_waiters = False
         self.error = ""
+        queue.ledger.is_shared = redis is not None
         queue.on_change = self._on_change
 
     async def run(self) -> None:
@@ -198,7 +199,8 @@ class PermitExchange:
         counts = {name: total - self._reported[name] for name, total in totals.items() if total > self._reported[name]}
         self._reported = totals
         low_priority_waiting, low_priority_in_flight = queue.tally.low_priority_requests
-        granted = queue.ledger.granted if queue.ledger.held or queue.tally.requests_from_queues else {}
+        may_hold_slots = queue.ledger.held or queue.tally.requests_from_queues or queue.ledger.counts_learned_slots
+        granted = queue.ledger.granted if may_hold_slots else {}
         row = {
             "held": {SLOTS: queue.ledger.held},
             "servers": granted | queue.ledger.task_slots,
@@ -223,12 +225,14 @@ class PermitExchange:
         claim: list[object] = [round(1000 * (waiter.slot_rank - now)), kind]
         if waiter.is_prediction:
             engine = self._queue.ledger.claims.get(waiter)
-            limits = self._queue.ledger.limits_for(waiter, has_foreground=self._queue.jobs.has_foreground)
+            limits = self._queue.ledger.limits_for(waiter)
             on_engine, in_total = (min(slots, MAX_SLOTS) for slots in limits)
+            # Without an engine, a claim only keeps its place, which one outside of the limit would not.
+            takes_limit = traffic.takes_limit if engine is None else waiter.takes_limit
             claim += [
                 "" if engine is None else engine.name,
                 on_engine,
-                in_total if traffic.takes_limit else LEASED,
+                in_total if takes_limit else LEASED,
             ]
             if engine is not None and self._queue.pool.holds_submission(waiter.request):
                 slots = engine.state.capacity.task_slots(self._queue.ledger.slots, is_job=not traffic.has_caller)

@@ -82,7 +82,7 @@ class HoldQueue:
         self.decode_queues: list[HoldQueue] = []
         self.ledger = Ledger(self.pool)
         self.tally = Tally()
-        self.terms = Terms(self.pool, self.tally)
+        self.terms = Terms(self.pool, self.tally, self.ledger)
         self.meter = TrafficMeter(self.pool, clock.monotonic())
         self.jobs = Jobs(self.pool, self.tally)
         self.counters = self.tally.counters
@@ -160,7 +160,7 @@ class HoldQueue:
     def is_at_limit(self, request: Request) -> bool:
         """Return whether a request that arrived now would have to wait for a slot of the concurrency limit."""
         limit = self.terms.limit
-        if limit is None or self.terms.need_of(request, sees_first_token=True) in (Need.NOTHING, Need.ROOM):
+        if limit is None or self.terms.need_of(request, sees_first_token=True) not in (Need.SLOT, Need.ROOM_AND_SLOT):
             return False
         in_flight = sum(server.stats.fleet_requests() for server in self.pool.servers)
         return in_flight + len(self) >= limit or (self.is_backed_up and bool(self._awaiting_permits))
@@ -172,6 +172,7 @@ class HoldQueue:
             self._release(waiter)
             return
         waiter.need = need
+        waiter.bypasses_limit = need is Need.LEARNED_SLOT and self.terms.limit is not None
         waiter.prompt = prompt
         now = self._clock.monotonic()
         self._observe(now)
@@ -294,26 +295,29 @@ class HoldQueue:
     def grant_locally(self, claims: Sequence[Waiter]) -> list[bool]:
         """Decide on a round's claims without Redis. A request with a lease needs no slot of the limit."""
         granted = iter(self.ledger.grant_locally(len(claims), self.terms.limit))
-        return [not waiter.traffic.takes_limit or next(granted) for waiter in claims]
+        return [not waiter.takes_limit or next(granted) for waiter in claims]
 
     def _waiting_for(self, need: Need, *, predictions: bool = False) -> list[Waiter]:
         """Return the predictions or the other requests that have a need."""
         return [each for each in self.waiters if each.need is need and each.is_prediction is predictions]
 
     def _claim_servers(self, rules: Admission, now: float) -> list[Waiter]:
-        """Reserve a server for each prediction that needs a stated slot, and return those that find none."""
+        """Reserve a server for each prediction that needs a slot, and return those that find none."""
         waiters = sorted(self._waiting_for(Need.SLOT, predictions=True), key=_BY_SLOT_RANK)
         if not self.pool.may_swap_models:
             del waiters[CLAIMS_PER_ROUND + SEARCHES_PER_ROUND :]  # a round can neither place nor pass over more
-        if not waiters:
+        learned = self._waiting_for(Need.LEARNED_SLOT, predictions=True)
+        if not (waiters or learned):
             return []
+        in_order = [*self._dispatcher.in_order(learned, rules, now), *waiters] if learned else waiters
+        finder = self._dispatcher.room_finder(rules, now)
         self.ledger.slots = self.pool.stated_slots(rules)
-        for waiter, engine in islice(self._dispatcher.match_predictions(waiters, rules, now), CLAIMS_PER_ROUND):
+        for waiter, engine in islice(self._dispatcher.match_predictions(in_order, rules, now), CLAIMS_PER_ROUND):
             if engine is None:
                 self._release(waiter)
             else:
-                self.ledger.claim(waiter, engine)
-        unplaced = (each for each in waiters if not (each.is_decided or each in self.ledger.claims))
+                self.ledger.claim(waiter, engine, finder.prediction_limits(waiter))
+        unplaced = (each for each in (*learned, *waiters) if not (each.is_decided or each in self.ledger.claims))
         last_rank = max(map(_BY_SLOT_RANK, self.ledger.claims), default=-inf)
         return [each for each in unplaced if not _has_declined_a_server(each, last_rank)]
 
@@ -329,7 +333,7 @@ class HoldQueue:
         granted_to = [each for each in compress(claims, granted) if each in engines or not each.is_prediction]
         winners = [waiter for waiter in granted_to if not waiter.is_decided]
         for waiter in winners:
-            if waiter.need is Need.SLOT:
+            if waiter.need is not Need.ROOM_AND_SLOT:
                 self._release(waiter, engines.get(waiter), has_slot=True)
         # No request keeps a slot while it waits for an engine, or a batch job could hold them all.
         for waiter, engine in self._dispatcher.match([each for each in winners if not each.is_decided], rules, now):

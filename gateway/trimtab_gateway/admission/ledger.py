@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import inf
 
-from trimtab_gateway.admission.waiter import Waiter
+from trimtab_gateway.admission.waiter import PredictionLimits, Waiter
 from trimtab_gateway.pool.pool import Engine, Pool
 
 SLOTS = ""
@@ -24,23 +24,31 @@ class Ledger:
     """One service's claims, and the slots that are held.
 
     Attributes:
+        is_shared: whether there is a Redis, through which other gateways may hold slots.
         held: this gateway's slots of the concurrency limit.
         own_slots: those that it may use while it cannot reach Redis; None if that is not known.
         protects_elsewhere: whether another gateway has recently had a request that is not of low priority.
         has_task_jobs: whether a job has ever taken a slot for a task.
         claims: the engine on which each prediction of the current round asks for a slot.
-        slots: those of each engine in that round; infinity if there is no limit at present.
+        slots: the stated ones of each engine in that round; infinity if there is no limit at present.
     """
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool
         self._granted_elsewhere: Mapping[str, int] = {}
         self.claims: dict[Waiter, Engine] = {}
+        self._limits: dict[Waiter, PredictionLimits] = {}
+        self.is_shared = False
         self.slots = inf
         self.held = 0
         self.own_slots: int | None = None
         self.protects_elsewhere = False
         self.has_task_jobs = False
+
+    @property
+    def counts_learned_slots(self) -> bool:
+        """Whether predictions take slots although none are stated. Gateways need each other's counts to learn them."""
+        return self._pool.has_inferred_slots or (self.is_shared and self._pool.has_recent_refusal)
 
     @property
     def granted(self) -> dict[str, int]:
@@ -61,27 +69,36 @@ class Ledger:
         """Whether other gateways held any slot in the last round. Only another round shows that they have freed it."""
         return any(self._granted_elsewhere.values())
 
-    def limits_for(self, waiter: Waiter, *, has_foreground: bool) -> tuple[float, float]:
+    def limits_for(self, waiter: Waiter) -> tuple[float, float]:
         """Return the slots that may be held with a claim: on its engine, and on all engines together.
 
-        The second number keeps a job from taking a slot for which a request waits at another gateway.
+        The second number keeps it from taking a slot for which a request ahead of it waits at another gateway.
         """
-        if waiter.traffic.may_queue:
+        if waiter not in self.claims:
             return self.slots, inf
-        engine = self.claims.get(waiter)
-        on_engine = self.slots
-        if engine is not None:
-            on_engine = engine.state.capacity.backlog_slots(self.slots, has_foreground=has_foreground)
-        return on_engine, self.slots * max(len(self._pool.serving_engines()), 1)
+        limits = self._limits[waiter]
+        on_engine = _slots_under(limits, self.claims[waiter])
+        if limits.slots < inf and limits.forbids_queue:
+            return on_engine, limits.slots * max(len(self._pool.serving_engines()), 1)
+        return on_engine, self._learned_total() if limits.uses_inferred_slots else inf
 
-    def claim(self, waiter: Waiter, engine: Engine) -> None:
+    def _learned_total(self) -> float:
+        """Return the learned slots that are free, plus all that are held, even on a server that hangs or has left."""
+        capacities = (engine.state.capacity for engine in self._pool.serving_engines())
+        free = sum(max(each.learner.request_bound - each.claims.held, 0) for each in capacities)
+        elsewhere = sum(count for name, count in self._granted_elsewhere.items() if not name.endswith(TASKS))
+        return max(free, 1) + self.held + elsewhere  # a follow-up may claim a slot on a draining server
+
+    def claim(self, waiter: Waiter, engine: Engine, limits: PredictionLimits) -> None:
         """Keep a slot for a request until the round ends."""
         self.claims[waiter] = engine
+        self._limits[waiter] = limits
         engine.state.capacity.claims.pending += 1
 
     def end_round(self) -> Mapping[Waiter, Engine]:
         """Withdraw all claims, and return them."""
         claims, self.claims = self.claims, {}
+        self._limits.clear()
         for engine in claims.values():
             engine.state.capacity.claims.pending -= 1
         return claims
@@ -115,3 +132,12 @@ class Ledger:
         has_changed = granted != self._granted_elsewhere
         self._granted_elsewhere = granted
         return has_changed
+
+
+def _slots_under(limits: PredictionLimits, engine: Engine) -> float:
+    """Return the slots that all gateways together may hold on an engine, whether stated or learned."""
+    capacity = engine.state.capacity
+    slots = limits.slots
+    if limits.forbids_queue:
+        slots = capacity.backlog_slots(slots, has_foreground=limits.has_foreground)
+    return min(slots, capacity.learner.request_bound) if limits.uses_inferred_slots else slots

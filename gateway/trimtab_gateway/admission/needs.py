@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from trimtab.contract import Admission
+from trimtab_gateway.admission.ledger import Ledger
 from trimtab_gateway.admission.waiter import Need
 from trimtab_gateway.pool.pool import Pool
 from trimtab_gateway.request.headers import Request
 
 
-def find_need(request: Request, pool: Pool, rules: Admission, *, has_slo: bool, sees_first_token: bool) -> Need:
+def find_need(
+    request: Request, pool: Pool, ledger: Ledger, rules: Admission, *, has_slo: bool, sees_first_token: bool
+) -> Need:
     """Return a request's need, given whether the user has stated an SLO and the proxy will report its first token."""
     is_generation = pool.settings.llm and request.calls_generation_api
     needs_slot = rules.queue is not None and request.traffic.takes_limit
@@ -24,5 +27,7 @@ def find_need(request: Request, pool: Pool, rules: Admission, *, has_slo: bool, 
     # Redis counts the jobs on each server even without stated slots, so that gateways share its window.
     if rules.queue is not None or rules.slots or not request.traffic.may_queue:
         return Need.SLOT
+    if ledger.counts_learned_slots and request.has_body and pool.routes.classify(request).is_prediction:
+        return Need.LEARNED_SLOT
     has_target = has_slo and rules.latency_target_seconds
-    return Need.ROOM if (has_target or pool.holds_requests) and request.has_body else Need.NOTHING
+    return Need.ROOM if (has_target or pool.holds_for_models) and request.has_body else Need.NOTHING

@@ -71,7 +71,9 @@ class Passage:
     @property
     def holds_server_slot(self) -> bool:
         """Whether the request has a stated slot of one server, so that a retry on another could exceed its slots."""
-        return self.waiter.permit is not None and self.waiter.permit.engine is not None
+        permit = self.waiter.permit
+        # A server with learned slots refuses any excess by itself, so its requests keep their retry and failover.
+        return permit is not None and permit.engine is not None and self.waiter.need is not Need.LEARNED_SLOT
 
     async def wait_for_cold_start(self) -> None:
         """Return once the service has a server. Raise `Answered` if the request cannot wait that long."""

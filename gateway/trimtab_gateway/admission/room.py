@@ -89,7 +89,8 @@ def _find_slot_shortage(state: EngineState, limits: PredictionLimits, now: float
     requests = predictions.in_flight + reserved
     if limits.has_target and requests >= predictions.limit:
         return Gate.BATCH_SLOTS
-    is_full = limits.uses_inferred_slots and requests + claims.tasks >= state.capacity.learner.request_bound
+    occupied = state.occupied_slots + reserved + claims.tasks
+    is_full = limits.uses_inferred_slots and occupied >= state.capacity.learner.request_bound
     return Gate.INFERRED_SLOTS if is_full else None
 
 

@@ -84,7 +84,7 @@ class RoomFinder:
     def _under_limits(self, waiter: Waiter) -> Room:
         """Return the engines that are below the limits of a request's class."""
         if waiter.is_prediction:
-            return Room(*self._vacancies.under(self._prediction_limits(waiter)))
+            return Room(*self._vacancies.under(self.prediction_limits(waiter)))
         limits = self._limits_for(waiter)
         engines, gate = self._vacancies.under(limits)
         room = Room(engines, gate, limits is FLOOD, waiter.room.waits_for_prefill)
@@ -102,7 +102,7 @@ class RoomFinder:
 
     def on_engine(self, waiter: Waiter, engine: Engine) -> Room:
         """Return this engine if a request may go there now, or else the reason why not."""
-        limits = self._prediction_limits(waiter) if waiter.is_prediction else self._limits_for(waiter)
+        limits = self.prediction_limits(waiter) if waiter.is_prediction else self._limits_for(waiter)
         gate = find_shortage(engine.state, limits, self._rules, self._now)
         room = self.guarded(waiter, Room([engine], gate, limits is FLOOD, waiter.room.waits_for_prefill))
         return room if room.gate is None else room._replace(engines=())
@@ -138,7 +138,7 @@ class RoomFinder:
         seconds = reserve.prefill_seconds(waiter.uncached_bytes_on(reserve), self._now, may_guess=not waiter.has_slo)
         return reserve if seconds > LONG_PREFILL_SHARE * first_token_slo_seconds(self._rules) else None
 
-    def _prediction_limits(self, waiter: Waiter) -> PredictionLimits:
+    def prediction_limits(self, waiter: Waiter) -> PredictionLimits:
         """Return a prediction's limits. Inferred slots hold it only while that cannot make it late."""
         if self._pool.is_task_job(waiter.request):
             return self._job_limits._replace(counts_tasks=True)
@@ -148,6 +148,8 @@ class RoomFinder:
         if waiter.need is Need.SLOT:
             counts_tasks = self._pool.holds_submission(waiter.request)
             return PredictionLimits(self._slots, has_target, uses_inferred_slots=False, counts_tasks=counts_tasks)
+        if waiter.need is Need.ROOM:
+            return PredictionLimits(inf, has_target, uses_inferred_slots=False)
         has_time = not self._is_overloaded and self._now - waiter.arrived_at < LASTING_SHARE * waiter.slack_seconds
         return PredictionLimits(inf, has_target, self._pool.has_inferred_slots and (has_time or not has_target))
 

@@ -7,6 +7,7 @@ from functools import lru_cache
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission.counters import Refusal
+from trimtab_gateway.admission.ledger import Ledger
 from trimtab_gateway.admission.needs import find_need
 from trimtab_gateway.admission.tally import Tally
 from trimtab_gateway.admission.waiter import Gate, Need, Waiter
@@ -34,7 +35,8 @@ def _paced_within(queue: str | None, slots: int | None) -> Admission:
 class Terms:
     """What one service's settings mean for its requests."""
 
-    def __init__(self, pool: Pool, tally: Tally) -> None:
+    def __init__(self, pool: Pool, tally: Tally, ledger: Ledger) -> None:
+        self._ledger = ledger
         self._pool = pool
         self._waiting_jobs = tally.waiting[JOB]
         self._running_jobs = tally.in_flight[JOB]
@@ -49,7 +51,8 @@ class Terms:
     def _pacing(self) -> Admission | None:
         """The rules for waits that need no policy: for prefill servers, a learned slot or a model."""
         pool = self._pool
-        is_paced = pool.holds_requests or (pool.settings.prefill and pool.state.expects_ranking)
+        has_prefill_servers = pool.settings.prefill and pool.state.expects_ranking
+        is_paced = self._ledger.counts_learned_slots or pool.holds_for_models or has_prefill_servers
         return PACING if is_paced else None
 
     @property
@@ -117,7 +120,9 @@ class Terms:
         rules = self.rules_for(request)
         if rules is None:
             return Need.NOTHING
-        return find_need(request, self._pool, rules, has_slo=self.has_stated_slo, sees_first_token=sees_first_token)
+        return find_need(
+            request, self._pool, self._ledger, rules, has_slo=self.has_stated_slo, sees_first_token=sees_first_token
+        )
 
     def is_exempt(self, waiter: Waiter) -> bool:
         """Return whether a request may not be refused for load, because neither an SLO nor slots are stated."""
@@ -132,7 +137,10 @@ class Terms:
 
     def _is_held_by_guess(self, waiter: Waiter, reason: Refusal, now: float) -> bool:
         """Return whether a request waits only by an estimate that no server has confirmed. Sending it tests that."""
-        if waiter.gate is Gate.INFERRED_SLOTS or (waiter.gate is Gate.LOADED_MODEL and waiter.need is Need.ROOM):
+        if waiter.need is Need.LEARNED_SLOT:
+            has_target = waiter.has_slo and self.round_rules.latency_target_seconds
+            return not (has_target and waiter.gate is Gate.BATCH_SLOTS)
+        if waiter.gate is Gate.LOADED_MODEL and waiter.need is Need.ROOM:
             return waiter.traffic.may_queue
         # A request that yields waits for the other tenants' sake, whatever the speed.
         if waiter.yield_reason or waiter.remote_prefill is not None or reason is Refusal.QUEUE_FULL:

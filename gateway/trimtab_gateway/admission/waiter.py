@@ -34,6 +34,7 @@ class Need(Enum):
     ROOM = "room in an engine"
     ROOM_AND_SLOT = "that, and a slot of the concurrency limit"
     SLOT = "only a slot; for a prediction, one on a certain server"
+    LEARNED_SLOT = "a slot on a certain server, whose refusals show how many it has"
 
 
 class Gate(StrEnum):
@@ -196,6 +197,7 @@ class Waiter:
     is_decided: bool = False
     had_cold_start: bool = False
     need: Need = Need.NOTHING
+    bypasses_limit: bool = False  # the concurrency limit applies only to the service's jobs and workers
     prompt: Prompt | None = None
     deadline: float = inf
     slack_seconds: float = inf
@@ -212,7 +214,12 @@ class Waiter:
     @property
     def holds_limit_slot(self) -> bool:
         """Whether the gateway holds a slot of the concurrency limit for it. With a lease, its worker does."""
-        return self.has_slot and self.traffic.takes_limit
+        return self.has_slot and self.takes_limit
+
+    @property
+    def takes_limit(self) -> bool:
+        """Whether its slot counts towards the concurrency limit."""
+        return self.traffic.takes_limit and not self.bypasses_limit
 
     @property
     def gate(self) -> Gate | None:

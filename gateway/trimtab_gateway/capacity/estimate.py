@@ -38,6 +38,7 @@ class Sample:
         load: the requests on the server when it was sent, including itself.
         held: that load, without those that turned out to be refused or already finished.
         served: the requests that ended while it was there, including itself. It is an offset until then.
+        elsewhere: the part of its load that other gateways held.
         worst_load: its load if the jobs that were sent together with it reached the server first.
         overtaken: the earlier requests that were still there when it ended.
         batch: the responses that ended together, up to this one.
@@ -48,6 +49,7 @@ class Sample:
     held: int
     is_backlog: bool
     served: int
+    elsewhere: int = 0
     worst_load: int = 1
     seconds: float = 0.0
     overtaken: int = 0

@@ -8,7 +8,9 @@ the latency without a queue, a trial that shows the throughput with one, and a l
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Collection
 from enum import Enum, auto
+from heapq import nlargest
 from http import HTTPStatus
 from itertools import chain, islice, takewhile
 from math import ceil, inf
@@ -88,6 +90,7 @@ class Learner:
         self._confirmations = 0
         self._responses_at_limit = 0
         self._confirmed_at = -inf
+        self._refused_at = -inf
 
     @property
     def has_evident_queue(self) -> bool:
@@ -117,6 +120,10 @@ class Learner:
         Latency sets no bound, because longer requests look like a queue, and holding them would hide the mistake.
         """
         return self._accepted_load(is_backlog=False) if self.refuses_when_busy else inf
+
+    def has_refused_recently(self, now: float) -> bool:
+        """Return whether a recent refusal may yet turn out to be a limit."""
+        return now < self._refused_at + RETEST_SECONDS
 
     def has_just_answered(self, now: float) -> bool:
         """Return whether the server may still be releasing the slot of its last response."""
@@ -189,7 +196,7 @@ class Learner:
     def record_sent(self, now: float, *, elsewhere: int = 0, is_backlog: bool = False) -> Sample:
         """Follow a request, given those of other gateways on the server. The caller must call `record_end`."""
         load = len(self._in_flight) + elsewhere + 1
-        sample = Sample(now, load, load, is_backlog, served=elsewhere - self._ended)
+        sample = Sample(now, load, load, is_backlog, served=elsewhere - self._ended, elsewhere=elsewhere)
         self._in_flight[sample] = None
         sample.worst_load = load
         if is_backlog:
@@ -207,12 +214,17 @@ class Learner:
             status in REFUSAL_STATUSES or status == HTTPStatus.CONFLICT or has_crashed
         ):
             return False
+        if not has_crashed:
+            self._refused_at = max(self._refused_at, sample.sent_at)
         others = max(sample.load, len(self._in_flight)) - 1
         self._discard(sample)
-        accepted = max([1, *(each.held for each in self._recent)])
+        accepted = _proven_load(self._recent)
         is_excess = others >= accepted
         may_be_releasing = others + 1 >= accepted and self.has_just_answered(sample.sent_at)
-        if is_excess:
+        if is_excess and sample.elsewhere and not has_crashed:
+            # A gateway that the others crowd out gets no success by which to judge the refusal.
+            self._confirm_limit(min(self._refusal_limit, others), sample.sent_at)
+        elif is_excess:
             self._refused_beside.append(others)
         elif not (self.refuses_when_busy or may_be_releasing):  # it has taken as many, so the request was at fault
             self._forget_refusals()
@@ -325,21 +337,25 @@ class Learner:
     def _judge_refusals(self, success: Sample) -> None:
         """Take the refusals since the last success for a limit, unless the server has accepted as much at any time."""
         self._responses_at_limit += success.load >= self._refusal_limit
-        if success.held > self._refusal_limit:
+        if success.held > self._refusal_limit and _proven_load(self._recent) > self._refusal_limit:
             self._forget_refusals()
         if not self._refused_beside:
             return
         # A refusal comes quickly, so a request that has been there for a while was accepted.
         accepted_until = self._answered_at - JITTER_SECONDS
         running = (each for each in self._in_flight if each.sent_at < accepted_until)
-        accepted = max(1, *(each.held for each in chain(self._recent, running)))
+        accepted = _proven_load([*self._recent, *running])
         if median_low(self._refused_beside) >= accepted:
-            was_tested = not self.refuses_when_busy or self._responses_at_limit > GROWTH
-            self._confirmations += was_tested
-            self._confirmed_at = self._answered_at
-            self._refusal_limit = accepted
-            self._responses_at_limit = 0
+            self._confirm_limit(accepted, self._answered_at)
         self._refused_beside.clear()
+
+    def _confirm_limit(self, limit: float, now: float) -> None:
+        """Set the limit, and put off its next trial."""
+        was_tested = not self.refuses_when_busy or self._responses_at_limit > GROWTH
+        self._confirmations += was_tested
+        self._confirmed_at = now
+        self._refusal_limit = limit
+        self._responses_at_limit = 0
 
     def _forget_refusals(self) -> None:
         """Lift the limit. A server whose refusals had another cause needs more of them for the next one."""
@@ -395,3 +411,14 @@ class Learner:
     def _start(self, phase: _Phase) -> None:
         self._phase = phase
         self._phase_responses = 0
+
+
+def _proven_load(accepted: Collection[Sample]) -> int:
+    """Return the most requests that a server has held at once.
+
+    A load that includes other gateways' slots must recur, because their requests may have ended or been refused.
+    """
+    own = max((each.held - each.elsewhere for each in accepted), default=1)
+    highest = nlargest(MIN_QUEUED, (each.held for each in accepted))
+    shared = highest[-1] if len(highest) == MIN_QUEUED else 1
+    return max(own, shared, 1)

@@ -239,6 +239,7 @@ class Pool:
         settings: `policy_settings`, updated with those of any ranking.
         policy_settings: the settings from the flags or the policy's file.
         has_inferred_slots: whether requests wait because a server has been seen to refuse them while it is busy.
+        has_recent_refusal: whether a server has refused a prediction, perhaps because another gateway had filled it.
         has_had_trials: whether a failing server has ever been due for a trial. Until then, routing skips that check.
         members: the servers that are starting or ready, by endpoint.
         draining: the others, which get only follow-ups.
@@ -283,7 +284,7 @@ class Pool:
         self.settings = self.policy_settings = ServiceSettings()
         self.has_had_trials = False
         self.has_waiting_submissions = False
-        self.has_inferred_slots = False
+        self.has_inferred_slots = self.has_recent_refusal = False
         self.members: dict[str, Server] = {}
         self.draining: dict[str, Server] = {}
         self.servers: list[Server] = []
@@ -319,9 +320,9 @@ class Pool:
         return self.load_time.is_undecided or self.swaps_models
 
     @property
-    def holds_requests(self) -> bool:
-        """Whether requests may wait in the gateway without any stated limit: for a learned slot, or for their model."""
-        return self.has_inferred_slots or (self.settings.may_infer_slots and self.swaps_models)
+    def holds_for_models(self) -> bool:
+        """Whether requests may wait for their model without any stated limit."""
+        return self.settings.may_infer_slots and self.swaps_models
 
     @property
     def holds_tasks(self) -> bool:
@@ -586,18 +587,18 @@ class Pool:
                 engine.state.refresh(now)
             self._record_stalls(now)
             compare_speeds([] if self.settings.llm else [engine.state.predictions for engine in self.engines], now)
-            self._update_capacities()
+            self._update_capacities(now)
 
     def stated_slots(self, rules: Admission) -> float:
         """Return the most predictions that one engine may have by these rules."""
         return stated_slots(rules, self.limit, len(self.serving()), len(self.serving_engines()))
 
-    def _update_capacities(self) -> None:
+    def _update_capacities(self, now: float) -> None:
         """Record the stated slots, and whether a wait in the gateway would avoid a server's refusal."""
         settings = self.settings
         rules = settings.admission or settings.slot_rules or settings.jobs
         stated = inf if rules is None else self.stated_slots(rules)
-        is_worth_waiting = False
+        is_worth_waiting = has_refused = False
         for engine in self.engines:
             capacity = engine.state.capacity
             runs_predictions = capacity.runs_predictions or not settings.llm
@@ -606,7 +607,9 @@ class Pool:
             capacity.has_no_queue = reader.refuses_when_busy
             capacity.reported = reader.slots or capacity.reported
             is_worth_waiting |= runs_predictions and capacity.learner.refuses_when_busy
-        self.has_inferred_slots = self.settings.may_infer_slots and is_worth_waiting
+            has_refused |= capacity.learner.has_refused_recently(now)
+        self.has_inferred_slots = settings.may_infer_slots and is_worth_waiting
+        self.has_recent_refusal = settings.may_infer_slots and has_refused and not settings.llm
 
     def update_health(self, server: Server, now: float) -> None:
         """Derive a server's health state and tier from the latest evidence."""

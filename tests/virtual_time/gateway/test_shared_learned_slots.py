@@ -1,0 +1,116 @@
+"""Gateways that share a Redis count learned slots together."""
+
+from dataclasses import replace
+from random import Random
+from statistics import fmean
+from unittest.mock import patch
+
+import pytest
+from support.admission_desk import Desk
+
+from lab.simulator import loop
+from lab.simulator.calls import HOP_SECONDS, Call
+from lab.simulator.clients import Clients
+from lab.simulator.gateway import RandomGateway, serve
+from lab.simulator.generator import draw_calls, draw_shared_scene
+from lab.simulator.player import play_gateway
+from lab.simulator.redis import run_redis
+from lab.simulator.scenes import Scene
+from lab.simulator.scripted import Fleet, play
+from lab.simulator.servers import ServerSpec, build_servers
+from trimtab_gateway.admission.exchange import PermitExchange
+from trimtab_gateway.capacity.learner import RETEST_SECONDS
+from trimtab_gateway.envoy.replies import FAILOVER
+
+
+def play_two_gateways(spec, calls):
+    async def main():
+        servers = build_servers(spec, [1.0])
+        with run_redis() as url:
+            flags = [f"--redis-url={url}"]
+            async with serve(servers, flags, 0) as first, serve(servers, flags, 1) as second:
+                return await Clients(RandomGateway([first, second], Random(0))).play(calls)
+
+    return loop.run(main())
+
+
+def bursts(count):
+    return [Call(2.0 * burst + 0.02 * number, 0.2) for burst in range(count) for number in range(6)]
+
+
+def desk_with_one_learned_slot(servers=1, **ranking):
+    desk = Desk(servers, llm=False, prefix_aware=False, admission=None, **ranking)
+    for engine in 2 * desk.engines:
+        learner = engine.state.capacity.learner
+        learner.record_status(learner.record_sent(desk.now, elsewhere=1), 409)
+    desk.clock.advance(1.0)
+    desk.service.pool.refresh(desk.now)
+    return desk
+
+
+def test_the_jobs_of_two_gateways_leave_slots_for_requests():
+    outcome = play_gateway(draw_shared_scene(22113))
+    assert (outcome.valid, outcome.violations) == (150, {})
+    assert outcome.lost <= 30
+    assert outcome.served - outcome.valid >= 60
+
+
+@pytest.mark.parametrize("slots", [1, 3])
+def test_two_gateways_exceed_learned_slots_only_to_test_them(slots):
+    records = play_two_gateways(ServerSpec("refuse", slots), bursts(20))
+    assert sum(record.reply.status != 200 for record in records[60:]) <= 2
+
+
+@pytest.mark.parametrize("share", [0.05, 0.3])
+def test_conflicting_input_does_not_throttle_two_gateways(share):
+    scene = Scene(1, requests=300, servers=1, slots=500, load=0.01, work_seconds=0.5)
+    random = Random(0)
+    calls = [replace(call, status=409) if random.random() < share else call for call in draw_calls(scene)]
+    records = play_two_gateways(scene.server_spec, calls)
+    assert fmean(record.seconds for record in records if record.reply.status == 200) <= 0.525 + HOP_SECONDS
+
+
+@pytest.mark.parametrize("kind", ["queue", "refuse"])
+def test_only_servers_that_refuse_cost_calls_to_the_ledger(kind):
+    with patch.object(PermitExchange, "_call", autospec=True, side_effect=PermitExchange._call) as call:
+        play_two_gateways(ServerSpec(kind), bursts(3))
+    assert call.called == (kind == "refuse")
+
+
+def test_a_gateway_learns_and_keeps_to_the_slots_while_redis_is_down():
+    with patch("asyncio.open_unix_connection", side_effect=ConnectionRefusedError):
+        run = play(Fleet(ServerSpec("refuse"), [1.0]), bursts(20), ["--redis-url=unix:///absent"])
+    assert run.service.exchange.error
+    assert sum(record.reply.status != 200 for record in run.records[60:]) <= 1
+
+
+def test_a_stray_refusal_leaves_failover_on_and_takes_slots_only_for_a_while(envoy):
+    service = envoy.add("openai")
+    ledger = service.hold_queue.ledger
+    ledger.is_shared = True
+    envoy.start("POST /v1/embeddings", {}).respond(status=409).end()
+    for seconds, held in ((1.0, 1), (RETEST_SECONDS, 0)):
+        envoy.clock.advance(seconds)
+        service.pool.refresh(envoy.clock.monotonic())
+        exchange = envoy.start("POST /v1/embeddings", {})
+        envoy.admit()
+        assert ledger.held == held
+        assert FAILOVER in exchange.respond().end().routing
+
+
+def test_learned_slots_do_not_subject_requests_to_the_limit_of_queue_workers():
+    desk = desk_with_one_learned_slot(2, limit=1)
+    clients = [desk.send() for _ in range(3)]
+    desk.run_round()
+    assert desk.queue.terms.limit == 1
+    assert [client.outcome for client in clients] == ["sent", "sent", "waits"]
+
+
+def test_a_free_learned_slot_goes_to_the_tenant_with_the_least_work_in_flight():
+    desk = desk_with_one_learned_slot(2)
+    first, _, third = (desk.send(tenant="busy") for _ in range(3))
+    desk.run_round()
+    other = desk.send(tenant="other")
+    first.end()
+    desk.run_round(1.0)
+    assert (third.outcome, other.outcome) == ("waits", "sent")
