@@ -27,7 +27,12 @@ def find_need(
     # Redis counts the jobs on each server even without stated slots, so that gateways share its window.
     if rules.queue is not None or rules.slots or not request.traffic.may_queue:
         return Need.SLOT
-    if ledger.counts_learned_slots and request.has_body and pool.routes.classify(request).is_prediction:
+    has_target = has_slo and bool(rules.latency_target_seconds)
+    return _find_unstated_need(request, pool, ledger, has_target=has_target) if request.has_body else Need.NOTHING
+
+
+def _find_unstated_need(request: Request, pool: Pool, ledger: Ledger, *, has_target: bool) -> Need:
+    """Return the need of a request to which no stated slot or limit applies."""
+    if ledger.counts_learned_slots and pool.routes.classify(request).is_prediction:
         return Need.LEARNED_SLOT
-    has_target = has_slo and rules.latency_target_seconds
-    return Need.ROOM if (has_target or pool.holds_for_models) and request.has_body else Need.NOTHING
+    return Need.ROOM if has_target or pool.holds_for_models else Need.NOTHING

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-from functools import lru_cache
-
 from trimtab.contract import Admission
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.ledger import Ledger
 from trimtab_gateway.admission.needs import find_need
 from trimtab_gateway.admission.tally import Tally
 from trimtab_gateway.admission.waiter import Gate, Need, Waiter
+from trimtab_gateway.pool.limits import PACING
 from trimtab_gateway.pool.pool import Pool
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.traffic import (
@@ -20,16 +18,7 @@ from trimtab_gateway.request.traffic import (
     TrafficClass,
 )
 
-PACING = Admission(first_token_seconds=2.0, inter_token_seconds=0.1)
-"""The targets of an interactive chat. They pace requests if no SLO is configured."""
-
 _JOB_PRIORITY = -(10**9)  # below any that a header can give
-
-
-@lru_cache
-def _paced_within(queue: str | None, slots: int | None) -> Admission:
-    """Return the default targets with a policy's limits."""
-    return replace(PACING, queue=queue, slots=slots)
 
 
 class Terms:
@@ -44,8 +33,7 @@ class Terms:
     @property
     def rules(self) -> Admission | None:
         """The admission settings; None if no request waits."""
-        settings = self._pool.settings
-        return settings.admission or settings.slot_rules or self._pacing
+        return self._pool.settings.limits.requests or self._pacing
 
     @property
     def _pacing(self) -> Admission | None:
@@ -57,20 +45,14 @@ class Terms:
 
     @property
     def job_rules(self) -> Admission:
-        """The settings for jobs, which wait even where nothing else does, and keep to the policy's limits."""
-        settings = self._pool.settings
-        if settings.admission is not None:
-            return settings.admission
-        limits = settings.jobs or PACING
-        return _paced_within(limits.queue, limits.slots or settings.slots)
+        """The settings for jobs."""
+        return self._pool.settings.limits.jobs
 
     @property
     def round_rules(self) -> Admission:
         """The settings of a round. Without `admission`, the concurrency limit counts only while there are jobs."""
-        settings = self._pool.settings
-        if settings.admission is None and settings.slots and not (self._waiting_jobs or self._running_jobs):
-            return _paced_within(None, settings.slots)
-        return self.job_rules
+        limits = self._pool.settings.limits
+        return limits.jobs if self._waiting_jobs or self._running_jobs else limits.servers
 
     @property
     def has_priorities(self) -> bool:
@@ -87,7 +69,7 @@ class Terms:
     @property
     def stated_rules(self) -> Admission | None:
         """Those settings, unless they are defaults that only pace requests of low priority."""
-        return self.rules if self.has_stated_slo else self._pool.settings.slot_rules
+        return self.rules if self.has_stated_slo else self._pool.settings.limits.slots_only
 
     @property
     def limit(self) -> int | None:

@@ -596,8 +596,7 @@ class Pool:
     def _update_capacities(self, now: float) -> None:
         """Record the stated slots, and whether a wait in the gateway would avoid a server's refusal."""
         settings = self.settings
-        rules = settings.admission or settings.slot_rules or settings.jobs
-        stated = inf if rules is None else self.stated_slots(rules)
+        stated = self.stated_slots(settings.limits.servers)
         is_worth_waiting = has_refused = False
         for engine in self.engines:
             capacity = engine.state.capacity

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import TYPE_CHECKING
 
-from trimtab.contract import Admission, GatewaySettings
+from trimtab.contract import GatewaySettings
 from trimtab_common.policy.gateway_settings import gateway_settings
+from trimtab_gateway.pool.limits import ServiceLimits, resolve_limits
 
 if TYPE_CHECKING:
     from trimtab_common.policy.schema import Concurrency, Spec
@@ -24,6 +25,7 @@ class ServiceSettings(GatewaySettings):
         may_hold_tasks: whether `admission` makes submissions wait, which it does not if only slots imply it.
         may_infer_slots: whether requests may wait for a limit that the gateway has learned.
         notices: a sentence for each stated setting that does not apply to these servers.
+        limits: the slots and limits that follow from the other settings.
     """
 
     concurrency: Concurrency | None = None
@@ -33,6 +35,10 @@ class ServiceSettings(GatewaySettings):
     may_hold_tasks: bool = True
     may_infer_slots: bool = True
     notices: tuple[str, ...] = ()
+    limits: ServiceLimits = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "limits", resolve_limits(self))
 
     @classmethod
     def from_policy(cls, spec: Spec) -> ServiceSettings:
@@ -43,12 +49,7 @@ class ServiceSettings(GatewaySettings):
 
     def updated_with(self, published: GatewaySettings) -> ServiceSettings:
         """Return these settings with all those that a ranking carries replaced."""
-        return replace(self, **{field.name: getattr(published, field.name) for field in fields(GatewaySettings)})
-
-    @property
-    def slot_rules(self) -> Admission | None:
-        """The rules by which predictions wait without `admission`; None if no slots are stated."""
-        return Admission(slots=self.slots) if self.slots else None
+        return replace(self, **{each.name: getattr(published, each.name) for each in fields(GatewaySettings)})
 
     @property
     def lists_models(self) -> bool:

@@ -15,7 +15,7 @@ from bench.llm_routing.workloads import Turn
 from lab.llm.prompts import BLOCK_TOKENS, chain_blocks
 from lab.process import LabError
 from lab.sim.engine_profile import EngineProfile
-from trimtab_gateway.admission.terms import PACING
+from trimtab_gateway.pool.limits import PACING
 
 H100_8B = EngineProfile(
     overhead_seconds=0.001,

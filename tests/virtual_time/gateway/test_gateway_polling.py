@@ -8,8 +8,8 @@ from support.gateway_pools import MODEL, Pools, answer, number_of
 
 from lab.clock import VirtualEventLoop
 from trimtab_gateway.admission.room import THROUGHPUT, find_shortage
-from trimtab_gateway.admission.terms import PACING
 from trimtab_gateway.pool.client import ClientError, NoAnswer, TooLarge
+from trimtab_gateway.pool.limits import PACING
 from trimtab_gateway.pool.load import load_of
 from trimtab_gateway.pool.models import parse_cards
 from trimtab_gateway.pool.poll_schedule import SLEEP_CHECK_SECONDS

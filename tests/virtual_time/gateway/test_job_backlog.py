@@ -9,7 +9,7 @@ from lab.simulator import scripted
 from lab.simulator.calls import HOP_SECONDS, Call
 from lab.simulator.scripted import Jobs, play, policy_flag
 from lab.simulator.servers import ServerSpec
-from trimtab_gateway.admission.terms import PACING
+from trimtab_gateway.pool.limits import PACING
 from trimtab_gateway.request.traffic import INTERACTIVE, JOB
 
 

@@ -12,7 +12,7 @@ from trimtab_common.policy.base import Slo
 from trimtab_common.policy.schema import Admission, Concurrency, Routing
 from trimtab_common.policy.slo_option import parse_slo
 from trimtab_common.policy.standalone import StandaloneSpec
-from trimtab_gateway.admission.terms import PACING
+from trimtab_gateway.pool.limits import PACING
 from trimtab_gateway.pool.settings import ServiceSettings
 from trimtab_gateway.standalone.fleet import ServerKind, SettingsByKind
 
