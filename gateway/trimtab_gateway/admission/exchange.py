@@ -22,6 +22,7 @@ from trimtab._subscription import PROBE_AFTER_SECONDS, AsyncSubscription
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Keys
 from trimtab_gateway.admission.hold_queue import HoldQueue
+from trimtab_gateway.admission.holding import holds_submission
 from trimtab_gateway.admission.ledger import SLOTS
 from trimtab_gateway.admission.shared_models import list_uses, record_uses, shares_models
 from trimtab_gateway.admission.waiter import Waiter
@@ -234,7 +235,7 @@ class PermitExchange:
                 on_engine,
                 in_total if takes_limit else LEASED,
             ]
-            if engine is not None and self._queue.pool.holds_submission(waiter.request):
+            if engine is not None and holds_submission(self._queue.pool, waiter.request):
                 slots = engine.state.capacity.task_slots(self._queue.ledger.slots, is_job=not traffic.has_caller)
                 claim.append(min(slots, MAX_SLOTS))
         return claim

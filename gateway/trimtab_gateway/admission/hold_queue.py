@@ -16,6 +16,7 @@ from trimtab.contract import Admission
 from trimtab_gateway.admission.cold_start import ColdStart, as_retry_after
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.dispatch import SEARCHES_PER_ROUND, Dispatcher
+from trimtab_gateway.admission.holding import holds_submission, is_task_job
 from trimtab_gateway.admission.jobs import Jobs
 from trimtab_gateway.admission.ledger import CLAIMS_PER_ROUND, Ledger
 from trimtab_gateway.admission.refusal import StandingQueue, longest_wait_seconds
@@ -267,7 +268,7 @@ class HoldQueue:
                 if self.terms.rules is None or not self.pool.draining_holders(waiter.request):
                     self._release(waiter)
         self.pool.has_waiting_submissions = any(
-            self.pool.holds_submission(each.request) for each in islice(self.waiters, CLAIMS_PER_ROUND)
+            holds_submission(self.pool, each.request) for each in islice(self.waiters, CLAIMS_PER_ROUND)
         )
         if not self._awaiting_permits:
             return []
@@ -424,7 +425,7 @@ class HoldQueue:
             self._dispatcher.record_admission(waiter, engine, now)
         if not waiter.traffic.may_queue:
             self.jobs.are_predictions = waiter.is_prediction
-            self.jobs.are_tasks = self.pool.is_task_job(waiter.request)
+            self.jobs.are_tasks = is_task_job(self.pool, waiter.request)
         if waiter.need is not Need.NOTHING:
             slot_engine = engine if has_slot and waiter.is_prediction else None
             waiter.permit = Permit(now, waiter.work, slot_engine)

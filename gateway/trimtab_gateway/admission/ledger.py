@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import inf
 
+from trimtab_gateway.admission.holding import holds_tasks, is_task_job
 from trimtab_gateway.admission.waiter import PredictionLimits, Waiter
 from trimtab_gateway.pool.pool import Engine, Pool
 
@@ -60,7 +61,7 @@ class Ledger:
     @property
     def task_slots(self) -> dict[str, int]:
         """The slots that this gateway's tasks take, by their names in Redis."""
-        are_shared = self.has_task_jobs or (self._pool.holds_tasks and not self._pool.settings.llm)
+        are_shared = self.has_task_jobs or (holds_tasks(self._pool) and not self._pool.settings.llm)
         engines = self._pool.engines if are_shared else ()
         return {engine.name + TASKS: count for engine in engines if (count := engine.state.tasks.own_slots)}
 
@@ -111,7 +112,7 @@ class Ledger:
     def take(self, waiter: Waiter) -> None:
         """Count the slots of a request that has just got its permit. The caller must call `free`."""
         self._count(waiter, 1)
-        self.has_task_jobs |= self._pool.is_task_job(waiter.request)
+        self.has_task_jobs |= is_task_job(self._pool, waiter.request)
 
     def free(self, waiter: Waiter) -> None:
         """Give a request's slots back."""

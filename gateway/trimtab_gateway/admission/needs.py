@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from trimtab.contract import Admission
+from trimtab_gateway.admission.holding import holds_for_models, holds_submission, holds_tasks
 from trimtab_gateway.admission.ledger import Ledger
 from trimtab_gateway.admission.waiter import Need
 from trimtab_gateway.pool.pool import Pool
@@ -19,10 +20,10 @@ def find_need(
         return Need.ROOM_AND_SLOT if needs_slot and not request.is_streaming else Need.ROOM
     if is_generation:
         return Need.SLOT if needs_slot else Need.NOTHING
-    if pool.holds_submission(request):
+    if holds_submission(pool, request):
         return Need.SLOT
     is_bound = request.holder is not None and request.traffic.has_caller
-    if is_bound and pool.holds_tasks and pool.routes.classify(request).route.starts_task:
+    if is_bound and holds_tasks(pool) and pool.routes.classify(request).route.starts_task:
         return Need.NOTHING  # or it would queue behind the submissions that wait for a task's end
     # Redis counts the jobs on each server even without stated slots, so that gateways share its window.
     if rules.queue is not None or rules.slots or not request.traffic.may_queue:
@@ -35,4 +36,4 @@ def _find_unstated_need(request: Request, pool: Pool, ledger: Ledger, *, has_tar
     """Return the need of a request to which no stated slot or limit applies."""
     if ledger.counts_learned_slots and pool.routes.classify(request).is_prediction:
         return Need.LEARNED_SLOT
-    return Need.ROOM if has_target or pool.holds_for_models else Need.NOTHING
+    return Need.ROOM if has_target or holds_for_models(pool) else Need.NOTHING

@@ -8,6 +8,7 @@ from math import inf
 from operator import attrgetter
 
 from trimtab.contract import Admission
+from trimtab_gateway.admission.holding import holds_submission, is_task_job
 from trimtab_gateway.admission.refusal import LASTING_SHARE, first_token_slo_seconds
 from trimtab_gateway.admission.room import (
     BACKGROUND,
@@ -140,13 +141,13 @@ class RoomFinder:
 
     def prediction_limits(self, waiter: Waiter) -> PredictionLimits:
         """Return a prediction's limits. Inferred slots hold it only while that cannot make it late."""
-        if self._pool.is_task_job(waiter.request):
+        if is_task_job(self._pool, waiter.request):
             return self._job_limits._replace(counts_tasks=True)
         if not waiter.traffic.may_queue:
             return self._job_limits
         has_target = waiter.has_slo and self._rules.latency_target_seconds is not None
         if waiter.need is Need.SLOT:
-            counts_tasks = self._pool.holds_submission(waiter.request)
+            counts_tasks = holds_submission(self._pool, waiter.request)
             return PredictionLimits(self._slots, has_target, uses_inferred_slots=False, counts_tasks=counts_tasks)
         if waiter.need is Need.ROOM:
             return PredictionLimits(inf, has_target, uses_inferred_slots=False)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from trimtab.contract import Admission
 from trimtab_gateway.admission.counters import Refusal
+from trimtab_gateway.admission.holding import holds_for_models
 from trimtab_gateway.admission.ledger import Ledger
 from trimtab_gateway.admission.needs import find_need
 from trimtab_gateway.admission.tally import Tally
@@ -40,7 +41,7 @@ class Terms:
         """The rules for waits that need no policy: for prefill servers, a learned slot or a model."""
         pool = self._pool
         has_prefill_servers = pool.settings.prefill and pool.state.expects_ranking
-        is_paced = self._ledger.counts_learned_slots or pool.holds_for_models or has_prefill_servers
+        is_paced = self._ledger.counts_learned_slots or holds_for_models(pool) or has_prefill_servers
         return PACING if is_paced else None
 
     @property

@@ -319,29 +319,6 @@ class Pool:
         """Whether they do, or the responses have yet to rule that out."""
         return self.load_time.is_undecided or self.swaps_models
 
-    @property
-    def holds_for_models(self) -> bool:
-        """Whether requests may wait for their model without any stated limit."""
-        return self.settings.may_infer_slots and self.swaps_models
-
-    @property
-    def holds_tasks(self) -> bool:
-        """Whether the user has turned on admission control, so that tasks take slots."""
-        return self.settings.admission is not None and self.settings.may_hold_tasks
-
-    def is_task_job(self, request: Request) -> bool:
-        """Return whether a request is a job that holds a slot until its task ends."""
-        return not request.traffic.has_caller and self.routes.classify(request).route.has_task_status
-
-    def holds_submission(self, request: Request) -> bool:
-        """Return whether a request waits until a slot is free of tasks. A bound one could not get another server."""
-        if self.is_task_job(request):
-            return True
-        is_free = request.holder is None and request.traffic.has_caller
-        if not (self.holds_tasks and is_free and self.routes.classify(request).starts_task):
-            return False
-        return bool(self.settings.slots) or any(engine.state.capacity.slots < inf for engine in self.engines)
-
     def model_of(self, request: Request) -> str:
         """Return the model that a request needs in memory; empty if it names none."""
         return self.models.listed_name(request.checkpoint or request.model)[:MAX_MODEL_CHARACTERS]

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable
 
 from trimtab._clock import Clock
 from trimtab.balancer.shared_state import rendezvous_order
+from trimtab_gateway.admission.holding import holds_submission
 from trimtab_gateway.pool.pool import Engine, Tier
 from trimtab_gateway.profiles.profile import StateRules
 from trimtab_gateway.profiles.routes import JOB_POLL_ROUTE, UNKNOWN_ROUTE
@@ -128,7 +129,7 @@ class FollowUp:
             self._record_fetch(server, self.names.sessions)
         if not (self._can_keep_session(server) or (is_draining(self._pool, server) and self._may_fetch_result)):
             is_free = not (self._needs_address or self._can_keep_session(self._server_of_cookie()))
-            self._binds_on_dispatch = is_free and self._pool.holds_submission(request)
+            self._binds_on_dispatch = is_free and holds_submission(self._pool, request)
             if self._binds_on_dispatch or (engine := self._choose_server()) is None:
                 return
             server = engine.endpoint

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from http import HTTPStatus
 
 from trimtab.integrations.streams import is_event_stream
+from trimtab_gateway.admission.holding import is_task_job
 from trimtab_gateway.engines.readers.parsing import read_object
 from trimtab_gateway.request.document import MAX_EXCERPT_BYTES
 from trimtab_gateway.request.headers import as_integer
@@ -143,7 +144,7 @@ class IssuedNames:
             results.record_submission((*keys, *sessions) if keys else (), now)
             tasks = self._engine.state.tasks
             task = tasks.record_submission(keys, now, sent_at=assignment.ticket.started, sessions=sessions)
-            task.has_job = bool(keys) and self._engine.pool.is_task_job(self._follow_up.request)
+            task.has_job = bool(keys) and is_task_job(self._engine.pool, self._follow_up.request)
             assignment.task = task if is_confirmed else None
 
     def _bind_files(self, text: str) -> dict[str, Binding]:
