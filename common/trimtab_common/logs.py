@@ -32,8 +32,12 @@ def configure(log_format: str, log_level: str, stream: TextIO | None = None) -> 
         structlog.stdlib.add_log_level,
         structlog.processors.StackInfoRenderer(),
     ]
+    # With `rich` installed, the default formatter prints local variables, which may hold secrets.
+    console = structlog.dev.ConsoleRenderer(
+        colors=terminal, timestamp_key="ts", sort_keys=False, exception_formatter=structlog.dev.plain_traceback
+    )
     tail: list[Processor] = (
-        [_simplify_for_console, structlog.dev.ConsoleRenderer(colors=terminal, timestamp_key="ts", sort_keys=False)]
+        [_simplify_for_console, console]
         if log_format == "console"
         else [
             structlog.processors.format_exc_info,

@@ -16,6 +16,7 @@ from pathlib import Path
 from trimtab import __version__
 from trimtab._project import DOCS
 from trimtab_common.errors import ConfigError, PolicyError, TrimtabError
+from trimtab_common.open_files import raise_open_file_limit
 from trimtab_common.settings import Settings, check_secret_path, env_var_name, flag_name, hide_credentials
 from trimtab_common.terminal import print_safe
 from trimtab_controller.commands.help_layout import arrange_help
@@ -112,6 +113,7 @@ def _run(arguments: argparse.Namespace) -> int:
     """Handle `trimtab run`: run the controller until it is stopped, or for one tick with `--once`."""
     # Before the imports, which take a second: as process 1 of a container, Python does nothing on SIGTERM by itself.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(EXIT_OK))
+    raise_open_file_limit()
     from trimtab_common.logs import configure
     from trimtab_controller.app import build
 
@@ -185,6 +187,7 @@ def _uninstall(arguments: argparse.Namespace) -> int:
 
 def _gateway(arguments: argparse.Namespace) -> int:
     """Handle `trimtab gateway`: serve Envoy's endpoint picker until stopped."""
+    raise_open_file_limit()
     try:
         from trimtab_gateway.commands.gateway import command
 
@@ -197,6 +200,7 @@ def _gateway(arguments: argparse.Namespace) -> int:
 def _serve(arguments: argparse.Namespace) -> int:
     """Handle `trimtab serve`: run the picker and Envoy in front of the given servers until stopped."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(EXIT_OK))  # as in `_run`
+    raise_open_file_limit()
     try:
         from trimtab_gateway.commands.serve import command
     except ImportError as error:

@@ -24,6 +24,7 @@ from trimtab_gateway.runtime.hangup import handle_hangups
 from trimtab_gateway.runtime.tasks import BackgroundTasks, wait_for_event
 from trimtab_gateway.services.access import find_guarded_routes
 from trimtab_gateway.services.directory import Directory
+from trimtab_gateway.services.jobs import accepts_jobs
 from trimtab_gateway.services.policy_services import PolicyServices, Sources
 from trimtab_gateway.services.service import Shared
 
@@ -125,7 +126,7 @@ class PickerServer:
 
     def _list_job_policies(self) -> list[str]:
         """Return the policies that accept jobs."""
-        return [service.policy for service in self.directory if service.pool.settings.jobs is not None]
+        return [service.policy for service in self.directory if accepts_jobs(service)]
 
     async def drain_jobs_after(self, stop: asyncio.Event) -> None:
         """Wait for a signal, and then for the running jobs. A second signal ends that wait, and leaves `stop` set."""

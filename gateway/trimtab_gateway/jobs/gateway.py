@@ -107,6 +107,10 @@ class Gateway:
         self.services.update(services)
         self.queues = {queue: self.services.capacity(queue) for queue in await self.registry.exchange(self.services)}
 
+    def has_service(self, queue: str) -> bool:
+        """Return whether a queue exists, and is no orphan."""
+        return queue in self.queues and queue not in self.registry.orphans
+
     def check_server_keys(self) -> None:
         """Raise `ApiError` if no job could run, because all servers need a key that the gateway lacks."""
         if self._needs_key and all(self._needs_key.values()):
@@ -125,13 +129,13 @@ class Gateway:
                 raise
         if self._needs_key.get(service):
             raise _missing_key()
-        if self._options.is_standalone and service not in self.queues:  # it may be newer than the last reading
+        if self._options.is_standalone and not self.has_service(service):  # it may be newer than the last reading
             with suppress(aiohttp.ClientError, TimeoutError):
                 await self.refresh()
             return service if service in self.queues else self._options.home
         if not service:
             raise unavailable("The gateway knows no service yet.")
-        if service not in self.queues:
+        if not self.has_service(service):
             raise invalid(f"The service {service} accepts no jobs. Add `jobs: {{}}` to its policy.", "jobs_disabled")
         return service
 

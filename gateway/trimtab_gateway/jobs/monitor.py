@@ -11,12 +11,12 @@ from redis import RedisError
 
 from trimtab.contract import JOBS_QUEUE
 from trimtab.errors import QueueError
-from trimtab_common.jobs.index import JobIndex
 from trimtab_common.jobs.operations import JobFilter, JobOperations
 from trimtab_common.queue_summary import QueueMeter
 from trimtab_gateway.jobs.batches.store import BatchStore
 from trimtab_gateway.jobs.formats import UnknownFormat
 from trimtab_gateway.jobs.options import JobOptions
+from trimtab_gateway.jobs.storage.orphans import Orphans
 from trimtab_gateway.jobs.storage.store import Storage
 
 MAX_FAILURES = 10
@@ -32,22 +32,28 @@ class JobMonitor:
         self._options = options
         self._storage = storage
         self._batches = BatchStore(storage, options.keep_seconds)
+        self._orphans = Orphans(storage)
         self._meter = QueueMeter()
         self._owners = None if options.has_api_keys or options.state_dir else ("",)  # see `caller_of`
         self._may_expose_tenants = bool(options.state_dir) and not options.has_api_keys
 
     async def read(self, policies: Iterable[str]) -> dict[str, Any]:
-        """Describe the jobs of these policies, or all those of `serve`, as JSON. May raise `QueueError`."""
+        """Describe the jobs of these policies and of the busy orphans, as JSON. May raise `QueueError`."""
         try:
-            if self._options.is_standalone:
-                policies = await self._storage.list_queues()
-            return await self._read(sorted(policies))
+            stored = set(await self._storage.list_queues())
+            served = {*policies, *(stored & {self._options.home})}
+            if self._may_expose_tenants and stored:
+                await self._warn_of_tenants(stored)
+            await self._orphans.update(stored - served)
+            return await self._read(sorted(served | self._orphans.busy))
         except (RedisError, UnknownFormat) as error:
             raise QueueError(str(error) or "Redis does not answer") from error
 
-    async def _warn_of_tenants(self, operations: JobOperations, indexes: Iterable[JobIndex]) -> None:
+    async def _warn_of_tenants(self, policies: Iterable[str]) -> None:
         """Warn once if jobs that were submitted with API keys are now served without any."""
-        owners = {owner for index in indexes for owner in await index.list_owners() if owner}
+        indexes = {policy: self._storage.index(policy) for policy in policies}
+        operations = JobOperations(indexes, indexes, self._owners)
+        owners = {owner for index in indexes.values() for owner in await index.list_owners() if owner}
         tenants = [each for each in sorted(owners) if (await operations.read_page(JobFilter(tenant=each), 1)).rows]
         self._may_expose_tenants = False
         if tenants:
@@ -68,8 +74,6 @@ class JobMonitor:
                 summary = self._meter.summarize(policy, JOBS_QUEUE, seen, await index.count_ended())
                 queues.append({**asdict(summary), "outcomes": await index.count_outcomes()})
         operations = JobOperations(indexes, indexes if self._options.is_standalone else (), self._owners)
-        if self._may_expose_tenants and indexes:
-            await self._warn_of_tenants(operations, indexes.values())
         page = await operations.read_page(JobFilter(states=("failed",)), MAX_FAILURES)
         failures = [operations.describe(*row) for row in page.rows]
         for job in failures:

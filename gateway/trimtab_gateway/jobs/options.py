@@ -20,6 +20,8 @@ class JobOptions:
     Attributes:
         settings: those of Redis and the log.
         home: the name, in the form of a policy's, under which files, batches and webhooks are stored.
+        scope: the policies and namespaces that a gateway on Kubernetes serves. Those of other scopes may share its
+            `home`, and must not see its queues.
         is_standalone: whether this is `serve`. A job's id then names no service, and `home` has a queue for the jobs
             whose service is unknown.
         is_standby: whether to answer calls but start no work, because a predecessor or successor does that.
@@ -38,6 +40,7 @@ class JobOptions:
 
     settings: Settings = field(default_factory=Settings)
     home: str = ""
+    scope: tuple[str, ...] = ()
     is_standalone: bool = False
     is_standby: bool = False
     outage_seconds: float = 21_600.0

@@ -9,16 +9,19 @@ import pickle
 import signal
 import sys
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from pathlib import Path
+from typing import Any, cast
 
 import uvloop
 from aiohttp import web
 
 from trimtab.errors import QueueFull
 from trimtab_common.logs import configure
+from trimtab_common.open_files import raise_open_file_limit
 from trimtab_gateway.jobs.api.availability import Availability
+from trimtab_gateway.jobs.api.limits import ConnectionLimit
 from trimtab_gateway.jobs.api.single import JobApi
 from trimtab_gateway.jobs.batches.api import BatchApi
 from trimtab_gateway.jobs.batches.contents import Contents
@@ -27,11 +30,13 @@ from trimtab_gateway.jobs.batches.store import BATCH_PREFIX, BatchStore
 from trimtab_gateway.jobs.errors import ApiError, translate_errors
 from trimtab_gateway.jobs.formats import UnknownFormat
 from trimtab_gateway.jobs.gateway import Gateway
-from trimtab_gateway.jobs.loops import repeat
+from trimtab_gateway.jobs.loops import POLL_SECONDS, repeat
 from trimtab_gateway.jobs.options import STANDBY_SIGNALS, JobOptions
 from trimtab_gateway.jobs.running.forwarder import Forwarder
 from trimtab_gateway.jobs.storage.index_upkeep import IndexUpkeep
+from trimtab_gateway.jobs.storage.orphans import Orphans
 from trimtab_gateway.jobs.storage.store import Storage
+from trimtab_gateway.jobs.storage.sweeper import SWEEP_SECONDS
 from trimtab_gateway.jobs.webhooks.delivery import Webhooks
 
 ENDINGS_PER_STEP = 200
@@ -62,12 +67,14 @@ class JobService:
         self._batches = BatchRunner(self._batch_store, contents, self._storage, self._gateway, self._webhooks)
         self._batch_api = BatchApi(options, self._batch_store, contents, self._gateway, self._webhooks)
         self._forwarders: dict[str, Forwarder] = {}
-        self._loops: list[asyncio.Task[None]] = []
+        self._orphans = Orphans(self._storage)
+        self._upkeeps: dict[str, IndexUpkeep] = {}
+        self._loops: set[asyncio.Task[None]] = set()
         self._group = asyncio.TaskGroup()
 
     async def run(self) -> None:
         """Serve until stopped, and then finish the jobs that are running."""
-        runner = await self._listen()
+        runner, listener = await self._listen()
         async with self._group:
             if await self._availability.open(self._prepare):
                 self._start_tasks()
@@ -77,6 +84,7 @@ class JobService:
                 loop.cancel()
         for forwarder in self._forwarders.values():
             await forwarder.finish()
+        listener.close()
         await runner.cleanup()
         await self._gateway.close()
 
@@ -90,7 +98,13 @@ class JobService:
 
     def _start(self, purpose: str, step: Callable[[], Awaitable[bool]]) -> None:
         """Repeat a step until the process stops."""
-        self._loops.append(self._group.create_task(repeat(purpose, step)))
+        self._start_loop(repeat(purpose, step))
+
+    def _start_loop(self, loop: Coroutine[Any, Any, None]) -> None:
+        """Run a task that is cancelled when the process stops."""
+        task = self._group.create_task(loop)
+        self._loops.add(task)
+        task.add_done_callback(self._loops.discard)
 
     async def _prepare(self) -> None:
         """Do what must precede the first call. It is repeated until Redis and the picker answer."""
@@ -101,36 +115,76 @@ class JobService:
     def _start_tasks(self) -> None:
         """Start the tasks that belong to no queue."""
         self._start("read the services and their queues", self._follow_services)
+        self._start("check the queues without a service", self._watch_orphans)
         self._start("advance the batches", partial(self._unless_standby, self._batches.advance_all))
         for home in self._gateway.registry.webhook_homes:
             self._group.create_task(self._webhooks.deliver(home, self._stop))
         self._start("measure the storage", self._storage.bodies.watch_room)
         self._start("delete unused bodies", self._storage.bodies.collect_garbage)
 
-    async def _listen(self) -> web.AppRunner:
+    async def _listen(self) -> tuple[web.AppRunner, asyncio.Server]:
         """Start the HTTP server."""
-        app = web.Application(middlewares=[translate_errors, self._availability.guard])
+        limit = ConnectionLimit()
+        app = web.Application(middlewares=[limit.guard, translate_errors, self._availability.guard])
         app.on_response_prepare.append(_add_safe_headers)
         app.add_routes(self._batch_api.routes())
         app.add_routes(JobApi(self._options, self._storage, self._gateway, self._webhooks, self._stop).routes())
         runner = web.AppRunner(app, access_log=None, auto_decompress=False, max_line_size=65_536, max_field_size=65_536)
         await runner.setup()
-        await web.UnixSite(runner, self._options.api_socket, backlog=4096).start()
+        accept = partial(limit.accept, cast("web.Server", runner.server))
+        listener = await asyncio.get_running_loop().create_unix_server(accept, self._options.api_socket, backlog=4096)
         # Envoy may run as another user. The folder is private.
         Path(self._options.api_socket).chmod(0o666)  # noqa: ASYNC240 - a local folder
-        return runner
+        return runner, listener
 
     async def _follow_services(self) -> bool:
-        """Read the services, and start the tasks of each new queue."""
+        """Read the services, and start to serve each queue that has a service or unfinished work."""
         await self._gateway.refresh()
         for policy in self._gateway.queues.keys() - self._forwarders.keys():
-            self._forwarders[policy] = forwarder = Forwarder(
-                policy, self._storage, self._gateway, self._options, on_line_failure=self._batch_store.count_failure
-            )
-            self._start(f"take the jobs of {policy} from Redis", partial(self._unless_standby, forwarder.take))
-            self._start(f"read the ended jobs of {policy} from Redis", partial(self._pass_on_endings, policy))
-            self._start(f"index the jobs of {policy}", IndexUpkeep(self._storage, policy).step)
+            is_needed = self._gateway.has_service(policy) or policy in self._orphans.busy
+            if is_needed and not self._stop.is_set():
+                self._forwarders[policy] = Forwarder(
+                    policy, self._storage, self._gateway, self._options, on_line_failure=self._batch_store.count_failure
+                )
+                self._start_loop(self._serve_queue(policy))
         return False
+
+    async def _serve_queue(self, policy: str) -> None:
+        """Run a queue's tasks until it is dormant, and then end its threads."""
+        forwarder = self._forwarders[policy]
+        steps: dict[str, Callable[[], Awaitable[bool]]] = {
+            f"take the jobs of {policy} from Redis": partial(self._unless_standby, forwarder.take),
+            f"read the ended jobs of {policy} from Redis": partial(self._pass_on_endings, policy),
+            f"index the jobs of {policy}": self._upkeep(policy).step,
+        }
+
+        def is_needed() -> bool:
+            return self._gateway.has_service(policy) or policy not in self._storage.dormant or forwarder.has_open_jobs
+
+        while is_needed():  # the last step may have started a job
+            stop = asyncio.Event()  # a cancellation could drop a job that Redis has just leased
+            async with asyncio.TaskGroup() as tasks:
+                for purpose, step in steps.items():
+                    tasks.create_task(repeat(purpose, step, stop))
+                while is_needed():  # noqa: ASYNC110 - three sources, of which two are polled themselves
+                    await asyncio.sleep(POLL_SECONDS)
+                stop.set()
+        await self._storage.jobs(policy).close()
+        del self._forwarders[policy]
+
+    def _upkeep(self, policy: str) -> IndexUpkeep:
+        """Return the upkeep of a queue's index."""
+        if policy not in self._upkeeps:
+            self._upkeeps[policy] = IndexUpkeep(self._storage, policy)
+        return self._upkeeps[policy]
+
+    async def _watch_orphans(self) -> bool:
+        """Look for work in the queues without a service, and for expired jobs in one of them. Always return True."""
+        await self._orphans.update(self._gateway.registry.orphans)
+        if self._orphans.in_turn in self._storage.dormant:
+            await self._upkeep(self._orphans.in_turn).spot_check()
+        await asyncio.sleep(SWEEP_SECONDS)
+        return True
 
     async def _pass_on_endings(self, policy: str) -> bool:
         """Pass ended jobs to the index, batches and webhooks, and return whether there may be more. It is repeatable.
@@ -185,6 +239,8 @@ async def _serve(options: JobOptions) -> None:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # meant for the picker, but `systemctl kill` sends it to all
+    raise_open_file_limit()
     given: JobOptions = pickle.load(sys.stdin.buffer)  # noqa: S301 - from the picker, over a private pipe
     configure(given.settings.log_format, given.settings.log_level, sys.stderr)
     gc.freeze()

@@ -38,16 +38,19 @@ class Registry:
 
     Attributes:
         webhook_homes: the names under which webhook calls may wait. It is complete after the first `exchange`.
+        orphans: the queues without a service, as of the last `exchange`.
     """
 
     def __init__(self, options: JobOptions, storage: Storage) -> None:
         self._options = options
         self._storage = storage
         self._stored_models: set[str] | None = None
+        self._queues: set[str] = set()  # also those that a Redis has forgotten by losing its data
         self.webhook_homes = {options.home}
+        self.orphans: set[str] = set()
 
     async def exchange(self, services: Services) -> list[str]:
-        """Store the new queues and models, and return the queues to serve. May raise `RedisError`."""
+        """Store the new queues and models, and return all queues. May raise `RedisError`."""
         if self._stored_models is None:
             if self._options.state_dir:
                 await self._adopt_other_homes()
@@ -63,10 +66,12 @@ class Registry:
             named = {name.decode() for name in await self._storage.redis.smembers(self._storage.key("named_queues"))}
             services.named_queues |= named
             await self._add("named_queues", services.named_queues - named)
-            stored = set(await self._storage.list_queues())
-            queues |= {self._options.home, *stored}
-            await self._add("queues", queues - stored)
-        return sorted(queues)
+            queues.add(self._options.home)
+        stored = set(await self._storage.list_queues())
+        await self._add(self._storage.queue_set_name, queues - stored)
+        self._queues |= queues | stored
+        self.orphans = self._queues - queues
+        return sorted(self._queues)
 
     async def _add(self, name: str, members: set[str]) -> None:
         """Add members to one of the sets."""

@@ -26,6 +26,11 @@ def describe_services(directory: Directory) -> Iterator[list[dict[str, Any]]]:
     yield [_describe(service, directory) for service in directory]
 
 
+def accepts_jobs(service: Service) -> bool:
+    """Return whether a service has a queue of jobs: its policy asks for one, or it has no policy."""
+    return service.pool.settings.jobs is not None or not service.pool.state.expects_ranking
+
+
 def _describe(service: Service, directory: Directory) -> dict[str, Any]:
     """Return whether a service takes jobs, and how many at once."""
     pool = service.pool
@@ -33,7 +38,7 @@ def _describe(service: Service, directory: Directory) -> dict[str, Any]:
     return {
         "policy": service.policy,
         "names": directory.given_names_of(service),
-        "accepts_jobs": pool.settings.jobs is not None or not pool.state.expects_ranking,
+        "accepts_jobs": accepts_jobs(service),
         "servers": len(pool.servers),
         "healthy_servers": sum(server.tier < Tier.DOWN for server in pool.servers),
         "models": directory.models_of(service),

@@ -58,3 +58,18 @@ def test_terminal_log_shows_a_decision_as_one_sentence():
     assert "limit 8 -> 6" in line
     assert "publish done: seq 7" in line
     assert "{" not in line
+
+
+@pytest.mark.parametrize("log_format", ["console", "json"])
+def test_a_traceback_shows_no_local_variables(log_format):
+    def sign(secret):
+        raise ValueError(len(secret))
+
+    stream = io.StringIO()
+    configure(log_format, "info", stream)
+    try:
+        sign("hidden".upper())
+    except ValueError:
+        logging.getLogger("gateway").exception("cannot sign")
+    assert "ValueError: 6" in stream.getvalue()
+    assert "HIDDEN" not in stream.getvalue()

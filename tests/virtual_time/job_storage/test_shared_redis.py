@@ -17,6 +17,7 @@ from trimtab_gateway.jobs.monitor import JobMonitor
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.storage import bodies, body_keys, store
 from trimtab_gateway.jobs.storage.bodies import ResultNeverFits, StorageFull
+from trimtab_gateway.jobs.storage.orphans import Orphans
 from trimtab_gateway.jobs.storage.release_probe import PRESENCE_SECONDS
 from trimtab_gateway.jobs.storage.room import Usage, Work, read_usage
 
@@ -239,3 +240,31 @@ async def test_a_result_that_can_never_fit_does_not_wait(rig):
     rig.admin.config_set("maxmemory", 20 * MB)
     with pytest.raises(ResultNeverFits):
         await rig.finish(IMAGE * 19)
+
+
+@in_rig
+async def test_watching_dormant_queues_takes_three_commands_and_two_connections(rig):
+    policies = [POLICY, *(f"{POLICY}-{number}" for number in range(10))]
+    orphans = Orphans(rig.first)
+    await orphans.update(policies)
+    rig.admin.config_resetstat()
+    await orphans.update(policies)
+    assert [rig.admin.info("commandstats")[f"cmdstat_{name}"]["calls"] for name in ("exists", "srandmember")] == [2, 1]
+    assert not rig.admin.info("errorstats").get("errorstat_NOPERM")
+    assert sum(client["user"] == "gateway" for client in rig.admin.client_list()) == 2
+
+
+@in_rig
+async def test_a_dormant_queues_bodies_are_sampled_and_still_expire(rig, clock):
+    for job_id in "abc":
+        await rig.submit(job_id)
+        await rig.finish()
+    rig.second.dormant.add(POLICY)
+    holder = AsyncMock(return_value=[])
+    rig.second.bodies.holders.append(holder)
+    await rig.second.bodies.collect_garbage()
+    assert [len(call.args[0]) for call in holder.await_args_list] == [1]
+    clock.step_wall_clock(3 * KEEP_SECONDS)
+    rig.second.bodies._sweeper._next_sweep_at = 0
+    await rig.second.bodies.collect_garbage()
+    assert not rig.admin.keys("*:body:*")

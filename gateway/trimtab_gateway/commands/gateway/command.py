@@ -78,7 +78,8 @@ def run(arguments: argparse.Namespace) -> None:
         return
     if jobs := find_supervisor(shared):
         namespace = min([*namespaces, *(policy.partition("/")[0] for policy in policies)])
-        jobs.options = replace(jobs.options, settings=settings, home=f"{namespace}/_jobs")
+        scope = tuple(sorted({*policies, *namespaces}))
+        jobs.options = replace(jobs.options, settings=settings, home=f"{namespace}/_jobs", scope=scope)
     cluster = find_cluster(settings)
     has_policy_files = arguments.policies is not None or env_var_name("policies") in os.environ
     sources = Sources(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import asdict
 from functools import partial
 from http import HTTPStatus
@@ -37,10 +37,16 @@ log = logging.getLogger("gateway")
 
 
 def open_operations(
-    options: JobOptions, storage: Storage, gateway: Gateway, webhooks: Webhooks, caller: Caller
+    options: JobOptions,
+    storage: Storage,
+    gateway: Gateway,
+    webhooks: Webhooks,
+    caller: Caller,
+    *,
+    skipped: Container[str] = (),
 ) -> JobOperations:
-    """Return a caller's view of all queues of this gateway."""
-    indexes = {policy: storage.index(policy) for policy in gateway.queues}
+    """Return a caller's view of this gateway's queues, apart from the skipped ones."""
+    indexes = {policy: storage.index(policy) for policy in gateway.queues if policy not in skipped}
     return JobOperations(indexes, indexes if options.is_standalone else (), caller.owners, webhooks.announce_pending)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Container
 from contextlib import nullcontext, suppress
 from http import HTTPStatus
 from typing import Any
@@ -23,6 +24,7 @@ from trimtab_gateway.envoy_config.job_routes import JOBS_PATH, MAX_WAIT_SECONDS
 from trimtab_gateway.jobs.api.bulk import OperatorApi, open_operations, result_url
 from trimtab_gateway.jobs.api.caller import caller_of
 from trimtab_gateway.jobs.api.ids import ids_for_key, random_id
+from trimtab_gateway.jobs.api.limits import LOOKUP_SHARE, WAITING_SHARE, files_for
 from trimtab_gateway.jobs.api.submission import Submissions
 from trimtab_gateway.jobs.errors import ApiError, invalid, not_found
 from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, StoredRequest, StoredResponse
@@ -58,6 +60,8 @@ class JobApi:
         self._stopping = stopping
         self._submissions = Submissions(options)
         self._submission_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._lookups = asyncio.Semaphore(files_for(LOOKUP_SHARE))
+        self._waiters = asyncio.Semaphore(files_for(WAITING_SHARE))
 
     def routes(self) -> list[web.RouteDef]:
         """Return the routes. The last takes any POST, because Envoy sends only those that ask for a job."""
@@ -183,15 +187,20 @@ class JobApi:
         await self._open(request).apply(action, [job])
         await self._storage.bodies.release(job.policy, [job.queue_id])
 
-    def _open(self, request: web.Request) -> JobOperations:
+    def _open(self, request: web.Request, skipped: Container[str] = ()) -> JobOperations:
         """Return the caller's view of the jobs."""
         caller = caller_of(request, self._options)
-        return open_operations(self._options, self._storage, self._gateway, self._webhooks, caller)
+        return open_operations(self._options, self._storage, self._gateway, self._webhooks, caller, skipped=skipped)
 
     async def _find(self, request: web.Request) -> JobRef:
         """Return the job in a request's path, preferring the caller's own. Raise `ApiError` if the caller has none."""
         tenant = caller_of(request, self._options).tenant
-        owner_by_job = await self._open(request).find(request.match_info["id"], request.query.get("tenant"))
+        search = (request.match_info["id"], request.query.get("tenant"))
+        async with self._lookups:
+            dormant = frozenset(self._storage.dormant)
+            owner_by_job = await self._open(request, skipped=dormant).find(*search)
+            if dormant and tenant not in owner_by_job.values():
+                owner_by_job = await self._open(request).find(*search)
         own_jobs = [job for job, owner in owner_by_job.items() if owner == tenant]
         if not owner_by_job:
             raise not_found("job")
@@ -222,9 +231,9 @@ class JobApi:
         return status
 
     async def _wait(self, request: web.Request, job: JobRef) -> None:
-        """Wait until a job ends, or for the time in `Prefer: wait` (RFC 7240)."""
+        """Wait until a job ends, or for the time in `Prefer: wait` (RFC 7240). Return at once if too many wait."""
         match = _WAIT.search(",".join(request.headers.getall("Prefer", ())))
-        if match is None:
+        if match is None or self._waiters.locked():
             return
 
         async def wait_for_end() -> None:
@@ -234,7 +243,8 @@ class JobApi:
 
         waits = [asyncio.create_task(wait_for_end()), asyncio.create_task(self._stopping.wait())]
         try:
-            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+            async with self._waiters:
+                await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for wait in waits:
                 wait.cancel()

@@ -103,6 +103,11 @@ class Forwarder:
             await self._wait(backlog)
         return True
 
+    @property
+    def has_open_jobs(self) -> bool:
+        """Whether a job has started, and is not stored yet."""
+        return bool(self._tasks)
+
     async def finish(self) -> None:
         """Wait until the jobs that have started are stored."""
         await asyncio.gather(*self._tasks)

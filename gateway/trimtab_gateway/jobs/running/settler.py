@@ -8,6 +8,7 @@ import logging
 from trimtab.errors import QueueUnavailable
 from trimtab.queue import AsyncRequestQueue
 from trimtab.queue.protocol import MAX_BATCH, Settlement
+from trimtab_common.open_files import is_out_of_files
 
 RETRY_SECONDS = 0.5
 """The pause between attempts while Redis is unavailable."""
@@ -47,7 +48,9 @@ class Settler:
                 break
         try:
             _, _, lost_ids = await self._queue.step(group, 0)
-        except QueueUnavailable:  # the forwarder's loop logs that
+        except OSError as error:  # the forwarder's loop logs that
+            if not (isinstance(error, QueueUnavailable) or is_out_of_files(error)):
+                raise
             await asyncio.sleep(RETRY_SECONDS)
             return
         for job_id in lost_ids:

@@ -42,6 +42,7 @@ class Database(Protocol):
     """The Redis of the jobs."""
 
     redis: Any
+    dormant: set[str]
 
     def key(self, *parts: str) -> str:
         """Return the name of a key that belongs to no policy."""

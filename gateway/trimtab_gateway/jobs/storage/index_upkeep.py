@@ -44,6 +44,20 @@ class IndexUpkeep:
         self._next_step_at = self._clock.monotonic() + STEP_SECONDS
         return False
 
+    async def spot_check(self) -> None:
+        """Stand in for `step` in a dormant queue: check one entry, and all if it is outdated. Expire dead letters."""
+        queue = self._index.queue
+        if await self._redis.exists(queue.protocol.keys.dead):
+            await queue.step([], 0)
+        await self._backfill_if_behind()
+        self._scan_position, ids = await self._index.scan(self._scan_position, 1)
+        has_more = bool(await self._index.find_stale(ids))
+        position = 0
+        while has_more:
+            position, ids = await self._index.scan(position, ENTRIES_PER_STEP)
+            await self._index.refresh(await self._index.find_stale(ids))
+            has_more = position != 0
+
     async def _backfill_if_behind(self) -> None:
         """Backfill if the index lacks an arrival of the previous check. A later one may just be on its way."""
         started_at = self._clock.monotonic()

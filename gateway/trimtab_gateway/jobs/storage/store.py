@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
+
+from redis import Redis, RedisError
 
 from trimtab.contract import JOBS_QUEUE
 from trimtab.queue import AsyncRequestQueue
@@ -32,6 +35,8 @@ class Storage:
 
     Attributes:
         redis: the client for the keys that `key` returns.
+        dormant: the queues with neither a service nor unfinished work. See `Orphans`.
+        queue_set_name: names the set that `list_queues` reads.
     """
 
     def __init__(self, options: JobOptions) -> None:
@@ -48,8 +53,16 @@ class Storage:
         self._clients: dict[str, Any] = {}
         self._queues: dict[str, AsyncRequestQueue] = {}
         self._indexes: dict[str, JobIndex] = {}
+        self._keepers: dict[tuple[str, str], Redis] = {}
+        self.dormant: set[str] = set()
+        self.queue_set_name = ":".join(("queues", *options.scope))
         self.redis = self.client(options.home)
         self.bodies = Bodies(self, options.state_dir)
+
+    @property
+    def is_clustered(self) -> bool:
+        """Whether Redis has turned out to be a cluster."""
+        return self._topology.clustered
 
     async def read_usage(self) -> Usage:
         """Return how full Redis and its disk are. May raise `RedisError`."""
@@ -67,11 +80,25 @@ class Storage:
 
     def list_nodes(self) -> list[Any]:
         """Return a client for each Redis server that holds jobs. A server may occur more than once."""
-        return list(self._clients.values()) if self._topology.clustered else [self.redis]
+        if not self.is_clustered:
+            return [self.redis]
+        return [client for policy, client in self._clients.items() if policy not in self.dormant]
+
+    async def disconnect_idle(self, policy: str) -> None:
+        """Close the unused connections of a policy's queue. They reopen on demand."""
+        if keeper := self._keepers.get((policy, JOBS_QUEUE)):
+            keeper.connection_pool.disconnect(inuse_connections=False)
+        # The asyncio pool's own method may close a connection that another task has taken meanwhile.
+        idle = self.client(policy).connection_pool._available_connections  # noqa: SLF001 - no public view
+        while connection := next((each for each in idle if each.is_connected), None):
+            idle.remove(connection)
+            with suppress(RedisError):
+                await connection.disconnect(nowait=True)
+            idle.append(connection)
 
     def open_queue(self, policy: str, name: str, **settings: Any) -> AsyncRequestQueue:
         """Create a queue that keeps its results as long as jobs are kept."""
-        keeper = self._topology.client(f"{{{policy}}}")
+        keeper = self._keepers[policy, name] = self._topology.client(f"{{{policy}}}")
         settings |= {"result_ttl_seconds": self._options.keep_seconds, "lease_helper": False}
         return AsyncRequestQueue(policy, self.client(policy), keeper=keeper, name=name, **settings)
 
@@ -99,8 +126,8 @@ class Storage:
         return lane_of(request, batch_id, self._options.model_field_routes)
 
     async def list_queues(self) -> list[str]:
-        """Return every queue that `serve` has had on this storage."""
-        return sorted(name.decode() for name in await self.redis.smembers(self.key("queues")))
+        """Return every queue that the gateways of this scope have had on this storage."""
+        return sorted(name.decode() for name in await self.redis.smembers(self.key(self.queue_set_name)))
 
     async def find_ended(self, policy: str, count: int) -> list[str]:
         """Return up to `count` of the followed jobs that have ended. They are returned again until acknowledged."""

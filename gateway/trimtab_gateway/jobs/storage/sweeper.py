@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import random
 import re
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
@@ -63,13 +64,28 @@ class Sweeper:
         changed = self._changed
         self._changed = set()
         is_due = asyncio.get_running_loop().time() >= self._next_sweep_at
-        await (self.sweep_all() if is_due else self.sweep(changed))
+        await (self._sweep_periodically(changed) if is_due else self.sweep(changed))
 
     async def sweep_all(self) -> None:
         """Check all bodies."""
         await self.adopt()
+        await self._sweep_and_reschedule(self._names)
+
+    async def _sweep_periodically(self, changed: set[Owner]) -> None:
+        """Check all bodies, but those of dormant queues only if a sample of one has turned out to be unused."""
+        await self.adopt()
+        dormant = [owner for owner in self._names if owner.policy in self._database.dormant]
+        await self._sweep_and_reschedule((self._names.keys() - dormant) | changed)
+        if dormant:
+            sample = random.choice(dormant)  # noqa: S311 - no secret
+            await self.sweep([sample])
+            if sample not in self._names:
+                await self.sweep(dormant)
+
+    async def _sweep_and_reschedule(self, owners: Iterable[Owner]) -> None:
+        """Check the bodies of these owners, and set the time of the next periodic check."""
         loop = asyncio.get_running_loop()
-        seconds = await self.sweep(self._names)
+        seconds = await self.sweep(owners)
         self._next_sweep_at = loop.time() + max(SWEEP_SECONDS, seconds / SWEEP_TIME_SHARE)
 
     async def sweep(self, owners: Iterable[Owner]) -> float:
