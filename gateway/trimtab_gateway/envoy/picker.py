@@ -24,6 +24,7 @@ class Picker:
         awaiting_first_token: what to call when Envoy reports a request's first token, by request id.
         awaiting_response_id: the requests whose stored response has begun, but whose id Envoy has yet to report.
         awaiting_prefill: what to call when Envoy reports the status of a remote prefill, by its id.
+        passive_streams: the ids of the open WebSockets and event streams that are not work.
         has_prefill_script: whether the bundled Envoy can call prefill servers.
         uploads: what to call when Envoy reports the size of a body that has no length, by upload id.
         wait_deadlines: what to call for each request that has had to wait, and at which monotonic time, earliest first.
@@ -42,6 +43,7 @@ class Picker:
         self.awaiting_first_token: dict[str, Callable[[], None]] = {}
         self.awaiting_response_id: set[str] = set()
         self.awaiting_prefill: dict[str, Callable[[int], None]] = {}
+        self.passive_streams: set[str] = set()
         self.has_prefill_script = False
         self.uploads: dict[str, Callable[[int], None]] = {}
         self.wait_deadlines: dict[Callable[[], None], float] = {}

@@ -28,7 +28,7 @@ from trimtab_gateway.request.answer import (
 from trimtab_gateway.request.cors import ALLOW_ORIGIN
 from trimtab_gateway.request.headers import Request, as_integer
 from trimtab_gateway.request.job_check import CHECK_HEADER
-from trimtab_gateway.request.open_streams import OpenStream
+from trimtab_gateway.request.open_streams import OpenStream, is_passive_stream
 from trimtab_gateway.request.route_history import RouteHistory
 from trimtab_gateway.runtime import http_status
 from trimtab_gateway.runtime.tasks import release_later
@@ -262,6 +262,8 @@ class RoutedRequest:
         if self._slot_history is not None and head.has_body and "content-length" not in head.headers:
             stream = OpenStream(self._slot_history.name, self._picker.directory.shared.clock.monotonic())
             self._service.pool.routes.open_streams[assignment.id] = stream
+        if self._request.method == "GET" and is_passive_stream(self._request, head.status, head.headers):
+            self._picker.passive_streams.add(assignment.id)
         if head.is_from_server and self._request.origin:
             self._learn_cors(head.headers)
 
@@ -346,6 +348,7 @@ class RoutedRequest:
             self._end_stream(self._picker.directory.shared.clock.monotonic())
         self._picker.awaiting_first_token.pop(self._assignment.id, None)
         self._picker.awaiting_response_id.discard(self._assignment.id)
+        self._picker.passive_streams.discard(self._assignment.id)
         if self._prefill is not None:
             self._prefill.close(self._assignment)
         self._service.pool.routes.open_streams.pop(self._assignment.id, None)

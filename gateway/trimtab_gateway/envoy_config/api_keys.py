@@ -89,6 +89,7 @@ class ApiKeys(WatchedFiles):
         self._guarded_routes = guarded_routes
         self._profiles = profiles or shipped_profiles()
         self._published_routes: tuple[Route, ...] = ()
+        self._published_clients: dict[str, str] = {}
         super().__init__(flag, path)
 
     def load(self, contents: list[bytes]) -> None:
@@ -118,10 +119,19 @@ class ApiKeys(WatchedFiles):
         """Write the filter that checks the keys. Replacing it affects only new requests."""
         keys = self._file.keys if self._file else {}
         has_roles = self._file is not None and self._file.has_roles
-        credentials = [
-            {"key": secret, "client": _describe_client(key) if has_roles else key.tenant}
-            for secret, key in keys.items()
-        ]
+        clients = {secret: _describe_client(key) if has_roles else key.tenant for secret, key in keys.items()}
+        try:
+            return self._publish_clients(config, clients)
+        except OSError:
+            # On a full disk, new keys must not delay a revocation. The unchanged ones fit into the reserved space.
+            unchanged = dict(clients.items() & self._published_clients.items())
+            if unchanged != self._published_clients:
+                self._publish_clients(config, unchanged)
+            raise
+
+    def _publish_clients(self, config: EnvoyConfig, clients: dict[str, str]) -> object:
+        """Write the filter, given the client of each key."""
+        credentials = [{"key": secret, "client": client} for secret, client in clients.items()]
         if not credentials:  # a random key matches no request, so the filter refuses all of them
             credentials = [{"key": token_hex(32), "client": "placeholder"}]
         http_filter = extension(
@@ -131,7 +141,9 @@ class ApiKeys(WatchedFiles):
             key_sources=[{"header": KEY_HEADER}],
             forwarding={"header": TENANT_HEADER, "hide_credentials": True},
         )
-        return config.write_filter(http_filter)
+        entry = config.write_filter(http_filter, reserves_space=True)
+        self._published_clients = clients
+        return entry
 
     def refresh(self, config: EnvoyConfig) -> None:
         """Follow the file, and the profiles of the servers."""

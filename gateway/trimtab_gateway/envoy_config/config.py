@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from threading import Lock
 from typing import Any
+
+from trimtab_gateway.envoy_config.reserved_file import replace_reserved
 
 CONFIG_FILE = "envoy.yaml"
 """Holds JSON, which is also YAML. With this name, Envoy needs the same arguments as for the shipped file."""
@@ -48,6 +53,13 @@ def forward_to_picker(manager: Any, *headers: str) -> None:
         rules["patterns"] += [{"exact": name} for name in headers if {"exact": name} not in rules["patterns"]]
 
 
+def _replace(path: Path, data: bytes) -> None:
+    """Write a draft, and rename it to `path`."""
+    draft = path.with_name(f".{path.name}")
+    draft.write_bytes(data)
+    draft.replace(path)
+
+
 class EnvoyConfig:
     """A copy of `envoy.yaml` that features edit. YAML's aliases are separate values in it.
 
@@ -61,6 +73,8 @@ class EnvoyConfig:
         self.root = json.loads(json.dumps(shipped))
         self.folder = folder
         self.has_api_keys = has_api_keys
+        self._last_writes: dict[Path, Callable[[], None]] = {}
+        self._write_lock = Lock()  # features write from threads
 
     @property
     def listener(self) -> Any:
@@ -102,23 +116,38 @@ class EnvoyConfig:
         if layer not in layers:
             layers.insert(0, layer)
 
-    def write_resource(self, file_name: str, resource: Any) -> dict[str, Any]:
+    def write_resource(self, file_name: str, resource: Any, *, reserves_space: bool = False) -> dict[str, Any]:
         """Write an xDS resource, and return its config source. Envoy reloads it whenever it is written again."""
-        path = self.write_file(file_name, json.dumps({"resources": [resource]}))
+        path = self.write_file(file_name, json.dumps({"resources": [resource]}), reserves_space=reserves_space)
         return {"path_config_source": {"path": str(path)}}
 
-    def write_filter(self, http_filter: Any) -> dict[str, Any]:
+    def write_filter(self, http_filter: Any, *, reserves_space: bool = False) -> dict[str, Any]:
         """Write a filter as a resource, and return the entry that stands for it in a list of filters."""
         name = http_filter["name"]
-        source = self.write_resource(f"{name}.json", message("config.core.v3.TypedExtensionConfig", **http_filter))
+        resource = message("config.core.v3.TypedExtensionConfig", **http_filter)
+        source = self.write_resource(f"{name}.json", resource, reserves_space=reserves_space)
         type_url = http_filter["typed_config"]["@type"]
         return {"name": name, "config_discovery": {"config_source": source, "type_urls": [type_url]}}
 
-    def write_file(self, file_name: str, text: str) -> Path:
-        """Replace a file of the folder by a rename, which is atomic and the only change that Envoy watches for."""
-        draft = self.folder / f".{file_name}"
-        draft.write_text(text, encoding="utf-8")
-        return draft.replace(self.folder / file_name)
+    def write_file(self, file_name: str, text: str, *, reserves_space: bool = False) -> Path:
+        """Replace a file of the folder by a rename, which is atomic and the only change that Envoy watches for.
+
+        Args:
+            reserves_space: whether a later version of at most this size must fit on a full disk.
+        """
+        path = self.folder / file_name
+        write = partial(replace_reserved if reserves_space else _replace, path, text.encode())
+        with self._write_lock:
+            write()
+            self._last_writes[path] = write
+        return path
+
+    def restore_files(self) -> None:
+        """Rewrite the files that a cleaner of temporary folders has deleted. May raise `OSError`."""
+        with self._write_lock:
+            for path, write in self._last_writes.items():
+                if not path.exists():
+                    write()
 
     def save(self, file_name: str = CONFIG_FILE) -> Path:
         """Write the bootstrap configuration, and return its path."""

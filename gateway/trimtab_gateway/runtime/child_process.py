@@ -41,14 +41,21 @@ class Child(Protocol):
 
 
 def start_child(command: list[str], **options: Any) -> subprocess.Popen[bytes]:
-    """Start a program from the main thread. Ctrl-C does not reach it, and on Linux it dies with a killed picker."""
-    die_with_parent = None
+    """Start a program from the main thread. It ignores Ctrl-C and SIGHUP, and on Linux dies with a killed picker."""
+    die_with_parent: Callable[[], int] | None = None
     if sys.platform == "linux":
         die_with_parent = partial(ctypes.CDLL(None).prctl, _PR_SET_PDEATHSIG, int(signal.SIGKILL))
+
+    def prepare() -> None:
+        """Run in the child, so that both hold while the program is still loading."""
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+        if die_with_parent is not None:
+            die_with_parent()
+
     return subprocess.Popen(  # noqa: S603 - the user's own programs
         command,
         start_new_session=True,
-        preexec_fn=die_with_parent,  # noqa: PLW1509 - it makes one system call, and takes no lock
+        preexec_fn=prepare,  # noqa: PLW1509 - it makes two system calls, and takes no lock
         **options,
     )
 

@@ -1,4 +1,4 @@
-"""Runs Envoy as a child process: starts it, restarts it after a crash, drains it, and ends it."""
+"""Runs Envoy as a child process: starts it, restarts it after a crash, closes its port, and ends it."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ import logging
 import re
 import subprocess
 from collections import deque
+from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 from threading import Thread
+from typing import NamedTuple
 from urllib.parse import quote
 
 from trimtab_gateway.envoy.shutdown import DRAIN_SECONDS
@@ -20,7 +22,7 @@ POLL_SECONDS = 0.02
 START_SECONDS = 30.0
 """Time for Envoy to become ready, which is long only if its program is read from a slow network file system."""
 ADMIN_SECONDS = 2.0
-"""Timeout of a call to the admin socket."""
+"""Timeout of a call to the admin socket, other than during a drain."""
 MAX_MESSAGE_CHARACTERS = 400
 """Envoy repeats its whole configuration in some errors."""
 LOG_FLUSH_MS = 500
@@ -34,13 +36,31 @@ KEEP_ALIVE_SECONDS = 10.0
 a response moves its client safely. A longer time covers slower clients, and keeps the old process for longer."""
 CONNECTION_POLL_SECONDS = 0.5
 _CONNECTION_STATS = r"listener\.[^/]*_[0-9]{1,5}\.downstream_(pre_)?cx_active"
-_BUSY_STATS = r"http\.gateway\.downstream_(rq_active|cx_tx_bytes_buffered)"
+_TRAFFIC_STATS = r"http\.gateway\.downstream_(rq_active|cx_tx_bytes_buffered|cx_[rt]x_bytes_total)"
 
 log = logging.getLogger("gateway")
 
 
 class EnvoyError(Exception):
     """Envoy cannot be started. The message says why."""
+
+
+class Traffic(NamedTuple):
+    """Envoy's traffic with its clients and the jobs process.
+
+    Attributes:
+        requests: those in flight, including WebSockets.
+        total_bytes: received and sent since its start.
+    """
+
+    requests: int
+    unsent_bytes: int
+    total_bytes: int
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a request is running, or a response is still being sent."""
+        return bool(self.requests or self.unsent_bytes)
 
 
 class Envoy:
@@ -59,19 +79,21 @@ class Envoy:
         self._last_lines: deque[str] = deque(maxlen=1)
         self._is_ready = False
 
-    async def supervise(self) -> None:
+    async def supervise(self, restore_files: Callable[[], None]) -> None:
         """Keep Envoy running after `start`, until cancelled. May raise `EnvoyError`."""
         while True:
             await asyncio.gather(self._exited.wait(), asyncio.sleep(RESTART_SECONDS))
             log.error("Envoy %s, which cut its connections; restarting it", self._describe_exit())
+            with suppress(OSError):  # Envoy names the file that it lacks
+                restore_files()
             await self.start()
             log.info("Envoy is running again")
 
     async def stop_accepting(self) -> None:
         """Close the clients' port, and have each connection end after its next response."""
         for target in ("/drain_listeners?inboundonly", "/healthcheck/fail"):
-            with suppress(OSError):  # Envoy has ended, or will act late
-                await self._call_admin("POST", target)
+            with suppress(OSError):  # Envoy has ended, or the time is over
+                await self._wait_for_admin("POST", target)
 
     async def wait_for_clients_to_leave(self) -> None:
         """Return when no client is connected, or after `KEEP_ALIVE_SECONDS`."""
@@ -79,17 +101,13 @@ class Envoy:
             async with asyncio.timeout(KEEP_ALIVE_SECONDS):
                 while True:
                     await asyncio.sleep(CONNECTION_POLL_SECONDS)
-                    if not await self._sum_stats(_CONNECTION_STATS):
+                    if not _sum_values(await self._wait_for_admin("GET", _stats_target(_CONNECTION_STATS))):
                         return
 
-    async def drain(self, notice: str = "") -> None:
-        """Return when all responses have been sent, and log any notice if that takes a wait."""
-        with suppress(OSError):  # Envoy has ended, or the time is over
-            async with asyncio.timeout(DRAIN_SECONDS):
-                if notice and await self._is_busy():
-                    log.info(notice)
-                while await self._is_busy():  # noqa: ASYNC110 - Envoy has no event for this
-                    await asyncio.sleep(5 * POLL_SECONDS)
+    async def read_traffic(self) -> Traffic:
+        """Return the current traffic, however slowly Envoy answers. Raise `OSError` if it has ended."""
+        stats = await self._wait_for_admin("GET", _stats_target(_TRAFFIC_STATS))
+        return Traffic(_sum_values(stats, "_active"), _sum_values(stats, "_buffered"), _sum_values(stats, "_total"))
 
     async def reopen_logs(self) -> None:
         """Have Envoy reopen its access log, which may have been renamed."""
@@ -178,21 +196,39 @@ class Envoy:
         """Say how the last process ended."""
         return describe_exit((self._process and self._process.returncode) or 0)
 
-    async def _is_busy(self) -> bool:
-        """Return whether a request is running, or a response is still being sent."""
-        return await self._sum_stats(_BUSY_STATS) > 0
-
     async def _sum_stats(self, pattern: str) -> int:
         """Return the sum of the counters and gauges whose names match a regular expression. May raise `OSError`."""
-        stats = await self._call_admin("GET", "/stats?filter=" + quote(f"^{pattern}$"))
-        return sum(map(int, re.findall(r": (\d+)", stats)))
+        return _sum_values(await self._call_admin("GET", _stats_target(pattern)))
 
-    async def _call_admin(self, method: str, target: str) -> str:
+    async def _wait_for_admin(self, method: str, target: str) -> str:
+        """Call the admin interface for as long as a drain may take. Raise `OSError` if Envoy has ended."""
+        async with asyncio.timeout(DRAIN_SECONDS):
+            while True:
+                try:
+                    return await self._call_admin(method, target, DRAIN_SECONDS)
+                except (ConnectionRefusedError, FileNotFoundError):
+                    raise
+                except OSError:  # such as a full backlog, or too many open files
+                    await asyncio.sleep(POLL_SECONDS)
+
+    async def _call_admin(self, method: str, target: str, timeout_seconds: float = ADMIN_SECONDS) -> str:
         """Return the body of the admin interface's answer, with any chunk sizes. May raise `OSError`."""
-        async with asyncio.timeout(ADMIN_SECONDS):
+        async with asyncio.timeout(timeout_seconds):
             reader, writer = await asyncio.open_unix_connection(self._admin_socket)
             with closing(writer):
                 headers = "Host: admin\r\nConnection: close\r\nContent-Length: 0\r\n"
                 writer.write(f"{method} {target} HTTP/1.1\r\n{headers}\r\n".encode())
                 reply = await reader.read()
+        if not reply:
+            raise ConnectionResetError
         return reply.partition(b"\r\n\r\n")[2].decode(errors="replace")
+
+
+def _stats_target(pattern: str) -> str:
+    """Return the admin path of the statistics whose names match a regular expression."""
+    return "/stats?filter=" + quote(f"^{pattern}$")
+
+
+def _sum_values(stats: str, suffix: str = "") -> int:
+    """Return the sum of the listed statistics whose names have this suffix."""
+    return sum(map(int, re.findall(rf"{suffix}: (\d+)", stats)))

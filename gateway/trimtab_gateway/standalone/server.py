@@ -8,26 +8,25 @@ import signal
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
-from tempfile import TemporaryDirectory, gettempdir
 from typing import Any
 
+from trimtab_gateway.envoy_config.config import EnvoyConfig
 from trimtab_gateway.envoy_config.feature import Features
 from trimtab_gateway.runtime.hangup import handle_hangups
 from trimtab_gateway.runtime.tasks import wait_for_event
 from trimtab_gateway.server import PickerServer
 from trimtab_gateway.services.service import Shared
+from trimtab_gateway.standalone.drain import Drain
 from trimtab_gateway.standalone.envoy_config import Addresses, adapt_config
 from trimtab_gateway.standalone.envoy_process import Envoy
 from trimtab_gateway.standalone.fleet import Fleet
+from trimtab_gateway.standalone.folder import private_folder
 from trimtab_gateway.standalone.handover.ports import CAN_REPLACE, PortClaim
 from trimtab_gateway.standalone.handover.succession import Succession
 from trimtab_gateway.standalone.handover.systemd import notify_ready
 from trimtab_gateway.standalone.listed_services import ListedServers, ListedServices
 from trimtab_gateway.standalone.urls import LOOPBACK, Address
 
-MAX_FOLDER_CHARACTERS = 70
-"""The path of a Unix socket has at most 104 bytes on macOS, and 108 on Linux."""
 _DRAIN_NOTICE = "waiting for responses in progress to end; send the signal again to stop now"
 
 log = logging.getLogger("gateway")
@@ -75,8 +74,7 @@ async def serve(listed: ListedServers, shared: Shared, options: Options, on_read
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
-    parent = gettempdir() if len(gettempdir().encode()) <= MAX_FOLDER_CHARACTERS else "/tmp"  # noqa: S108 - a private subfolder
-    with TemporaryDirectory(prefix="trimtab-", dir=parent) as folder:
+    with private_folder() as folder:
         async with (
             PickerServer(shared, names_server=options.names_server) as picker,
             picker.listener(f"{LOOPBACK}:0") as listener,
@@ -86,7 +84,8 @@ async def serve(listed: ListedServers, shared: Shared, options: Options, on_read
             status_port = picker.serve_metrics(f"{LOOPBACK}:0")
             proxied_port = None if options.metrics_listen else status_port
             addresses = Addresses(options.listen, f"{folder}/admin", listener.port, proxied_port, CAN_REPLACE)
-            envoy = _prepare_envoy(options, addresses, Path(folder))
+            config = options.features.apply(options.envoy_config, folder)
+            envoy = _prepare_envoy(options, addresses, config)
             picker.tasks.start(options.features.follow_files)
             for feature in options.features.enabled:
                 if feature.output:
@@ -102,11 +101,15 @@ async def serve(listed: ListedServers, shared: Shared, options: Options, on_read
                     await succession.take_over()
                     notify_ready()
                     on_ready(succession.metrics_port or options.listen.port, _enforces_all(picker))
-                await _until_first(picking, envoy.supervise(), _wait_for_end(picker, succession, stop))
+                await _until_first(
+                    picking, envoy.supervise(config.restore_files), _wait_for_end(picker, succession, stop)
+                )
                 if succession.is_replaced:
-                    await _until_first(picking, _retire(shared, succession, envoy), _wait_for_two_signals(stop))
+                    await _until_first(
+                        picking, _retire(picker, succession, envoy), _wait_for_two_signals(succession, stop)
+                    )
                 else:
-                    await _until_first(picking, _shut_down(succession, envoy), stop.wait())
+                    await _until_first(picking, _shut_down(picker, succession, envoy), stop.wait())
             finally:
                 succession.close()
                 picking.cancel()
@@ -131,28 +134,34 @@ async def _wait_for_end(picker: PickerServer, succession: Succession, stop: asyn
         await picker.drain_jobs_after(stop)
 
 
-async def _shut_down(succession: Succession, envoy: Envoy) -> None:
+async def _shut_down(picker: PickerServer, succession: Succession, envoy: Envoy) -> None:
     """Close the port, and finish the requests in progress."""
     await envoy.stop_accepting()
-    await envoy.drain(_DRAIN_NOTICE)
-    await succession.wait_for_predecessor()
+    succession.stopping.set()
+    drain = Drain(envoy, picker.picker, succession.stopping)
+    await drain.wait(_DRAIN_NOTICE)
+    await succession.wait_for_predecessor(drain.may_close_streams)
 
 
-async def _retire(shared: Shared, succession: Succession, envoy: Envoy) -> None:
+async def _retire(picker: PickerServer, succession: Succession, envoy: Envoy) -> None:
     """Leave the ports to the successor, and finish the requests and jobs in progress."""
     await envoy.stop_accepting()
     succession.close()
     await envoy.wait_for_clients_to_leave()
-    await envoy.drain()
+    drain = Drain(envoy, picker.picker, succession.stopping)
+    await drain.wait()
+    if succession.stopping.is_set() and picker.picker.passive_streams:  # they may report on the predecessor's work
+        await succession.wait_for_predecessor(drain.may_close_streams)
     envoy.kill()  # first, or a submission on an idle connection would be refused by a jobs process that is stopping
-    if shared.jobs:
-        await shared.jobs.drain()
-    await succession.wait_for_predecessor()
+    if jobs := picker.directory.shared.jobs:
+        await jobs.drain()
+    await succession.wait_for_predecessor(drain.may_close_streams)
 
 
-async def _wait_for_two_signals(stop: asyncio.Event) -> None:
+async def _wait_for_two_signals(succession: Succession, stop: asyncio.Event) -> None:
     """Return after the second signal, so that the first cuts no response of a replaced gateway either."""
     await wait_for_event(stop, None)
+    succession.stopping.set()
     log.info(_DRAIN_NOTICE)
     await stop.wait()
 
@@ -175,9 +184,8 @@ async def _run_picker(picker: PickerServer) -> None:
     await picker.run(until=lambda: False)
 
 
-def _prepare_envoy(options: Options, addresses: Addresses, folder: Path) -> Envoy:
-    """Write Envoy's configuration into a folder, and return the Envoy that will use it."""
-    config = options.features.apply(options.envoy_config, folder)
+def _prepare_envoy(options: Options, addresses: Addresses, config: EnvoyConfig) -> Envoy:
+    """Complete and save Envoy's configuration, and return the Envoy that will use it."""
     adapt_config(config, addresses)
     options.features.finish(config)
     return Envoy(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+from collections.abc import Callable
 from contextlib import closing, suppress
 
 from trimtab_gateway.state.bindings import Binding, Memory, decode_binding, encode_binding
@@ -12,17 +13,23 @@ from trimtab_gateway.state.bindings import Binding, Memory, decode_binding, enco
 LINES_PER_STEP = 200
 """Bindings that are copied between two turns of the event loop. More copy faster, and delay requests for longer."""
 _END_OF_COPY = b"\n"
+_STOP = b'["", "", "", "stop"]\n'
+"""Has the form of an invalid binding, which earlier releases skip."""
 
 
 class BindingLink:
     """Sends this gateway's bindings and their changes as lines of JSON, and stores those of the peer.
+
+    Args:
+        on_stop: called when the peer announces its stop.
 
     Attributes:
         copied: set once the peer's table has arrived, or the peer has ended.
         closed: set once the peer has ended.
     """
 
-    def __init__(self, connection: socket.socket, memory: Memory) -> None:
+    def __init__(self, connection: socket.socket, memory: Memory, on_stop: Callable[[], None]) -> None:
+        self._on_stop = on_stop
         self._socket = connection
         self._memory = memory
         self._writer: asyncio.StreamWriter
@@ -42,6 +49,10 @@ class BindingLink:
             self.copied.set()
             self.closed.set()
 
+    def announce_stop(self) -> None:
+        """Tell the peer that this gateway is stopping, and has finished its work."""
+        self._write(_STOP)
+
     async def _send_table(self) -> None:
         """Send all bindings, the least recently used first."""
         for count, name in enumerate(list(self._memory), start=1):
@@ -56,6 +67,9 @@ class BindingLink:
         async for line in reader:
             if line == _END_OF_COPY:
                 self.copied.set()
+                continue
+            if line == _STOP:
+                self._on_stop()
                 continue
             policy, key, value, *_ = json.loads(line)
             if binding := decode_binding(value):

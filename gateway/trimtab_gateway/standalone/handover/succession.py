@@ -6,11 +6,11 @@ import asyncio
 import logging
 import os
 import socket
-from contextlib import ExitStack
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, cast
 
-from trimtab_gateway.envoy.shutdown import DRAIN_SECONDS
-from trimtab_gateway.runtime.tasks import wait_for_event
+from trimtab_gateway.envoy.shutdown import DRAIN_SECONDS, POLL_SECONDS
 from trimtab_gateway.server import PickerServer
 from trimtab_gateway.standalone.handover.binding_link import BindingLink
 from trimtab_gateway.standalone.handover.channel import Channel
@@ -29,9 +29,11 @@ class Succession:
     Attributes:
         metrics_port: that of `--metrics-listen`, if any.
         is_replaced: whether a successor has taken over.
+        stopping: set once this gateway is stopped, or a successor that is stopped has finished its work.
     """
 
     def __init__(self, claim: PortClaim, picker: PickerServer) -> None:
+        self.stopping = asyncio.Event()
         self._control = claim.control
         self._predecessor = claim.predecessor
         self._picker = picker
@@ -97,11 +99,22 @@ class Succession:
         if self._control:
             self._control.close()
 
-    async def wait_for_predecessor(self) -> None:
-        """Outlast the replaced gateway, which needs the private Redis, and which systemd would otherwise kill."""
-        if self._has_taken_over and self._link and not self._link.closed.is_set():
-            log.info("waiting for the replaced process to finish its requests")
-            await wait_for_event(self._link.closed, DRAIN_SECONDS)
+    async def wait_for_predecessor(self, may_close_streams: Callable[[], bool]) -> None:
+        """Outlast the replaced gateway, which needs the private Redis, and which systemd would otherwise kill.
+
+        Args:
+            may_close_streams: returns whether to pass on a stop, so that it no longer waits for its idle streams.
+        """
+        link = self._link
+        if not self._has_taken_over or link is None or link.closed.is_set():
+            return
+        log.info("waiting for the replaced process to finish its requests")
+        with suppress(TimeoutError):
+            async with asyncio.timeout(DRAIN_SECONDS):
+                while not (link.closed.is_set() or may_close_streams()):  # noqa: ASYNC110 - tasks have no event
+                    await asyncio.sleep(POLL_SECONDS)
+                link.announce_stop()
+                await link.closed.wait()
 
     def close(self) -> None:
         """Close the port of the metrics, and tell any successor that it now gets all connections."""
@@ -113,6 +126,6 @@ class Succession:
         return self._redis.descriptors if self._redis else []
 
     def _start_link(self, connection: socket.socket) -> BindingLink:
-        link = BindingLink(connection, self._picker.directory.shared.bindings)
+        link = BindingLink(connection, self._picker.directory.shared.bindings, self.stopping.set)
         self._picker.tasks.start(link.run)
         return link
