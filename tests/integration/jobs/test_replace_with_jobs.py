@@ -187,9 +187,10 @@ def test_the_successor_of_an_earlier_release_takes_over_its_jobs(start, jobs, se
     running = client.submit("/hold", data=bodies[1])
     eventually(lambda: len(server.requests) == 2)
     queued = client.submit(data=bodies[2])
-
-    start(*jobs)
     assert [client.status(job)["status"] for job in (finished, running, queued)] == ["succeeded", "running", "queued"]
+
+    start(*jobs)  # it has a slot of its own, so it may start the queued job at once
+    assert [client.status(job)["status"] for job in (finished, running)] == ["succeeded", "running"]
     server.gate.set()
     wait_for_exit(old)
     later = client.submit(data=bodies[3])
