@@ -42,7 +42,7 @@ RECENT_RANKING_SECONDS = 60.0
 """A ranking newer than this indicates that a controller is still running."""
 PAGE_SIZE = 200
 """HPAs or ScaledObjects per API call."""
-HOUSEKEEPING_KEYS = {"counters", "wake", "gateway_slots"}
+HOUSEKEEPING_KEYS = {"queues", "counters", "wake", "gateway_slots"}
 """Keys of a queue that hold no request, result or dead letter."""
 JOBS = "_jobs"
 """Stands for the policy's name in the keys of a namespace's HTTP jobs that belong to no policy, such as batches."""

@@ -9,6 +9,7 @@ from redis import RedisError
 from support.job_desk import POLICIES, RED, open_desk
 
 from trimtab.queue.protocol import release
+from trimtab_controller.commands.uninstall import HOUSEKEEPING_KEYS
 from trimtab_gateway.jobs import loops, process
 from trimtab_gateway.jobs.api import limits
 from trimtab_gateway.jobs.monitor import JobMonitor
@@ -174,3 +175,8 @@ def test_a_client_beyond_the_limit_on_waiters_gets_the_status_at_once(play, monk
         await desk.end()
         ended.set()
         assert (await next(calls))[1]["status"] == "succeeded"
+
+
+def test_uninstall_does_not_take_the_list_of_queues_for_stored_jobs():
+    storage = Storage(JobOptions(home="models/_jobs", scope=("models",)))
+    assert storage.key(storage.queue_set_name).rpartition(":")[2] in HOUSEKEEPING_KEYS

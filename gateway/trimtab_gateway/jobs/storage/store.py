@@ -55,7 +55,7 @@ class Storage:
         self._indexes: dict[str, JobIndex] = {}
         self._keepers: dict[tuple[str, str], Redis] = {}
         self.dormant: set[str] = set()
-        self.queue_set_name = ":".join(("queues", *options.scope))
+        self.queue_set_name = ":".join(("scope", *options.scope, "queues")) if options.scope else "queues"
         self.redis = self.client(options.home)
         self.bodies = Bodies(self, options.state_dir)
 
