@@ -105,7 +105,8 @@ def test_bindings_are_copied_and_their_changes_flow_in_both_directions():
         old.store(("serve/http", str(number)), binding)
 
     async def scene():
-        links = list(map(BindingLink, socket.socketpair(), (old, new)))
+        ends = zip(socket.socketpair(), (old, new), strict=True)
+        links = [BindingLink(end, memory, on_stop=lambda: None) for end, memory in ends]
         tasks = [asyncio.create_task(link.run()) for link in links]
         await links[1].copied.wait()
         assert new == old
