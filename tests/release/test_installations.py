@@ -91,9 +91,12 @@ def test_the_controller_publishes_weights_and_creates_an_hpa(trimtab, emulator, 
 
 def test_serve_answers_a_request_and_a_job(trimtab, servers, tmp_path):
     with Serve(tmp_path / "log", *servers, "--jobs", f"--state-dir={tmp_path}/state", trimtab=[trimtab]) as gateway:
-        for headers in ({}, {"Prefer": f"respond-async, wait={PATIENCE_SECONDS:.0f}"}):
-            response = requests.post(f"{gateway.url}/embed", json={}, headers=headers, timeout=PATIENCE_SECONDS)
-            assert (response.status_code, response.json()) == (200, [0.5])
+        url = f"{gateway.url}/embed"
+        direct = requests.post(url, json={}, timeout=PATIENCE_SECONDS)
+        job = requests.post(url, json={}, headers={"Prefer": "respond-async"}, timeout=PATIENCE_SECONDS)
+        result_url = f"{gateway.url}{job.headers['Location']}/result"
+        stored = requests.get(result_url, headers={"Prefer": f"wait={PATIENCE_SECONDS:.0f}"}, timeout=PATIENCE_SECONDS)
+    assert direct.json() == stored.json() == [0.5]
 
 
 def test_compare_plays_a_file_on_both_sides(trimtab, servers, tmp_path):
