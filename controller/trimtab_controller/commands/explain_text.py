@@ -198,6 +198,8 @@ def _reading_lines(inputs: Row) -> Iterator[str]:
         else:
             shown = {key: reading.get(key) for key in keys}
             values = {key: value for key, value in shown.items() if value not in (None, "") and value is not False}
+            if name == "jobs" and values.get("in_flight"):  # some may still wait for a slot
+                values["taken_by_gateways"] = values.pop("in_flight")
             if can_wait := values.pop("due", None):
                 values["can_wait"] = sum(step["requests"] for step in can_wait)
             yield f"{name}: " + ", ".join(

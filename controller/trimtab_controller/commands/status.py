@@ -172,8 +172,8 @@ def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
     lines.append(
         f"  limit    {'none' if state['limit'] is None else state['limit']}{why}{_format_queue(state['queue'], now)}"
     )
-    if jobs := _format_queue(state.get("jobs"), now):
-        lines.append(f"  jobs     {jobs.removeprefix('; queue: ')}")
+    if jobs := _format_jobs(state.get("jobs"), now):
+        lines.append(f"  jobs     {jobs}")
     if state.get("admission"):
         lines += _admission_lines(state["admission"])
     if state["hpa"] is not None:
@@ -215,8 +215,23 @@ def _format_queue(queue: dict[str, Any] | None, now: float) -> str:
     """Format a queue's in-flight, waiting and next-due counts as a line suffix; empty if they are unknown."""
     if not queue or "depth" not in queue:
         return ""
-    due = "".join(f", {step['requests']} due in {(step['at'] - now) / 3600:.1f} h" for step in queue["due"][:1])
-    return f"; queue: {queue['in_flight']} in flight, {queue['depth']} waiting{due}"
+    return f"; queue: {queue['in_flight']} in flight, {queue['depth']} waiting{_format_next_due(queue, now)}"
+
+
+def _format_jobs(jobs: dict[str, Any] | None, now: float) -> str:
+    """Format the counts of HTTP jobs; empty if they are unknown.
+
+    A gateway takes short jobs from Redis before a slot is free, so it can have more of them than the limit.
+    """
+    if not jobs or "depth" not in jobs:
+        return ""
+    state = "taken by gateways (running or next in line for a slot)" if jobs["in_flight"] else "in flight"
+    return f"{jobs['in_flight']} {state}, {jobs['depth']} waiting in Redis{_format_next_due(jobs, now)}"
+
+
+def _format_next_due(queue: dict[str, Any], now: float) -> str:
+    """Format the deferred jobs that are due first as a line suffix; empty if there are none."""
+    return "".join(f", {step['requests']} due in {(step['at'] - now) / 3600:.1f} h" for step in queue["due"][:1])
 
 
 def _format_hpa(hpa: dict[str, Any]) -> str:

@@ -428,3 +428,10 @@ def test_the_command_covers_all_queues_of_serve_and_keeps_errors_as_text(play, c
     command("--resume")
     assert "paused" not in command("")[1]
     assert command("serve/jobs --requeue --all") == (0, "requeued 2 dead letters\n")
+
+
+def test_the_command_says_that_running_jobs_may_still_wait_for_a_slot(play, command):
+    play(lambda desk: desk.submit())
+    assert "next in line for a slot" not in command("")[1]
+    play(lambda desk: desk.step(1))
+    assert "next in line for a slot" in command("")[1]

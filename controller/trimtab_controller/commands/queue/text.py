@@ -83,6 +83,8 @@ def format_states(summary: QueueSummary) -> str:
     lines = _describe_pauses(summary)
     if summary.queue == JOBS_QUEUE and any(summary.jobs.values()):
         lines.append(", ".join(f"{count:,} {state}" for state, count in summary.jobs.items()))
+        if summary.running:
+            lines.append("running includes the jobs that are next in line for a slot in a gateway")
     return "\n  ".join([one_line(f"Jobs in {summary.policy} {summary.queue}:"), *lines]) if lines else ""
 
 
