@@ -3,6 +3,7 @@
 All proxies share the same mock servers, and take short turns with the same requests. A ratio is the median of those
 in each round, which cancels most changes in the machine's load. The ceiling is the rate at which the picker would take
 a whole core. Redis's own CPU time does not count, nor does the tokenization that vllm-router asks of the servers.
+The added latency is relative to calling a server directly, and the memory is resident after the last round.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from http import HTTPStatus
 from math import ceil
 from pathlib import Path
 from random import Random
-from statistics import median, quantiles
+from statistics import fmean, median, quantiles
 from typing import NamedTuple
 
 import uvloop
@@ -94,10 +95,18 @@ class Proxy(NamedTuple):
 
 
 class Cost(NamedTuple):
-    """The CPU time per request in one turn, of all of a proxy's processes and of its main one."""
+    """The CPU time per request in one turn, of all of a proxy's processes and of its main one, and its latency."""
 
     total_ms: float
     main_ms: float
+    latency_ms: float
+
+
+class Round(NamedTuple):
+    """Each proxy's cost for the same requests, and their mean latency without a proxy."""
+
+    costs: dict[str, Cost]
+    direct_latency_ms: float
 
 
 class Classifier(ApiServer):
@@ -120,6 +129,12 @@ def read_cpu_seconds(pid: int) -> float:
     """Return the CPU time of a process so far, including that of threads which have exited."""
     # This is the ID that clock_getcpuclockid(3) returns on Linux. Python has no wrapper for it.
     return time.clock_gettime((~pid << 3) | 2)
+
+
+def read_resident_mib(pid: int) -> float:
+    """Return the resident memory of a process and its descendants."""
+    pages = sum(int(Path(f"/proc/{each}/statm").read_text().split()[1]) for each in process_tree(pid))
+    return pages * resource.getpagesize() / 2**20
 
 
 def start_serve(site: Site, workload: Workload, source: Path, *flags: str, balancer: str = "picker") -> Proxy:
@@ -149,35 +164,45 @@ def start_proxies(site: Site, workload: Workload, options: argparse.Namespace) -
     return proxies | {name: Proxy(each.url, each.processes[0].pid) for name, (each,) in instances.items()}
 
 
-async def measure_turn(name: str, proxy: Proxy, client: Client, bodies: Sequence[bytes], concurrency: int) -> Cost:
-    """Send all bodies through one proxy. Raise `LabError` if a request fails."""
+async def send_all(name: str, url: str, client: Client, bodies: Sequence[bytes], concurrency: int) -> float:
+    """Send all bodies to a URL, and return their mean latency in ms. Raise `LabError` if a request fails."""
     unsent = iter(bodies)
+    latencies = []
 
     async def send() -> None:
         for body in unsent:
-            if (status := await client.post(proxy.url, body)) != HTTPStatus.OK:
+            sent_at = time.perf_counter()
+            if (status := await client.post(url, body)) != HTTPStatus.OK:
                 raise LabError(f"{name} answered with status {status}")
+            latencies.append(time.perf_counter() - sent_at)
 
-    before = {pid: read_cpu_seconds(pid) for pid in process_tree(proxy.pid)}
     try:
         await asyncio.wait_for(asyncio.gather(*(send() for _ in range(concurrency))), TIMEOUT_SECONDS)
     except (OSError, EOFError) as error:
         raise LabError(f"{name} did not answer: {error!r}") from error
+    return 1000 * fmean(latencies)
+
+
+async def measure_turn(name: str, proxy: Proxy, client: Client, bodies: Sequence[bytes], concurrency: int) -> Cost:
+    """Send all bodies through one proxy, and return what a request has cost."""
+    before = {pid: read_cpu_seconds(pid) for pid in process_tree(proxy.pid)}
+    latency_ms = await send_all(name, proxy.url, client, bodies, concurrency)
     await asyncio.sleep(SETTLE_SECONDS)
     used_ms = {pid: 1000 * (read_cpu_seconds(pid) - seconds) / len(bodies) for pid, seconds in before.items()}
-    return Cost(sum(used_ms.values()), used_ms[proxy.pid])
+    return Cost(sum(used_ms.values()), used_ms[proxy.pid], latency_ms)
 
 
-async def measure_rounds(proxies: dict[str, Proxy], workload: Workload, seconds: float) -> list[dict[str, Cost]]:
-    """Return each proxy's cost in each round after the warm-up. The order of the turns changes with each round."""
-    rounds: list[dict[str, Cost]] = []
+async def measure_rounds(proxies: dict[str, Proxy], server_url: str, workload: Workload, seconds: float) -> list[Round]:
+    """Return the rounds after the warm-up. The order of the turns changes with each round."""
+    rounds: list[Round] = []
     deadline = time.monotonic() + seconds
     with closing(Client(workload.path)) as client:
         while len(rounds) < WARM_UP_ROUNDS + MIN_ROUNDS or time.monotonic() < deadline:
             bodies = workload.make_bodies(len(rounds))
             order = Random(len(rounds)).sample(list(proxies), len(proxies))
             costs = {name: await measure_turn(name, proxies[name], client, bodies, workload.clients) for name in order}
-            rounds.append(costs)
+            direct_latency_ms = await send_all("a mock server", server_url, client, bodies, workload.clients)
+            rounds.append(Round(costs, direct_latency_ms))
     return rounds[WARM_UP_ROUNDS:]
 
 
@@ -192,13 +217,17 @@ async def measure_workload(report: Report, title: str, options: argparse.Namespa
             stack.callback(server.close)
             urls.append(server.url)
         proxies = await asyncio.to_thread(start_proxies, Site(urls, Path(folder), stack), workload, options)
-        rounds = await measure_rounds(proxies, workload, options.seconds)
+        rounds = await measure_rounds(proxies, urls[0], workload, options.seconds)
+        memory_mib = {name: read_resident_mib(proxy.pid) for name, proxy in proxies.items()}
     print(f"{title}: {len(rounds)} rounds", flush=True)
     for name, proxy in proxies.items():
-        lower, ratio, upper = quantiles(costs[TRIMTAB].total_ms / costs[name].total_ms for costs in rounds)
-        cells = {"cpu_ms": median(costs[name].total_ms for costs in rounds), "trimtab/this": ratio}
+        lower, ratio, upper = quantiles(costs[TRIMTAB].total_ms / costs[name].total_ms for costs, _ in rounds)
+        cells = {"cpu_ms": median(costs[name].total_ms for costs, _ in rounds), "trimtab/this": ratio}
+        cells["memory_mib"] = memory_mib[name]
+        if workload.clients == 1:  # with more, the latency is mostly their wait for each other
+            cells["added_ms"] = median(costs[name].latency_ms - direct_ms for costs, direct_ms in rounds)
         if proxy.has_picker:
-            cells["picker_ms"] = median(costs[name].main_ms for costs in rounds)
+            cells["picker_ms"] = median(costs[name].main_ms for costs, _ in rounds)
             if workload.clients > 1:
                 cells["ceiling_per_s"] = 1000 / cells["picker_ms"]
         report.row(workload=title, proxy=name, **cells)
