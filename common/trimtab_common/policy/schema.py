@@ -169,7 +169,7 @@ class Concurrency(Section):
     )
     perInstance: Annotated[int, Field(ge=1, le=10_000)] = Field(
         5,
-        description="Requests in flight per ready instance. If stated, the gateway also limits each server's "
+        description="Requests in flight per ready instance. If set, the gateway also limits each server's "
         "predictions to it, unless `queue`, `adaptive` or a higher `min` is set.",
     )
     min: Annotated[int, Field(ge=1, le=MAX_LIMIT)] = Field(1, description="Lower bound of the limit.")
