@@ -18,7 +18,7 @@ class Code(Enum):
     SloExceeded = "p{quantile:g} {latency:.3g} s is over the SLO {slo:g} s"
     TokensExceeded = "p{quantile:g} {objective} is {measured:.3g} s, {ratio:.3g} x the SLO ({slo})"
     ErrorsExceeded = "errors {errors:.2%} are over the SLO {slo:.2%}"
-    RequestsWaiting = "{waiting} requests wait while {in_flight} are in flight"
+    RequestsWaiting = "{waiting} requests wait while {in_flight} run or are about to"
     AdmissionViolations = "{share:.1%} of the requests were refused or late at the gateway, over the SLO {allowed:.1%}"
     OfferedLoad = "the load is {factor:.3g} x what {replicas} replicas serve: {needed} needed"
     Busy = "{in_flight:.3g} requests are in flight, with a limit of {limit}"

@@ -314,7 +314,7 @@ def test_a_minimum_that_the_policy_does_not_name_is_held_with_the_reason_to_rais
     plan, _ = decide(policy(scaling={"scaleTargetRef": {"name": "m"}}), service, remember(**PRESSED))
     assert hold(plan, "minReplicas").reason == (
         "the policy sets no scaling.minReplicas, so only the HPA's own metrics add replicas; "
-        "40 requests wait while 12 are in flight"
+        "40 requests wait while 12 run or are about to"
     )
 
 

@@ -56,7 +56,7 @@ def test_overload_is_reported_only_when_scaling_is_exhausted(rules, waiting, fie
     plan, _ = decide(rules, snapshot(FOUR, queue=queue(waiting, 20), **fields), PRESSED)
     found = plan.overload
     assert (found is None) == (words is None)
-    assert found is None or str(found.reason) == f"200 requests wait while 20 are in flight; {words}"
+    assert found is None or str(found.reason) == f"200 requests wait while 20 run or are about to; {words}"
 
 
 @pytest.mark.parametrize(
