@@ -63,7 +63,7 @@ def test_llm_servers_get_only_the_stated_targets_and_other_servers_only_a_latenc
         (
             ["--slots=2"],
             Admission(queue="model_requests", slots=2),
-            "with 2 at a time on each but an LLM engine; to shed load",
+            "2 at a time on each (except LLM engines); to shed load",
         ),
         (
             ["--slots", " 02 ", "--slo=ttft=1s"],

@@ -29,7 +29,7 @@ def describe_admission(settings: SettingsByKind, *, is_enforced: bool = True) ->
         return "off"
     plain = settings[ServerKind.PLAIN].admission
     slots = plain and plain.slots
-    waiting = f"requests wait for a free server, with {slots} at a time on each but an LLM engine" if slots else ""
+    waiting = f"requests wait for a free server, {slots} at a time on each (except LLM engines)" if slots else ""
     if not llm.has_stated_slo:
         example = "--slo latency=10s" if slots else "--slo ttft=2s,itl=100ms or --slo latency=10s"
         return f"{waiting or 'requests may wait for a free server'}; to shed load, state an SLO such as {example}"
