@@ -148,8 +148,8 @@ class Admission(Section):
 
     maxWait: Annotated[PositiveDuration, AfterValidator(at_most(MAX_WAIT_SECONDS))] | None = Field(
         None,
-        description="How long a request may wait for admission; at most 3500s. Default: as long as it can still "
-        "meet the SLO.",
+        description="How long a request may wait for admission; at most 3500s. Default: under overload, 60 % of "
+        "the time that the SLO leaves for waiting.",
     )
 
 
