@@ -164,7 +164,7 @@ class Keys:
         """Key of the hash in which all gateways report the service's inference requests and jobs.
 
         Totals since the Unix time `since` in ms, which are missing while 0: `arrivals`, `completions`, `failures`,
-        `refusals`, `late`, `busy_seconds` and `completed_seconds`. `at` is the time of the last write.
+        `refusals`, `returned_jobs`, `late`, `busy_seconds` and `completed_seconds`. `at` is the time of the last write.
         Each gateway has the field `gateway:ID`, with its id in `inflight`: the time in ms by which its next report is
         due, a space, and its open work as JSON with the version `v`.
         """

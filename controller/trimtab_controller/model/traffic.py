@@ -4,8 +4,8 @@ How work from queues is counted:
 
 - An HTTP job arrives when a gateway takes it from Redis, which happens only when a slot is about to be free. From then
   on it is `waiting` or `running` like any request. Until then, it is only in `ServiceSnapshot.jobs` (`depth` or `due`).
-  So the submissions are the growth of `arrivals` plus that of `depth`, and the open work is `open_requests` plus
-  `depth`. That queue's `in_flight` is already part of `open_requests`.
+  So the submissions are the growth of `arrivals` and `depth`, less that of `returned_jobs`, and the open work is
+  `open_requests` plus `depth`. That queue's `in_flight` is already part of `open_requests`.
 - A queue worker's request with a lease counts in the same way, with `ServiceSnapshot.queue`. A worker that calls its
   server directly is only in that queue's `in_flight`, and `open_leased` says how much of that is counted here.
 - A task arrives when submitted, and is `running` until it ends, also in its server's queue. With stated or reported
@@ -30,11 +30,11 @@ class TrafficTotals:
         completions: the requests that a server has answered with a status below 400.
         failures: those that it has answered with 5xx, or not at all. Other 4xx are in neither.
         refusals: those that the gateway or a server has refused for load, or whose client left while they waited.
-            Refused jobs are left out, because they arrive again.
         busy_seconds: the time that requests have spent on servers, including the running ones so far. Without known
             slots, it includes their wait in a server's own queue.
         completed_seconds: the part of that which belongs to `completions`, added when they end.
         late: the completions with a waiting caller that took longer than `slo.latency`, including their wait.
+        returned_jobs: the refused jobs, which arrive again, and are not in `refusals`. Gateways up to 0.8.0 count none.
     """
 
     since: float = 0.0
@@ -45,6 +45,7 @@ class TrafficTotals:
     busy_seconds: float = 0.0
     completed_seconds: float = 0.0
     late: int = 0
+    returned_jobs: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -98,11 +98,12 @@ def _parse_totals(fields: Mapping[str, str]) -> TrafficTotals:
     def total(name: str) -> float:
         return parse_number(name, fields.get(name))
 
+    counts = ("arrivals", "completions", "failures", "refusals", "late", "returned_jobs")
     return TrafficTotals(
         since=total("since") / 1000.0,
         busy_seconds=total("busy_seconds"),
         completed_seconds=total("completed_seconds"),
-        **{name: int(total(name)) for name in ("arrivals", "completions", "failures", "refusals", "late")},
+        **{name: int(total(name)) for name in counts},
     )
 
 

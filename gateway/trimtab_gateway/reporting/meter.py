@@ -81,9 +81,13 @@ class TrafficMeter:
             self.on_activity()
 
     def record_refusal(self, key: Hashable) -> None:
-        """Count a request that has waited in vain. A job returns to its queue instead, where it is still open work."""
+        """Count a request that has waited in vain."""
         if request := self._waiting.get(key):
-            self._counts["refusals"] += request.traffic.has_caller
+            self._count_refusal(request)
+
+    def _count_refusal(self, request: Request) -> None:
+        """Count unmet demand. A job returns to its queue instead, and will arrive again."""
+        self._counts["refusals" if request.traffic.has_caller else "returned_jobs"] += 1
 
     def record_end(self, key: Hashable, arrived_at: float, now: float) -> None:
         """Count a request's outcome."""
@@ -111,7 +115,7 @@ class TrafficMeter:
         activity.finished_seconds += seconds
         status = assignment.outcome
         if status in REFUSAL_STATUSES:
-            self._counts["refusals"] += request.traffic.has_caller
+            self._count_refusal(request)
         elif not status or status >= http_status.INTERNAL_SERVER_ERROR:
             self._counts["failures"] += 1
             activity.failed += bool(status)  # an impatient client says nothing about the server

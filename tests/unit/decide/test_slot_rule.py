@@ -19,7 +19,7 @@ from trimtab_controller.model.plan import SlotCalculation
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.sample import IDLE, Fresh
 from trimtab_controller.model.slo_status import slo_status
-from trimtab_controller.model.snapshot import Known, ServiceSnapshot, Unknown, known
+from trimtab_controller.model.snapshot import Known, QueueView, ServiceSnapshot, Unknown, known
 from trimtab_controller.model.traffic import EndpointTraffic
 
 Edit = Callable[[ServiceSnapshot, Fleet], ServiceSnapshot]
@@ -290,6 +290,20 @@ def test_missing_gateway_data_is_not_low_load(gap: str, sections: dict[str, Any]
         return GAPS[gap](seen, fleet) if fleet.at > 120.0 else seen
 
     assert min(Run(changed(steady(), initial_replicas=12), edit, **sections).sizes) == 12
+
+
+@pytest.mark.parametrize("returned", [0, 4], ids=["taken once", "taken again"])
+def test_jobs_that_return_to_their_queue_keep_no_replicas_after_a_burst(returned: int) -> None:
+    """Ten jobs of 40 s are queued at the first reading, and have ended two minutes later."""
+
+    def edit(seen: ServiceSnapshot, fleet: Fleet) -> ServiceSnapshot:
+        done = min(int(fleet.at - 15.0) // 12, 10)
+        again = min(done, returned)
+        seen = with_totals(seen, arrivals=done + again, returned_jobs=again, completions=done, busy_seconds=40.0 * done)
+        return replace(seen, jobs=Known(QueueView(10 - done, 0)))
+
+    scene = changed(build_scene(lambda _: 0.0, 40.0, 100.0, hours=1 / 6, are_jobs=True), initial_replicas=4)
+    assert Run(scene, edit).sizes[-1] == 1
 
 
 FALSE_LOADS: dict[str, Edit] = {

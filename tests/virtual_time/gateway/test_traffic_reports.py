@@ -160,10 +160,13 @@ def test_a_job_that_returns_to_its_queue_is_not_unmet_demand(world):
         gateway = world.gateway()
         gateway.envoy.pools.shared.jobs = object()
         first, *_ = [gateway.envoy.start("POST /draw", {}, x_trimtab_job="run") for _ in range(8)]
-        assert (await world.traffic_after()).waiting
+        gateway.envoy.admit()
+        waiting = (await world.traffic_after()).waiting
+        assert 0 < waiting < 8
         gateway.service.hold_queue.refuse_all()
         first.respond({}, 429).end()
-        assert (await world.traffic_after()).totals.refusals == 0
+        totals = (await world.traffic_after()).totals
+        assert (totals.refusals, totals.returned_jobs) == (0, waiting + 1)
 
     world.run(scenario)
 

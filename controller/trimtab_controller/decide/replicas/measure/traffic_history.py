@@ -40,14 +40,15 @@ def counts_between(
     failures = after.totals.failures - before.totals.failures
     refusals = after.totals.refusals - before.totals.refusals
     busy_seconds = after.totals.busy_seconds - before.totals.busy_seconds
-    increases = (arrivals, completions, failures, refusals, busy_seconds)
+    returned_jobs = after.totals.returned_jobs - before.totals.returned_jobs
+    increases = (arrivals, completions, failures, refusals, busy_seconds, returned_jobs)
     if after.totals.since != before.totals.since or not all(0 <= n < MAX_PLAUSIBLE_RPS * seconds for n in increases):
         return None
     newly_queued = after.queued - before.queued
     replica_seconds = max(before.replicas, after.replicas) * seconds
     return TrafficCounts(
         seconds=seconds,
-        arrived=arrivals + newly_queued - max(after.due_starts - before.due_starts, 0),
+        arrived=arrivals + newly_queued - returned_jobs - max(after.due_starts - before.due_starts, 0),
         finished=completions + failures,
         failed=failures,
         refused=refusals,
