@@ -94,6 +94,8 @@ def test_a_disconnect_in_the_decode_queue_frees_the_prefilled_blocks(pair, gatew
 
 
 def test_a_request_that_only_the_decode_server_rejects_strands_no_blocks(pair, gateway, new_prompt):
+    # vLLM defers a release that needs a NIXL handshake to its next step, which an idle decode server does not take.
+    assert gateway.ask(Call(new_prompt())).is_complete
     for path, options in DECODE_REFUSALS:
         assert gateway.ask(Call(new_prompt(), path, options=options)).status == HTTPStatus.BAD_REQUEST, options
         pair.assert_blocks_are_freed()
