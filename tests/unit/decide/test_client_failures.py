@@ -28,6 +28,14 @@ def test_a_server_that_clients_see_fail_is_ejected_until_their_reports_expire():
     assert ejected(memory, at=1030.0)[0] == {}
 
 
+def test_a_report_that_outlasts_an_ejection_does_not_renew_it_before_the_server_has_had_requests():
+    _, memory = ejected(client_errors={A: 0.6})
+    out, memory = ejected(memory, at=1030.0, client_errors={A: 0.6})
+    assert out == {}
+    out, _ = ejected(memory, at=1045.0, client_errors={A: 0.6})
+    assert set(out) == {"a"}
+
+
 def test_a_server_whose_metrics_are_missing_is_ejected_too_and_comes_back():
     silent = [instance("a", rate=None, errors=None, latency=None), *FLEET[1:]]
     out, memory = ejected(fleet=silent, client_errors={A: 1.0})

@@ -145,17 +145,27 @@ def _ejected_by_clients(
     for m in failing:
         if m.name in view.faults:
             continue  # its own metrics show the fault, so the rules for those apply
+        if m.name in records and _has_just_returned(records[m.name], view):
+            continue  # it has had no requests yet, so the reports are about earlier ones
         ratio = ratios[m.name]
         if ratio <= BROKEN_ERROR_RATIO and not _has_spare_capacity(
             fleet, len(ejected_names) + len(failing), unknown=True
         ):
             continue
         times = min(records[m.name].ejections + 1, MAX_CLIENT_EJECTION_MULTIPLE) if m.name in records else 1
-        until = view.now + times * FAILURE_REPORT_SECONDS  # by then, the reports that caused it have expired
+        until = view.now + times * FAILURE_REPORT_SECONDS  # as long as a report lasts
         ejected[m.name] = OutlierRecord(
             m.memory.uid, InstanceFault.FAILING, ratio, view.now, until, times, by_clients=True
         )
     return ejected
+
+
+def _has_just_returned(record: OutlierRecord, view: ServiceView) -> bool:
+    """Return whether an ejection has ended within the last interval.
+
+    A report can outlast it, if a request in flight failed after its start, or if Redis could not be updated.
+    """
+    return record.until is not None and 0.0 <= view.now - record.until < view.policy.spec.interval
 
 
 def _eject_after_seconds(spec: Spec) -> float:
