@@ -68,7 +68,7 @@ def test_llm_servers_get_only_the_stated_targets_and_other_servers_only_a_latenc
         (
             ["--slots", " 02 ", "--slo=ttft=1s"],
             Admission(queue="model_requests", slots=2),
-            "LLM engine; under overload",
+            "LLM engines); under overload",
         ),
         (
             ["--slots=1", "--slo=latency=5s"],
