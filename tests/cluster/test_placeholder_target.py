@@ -20,14 +20,21 @@ pytestmark = [
     pytest.mark.parametrize("has_pod_metrics", [True, False], ids=["pod metrics", "no pod metrics"]),
 ]
 
+LAST_WITHOUT_CORES = "68575361"
+"""This release writes only the percentage, and keeps a placeholder that it finds."""
 REPLICAS = 4
 FULL = (CALM[0], 0.95)
 """Within the SLO, but with no replica to spare."""
 
 
 @pytest.fixture(scope="module", params=releases_since("68575361"))
-def earlier(request, tmp_path_factory):
-    return unpack_release(request.param, tmp_path_factory.mktemp("release"))
+def release(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def earlier(release, tmp_path_factory):
+    return unpack_release(release, tmp_path_factory.mktemp("release"))
 
 
 @pytest.fixture
@@ -100,7 +107,9 @@ def tick_until(world, tick, is_done):
 
 
 @pytest.mark.parametrize("path", ["old new", "new old", "old new old"])
-def test_an_upgrade_or_rollback_stops_no_busy_pod_and_the_idle_fleet_then_shrinks(world, earlier, placeholder, path):
+def test_an_upgrade_or_rollback_stops_no_busy_pod_and_the_idle_fleet_then_shrinks(
+    world, release, earlier, placeholder, path
+):
     sources = [TODAY if name == "new" else earlier for name in path.split()]
     set_minimum(world, 1)
     world.exporter.set(FULL)
@@ -110,7 +119,8 @@ def test_an_upgrade_or_rollback_stops_no_busy_pod_and_the_idle_fleet_then_shrink
         for source in sources:
             stack.close()
             tick = stack.enter_context(controller(world, source))
-            metric = placeholder if source == TODAY else metric
+            if source == TODAY or release != LAST_WITHOUT_CORES:
+                metric = placeholder
             tick_until(world, tick, lambda metric=metric: has_settled(world, metric))
             for _ in range(5):
                 tick()

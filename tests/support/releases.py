@@ -22,7 +22,18 @@ import pytest
 from support.eventually import PATIENCE_SECONDS
 
 FOLDER = Path(__file__).parent / "releases"
-COMMITS = ("c0f410a", "95a846f", "864f028", "8760708", "2843da6", "0ed1141a", "7c6d0f69", "50e483d6", "68575361")
+COMMITS = (
+    "c0f410a",
+    "95a846f",
+    "864f028",
+    "8760708",
+    "2843da6",
+    "0ed1141a",
+    "7c6d0f69",
+    "50e483d6",
+    "68575361",
+    "961051fb",
+)
 LAST = COMMITS[-1]
 FIRST_OF_QUEUE_FORMAT = {1: "c0f410a", 2: "95a846f", 3: "864f028"}
 SAME_FORMAT = COMMITS[COMMITS.index(FIRST_OF_QUEUE_FORMAT[3]) :]

@@ -23,9 +23,19 @@ from support.job_server import JobClient, JobServer
 from lab.redis import RedisServer
 from lab.serve import Serve
 
-STORES = [("50e483d6", "state-dir"), ("68575361", "state-dir"), ("68575361", "shared-redis")]
+STORES = [
+    ("50e483d6", "state-dir"),
+    ("68575361", "state-dir"),
+    ("68575361", "shared-redis"),
+    ("961051fb", "state-dir"),
+    ("961051fb", "shared-redis"),
+]
 STORED_PORTS = {"images": 8001, "speech": 8002, "east": 8003, "west": 8004}
-STORED_RECEIVERS = {"50e483d6": b"http://127.0.0.1:28770", "68575361": b"http://127.0.0.1:28771"}
+STORED_RECEIVERS = {
+    "50e483d6": b"http://127.0.0.1:28770",
+    "68575361": b"http://127.0.0.1:28771",
+    "961051fb": b"http://127.0.0.1:28772",
+}
 SECRET = b"test data, and not a real secret"
 PADDING = "large enough for a file " * 1700
 

@@ -57,6 +57,7 @@ RELEASES = (
     Release("7c6d0f69", ranking_seq=54, ports=(18525, 18526), replicas=8),
     Release("50e483d6", ranking_seq=3, ports=(19207, 19208)),
     Release("68575361", ranking_seq=2, ports=(14942, 14943)),
+    Release("961051fb", ranking_seq=2, ports=(16102, 16103)),
 )
 
 
