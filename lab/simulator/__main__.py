@@ -19,6 +19,7 @@ from pathlib import Path
 from lab.process import LabError
 from lab.simulator.generator import draw_scene, draw_shared_scene
 from lab.simulator.player import Player, judge, play_control, play_gateway, shrink
+from lab.simulator.ranking import command as ranking
 from lab.simulator.replay import replay
 from lab.simulator.report import compare, describe_harm, summarize
 from lab.simulator.rules import RULES
@@ -69,6 +70,7 @@ def build_parser() -> argparse.ArgumentParser:
     report.set_defaults(handle=_report, log=False)
 
     scaling.add_arguments(commands.add_parser("scaling", help=scaling.__doc__))
+    ranking.add_arguments(commands.add_parser("ranking", help=ranking.__doc__))
 
     for name, purpose in SCENE_COMMANDS.items():
         command = commands.add_parser(name, parents=[playing], help=purpose)
@@ -160,13 +162,15 @@ def _examine(options: argparse.Namespace) -> list[Verdict]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run a command. Return 1 if a scene has raised or leaked, or a scaling check fails, and 2 for invalid input."""
+    """Run a command. Return 1 if a scene has raised or leaked, or a check fails, and 2 for invalid input."""
     has_command = bool(argv) and (argv[0].isalpha() or argv[0] in ("-h", "--help"))
     options = build_parser().parse_args(argv if has_command else ["run", *argv])
     logging.basicConfig(level=logging.INFO if options.log else logging.CRITICAL)
     try:
         if options.command == "scaling":
             return scaling.run(options)
+        if options.command == "ranking":
+            return ranking.run(options)
         verdicts = options.handle(options)
     except (LabError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)

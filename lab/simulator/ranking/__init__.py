@@ -1,0 +1,1 @@
+"""The controller's weights in a closed loop with the clients that read them, in virtual time."""
