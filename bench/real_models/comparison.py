@@ -1,5 +1,6 @@
 """Measure `trimtab serve` beside nginx and smg, on real servers with pretrained models. Needs an idle Linux machine.
 
+The ranking-* workloads instead measure clients that read the controller's ranking, without a gateway.
 Servers and models are installed on first use. Ctrl-C prints the summary of the finished runs.
 """
 
@@ -16,8 +17,15 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
+from redis import RedisError
+
 from bench.real_models.fleets import ServerOptions
 from bench.real_models.install import SMOLLM_LAYERS, install_model_tools
+from bench.real_models.ranking.control_plane import TIMERS
+from bench.real_models.ranking.runs import RankingRun, measure_scene
+from bench.real_models.ranking.scenes import SCENES
+from bench.real_models.ranking.servers import DESCRIPTION, start_fleets
+from bench.real_models.ranking.summary import describe_ranking_run, summarize_rankings
 from bench.real_models.routers import ROUTERS, install_routers
 from bench.real_models.runs import Run, measure_run
 from bench.real_models.summary import describe_run, summarize
@@ -26,6 +34,7 @@ from bench.report import Report
 from lab.process import LabError
 
 EXIT_INTERRUPTED = 130
+WORKLOAD_NAMES = (*WORKLOADS, *SCENES)
 
 
 class PlannedRun(NamedTuple):
@@ -64,10 +73,22 @@ def measure_plan(plan: Sequence[PlannedRun], options: ServerOptions, output: Pat
                     print(describe_run(run), flush=True)
 
 
+def measure_rankings(plan: Sequence[tuple[str, int]], output: Path, runs: list[RankingRun]) -> None:
+    """Measure each workload and seed, and append its clients' runs to `runs` and `output` as it ends."""
+    with output.open("a") as file, start_fleets() as fleets:
+        print(f"\n{DESCRIPTION}\n{TIMERS}", flush=True)
+        for workload, seed in plan:
+            scene_runs = measure_scene(fleets, workload, seed)
+            runs.extend(scene_runs)
+            for run in scene_runs:
+                print(json.dumps(asdict(run)), file=file, flush=True)
+                print(describe_ranking_run(run), flush=True)
+
+
 def match_workloads(pattern: str) -> list[str]:
-    names = [name for name in WORKLOADS if fnmatch(name, pattern)]
+    names = [name for name in WORKLOAD_NAMES if fnmatch(name, pattern)]
     if not names:
-        raise argparse.ArgumentTypeError(f"unknown workload {pattern}; expected one of {', '.join(WORKLOADS)}")
+        raise argparse.ArgumentTypeError(f"unknown workload {pattern}; expected one of {', '.join(WORKLOAD_NAMES)}")
     return names
 
 
@@ -80,12 +101,16 @@ def build_parser() -> argparse.ArgumentParser:
         "--workloads",
         nargs="+",
         type=match_workloads,
-        default=[list(WORKLOADS)],
+        default=[WORKLOAD_NAMES],
         metavar="NAME",
-        help=f"names, or patterns such as 'llama-*' (default: {' '.join(WORKLOADS)})",
+        help=f"names, or patterns such as 'llama-*' (default: {' '.join(WORKLOAD_NAMES)})",
     )
     parser.add_argument(
-        "--routers", nargs="+", choices=ROUTERS, default=list(ROUTERS), help="smg plays only chats and documents"
+        "--routers",
+        nargs="+",
+        choices=ROUTERS,
+        default=list(ROUTERS),
+        help="smg plays only chats and documents, and ranking-* uses no router",
     )
     parser.add_argument(
         "--llama-layers",
@@ -108,18 +133,26 @@ def main(argv: list[str]) -> int:
     parser = build_parser()
     arguments = parser.parse_args(argv)
     workloads = dict.fromkeys(name for names in arguments.workloads for name in names)
-    plan = plan_runs(workloads, arguments.routers, range(*arguments.seeds))
-    if not plan:
+    seeds = range(*arguments.seeds)
+    plan = plan_runs([name for name in workloads if name in WORKLOADS], arguments.routers, seeds)
+    ranking_plan = [(name, seed) for seed in seeds for name in workloads if name in SCENES]
+    if not plan and not ranking_plan:
         parser.error("these seeds, workloads and routers leave nothing to run")
     report = Report("real-models")
+    ranking_report = Report("real-models without a gateway")
     runs: list[Run] = []
+    ranking_runs: list[RankingRun] = []
     try:
-        measure_plan(plan, ServerOptions(arguments.llama_layers, arguments.llama_flags), arguments.output, runs)
+        if plan:
+            measure_plan(plan, ServerOptions(arguments.llama_layers, arguments.llama_flags), arguments.output, runs)
+        if ranking_plan:
+            measure_rankings(ranking_plan, arguments.output, ranking_runs)
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
-    except OSError as error:  # the output file, or a server that no longer responds
+    except (OSError, RedisError) as error:  # the output file, or a server that no longer responds
         raise LabError(str(error)) from error
     finally:
         summarize(report, runs)
-        exit_code = report.finish()
-    return exit_code
+        summarize_rankings(ranking_report, ranking_runs)
+        exit_codes = [each.finish() for each in (report, ranking_report) if each.rows]
+    return max(exit_codes)

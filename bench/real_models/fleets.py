@@ -179,13 +179,10 @@ class MiniLmFleet(Fleet):
         self._model = install.install_minilm()
 
     def _start(self, folder: Path) -> None:
-        env = {"HOME": str(folder), "PATH": os.defpath, "OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}
         for _ in self.weights:
-            port = free_port()
-            command = [str(install.PYTHON), str(APPS / "minilm_server.py"), str(self._model), str(port)]
-            process = Process.start("MiniLM", command, log=folder / f"{port}.log", env=env)
+            url, process = start_minilm(folder, "minilm_server.py", str(self._model))
             self.callback(process.kill)
-            self.processes[f"http://127.0.0.1:{port}"] = process
+            self.processes[url] = process
         self._wait_healthy()
         self.capacity_rps = self._measure_capacity()
 
@@ -198,6 +195,14 @@ class MiniLmFleet(Fleet):
         with take_turns(processes, self.weights):  # switching costs CPU time too
             asyncio.run(_warm_up(play_arrivals(url, [(0, request)]) for url, request in zip(cycle(urls), mix)))
         return len(mix) / (sum(map(read_cpu_seconds, processes)) - cpu_before)
+
+
+def start_minilm(folder: Path, app: str, *arguments: str) -> tuple[str, Process]:
+    """Start a MiniLM server, and return its URL and process without waiting for it."""
+    env = {"HOME": str(folder), "PATH": os.defpath, "OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}
+    port = free_port()
+    command = [str(install.PYTHON), str(APPS / app), *arguments, str(port)]
+    return f"http://127.0.0.1:{port}", Process.start("MiniLM", command, log=folder / f"{port}.log", env=env)
 
 
 async def _warm_up(loads: Iterable[Awaitable[list[Result]]]) -> None:

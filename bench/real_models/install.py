@@ -27,9 +27,9 @@ def install_model_tools() -> None:
     run_installer("python-servers.sh", sys.executable, "models")
 
 
-def install_minilm() -> Path:
+def install_minilm(weights: str = "onnx/model.onnx") -> Path:
     """Download MiniLM in ONNX format, and return its folder."""
-    return _download("Xenova/all-MiniLM-L6-v2", "onnx/model.onnx")
+    return _download("Xenova/all-MiniLM-L6-v2", weights)
 
 
 def install_smollm() -> Path:
@@ -48,7 +48,7 @@ def install_gguf(name: str, layers: int) -> Path:
 def _download(repository: str, weights: str) -> Path:
     folder = MODELS / repository.partition("/")[2]
     marker = folder / ".complete"
-    if not marker.exists():
+    if not (marker.exists() and (folder / weights).exists()):
         print(f"downloading {repository} into {folder}", flush=True)
         patterns = ["--include=*.json", f"--include={weights}"]
         _run(PYTHON.with_name("hf"), "download", repository, *patterns, f"--local-dir={folder}", "--quiet")
