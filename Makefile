@@ -5,9 +5,14 @@ VENV := .venv
 BIN := $(VENV)/bin
 # Demo, benches and tests start many processes: each module is compiled once, whatever the machine's settings say.
 export PYTHONDONTWRITEBYTECODE :=
+# Without root, hack/tools.sh installs Prometheus and Redis here.
+export PATH := $(PATH):$(CURDIR)/build/tools/bin
+# Targets run this before `env`, so that one message names all that is missing before any download.
+TOOLS := $(if $(wildcard $(VENV)/.ready),,CHECK_PYTHON="$(PYTHON)") hack/tools.sh
 
-.PHONY: help env tools cluster demo example test-tools test test-slow test-integration test-cluster test-servers test-realtime test-release test-client test-all mutation e2e soak simulate check format reference docs docs-serve docs-words bench clean lock
+.PHONY: help env tools tools-for-example tools-for-tests cluster demo example test-tools test test-slow test-integration test-cluster test-servers test-realtime test-release test-client test-all mutation e2e soak simulate check format reference docs docs-serve docs-words bench clean lock
 .DEFAULT_GOAL := help
+.NOTPARALLEL:
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -18,8 +23,11 @@ $(VENV)/.ready: hack/constraints/all.txt pyproject.toml
 	@hack/env.sh "$(PYTHON)" "$(VENV)"
 	@touch $@
 
-tools:  ## prometheus and redis-server, from Debian's packages when absent
-	@hack/tools.sh
+tools:  ## Prometheus and Redis when absent, from apt or conda-forge; needs no root
+	@$(TOOLS)
+
+tools-for-example tools-for-tests: tools-for-%:
+	@$(TOOLS) $*
 
 cluster:  ## a Kubernetes control plane and helm for tests: KUBEBUILDER_ASSETS if set, else installed from conda-forge
 	@hack/cluster.sh
@@ -27,12 +35,12 @@ cluster:  ## a Kubernetes control plane and helm for tests: KUBEBUILDER_ASSETS i
 demo: tools env  ## Trimtab beside Envoy on simulated LLM servers, about two minutes
 	@$(BIN)/python -m lab.demo
 
-example-vllm: env tools  ## two real vLLM servers on CPU, one of them slow (installs 6 GB into ~/.cache/trimtab)
+example-vllm: tools env  ## two real vLLM servers on CPU, one of them slow (installs 6 GB into ~/.cache/trimtab)
 	@PYTHONPATH=. $(BIN)/python examples/vllm/run.py
 
 EXAMPLE := examples/embeddings
 
-example: env tools $(EXAMPLE)/.venv/.ready  ## the tutorial: balance, queue and scale a real embedding model; ARGS=--shell to type it yourself
+example: tools-for-example env $(EXAMPLE)/.venv/.ready  ## the tutorial: balance, queue and scale a real embedding model; ARGS=--shell to type it yourself
 	@PYTHONPATH=. $(BIN)/python $(EXAMPLE)/run.py $(ARGS)
 
 $(EXAMPLE)/.venv/.ready: $(EXAMPLE)/requirements.txt
@@ -42,8 +50,7 @@ $(EXAMPLE)/.venv/.ready: $(EXAMPLE)/requirements.txt
 
 PYTEST = $(BIN)/pytest $(PYTEST_ARGS)
 
-test-tools: env
-	@hack/tools.sh tests
+test-tools: tools-for-tests env
 	@hack/oldest-redis/install.sh $(BIN)/python
 
 test test-slow: PARALLEL ?= -n auto --maxprocesses 8 --dist worksteal
@@ -78,8 +85,8 @@ test-realtime: test-tools cluster  ## kills, hangs, failovers, the demo and pack
 test-release: test-tools  ## too heavy for each change: real vLLM, NIXL and LiteLLM, older releases, and installations (installs 7 GB)
 	@hack/tools.sh integration
 	@hack/tools.sh vllm
-	@hack/python-servers.sh $(BIN)/python vllm litellm
 	@hack/pythons.sh
+	@hack/python-servers.sh $(BIN)/python vllm litellm
 	@$(PYTEST) --tier release
 
 test-all:  ## all tiers but test-release, also after one fails, with a summary; FIRST="check docs" runs those before
@@ -116,7 +123,7 @@ e2e: env cluster  ## the image on a real node, with the gateway beside a Service
 
 SEED ?= 1
 
-soak: env tools $(if $(findstring serve,$(ARGS)),,cluster)  ## the whole product under random faults: SEED=N, ARGS="--mode serve" or ARGS=--help
+soak: tools env $(if $(findstring serve,$(ARGS)),,cluster)  ## the whole product under random faults: SEED=N, ARGS="--mode serve" or ARGS=--help
 	@$(BIN)/python -m lab.soak --seed $(SEED) $(ARGS)
 
 simulate: env  ## the gateway beside a model of HAProxy on 100 random scenes, in virtual time; ARGS=--help
@@ -160,7 +167,7 @@ $(DOCS_VENV)/.ready: hack/constraints/docs.txt | env
 	@$(BIN)/pip --python $(@D) install --quiet --disable-pip-version-check --no-compile --require-hashes --only-binary :all: --requirement $<
 	@touch $@
 
-bench: env tools  ## one benchmark: ARGS="SCENARIO [flags]"; without ARGS, the list of scenarios
+bench: tools env  ## one benchmark: ARGS="SCENARIO [flags]"; without ARGS, the list of scenarios
 	@$(BIN)/python -m bench $(ARGS)
 
 COMPILE := uv pip compile --generate-hashes --no-header --quiet

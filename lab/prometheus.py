@@ -66,7 +66,7 @@ class PrometheusServer(Service):
         """
         program = program or shutil.which("prometheus")
         if program is None:
-            raise LabError("prometheus is not installed (Debian, Ubuntu: apt-get install prometheus)")
+            raise LabError("prometheus is not installed; run `make tools`, and add build/tools/bin to PATH")
         port = port or free_port(host)
         folder.mkdir(parents=True, exist_ok=True)
         scrape = {

@@ -63,7 +63,7 @@ class RedisServer(Service):
         """
         program = program or shutil.which("redis-server")
         if program is None:
-            raise LabError("redis-server is not installed (Debian, Ubuntu: apt-get install redis-server)")
+            raise LabError("redis-server is not installed; run `make tools`, and add build/tools/bin to PATH")
         port = port or free_port(host)
         folder.mkdir(parents=True, exist_ok=True)
         lines = [f"bind {host}", f"dir {folder}", 'save ""', "daemonize no"]

@@ -34,7 +34,7 @@ _SUBSCRIBER_PONG = b"*2\r\n$4\r\npong\r\n"
 def run_redis(seed: int = 0) -> Iterator[str]:
     """Run an empty Redis on the current loop's time, and yield its URL. May raise `LabError`."""
     if not shutil.which("redis-server"):
-        raise LabError("redis-server is not installed; run `make tools`")
+        raise LabError("redis-server is not installed; run `make tools`, and add build/tools/bin to PATH")
     with TemporaryDirectory(prefix="trimtab-simulator-") as name:
         folder = Path(name)
         path = folder / "socket"
