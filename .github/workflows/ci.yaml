@@ -28,30 +28,12 @@ jobs:
           - { target: test-cluster, python: "3.11", shard: 2/2 }
           - { target: test-servers, python: "3.11" }
           - { target: test-realtime, python: "3.11" }
-    runs-on: ubuntu-24.04
-    timeout-minutes: 45 # only ends a job that hangs: all tiers together take about this long on two cores
+    uses: ./.github/workflows/make.yaml
     permissions: { contents: read }
-    # As root on Debian, hack/tools.sh installs Prometheus, Redis and the other system packages itself.
-    container:
-      image: python:${{ matrix.python }}-slim-bookworm
-      options: --init
-      volumes: ["/usr/share/miniconda:/usr/share/miniconda"] # the runner's conda, for `make cluster`
-    steps:
-      - name: Install the prerequisites
-        run: |
-          apt-get update -qq
-          apt-get install -y -qq --no-install-recommends ca-certificates curl gcc git libc6-dev make openssl
-          echo /usr/share/miniconda/condabin >> "$GITHUB_PATH"
-      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
-        with: { persist-credentials: false }
-      - name: Run make ${{ matrix.target }}
-        env:
-          NO_SKIPS: "1"
-          TARGET: ${{ matrix.target }}
-          PYTEST_ARGS: --shard=${{ matrix.shard || '1/1' }}
-        run: |
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          make "$TARGET"
+    with:
+      target: ${{ matrix.target }}
+      python: ${{ matrix.python }}
+      shard: ${{ matrix.shard || '1/1' }}
 
   image:
     runs-on: ubuntu-24.04

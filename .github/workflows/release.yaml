@@ -18,27 +18,13 @@ jobs:
 
   test-release:
     needs: ci
-    runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    uses: ./.github/workflows/make.yaml
     permissions: { contents: read }
-    # As root on Debian, hack/tools.sh installs Prometheus, Redis and the other system packages itself.
-    container:
-      image: python:3.11-slim-bookworm
-      options: --init
-    steps:
-      - name: Install the prerequisites
-        run: |
-          apt-get update -qq
-          apt-get install -y -qq --no-install-recommends ca-certificates curl gcc git libc6-dev make openssl
-      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
-        with: { persist-credentials: false, fetch-depth: 0 } # older releases run from the history
-      - name: Run make test-release
-        env:
-          NO_SKIPS: "1"
-          PIP_NO_CACHE_DIR: "1" # the runner's disk is small
-        run: |
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          make test-release
+    with:
+      target: test-release
+      python: "3.11"
+      fetch-depth: 0 # older releases run from the history
+      timeout-minutes: 60
 
   build:
     needs: test-release

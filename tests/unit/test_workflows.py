@@ -13,6 +13,7 @@ ROOT = Path(__file__).parents[2]
 WORKFLOWS = ROOT / ".github" / "workflows"
 CI = yaml.safe_load((WORKFLOWS / "ci.yaml").read_text())
 RELEASE = yaml.safe_load((WORKFLOWS / "release.yaml").read_text())
+MAKE = yaml.safe_load((WORKFLOWS / "make.yaml").read_text())
 MATRIX = CI["jobs"]["make"]["strategy"]["matrix"]["include"]
 CI_TIERS = [tier for tier in TIMEOUT_SECONDS if tier != "release"]
 
@@ -55,6 +56,16 @@ def test_the_integration_tier_runs_on_the_python_of_the_image():
     assert f"PYTHON=python:{version}-slim" in (ROOT / "Dockerfile").read_text()
 
 
+def test_every_tier_runs_with_conda_and_without_skips():
+    assert CI["jobs"]["make"]["uses"] == RELEASE["jobs"]["test-release"]["uses"] == "./.github/workflows/make.yaml"
+    job = MAKE["jobs"]["run"]
+    install, _checkout, make = job["steps"]
+    (conda,) = (volume.partition(":")[2] for volume in job["container"]["volumes"])
+    assert f'echo {conda}/condabin >> "$GITHUB_PATH"' in install["run"].splitlines()
+    assert 'make "$TARGET"' in make["run"].splitlines()
+    assert make["env"].items() >= {"TARGET": "${{ inputs.target }}", "NO_SKIPS": "1"}.items()
+
+
 def test_nothing_is_published_before_the_tests_have_passed():
     jobs = RELEASE["jobs"]
     assert jobs["ci"]["uses"] == "./.github/workflows/ci.yaml"
@@ -63,9 +74,7 @@ def test_nothing_is_published_before_the_tests_have_passed():
 
 def test_nothing_is_published_before_the_release_tier_has_passed():
     jobs = RELEASE["jobs"]
-    step = jobs["test-release"]["steps"][-1]
-    assert "make test-release" in step["run"].splitlines()
-    assert step["env"]["NO_SKIPS"] == "1"
+    assert jobs["test-release"]["with"]["target"] == "test-release"
     needs = {name: job["needs"] for name, job in jobs.items() if name != "ci"}
     assert needs == {
         "test-release": "ci",
@@ -105,7 +114,7 @@ def test_each_tier_has_a_make_target_that_runs_it(tier):
     assert f"$(PYTEST) --tier {tier}" in recipe
 
 
-@pytest.mark.parametrize("workflow", [CI, RELEASE], ids=["ci", "release"])
+@pytest.mark.parametrize("workflow", [CI, RELEASE, MAKE], ids=["ci", "release", "make"])
 def test_actions_are_pinned_by_hash_and_permissions_are_granted_by_job(workflow):
     actions = [step["uses"] for job in workflow["jobs"].values() for step in job.get("steps", ()) if "uses" in step]
     assert [action for action in actions if not re.search(r"@[0-9a-f]{40}$", action)] == []
