@@ -101,6 +101,7 @@ class Run:
             "redis": self.server.url,
             "lease_seconds": chance.choice(LEASES),
             "backoff_seconds": 0.05,
+            "outage_seconds": 2.0,  # the last jobs may all fail, which would pass for an outage for five minutes
             "timeout_seconds": 20.0,
             "default_limit": chance.choice([1, 5, 50]),
             "result_ttl_seconds": chance.choice([1800.0, 3600.0, 36_000.0]),
