@@ -16,7 +16,7 @@ from support.daemon import Daemon, environment, trimtab
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.exporters import Exporters
 from support.objects import Paths, deployment, hpa, objects, scaled_object
-from support.pages import PAGES, commands
+from support.pages import PAGES, commands, shown
 
 from lab.cluster.certificates import Authority
 from lab.prometheus import PrometheusServer
@@ -132,6 +132,7 @@ def fleet(scaling_cluster, namespace, tmp_path):
 INSTALL = "docs/install.md"
 QUICK_START = ("Generate the policies", "Install the controller and the gateway", "Enforce a policy", "Send a request")
 OUTCOME = "Read the ranking and the HPA"
+UPGRADE = "Upgrade and roll back"
 OTHER_INSTALLS = ("Install with Helm", "Install without `init`")
 OF_THEIR_OWN = {INSTALL, "docs/quickstart-vllm.zh.md", "docs/queue-protocol.md"}
 OF_THEIR_OWN |= {"docs/replay.md"}  # this Prometheus has no past
@@ -146,9 +147,8 @@ OF_THEIR_OWN |= {"docs/results.md"}  # benchmarks, which take minutes
 
 
 def test_no_section_of_the_installation_page_has_untested_commands():
-    assert sorted(commands(INSTALL, *QUICK_START, OUTCOME, *OTHER_INSTALLS, "Components", "Uninstall")) == sorted(
-        commands(INSTALL)
-    )
+    tested = commands(INSTALL, *QUICK_START, OUTCOME, *OTHER_INSTALLS, "Components", UPGRADE, "Uninstall")
+    assert sorted(tested) == sorted(commands(INSTALL))
 
 
 def test_the_documented_secrets_have_the_keys_that_the_gateway_reads(scaling_cluster, namespace, tmp_path):
@@ -172,6 +172,8 @@ def test_every_documented_getting_started_command_succeeds(scaling_cluster, name
         "kubectl exec .* -- ": "",  # no container runs: see Node
         "/var/lib/trimtab": str(tmp_path),
         "redis-cli": f"redis-cli -p {redis.port}",
+        'Replicas":4': 'Replicas":2',  # only the first two pods have metrics
+        '"maxReplicas":10': '"maxReplicas":6',
         "--at 09:00": "--at '1s ago'",
         "http://localhost:9090": prometheus.url,
         "redis://localhost:6379/0": redis.url,
@@ -203,6 +205,7 @@ def test_every_documented_getting_started_command_succeeds(scaling_cluster, name
         assert "http://" in person.types(status)
         person.types(gateway_ready)
         (person.folder / "requests.jsonl").write_text('{"duration_ms": 1}\n')  # no gateway runs to write it
+        client.hset(Keys(f"{namespace}/llm").queue("http_jobs").counters, "arrivals", 1)  # or to use a queue
         for page in sorted({str(page.relative_to(ROOT)) for page in PAGES} - OF_THEIR_OWN):
             for command in commands(page):
                 inside = command.startswith("kubectl exec ")  # with the settings of the pod
@@ -236,6 +239,42 @@ def test_init_outside_a_clone_writes_a_folder_that_installs_from_anywhere(scalin
     assert configmaps["trimtab-policies"]["data"].keys() == {f"{namespace}.{name}.yaml" for name in SERVERS}
     volumes = api.get(path)["spec"]["template"]["spec"]["volumes"]
     assert {volume["configMap"]["name"] for volume in volumes if "configMap" in volume} <= configmaps.keys()
+
+
+def deployed_images(cluster, namespace):
+    """Return the tags of Trimtab's images in the controller and the gateway."""
+    specs = cluster.kubectl("-n", namespace, "get", "deployments", "-o", "jsonpath={.items[*].spec}")
+    return re.findall(r'"registry/trimtab:([^"]+)"', specs)
+
+
+def test_the_documented_upgrade_renews_the_manifests_and_keeps_the_policies(
+    scaling_cluster, namespace, fleet, tmp_path
+):
+    _, prometheus = fleet.values()
+    person = Person(scaling_cluster, tmp_path / "home", {"models": namespace}, TRIMTAB_PROMETHEUS_URL=prometheus.url)
+    person.types("rm -r manifests policies charts && trimtab init --image=registry/trimtab:old")
+    person.types("echo '# edited' >> fleet/models.llm.yaml && kubectl apply -k fleet")
+    person.types("rm -r fleet/.trimtab && trimtab init && sed -i '/newTag/s/old/new/' fleet/kustomization.yaml")
+    for command in commands(INSTALL, UPGRADE):
+        if not command.startswith("helm "):
+            person.types(command)
+    assert set(deployed_images(scaling_cluster, namespace)) == {"new"}
+    assert "# edited" in person.types("kubectl -n models get configmap trimtab-policies -o json")
+
+
+def test_helm_upgrades_and_rolls_back_as_documented(scaling_cluster, namespace, tmp_path, helm_program):
+    here = {"models": namespace, "^helm ": f"{helm_program} ", "REGISTRY": "registry", "VERSION": "new"}
+    person = Person(scaling_cluster, tmp_path / "clone", here)
+    person.types("mkdir fleet && cp policies/fastapi.yaml fleet/models.llm.yaml")
+    documented = shown(INSTALL, "Install with Helm", UPGRADE)
+    install, upgrade, roll_back = (command for command in documented if command.startswith("helm "))
+    person.types(install)
+    before = deployed_images(scaling_cluster, namespace)
+    assert before
+    person.types(upgrade)
+    assert deployed_images(scaling_cluster, namespace) == ["new"] * len(before)
+    person.types(roll_back)
+    assert deployed_images(scaling_cluster, namespace) == before
 
 
 def test_helm_and_kustomize_installs_work_as_documented(scaling_cluster, namespace, tmp_path, helm_program):

@@ -95,6 +95,10 @@ class Site:
     def run(self, marker, name):
         """Run the page's command that contains the marker, on one workload."""
         (command,) = [command for page in (PAGE, PAUSE_PAGE) for command in commands(page) if marker in command]
+        self.run_command(command, name)
+
+    def run_command(self, command, name):
+        """Run a page's kubectl command on one workload."""
         local = {"llm": name, "models": self.world.namespace, "deployment.yaml": str(self.world.folder / "new.yaml")}
         _kubectl, *arguments = shlex.split(command, comments=True)
         self.world.cluster.kubectl(*(local.get(word, word) for word in arguments))
@@ -291,6 +295,33 @@ def test_a_scaled_object_that_only_omits_its_minimum_scales_to_zero_despite_the_
             keda.reconcile()
             daemon.tick()
         assert site.world.replicas("kubectl") == 0
+
+
+@pytest.mark.usefixtures("hpa_controller")
+def test_the_documented_takeover_pins_the_replicas_below_the_need_until_it_is_handed_back(site):
+    pause, pin, unpin, resume = (each for each in commands("docs/troubleshooting.md", "Take over") if " hpa " in each)
+    need = 6
+    site.use(["kubectl", "argo", "flux"])
+    site.deploy()
+    site.hand_over(GITOPS)
+    site.write_policies(schedules=[ALWAYS_OPEN | {"minReplicas": need}])
+    with site.world.daemon() as daemon:
+        daemon.tick_until(lambda _: site.bounds() == site.each((need, 10)))
+        for name in site.tools:
+            site.run_command(pause, name)
+            site.run_command(pin, name)
+        for _ in range(3):
+            daemon.tick()
+        assert site.bounds() == site.each((4, 4))
+        eventually(lambda: {site.world.replicas(name) for name in site.tools} == {4})
+
+        for name in site.tools:
+            site.run_command(unpin, name)
+            site.run_command(resume, name)
+        daemon.tick_until(lambda _: site.bounds() == site.each((need, 10)))
+        site.write_policies()
+        # Unlike a rise, a decrease shows that no conflict is left.
+        daemon.tick_until(lambda _: all(low < need for low, _ in site.bounds().values()))
 
 
 def test_flux_keeps_the_documented_pause_and_removes_a_plain_one(site):
