@@ -17,11 +17,12 @@ pytestmark = pytest.mark.integration
 PRESETS = {
     "fastapi": ("http_request_duration_seconds", "handler", "method"),
     "starlette-exporter": ("starlette_request_duration_seconds", "path", "method"),
+    "mlserver": ("rest_server_request_duration_seconds", "path", "method"),
     "opentelemetry": ("http_server_request_duration_seconds", "http_route", "http_request_method"),
     "opentelemetry-legacy": ("http_server_duration_milliseconds", "http_target", "http_method"),
 }
 RATES = {
-    "idle": {("GET", "/"): 0.1},
+    "idle": {("GET", "/"): 0.1, ("GET", "/ping"): 1.0, ("HEAD", "/api/v1/readyz"): 1.0},
     "posts-to-the-probed-path": {("GET", "/"): 0.1, ("POST", "/"): 0.02},
     "gets-another-path": {("GET", "/"): 0.1, ("GET", "/speak"): 0.02},
     "gets-the-probed-path": {("GET", "/"): 5.0},

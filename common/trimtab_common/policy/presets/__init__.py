@@ -13,6 +13,14 @@ import yaml
 
 from trimtab_common.signals import Signal
 
+PROBE_PATHS = (
+    "/health.*|/v2/models/.+/ready|(/api|/v[0-9]+|/actuator|/-)*/_*"
+    "(metrics|health([yz]|[-_]?check|/.*)?|(ready|live|startup|status)z?|readiness|alive|heartbeat|ping|up)_*/?"
+)
+"""What `$probes` stands for in a preset's file. It omits paths at which models are also served, such as `/` and
+`/liveness` (face verification), because their service would look idle.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class Preset:
@@ -69,7 +77,8 @@ def load_preset(name: str) -> Preset:
     queries: dict[Signal, str | None] = {}
     for base in extends:
         queries.update(load_preset(base).queries)
-    queries.update({Signal(signal): query and query.strip() for signal, query in raw["queries"].items()})
+    for key, template in raw["queries"].items():
+        queries[Signal(key)] = template and template.strip().replace("$probes", PROBE_PATHS)
     return Preset(
         name=name,
         summary=raw["summary"],

@@ -16,26 +16,26 @@ notes:
     The quantile comes from the high-resolution histogram, which has no labels and so includes health checks; the other
     histogram ends at 1 s.
   - >-
-    /metrics, /health*, unmatched paths and the pods' HTTP probes are excluded.
+    /metrics, common probes such as /health* and /ping, unmatched paths and the pods' HTTP probes are excluded.
 age: |-
   max by ($by) (timestamp(http_request_duration_seconds_count{$selector}))
 queries:
   latency: |-
-    sum by ($by) (rate(http_request_duration_seconds_sum{$selector,handler!~"/metrics|/health.*|none"}[$window]))
-    / sum by ($by) (rate(http_request_duration_seconds_count{$selector,handler!~"/metrics|/health.*|none"}[$window]))
+    sum by ($by) (rate(http_request_duration_seconds_sum{$selector,handler!~"$probes|none"}[$window]))
+    / sum by ($by) (rate(http_request_duration_seconds_count{$selector,handler!~"$probes|none"}[$window]))
   latencyQuantile: |-
     histogram_quantile($quantile, sum by ($by, le) (rate(http_request_duration_highr_seconds_bucket{$selector}[$window])))
   rate: |-
-    sum by ($by) (rate(http_request_duration_seconds_count{$selector,handler!~"/metrics|/health.*|none"}[$window]))
+    sum by ($by) (rate(http_request_duration_seconds_count{$selector,handler!~"$probes|none"}[$window]))
   errors: |-
     (
-      sum by ($by) (rate(http_requests_total{$selector,handler!~"/metrics|/health.*|none",status=~"5.."}[$window]))
-      or 0 * sum by ($by) (rate(http_requests_total{$selector,handler!~"/metrics|/health.*|none"}[$window]))
+      sum by ($by) (rate(http_requests_total{$selector,handler!~"$probes|none",status=~"5.."}[$window]))
+      or 0 * sum by ($by) (rate(http_requests_total{$selector,handler!~"$probes|none"}[$window]))
     )
-    / sum by ($by) (rate(http_requests_total{$selector,handler!~"/metrics|/health.*|none"}[$window]))
+    / sum by ($by) (rate(http_requests_total{$selector,handler!~"$probes|none"}[$window]))
   inFlight: |-
-    sum by ($by) (rate(http_request_duration_seconds_sum{$selector,handler!~"/metrics|/health.*|none"}[$window])) > 0
+    sum by ($by) (rate(http_request_duration_seconds_sum{$selector,handler!~"$probes|none"}[$window])) > 0
     or sum by ($by) (http_requests_inprogress{$selector})
-    or sum by ($by) (rate(http_request_duration_seconds_sum{$selector,handler!~"/metrics|/health.*|none"}[$window]))
+    or sum by ($by) (rate(http_request_duration_seconds_sum{$selector,handler!~"$probes|none"}[$window]))
   arrived: |-
-    sum by ($by) (http_request_duration_seconds_count{$selector,handler!~"/metrics|/health.*|none"})
+    sum by ($by) (http_request_duration_seconds_count{$selector,handler!~"$probes|none"})

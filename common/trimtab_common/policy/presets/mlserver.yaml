@@ -7,7 +7,7 @@ requires:
   - rest_server_request_duration_seconds_count
 notes:
   - >-
-    Model readiness probes (/v2/models/NAME/ready) count as requests; server probes do not.
+    Server and model readiness probes are excluded.
   - >-
     Only HTTP requests are counted. gRPC requests have different metric names.
   - >-
@@ -16,21 +16,21 @@ age: |-
   max by ($by) (timestamp(rest_server_request_duration_seconds_count{$selector}))
 queries:
   latency: |-
-    sum by ($by) (rate(rest_server_request_duration_seconds_sum{$selector}[$window]))
-    / sum by ($by) (rate(rest_server_request_duration_seconds_count{$selector}[$window]))
+    sum by ($by) (rate(rest_server_request_duration_seconds_sum{$selector,path!~"$probes"}[$window]))
+    / sum by ($by) (rate(rest_server_request_duration_seconds_count{$selector,path!~"$probes"}[$window]))
   latencyQuantile: |-
-    sum by ($by) (rate(rest_server_request_duration_seconds_sum{$selector}[$window]))
-    / sum by ($by) (rate(rest_server_request_duration_seconds_count{$selector}[$window]))
-    > (histogram_quantile($quantile, sum by ($by, le) (rate(rest_server_request_duration_seconds_bucket{$selector}[$window]))) >= 10)
-    or histogram_quantile($quantile, sum by ($by, le) (rate(rest_server_request_duration_seconds_bucket{$selector}[$window])))
+    sum by ($by) (rate(rest_server_request_duration_seconds_sum{$selector,path!~"$probes"}[$window]))
+    / sum by ($by) (rate(rest_server_request_duration_seconds_count{$selector,path!~"$probes"}[$window]))
+    > (histogram_quantile($quantile, sum by ($by, le) (rate(rest_server_request_duration_seconds_bucket{$selector,path!~"$probes"}[$window]))) >= 10)
+    or histogram_quantile($quantile, sum by ($by, le) (rate(rest_server_request_duration_seconds_bucket{$selector,path!~"$probes"}[$window])))
   rate: |-
-    sum by ($by) (rate(rest_server_request_duration_seconds_count{$selector}[$window]))
+    sum by ($by) (rate(rest_server_request_duration_seconds_count{$selector,path!~"$probes"}[$window]))
   errors: |-
     (
-      sum by ($by) (rate(rest_server_request_duration_seconds_count{$selector,status_code=~"5.."}[$window]))
-      or 0 * sum by ($by) (rate(rest_server_request_duration_seconds_count{$selector}[$window]))
+      sum by ($by) (rate(rest_server_request_duration_seconds_count{$selector,path!~"$probes",status_code=~"5.."}[$window]))
+      or 0 * sum by ($by) (rate(rest_server_request_duration_seconds_count{$selector,path!~"$probes"}[$window]))
     )
-    / sum by ($by) (rate(rest_server_request_duration_seconds_count{$selector}[$window]))
+    / sum by ($by) (rate(rest_server_request_duration_seconds_count{$selector,path!~"$probes"}[$window]))
   inFlight: |-
-    sum by ($by) (rate(rest_server_request_duration_seconds_sum{$selector}[$window])) > 0
+    sum by ($by) (rate(rest_server_request_duration_seconds_sum{$selector,path!~"$probes"}[$window])) > 0
     or sum by ($by) (rest_server_requests_in_progress{$selector})

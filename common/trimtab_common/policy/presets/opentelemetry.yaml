@@ -9,7 +9,8 @@ notes:
     Needs the stable metric names. In Python, set `OTEL_SEMCONV_STABILITY_OPT_IN=http`, or use the opentelemetry-legacy
     preset.
   - >-
-    /metrics and /health* are excluded. The series must have the labels in `instances.selector` and `instances.key`, so
+    /metrics and common probes such as /health* and /ping are
+    excluded. The series must have the labels in `instances.selector` and `instances.key`, so
     either scrape the pods or have the collector keep their resource attributes.
   - >-
     The latency histogram ends at 10 s. Above that, the mean is used as the quantile if it is higher.
@@ -17,20 +18,20 @@ age: |-
   max by ($by) (timestamp(http_server_request_duration_seconds_count{$selector}))
 queries:
   latency: |-
-    sum by ($by) (rate(http_server_request_duration_seconds_sum{$selector,http_route!~"/metrics|/health.*"}[$window]))
-    / sum by ($by) (rate(http_server_request_duration_seconds_count{$selector,http_route!~"/metrics|/health.*"}[$window]))
+    sum by ($by) (rate(http_server_request_duration_seconds_sum{$selector,http_route!~"$probes"}[$window]))
+    / sum by ($by) (rate(http_server_request_duration_seconds_count{$selector,http_route!~"$probes"}[$window]))
   latencyQuantile: |-
-    sum by ($by) (rate(http_server_request_duration_seconds_sum{$selector,http_route!~"/metrics|/health.*"}[$window]))
-    / sum by ($by) (rate(http_server_request_duration_seconds_count{$selector,http_route!~"/metrics|/health.*"}[$window]))
-    > (histogram_quantile($quantile, sum by ($by, le) (rate(http_server_request_duration_seconds_bucket{$selector,http_route!~"/metrics|/health.*"}[$window]))) >= 10)
-    or histogram_quantile($quantile, sum by ($by, le) (rate(http_server_request_duration_seconds_bucket{$selector,http_route!~"/metrics|/health.*"}[$window])))
+    sum by ($by) (rate(http_server_request_duration_seconds_sum{$selector,http_route!~"$probes"}[$window]))
+    / sum by ($by) (rate(http_server_request_duration_seconds_count{$selector,http_route!~"$probes"}[$window]))
+    > (histogram_quantile($quantile, sum by ($by, le) (rate(http_server_request_duration_seconds_bucket{$selector,http_route!~"$probes"}[$window]))) >= 10)
+    or histogram_quantile($quantile, sum by ($by, le) (rate(http_server_request_duration_seconds_bucket{$selector,http_route!~"$probes"}[$window])))
   rate: |-
-    sum by ($by) (rate(http_server_request_duration_seconds_count{$selector,http_route!~"/metrics|/health.*"}[$window]))
+    sum by ($by) (rate(http_server_request_duration_seconds_count{$selector,http_route!~"$probes"}[$window]))
   errors: |-
     (
-      sum by ($by) (rate(http_server_request_duration_seconds_count{$selector,http_route!~"/metrics|/health.*",http_response_status_code=~"5.."}[$window]))
-      or 0 * sum by ($by) (rate(http_server_request_duration_seconds_count{$selector,http_route!~"/metrics|/health.*"}[$window]))
+      sum by ($by) (rate(http_server_request_duration_seconds_count{$selector,http_route!~"$probes",http_response_status_code=~"5.."}[$window]))
+      or 0 * sum by ($by) (rate(http_server_request_duration_seconds_count{$selector,http_route!~"$probes"}[$window]))
     )
-    / sum by ($by) (rate(http_server_request_duration_seconds_count{$selector,http_route!~"/metrics|/health.*"}[$window]))
+    / sum by ($by) (rate(http_server_request_duration_seconds_count{$selector,http_route!~"$probes"}[$window]))
   inFlight: |-
-    sum by ($by) (rate(http_server_request_duration_seconds_sum{$selector,http_route!~"/metrics|/health.*"}[$window]))
+    sum by ($by) (rate(http_server_request_duration_seconds_sum{$selector,http_route!~"$probes"}[$window]))

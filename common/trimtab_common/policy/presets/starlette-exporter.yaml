@@ -10,28 +10,29 @@ notes:
     With several workers in one pod (`uvicorn --workers`, gunicorn), set `PROMETHEUS_MULTIPROC_DIR` to an empty
     directory. Otherwise each scrape reaches a different worker, and all rates are wrong.
   - >-
-    /metrics and /health* are excluded, and the scrape itself does not count as a request in flight.
+    /metrics and common probes such as /health* and /ping are
+    excluded, and the scrape itself does not count as a request in flight.
   - >-
     The latency histogram ends at 10 s. Above that, the mean is used as the quantile if it is higher.
 age: |-
   max by ($by) (timestamp(starlette_request_duration_seconds_count{$selector}))
 queries:
   latency: |-
-    sum by ($by) (rate(starlette_request_duration_seconds_sum{$selector,path!~"/metrics|/health.*"}[$window]))
-    / sum by ($by) (rate(starlette_request_duration_seconds_count{$selector,path!~"/metrics|/health.*"}[$window]))
+    sum by ($by) (rate(starlette_request_duration_seconds_sum{$selector,path!~"$probes"}[$window]))
+    / sum by ($by) (rate(starlette_request_duration_seconds_count{$selector,path!~"$probes"}[$window]))
   latencyQuantile: |-
-    sum by ($by) (rate(starlette_request_duration_seconds_sum{$selector,path!~"/metrics|/health.*"}[$window]))
-    / sum by ($by) (rate(starlette_request_duration_seconds_count{$selector,path!~"/metrics|/health.*"}[$window]))
-    > (histogram_quantile($quantile, sum by ($by, le) (rate(starlette_request_duration_seconds_bucket{$selector,path!~"/metrics|/health.*"}[$window]))) >= 10)
-    or histogram_quantile($quantile, sum by ($by, le) (rate(starlette_request_duration_seconds_bucket{$selector,path!~"/metrics|/health.*"}[$window])))
+    sum by ($by) (rate(starlette_request_duration_seconds_sum{$selector,path!~"$probes"}[$window]))
+    / sum by ($by) (rate(starlette_request_duration_seconds_count{$selector,path!~"$probes"}[$window]))
+    > (histogram_quantile($quantile, sum by ($by, le) (rate(starlette_request_duration_seconds_bucket{$selector,path!~"$probes"}[$window]))) >= 10)
+    or histogram_quantile($quantile, sum by ($by, le) (rate(starlette_request_duration_seconds_bucket{$selector,path!~"$probes"}[$window])))
   rate: |-
-    sum by ($by) (rate(starlette_request_duration_seconds_count{$selector,path!~"/metrics|/health.*"}[$window]))
+    sum by ($by) (rate(starlette_request_duration_seconds_count{$selector,path!~"$probes"}[$window]))
   errors: |-
     (
-      sum by ($by) (rate(starlette_request_duration_seconds_count{$selector,path!~"/metrics|/health.*",status_code=~"5.."}[$window]))
-      or 0 * sum by ($by) (rate(starlette_request_duration_seconds_count{$selector,path!~"/metrics|/health.*"}[$window]))
+      sum by ($by) (rate(starlette_request_duration_seconds_count{$selector,path!~"$probes",status_code=~"5.."}[$window]))
+      or 0 * sum by ($by) (rate(starlette_request_duration_seconds_count{$selector,path!~"$probes"}[$window]))
     )
-    / sum by ($by) (rate(starlette_request_duration_seconds_count{$selector,path!~"/metrics|/health.*"}[$window]))
+    / sum by ($by) (rate(starlette_request_duration_seconds_count{$selector,path!~"$probes"}[$window]))
   inFlight: |-
-    sum by ($by) (rate(starlette_request_duration_seconds_sum{$selector,path!~"/metrics|/health.*"}[$window])) > 0
+    sum by ($by) (rate(starlette_request_duration_seconds_sum{$selector,path!~"$probes"}[$window])) > 0
     or clamp_min(sum by ($by) (starlette_requests_in_progress{$selector}) - 1, 0)
