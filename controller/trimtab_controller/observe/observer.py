@@ -47,6 +47,7 @@ from trimtab_controller.observe.diagnosis.instance_warnings import (
     warn_down_servers,
     warn_multiple_addresses,
     warn_unrouted_pods,
+    warn_wrong_units,
 )
 from trimtab_controller.observe.diagnosis.metrics_diagnoser import expected_problems
 from trimtab_controller.observe.diagnosis.role_warnings import describe_wrong_roles
@@ -272,6 +273,7 @@ class Observer:
                 warn_disallowed_addresses(policy, metrics, instances, roster.excluded if roster else ()),
                 warn_unrouted_pods(policy, metrics, kube, at),
                 warn_multiple_addresses(policy, metrics),
+                *warn_wrong_units(queries, metrics, instances),
             )
             problems += [Problem(PROMETHEUS, text, policy=policy.key) for text in warnings if text]
         except Exception as error:  # noqa: BLE001 - only this policy loses data

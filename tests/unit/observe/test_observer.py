@@ -13,7 +13,10 @@ from trimtab_common.settings import Settings
 from trimtab_common.signals import Signal
 from trimtab_controller.model.sample import Absent
 from trimtab_controller.model.snapshot import Known, NotAsked, Unknown
+from trimtab_controller.observe.metrics_reader import MetricsReader, MetricsResult
 from trimtab_controller.observe.observer import Observer
+from trimtab_controller.observe.prometheus.promql import signal_queries_for
+from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics
 
 AT = 1_790_000_000.0
 NOWHERE = Settings(prometheus_url="http://127.0.0.1:1")
@@ -95,6 +98,19 @@ def test_each_system_fails_independently_with_a_one_line_problem(policy, clock):
         assert isinstance(service.published, Unknown)
         assert not service.instances_complete
     assert snapshot.services["models/a"].queue == NotAsked()
+
+
+def test_a_memory_query_in_bytes_is_a_problem_but_no_gap_in_the_data(policy, clock, monkeypatch):
+    made = policy(scaling=SCALING, signals={"preset": "fastapi", "memory": {"query": "sum by ($by) (m{$selector})"}})
+    metrics = PolicyMetrics(values={Signal.MEMORY: {"a": 57e6}}, age_unknown=True)
+    answer = MetricsResult({made.key: metrics}, {made.key: signal_queries_for(made, None)})
+    monkeypatch.setattr(MetricsReader, "read", lambda *_: answer)
+    snapshot = observer(clock, FakeKube()).observe([made], AT, Deadline.after(5, clock))
+    (problem,) = snapshot.problems
+    assert "signals.memory returns values above 100, which are ignored" in problem
+    service = snapshot.services[made.key]
+    assert service.metrics_problem is None
+    assert Signal.MEMORY not in service.instances[0].signals
 
 
 def test_prometheus_down_keeps_the_pods(policy, clock):

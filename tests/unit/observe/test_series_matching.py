@@ -11,8 +11,8 @@ from trimtab_common.kubernetes.pods import Pod
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.signals import Signal
 from trimtab_controller.model.sample import Absent, Fresh, Invalid, Stale
-from trimtab_controller.model.snapshot import Known, NotAsked, Unknown
-from trimtab_controller.observe.diagnosis.instance_warnings import warn_multiple_addresses
+from trimtab_controller.model.snapshot import Instance, Known, NotAsked, Unknown
+from trimtab_controller.observe.diagnosis.instance_warnings import warn_multiple_addresses, warn_wrong_units
 from trimtab_controller.observe.kubernetes.reader import KubeView
 from trimtab_controller.observe.kubernetes.roster import Roster, collect_evidence, update_roster
 from trimtab_controller.observe.observer import build_instances, is_instance_list_complete
@@ -404,3 +404,30 @@ def test_a_target_that_does_not_answer_is_an_instance_without_samples(policy):
 )
 def test_endpoint_template_is_rendered_from_labels(template, found, expected):
     assert render_endpoint(template, found, None) == expected
+
+
+@pytest.mark.parametrize(
+    ("signal", "value", "is_kept", "remedy"),
+    [
+        pytest.param(Signal.MEMORY, 57e6, False, "memory limit", id="bytes"),
+        pytest.param(Signal.MEMORY, 8.0, True, None, id="more memory than requested"),
+        pytest.param(Signal.CPU, 5e8, False, "CPU limit", id="nanocores"),
+        pytest.param(Signal.CPU, 400.0, True, None, id="more CPU than requested"),
+        pytest.param(Signal.UTILISATION, 57.0, True, "by 100", id="a percentage"),
+        pytest.param(Signal.ERRORS, 30.0, True, "all requests", id="errors per second"),
+        pytest.param(Signal.ERRORS, 1.05, True, None, id="an extrapolated rate"),
+        pytest.param(Signal.ERRORS, math.inf, True, None, id="a division by zero"),
+    ],
+)
+def test_a_ratio_in_the_wrong_unit_is_reported_with_its_remedy(policy, signal, value, is_kept, remedy):
+    made = policy(signals={"preset": "fastapi", str(signal): {"query": "sum by ($by) (m{$selector})"}}, routing={})
+    metrics = metrics_of({signal: value})
+    warnings = warn_wrong_units(signal_queries_for(made, None), metrics, [Instance("p1", "http://p1", signals={})])
+    assert [text.endswith(remedy) for text in warnings] == ([True] if remedy else [])
+    assert (signal in judge(made, metrics)) == is_kept
+
+
+def test_a_presets_ratio_is_trusted_however_small_the_pods_request(policy):
+    made = policy(signals={"preset": "fastapi"}, routing={})
+    queries = signal_queries_for(made, load_preset("fastapi"))
+    assert classify_samples(queries, metrics_of({Signal.MEMORY: 500.0}), ["p1"], AT)["p1"][Signal.MEMORY] == Fresh(500.0, 1.0)

@@ -1,8 +1,8 @@
-"""Warnings and notices about instances and pods that get no requests."""
+"""Warnings and notices about instances and pods that get no requests, or whose signals have the wrong unit."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 
 from trimtab_common.endpoints import (
     SERVICE_LABEL,
@@ -12,6 +12,7 @@ from trimtab_common.endpoints import (
 from trimtab_common.kubernetes.pods import Pod
 from trimtab_common.policy.instance_labels import is_keyed_by_pod
 from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
 from trimtab_controller.model.snapshot import (
     Instance,
     Unknown,
@@ -22,7 +23,38 @@ from trimtab_controller.observe.kubernetes.reader import (
     publishes,
 )
 from trimtab_controller.observe.kubernetes.roster import Roster, pod_identity
-from trimtab_controller.observe.prometheus.series_matching import DEFAULT_SCRAPE_INTERVAL_SECONDS, PolicyMetrics
+from trimtab_controller.observe.prometheus.promql import SignalQuery
+from trimtab_controller.observe.prometheus.series_matching import (
+    DEFAULT_SCRAPE_INTERVAL_SECONDS,
+    IGNORED_IN_WRONG_UNIT,
+    MAX_RATIOS,
+    PolicyMetrics,
+    has_wrong_unit,
+)
+
+UNIT_REMEDIES = {
+    Signal.MEMORY: "Divide the bytes in use by the server's memory limit",
+    Signal.CPU: "Divide the CPU usage by the server's CPU limit",
+    Signal.UTILISATION: "Divide a percentage by 100",
+    Signal.ERRORS: "Divide the rate of failed requests by that of all requests",
+}
+
+
+def warn_wrong_units(
+    signal_queries: Iterable[SignalQuery], metrics: PolicyMetrics, instances: Collection[Instance]
+) -> Iterator[str]:
+    """Yield a warning for each query that should return a ratio and does not. Its text is the same at each tick."""
+    for signal_query in signal_queries:
+        signal = signal_query.measurement
+        if not isinstance(signal, Signal) or signal not in MAX_RATIOS:
+            continue
+        values = metrics.values.get(signal, {})
+        if any(has_wrong_unit(signal_query, values.get(instance.name)) for instance in instances):
+            effect = ", which are ignored" if signal in IGNORED_IN_WRONG_UNIT else ""
+            yield (
+                f"signals.{signal} returns values above {MAX_RATIOS[signal]:,g}{effect}; "
+                f"expected a ratio, such as 0.8 for 80%. {UNIT_REMEDIES[signal]}"
+            )
 
 
 def warn_down_servers(instances: Collection[Instance]) -> str | None:

@@ -21,6 +21,7 @@ from trimtab_controller.model.sample import (
     Invalid,
     Sample,
     classify_sample,
+    last_value,
 )
 from trimtab_controller.observe.prometheus.promql import (
     FLEET,
@@ -39,6 +40,10 @@ NAME_MAX_CHARS = 500
 """Length limit of an instance name, which ends up in logs, metrics and rankings. DNS names have up to 253."""
 DEFAULT_SCRAPE_INTERVAL_SECONDS = 15.0
 """The scrape interval assumed until it has been measured."""
+MAX_RATIOS = {Signal.MEMORY: 100.0, Signal.CPU: 10_000.0, Signal.UTILISATION: 5.0, Signal.ERRORS: 2.0}
+"""Above these, a policy's own query has the wrong unit. A pod may use many times the CPU or memory that it requests."""
+IGNORED_IN_WRONG_UNIT = (Signal.MEMORY, Signal.CPU)
+"""The other ratios stay in use, because dropping their highest values would hide the full and the failing servers."""
 _IDLE_WITHOUT_REQUESTS = (
     Signal.LATENCY,
     Signal.LATENCY_QUANTILE,
@@ -216,16 +221,27 @@ def _classify_instance(
     signal_queries: Iterable[SignalQuery], metrics: PolicyMetrics, name: str, at: float
 ) -> Mapping[Signal, Sample]:
     """Classify all signals of one instance. On a freshly scraped one, an empty histogram counts as idle."""
-    samples = {
-        signal_query.measurement: _classify_signal(signal_query, metrics, name, at)
-        for signal_query in signal_queries
-        if isinstance(signal_query.measurement, Signal)
-    }
+    samples = {}
+    for signal_query in signal_queries:
+        signal = signal_query.measurement
+        if isinstance(signal, Signal):
+            sample = _classify_signal(signal_query, metrics, name, at)
+            # Left out rather than invalid: a gap in the data would block every scale-down until the query is fixed.
+            if signal not in IGNORED_IN_WRONG_UNIT or not has_wrong_unit(signal_query, last_value(sample)):
+                samples[signal] = sample
     rate = samples.get(Signal.RATE)
     if isinstance(rate, Fresh):
         for signal in _idle_signals(metrics, name, rate.value) & samples.keys():
             samples[signal] = IDLE
     return samples
+
+
+def has_wrong_unit(signal_query: SignalQuery, value: float | None) -> bool:
+    """Return whether a policy's own query for a ratio has returned a finite value that is far too high for one."""
+    signal = signal_query.measurement
+    if value is None or signal_query.preset is not None or not isinstance(signal, Signal):
+        return False
+    return MAX_RATIOS.get(signal, math.inf) < value < math.inf
 
 
 def _idle_signals(metrics: PolicyMetrics, name: str, rate: float) -> set[Signal]:
