@@ -430,4 +430,5 @@ def test_a_ratio_in_the_wrong_unit_is_reported_with_its_remedy(policy, signal, v
 def test_a_presets_ratio_is_trusted_however_small_the_pods_request(policy):
     made = policy(signals={"preset": "fastapi"}, routing={})
     queries = signal_queries_for(made, load_preset("fastapi"))
-    assert classify_samples(queries, metrics_of({Signal.MEMORY: 500.0}), ["p1"], AT)["p1"][Signal.MEMORY] == Fresh(500.0, 1.0)
+    samples = classify_samples(queries, metrics_of({Signal.MEMORY: 500.0}), ["p1"], AT)
+    assert samples["p1"][Signal.MEMORY] == Fresh(500.0, 1.0)
