@@ -194,6 +194,11 @@ class Code(Enum):
     )
     NotBelowHalf = "not below half of {per_instance} x {ready} ready instances"
     NotBelowReady = "not below one request for each of {ready} ready instances"
+    LowerLimitMissesSlo = (
+        "the lower limit has not restored the SLO, and may cost throughput: relax the SLO, "
+        "or set concurrency.min to {limit}"
+    )
+    AdaptsToDefaultSlo = "the adaptive limit follows a default target: set slo.latency to one that fits the model"
     DefaultCeiling = "the adaptive limit is at its default ceiling, {limit}; set concurrency.max to choose another"
     FewInFlight = (
         "a replica has only {in_flight:.2g} requests in flight on average, so they hardly wait for each other; "
@@ -236,7 +241,7 @@ class Code(Enum):
     # Weights.
     Capacity = "speed {rate:.3g}/s"
     MedianCapacity = "speed {rate:.3g}/s, the fleet's median: no data yet"
-    PerRequestInFlight = "per request in flight, not a limit: no utilisation is known"
+    PerRequestInFlight = "from response times, not a limit: no utilisation is known"
     TokenSpeed = "speed {share:.0%} of a healthy server's"
     MedianTokenSpeed = "speed {share:.0%} of a healthy server's, the fleet's median: no data yet"
     Errors = "errors {errors:.0%}"

@@ -11,7 +11,8 @@ from trimtab_controller.model.sample import Absent, Stale
 from trimtab_controller.model.snapshot import Known, Published, QueueView, Unknown
 from trimtab_controller.model.state import ConcurrencyState
 
-STATIC = policy(concurrency={"perInstance": 5, "min": 2, "max": 30})
+SLO = {"latency": "500ms"}
+STATIC = policy(concurrency={"perInstance": 5, "min": 2, "max": 30}, slo=SLO)
 ADAPTIVE = policy(concurrency={"perInstance": 5, "min": 2, "max": 300, "adaptive": True})
 FOUR = [instance(n) for n in "abcd"]
 EIGHT = [instance(n) for n in "abcdefgh"]
@@ -128,7 +129,40 @@ def test_hold_explains_why_the_limit_is_not_lowered_further(has_counters):
     view = Known(QueueView(9, 10, has_counters=has_counters))
     plan, _ = decide(ADAPTIVE, snapshot(SLOW, published=published(10), queue=view), remember())
     assert plan.publish.limit == 10
-    assert hold(plan, "limit").reason == "not below half of 5 x 4 ready instances; p95 0.9 s is over the SLO 0.5 s"
+    assert hold(plan, "limit").reason == (
+        "not below half of 5 x 4 ready instances; p95 0.9 s is over the SLO 0.5 s; "
+        "the lower limit has not restored the SLO, and may cost throughput: relax the SLO, "
+        "or set concurrency.min to 20; "
+        "the adaptive limit follows a default target: set slo.latency to one that fits the model"
+    )
+
+
+@pytest.mark.parametrize(
+    ("sections", "expected"),
+    [
+        pytest.param({}, 20, id="unset"),
+        pytest.param({"slo": {"errors": 0.05}}, 20, id="only errors"),
+        pytest.param({"slo": {"latency": "10s"}}, 20, id="met"),
+        pytest.param({"slo": SLO}, 10, id="missed"),
+        pytest.param({"signals": {"preset": "vllm"}}, 20, id="assumed for an LLM"),
+        pytest.param({"signals": {"preset": "vllm"}, "slo": {"ttft": "2s"}}, 10, id="missed by an LLM"),
+    ],
+)
+@pytest.mark.parametrize("start", [20, 10], ids=["from the baseline", "already lowered"])
+def test_only_a_configured_latency_target_keeps_the_limit_low(sections, expected, start):
+    servers = [instance(n, latency=4.0, extra={Signal.TTFT: 3.0, Signal.ITL: 0.05}) for n in "abcd"]
+    rules = policy(concurrency={"perInstance": 5}, **sections)
+    limits = ticks(servers, start, rules=rules, count=20, queue=queue(30, 20))
+    assert (min(limits) >= min(start, expected), limits[-1]) == (True, expected)
+
+
+def test_a_limit_that_was_never_lowered_gets_no_advice_and_no_hold_without_an_slo():
+    def held(**sections):
+        rules = policy(concurrency={"perInstance": 1}, **sections)
+        return hold(decide(rules, snapshot(SLOW, published=published(4)), NOTHING)[0], "limit")
+
+    assert held() is None
+    assert held(slo=SLO).reason.endswith("4 ready instances; p95 0.9 s is over the SLO 0.5 s")
 
 
 BUSY = {"rules": ADAPTIVE, "count": 9, "queue": queue(50, 400)}
@@ -214,6 +248,6 @@ def test_an_adaptive_limit_without_max_stops_at_a_ceiling_that_is_reported_while
     ],
 )
 def test_latency_leaves_no_server_idle_and_no_slot_unused_by_jobs(concurrency, start, jobs, expected):
-    rules = policy(concurrency=concurrency)
+    rules = policy(concurrency=concurrency, slo=SLO)
     limits = ticks(SLOW, start, rules=rules, count=20, queue=queue(9, start - jobs), jobs=queue(0, jobs))
     assert min(limits) == limits[-1] == expected

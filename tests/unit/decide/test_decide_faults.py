@@ -36,6 +36,7 @@ def policy(name, **spec):
 
 POLICIES = [
     *EXAMPLES,
+    policy("stated-slo", slo={"latency": "500ms"}),
     policy("adaptive-limit", concurrency={"adaptive": True}),
     policy("no-queue", concurrency=None),
     policy("no-scaling", scaling=None),

@@ -80,7 +80,8 @@ def next_limit(
     """Return the concurrency limit for the next period, its reason and the new state, from the last period's
     latency.
     """
-    base, latency = base_limit(rules, ready), period.latency
+    base = base_limit(rules, ready)
+    latency = period.latency if follows_latency(rules, slo) else None
     if period.missing:  # missing data lowers nothing, and undoes earlier decreases
         after = max(limit, min(base, _increase(limit, STARTUP_INCREASE_FACTOR)))
         return after, Code.MissingData(what=period.missing), replace(state, limit=after, ready=ready, slow_periods=0)
@@ -100,6 +101,11 @@ def next_limit(
         after = min(base, _increase(limit, RECOVERY_FACTOR))
     after = _clamp_limit(rules, after, ready)
     return after, why, replace(state, limit=after, ready=ready, slow_periods=slow_periods, climbing=climbing)
+
+
+def follows_latency(rules: Concurrency, slo: Slo) -> bool:
+    """Return whether latency moves the limit. A default target may not fit the model, so only `adaptive` uses one."""
+    return rules.adaptive or slo.sets_latency_target
 
 
 def is_binding(limit: int, in_flight: float | None) -> bool:

@@ -11,6 +11,7 @@ from trimtab_common.policy.schema import Concurrency, LoadPolicy, Mode
 from trimtab_controller.decide.concurrency.algorithm import (
     LimitInputs,
     Period,
+    follows_latency,
     highest_limit,
     is_binding,
     lowest_adaptive_limit,
@@ -98,10 +99,16 @@ def _runs_jobs(view: ServiceView) -> bool:
 def _why_limit_is_held(view: ServiceView, rules: Concurrency, limit: int, ready: int) -> Reason | None:
     """Return why the limit cannot follow the load, if it is at a bound that the policy does not state."""
     slow = view.level.slow
-    if slow is not None:
+    slo = view.policy.spec.slo
+    if slow is not None and follows_latency(rules, slo):
         if limit > lowest_adaptive_limit(rules, ready) or _runs_jobs(view):
             return None
-        if limit > base_limit(rules, ready) // 2:
+        base = base_limit(rules, ready)
+        if limit < base:
+            slow = slow.and_(Code.LowerLimitMissesSlo(limit=base))
+        if not slo.sets_latency_target:
+            slow = slow.and_(Code.AdaptsToDefaultSlo())
+        if limit > base // 2:
             return Code.NotBelowReady(ready=ready).and_(slow)
         return Code.NotBelowHalf(per_instance=rules.perInstance, ready=ready).and_(slow)
     has_default_ceiling = rules.adaptive and "max" not in rules.model_fields_set
