@@ -18,6 +18,7 @@ from pathlib import Path
 
 from lab.process import LabError
 from lab.simulator.generator import draw_scene, draw_shared_scene
+from lab.simulator.limit import command as limit
 from lab.simulator.player import Player, judge, play_control, play_gateway, shrink
 from lab.simulator.ranking import command as ranking
 from lab.simulator.replay import replay
@@ -71,6 +72,7 @@ def build_parser() -> argparse.ArgumentParser:
 
     scaling.add_arguments(commands.add_parser("scaling", help=scaling.__doc__))
     ranking.add_arguments(commands.add_parser("ranking", help=ranking.__doc__))
+    limit.add_arguments(commands.add_parser("limit", help=limit.__doc__))
 
     for name, purpose in SCENE_COMMANDS.items():
         command = commands.add_parser(name, parents=[playing], help=purpose)
@@ -171,6 +173,8 @@ def main(argv: Sequence[str]) -> int:
             return scaling.run(options)
         if options.command == "ranking":
             return ranking.run(options)
+        if options.command == "limit":
+            return limit.run(options)
         verdicts = options.handle(options)
     except (LabError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)
