@@ -43,9 +43,15 @@ def encode_state(policy: str, memory: PolicyState) -> str:
     # pydantic serializes read-only mappings only through `fallback`, which is four times slower than a dict.
     values = {field.name: getattr(memory, field.name) for field in fields(memory)}
     plain: dict[str, Any] = {name: dict(value) for name, value in values.items() if isinstance(value, MappingProxyType)}
+    # Releases up to 0.9 drop a state with an unknown field. So newer speeds are marked by omitting an unused one.
+    omitted = None if memory.has_legacy_speeds else {"memory": {"concurrency": {"start"}}}
     try:
         text = _DOCUMENT.dump_json(
-            StateDocument(1, policy, replace(memory, **plain)), by_alias=True, fallback=dict, warnings=False
+            StateDocument(1, policy, replace(memory, **plain)),
+            exclude=omitted,
+            by_alias=True,
+            fallback=dict,
+            warnings=False,
         )
     except ValueError:
         return ""
@@ -61,7 +67,8 @@ def decode_state(text: str, policy: str, at: float) -> PolicyState | None:
             document = _decode_other_release(text)
         except (ValueError, KeyError):  # a ValidationError is a ValueError
             return None
-    state = document.memory
+    has_legacy_speeds = "start" in from_json(text)["memory"].get("concurrency", {})
+    state = replace(document.memory, has_legacy_speeds=has_legacy_speeds)
     return state if document.policy == policy and state.at is not None and state.at <= at else None
 
 

@@ -1,18 +1,14 @@
-"""The instances of a service: their fresh metrics, their remembered state and their estimated capacity.
+"""The instances of a service: their fresh metrics and their remembered state.
 
 A metric without a fresh sample is None.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
-from functools import lru_cache
-from math import inf
 from operator import attrgetter
-from statistics import median_high, median_low
 from typing import NamedTuple
 
 from trimtab_common.policy.base import Slo
@@ -29,24 +25,10 @@ MIN_UTILISATION = 0.001
 """Below this a server is idle, and its utilisation says nothing about its capacity."""
 MIN_REQUESTS_FOR_EVIDENCE = 5.0
 """The requests within a rate window that are needed to call an instance slow, or the errors to call it failing."""
-CAPACITY_SMOOTHING = 0.3
-"""The weight of a new measurement in the capacity estimate. Higher follows changes sooner, but is noisier."""
-MAX_CAPACITY_MEDIAN_FACTOR = 10.0
-"""A capacity above this multiple of the fleet's median is capped, because the exporter is probably wrong."""
-LATE_SAMPLE_WINDOW_SHARE = 0.3
-"""A sample older than this share of the rate window is not used for capacity, as its series may be ending."""
-UTILISATION_DELAY_SECONDS = 180.0
-"""How long a new instance may lack a utilisation: a CPU rate covers two minutes, scraped once a minute."""
 UTILISATIONS = frozenset({Signal.CPU, Signal.UTILISATION})
-SCALE_SIGNALS = UTILISATIONS | {Signal.IN_FLIGHT}
-CAPACITY_SIGNALS = SCALE_SIGNALS | {Signal.ERRORS}
-"""The signals besides the rate that a capacity rests on. Without one of them, the estimate would be too high."""
 PER_REQUEST_SIGNALS = frozenset({_LATENCY, _QUANTILE, _ERRORS, Signal.TTFT, Signal.ITL, Signal.TOKENS, Signal.ITL_MEAN})
 """The signals that do not exist while an instance gets no requests."""
 NONE: frozenset[Signal] = frozenset()
-
-Scale = frozenset[Signal]
-"""The signals that a utilisation was computed from. Capacities on different scales cannot be compared."""
 
 
 @dataclass(slots=True)
@@ -64,7 +46,6 @@ class InstanceMetrics:
         fresh: the signals that have a fresh sample.
         gaps: the signals that were fresh before and are not now.
         signals_seen: every signal that has ever been fresh.
-        awaits_utilisation: a utilisation signal is defined, but none is fresh.
     """
 
     rate: float | None = None
@@ -81,12 +62,18 @@ class InstanceMetrics:
     fresh: AbstractSet[Signal] = NONE
     gaps: frozenset[Signal] = NONE
     signals_seen: frozenset[Signal] = NONE
-    awaits_utilisation: bool = False
 
     @property
     def served(self) -> float:
         """Return the successful requests/s. Counting errors would make a server that fails fast look fast."""
         return (self.rate or 0.0) * (1.0 - (self.errors or 0.0))
+
+    @property
+    def backlog(self) -> float | None:
+        """Return the requests in flight, by Little's law if they are not reported; None if they are unknown."""
+        if self.in_flight is None and self.rate and self.latency:
+            return self.rate * self.latency
+        return self.in_flight
 
     @property
     def load(self) -> float | None:
@@ -130,9 +117,6 @@ def instance_metrics(
     facts.signals_seen = told
     if len(values) < len(signals):
         facts.gaps = _signal_gaps(signals, known, fresh)
-        facts.awaits_utilisation = (_CPU in signals or _UTILISATION in signals) and not (
-            _CPU in values or _UTILISATION in values
-        )
     return facts
 
 
@@ -150,7 +134,6 @@ def _highest_utilisation(
     """Return the higher of the CPU usage and the server's own utilisation, or None if it is idle or unknown."""
     if own is None and slots is not None and in_flight is not None:
         own = in_flight / slots
-        # Alone it may pass 1: capacity is then slots ÷ response time, where a capped one would follow the traffic.
         own = own if cpu is None else min(1.0, own)
     full = cpu if own is None else own if cpu is None or own >= cpu else cpu
     return full if full is not None and full >= MIN_UTILISATION else None
@@ -242,163 +225,3 @@ def _update_instance_state(instance: Instance, before: InstanceState) -> Instanc
     if uid == before.uid and endpoint == before.endpoint and routable == before.routable:
         return before
     return replace(before, uid=uid, endpoint=endpoint, routable=routable)
-
-
-def learn_capacities(
-    fleet: tuple[Member, ...], window: float, now: float, slots: int | None, *, trusted: bool
-) -> tuple[Member, ...]:
-    """Return the members with their capacity estimates, in requests/s, updated from this tick's metrics.
-
-    Capacity is rate / (utilisation + error ratio), as in gRPC's weighted round robin (proposal A58). Unlike latency,
-    that hardly changes with load, so it stays valid while samples age.
-
-    Each source of utilisation gives another scale. A remembered capacity is always on the scale of its instance's
-    `known` signals: nothing is measured during a gap, and the estimate starts over when the scale changes.
-
-    Args:
-        window: the seconds that a rate covers.
-        slots: how many requests an instance serves at once, if the policy says so.
-        trusted: whether Prometheus has answered completely. Partial sums are too low, so nothing is learned from them.
-    """
-    measured = _measure_capacities(fleet, window, now, slots) if trusted else {}
-    members = []
-    for member in fleet:
-        memory = member.memory
-        new = measured.get(member.name)
-        known = (member.facts.signals_seen or memory.known) if new is None else _signals_in_use(member)
-        capacity = _remembered_capacity(memory, known, slots)
-        if new is not None:
-            capacity = new if capacity is None else capacity + CAPACITY_SMOOTHING * (new - capacity)
-        if capacity != memory.capacity or known != memory.known:
-            memory = InstanceState(memory.uid, capacity, memory.endpoint, memory.routable, memory.serving_since, known)
-        members.append(member if memory is member.memory else Member(member.name, member.seen, memory, member.facts))
-    return tuple(members)
-
-
-@lru_cache(maxsize=256)
-def _scale_of(signals: frozenset[Signal], slots: int | None) -> Scale:
-    """Return those of an instance's signals that its utilisation is computed from."""
-    ignores_in_flight = _UTILISATION in signals or (_CPU in signals and slots is None)
-    return signals & (UTILISATIONS if ignores_in_flight else SCALE_SIGNALS)
-
-
-def _signals_in_use(member: Member) -> frozenset[Signal]:
-    """Return a measured instance's known signals, less any utilisation that is no longer defined or stays at zero."""
-    metrics = member.facts
-    known = metrics.signals_seen
-    if metrics.fresh is not known and member.seen is not None:
-        known -= SCALE_SIGNALS.difference(member.seen.signals)
-    if metrics.utilisation is None:
-        known -= UTILISATIONS - metrics.gaps
-    return known
-
-
-def _remembered_capacity(memory: InstanceState, signals: frozenset[Signal], slots: int | None) -> float | None:
-    """Return an instance's last estimate; None if these signals give another scale."""
-    if signals is memory.known or not memory.known:
-        return memory.capacity
-    return memory.capacity if _scale_of(signals, slots) == _scale_of(memory.known, slots) else None
-
-
-def _measure_capacities(fleet: tuple[Member, ...], window: float, now: float, slots: int | None) -> dict[str, float]:
-    """Return this tick's capacity of each instance that can be measured, on its own scale."""
-    listed = [member for member in fleet if member.seen is not None]
-    # If no instance has a utilisation, requests in flight stand in, which makes the capacity 1 / response time.
-    lacks_utilisation = all(member.facts.utilisation is None for member in listed)
-    waits_for_utilisation = lacks_utilisation or any(UTILISATIONS & member.facts.fresh for member in listed)
-    needs_errors = 2 * sum(member.facts.errors is not None for member in listed) > len(listed)
-    by_scale = defaultdict[Scale, dict[str, float]](dict)
-    for member in listed:
-        metrics = member.facts
-        if member.memory.capacity is None:
-            is_waiting = waits_for_utilisation and metrics.awaits_utilisation
-            delay = max(window, UTILISATION_DELAY_SECONDS) if is_waiting else window
-            if _started_within(member, now, delay) or (needs_errors and metrics.errors is None):
-                continue
-        utilisation = (metrics.in_flight or 0.0) / (slots or 1) if lacks_utilisation else metrics.utilisation
-        if not utilisation:
-            continue
-        signals = _signals_in_use(member)
-        if _is_stalled(member):
-            before = _remembered_capacity(member.memory, signals, slots) or inf
-            capacity = min(before, 1.0 / (window * utilisation))
-        elif utilisation >= MIN_UTILISATION and _has_complete_samples(metrics, window):
-            capacity = metrics.served / (utilisation + (metrics.errors or 0.0))
-        else:
-            continue
-        by_scale[_scale_of(signals, slots)][member.name] = capacity
-    measured: dict[str, float] = {}
-    for peers in by_scale.values():
-        if not lacks_utilisation:
-            peers.update(_latency_adjusted_capacities(peers, listed))
-        max_capacity = MAX_CAPACITY_MEDIAN_FACTOR * median_low(peers.values()) or inf
-        measured |= {name: min(capacity, max_capacity) for name, capacity in peers.items()}
-    return measured
-
-
-def _is_stalled(member: Member) -> bool:
-    """Return whether a server that has worked finished no request in a whole window, although it has several."""
-    in_flight = member.facts.in_flight or 0.0
-    return member.facts.rate == 0.0 and in_flight >= MIN_REQUESTS_FOR_EVIDENCE and bool(member.memory.capacity)
-
-
-def _has_complete_samples(metrics: InstanceMetrics, window: float) -> bool:
-    """Return whether an instance has served requests, with no signal missing and no partial rate window."""
-    is_late = metrics.age is not None and metrics.age > LATE_SAMPLE_WINDOW_SHARE * window
-    return bool(metrics.rate) and not is_late and CAPACITY_SIGNALS.isdisjoint(metrics.gaps)
-
-
-def estimate_capacities(fleet: tuple[Member, ...], slots: int | None, *, is_relative: bool) -> dict[str, float]:
-    """Return each instance's capacity on one scale. An unknown one gets the fleet's median, or 1 if none is known.
-
-    An instance is compared only with those that were measured from the same signals. The median instances of these
-    groups are assumed to be equally fast.
-
-    Args:
-        slots: how many requests an instance serves at once, if the policy says so.
-        is_relative: whether the capacities are shares of a healthy LLM server's, and so have one scale already.
-    """
-    by_scale = defaultdict[Scale, dict[str, float]](dict)
-    for member in fleet:
-        if member.memory.capacity:
-            scale = NONE if is_relative else _scale_of(member.memory.known, slots)
-            by_scale[scale][member.name] = member.memory.capacity
-    capacities = max(by_scale.values(), key=len, default={})
-    if len(by_scale) > 1:
-        # Of two unequal instances, the faster is more likely the healthy one.
-        reference = median_high(capacities.values())
-        capacities = {}
-        for peers in by_scale.values():
-            typical = median_high(peers.values())
-            capacities |= {name: capacity / typical * reference for name, capacity in peers.items()}
-    middle = median_low(capacities.values()) if capacities else 1.0
-    return {m.name: middle if m.memory.capacity is None else capacities.get(m.name, 0.0) for m in fleet}
-
-
-def _latency_adjusted_capacities(measured: Mapping[str, float], fleet: Iterable[Member]) -> dict[str, float]:
-    """Return reduced capacities for the instances that respond more slowly than their utilisation suggests.
-
-    CPU usage does not reveal a noisy neighbour or a slow GPU. Latency does, as long as requests do not queue, so the
-    adjustment fades as the mean number in flight approaches one.
-    """
-    seconds = {
-        member.name: member.facts.latency for member in fleet if member.name in measured and member.facts.latency
-    }
-    if not seconds:
-        return {}
-    median_latency, median_capacity, capacities = median_low(seconds.values()), median_high(measured.values()), {}
-    for member in fleet:
-        latency, capacity = seconds.get(member.name, 0.0), measured.get(member.name, 0.0)
-        in_flight = latency * (member.facts.rate or 0.0)  # Little's law
-        if capacity > 0.0 and latency > median_latency and in_flight < 1.0:
-            expected = median_latency * max(
-                1.0, median_capacity / capacity
-            )  # a smaller one is slower, and its utilisation says so already
-            capacities[member.name] = capacity * min(1.0, expected / latency) ** (1.0 - in_flight * in_flight)
-    return capacities
-
-
-def _started_within(member: Member, now: float, seconds: float) -> bool:
-    """Return whether an instance began to serve less than `seconds` ago."""
-    stamps = (member.memory.serving_since, None if member.seen is None else member.seen.ready_at)
-    return any(stamp is not None and abs(now - stamp) < seconds for stamp in stamps)  # clocks differ

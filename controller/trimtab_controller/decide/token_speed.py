@@ -15,9 +15,11 @@ from math import inf
 from typing import NamedTuple
 
 from trimtab_common.signals import Signal
-from trimtab_controller.decide.instances import CAPACITY_SMOOTHING, MIN_REQUESTS_FOR_EVIDENCE, Member
+from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE, Member
 from trimtab_controller.model.snapshot import Instance
 
+CAPACITY_SMOOTHING = 0.3
+"""The weight of a new measurement in the speed. Higher follows changes sooner, but is noisier."""
 TOLERATED_SLOWDOWN = 1.5
 """Up to this slowdown a server keeps its full weight. Context lengths alone make equal servers differ that much."""
 QUARTILE_MARGIN = 1.8

@@ -7,10 +7,11 @@ from dataclasses import dataclass, replace
 
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.decide.admission import AdmissionView, add_to_service_level, measure_admission
-from trimtab_controller.decide.instances import Member, build_members, learn_capacities
+from trimtab_controller.decide.instances import Member, build_members
 from trimtab_controller.decide.low_priority import LowPriorityView, measure_low_priority, track_priority_mix
 from trimtab_controller.decide.outliers import find_faults
 from trimtab_controller.decide.queues import total_queue
+from trimtab_controller.decide.request_speed import learn_request_speeds
 from trimtab_controller.decide.slo import adapt_assumed_slo, measure_service_level
 from trimtab_controller.decide.token_speed import learn_speeds, measure_slowdowns
 from trimtab_controller.model.plan import ServiceLevel
@@ -126,7 +127,9 @@ def build_view(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState
         slowdowns = measure_slowdowns(fleet, spec.signals.window)
         fleet = learn_speeds(fleet, slowdowns, trusted=trusted)
     else:
-        fleet = learn_capacities(fleet, spec.signals.window, service.at, slots, trusted=trusted)
+        if memory.has_legacy_speeds:
+            fleet = tuple(m._replace(memory=replace(m.memory, capacity=None)) for m in fleet)
+        fleet = learn_request_speeds(fleet, spec, service.at, trusted=trusted)
     serving = tuple(m for m in fleet if m.seen is not None and m.seen.serving)
     ejected = frozenset(m.name for m in serving if ranking.get(m.name) == 0.0)
     faults = find_faults(spec, fleet, service.at, slowdowns) if trusted else {}

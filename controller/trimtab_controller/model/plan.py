@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from dataclasses import field as field_
 from enum import StrEnum
 from typing import Any, Protocol
@@ -242,7 +242,6 @@ class Measured(Protocol):
     """One instance's fresh metrics; None where it has no sample."""
 
     errors: float | None
-    utilisation: float | None
     in_flight: float | None
 
 
@@ -256,12 +255,13 @@ class Breakdown:
         slow_start: the factor of each instance in slow start.
         aims: capacity times the memory and slow-start factors.
         by_capacity: `aims`, normalized to sum to 1.
-        by_backlog: those shares after balancing the backlogs.
+        by_backlog: those shares after the adjustment for backlogs.
         floor: the lowest allowed weight.
         most: the highest allowed weight.
         before: the previous weights.
         weight: the new weights.
         is_relative: whether `capacity` is a share of a healthy server's instead, as it is for LLMs.
+        busy_share: the utilisation that the penalty for errors is relative to.
     """
 
     measured: Mapping[str, Measured]
@@ -274,7 +274,8 @@ class Breakdown:
     most: float
     before: Mapping[str, float]
     weight: Mapping[str, float]
-    is_relative: bool = False
+    is_relative: bool
+    busy_share: Mapping[str, float]
 
     def of(self, name: str) -> dict[str, float | None]:
         """Return the steps that led to one instance's weight, in order, with None where a step does not apply."""
@@ -282,9 +283,7 @@ class Breakdown:
             return {"before": self.before.get(name), "weight": self.weight.get(name, 0.0)}
         m, capacity, ramp = self.measured.get(name), self.capacity[name], self.slow_start.get(name, 1.0)
         errors = None if m is None else m.errors
-        full = None if m is None else m.utilisation
-        if self.is_relative:
-            full = 1.0
+        full = self.busy_share.get(name)
         errors_factor = None if errors is None or not full else (1.0 - errors) * full / (full + errors)
         unreduced = capacity * ramp
         return {
@@ -323,6 +322,21 @@ class ReplicaCapacity:
 
 
 @dataclass(frozen=True, slots=True)
+class BacklogTerms:
+    """The planned work per second, split so that a summary does not show a backlog as a margin.
+
+    Args:
+        waiting: the backlog, in requests.
+        draining: the work per second that would clear it in time.
+    """
+
+    waiting: int
+    arriving: float
+    draining: float
+    planned: float
+
+
+@dataclass(frozen=True, slots=True)
 class DemandCalculation:
     """How the demand becomes replicas: `arriving * margin / capacity`, rounded up.
 
@@ -332,6 +346,7 @@ class DemandCalculation:
         margin: the factor for the recent peak, the trend, the backlog and the reserve.
         capacity: the work that one replica sustains within the SLO.
         replicas: the result, before the policy's bounds, the other floors and the scale-down delay.
+        backlog: for the summary, whose margin excludes it.
     """
 
     unit: str
@@ -339,14 +354,25 @@ class DemandCalculation:
     margin: float
     capacity: float
     replicas: int
+    backlog: BacklogTerms | None = field(default=None, kw_only=True)
 
     def __str__(self) -> str:
         """State the calculation in one line."""
         noun = "replica" if self.replicas == 1 else "replicas"
-        return (
-            f"{format_rounded(self.arriving)} {self.unit} arriving x {self.margin:.2f} margin"
-            f" / {format_rounded(self.capacity)} {self.unit} per replica = {self.replicas} {noun}"
-        )
+        work, margin = self._describe_work()
+        capacity = f"{format_rounded(self.capacity)} {self.unit} per replica"
+        return f"{work} x {margin:.2f} margin / {capacity} = {self.replicas} {noun}"
+
+    def _describe_work(self) -> tuple[str, float]:
+        """Return the arrivals and any backlog as text, and the margin on top of both."""
+        terms = self.backlog
+        # The plan may drain more slowly: it starts no more replicas than the open requests can fill.
+        draining = min(terms.draining, terms.planned - terms.arriving) if terms and terms.waiting else 0.0
+        if terms is None or draining <= 0.0:
+            return f"{format_rounded(self.arriving)} {self.unit} arriving", self.margin
+        arriving = f"{format_rounded(terms.arriving)} {self.unit} arriving"
+        backlog = f"{format_rounded(draining)} {self.unit} to clear {terms.waiting:,} waiting"
+        return f"({arriving} + {backlog})", terms.planned / (terms.arriving + draining)
 
 
 @dataclass(frozen=True, slots=True)
@@ -364,9 +390,8 @@ class SlotCalculation(DemandCalculation):
         each = f"{format_rounded(self.request_seconds)} s each"
         if self.waiting and not self.arriving:
             return f"{self.waiting} waiting x {each}, with {slots} = {self.replicas} {noun}"
-        margin = f"{self.margin:.2f} margin" + (f" ({self.waiting} waiting)" if self.waiting else "")
-        arriving = f"{format_rounded(self.arriving)} {self.unit} arriving"
-        return f"{arriving} x {each} x {margin} / {slots} = {self.replicas} {noun}"
+        work, margin = self._describe_work()
+        return f"{work} x {each} x {margin:.2f} margin / {slots} = {self.replicas} {noun}"
 
 
 def format_rounded(value: float) -> str:

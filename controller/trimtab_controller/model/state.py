@@ -6,7 +6,9 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
+
+from pydantic import Field
 
 from trimtab_common.signals import Signal
 from trimtab_controller.model.gpu_pool import GpuUsage
@@ -105,11 +107,13 @@ class RoutingState:
         weights: the last published weights, for ticks in which Redis does not answer.
         records: the current and recent outliers.
         caches: the prefix caches of LLM servers; empty for other services.
+        reported_weights: those of the last reported change, so that a slow drift is reported too. They are not stored.
     """
 
     weights: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
     records: Mapping[str, OutlierRecord] = field(default_factory=lambda: MappingProxyType({}))
     caches: Mapping[str, PrefixCacheState] = field(default_factory=lambda: MappingProxyType({}))
+    reported_weights: Annotated[Mapping[str, float] | None, Field(exclude=True)] = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +126,7 @@ class ConcurrencyState:
         slow_periods: the consecutive periods that violated the SLO.
         climbing: true until the first SLO violation, while the limit may still be far too low.
         since: when the current period began, on the deciding loop's clock.
-        start: always None. Documents of earlier releases contain it.
+        start: always None. Only documents of releases up to 0.9 contain it.
     """
 
     limit: int | None = None
@@ -158,6 +162,7 @@ class PolicyState:
         routing: like `concurrency` and `replicas`, the private state of one controller.
         begun: whether a complete list of instances has been seen. Until then, none counts as new.
         gpu_pool: None unless the policy is a member of one.
+        has_legacy_speeds: whether a release up to 0.9 stored it. Except for LLMs, its speeds have another scale.
     """
 
     at: float | None = None
@@ -167,3 +172,4 @@ class PolicyState:
     replicas: ReplicasState = field(default_factory=ReplicasState)
     begun: bool = True
     gpu_pool: GpuPoolState | None = None
+    has_legacy_speeds: Annotated[bool, Field(exclude=True)] = False

@@ -87,7 +87,11 @@ def capacity_report(plan: Plan) -> dict[str, Any] | None:
 
 def demand_report(demand: DemandCalculation | None) -> dict[str, Any] | None:
     """Return how the demand becomes replicas as JSON, with a summary; None if that is unknown."""
-    return None if demand is None else {**asdict(demand), "summary": str(demand)}
+    if demand is None:
+        return None
+    figures = asdict(demand)
+    del figures["backlog"]  # the field `margin` includes it
+    return {**figures, "summary": str(demand)}
 
 
 def admission_status(level: ServiceLevel | None) -> dict[str, Any] | None:

@@ -102,7 +102,7 @@ def _draw_candidate(rng: Random, seed: int, kind: str) -> RankingScene:
         speeds=tuple(speeds),
         slots=slots,
         sizes=tuple(rng.choice((1, 2)) for _ in range(count)) if inequality == "sizes" else (),
-        load=round(rng.uniform(0.1, 0.9), 2),
+        load=round(rng.triangular(0.1, 0.9, 0.9), 2),  # weights matter most, and do most harm, at a high load
         work_seconds=round(exp(rng.uniform(log(0.05), log(60.0))), 3),
         work_sigma=rng.choice((0.1, 0.3, 0.8)),
         usage=rng.choice(("none", "none", "cpu", "cpu", "bursting", "idle-cpu", "idle-cpu", "gpu")),

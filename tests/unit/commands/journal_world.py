@@ -57,7 +57,7 @@ def seen(name, rate, cpu, *, latency=0.12, errors=WELL, inside=2.0):
 
 LOOKS = [
     [seen("a", 20.0, 0.5), seen("b", 20.0, 0.5), seen("c", 20.0, 0.5)],
-    [seen("a", 20.0, 0.5), seen("b", 20.0, 0.8, errors=Fresh(0.04, 3.0)), seen("c", 20.0, 0.5, inside=300.0)],
+    [seen("a", 20.0, 0.5), seen("b", 20.0, 0.8, errors=Fresh(0.04, 3.0)), seen("c", 20.0, 0.5, inside=900.0)],
     [
         seen("a", 20.0, 0.5),
         seen("b", 20.0, 0.8, errors=Absent("no series answered")),

@@ -62,7 +62,7 @@ def policies(draw):
             "steps": {"replicas": draw(st.integers(1, 5))},
         },
     }
-    return policy(**sections)
+    return policy(slo=draw(st.sampled_from([{"latency": "500ms"}, {}])), **sections)
 
 
 @st.composite
@@ -302,13 +302,12 @@ def test_weights_do_not_depend_on_the_scale_of_rates_with_enough_samples(rows, s
 
 
 @many
-@given(fleets, st.floats(1e-3, 1e3))
-def test_weights_do_not_depend_on_latency_scale_below_the_threshold(rows, scale):
+@given(fleets, st.integers(1, 1000))
+def test_weights_do_not_depend_on_an_slo_that_is_met(rows, seconds):
+    service = snapshot(fleet(rows, latency=0.1))
     one, other = (
-        weights(
-            decide(policy(routing={}, slo={"latency": "1000s"}), snapshot(fleet(rows, latency=t)), PolicyState())[0]
-        )
-        for t in (0.1, 0.1 * scale)
+        weights(decide(policy(routing={}, slo={"latency": target}), service, PolicyState())[0])
+        for target in ("1s", f"{seconds}s")
     )
     assert one == other
 

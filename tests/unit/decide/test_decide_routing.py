@@ -40,7 +40,7 @@ def run(frames, policy=ROUTED, memory=NOTHING, every=15.0, at=1000.0, **fields):
 
 
 def test_weights_follow_capacity_and_rank_by_weight_then_name():
-    plan = run([[instance("c", rate=30), instance("b"), instance("a")]])[0]
+    plan = run([[instance("c", rate=30, latency=1 / 30), instance("b"), instance("a")]])[0]
     assert [(e.instance, e.rank) for e in plan.publish.endpoints] == [("c", 1), ("a", 2), ("b", 3)]
     assert weights(plan) == pytest.approx({"a": 0.2, "b": 0.2, "c": 0.6}, rel=0.001)
 
@@ -58,7 +58,7 @@ def test_ranking_publishes_fleet_utilisation(fleet, utilisation):
 
 
 def test_no_weight_is_below_the_routing_floor():
-    plan = run([[instance("a", rate=1.0), *(instance(n, rate=1000) for n in "bcd")]])[0]
+    plan = run([[instance("a", rate=1.0, latency=10.0), *(instance(n, rate=1000) for n in "bcd")]])[0]
     assert row(plan, "a").weight == pytest.approx(0.025)
     assert row(plan, "a").why.endswith("at the minimum, routing.floor")
 
@@ -74,7 +74,7 @@ def test_no_weight_is_below_the_routing_floor():
     ],
 )
 def test_wildly_inflated_metrics_give_no_more_than_max_share(count, rules, most):
-    fleet = [instance("a", rate=10_000.0), *(instance(f"b{n}") for n in range(1, count))]
+    fleet = [instance("a", rate=10_000.0, latency=0.001), *(instance(f"b{n}") for n in range(1, count))]
     plans = run([fleet] * 10, policy=policy(routing=rules))
     assert max(row(p, "a").weight for p in plans) == pytest.approx(most)
 
@@ -102,8 +102,8 @@ def test_duplicate_address_holds_the_ranking_and_names_both_instances():
 
 def test_weights_reach_their_target_in_one_tick():
     memory = remember(weights={"a": 0.5, "b": 0.5})
-    plan = run([[instance("a", rate=70), instance("b", rate=30)]], memory=memory)[0]
-    assert weights(plan) == pytest.approx({"a": 0.7, "b": 0.3})
+    plan = run([[instance("a", rate=70, latency=1 / 70), instance("b", rate=30, latency=1 / 30)]], memory=memory)[0]
+    assert weights(plan) == pytest.approx({"a": 0.7, "b": 0.3}, rel=0.001)
 
 
 def test_a_new_instance_starts_slowly():
@@ -122,7 +122,9 @@ IDLE = {"cpu": 0.1, "rate": 3.0, "latency": 0.1, "extra": {Signal.IN_FLIGHT: 0.0
 
 def test_slow_start_is_skipped_while_the_other_instances_are_saturated():
     old = [instance(n, **FULL) for n in "ab"]
-    plans = run([old, old, *[[*old, *(instance(n, **IDLE) for n in "cd")]] * 8])
+    starting = [*old, *(instance(n, **IDLE) for n in "cd")]
+    at_their_share = [*old, *(instance(n, rate=20.0) for n in "cd")]
+    plans = run([old, old, *[starting] * 4, *[at_their_share] * 4])
     for plan in plans[2:]:
         assert all(row(plan, n).weight >= 0.25 for n in "cd")
         assert {e.state for e in plan.publish.endpoints} == {EndpointState.SERVING}
@@ -198,7 +200,7 @@ def test_a_slow_instance_is_ejected_after_a_while_and_comes_back_slowly():
     assert [row(p, "a").weight for p in plans[2:7]] == [0.0] * 5
     assert row(plans[2], "a").why == "ejected: latency 0.9 s, over 0.5 s; back in 75 s"
     assert row(plans[7], "a").why.endswith("slow start 10%")
-    assert row(plans[-1], "a").weight == pytest.approx(1 / 3)
+    assert row(plans[-1], "a").weight == pytest.approx(1 / 3, rel=0.01)
 
 
 def test_consecutive_ejections_last_longer():
@@ -248,6 +250,36 @@ def test_metrics_outage_neither_ejects_nor_readmits():
 )
 def test_no_instance_is_ejected_without_a_clear_outlier(fleet):
     assert states(run([fleet] * 6)) == "ssssss"
+
+
+@pytest.mark.parametrize(
+    ("rate", "latency", "spec", "expected"),
+    [
+        pytest.param(1.0, 0.2, {}, "sse", id="the other has room"),
+        pytest.param(4.0, 0.4, {}, "sss", id="the other would be overloaded"),
+        pytest.param(4.0, 0.4, {"concurrency": {"perInstance": 16}}, "sse", id="the other has stated slots"),
+    ],
+)
+def test_a_slow_gpu_pod_is_ejected_only_if_the_others_can_carry_its_load(rate, latency, spec, expected):
+    fleet = [instance("a", rate=rate, latency=2.0, cpu=0.05), instance("b", rate=rate, latency=latency, cpu=0.05)]
+    assert states(run([fleet] * 3, policy=policy(routing={}, **spec))) == expected
+
+
+def test_a_slow_drift_of_the_weights_is_published_in_each_tick_and_reported_rarely():
+    plans = run([[instance("a", latency=0.01 * 1.03**tick), instance("b", latency=0.01)] for tick in range(40)])
+    assert len({weights(plan)["a"] for plan in plans}) == 40
+    assert sum(bool(plan.changes) for plan in plans[1:]) == 1
+
+
+@pytest.mark.parametrize(
+    ("rate", "latency", "is_reported"),
+    [(10.0, 0.1, True), (0.2, 0.1, False), (10.0, 30.0, False)],
+    ids=["many short requests", "few requests", "long batches"],
+)
+def test_a_change_of_a_third_is_reported_unless_it_may_be_noise(rate, latency, is_reported):
+    fleet = [instance(name, rate=rate, latency=latency) for name in "ab"]
+    (plan,) = run([fleet], memory=remember(weights={"a": 1 / 3, "b": 2 / 3}))
+    assert bool(plan.changes) is is_reported
 
 
 def test_at_most_half_are_ejected_the_failing_first():

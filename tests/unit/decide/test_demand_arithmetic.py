@@ -365,3 +365,13 @@ def test_a_reserve_never_lowers_the_floor():
 
 def test_a_reserve_is_dated_by_the_last_rate_in_its_backtest():
     assert reserve_for([100, 100, 100]).at == 180
+
+
+@pytest.mark.parametrize(("rps", "replicas", "reported_margin"), [(400, 6, 1.5), (0, 2, 1.0)])
+def test_the_summary_shows_a_backlog_apart_from_the_margin(rps, replicas, reported_margin):
+    calculation = estimate(service(queue=queue(60_000)), rps=rps).calculation
+    assert calculation.margin == reported_margin
+    assert str(calculation) == (
+        f"({rps} requests/s arriving + 200 requests/s to clear 60,000 waiting) x 1.00 margin"
+        f" / 100 requests/s per replica = {replicas} replicas"
+    )

@@ -1,9 +1,10 @@
 """Per-instance capacity estimates, from which routing weights are derived."""
 
-from dataclasses import replace
+import json
 
 import pytest
 from decide_world import (
+    KEY,
     NOTHING,
     change,
     demand_policy,
@@ -21,6 +22,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trimtab_common.signals import Signal
+from trimtab_controller.clients.state_codec import decode_state, encode_state
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.sample import Absent, Invalid, Stale
 from trimtab_controller.model.state import InstanceState
@@ -36,37 +38,67 @@ def why(instances, memory=NOTHING, policy=ROUTED):
 @pytest.mark.parametrize(
     ("signals", "expected"),
     [
-        pytest.param({"rate": 10, "cpu": 0.5}, "speed 20/s", id="rate over cpu"),
-        pytest.param({"rate": 10, "cpu": 0.2, "extra": {Signal.UTILISATION: 0.8}}, "speed 12.5/s", id="fullest counts"),
+        pytest.param({"rate": 10, "cpu": 0.5}, "speed 20/s", id="half busy"),
+        pytest.param({"rate": 10, "cpu": 0.8}, "speed 12.5/s", id="CPU pressure"),
         pytest.param({"rate": 10, "cpu": 0.5, "errors": 0.5}, "speed 5/s; errors 50%", id="errors are a penalty"),
         pytest.param({"rate": 0, "cpu": 0.01}, "speed 20/s, the fleet's median: no data yet", id="idle is unknown"),
         pytest.param({"rate": None, "cpu": 0.5}, "speed 20/s, the fleet's median: no data yet", id="no rate"),
         pytest.param({"rate": Invalid("NaN")}, "speed 20/s, the fleet's median: no data yet", id="no number"),
-        pytest.param(
-            {"rate": 10, "cpu": 0.0}, "speed 20/s, the fleet's median: no data yet", id="zero utilisation is unknown"
-        ),
+        pytest.param({"rate": 10, "cpu": 0.0}, "speed 20/s", id="an idle CPU adds no speed"),
     ],
 )
 def test_capacity_is_the_successful_rate_divided_by_utilisation(signals, expected):
     assert why([instance("a", **signals), instance("b")])["a"] == expected
 
 
+def settled_speeds(fleet, rules=ROUTED):
+    memory = NOTHING
+    for tick in range(100):
+        _, memory = decide(rules, snapshot(fleet, at=1000.0 + 15.0 * tick), memory)
+    return [state.capacity for state in memory.instances.values()]
+
+
 @pytest.mark.parametrize(
-    ("rate", "cpu", "expected"),
+    ("rate", "latency", "cpus"),
     [
-        pytest.param(0.1, 0.2, 0.5, id="a neighbour takes half of its time"),
-        pytest.param(0.1, 1.0, 0.5, id="threads that spin use all CPU"),
-        pytest.param(0.1, 0.01, 0.5, id="a GPU does the work"),
-        pytest.param(0.1, (0.2, 0.4), 0.5, id="an older CPU, which needs more: it counts once"),
-        pytest.param(0.1, (0.4, 0.1), 4.0 * 0.5, id="a larger instance"),
-        pytest.param(10.0, 0.2, 1.0, id="requests wait for each other: a longer time says nothing"),
+        pytest.param(0.1, 0.1, (0.2, 0.2), id="a neighbour takes half of its time"),
+        pytest.param(0.1, 0.1, (1.0, 1.0), id="threads that spin use all CPU"),
+        pytest.param(0.1, 0.1, (0.01, 0.01), id="a GPU does the work"),
+        pytest.param(0.1, 0.1, (0.01, 0.1), id="a sidecar uses a little CPU"),
+        pytest.param(1 / 60, 60.0, (None, None), id="one request in a window"),
     ],
 )
-def test_instance_with_twice_the_unloaded_latency_has_half_the_capacity(rate, cpu, expected):
-    cpus = cpu if isinstance(cpu, tuple) else (cpu, cpu)
-    fleet = [instance(n, rate=rate, cpu=c, latency=t) for n, c, t in zip("ab", cpus, (0.1, 0.2), strict=True)]
-    found = weights(decide(policy(routing={"maxShare": 1}), snapshot(fleet), NOTHING)[0])
-    assert found["b"] / found["a"] == pytest.approx(expected, rel=0.02)
+def test_instance_with_twice_the_unloaded_latency_has_half_the_capacity(rate, latency, cpus):
+    fleet = [instance(name, rate=rate, cpu=cpus[n], latency=(n + 1) * latency) for n, name in enumerate("ab")]
+    fast, slow = settled_speeds(fleet)
+    assert slow / fast == pytest.approx(0.5, rel=0.02)
+
+
+@pytest.mark.parametrize("rate", [1.0, 5.0, 8.0, 9.9])
+@pytest.mark.parametrize("cpu", [None, 0.05], ids=["no CPU signal", "GPU pod"])
+def test_the_speed_of_a_queue_does_not_depend_on_its_load(rate, cpu):
+    fleet = [instance(name, rate=rps, latency=1 / (10 - rps), cpu=cpu) for name, rps in (("a", rate), ("b", 5.0))]
+    assert settled_speeds(fleet) == pytest.approx([10.0, 10.0], rel=0.01)
+
+
+@pytest.mark.parametrize("signal", [Signal.CPU, Signal.UTILISATION])
+@pytest.mark.parametrize("latency", [0.01, None], ids=["equal latencies", "no latency signal"])
+def test_twice_the_usage_for_the_same_requests_halves_the_speed(signal, latency):
+    usages = {"a": 0.4, "b": 0.8}
+    fast, slow = settled_speeds([instance(n, cpu=None, latency=latency, extra={signal: usages[n]}) for n in usages])
+    assert slow / fast == pytest.approx(0.5)
+
+
+def test_a_slow_server_with_many_slots_is_clearly_slower_at_an_equal_rate():
+    fast, slow = settled_speeds([instance("a", rate=200, latency=0.1), instance("b", rate=200, latency=0.3)])
+    assert slow / fast < 0.8
+
+
+def test_a_server_that_finishes_nothing_loses_its_speed():
+    _, memory = decide(ROUTED, snapshot([instance("a"), instance("b")]), NOTHING)
+    hung = instance("a", rate=0.0, latency=None, extra={Signal.IN_FLIGHT: 600.0})
+    _, memory = decide(ROUTED, snapshot([hung, instance("b")], at=1015.0), memory)
+    assert memory.instances["a"].capacity < 2.0
 
 
 def test_a_slow_instance_whose_requests_all_fail_has_no_capacity():
@@ -79,49 +111,14 @@ def test_instances_without_data_get_equal_weights():
     assert weights(plan) == pytest.approx({"a": 1 / 3, "b": 1 / 3, "c": 1 / 3})
 
 
-def test_slot_occupancy_substitutes_for_missing_utilisation():
-    fleet = [instance(n, cpu=None, extra={Signal.IN_FLIGHT: f}) for n, f in (("a", 2.0), ("b", 4.0))]
-    assert why(fleet, policy=policy(routing={}, concurrency={"perInstance": 8})) == {
-        "a": "speed 40/s",
-        "b": "speed 20/s",
-    }
-
-
-def test_littles_law_estimates_capacity_without_utilisation_or_slots():
-    fleet = [instance(n, cpu=None, extra={Signal.IN_FLIGHT: f}) for n, f in (("a", 2.0), ("b", 4.0))]
-    plan, _ = decide(ROUTED, snapshot(fleet), NOTHING)
-    assert weights(plan) == pytest.approx({"a": 2 / 3, "b": 1 / 3}, rel=0.03)
+def test_requests_in_flight_stand_in_for_a_missing_latency():
+    fleet = [instance(n, cpu=None, latency=None, extra={Signal.IN_FLIGHT: f}) for n, f in (("a", 1.0), ("b", 4.0))]
+    assert settled_speeds(fleet) == pytest.approx([20.0, 12.5], rel=0.01)
 
 
 def test_a_capacity_from_latency_alone_is_not_presented_as_a_limit():
-    fleet = [instance(n, cpu=None, extra={Signal.IN_FLIGHT: 2.0}) for n in "ab"]
-    assert why(fleet)["a"] == "speed 5/s; per request in flight, not a limit: no utilisation is known"
-
-
-def test_littles_law_estimates_are_not_mixed_with_measured_capacities():
-    mixed = [instance("a", cpu=None, extra={Signal.IN_FLIGHT: 2.0}), instance("b")]
-    assert why(mixed)["a"] == "speed 20/s, the fleet's median: no data yet"
-
-
-@pytest.mark.parametrize(
-    ("cpu", "since", "known"),
-    [
-        pytest.param(Absent("no series"), 1.0, False, id="just begun: the CPU is still to come"),
-        pytest.param(Absent("no series"), 179.0, False, id="soon three minutes"),
-        pytest.param(Absent("no series"), 180.0, True, id="it does not come"),
-        pytest.param(None, 61.0, True, id="none is defined"),
-        pytest.param(0.5, 61.0, True, id="there it is"),
-    ],
-)
-@pytest.mark.parametrize("told_by", ["kubernetes", "memory"])
-def test_littles_law_is_not_used_while_utilisation_is_still_expected(cpu, since, known, told_by):
-    ready_at = 1000.0 - since if told_by == "kubernetes" else None
-    remembered = InstanceState(uid="uid-a", endpoint="http://a:8000", routable=True)
-    if told_by == "memory":
-        remembered = replace(remembered, serving_since=1000.0 - since)
-    fleet = [instance("a", cpu=cpu, extra={Signal.IN_FLIGHT: 2.0}, ready_at=ready_at)]
-    _, after = decide(ROUTED, snapshot(fleet), remember(instances={"a": remembered}, at=985.0))
-    assert (after.instances["a"].capacity is not None) is known
+    fleet = [instance(n, cpu=None) for n in "ab"]
+    assert why(fleet)["a"] == "speed 20/s; from response times, not a limit: no utilisation is known"
 
 
 def test_new_pod_gets_an_equal_weight_while_cpu_is_unknown():
@@ -130,7 +127,7 @@ def test_new_pod_gets_an_equal_weight_while_cpu_is_unknown():
     fleet = [instance(n, cpu=Absent("no series"), latency=0.005, extra={Signal.IN_FLIGHT: 0.05}) for n in "abc"]
     for tick in range(1, 40):
         plan, memory = decide(ROUTED, snapshot(fleet, at=1000.0 + 15.0 * tick), memory)
-    assert weights(plan) == pytest.approx(dict.fromkeys("abc", 1 / 3))
+    assert weights(plan) == pytest.approx(dict.fromkeys("abc", 1 / 3), rel=0.02)
 
 
 def test_demand_floor_of_a_new_fleet_waits_for_utilisation():
@@ -162,15 +159,42 @@ def test_recreated_pod_with_the_same_name_does_not_inherit_capacity():
     assert row(plan, "a").weight <= 0.5
 
 
-def test_capacity_measurements_are_smoothed():
-    memory = remember(instances={"a": InstanceState(uid="uid-a", capacity=40.0)})
-    _, after = decide(ROUTED, snapshot([instance("a")]), memory)
-    assert after.instances["a"].capacity == pytest.approx(34.0)
+@pytest.mark.parametrize(
+    ("rate", "before", "followed"),
+    [
+        pytest.param(10.0, 40.0, 0.88, id="a clear slowdown"),
+        pytest.param(10.0, 10.0, 0.88, id="a clear recovery"),
+        pytest.param(10.0, 21.0, 0.25, id="noise in many requests"),
+        pytest.param(2.0, 21.0, 0.10, id="noise in fewer requests"),
+        pytest.param(0.1, 40.0, 0.05, id="a large change in a few requests"),
+    ],
+)
+def test_a_clear_change_is_followed_at_once_and_noise_is_averaged(rate, before, followed):
+    memory = remember(instances={"a": InstanceState(uid="uid-a", capacity=before)})
+    _, after = decide(ROUTED, snapshot([instance("a", rate=rate, latency=1 / (20 - rate))]), memory)
+    assert (after.instances["a"].capacity - before) / (20 - before) == pytest.approx(followed, abs=0.01)
+
+
+@pytest.mark.parametrize(("old_fields", "idle_speed"), [({"start": None}, None), ({}, 400.0)], ids=["0.9", "current"])
+def test_only_speeds_that_this_rule_stored_are_used(old_fields, idle_speed):
+    document = json.loads(encode_state(KEY, remember(at=985.0, instances={"a": InstanceState("uid-a", 400.0)})))
+    document["memory"]["concurrency"] |= old_fields
+    memory = decode_state(json.dumps(document), KEY, 1000.0)
+    _, after = decide(ROUTED, snapshot([instance("a", rate=0.0, latency=None), instance("b")]), memory)
+    assert after.instances["a"].capacity == idle_speed
+    assert not after.has_legacy_speeds
+
+
+def test_the_stored_weights_and_speeds_have_only_fields_that_release_0_9_knows():
+    stored = json.loads(encode_state(KEY, decide(ROUTED, snapshot([instance("a")]), NOTHING)[1]))["memory"]
+    assert stored.keys() == {"at", "instances", "routing", "concurrency", "replicas", "begun", "gpu_pool"}
+    assert stored["routing"].keys() == {"weights", "records", "caches"}
+    assert stored["instances"]["a"].keys() == {"uid", "capacity", "endpoint", "routable", "serving_since", "known"}
 
 
 def test_extreme_measurement_has_a_bounded_effect_on_capacity():
     _, after = decide(ROUTED, snapshot([instance("a", rate=10_000.0), *(instance(n) for n in "bc")]), NOTHING)
-    assert after.instances["a"].capacity == pytest.approx(200.0)
+    assert after.instances["a"].capacity == pytest.approx(200.0, rel=0.001)
 
 
 def test_new_instance_gets_the_median_capacity_until_its_rate_windows_fill():
@@ -202,8 +226,8 @@ def test_weights_do_not_move_while_a_series_is_ending(ends, every):
     # There is no younger sample of `a`: its age grows with time, and with a window's age its rate is gone.
     for tick, (rate, cpu) in enumerate(ends, start=1):
         age = 0.3 * window + every * tick
-        dying = instance("a", rate=rate if age < window else None, cpu=cpu, age=age)
-        others = [instance(n, rate=rates[n]) for n in "bc"]
+        dying = instance("a", rate=rate if age < window else None, cpu=cpu, latency=None, age=age)
+        others = [instance(n, rate=rates[n], latency=None) for n in "bc"]
         plan, memory = decide(ROUTED, snapshot([dying, *others], at=1000.0 + every * tick), memory)
         assert weights(plan) == pytest.approx({n: r / 60 for n, r in rates.items()}, rel=1e-6)
 

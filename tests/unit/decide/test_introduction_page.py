@@ -38,13 +38,14 @@ def ticks(rules, *given, memory=NOTHING):
 
 
 def test_documented_weights_match_the_decision():
-    *_, plan = ticks(policy(routing={}), *[(fleet(), {})] * 2)
+    servers = [instance(name, rate=rate, latency=1 / rate) for name, rate in RATES.items()]
+    *_, plan = ticks(policy(routing={}), *[(servers, {})] * 2)
     for name, weight in weights(plan).items():
-        can = RATES[name] / 0.4
-        row = (
-            f"| `{name}` | {RATES[name]:g}/s | 40 % | {RATES[name]:g} / 0.4 = {can:g}/s | {can:g} / 75 = {weight:.2f} |"
+        rate = RATES[name]
+        speed = rate / 0.5
+        assert (
+            f"| `{name}` | {rate:g}/s | 50 % | {rate:g} / 0.5 = {speed:g}/s | {speed:g} / 60 = {weight:.2f} |" in PAGE
         )
-        assert row in PAGE
 
 
 def test_documented_weights_with_a_failing_instance_match_the_decision():
@@ -55,7 +56,8 @@ def test_documented_weights_with_a_failing_instance_match_the_decision():
 def test_documented_limit_changes_match_the_decision():
     slow = fleet(latency=0.9), {"published": published(limit=15), "queue": queue(40, 15)}
     good = fleet(latency=0.3), {"published": published(limit=12), "queue": queue(0, 12)}
-    moves = [change for plan in ticks(policy(concurrency={}), *[slow] * 2, *[good] * 4) for change in plan.changes]
+    rules = policy(concurrency={}, slo={"latency": "500ms"})
+    moves = [change for plan in ticks(rules, *[slow] * 2, *[good] * 4) for change in plan.changes]
     assert [f"`{move.field} {move.before} -> {move.after}`" in PAGE for move in moves] == [True, True]
 
 

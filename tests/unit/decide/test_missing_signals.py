@@ -93,7 +93,7 @@ def test_penalty_persists_while_its_signal_is_missing(signal, value, gap):
 @kinds
 @pytest.mark.parametrize("signal", [Signal.ERRORS, Signal.LATENCY])
 def test_missing_signal_neither_clears_a_fault_nor_triggers_ejection(gap, signal):
-    seen = [sick(errors=0.9) if signal is Signal.ERRORS else sick(latency=2.0, errors=0.0), *well("b", "c")]
+    seen = [sick(errors=0.9) if signal is Signal.ERRORS else sick(rate=2.5, latency=2.0, errors=0.0), *well("b", "c")]
     dark = [without(seen[0], signal, gap), *seen[1:]]
     plans, _ = play(ROUTED, [seen, dark, dark, dark, seen])
     states = [row(p, "a").state for p in plans]
@@ -110,16 +110,19 @@ def test_panic_mode_persists_while_error_rates_are_missing(gap):
 
 @kinds
 def test_new_instance_with_missing_signals_gets_the_median_weight(gap):
-    fails_fast = without(instance("a", rate=900.0, cpu=0.01), Signal.ERRORS, gap)
+    fails_fast = without(instance("a", rate=900.0, cpu=0.01, latency=0.005), Signal.ERRORS, gap)
     plans, memory = play(ROUTED, [[fails_fast, *well("b", "c", "d")]] * 3)
     assert memory.instances["a"].capacity is None
     assert weights(plans[-1])["a"] == pytest.approx(0.25, rel=0.01)
 
 
 def test_capacity_is_measured_when_no_instance_reports_errors():
-    seen = [without(i, Signal.ERRORS, Absent("no front end")) for i in [instance("a", rate=20.0), *well("b", "c")]]
+    seen = [
+        without(i, Signal.ERRORS, Absent("no front end"))
+        for i in [instance("a", rate=20.0, latency=0.05), *well("b", "c")]
+    ]
     plan, memory = decide(ROUTED, snapshot(seen), NOTHING)
-    assert memory.instances["a"].capacity == 40.0
+    assert memory.instances["a"].capacity == pytest.approx(40.0, rel=0.001)
     assert weights(plan)["a"] > 0.4
 
 
@@ -141,7 +144,7 @@ def test_idle_instance_without_latency_or_errors_is_not_a_data_gap():
 
 @kinds
 def test_slow_instance_is_not_ejected_while_its_utilisation_is_unknown(gap):
-    seen = [sick(latency=2.0, errors=0.0), *well("b", "c")]
+    seen = [sick(rate=2.5, latency=2.0, errors=0.0), *well("b", "c")]
     dark = [without(i, Signal.CPU, gap) for i in seen]
     for last, ejected in ((seen, True), (dark, False)):
         plans, _ = play(ROUTED, [seen] + [last] * 10)
@@ -217,8 +220,9 @@ def test_limit_hold_names_the_missing_signal():
     slow = [instance(n, latency=0.9) for n in "abc"]
     dark = [without(slow[0], Signal.ERRORS, Absent("x")), *slow[1:]]
     said = (15, dict.fromkeys("abc", 1 / 3))
-    assert play(whole_policy(), [slow, slow], said=said)[0][-1].publish.limit == 12
-    last = play(whole_policy(), [slow, dark], said=said)[0][-1]
+    rules = whole_policy(slo={"latency": "500ms"})
+    assert play(rules, [slow, slow], said=said)[0][-1].publish.limit == 12
+    last = play(rules, [slow, dark], said=said)[0][-1]
     assert last.publish.limit == 15
     assert "no fresh errors from a" in hold(last, "limit").reason
 
@@ -259,7 +263,7 @@ def test_missing_signal_never_raises_a_weight_or_lowers_a_bound(fleet, signal, g
         for name, f in zip("abcde", fleet, strict=False)
     ]
     name = seen[chosen % len(seen)].name
-    rules = whole_policy()
+    rules = whole_policy(slo={"latency": "500ms"})
     fields = {"hpa": hpa(5, 12, current_replicas=len(seen), desired_replicas=len(seen)), "scale": scale(len(seen))}
     plans, memory = play(
         rules, [seen] * before, said=(5 * len(seen), dict.fromkeys("abcde"[: len(seen)], 1 / len(seen))), **fields

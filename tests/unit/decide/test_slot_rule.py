@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -119,6 +120,21 @@ def test_a_rise_starts_a_replica_only_if_chance_does_not_explain_it(
 ) -> None:
     replicas = after_a_rise(factor, ticks, waiting=waiting)
     assert replicas > 9 if grows else replicas == 9
+
+
+@pytest.mark.parametrize("knows_slots", [True, False], ids=["known-slots", "unknown-slots"])
+@pytest.mark.parametrize("slo_seconds", [15.0, 4.0], ids=["drained-in-time", "all-at-once"])
+def test_a_backlog_is_a_term_of_its_own_and_the_summary_adds_up(knows_slots: bool, slo_seconds: float) -> None:
+    def edit(seen: ServiceSnapshot, fleet: Fleet) -> ServiceSnapshot:
+        return with_traffic(seen, waiting=900, running=len(fleet.ready)) if fleet.at > 340 else seen
+
+    scene = build_scene(lambda _: 1.0, 3.0, slo_seconds, hours=0.1, startup_seconds=5.0)
+    demand = Run(scene, edit, knows_slots=knows_slots).plans[-1].demand
+    terms = re.match(r"\((\S+) requests/s arriving \+ (\S+) requests/s to clear 9.* x (\S+) margin", str(demand))
+    arriving, draining, margin = map(float, terms.groups())
+    assert 1.0 <= margin < 1.1
+    assert (arriving + draining) * margin / demand.capacity == pytest.approx(demand.replicas, rel=0.02)
+    assert demand.arriving * demand.margin / demand.capacity == pytest.approx(demand.replicas)
 
 
 def test_the_calculation_fits_one_line() -> None:

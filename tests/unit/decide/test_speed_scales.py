@@ -1,4 +1,4 @@
-"""Speeds that were measured from different signals are never compared."""
+"""Speeds stay comparable while pods have different signals."""
 
 from dataclasses import dataclass, field
 from itertools import count
@@ -16,7 +16,7 @@ TICK_SECONDS = 15.0
 SLOW_START_SECONDS = 60.0
 CPU, GPU, IN_FLIGHT = Signal.CPU, Signal.UTILISATION, Signal.IN_FLIGHT
 USAGE = {CPU: 0.2, GPU: 0.45, IN_FLIGHT: 1.2}
-"""What a healthy pod reports at 10 requests/s. Each signal gives another speed."""
+"""What a healthy pod reports at 10 requests/s."""
 with_and_without_slots = pytest.mark.parametrize("slots", [None, 32])
 
 
@@ -116,7 +116,6 @@ def test_new_pods_get_the_weight_of_equal_old_ones_before_and_after_their_cpu_is
     fleet.run(8)
     new = fleet.add(added, IN_FLIGHT)
     assert fleet.run(8) < 1.1
-    assert {fleet.state.instances[pod.name].capacity for pod in new} == {None}
     for pod in new:
         pod.signals.add(CPU)
         assert fleet.run(2) < 1.1
@@ -127,11 +126,13 @@ def test_slow_pods_are_found_among_old_and_new_ones_after_cpu_has_vanished(slots
     fleet = Fleet(slots)
     old = fleet.add(3, CPU, IN_FLIGHT)
     old[0].slowdown = 2.0
+    old[0].load = 0.5
     fleet.run(8)
     for pod in old:
         pod.signals.remove(CPU)
     new = fleet.add(3, IN_FLIGHT)
     new[0].slowdown = 2.0
+    new[0].load = 0.5
     fleet.run(20)
     for slow, healthy, _ in (old, new):
         assert fleet.weights[slow.name] / fleet.weights[healthy.name] == pytest.approx(0.5, abs=0.05)
@@ -147,6 +148,7 @@ def test_a_slow_pod_is_found_without_cpu_while_an_idle_one_remembers_its_speed_b
     slow, idle, *_ = fleet.add(5, CPU, IN_FLIGHT)
     fleet.run(14)
     slow.slowdown = 2.0
+    slow.load = 0.5
     idle.load = 0.0
     for pod in fleet.pods:
         pod.overrides = {CPU: cpu}

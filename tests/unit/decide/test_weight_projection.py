@@ -1,4 +1,4 @@
-"""The helpers that project weights onto bounds and distribute spare load."""
+"""The projection of weights onto their bounds."""
 
 from math import fsum
 
@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_controller.decide.routing.controller import project_onto_bounds, water_fill
+from trimtab_controller.decide.routing.weights import project_onto_bounds
 
 
 @pytest.mark.parametrize(
@@ -35,24 +35,3 @@ def test_projection_respects_all_feasible_bounds(rows):
     shares = project_onto_bounds({n: t for n, (t, _, _) in zip(names, rows, strict=True)}, low, high)
     assert fsum(shares.values()) == pytest.approx(1.0, abs=1e-12)
     assert all(low[n] - 1e-9 <= shares[n] <= high[n] + 1e-9 for n in names)
-
-
-@pytest.mark.parametrize(
-    ("capacities", "backlogs", "amount", "expected"),
-    [
-        pytest.param((2, 1), (0, 0), 30, (20, 10), id="nothing waits: by capacity"),
-        pytest.param((1, 1), (10, 0), 30, (10, 20), id="levels are made equal"),
-        pytest.param((1, 1), (50, 0), 30, (0, 30), id="who has more than its level gets nothing"),
-        pytest.param((1, 1), (10, 0), 1e9, (5e8, 5e8), id="old data: by capacity"),
-    ],
-)
-def test_fill_distributes_the_amount_as_expected(capacities, backlogs, amount, expected):
-    poured = water_fill(dict(zip("ab", capacities, strict=True)), dict(zip("ab", backlogs, strict=True)), amount)
-    assert tuple(poured.values()) == pytest.approx(expected, rel=1e-6)
-
-
-@given(st.lists(st.tuples(st.floats(0.01, 100.0), st.floats(0.0, 1000.0)), min_size=1, max_size=8), st.floats(0.1, 1e4))
-def test_fill_distributes_everything_and_allocates_nothing_negative(rows, amount):
-    poured = water_fill({n: c for n, (c, _) in enumerate(rows)}, {n: b for n, (_, b) in enumerate(rows)}, amount)
-    assert fsum(poured.values()) == pytest.approx(amount, rel=1e-6)
-    assert min(poured.values()) >= 0.0

@@ -89,7 +89,7 @@ def test_the_faster_server_ranks_first(plans):
 def test_a_long_request_that_leaves_the_window_does_not_make_its_server_look_fast(plans):
     whole, last_part = (Activity(1 / 60, busy_seconds=seconds / 60, finished_seconds=40 / 60) for seconds in (40, 4))
     *_, plan = plans(Known(Traffic()), {A: whole, B: last_part})
-    assert [row.weight for row in plan.publish.endpoints] == pytest.approx([0.5, 0.5])
+    assert list(plan.breakdown.capacity.values()) == pytest.approx([1 / 40, 1 / 40])
 
 
 @pytest.mark.parametrize(("target", "is_slow"), [(None, False), ("10s", True), ("30s", False)], ids=str)

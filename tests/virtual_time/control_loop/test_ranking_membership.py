@@ -91,10 +91,12 @@ def test_the_ranking_follows_the_service_to_another_deployment_while_prometheus_
 
 @pytest.mark.usefixtures("controller")
 def test_a_ranking_that_must_be_kept_still_loses_its_deleted_pods(world):
+    kept = world.weights(world.chat)
+    remaining_share = 1.0 - kept.pop("chat-0")
     delete_pod(world, "chat-0")
     add_pod(world, "chat-twin", "127.0.1.2")  # chat-1 has this address, and clients reject duplicates
     world.run_ticks(1)
-    assert world.weights(world.chat) == pytest.approx({"chat-1": 0.4, "chat-2": 0.6})
+    assert world.weights(world.chat) == pytest.approx({name: kept[name] / remaining_share for name in CHAT_PODS[1:]})
     assert world.redis.zcard(f"trimtab:{{{world.chat}}}:weights") == 2
 
 

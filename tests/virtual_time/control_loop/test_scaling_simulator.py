@@ -35,7 +35,7 @@ def test_pods_that_request_only_a_gpu_serve_their_load_and_return_to_the_minimum
 
 
 def test_new_comfyui_sessions_do_not_queue_beside_idle_pods():
-    scene = replace(SHORT, kind="comfyui", min_replicas=6, slo=1.4)
+    scene = replace(SHORT, kind="comfyui", min_replicas=7, slo=1.4)  # at most seven tasks overlap
     assert play(scene).endings == {"on time": len(scene.draw_calls())}
 
 

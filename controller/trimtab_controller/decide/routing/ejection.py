@@ -9,6 +9,7 @@ from statistics import median_low
 
 from trimtab.contract import FAILURE_REPORT_SECONDS
 from trimtab_common.policy.schema import Spec
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.instances import Member
 from trimtab_controller.decide.outliers import (
     SATURATED_UTILISATION,
@@ -78,6 +79,8 @@ def update_ejections(view: ServiceView, before: Mapping[str, OutlierRecord]) -> 
             is_measured = (judged_latency(metrics, spec) if name in slow else metrics.errors) is not None
             is_broken = name in failing and (metrics.errors or 0.0) > BROKEN_ERROR_RATIO
             can_eject = is_broken or _has_spare_capacity(fleet, len(ejected_names) + 1, unknown=name in failing)
+            if name in slow and not spec.is_llm:
+                can_eject = can_eject and _can_carry_load(fleet, ejected_names | {name}, spec.stated_slots or 1)
             if has_lasted and is_measured and len(ejected_names) < max_ejected and can_eject:
                 times = min(record.ejections + 1, MAX_EJECTION_MULTIPLE)
                 records[name] = replace(record, until=now + times * _ejection_seconds(spec), ejections=times)
@@ -224,6 +227,22 @@ def _has_spare_capacity(fleet: list[Member], ejected_count: int, *, unknown: boo
     """
     loads = [load for m in fleet if (load := m.facts.load) is not None]
     return unknown if len(loads) < len(fleet) else fsum(loads) <= SATURATED_UTILISATION * (len(fleet) - ejected_count)
+
+
+def _can_carry_load(fleet: list[Member], excluded: set[str], slots: int) -> bool:
+    """Return whether the other instances are fast enough for all requests. An idle CPU does not show that of a GPU."""
+    capacity_rps = fsum(_capacity_rps(m, slots) for m in fleet if m.name not in excluded)
+    return fsum(m.facts.rate or 0.0 for m in fleet) <= SATURATED_UTILISATION * capacity_rps
+
+
+def _capacity_rps(member: Member, slots: int) -> float:
+    """Return what an instance can serve. Unlike its speed, this assumes no more slots than the policy states."""
+    metrics = member.facts
+    if Signal.UTILISATION in metrics.fresh and metrics.utilisation:
+        return metrics.served / metrics.utilisation
+    if not metrics.latency:
+        return member.memory.capacity or 0.0
+    return max(metrics.served + 1.0 / metrics.latency, slots / metrics.latency)
 
 
 def _ejection_reason(record: OutlierRecord, member: Member, spec: Spec, now: float) -> Reason:

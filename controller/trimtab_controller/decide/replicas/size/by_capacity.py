@@ -33,7 +33,7 @@ from trimtab_controller.decide.replicas.size.unused_replicas import limit_to_run
 from trimtab_controller.decide.slo import list_instances
 from trimtab_controller.decide.stats import sliding_window_max
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.plan import DemandCalculation, ReplicaCapacity
+from trimtab_controller.model.plan import BacklogTerms, DemandCalculation, ReplicaCapacity
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState, Reserve
 from trimtab_controller.model.snapshot import Unknown
@@ -58,6 +58,7 @@ class _Rates:
         peak: the same within the reserve's window.
         confirmed: the load that the replicas are seen to sustain, with its trend and the request queue's backlog.
         waiting: the backlog, in requests.
+        draining: the rate that clears the backlog in time.
     """
 
     current: float
@@ -66,6 +67,7 @@ class _Rates:
     peak: float
     confirmed: float
     waiting: float
+    draining: float
 
 
 def estimate_demand(
@@ -149,6 +151,7 @@ def _plan_rates(view: ServiceView, arrivals: ArrivalsState, state: ReplicasState
         peak=max(recent_peak, peak_share * peak_work(arrivals, view.now - reserve.window_seconds) / request_cost),
         confirmed=reserve.headroom * served_rps + rise + queued / drain_seconds,
         waiting=waiting,
+        draining=waiting / drain_seconds,
     )
 
 
@@ -219,6 +222,9 @@ def _describe(state: ReplicasState, rates: _Rates, reserve: Reserve, rps_per_rep
         margin=planned_rps / arriving_rps if arriving_rps else 1.0,
         capacity=tokens * rps_per_replica,
         replicas=_replicas_for(planned_rps, rps_per_replica),
+        backlog=BacklogTerms(
+            round(rates.waiting), tokens * rates.current, tokens * rates.draining, tokens * planned_rps
+        ),
     )
 
 

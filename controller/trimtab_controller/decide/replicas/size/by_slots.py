@@ -34,7 +34,7 @@ from trimtab_controller.decide.replicas.size.due_jobs import due_jobs_floor
 from trimtab_controller.decide.replicas.size.floor import Floor, highest_floor
 from trimtab_controller.decide.stats import sliding_window_max
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.plan import DemandCalculation, ReplicaCapacity, SlotCalculation
+from trimtab_controller.model.plan import BacklogTerms, DemandCalculation, ReplicaCapacity, SlotCalculation
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import RecentDemandState, ReplicasState
 from trimtab_controller.model.slots_state import SlotsState
@@ -147,11 +147,12 @@ def _size_for_load(view: ServiceView, state: SlotsState, work: OpenWork, warm_up
     waiting += in_servers
     margin = replicas * slots / (rps * seconds) if rps else 1.0
     figures = ("requests/s", rps, margin, slots / seconds, replicas)
+    backlog = BacklogTerms(round(waiting), rps, backlog_slots / seconds, replicas * slots / seconds)
     if has_known_slots(state):
-        calculation: DemandCalculation = SlotCalculation(*figures, seconds, slots, round(waiting))
+        calculation: DemandCalculation = SlotCalculation(*figures, seconds, slots, round(waiting), backlog=backlog)
         reason = Code.SlotDemand(rate=rps, seconds=seconds, waiting=waiting, slots=slots, needed=replicas)
     else:
-        calculation = DemandCalculation(*figures)
+        calculation = DemandCalculation(*figures, backlog=backlog)
         expected_rps = (busy_slots + backlog_slots) / seconds
         reason = Code.Demand(rate=rps, expected=expected_rps, waiting=waiting, serves=1.0 / seconds, needed=replicas)
     busy_replicas = min((rps * seconds + backlog_slots) / slots, replicas)
