@@ -12,7 +12,8 @@ from bench.real_models.runs import Run, mean_or_none
 from bench.real_models.workloads import WORKLOADS
 from bench.report import Cell, Report, text
 
-MAX_LATENCY_RATIO = 1.1
+MAX_NOISE_ALLOWANCE = 0.05
+"""A latency ratio may exceed its limit by one standard error, up to this."""
 
 
 @dataclass(frozen=True)
@@ -28,7 +29,7 @@ class Comparison:
     """A router beside nginx, on the seeds that both have finished."""
 
     seeds: int
-    extra_failures: int
+    failures: int
     latency: Ratio
     tokens: Ratio
     loads: Ratio
@@ -55,7 +56,7 @@ def compare_runs(runs: Sequence[Run], nginx_runs: Sequence[Run]) -> Comparison:
     ]
     return Comparison(
         seeds=len(pairs),
-        extra_failures=sum(max(len(run.failures) - len(nginx.failures), 0) for run, nginx in pairs),
+        failures=sum(len(run.failures) for run in runs),
         latency=estimate_ratio(latencies),
         tokens=estimate_ratio([(run.computed_tokens, nginx.computed_tokens) for run, nginx in pairs]),
         loads=estimate_ratio([(run.loads, nginx.loads) for run, nginx in pairs]),
@@ -75,7 +76,7 @@ def describe_run(run: Run) -> str:
 
 def summarize(report: Report, runs: Sequence[Run]) -> None:
     """Add a row for each workload and router, and the checks."""
-    for name, workload in WORKLOADS.items():
+    for name in WORKLOADS:
         by_router = {
             router: [run for run in runs if (run.workload, run.router) == (name, router)] for router in ROUTERS
         }
@@ -93,7 +94,7 @@ def summarize(report: Report, runs: Sequence[Run]) -> None:
             report.row(
                 workload=name, router=router, seeds=len(router_runs), **_pool(router_runs), **ratios, servers=servers
             )
-            if router == TRIMTAB and workload.is_checked and comparison.seeds:
+            if router == TRIMTAB and comparison.seeds:
                 _check_limits(report, name, comparison)
 
 
@@ -110,9 +111,10 @@ def _pool(runs: Sequence[Run]) -> dict[str, Cell]:
 
 
 def _check_limits(report: Report, name: str, comparison: Comparison) -> None:
-    report.check(f"{name}, failures beyond nginx's", comparison.extra_failures, "0", comparison.extra_failures == 0)
+    report.check(f"{name}, failures", comparison.failures, "0", comparison.failures == 0)
+    allowance = min(comparison.latency.standard_error or 0.0, MAX_NOISE_ALLOWANCE)
     limits = [
-        ("latency", comparison.latency.value, MAX_LATENCY_RATIO + (comparison.latency.standard_error or 0)),
+        ("latency", comparison.latency.value, WORKLOADS[name].max_latency_ratio + allowance),
         ("computed prompt tokens", comparison.tokens.value, WORKLOADS[name].max_tokens_ratio),
         ("model loads", comparison.loads.value, WORKLOADS[name].max_loads_ratio),
     ]

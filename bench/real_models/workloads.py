@@ -19,7 +19,7 @@ class Workload:
     fleet: type[Fleet]
     traffic: Chats | Embeddings
     routers: tuple[str, ...] = (TRIMTAB, NGINX)
-    is_checked: bool = True
+    max_latency_ratio: float = 1.05
     max_tokens_ratio: float | None = None
     max_loads_ratio: float | None = None
 
@@ -29,7 +29,7 @@ def _chats(name: str, concurrency: int, models: tuple[str, ...] = (MODEL,), **sh
 
 
 WORKLOADS = {
-    "embeddings": Workload(MiniLmFleet, Embeddings(utilization=0.6, seconds=30)),
+    "embeddings": Workload(MiniLmFleet, Embeddings(utilization=0.6, seconds=30), max_latency_ratio=0.75),
     "ollama-models": Workload(
         OllamaFleet,
         _chats("models", concurrency=3, models=OLLAMA_MODELS, users=30, question_bytes=50, answer_tokens=6),
@@ -68,7 +68,7 @@ WORKLOADS = {
         VllmFleet,
         _chats("chats", concurrency=3, users=4, turns=4, opening_bytes=900, question_bytes=100, answer_tokens=3),
         WITH_SMG,
-        is_checked=False,
+        max_latency_ratio=0.9,
     ),
     "vllm-documents": Workload(
         VllmFleet,
@@ -76,11 +76,9 @@ WORKLOADS = {
             "documents", concurrency=3, users=16, documents=4, document_bytes=1200, question_bytes=50, answer_tokens=3
         ),
         WITH_SMG,
-        is_checked=False,
     ),
     "vllm-system": Workload(
         VllmFleet,
         _chats("system", concurrency=3, users=12, system_bytes=1500, answer_tokens=3),
-        is_checked=False,
     ),
 }

@@ -9,8 +9,10 @@ from bench.real_models.ranking.clients import CLIENTS, OPPONENTS
 from bench.real_models.ranking.runs import RankingRun, Response
 from bench.real_models.ranking.scenes import SCENES
 from bench.real_models.runs import mean_or_none
-from bench.real_models.summary import MAX_LATENCY_RATIO, estimate_ratio
+from bench.real_models.summary import estimate_ratio
 from bench.report import Cell, Report, text
+
+MAX_LATENCY_RATIO = 1.1
 
 
 def describe_ranking_run(run: RankingRun) -> str:

@@ -38,17 +38,21 @@ def test_the_standard_error_ignores_what_a_seed_does_to_both_routers():
 @pytest.mark.parametrize(
     ("workload", "latencies", "changes", "exit_code"),
     [
-        ("llama-system", [1.0, 1.4], {}, 0),
-        ("llama-system", [1.19, 1.21], {}, 1),
+        ("llama-system", [1.04, 1.12], {}, 0),
+        ("llama-system", [1.0, 1.4], {}, 1),
+        ("llama-system", [1.07, 1.09], {}, 1),
         ("llama-system", [0.5], {"failures": ["timeout"]}, 1),
         ("llama-chats", [1.0], {"computed_tokens": 65}, 0),
         ("llama-chats", [1.0], {"computed_tokens": 66}, 1),
         ("ollama-models", [1.0], {"loads": 75}, 0),
         ("ollama-models", [1.0], {"loads": 76}, 1),
-        ("vllm-system", [2.0], {}, 0),
+        ("vllm-system", [1.06], {}, 1),
+        ("vllm-chats", [0.91], {}, 1),
+        ("embeddings", [0.75], {}, 0),
+        ("embeddings", [0.76], {}, 1),
     ],
 )
-def test_only_a_broken_limit_of_a_checked_workload_fails(workload, latencies, changes, exit_code):
+def test_only_a_broken_limit_fails(workload, latencies, changes, exit_code):
     nginx = [replace(RUN, workload=workload, seed=seed) for seed in range(len(latencies))]
     trimtab = [replace(run, router="trimtab", latencies_seconds=[latencies[run.seed]], **changes) for run in nginx]
     report = Report("real-models")
