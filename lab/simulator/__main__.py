@@ -17,7 +17,7 @@ from itertools import islice
 from pathlib import Path
 
 from lab.process import LabError
-from lab.simulator.generator import draw_scene, draw_shared_scene
+from lab.simulator.generator import draw_scene, draw_shared_scene, draw_sizes
 from lab.simulator.limit import command as limit
 from lab.simulator.player import Player, judge, play_control, play_gateway, shrink
 from lab.simulator.ranking import command as ranking
@@ -54,6 +54,7 @@ def build_parser() -> argparse.ArgumentParser:
         default=draw_scene,
         help="draw scenes with Redis, two gateways and the real job forwarder",
     )
+    playing.add_argument("--sizes", action="store_true", help="draw bodies whose size may predict their time")
     playing.add_argument("--exact-timers", action="store_true", help="do not slow the polling for long requests")
     playing.add_argument("--log", action="store_true", help="print the gateway's log")
 
@@ -87,9 +88,14 @@ def _choose_player(options: argparse.Namespace) -> Player:
     return partial(play_gateway, without=options.without, has_exact_timers=options.exact_timers)
 
 
+def _draw(options: argparse.Namespace, seed: int) -> Scene:
+    scene: Scene = options.draw(seed)
+    return draw_sizes(scene) if options.sizes else scene
+
+
 def _select_scenes(options: argparse.Namespace) -> list[Scene]:
     end = options.first + 100 if options.end is None else options.end
-    scenes = (options.draw(seed) for seed in range(options.first, end))
+    scenes = (_draw(options, seed) for seed in range(options.first, end))
     if options.without:
         scenes = (scene for scene in scenes if any(RULES[name].can_act(scene) for name in options.without))
     if options.small:
@@ -155,7 +161,7 @@ def _examine(options: argparse.Namespace) -> list[Verdict]:
         raise LabError("--without and --control work only in virtual time")
     examine = shrink if options.command == "shrink" else judge
     verdicts = []
-    for scene in [_parse_scene(text, options.draw) for text in options.scenes]:
+    for scene in [_parse_scene(text, partial(_draw, options)) for text in options.scenes]:
         verdict = asyncio.run(replay(scene)) if options.command == "replay" else examine(scene, _choose_player(options))
         verdicts.append(verdict)
         print(verdict.to_json(), flush=True)

@@ -26,6 +26,7 @@ class Call:
         is_poll: whether it reads a task's state or a quick page, and is no inference.
         holder: the address of the server with the polled task. Only the baseline reads it, as a sticky cookie.
         is_websocket: whether it is a session. With `is_poll`, it stays open for its `seconds` and causes no work.
+        size_bytes: the size to which its body is padded.
     """
 
     at_seconds: float = 0.0
@@ -40,6 +41,7 @@ class Call:
     is_poll: bool = False
     holder: str = ""
     is_websocket: bool = False
+    size_bytes: int = 0
 
     def encode(self) -> str:
         """Return the JSON from which a server can tell what to do."""
@@ -48,7 +50,7 @@ class Call:
             document["model"] = self.model
         if self.path == COMPLETIONS_PATH:
             document |= {"stream": self.stream, "prompt": f"{self.number} {PROMPT}"}
-        return json.dumps(document)
+        return json.dumps(document).ljust(self.size_bytes)
 
     @classmethod
     def decode(cls, path: str, body: bytes) -> Call:

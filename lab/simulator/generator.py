@@ -28,6 +28,9 @@ MAX_RPS = 100
 SHARED_JOBS_PROBABILITY = 0.25
 SHARED_RUN_SECONDS = 30
 """Entries in Redis expire, so polling cannot be slowed there. Requests are shortened to fit this time instead."""
+SIZE_CORRELATIONS = (1.0, 0.7, 0.0)
+"""A body's size predicts its time fully, partly or not at all."""
+MEDIAN_BODY_BYTES = 2000
 SECOND_ROUTE_SHARE = 0.2
 EXPECTED_LOAD_REQUESTS = 2
 """What model loads add to the mean request behind a plain load balancer, in mean requests."""
@@ -67,6 +70,17 @@ def draw_shared_scene(seed: int) -> Scene:
     shortest, _ = WORK_SECONDS_BY_KIND.get(scene.kind, (0.02, None))
     work_seconds = max(round(scene.work_seconds * shortening, 3), shortest)
     return replace(scene, has_redis=True, gateways=2, has_jobs=has_jobs, work_seconds=work_seconds)
+
+
+def draw_sizes(scene: Scene) -> Scene:
+    """Give a scene bodies of varying size. One of LLMs or of GET requests stays as it is."""
+    if scene.kind == "llm" or scene.uses_get:
+        return scene
+    random = Random(f"sizes {scene.seed}")
+    correlation = random.choice(SIZE_CORRELATIONS)
+    size_sigma = random.choice((0.8, 1.3))
+    sigma = (scene.sigma or size_sigma) if correlation else scene.sigma  # equal lengths leave nothing to predict
+    return replace(scene, sigma=sigma, size_sigma=size_sigma, size_correlation=correlation)
 
 
 def _log_uniform(random: Random, low: float, high: float) -> float:
@@ -136,7 +150,8 @@ def draw_calls(scene: Scene) -> list[Call]:
 
 def _draw_call(scene: Scene, number: int, random: Random) -> tuple[Call, float]:
     """Return a request, and the gap before it at one request a second."""
-    seconds = scene.work_seconds * math.exp(scene.sigma * random.gauss() - scene.sigma**2 / 2)
+    length_score = random.gauss()
+    seconds = scene.work_seconds * math.exp(scene.sigma * length_score - scene.sigma**2 / 2)
     gap = random.expovariate(1)
     path = COMPLETIONS_PATH if scene.kind == "llm" else GENERATE_PATH
     if random.random() < SECOND_ROUTE_SHARE and scene.second_route_cost:
@@ -150,7 +165,28 @@ def _draw_call(scene: Scene, number: int, random: Random) -> tuple[Call, float]:
     if random.random() < scene.cached_share:
         seconds = 0.0
     method = "GET" if scene.uses_get else "POST"
-    return Call(0.0, seconds, model, number=number, method=method, path=path, status=status, stream=scene.stream), gap
+    size_bytes = _draw_size_bytes(scene, number, length_score)
+    call = Call(
+        0.0,
+        seconds,
+        model,
+        number=number,
+        method=method,
+        path=path,
+        status=status,
+        stream=scene.stream,
+        size_bytes=size_bytes,
+    )
+    return call, gap
+
+
+def _draw_size_bytes(scene: Scene, number: int, length_score: float) -> int:
+    """Return the size of a request whose length has this z-score."""
+    if not scene.size_sigma:
+        return 0
+    noise = Random(f"size {scene.seed} {number}").gauss()
+    score = scene.size_correlation * length_score + math.sqrt(1 - scene.size_correlation**2) * noise
+    return round(MEDIAN_BODY_BYTES * math.exp(scene.size_sigma * score))
 
 
 def _find_rate_rps(scene: Scene, lengths: list[float]) -> float:

@@ -46,6 +46,7 @@ RULES = {
     "recent-failures": Rule({"trimtab_gateway.pool.health.REPEATED_FAILURES": inf}, _HAS_ERRORS),
     "turns": Rule({"trimtab_gateway.pool.pool.Pool.take_turn": _returning(None)}, _has_choice),
     "speeds": Rule({"trimtab_gateway.engines.predictions.TOLERATED_SLOWDOWN": inf}, _has_choice),
+    "sizes": Rule({"trimtab_gateway.engines.request_sizes.STANDARD_ERRORS": inf}, _choosing_with("size_sigma")),
     "silence": Rule({"trimtab_gateway.engines.predictions.OVERDUE_WEIGHT": 0.0}, _has_choice),
     "implausibly-fast": Rule({"trimtab.balancer.selector.implausibly_fast": _returning(())}, _has_choice),
     "learned-refusals": Rule(

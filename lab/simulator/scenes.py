@@ -35,6 +35,8 @@ class Scene:
 
     # Requests
     sigma: float = 0.0  # of their log-normal lengths
+    size_sigma: float = 0.0  # of their bodies' log-normal sizes; 0 for bodies without padding
+    size_correlation: float = 0.0  # between the logarithms of size and length
     second_route_cost: float = 0.0  # relative to the first route
     cached_share: float = 0.0
     models: int = 0  # the names in the bodies, which only the kind `swap` has to load
@@ -84,6 +86,8 @@ class Scene:
         """Why it cannot be played; empty if it can."""
         if min(self.requests, self.work_seconds, self.load, self.slots, self.slowest_speed, self.burst_size) <= 0:
             return "requests, work_seconds, load, slots, slowest_speed and burst_size must be positive"
+        if abs(self.size_correlation) > 1:
+            return "size_correlation must be between -1 and 1"
         if self.gateways < 1 or (self.gateways > 1 and not self.has_redis):
             return "expected one gateway, or several with has_redis"
         if len(self.server_events) >= self.servers:

@@ -13,6 +13,7 @@ from statistics import fmean, median_low
 
 from trimtab_gateway.capacity.estimate import PRIOR_VARIANCE, STANDARD_ERRORS, Sample
 from trimtab_gateway.capacity.learner import Learner
+from trimtab_gateway.engines.request_sizes import Scatter, SizeModel, Timing, fit_size_model, measure_scatter
 
 SPEED_SAMPLES = 16
 """The service times that are kept. More tell speeds apart more finely, and notice a change later."""
@@ -44,11 +45,14 @@ class Predictions:
     Attributes:
         in_flight: those that have been sent.
         slowdown: its service time relative to the pool's median; 1 unless the difference is clear.
+        size_model: the pool's relation between a body's size and its work.
         limit: the requests in flight with which it meets the SLO; infinity unless it is saturated.
     """
 
     def __init__(self, learner: Learner) -> None:
-        self._log_seconds: deque[float] = deque(maxlen=SPEED_SAMPLES)
+        self._timings: deque[Timing] = deque(maxlen=SPEED_SAMPLES)
+        self._scatter: Scatter | None = None  # cached until the next timing
+        self._sizes_in_flight: list[int] = []  # only the known ones
         self._sampled_at = -inf
         self._busy_since = 0.0
         self._responses = 0
@@ -56,6 +60,7 @@ class Predictions:
         self._learner = learner
         self.in_flight = 0
         self.slowdown = 1.0
+        self.size_model = SizeModel()
         self.limit = inf
 
     @property
@@ -63,21 +68,52 @@ class Predictions:
         """The most requests that the engine has recently been seen to run at once."""
         return self._learner.parallel
 
+    @property
+    def scatter(self) -> Scatter:
+        """How its latest service times vary with the sizes of the bodies."""
+        if self._scatter is None:
+            self._scatter = measure_scatter(self._timings)
+        return self._scatter
+
+    @property
+    def extra_work(self) -> float:
+        """The work in flight beyond that of as many usual requests; negative if they are small."""
+        sizes = self._sizes_in_flight
+        return len(sizes) * (self.size_model.work(sum(sizes) / len(sizes)) - 1.0) if sizes else 0.0
+
+    @property
+    def largest_work(self) -> float:
+        """The work of the largest request in flight, behind which the others may be waiting."""
+        work = self.size_model.work(max(self._sizes_in_flight, default=0))
+        has_unknown_size = len(self._sizes_in_flight) < self.in_flight
+        return max(work, 1.0) if has_unknown_size else work
+
     def silent_seconds(self, now: float) -> float:
         """Return how long the engine has had requests without finishing one."""
         return now - self._busy_since if self.in_flight else 0.0
 
-    def record_sent(self, now: float) -> None:
-        """Count a request. The caller must call `record_end`."""
+    def record_sent(self, now: float, size_bytes: int = 0) -> None:
+        """Count a request, whose size is 0 if unknown. The caller must call `record_end` with the same size."""
         if not self.in_flight:
             self._busy_since = now
         self.in_flight += 1
+        if size_bytes:
+            self._sizes_in_flight.append(size_bytes)
 
     def record_end(
-        self, sample: Sample, now: float, *, succeeded: bool, slo_seconds: float | None, has_caller: bool = True
+        self,
+        sample: Sample,
+        now: float,
+        *,
+        succeeded: bool,
+        slo_seconds: float | None,
+        has_caller: bool = True,
+        size_bytes: int = 0,
     ) -> None:
         """Stop counting a request, and learn from it if it has succeeded. A job's latency is not judged by the SLO."""
         self.in_flight -= 1
+        if size_bytes:
+            self._sizes_in_flight.remove(size_bytes)
         if not succeeded:
             return
         seconds = now - sample.sent_at
@@ -86,11 +122,18 @@ class Predictions:
             self._latency_seconds += max(LATENCY_WEIGHT, 1 / self._responses) * (seconds - self._latency_seconds)
             self._gap_seconds += max(GAP_WEIGHT, 1 / self._responses) * (now - self._busy_since - self._gap_seconds)
         self._busy_since = now
-        if sample.load <= self.parallel and seconds > 0.0:
-            self._log_seconds.append(log(seconds))
+        if self._has_started_at_once(sample) and seconds > 0.0:
+            self._timings.append(Timing(log(seconds), size_bytes))
+            self._scatter = None
             self._sampled_at = now
         if slo_seconds is not None and has_caller:
             self._update_limit(slo_seconds)
+
+    def _has_started_at_once(self, sample: Sample) -> bool:
+        """Return whether a finished request has not waited in the engine's queue."""
+        # Small requests behind a large one end together, which looks like a batch although they have waited.
+        may_be_false_batch = self.size_model.exponent and not sample.overtaken
+        return sample.load <= (1 if may_be_false_batch else self.parallel)
 
     def _update_limit(self, slo_seconds: float) -> None:
         """Limit a saturated engine by Little's law. Any other may have a low throughput only for lack of requests."""
@@ -100,19 +143,25 @@ class Predictions:
         self.limit = target_seconds / self._gap_seconds if is_saturated else inf
 
     def recent_log_seconds(self, now: float) -> Sequence[float]:
-        """Return the logarithms of the service times; none if they are old, so that a slow server gets a trial."""
-        if len(self._log_seconds) < MIN_SAMPLES:
+        """Return the log service times per usual request; none if they are old, so that a slow server gets a trial."""
+        if len(self._timings) < MIN_SAMPLES:
             return ()
-        samples = sorted(self._log_seconds)[:-1]
+        model = self.size_model
+        samples = sorted([time - log(model.work(size)) if model.exponent else time for time, size in self._timings])[
+            :-1
+        ]
         if now - self._sampled_at <= max(FORGET_SECONDS, FORGET_RESPONSES * exp(median_low(samples))):
             return samples
-        while len(self._log_seconds) >= MIN_SAMPLES:
-            self._log_seconds.popleft()
+        while len(self._timings) >= MIN_SAMPLES:
+            self._timings.popleft()
         return ()
 
 
 def compare_speeds(engines: Sequence[Predictions], now: float) -> None:
-    """Set the slowdown of each engine of a pool."""
+    """Set the size model and the slowdown of each engine of a pool."""
+    size_model = fit_size_model(engine.scatter for engine in engines)
+    for engine in engines:
+        engine.size_model = size_model
     samples = {engine: values for engine in engines if (values := engine.recent_log_seconds(now))}
     means = {engine: fmean(values) for engine, values in samples.items()}
     squares = sum((value - means[engine]) ** 2 for engine, values in samples.items() for value in values)
@@ -127,5 +176,6 @@ def compare_speeds(engines: Sequence[Predictions], now: float) -> None:
         proven = abs(difference) - STANDARD_ERRORS * standard_error
         is_significant = proven > 0.0 and abs(difference) > log(TOLERATED_SLOWDOWN)
         engine.slowdown = exp(copysign(proven, difference)) if is_significant else 1.0
-        if means:
-            engine.slowdown = max(engine.slowdown, OVERDUE_WEIGHT * engine.silent_seconds(now) / exp(typical))
+        if means and engine.in_flight:
+            expected_seconds = exp(typical) * engine.largest_work
+            engine.slowdown = max(engine.slowdown, OVERDUE_WEIGHT * engine.silent_seconds(now) / expected_seconds)

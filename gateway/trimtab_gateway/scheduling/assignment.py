@@ -20,7 +20,6 @@ from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.reasons import ChosenBy
 from trimtab_gateway.runtime import http_status
 from trimtab_gateway.scheduling.context import Prompts
-from trimtab_gateway.scheduling.costs.prefix_cache import prefix_key
 from trimtab_gateway.scheduling.filters.context_length import is_last_resort
 from trimtab_gateway.scheduling.metrics import Failure, Histogram, PickerMetrics, metrics_of
 from trimtab_gateway.scheduling.slot_cache import usable_bytes
@@ -147,7 +146,7 @@ class Assignment:
             needed_model = server.pool.model_of(self._request)
             self._model_use = server.model_cache.record_sent(needed_model, now, has_free_slot=has_free_slot)
         if self._times_prediction:
-            engine.state.predictions.record_sent(now)
+            engine.state.predictions.record_sent(now, self._request.content_length)
         if self._request.calls_generation_api:
             size_bytes = self._request.body_bytes if prompt is None else prompt.size_bytes
             cached_bytes = 0 if prompt is None else usable_bytes(engine, prompt)
@@ -155,7 +154,6 @@ class Assignment:
             self._sent = SentRequest(model, now, size_bytes, size_bytes - cached_bytes, engine.state.batches_ahead)
             self._sent.is_prefill_visible = self._request.is_streaming and not self._request.may_withhold_output
             if prompt is not None:
-                self._sent.prefix = prefix_key(prompt, cached_bytes)
                 self._sent.hashes = prompt.hashes
             engine.state.record_sent(self._sent, shows_start=shows_start)
         self.ticket = server.pool.state.open_ticket(engine.stats, prompt, now)
@@ -434,6 +432,7 @@ class Assignment:
                 succeeded=succeeded,
                 slo_seconds=slo_seconds,
                 has_caller=self._request.traffic.has_caller,
+                size_bytes=self._request.content_length,
             )
         if self._sent is None:
             return

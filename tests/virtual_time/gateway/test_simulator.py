@@ -2,13 +2,14 @@
 
 import asyncio
 from dataclasses import replace
-from statistics import fmean, geometric_mean
+from math import log
+from statistics import correlation, fmean, geometric_mean
 
 import pytest
 
 from lab.simulator import loop
 from lab.simulator.__main__ import FATAL_HARMS, main
-from lab.simulator.generator import draw_scene, draw_shared_scene
+from lab.simulator.generator import draw_calls, draw_scene, draw_shared_scene, draw_sizes
 from lab.simulator.haproxy import Haproxy
 from lab.simulator.player import judge, play_control, play_gateway, shrink
 from lab.simulator.rules import RULES, replacing
@@ -46,6 +47,16 @@ def test_jobs_whose_commands_are_written_in_parts_reach_redis():
 
 def test_a_seed_keeps_its_scene():
     assert draw_scene(3) == Scene(3, 240, 2.6, 0.57, servers=4, slots=4, kind="batch", sigma=0.3, states_slots=True)
+
+
+def test_sizes_predict_the_time_fully_partly_or_not_at_all_and_change_nothing_else():
+    scenes = {each.size_correlation: each for each in (draw_sizes(Scene(seed, sigma=0.8)) for seed in range(20))}
+    assert set(scenes) == {0.0, 0.7, 1.0}
+    for expected, scene in scenes.items():
+        calls = draw_calls(scene)
+        measured = correlation([log(len(call.encode())) for call in calls], [log(call.seconds) for call in calls])
+        assert measured == pytest.approx(expected, abs=0.15)
+        assert [replace(call, size_bytes=0) for call in calls] == draw_calls(Scene(scene.seed, sigma=0.8))
 
 
 @pytest.mark.slow(except_for=["alone"])

@@ -1,4 +1,4 @@
-"""Sends a request to a server that is not an LLM where it will finish first, by the servers' requests and speeds."""
+"""Sends a request to a server that is not an LLM where it will finish first, by the servers' work and speeds."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ from collections.abc import Sequence
 
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import Context
+
+BLOCKING_WEIGHT = 4.0
+"""How much a large request's time counts again, for the later ones that it blocks. More overloads the fast servers."""
 
 
 def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
@@ -15,15 +18,20 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
         return engines
     uses_peer_load = context.uses_peer_load(pool)
     slowdowns_by_weight = pool.slowdowns(context.now)
+    size_model = engines[0].state.predictions.size_model
+    own_work = size_model.work(context.request.content_length)
+    own_work += BLOCKING_WEIGHT * max(own_work - 1.0, 0.0)
     finishes = {}
     for engine in engines:
         state = engine.state
         slowdown = own_slowdown = state.predictions.slowdown
-        requests = engine.stats.fleet_requests() if uses_peer_load else engine.stats.in_flight
-        requests += state.tasks.count + state.capacity.claims.pending
+        work = engine.stats.fleet_requests() if uses_peer_load else engine.stats.in_flight
+        work += state.tasks.count + state.capacity.claims.pending
+        if size_model.exponent:  # tasks and other gateways' requests count as usual ones
+            work += state.predictions.extra_work
         # A low weight, as for a pod that is warming up, counts only once the server has a request.
         if slowdowns_by_weight:
             slowdown = max(own_slowdown, slowdowns_by_weight.get(engine.endpoint, 0.0))
-        finishes[engine] = (requests * slowdown + own_slowdown, engine.is_failing, engine.turn)
+        finishes[engine] = (work * slowdown + own_work * own_slowdown, engine.is_failing, engine.turn)
     earliest = min(finishes.values())
     return [engine for engine in engines if finishes[engine] == earliest]
