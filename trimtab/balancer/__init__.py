@@ -6,6 +6,7 @@
 
 Internally, `selector` chooses endpoints using `health`, `peer_load`, `affinity`, `outliers` and `weighted_table`.
 For LLMs, `prompt` hashes a request, `prefix_router` chooses by `prefix_index`, and `prefix_log` shares it.
+`popular_prefixes` decides when a prefix is worth a copy on another server.
 `ranking_cache` tracks the published ranking, `heartbeat` shares in-flight counts between clients, and `session` holds
 the Redis protocol logic that both balancers use.
 """

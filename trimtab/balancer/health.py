@@ -42,6 +42,7 @@ class Endpoint:
         shared: other clients' requests in flight at the last heartbeat; 0 if unknown.
         work: the prompt bytes that this process's unreleased requests were charged; see `prefix_router`.
         shared_work: the same for other clients, at the last heartbeat.
+        prefixes_in_flight: this process's unreleased requests by their cached prefix.
         failed: other clients' recent failures, which are included in `shared`.
         scale: the cost of one more request when peer load is used: slowness / weight.
         speed: this client's recent service time samples.
@@ -68,6 +69,7 @@ class Endpoint:
         "latency_at",
         "mean_duration",
         "name",
+        "prefixes_in_flight",
         "rejection_ratio",
         "rejections_counted",
         "scale",
@@ -87,6 +89,7 @@ class Endpoint:
         self.shared = 0.0
         self.work = 0
         self.shared_work = 0.0
+        self.prefixes_in_flight: dict[str, int] = {}
         self.failed = 0.0
         self.scale = 1.0
         self.speed = ServiceTimeStats()

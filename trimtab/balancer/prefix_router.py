@@ -5,8 +5,8 @@ A request goes to the server with the lowest
     (work in flight + MISS_WEIGHT x uncached bytes of this prompt) x sqrt(requests in flight + 1)
 
 A request's work is its uncached bytes plus a small share of all its bytes, and counts until its response ends. So a
-conversation stays where it is cached, a new prompt goes to the least loaded server, and a hot prefix spreads once
-waiting costs more than computing it again. Latency plays no part, because it reflects the length of the response.
+conversation stays where it is cached, a new prompt goes to the least loaded server, and `popular_prefixes` spreads a
+system prompt. Latency plays no part, because it reflects the length of the response.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from typing import NamedTuple
 from trimtab import contract
 from trimtab.balancer.affinity import rendezvous_order
 from trimtab.balancer.health import FAILURE_FACTOR, Endpoint
+from trimtab.balancer.popular_prefixes import PopularPrefixes
 from trimtab.balancer.prefix_index import BlockHolders, PrefixIndex
 from trimtab.balancer.prompt import BLOCK_ENDS, Prompt
 from trimtab.balancer.ranks import rank_name
@@ -37,9 +38,9 @@ MISS_WEIGHT = 16
 At 8, the imbalance after a burst through several gateways made prefixes spill over and evict each other.
 """
 MAX_IMBALANCE = 8
-"""A server is skipped while it has this many times the requests of another, each counted with the new one.
+"""The Python client skips a server that has this many times the requests of another, each counted with the new one.
 
-Otherwise one hot prefix would put 40 requests on a server before the next server gets any.
+A process with few requests never sees that a prefix is hot, so many of them would put 40 requests on one server.
 """
 CACHED_WORK_DIVISOR = 16
 """A cached byte is this many times less work than an uncached one, since it only slows down decoding."""
@@ -76,12 +77,14 @@ class Placement:
         cached_bytes: the part of it that the chosen server is expected to have cached.
         is_pinned: whether only this server can answer, because it has the stored response that the request refers to.
         new_blocks: the hashes that this request added to the server's index.
+        prefix: identifies the cached part; empty if there is none.
     """
 
     prompt_bytes: int
     cached_bytes: int
     is_pinned: bool = False
     new_blocks: tuple[str, ...] = ()
+    prefix: str = ""
 
     @property
     def work(self) -> int:
@@ -100,6 +103,7 @@ class PrefixRouter:
         salt: the random part of the hash key, which all clients of a policy agree on through Redis.
         key: the key of all hashes.
         holders: the servers that have each block. Only a gateway's router fills it.
+        popular: the prefixes that are worth a copy.
         unsent: this client's records that other clients have not been told yet.
         memory_share: the part of `MAX_INDEX_BLOCKS` and `MAX_STORED_RESPONSES` that this router may use, in a process
             that serves several policies. It applies from the next ranking.
@@ -111,6 +115,7 @@ class PrefixRouter:
         self._indexes: dict[str, PrefixIndex] = {}
         self._responses: OrderedDict[str, str] = OrderedDict()
         self.holders = BlockHolders()
+        self.popular = PopularPrefixes()
         self.enabled = False
         self.memory_share = 1.0
         self.unsent: deque[Record] = deque(maxlen=MAX_UNSENT_RECORDS)
@@ -205,21 +210,39 @@ class PrefixRouter:
 
     def choose(self, fleet: Sequence[Endpoint], prompt: Prompt, session: str | None, now: float) -> Endpoint:
         """Return the server with the lowest cost for a prompt. A session key only breaks ties."""
-        most_requests = request_bound(fleet, now)
+        most_requests = _request_bound(fleet, now)
         candidates = [endpoint for endpoint in fleet if endpoint.fleet_requests() <= most_requests]
-        costs = [prompt_cost(e, prompt.size_bytes, self.cached_bytes(e, prompt), fleet, now) for e in candidates]
+        credited = self._credited_bytes(candidates, prompt, now)
+        costs = [
+            prompt_cost(endpoint, prompt.size_bytes, credited_bytes, fleet, now)
+            for endpoint, credited_bytes in zip(candidates, credited, strict=True)
+        ]
         lowest = min(costs)
         cheapest = [endpoint for endpoint, cost in zip(candidates, costs, strict=True) if cost == lowest]
         if session and len(cheapest) > 1:
             return rendezvous_order(session, cheapest)[0]
         return cheapest[int(self._random() * len(cheapest))]
 
+    def _credited_bytes(self, fleet: Sequence[Endpoint], prompt: Prompt, now: float) -> Sequence[int]:
+        """Return how much of a prompt counts as cached on each server."""
+        cached = [self.cached_bytes(endpoint, prompt) for endpoint in fleet]
+        if min(cached) == max(cached):
+            return cached
+        idle = [
+            position
+            for position, endpoint in enumerate(fleet)
+            if endpoint.fleet_requests() <= 0 and endpoint.fleet_failures(now) < MIN_FAILURES
+        ]
+        return self.popular.credit_copies(prompt.prefix_hash(max(cached)), fleet, cached, idle)
+
     def place(self, endpoint: Endpoint, prompt: Prompt, now: float, *, is_pinned: bool) -> Placement:
         """Record that a prompt goes to this server, and return what that is expected to cost."""
         cached_bytes = self.cached_bytes(endpoint, prompt)
         self.record(Record(endpoint.name, prompt.hashes), now)
         new_blocks = prompt.hashes[bisect(BLOCK_ENDS, cached_bytes) :]
-        return Placement(prompt.size_bytes, cached_bytes, is_pinned, new_blocks)
+        prefix = prompt.prefix_hash(cached_bytes)
+        self.popular.record_start(endpoint, prefix)
+        return Placement(prompt.size_bytes, cached_bytes, is_pinned, new_blocks, prefix)
 
     def retract(self, endpoint: Endpoint, placement: Placement) -> None:
         """Record that a server did not process a prompt, so that a retry is not drawn back to it."""
@@ -253,7 +276,7 @@ class PrefixRouter:
             index.add(record.hashes, used_at)
 
 
-def request_bound(fleet: Sequence[Endpoint], now: float) -> float:
+def _request_bound(fleet: Sequence[Endpoint], now: float) -> float:
     """Return the most requests in flight with which a server may still get a prompt. See `MAX_IMBALANCE`."""
     fewest = inf
     for endpoint in fleet:

@@ -64,6 +64,8 @@ def least_uncached_bytes(prompt_bytes: int, cached_bytes: int) -> int:
     conversation, that is more than the new turn.
     """
     uncached_bytes = prompt_bytes - cached_bytes
+    if uncached_bytes < 2 * MIN_BLOCK_BYTES:  # most of it may be a cached prefix that is shorter than a block
+        return 0
     next_block_bytes = max(MIN_BLOCK_BYTES, cached_bytes // BLOCK_GROWTH_DIVISOR) if cached_bytes else 0
     return max(uncached_bytes - next_block_bytes, uncached_bytes // 4)
 
@@ -81,6 +83,11 @@ class Prompt:
     hashes: tuple[str, ...] = ()
     size_bytes: int = 0
     previous_response: str = ""
+
+    def prefix_hash(self, size_bytes: int) -> str:
+        """Return what identifies the first bytes; empty if they are less than a block."""
+        blocks = min(bisect(BLOCK_ENDS, size_bytes), len(self.hashes))
+        return self.hashes[blocks - 1] if blocks else ""
 
 
 PromptSource = Prompt | bytes | str | Mapping[str, Any] | Sequence[Any]

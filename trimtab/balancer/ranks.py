@@ -21,6 +21,7 @@ class Rank(Endpoint):
         self.name = rank_name(server.name, number)
         self.in_flight = self.work = 0
         self.shared = self.shared_work = 0.0
+        self.prefixes_in_flight = {}
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.server, name)

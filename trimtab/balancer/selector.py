@@ -437,7 +437,10 @@ class Selector:
             if not ticket.is_load:
                 return
             ticket.is_load = False
-            work = 0 if ticket.placement is None else ticket.placement.work
+            work = 0
+            if ticket.placement is not None:
+                work = ticket.placement.work
+                self.prefixes.popular.record_end(ticket.engine, ticket.placement.prefix)
             self.held -= ticket.cost
             ticket.slot.in_flight -= ticket.cost
             ticket.slot.work -= work
@@ -637,6 +640,7 @@ class Selector:
         self.held = 0
         for endpoint in self._known.values():
             endpoint.in_flight = endpoint.work = 0
+            endpoint.prefixes_in_flight.clear()
         self.prefixes.unsent.clear()
         self.on_prompt = self.on_response = None
         self.clear_peer_load()

@@ -30,7 +30,6 @@ from trimtab.balancer.prefix_router import (
     MISS_WEIGHT,
     Record,
     prompt_cost,
-    request_bound,
 )
 from trimtab.balancer.prompt import Prompt, PromptSource, hash_response_id
 from trimtab.balancer.ranking_cache import State
@@ -54,7 +53,6 @@ __all__ = [
     "endpoint_for_key",
     "prompt_cost",
     "rendezvous_order",
-    "request_bound",
 ]
 
 
@@ -68,6 +66,7 @@ class SharedState(AsyncBalancer):
 
     Attributes:
         cached_bytes: returns how much of a prompt a server is expected to have cached.
+        credit_copies: adds the part of a popular prefix that other requests pay for.
         index_of: returns the prefix index of a server or a rank, if it has one.
     """
 
@@ -85,6 +84,7 @@ class SharedState(AsyncBalancer):
         self._selector.clock = clock.monotonic
         self._selector.unix_time = clock.time
         self.cached_bytes = self._selector.prefixes.cached_bytes
+        self.credit_copies = self._selector.prefixes.popular.credit_copies
         self.index_of = self._selector.prefixes.index_of
 
     # The ranking

@@ -48,7 +48,6 @@ class SentRequest:
     Attributes:
         batches_ahead: the requests that had to end before it could start, relative to the batch size.
         is_prefill_visible: whether its response is a stream that begins as soon as the prefill ends.
-        prefix: identifies the cached part of its prompt; empty if there is none.
         hashes: those of its whole prompt.
         answered_at: when its response began.
         has_ended: whether it has left the engine, and only its outcome is outstanding.
@@ -61,7 +60,6 @@ class SentRequest:
     uncached_bytes: int
     batches_ahead: float
     is_prefill_visible: bool = False
-    prefix: str = ""
     hashes: tuple[str, ...] = ()
     answered_at: float = inf
     has_ended: bool = False
@@ -83,7 +81,6 @@ class EngineState:
         recent_responses: the uncached bytes of the last requests, each with the time for which it held a slot.
         progressed_at: when the engine was last seen to produce output.
         models_in_flight: this gateway's requests by model.
-        prefixes_in_flight: this gateway's requests by their cached prefix.
         pending_prefill_bytes: the uncached text of this gateway's streams that await their first token.
     """
 
@@ -116,7 +113,6 @@ class EngineState:
         self.recent_responses: deque[tuple[int, float]] = deque(maxlen=RECENT_RESPONSES)
         self.progressed_at = -inf
         self.models_in_flight: Counter[str] = Counter()
-        self.prefixes_in_flight: Counter[str] = Counter()
 
     # The present state
 
@@ -230,7 +226,6 @@ class EngineState:
         self._sent.add(sent)
         self._prompt_bytes += sent.prompt_bytes
         self.models_in_flight[sent.model] += 1
-        self.prefixes_in_flight[sent.prefix] += 1
         self.backlog.add(sent, sent.uncached_bytes, sent.sent_at)
         sent.is_prefill_delayed = bool(self._prefilling or sent.batches_ahead)
         if len(self._prefilling) == 1:  # several have already delayed each other
@@ -268,7 +263,6 @@ class EngineState:
         self._end_prefill(sent)
         self.backlog.remove(sent, now, was_processed=succeeded)
         _count_down(self.models_in_flight, sent.model)
-        _count_down(self.prefixes_in_flight, sent.prefix)
         if not succeeded:
             return
         self.progressed_at = now

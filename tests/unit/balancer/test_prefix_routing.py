@@ -96,10 +96,32 @@ def test_a_hot_prefix_spreads_over_all_servers_under_load(fleet):
     assert max(counts.values()) <= 1.25 * min(counts.values())
 
 
-@pytest.mark.parametrize("requests", [9, 20, 32])
-def test_a_hot_prefix_leaves_no_server_idle_while_another_has_over_eight_requests(fleet, requests):
+@pytest.mark.parametrize(("requests", "most"), [(9, 5), (20, 5), (32, 8)])
+def test_a_long_hot_prefix_leaves_no_server_idle_while_another_has_over_five_requests(fleet, requests, most):
     held = [fleet.take(text("hot", 100_000) + f"{number}") for number in range(requests)]
-    assert max(Counter(ticket.endpoint for ticket in held).values()) == 8
+    assert max(Counter(ticket.endpoint for ticket in held).values()) == most
+
+
+@pytest.mark.parametrize(("peer_requests", "stays"), [(7, True), (8, False)])
+def test_a_cache_hit_does_not_join_eight_requests_while_a_server_is_idle(fleet, peer_requests, stays):
+    home = fleet.send(text("hot", 100_000)).endpoint
+    fleet.selector.set_peer_load({home: peer_requests})
+    assert (fleet.send(text("hot", 100_000)).endpoint == home) is stays
+
+
+def test_a_system_prompt_spreads_only_when_its_requests_overlap(fleet):
+    assert len({fleet.send(text("system", 8192)).endpoint for _ in range(10)}) == 1
+    held = [fleet.take(text("system", 8192)) for _ in NAMES]
+    assert {ticket.endpoint for ticket in held} == set(NAMES)
+
+
+@pytest.mark.parametrize(("other_prompts", "stays"), [(0, False), (60, True)], ids=["popular", "no longer popular"])
+def test_other_clients_are_assumed_to_use_a_popular_prefix(fleet, other_prompts, stays):
+    (home,) = {fleet.send(text("system")).endpoint for _ in range(40)}
+    for number in range(other_prompts):
+        fleet.send(text(number))
+    fleet.selector.set_peer_load({home: 1.0})
+    assert (fleet.send(text("system")).endpoint == home) is stays
 
 
 def test_a_new_prompt_avoids_the_server_with_a_large_prefill(fleet):

@@ -1,4 +1,4 @@
-"""A prompt avoids pending prefills and long answers among equal cache hits, and only a hot prefix is copied."""
+"""A prompt avoids pending prefills and long answers among equal cache hits, and only a popular prefix is copied."""
 
 from random import Random
 
@@ -115,15 +115,62 @@ def test_only_a_hot_prefix_is_copied_to_a_less_busy_server(clock, sharers, other
         send(service, document + text(number, 100), to=1).on_first_token()
     for number in range(others):
         send(service, text(number, 100), to=1).on_first_token()
-    for number in range(3):  # with fewer, the bound on the imbalance would decide
+    for number in range(3):
         send(service, text(number, 100), to=2).on_first_token()
     assert server_for(service, document + text("new", 100)) == expected
+
+
+@pytest.mark.parametrize(
+    ("uses", "running", "expected"),
+    [(10, "system", 2), (3, "system", 1), (10, "other", 1)],
+    ids=["popular", "too long for its uses", "not in use"],
+)
+def test_idle_server_takes_a_popular_prefix_that_is_in_use(clock, uses, running, expected):
+    service = Pools(clock).add("llm", [1, 2], llm=True, prefix_aware=True)
+    for _ in range(uses):
+        answer(send(service, text("system", 32_000), to=1))
+    send(service, text(running, 32_000), to=1).on_first_token()
+    assert server_for(service, text("system", 32_000)) == expected
+
+
+@pytest.mark.parametrize("cached_bytes", [4000, 8000], ids=["part", "all"])
+def test_popular_prefix_goes_to_the_idle_server_that_has_most_of_it(clock, cached_bytes):
+    service = Pools(clock).add("llm", range(1, 13), llm=True, prefix_aware=True)
+    system = text("system", 8000)
+    answer(send(service, system[:cached_bytes], to=2))
+    for _ in range(4):
+        send(service, system, to=1).on_first_token()
+    assert server_for(service, system) == 2
+
+
+def time_first_tokens(service, clock, size_bytes):
+    """Give both servers new prompts, for which the second takes four times as long."""
+    for number, (server, seconds) in enumerate([(1, 0.2), (2, 0.8)] * 4):
+        sent = send(service, text(number, size_bytes), to=server)
+        clock.advance(seconds)
+        sent.on_first_token()
+        answer(sent)
+
+
+@pytest.mark.parametrize(("size_bytes", "is_slow"), [(1800, False), (2200, True)], ids=["short", "long"])
+def test_short_prompts_give_no_verdict_on_speed(clock, size_bytes, is_slow):
+    service = Pools(clock).add("llm", [1, 2], llm=True, prefix_aware=True)
+    time_first_tokens(service, clock, size_bytes)
+    assert bool(service.pool.slowdowns(clock.monotonic())) is is_slow
+
+
+@pytest.mark.parametrize(("size_bytes", "expected"), [(1800, 1), (2200, 2)], ids=["short", "long"])
+def test_slow_server_is_tested_only_with_a_prompt_that_gives_a_verdict(clock, size_bytes, expected):
+    service = Pools(clock).add("llm", [1, 2], llm=True, prefix_aware=True)
+    time_first_tokens(service, clock, 4000)
+    clock.advance(60)
+    assert server_for(service, text("new", size_bytes)) == expected
 
 
 def test_prefix_is_forgotten_with_its_last_request(service):
     for _ in range(2):
         answer(sent := send(service, text("document", 8000), to=PREFILLING))
-    assert not sent.engine.state.prefixes_in_flight
+    assert not sent.engine.stats.prefixes_in_flight
 
 
 def test_full_caches_are_compared_by_what_their_answers_will_take(clock):

@@ -111,16 +111,16 @@ def test_prefills_that_overlap_are_no_samples_of_the_speed(clock):
     (service,) = pools.directory
 
     def prefill(letters):
-        """Have prompts of 2,000 bytes processed in one batch, at a second each."""
+        """Have prompts of 3,000 bytes processed in one batch, at a second each."""
         streams = []
         for letter in letters:
             request = Request({":method": "POST", ":path": "/v1/responses"}, has_body=True, is_streaming=True)
-            prompt = service.scheduler.read_prompt(request, {"input": letter * 2000})
+            prompt = service.scheduler.read_prompt(request, {"input": letter * 3000})
             streams.append(service.scheduler.assign(request, {service.pool: prompt}))
         clock.advance(len(letters))
         for stream in streams:
             stream.on_first_token()
             answer(stream)
-        return streams[0].engine.prefill_seconds(2000, clock.monotonic(), may_guess=False)
+        return streams[0].engine.prefill_seconds(3000, clock.monotonic(), may_guess=False)
 
     assert [prefill(letters) for letters in ("ab", "c", "d")] == pytest.approx([0, 0, 1], abs=0.05)

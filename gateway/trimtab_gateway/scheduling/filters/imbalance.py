@@ -1,30 +1,21 @@
-"""Keeps a hot prefix from piling requests onto one server."""
+"""Keeps cache hits from piling requests onto one llama.cpp or Ollama server."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from statistics import StatisticsError, fmean, linear_regression
 
-from trimtab.balancer.shared_state import request_bound
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import Context
 
 
 def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
-    """Drop the servers that have many times the requests of the least loaded one."""
-    if not context.is_by_prompt:
-        return engines
-    if context.has_slot_caches:
-        engines = _drop_costly_hits(engines, context)
-    most_requests = request_bound([engine.stats for engine in engines], context.now)
-    return [engine for engine in engines if engine.stats.fleet_requests() <= most_requests]
-
-
-def _drop_costly_hits(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     """Drop the busier engines whose cache hit saves less time than their other requests would add.
 
     This applies to engines with a cache for each slot. Their batches are small, and their requests largely take turns.
     """
+    if not (context.is_by_prompt and context.has_slot_caches):
+        return engines
     working = [engine for engine in engines if not engine.is_failing]
     responses = [response for engine in engines for response in engine.state.recent_responses]
     if not (working and responses):

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import fmean
 
+from trimtab.balancer.prompt import least_uncached_bytes
 from trimtab_gateway.engines.speed import MIN_SAMPLE_BYTES
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.pool import Engine
@@ -58,4 +59,5 @@ def _is_good_test(engine: Engine, context: Context) -> bool:
         return False
     uncached_bytes = context.uncached_bytes(engine)
     budget_seconds = engine.pool.speeds.retest_budget_seconds(engine.endpoint, context.now)
-    return uncached_bytes >= MIN_SAMPLE_BYTES and engine.prefill_seconds(uncached_bytes, context.now) < budget_seconds
+    sample_bytes = least_uncached_bytes(context.prompts[engine.pool].size_bytes, context.cached_bytes(engine))
+    return sample_bytes >= MIN_SAMPLE_BYTES and engine.prefill_seconds(uncached_bytes, context.now) < budget_seconds
