@@ -13,7 +13,7 @@ from statistics import fmean, median_low
 
 from trimtab_gateway.capacity.estimate import PRIOR_VARIANCE, STANDARD_ERRORS, Sample
 from trimtab_gateway.capacity.learner import Learner
-from trimtab_gateway.engines.request_sizes import Scatter, SizeModel, Timing, fit_size_model, measure_scatter
+from trimtab_gateway.engines.request_sizes import EQUAL_WORK, Scatter, Timing, fit_size_model, measure_scatter
 
 SPEED_SAMPLES = 16
 """The service times that are kept. More tell speeds apart more finely, and notice a change later."""
@@ -27,6 +27,10 @@ TOLERATED_SLOWDOWN = 1.25
 """Servers whose speeds differ by less count as equal, so that their weights decide."""
 OVERDUE_WEIGHT = 0.5
 """A busy server's service time counts as at least this part of its silence, so that one that hangs is avoided."""
+OVERTAKING_WEIGHT = 0.05
+"""The weight of one response in the share that overtake an earlier request. More lets a few reordered ones decide."""
+MIN_OVERTAKING_SHARE = 0.15
+"""Above this share, an engine runs requests side by side. Less mistakes a serial one whose lock is not quite fair."""
 LATENCY_WEIGHT = 0.2
 """The weight of one response in the moving average of the latency. More detects saturation sooner, with more noise."""
 GAP_WEIGHT = 0.05
@@ -56,17 +60,23 @@ class Predictions:
         self._sampled_at = -inf
         self._busy_since = 0.0
         self._responses = 0
+        self._overtaking_share = 0.0
         self._latency_seconds = self._gap_seconds = 0.0
         self._learner = learner
         self.in_flight = 0
         self.slowdown = 1.0
-        self.size_model = SizeModel()
+        self.size_model = EQUAL_WORK
         self.limit = inf
 
     @property
     def parallel(self) -> int:
         """The most requests that the engine has recently been seen to run at once."""
         return self._learner.parallel
+
+    @property
+    def allows_overtaking(self) -> bool:
+        """Whether requests often finish before earlier ones, so that a large one does not block the engine."""
+        return self._overtaking_share > MIN_OVERTAKING_SHARE
 
     @property
     def scatter(self) -> Scatter:
@@ -122,6 +132,8 @@ class Predictions:
             self._latency_seconds += max(LATENCY_WEIGHT, 1 / self._responses) * (seconds - self._latency_seconds)
             self._gap_seconds += max(GAP_WEIGHT, 1 / self._responses) * (now - self._busy_since - self._gap_seconds)
         self._busy_since = now
+        if sample.load > 1:
+            self._overtaking_share += OVERTAKING_WEIGHT * (bool(sample.overtaken) - self._overtaking_share)
         if self._has_started_at_once(sample) and seconds > 0.0:
             self._timings.append(Timing(log(seconds), size_bytes))
             self._scatter = None
@@ -132,7 +144,7 @@ class Predictions:
     def _has_started_at_once(self, sample: Sample) -> bool:
         """Return whether a finished request has not waited in the engine's queue."""
         # Small requests behind a large one end together, which looks like a batch although they have waited.
-        may_be_false_batch = self.size_model.exponent and not sample.overtaken
+        may_be_false_batch = self.size_model.exponent and not self.allows_overtaking
         return sample.load <= (1 if may_be_false_batch else self.parallel)
 
     def _update_limit(self, slo_seconds: float) -> None:

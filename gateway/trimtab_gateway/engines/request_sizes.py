@@ -39,6 +39,9 @@ class SizeModel:
         return min(work, MAX_WORK)
 
 
+EQUAL_WORK = SizeModel()
+
+
 class Scatter(NamedTuple):
     """Sums over timings of known size. Squares and products are of logarithms, around their own engine's means."""
 
@@ -79,5 +82,5 @@ def fit_size_model(scatters: Iterable[Scatter]) -> SizeModel:
     degrees_of_freedom = max(total.samples - len(measured) - 1, 1)
     standard_error = (residual_squares / degrees_of_freedom / spread) ** 0.5
     if slope <= STANDARD_ERRORS * standard_error:
-        return SizeModel()
+        return EQUAL_WORK
     return SizeModel(min(slope, 1.0), total.total_bytes / total.samples)

@@ -89,16 +89,17 @@ def test_a_server_is_overdue_by_the_size_of_its_largest_request(sizes, seconds, 
     assert (server.slowdown > 1.0) == is_overdue
 
 
-@pytest.mark.parametrize(("overtaken", "new_samples"), [(0, 0), (1, 1)])
-def test_a_request_beside_another_shows_the_speed_only_if_it_overtook_that(overtaken, new_samples, monkeypatch):
+@pytest.mark.parametrize(("overtaken", "new_samples"), [([0, 1, 0, 0], 0), ([1, 1, 1, 1], 1)])
+def test_a_request_beside_another_shows_the_speed_only_if_overtaking_is_common(overtaken, new_samples, monkeypatch):
     monkeypatch.setattr(Predictions, "parallel", 2)
     server = train(Predictions(Learner()), SIZES[:8])
     compare_speeds([server], now=0.0)
     sample = Learner().record_sent(0.0)
     sample.load = 2
-    sample.overtaken = overtaken
-    server.record_sent(0.0, SMALL)
-    server.record_end(sample, 1.0, succeeded=True, slo_seconds=None, size_bytes=SMALL)
+    for count in overtaken:
+        sample.overtaken = count
+        server.record_sent(0.0, SMALL)
+        server.record_end(sample, 1.0, succeeded=True, slo_seconds=None, size_bytes=SMALL)
     assert server.scatter.samples == 8 + new_samples
 
 
@@ -114,3 +115,9 @@ def test_small_requests_avoid_a_server_with_more_work_until_that_ends(clock, siz
 def test_a_large_request_queues_on_the_fast_server_and_leaves_the_slow_one_to_small_requests(clock):
     pools = trained_pools(clock, slowdown=2.0)
     assert [number_of(send(pools, size).address) for size in (LARGE, LARGE, LARGE, SMALL)] == [1, 1, 1, 2]
+
+
+def test_a_large_request_takes_only_one_slot_of_a_server_that_has_several(clock, monkeypatch):
+    pools = trained_pools(clock)
+    monkeypatch.setattr(Predictions, "allows_overtaking", True)
+    assert sorted(number_of(send(pools, size).address) for size in (LARGE, SMALL, SMALL, SMALL)) == [1, 1, 2, 2]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from trimtab_gateway.engines.request_sizes import EQUAL_WORK, SizeModel
 from trimtab_gateway.pool.pool import Engine
 from trimtab_gateway.scheduling.context import Context
 
@@ -18,7 +19,7 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
         return engines
     uses_peer_load = context.uses_peer_load(pool)
     slowdowns_by_weight = pool.slowdowns(context.now)
-    size_model = engines[0].state.predictions.size_model
+    size_model = _size_model_for_waits(engines)
     own_work = size_model.work(context.request.content_length)
     own_work += BLOCKING_WEIGHT * max(own_work - 1.0, 0.0)
     finishes = {}
@@ -35,3 +36,11 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
         finishes[engine] = (work * slowdown + own_work * own_slowdown, engine.is_failing, engine.turn)
     earliest = min(finishes.values())
     return [engine for engine in engines if finishes[engine] == earliest]
+
+
+def _size_model_for_waits(engines: Sequence[Engine]) -> SizeModel:
+    """Return how sizes count. On servers that run several requests at once, a large one takes one slot like any."""
+    size_model = engines[0].state.predictions.size_model
+    if size_model.exponent and any(engine.state.predictions.allows_overtaking for engine in engines):
+        return EQUAL_WORK
+    return size_model
