@@ -68,8 +68,12 @@ def test_a_conversation_stays_on_the_llm_server_that_has_its_messages_cached(pro
     fields = {"seq": 1, "published_at": 0.0, "valid_for": 900, "limit": None, "panic": False}
     ranking = ranking_document(policy="models/m", endpoints=rows, llm=True, prefix_aware=True, **fields)
     assert proxy.balancer._ranking_cache.offer(ranking, 0.0)
-    turns = [proxy.choose(*BASES, messages=[{"role": "user", "content": "x" * (50_000 + turn)}]) for turn in range(6)]
-    assert len({base for (base,), _ in turns}) == 1
+    bases = set()
+    for turn in range(12):
+        (base,), request = proxy.choose(*BASES, messages=[{"role": "user", "content": "x" * (50_000 + turn)}])
+        proxy.report(request)
+        bases.add(base)
+    assert len(bases) == 1
 
 
 def test_litellm_gets_one_deployment_that_is_counted_until_the_request_ends(proxy):
