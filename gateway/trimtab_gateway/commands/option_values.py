@@ -17,7 +17,7 @@ class AppendToList(argparse.Action):
 
 
 def parse_slots(text: str) -> int:
-    """Return the value of `--slots` or `--concurrency`."""
+    """Return the value of `--slots`, `--concurrency` or `--answer-tokens`."""
     digits = text.strip()
     if not (digits.isdecimal() and len(digits) < 10 and 1 <= int(digits) <= MAX_SLOTS):
         raise argparse.ArgumentTypeError(f"expected a whole number from 1 to {MAX_SLOTS}, found {text[:40]!r}")

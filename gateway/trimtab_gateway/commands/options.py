@@ -392,7 +392,16 @@ COMPARE_OPTIONS = {
     POSITIONAL: (Option("urls URL", "two or more servers that can all answer the same requests", nargs="+"),),
     "common options": (
         Option("--duration DURATION", "about how long to send load; default: 5m", type=parse_duration, default=300.0),
-        Option("--concurrency N", "the requests in flight; default: 2 for each server", type=parse_slots),
+        Option(
+            "--concurrency N",
+            "the requests in flight; default: 2 for each server, or 4 for chats with vLLM or SGLang",
+            type=parse_slots,
+        ),
+        Option(
+            "--answer-tokens N",
+            "the mean length of the chats' answers; default: 20, or less in a small context",
+            type=parse_slots,
+        ),
         Option(
             "--model NAME",
             "the model to chat with; repeat it to add a mix of models, which evicts loaded ones; default: one that "

@@ -129,6 +129,21 @@ def test_a_plain_server_gets_each_line_once(site, tmp_path):
     assert (row["rounds"], row["trimtab"]["failures"], row["trimtab"]["mean_ttft_seconds"]) == (3, 0, None)
 
 
+def test_a_server_that_dies_ends_the_run_with_the_earlier_rounds(site):
+    is_dead = threading.Event()
+
+    def die_in_the_third_workload(call):
+        if b'"system"' in call.body:
+            is_dead.set()
+        return None if is_dead.is_set() else chat(call)
+
+    healthy, dying = (site.enter_context(MockServer(respond)).url for respond in (chat, die_in_the_third_workload))
+    out, err = site.run(healthy, dying, code=1)
+    assert f"{dying} stopped responding" in err.splitlines()[-1]
+    assert out.count(" 0 / 0 ") == 2
+    assert "one system prompt" not in out
+
+
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_prints_the_finished_rounds_and_leaves_no_process(site, number):
     is_stuck = threading.Event()

@@ -38,7 +38,7 @@ def test_p_values_match_the_table_of_students_distribution(count, t, p):
     ("pairs", "verdict"),
     [
         pytest.param([Pair(played(1), played(2))] * 3, "faster", id="three rounds"),
-        pytest.param([Pair(played(1), played(2))] * 2, UNCLEAR, id="two rounds"),
+        pytest.param([Pair(played(1), played(2))] * 2, "too few rounds", id="two rounds"),
         pytest.param([Pair(played(1.01), played(1))] * 9, UNCLEAR, id="negligible"),
         pytest.param([Pair(played(1, 2), played(2))] * 3, f"{UNCLEAR}; trimtab fails more", id="fast by refusing"),
         pytest.param([Pair(played(2), played(1, 2))] * 3, f"{UNCLEAR}; direct fails more", id="fast by failing"),
@@ -145,6 +145,9 @@ def test_each_side_gets_half_of_the_large_lines():
         (LINE.replace("POST", "GET"), [], "line 1: method must be POST"),
         (LINE.replace("/embed", "SERVER/embed"), [], "line 1: url must be a path"),
         ('{"url": "/embed"}', [], "line 1: body must be"),
+        ('{"input": "a bare body"}', [], "Batch API's format"),
+        (f"[\n  {LINE}\n]", [], "one request on each line"),
+        (LINE, ["--answer-tokens=128"], "--answer-tokens has no effect"),
         ("\n", [], "it is empty"),
         (LINE, [], "needs at least 34 lines"),
         (LINE, ["--model=m"], "--model has no effect"),

@@ -3,11 +3,14 @@
 import asyncio
 import math
 from collections import Counter
+from functools import partial
 from random import Random
+from statistics import fmean
 
 import pytest
 
 from lab.simulator.loop import run
+from trimtab_common.errors import ConfigError
 from trimtab_gateway.commands.compare.plans import plan_chats, plan_file
 from trimtab_gateway.commands.compare.player import Request
 from trimtab_gateway.commands.compare.report import format_report
@@ -37,8 +40,14 @@ class Server:
         return Result(latency_seconds=seconds, answer="word" * request.body["max_tokens"])
 
 
-def chats(random, models=("m",), server_count=2, context_tokens=4096):
-    return plan_chats(models, random, server_count=server_count, context_tokens=context_tokens, concurrency=None)
+def chats(random, models=("m",), server_count=2, context_tokens=4096, concurrency=None, **options):
+    return plan_chats(
+        models, random, server_count=server_count, context_tokens=context_tokens, concurrency=concurrency, **options
+    )
+
+
+def count_tokens(body):
+    return sum(len(each["content"]) / 4 + 8 for each in body["messages"]) + body["max_tokens"]
 
 
 def file(random, count=1000, repeat=False):
@@ -105,10 +114,40 @@ def test_both_sides_get_the_same_sizes_but_no_common_text():
 @pytest.mark.parametrize(("server_count", "context_tokens"), [(2, 512), (2, 4096), (3, 8192), (40, 4096)])
 def test_the_requests_in_flight_fit_one_context(server_count, context_tokens):
     scene = Scene(lambda random: chats(random, ("m",), server_count, context_tokens), duration=1)
-    sizes = [
-        sum(len(each["content"]) / 4 + 8 for each in body["messages"]) + body["max_tokens"] for body in scene.direct
-    ]
-    assert context_tokens / 2 < max(sizes) * scene.plan.concurrency <= context_tokens
+    assert context_tokens / 2 < max(map(count_tokens, scene.direct)) * scene.plan.concurrency <= context_tokens
+
+
+@pytest.mark.parametrize(("server_count", "context_tokens"), [(2, 200), (2, 4096), (8, 4096)])
+def test_prompts_fill_a_limit_for_each_request_in_a_fleet_of_any_size(server_count, context_tokens):
+    plan = partial(chats, server_count=server_count, context_tokens=context_tokens, is_context_shared=False)
+    scene = Scene(plan, duration=1)
+    assert context_tokens / 2 < max(map(count_tokens, scene.direct)) <= context_tokens
+    assert scene.plan.concurrency == 4 * server_count
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_a_high_concurrency_gets_a_warning_only_for_a_shared_context(is_shared):
+    plan = chats(Random(0), concurrency=12, is_context_shared=is_shared)
+    assert ("exceed" in plan.description[-1]) == is_shared
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+@pytest.mark.parametrize("tokens", [1, 128, 900])
+def test_answers_have_the_chosen_length_and_fit_the_context(tokens, is_shared):
+    scene = Scene(partial(chats, answer_tokens=tokens, is_context_shared=is_shared), duration=1)
+    assert fmean(body["max_tokens"] for body in scene.direct) == pytest.approx(tokens, rel=0.15)
+    assert max(map(count_tokens, scene.direct)) * (scene.plan.concurrency if is_shared else 1) <= 4096
+    assert f"answers of about {tokens} tokens" in scene.plan.description[0]
+
+
+def test_long_answers_do_not_shorten_the_prompts_in_a_large_context():
+    default, long = (chats(Random(0), context_tokens=128_000, answer_tokens=tokens) for tokens in (None, 2000))
+    assert long.sizes.text_tokens == pytest.approx(default.sizes.text_tokens, abs=1)
+
+
+def test_answers_that_leave_no_room_for_a_prompt_are_refused():
+    with pytest.raises(ConfigError, match="lower --answer-tokens"):
+        chats(Random(0), answer_tokens=1000)
 
 
 def test_no_answer_is_long_enough_for_ollama_to_cut_it_for_repetition():

@@ -26,7 +26,7 @@ from trimtab_gateway.commands.compare.report import format_report
 from trimtab_gateway.commands.compare.request_file import read_lines
 from trimtab_gateway.commands.compare.rounds import Comparison, LeastConnections
 from trimtab_gateway.commands.compare.servers import KEY_VARIABLE, Server, choose_model
-from trimtab_gateway.commands.compare.verdict import Round, summarise
+from trimtab_gateway.commands.compare.verdict import Round, Row, summarise
 from trimtab_gateway.commands.gateway.upstream_options import configure_upstreams
 from trimtab_gateway.commands.options import PASSED_TO_SERVE
 from trimtab_gateway.pool.upstream import ANY_SERVER, Upstreams, tls_context
@@ -47,6 +47,8 @@ def run(arguments: argparse.Namespace) -> None:
     arguments.urls = _parse_urls(arguments.urls)
     if arguments.requests is not None and arguments.model:
         raise ConfigError("--model has no effect with --requests, whose lines name their models")
+    if arguments.requests is not None and arguments.answer_tokens:
+        raise ConfigError("--answer-tokens has no effect with --requests, whose lines are sent unchanged")
     if arguments.repeat and arguments.requests is None:
         raise ConfigError("--repeat needs --requests FILE")
     plan = None if arguments.requests is None else _plan_file(arguments)
@@ -72,10 +74,9 @@ async def _compare(arguments: argparse.Namespace, plan: Plan | None, folder: Pat
             through_gateway = partial(send_request, session, await gateway.wait_for_url())
             _announce(arguments, plan)
             await asyncio.gather(*map(Server.try_requests, servers, plan.trials))
-            direct = LeastConnections([server.send for server in servers])
             try:
                 async with asyncio.timeout(arguments.duration + 2 * timeout_seconds):
-                    await _measure(arguments, plan, gateway, trimtab=through_gateway, direct=direct.send)
+                    await _measure(arguments, plan, gateway, servers, trimtab=through_gateway)
             except TimeoutError:
                 raise TrimtabError(
                     "the servers are too slow to finish; raise --duration or lower --concurrency"
@@ -83,7 +84,7 @@ async def _compare(arguments: argparse.Namespace, plan: Plan | None, folder: Pat
 
 
 async def _measure(
-    arguments: argparse.Namespace, plan: Plan, gateway: PrivateGateway, *, trimtab: Send, direct: Send
+    arguments: argparse.Namespace, plan: Plan, gateway: PrivateGateway, servers: list[Server], *, trimtab: Send
 ) -> None:
     """Play the rounds with a line of progress for each, and print the results however they end."""
     now = asyncio.get_running_loop().time
@@ -94,7 +95,9 @@ async def _measure(
         outcome = f"{len(played.results)} requests in {played.seconds:.1f} s, {summarise([played]).failures} failed"
         print_safe(f"[{now() - started:3.0f}/{arguments.duration:g} s] {workload}, {side}: {outcome}", sys.stderr)
 
-    comparison = Comparison(plan.sources, trimtab=trimtab, direct=direct, on_round=show_progress)
+    direct = LeastConnections([server.send for server in servers])
+    checks = [server.check_running for server in servers]
+    comparison = Comparison(plan.sources, trimtab=trimtab, direct=direct.send, on_round=show_progress, checks=checks)
     is_complete = False
     try:
         await comparison.run(plan.warm_up, arguments.duration)
@@ -102,13 +105,24 @@ async def _measure(
     finally:
         for warning in gateway.read_warnings():
             print_safe(f"gateway: {warning}", sys.stderr)
-        rows = comparison.judge()
-        if arguments.output == "json":
-            document = {"servers": arguments.urls, "concurrency": plan.concurrency, "complete": is_complete}
-            print_safe(json.dumps(document | {"workloads": [asdict(row) for row in rows]}, indent=2))
-        else:
-            print_safe(f"\n{format_report(rows)}")
+        print_safe(_format_results(arguments, plan, comparison.judge(), is_complete=is_complete))
         sys.stdout.flush()
+
+
+def _format_results(arguments: argparse.Namespace, plan: Plan, rows: list[Row], *, is_complete: bool) -> str:
+    if arguments.output == "text":
+        heading = f"Sent {plan.sizes.describe()}.\n" if plan.sizes else ""
+        return f"\n{heading}{format_report(rows)}"
+    document = {
+        "servers": arguments.urls,
+        "models": plan.models,
+        "max_request_tokens": plan.sizes and plan.sizes.max_request_tokens,
+        "answer_tokens": plan.sizes and plan.sizes.answer_tokens,
+        "concurrency": plan.concurrency,
+        "complete": is_complete,
+        "workloads": [asdict(row) for row in rows],
+    }
+    return json.dumps(document, indent=2)
 
 
 def _cancel_on_signals() -> None:
@@ -161,7 +175,13 @@ def _plan_chats(arguments: argparse.Namespace, servers: list[Server]) -> Plan:
     models = tuple(dict.fromkeys(arguments.model)) or (choose_model(servers),)
     tokens = min(server.find_context_tokens(model) for server in servers for model in models)
     return plan_chats(
-        models, SystemRandom(), server_count=len(servers), context_tokens=tokens, concurrency=arguments.concurrency
+        models,
+        SystemRandom(),
+        server_count=len(servers),
+        context_tokens=tokens,
+        concurrency=arguments.concurrency,
+        is_context_shared=any(server.shares_context(model) for server in servers for model in models),
+        answer_tokens=arguments.answer_tokens,
     )
 
 

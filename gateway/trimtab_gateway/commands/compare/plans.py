@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -11,21 +12,45 @@ from random import Random
 from trimtab_common.errors import ConfigError
 from trimtab_gateway.commands.compare.player import Request, build_chat_request, play_chats, play_requests
 from trimtab_gateway.commands.compare.request_file import Line
+from trimtab_gateway.commands.compare.responses import look_up
 from trimtab_gateway.commands.compare.rounds import TARGET_PAIRS, Play, Source
 from trimtab_gateway.commands.compare.verdict import MIN_PAIRS
 from trimtab_gateway.commands.compare.workloads import SIZE_SPREAD, ChatWorkload, generate_turns
 
 REQUESTS_PER_SERVER = 2
 """The default concurrency for each server. With less, no request ever waits."""
+REQUESTS_PER_BATCHING_SERVER = 4
+"""The default where each request has its own context, as on vLLM. Less leaves a GPU nearly idle."""
 MIN_REQUEST_TOKENS = 256
 MAX_REQUEST_TOKENS = 4096
 """Longer prompts gain more from a cache, but leave time for fewer rounds."""
-MAX_ANSWER_TOKENS = 20
+DEFAULT_ANSWER_TOKENS = 20
 """Of the mean answer. Ollama cuts a stream after about 30 equal tokens, which random words can draw from a model."""
 CHAT_TURNS = 3
 TEMPLATE_TOKENS = 100
 """Room for the chat template and the instructions of all turns."""
+MIN_TEXT_TOKENS = 12
+"""With less text in a chat, its questions would not have a whole word."""
 MIN_BYTES_PER_TOKEN = 4
+
+
+@dataclass(frozen=True, kw_only=True)
+class ChatSizes:
+    """The sizes of generated requests."""
+
+    max_request_tokens: int
+    """Of a prompt with its answer."""
+    answer_tokens: int
+    """The mean of the answers' limits."""
+
+    @property
+    def text_tokens(self) -> float:
+        """The mean length of all that one user writes."""
+        return (self.max_request_tokens - TEMPLATE_TOKENS) / (1 + SIZE_SPREAD) - CHAT_TURNS * self.answer_tokens
+
+    def describe(self) -> str:
+        """Return the sizes as part of a sentence."""
+        return f"requests of up to {self.max_request_tokens} tokens, with answers of about {self.answer_tokens} tokens"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,6 +63,9 @@ class Plan:
     """For each server, the requests that it must answer first, by their description."""
     warm_up: Source
     sources: Sequence[Source]
+    models: tuple[str, ...]
+    sizes: ChatSizes | None = None
+    """None for the user's own requests."""
 
 
 class ChatSource:
@@ -91,6 +119,7 @@ def plan_file(lines: Sequence[Line], random: Random, *, server_count: int, concu
             "add lines, lower --concurrency, or pass --repeat"
         )
     source = FileSource(lines, concurrency, random, repeat=repeat)
+    models = (look_up(line.request.body, "model") for line in lines)
     how_often = "repeatedly, so both sides may find them cached" if repeat else "each at most once"
     return Plan(
         description=[f"Sending the file's {len(lines)} requests, {how_often}."],
@@ -98,20 +127,42 @@ def plan_file(lines: Sequence[Line], random: Random, *, server_count: int, concu
         trials=[{f"line {line.number}": line.request} for line in islice(source.unsent, server_count)],
         warm_up=source,
         sources=[source],
+        models=tuple(dict.fromkeys(model for model in models if isinstance(model, str))),
     )
 
 
 def plan_chats(
-    models: tuple[str, ...], random: Random, *, server_count: int, context_tokens: int, concurrency: int | None
+    models: tuple[str, ...],
+    random: Random,
+    *,
+    server_count: int,
+    context_tokens: int,
+    concurrency: int | None,
+    is_context_shared: bool = True,
+    answer_tokens: int | None = None,
 ) -> Plan:
-    """Plan the generated workloads. At the default concurrency, the requests in flight fit one server's context."""
-    default_concurrency = max(1, min(REQUESTS_PER_SERVER * server_count, context_tokens // MIN_REQUEST_TOKENS))
-    request_tokens = max(MIN_REQUEST_TOKENS, min(context_tokens // default_concurrency, MAX_REQUEST_TOKENS))
+    """Plan the generated workloads. Raise `ConfigError` if the context is too short for them.
+
+    Args:
+        is_context_shared: whether the context limits the sum of a server's requests, as in llama.cpp, or each one.
+    """
+    if is_context_shared:  # all requests in flight may go to one server
+        fitting_requests = context_tokens // (MIN_REQUEST_TOKENS + _count_extra_tokens(answer_tokens))
+        default_concurrency = max(1, min(REQUESTS_PER_SERVER * server_count, fitting_requests))
+        sizes = _choose_sizes(context_tokens // default_concurrency, answer_tokens)
+    else:
+        default_concurrency = REQUESTS_PER_BATCHING_SERVER * server_count
+        sizes = _choose_sizes(context_tokens, answer_tokens)
+    if sizes.text_tokens < MIN_TEXT_TOKENS:
+        raise ConfigError(
+            f"a context of {context_tokens} tokens is too short for a chat with {CHAT_TURNS} answers of about "
+            f"{sizes.answer_tokens} tokens; lower --answer-tokens, or pass --requests FILE"
+        )
     concurrency = concurrency or default_concurrency
-    workloads = _size_workloads(models, concurrency, request_tokens)
+    workloads = _size_workloads(models, concurrency, sizes)
     names = ", ".join(workload.name for workload in workloads)
-    description = [f"Sending {models[0]} requests of up to {request_tokens} tokens: {names}."]
-    if concurrency * request_tokens > context_tokens:
+    description = [f"Sending {models[0]} {sizes.describe()}: {names}."]
+    if is_context_shared and concurrency * sizes.max_request_tokens > context_tokens:
         description.append(f"Warning: together they can exceed one server's context of {context_tokens} tokens.")
     if len(models) > 1:
         description.append(f"Warning: the mix of {', '.join(models)} evicts loaded models unless all of them fit.")
@@ -124,14 +175,27 @@ def plan_chats(
         trials=[trials] * server_count,
         warm_up=ChatSource(replace(workloads[0], users=concurrency, turns=1), concurrency, random),
         sources=[ChatSource(workload, concurrency, random) for workload in workloads],
+        models=models,
+        sizes=sizes,
     )
 
 
-def _size_workloads(models: tuple[str, ...], concurrency: int, request_tokens: int) -> list[ChatWorkload]:
-    """Return the workloads, in which no prompt with its answer exceeds `request_tokens`."""
-    answer_tokens = min(MAX_ANSWER_TOKENS, request_tokens // 32)
-    text_tokens = (request_tokens - TEMPLATE_TOKENS) / (1 + SIZE_SPREAD) - CHAT_TURNS * answer_tokens
-    text_bytes = int(text_tokens * MIN_BYTES_PER_TOKEN)
+def _count_extra_tokens(answer_tokens: int | None) -> int:
+    """Return by how much a chat can grow if its answers are longer than the default."""
+    excess_tokens = max(0, (answer_tokens or 0) - DEFAULT_ANSWER_TOKENS)
+    return math.ceil(CHAT_TURNS * (1 + SIZE_SPREAD) * excess_tokens)
+
+
+def _choose_sizes(limit_tokens: int, answer_tokens: int | None) -> ChatSizes:
+    """Return sizes within a request's limit. Longer answers shorten the prompts only if that limit requires it."""
+    request_tokens = min(limit_tokens, MAX_REQUEST_TOKENS + _count_extra_tokens(answer_tokens))
+    answer_tokens = answer_tokens or min(DEFAULT_ANSWER_TOKENS, request_tokens // 32)
+    return ChatSizes(max_request_tokens=request_tokens, answer_tokens=answer_tokens)
+
+
+def _size_workloads(models: tuple[str, ...], concurrency: int, sizes: ChatSizes) -> list[ChatWorkload]:
+    """Return the workloads, in which no request exceeds these sizes."""
+    text_bytes = int(sizes.text_tokens * MIN_BYTES_PER_TOKEN)
     question_bytes = text_bytes // 12
     long_bytes = text_bytes - CHAT_TURNS * question_bytes
     build = partial(
@@ -139,7 +203,7 @@ def _size_workloads(models: tuple[str, ...], concurrency: int, request_tokens: i
         models=models[:1],
         users=3 * concurrency,
         question_bytes=question_bytes,
-        answer_tokens=answer_tokens,
+        answer_tokens=sizes.answer_tokens,
     )
     workloads = [
         build(name="chats", users=2 * concurrency, turns=CHAT_TURNS, opening_bytes=long_bytes),

@@ -80,8 +80,9 @@ async def send_request(
         result.failure = "timeout"
     except aiohttp.ClientPayloadError:
         result.failure = "incomplete response"
-    except (aiohttp.ClientError, OSError):
+    except (aiohttp.ClientError, OSError) as error:
         result.failure = "connection error"
+        result.is_unreachable = isinstance(error, aiohttp.ClientConnectorError)
     if reader.is_cut and not result.failure:
         result.failure = "incomplete response"
     result.latency_seconds = now() - started

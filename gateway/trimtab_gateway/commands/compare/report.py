@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from trimtab_gateway.commands.compare.verdict import UNCLEAR, Row, Summary
+from trimtab_gateway.commands.compare.verdict import MIN_PAIRS, UNCLEAR, Row, Summary
 
 HEADINGS = ("workload", "rounds", "failed", "latency s", "p95 s", "TTFT s", "req/s", "cached", "verdict")
 FEW_ROUNDS = 6
@@ -30,7 +30,9 @@ def format_report(rows: Sequence[Row]) -> str:
 
 def _format_cells(row: Row) -> tuple[str, ...]:
     figures = zip(_format_figures(row.trimtab), _format_figures(row.direct), strict=True)
-    verdict = f"{row.verdict}; {row.more_failures} fails more" if row.more_failures else row.verdict
+    verdict = "too few rounds" if row.rounds < MIN_PAIRS else row.verdict
+    if row.more_failures:
+        verdict += f"; {row.more_failures} fails more"
     return (row.workload, str(row.rounds), *map(" / ".join, figures), verdict)
 
 

@@ -9,6 +9,8 @@ from trimtab_common.errors import ConfigError
 from trimtab_gateway.commands.compare.player import Request
 from trimtab_gateway.jobs.batches.lines import BadLine, LineSplitter, parse_object
 
+EXAMPLE_LINE = '{"url": "/v1/embeddings", "body": {...}}'
+
 
 class Line(NamedTuple):
     """One request of the file. Sorting by `similarity_key` puts those of similar cost side by side."""
@@ -32,7 +34,10 @@ def read_lines(path: str) -> list[Line]:
         try:
             lines.append(_parse_line(number, text))
         except (BadLine, ValueError) as error:
-            raise ConfigError(f"--requests {path}, line {number}: {error}") from error
+            raise ConfigError(
+                f"--requests {path}, line {number}: {error} "
+                f"Use the Batch API's format (JSON Lines), with one request on each line: {EXAMPLE_LINE}"
+            ) from error
     return lines
 
 

@@ -17,6 +17,8 @@ class Result:
 
     failure: str = ""
     """Empty after a success. It never quotes the server, which might repeat a key."""
+    is_unreachable: bool = False
+    """Whether no connection could be opened. A running server may also drop an open one."""
     latency_seconds: float = 0.0
     ttft_seconds: float | None = None
     prompt_tokens: int | None = None

@@ -58,14 +58,22 @@ class Comparison:
 
     Args:
         on_round: called after each round with the source's name, the side's name and the round.
+        checks: awaited after each round. An error ends the run, and discards that round's pair.
     """
 
     def __init__(
-        self, sources: Sequence[Source], *, trimtab: Send, direct: Send, on_round: Callable[[str, str, Round], None]
+        self,
+        sources: Sequence[Source],
+        *,
+        trimtab: Send,
+        direct: Send,
+        on_round: Callable[[str, str, Round], None],
+        checks: Sequence[Callable[[], Awaitable[None]]] = (),
     ) -> None:
         self._sources = sources
         self._sides = [("direct", direct), ("trimtab", trimtab)]
         self._on_round = on_round
+        self._checks = checks
         self._pairs: dict[str, list[Pair]] = {}
 
     async def run(self, warm_up: Source, duration_seconds: float) -> None:
@@ -97,6 +105,7 @@ class Comparison:
             started = now()
             rounds[side] = Round(await play(send), now() - started)
             self._on_round(name, side, rounds[side])
+            await asyncio.gather(*(check() for check in self._checks))
         self._sides.reverse()  # so that a drift in speed, or what a round leaves in caches, favours neither side
         return Pair(**rounds)
 

@@ -11,7 +11,7 @@ import aiohttp
 
 from trimtab._project import DOCS
 from trimtab_common.errors import ConfigError, TrimtabError
-from trimtab_gateway.commands.compare.player import Request, send_request
+from trimtab_gateway.commands.compare.player import CHAT_PATH, Request, send_request
 from trimtab_gateway.commands.compare.responses import Result, look_up, parse_json
 from trimtab_gateway.pool.client import server_key_header
 from trimtab_gateway.pool.model_client import KEY_REFUSALS
@@ -38,6 +38,8 @@ class Server:
         self.models: dict[str, Any] = {}
         self.loaded_models: dict[str, Any] = {}
         self._session = session
+        self._first_status: int = HTTPStatus.OK
+        self._was_unreachable = False
         self._has_key = bool(upstream.api_key)
         self._server_name = upstream.server_name or None
         self._headers = server_key_header(upstream.api_key)
@@ -46,13 +48,23 @@ class Server:
 
     async def send(self, request: Request) -> Result:
         """Send one request."""
-        return await send_request(
+        result = await send_request(
             self._session, self.url, request, headers=self._headers, server_name=self._server_name
         )
+        self._was_unreachable |= result.is_unreachable
+        return result
+
+    async def check_running(self) -> None:
+        """Raise `TrimtabError` if it has stopped. Unlike nginx, the direct side would keep sending to it."""
+        if self._was_unreachable or not await self._is_responding():
+            raise TrimtabError(
+                f"{self.url} stopped responding, so the results cover only the earlier rounds; check its log"
+            )
 
     async def read_models(self, *, are_required: bool) -> None:
         """Read any lists of models. Raise `TrimtabError` if the server is unreachable, or lacks a required list."""
         status, self.models = await self._read_list("/v1/models", "data", "id")
+        self._first_status = status
         if status == HTTPStatus.UNAUTHORIZED or (are_required and status in KEY_REFUSALS):
             raise self._explain_refusal()
         if are_required and not self.models:
@@ -69,6 +81,8 @@ class Server:
             failure = (await self.send(request)).failure
             if failure in (f"status {status}" for status in KEY_REFUSALS):
                 raise self._explain_refusal()
+            if failure == f"status {HTTPStatus.BAD_REQUEST}" and request.path == CHAT_PATH:
+                failure += ", which may mean a base model without a chat template"
             if failure:
                 raise TrimtabError(
                     f"{self.url} failed {description} ({failure}); every server must be able to answer every request, "
@@ -80,10 +94,27 @@ class Server:
         return model in self.loaded_models or look_up(self.models, model, "status", "value") == "loaded"
 
     def find_context_tokens(self, model: str) -> int:
-        """Return a model's context length. llama.cpp serves its only model under any name."""
-        card = self.models.get(model) or next(iter(self.models.values()), None)
+        """Return a model's context length."""
+        card = self._find_card(model)
         tokens = look_up(card, "max_model_len") or look_up(card, "meta", "n_ctx")
         return tokens if isinstance(tokens, int) and tokens > 0 else DEFAULT_CONTEXT_TOKENS
+
+    def shares_context(self, model: str) -> bool:
+        """Return whether concurrent requests may share the context. `max_model_len` is a limit for each request."""
+        return not look_up(self._find_card(model), "max_model_len")
+
+    def _find_card(self, model: str) -> Any:
+        """Return the entry of a model, or of an adapter's base. llama.cpp serves its only model under any name."""
+        card = self.models.get(model) or next(iter(self.models.values()), None)
+        return look_up(self.models, look_up(card, "parent")) or card
+
+    async def _is_responding(self) -> bool:
+        """Return whether it responds without a new 5xx status, which a proxy gives for a dead server."""
+        try:
+            status, _ = await self._read_list("/v1/models", "data", "id")
+        except TrimtabError:
+            return False
+        return status < HTTPStatus.INTERNAL_SERVER_ERROR or status == self._first_status
 
     async def _read_list(self, path: str, field: str, key: str) -> tuple[int, dict[str, Any]]:
         """Return a page's status, and the entries of its list by their names."""
