@@ -443,3 +443,22 @@ def test_adding_demand_asks_for_no_more_replicas_than_having_it_from_the_start()
     replicas = len(control("fastapi")[-1].pods)
     assert before.hpa.min_replicas < max(world.hpa.min_replicas for world in after) <= replicas
     assert max(world.desired_replicas or 0 for world in after) <= replicas
+
+
+TOKEN_SOURCES_OF_RELEASE_0_9 = {"sglang": 3561379563, "vllm": 1434632137}
+
+
+def test_sglangs_undercounted_tokens_of_release_0_9_are_not_compared_with_the_full_count():
+    world = warmed_up("vllm")
+    replicas = world.state.replicas
+    undercount = replicas.load.tokens_per_request | {Signal.TOKENS: 20.0}
+    load = replace(replicas.load, source=TOKEN_SOURCES_OF_RELEASE_0_9["sglang"], tokens_per_request=undercount)
+    stored = replace(world.state, replicas=replace(replicas, load=load))
+    upgraded = run(world._replace(state=stored), {"spec.signals.preset": "sglang"})
+    stays(upgraded, control("vllm")[-1])
+    assert upgraded[-1].state.replicas.request_cost == pytest.approx(load.request_cost)
+    assert upgraded[0].state.replicas.load.source != load.source  # so a rollback also starts a new count
+
+
+def test_other_presets_continue_the_token_counts_of_release_0_9():
+    assert warmed_up("vllm").state.replicas.load.source == TOKEN_SOURCES_OF_RELEASE_0_9["vllm"]

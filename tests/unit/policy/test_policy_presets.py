@@ -218,6 +218,12 @@ WORLD = {
             series("sglang:max_total_num_tokens", "stopped", "5000x40", tp_rank=tp, dp_rank=dp)
             for tp, dp in (("0", "0"), ("1", "0"), ("2", "1"))
         ),
+        *(
+            series("sglang:realtime_tokens_total", "stopped", f"0+{step}x40", tp_rank=tp, dp_rank=dp, mode=mode)
+            for tp, dp in (("0", "0"), ("1", "0"), ("2", "1"))
+            for mode, step in (("decode", 150), ("prefill_compute", 900))
+        ),
+        *(series("sglang:inter_token_latency_seconds_count", pod, "0+45x40") for pod in ("stopped", "old")),
         series("sglang:prompt_tokens_total", "stopped", "0+400x40"),
         *(series("sglang:cached_tokens_total", "stopped", "0+100x40", cache_source=s) for s in ("device", "host")),
     ],
@@ -375,6 +381,7 @@ EXPECTED = [
     ("vllm", Signal.CACHE_HIT_RATE, {"busy": 0.75}),
     ("sglang", Signal.CACHE_TOKENS, {"stopped": 10000}),
     ("sglang", Signal.CACHE_HIT_RATE, {"stopped": 0.5}),
+    ("sglang", Signal.TOKENS, {"stopped": 20, "old": 3}),
     ("sglang", Signal.RATE, {"stopped": 2, "broken": 2}),
     ("sglang", Signal.ERRORS, {"stopped": 0, "broken": 1}),
     ("sglang", Signal.IN_FLIGHT, {"stopped": 1, "broken": 5}),

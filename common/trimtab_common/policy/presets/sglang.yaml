@@ -1,5 +1,5 @@
 summary: SGLang
-source: 'wheel 0.5.23, srt/observability/metrics_collector.py and http_request_metrics.py'
+source: 'wheel 1.0.1, srt/observability/metrics_collector.py and http_request_metrics.py'
 port: 30000
 metrics: /metrics
 extends: [kubernetes]
@@ -76,8 +76,10 @@ queries:
       or label_replace(max by ($by, dp_rank) (sglang:num_prefill_bootstrap_queue_reqs{$selector,priority=""}), "stage", "prefill_bootstrap", "", "")
       or label_replace(max by ($by, dp_rank) (sglang:num_prefill_prealloc_queue_reqs{$selector,priority=""}), "stage", "prefill_prealloc", "", "")
     )
+  # The ITL histogram is only for older versions, because it misses the first 50 tokens of a non-streamed answer.
   tokens: |-
-    sum by ($by) (rate(sglang:inter_token_latency_seconds_count{$selector}[$window]))
+    sum by ($by) (max by ($by, dp_rank) (rate(sglang:realtime_tokens_total{$selector,mode="decode"}[$window])))
+    or sum by ($by) (rate(sglang:inter_token_latency_seconds_count{$selector}[$window]))
     or sum by ($by) (rate(sglang:time_per_output_token_seconds_count{$selector}[$window]))
   itlMean: |-
     sum by ($by) (rate(sglang:inter_token_latency_seconds_sum{$selector}[$window])) / sum by ($by) (rate(sglang:inter_token_latency_seconds_count{$selector}[$window]))

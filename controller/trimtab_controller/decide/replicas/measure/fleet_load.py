@@ -30,6 +30,8 @@ from trimtab_controller.model.replicas_state import ArrivalsState, LoadState
 
 TOKEN_WEIGHTS = {Signal.TOKENS: 1.0, Signal.PREFILL_TOKENS: 0.2}
 """The work of a token, in output tokens. The true ratio varies by server; the learned capacity absorbs the rest."""
+TOKEN_QUERY_REVISIONS = {"sglang": 1}
+"""Raise a preset's number when its token counts change, so that no upgrade or rollback looks like a change in load."""
 QUANTILE_AVERAGING_FACTOR = 3.0
 """A quantile is averaged over this many times more requests than a mean, because it rests on the few slowest."""
 MAX_SLO_RATIO = 2.0
@@ -63,7 +65,7 @@ def measure_load(
 
     seconds = _averaging_seconds(arrival_rps(arrivals))
     mean_rps = average(before.served_rps, served_rps, seconds)
-    source = signal_source(spec, *TOKEN_WEIGHTS)
+    source = signal_source(spec, *TOKEN_WEIGHTS) + TOKEN_QUERY_REVISIONS.get(spec.signals.preset or "", 0)
     earlier_tokens = before.tokens_per_request if source == before.source else {}
     tokens = dict(earlier_tokens)
     for signal, count in _count_tokens(members).items():
