@@ -159,9 +159,8 @@ class Predictions:
         if len(self._timings) < MIN_SAMPLES:
             return ()
         model = self.size_model
-        samples = sorted([time - log(model.work(size)) if model.exponent else time for time, size in self._timings])[
-            :-1
-        ]
+        log_seconds = [time - log(model.work(size)) if model.exponent else time for time, size in self._timings]
+        samples = sorted(log_seconds)[:-1]
         if now - self._sampled_at <= max(FORGET_SECONDS, FORGET_RESPONSES * exp(median_low(samples))):
             return samples
         while len(self._timings) >= MIN_SAMPLES:

@@ -48,7 +48,7 @@ class Controller:
         for number, target in targets.items():
             signals = {signal: sample for signal, sample in target.query(now).items() if signal not in self._disabled}
             instances.append(Instance(str(number), f"http://server-{number}", signals, ready=True, uid=str(number)))
-        published = Known(Published(1, 1, self._state.concurrency.limit, self._state.routing.weights))
-        snapshot = ServiceSnapshot(self._policy.key, now, tuple(instances), published=published)
+        published = Published(1, 1, self._state.concurrency.limit, self._state.routing.weights)
+        snapshot = ServiceSnapshot(self._policy.key, now, tuple(instances), published=Known(published))
         plan, self._state = decide(self._policy, snapshot, self._state)
         return plan
