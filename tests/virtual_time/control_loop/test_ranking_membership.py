@@ -147,10 +147,11 @@ def test_no_server_is_dropped_when_all_scrapes_fail(world):
 @pytest.mark.usefixtures("_either_policy")
 def test_a_change_in_readiness_is_published_without_a_tick_or_prometheus(world, controller):
     ticks_before = ticks(controller)
+    kept = world.weights(world.chat) | {"chat-0": 0}
     world.to_prometheus.hang()
 
     notify(world, controller, set_ready(world, "chat-0", "127.0.1.1", ready=False))
-    assert world.weights(world.chat) == pytest.approx({"chat-0": 0, "chat-1": 0.4, "chat-2": 0.6})
+    assert world.weights(world.chat) == pytest.approx({name: kept[name] / sum(kept.values()) for name in CHAT_PODS})
     notify(world, controller, delete_pod(world, "chat-1"), is_deleted=True)
     assert world.weights(world.chat) == {"chat-0": 0, "chat-2": 1}
     notify(world, controller, add_pod(world, "chat-new", "127.0.1.9"))
