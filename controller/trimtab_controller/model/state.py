@@ -107,13 +107,11 @@ class RoutingState:
         weights: the last published weights, for ticks in which Redis does not answer.
         records: the current and recent outliers.
         caches: the prefix caches of LLM servers; empty for other services.
-        reported_weights: those of the last reported change, so that a slow drift is reported too. They are not stored.
     """
 
     weights: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
     records: Mapping[str, OutlierRecord] = field(default_factory=lambda: MappingProxyType({}))
     caches: Mapping[str, PrefixCacheState] = field(default_factory=lambda: MappingProxyType({}))
-    reported_weights: Annotated[Mapping[str, float] | None, Field(exclude=True)] = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

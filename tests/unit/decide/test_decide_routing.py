@@ -265,10 +265,11 @@ def test_a_slow_gpu_pod_is_ejected_only_if_the_others_can_carry_its_load(rate, l
     assert states(run([fleet] * 3, policy=policy(routing={}, **spec))) == expected
 
 
-def test_a_slow_drift_of_the_weights_is_published_in_each_tick_and_reported_rarely():
-    plans = run([[instance("a", latency=0.01 * 1.03**tick), instance("b", latency=0.01)] for tick in range(40)])
-    assert len({weights(plan)["a"] for plan in plans}) == 40
-    assert sum(bool(plan.changes) for plan in plans[1:]) == 1
+def test_small_changes_of_the_weights_are_published_but_only_a_slowdown_is_reported():
+    latencies = [0.0100, 0.0105, 0.0110, 0.0095, 0.02]
+    plans = run([[instance("a", latency=latency), instance("b", latency=0.01)] for latency in latencies])
+    assert len({weights(plan)["a"] for plan in plans}) == len(latencies)
+    assert [bool(plan.changes) for plan in plans[1:]] == [False, False, False, True]
 
 
 @pytest.mark.parametrize(

@@ -151,7 +151,8 @@ def test_a_change_in_readiness_is_published_without_a_tick_or_prometheus(world, 
     world.to_prometheus.hang()
 
     notify(world, controller, set_ready(world, "chat-0", "127.0.1.1", ready=False))
-    assert world.weights(world.chat) == pytest.approx({name: kept[name] / sum(kept.values()) for name in CHAT_PODS})
+    expected = {name: kept[name] / sum(kept.values()) for name in CHAT_PODS}
+    assert world.weights(world.chat) == pytest.approx(expected, abs=0.001)  # the backlogs are compared again
     notify(world, controller, delete_pod(world, "chat-1"), is_deleted=True)
     assert world.weights(world.chat) == {"chat-0": 0, "chat-2": 1}
     notify(world, controller, add_pod(world, "chat-new", "127.0.1.9"))

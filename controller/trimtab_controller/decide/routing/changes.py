@@ -9,8 +9,10 @@ from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Change, RankedEndpoint
 from trimtab_controller.model.reason import Code
 
-MIN_REPORTED_CHANGE = 0.25
+MIN_REPORTED_CHANGE = 0.1
 """The change of a weight that is reported, beyond its noise. It is relative to the weight, or to an equal share."""
+MAX_NOISE = 0.6
+"""The most that is attributed to noise, so that a large change is reported at any traffic."""
 
 
 def differ_clearly(view: ServiceView, before: Mapping[str, float], after: Mapping[str, float]) -> bool:
@@ -29,7 +31,7 @@ def _relative_noise(view: ServiceView) -> float:
     requests = window * fsum(member.facts.rate or 0.0 for member in view.fleet)
     by_chance = sqrt(len(view.fleet) / max(requests, 1.0))
     by_batches = min((member.facts.latency for member in view.fleet if member.facts.latency), default=0.0) / window
-    return min(by_chance, MIN_REPORTED_CHANGE) + min(by_batches, MIN_REPORTED_CHANGE)
+    return min(by_chance + by_batches, MAX_NOISE)
 
 
 def list_changes(current_weights: Mapping[str, float], rows: tuple[RankedEndpoint, ...]) -> tuple[Change, ...]:

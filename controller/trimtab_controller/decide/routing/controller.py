@@ -14,7 +14,7 @@ from trimtab_controller.decide.routing.engines import count_engines
 from trimtab_controller.decide.routing.prefix_cache import track_prefix_caches
 from trimtab_controller.decide.routing.weights import compute_weights, max_share, project_onto_bounds
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.plan import Change, EndpointState, Hold, Plan, Publish, RankedEndpoint
+from trimtab_controller.model.plan import EndpointState, Hold, Plan, Publish, RankedEndpoint
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.sample import last_value
 from trimtab_controller.model.state import PrefixCacheState, RoutingState
@@ -42,9 +42,7 @@ def _rank(
     """Add the ranking to the plan, given the ejections, and return the new routing state."""
     assert view.policy.spec.routing is not None  # noqa: S101  weights are decided only when the policy has the section
     current_weights = view.ranking or state.weights
-    state = RoutingState(
-        current_weights, ejections.records, track_prefix_caches(view, state.caches), state.reported_weights
-    )
+    state = RoutingState(current_weights, ejections.records, track_prefix_caches(view, state.caches))
     publish = replace(publish, panic=ejections.panic)
     plan = replace(plan, publish=publish)
     if view.service.instances_complete and all(m.ending for m in view.fleet):
@@ -116,12 +114,9 @@ def _with_ranking(view: ServiceView, plan: Plan, state: RoutingState, publish: P
     """Add a ranking and any clear changes of its weights to the plan, and remember the weights in the state."""
     rows = publish.endpoints or ()
     weights = {row.instance: row.weight for row in rows}
-    reported = state.reported_weights or state.weights
-    changes: tuple[Change, ...] = ()
-    if differ_clearly(view, reported, weights) or differ_clearly(view, state.weights, weights):
-        changes = list_changes(state.weights, rows)
+    changes = list_changes(state.weights, rows) if differ_clearly(view, state.weights, weights) else ()
     plan = replace(plan, publish=publish, changes=(*plan.changes, *changes))
-    return plan, replace(state, weights=weights, reported_weights=weights if changes else reported)
+    return plan, replace(state, weights=weights)
 
 
 def _carry_over_weights(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from math import fsum
-from statistics import fmean, median_low
+from statistics import fmean, median_high, median_low
 
 from trimtab_common.policy.schema import Routing
 from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE, UTILISATIONS, InstanceMetrics, Member
@@ -118,15 +118,16 @@ def _speeds_or_median(instances: tuple[Member, ...]) -> dict[str, float]:
 def _nudge_by_backlog(
     shares: Mapping[str, float], facts: Mapping[str, InstanceMetrics], window: float
 ) -> Mapping[str, float]:
-    """Move a little of the shares to the instances with fewer requests in flight. One without a count keeps its own."""
+    """Move a little of the shares to the instances with fewer requests in flight. An unknown count is the median."""
     backlogs = {name: backlog for name, f in facts.items() if (backlog := f.backlog) is not None and f.rate is not None}
     if not backlogs:
         return shares
     mean_rps = fmean(facts[name].rate or 0.0 for name in backlogs)
     slack = MIN_REQUESTS_FOR_EVIDENCE + BACKLOG_SLACK_WINDOWS * window * mean_rps
-    nudged = {name: shares[name] / (1.0 + backlog / slack) ** BACKLOG_EXPONENT for name, backlog in backlogs.items()}
-    scale = fsum(shares[name] for name in nudged) / fsum(nudged.values())
-    return {**shares, **{name: scale * share for name, share in nudged.items()}}
+    usual = median_high([backlog for name, backlog in backlogs.items() if facts[name].served] or [0.0])
+    nudged = {name: shares[name] / (1.0 + backlogs.get(name, usual) / slack) ** BACKLOG_EXPONENT for name in shares}
+    total = fsum(nudged.values())
+    return {name: share / total for name, share in nudged.items()}
 
 
 def _weight_reason(m: Member, breakdown: Breakdown, *, per_request: bool) -> Reason:
@@ -143,8 +144,8 @@ def _weight_reason(m: Member, breakdown: Breakdown, *, per_request: bool) -> Rea
     if name in breakdown.slow_start:
         more.append(Code.SlowStart(share=breakdown.slow_start[name]))
     change = breakdown.by_backlog[name] / breakdown.by_capacity[name] - 1.0
-    if abs(change) >= MIN_REPORTED_FACTOR:
-        more.append(Code.Backlog(in_flight=f.backlog or 0.0, change=change))
+    if f.backlog is not None and abs(change) >= MIN_REPORTED_FACTOR:
+        more.append(Code.Backlog(in_flight=f.backlog, change=change))
     if breakdown.weight[name] <= 1.001 * breakdown.floor:
         more.append(Code.AtFloor())
     elif 1.0 > breakdown.weight[name] >= 0.999 * breakdown.most:
