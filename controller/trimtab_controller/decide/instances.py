@@ -70,8 +70,8 @@ class InstanceMetrics:
 
     @property
     def backlog(self) -> float | None:
-        """Return the requests in flight, by Little's law if they are not reported; None if they are unknown."""
-        if self.in_flight is None and self.rate and self.latency:
+        """Return the requests in flight, by Little's law if they were never reported; None if they are unknown."""
+        if _IN_FLIGHT not in self.signals_seen and self.rate and self.latency:
             return self.rate * self.latency
         return self.in_flight
 

@@ -105,6 +105,7 @@ def _busy_shares_by_requests(fleet: Sequence[Member], window: float) -> dict[str
     loads = [
         (member.name, rps, in_flight)
         for member in fleet
+        if Signal.LATENCY not in member.facts.gaps  # a change of source would look like a change of speed
         if (rps := member.facts.rate) and (in_flight := rps * (member.facts.latency or 0.0) or member.facts.in_flight)
     ]
     # By Little's law, the usual rate at the lowest latency is a number of requests that may all run in parallel.

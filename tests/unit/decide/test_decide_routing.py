@@ -123,7 +123,7 @@ IDLE = {"cpu": 0.1, "rate": 3.0, "latency": 0.1, "extra": {Signal.IN_FLIGHT: 0.0
 def test_slow_start_is_skipped_while_the_other_instances_are_saturated():
     old = [instance(n, **FULL) for n in "ab"]
     starting = [*old, *(instance(n, **IDLE) for n in "cd")]
-    at_their_share = [*old, *(instance(n, rate=20.0) for n in "cd")]
+    at_their_share = [*old, *(instance(n, rate=20.0, extra={Signal.IN_FLIGHT: 2.0}) for n in "cd")]
     plans = run([old, old, *[starting] * 4, *[at_their_share] * 4])
     for plan in plans[2:]:
         assert all(row(plan, n).weight >= 0.25 for n in "cd")

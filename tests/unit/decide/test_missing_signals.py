@@ -58,6 +58,13 @@ def well(*names):
     return [instance(n, extra={Signal.IN_FLIGHT: 5.0, Signal.MEMORY: 0.5}) for n in names]
 
 
+@pytest.mark.parametrize("signal", [Signal.LATENCY, Signal.IN_FLIGHT])
+def test_a_gap_in_one_measure_of_the_load_is_not_filled_from_the_other(signal):
+    seen = [instance(name, latency=0.3, extra={Signal.IN_FLIGHT: 1.0}) for name in "ab"]
+    plans, _ = play(ROUTED, [seen, [without(seen[0], signal, KINDS["absent"]), seen[1]], seen])
+    assert [weights(plan)["a"] for plan in plans] == pytest.approx([0.5] * 3)
+
+
 @kinds
 def test_unknown_rates_do_not_inflate_the_backlog(gap):
     sizes, inside = {"a": 1, "b": 2, "c": 3}, {"a": 0.0, "b": 10.0, "c": 10.0}
@@ -275,10 +282,11 @@ def test_missing_signal_never_raises_a_weight_or_lowers_a_bound(fleet, signal, g
     kept, _ = decide(rules, snapshot(seen, at=at, published=published(*said), **fields), memory)
     plan, _ = decide(rules, snapshot(lost, at=at, published=published(*said), **fields), memory)
     # A step in progress may pause, but not reverse. Equal weights in panic mode do not count as a gain, and neither
-    # does the minimum weight, which grows when other instances are ejected.
+    # do its share and the minimum weight, which grow when other instances are ejected.
     if not plan.publish.panic:
         least = rules.spec.routing.floor / sum(weight > 0.0 for weight in weights(plan).values())
-        assert weights(plan)[name] <= max(weights(kept)[name], said[1][name], least) + 1e-9
+        share = said[1][name] / (sum(said[1][other] for other, weight in weights(plan).items() if weight) or 1.0)
+        assert weights(plan)[name] <= max(weights(kept)[name], share, least) + 1e-9
     assert plan.publish.limit >= stands.limit
     if plan.hpa is not None:
         assert plan.hpa.after.min_replicas >= 5
