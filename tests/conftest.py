@@ -1,8 +1,11 @@
 """Plugins and fixtures that every test has."""
 
+from math import inf
+
 import pytest
 
 from lab.clock import VirtualClock
+from trimtab._outage_log import Outage
 
 pytest_plugins = [
     "pytester",
@@ -21,3 +24,9 @@ pytest_plugins = [
 def clock():
     """A virtual clock for this test alone."""
     return VirtualClock()
+
+
+@pytest.fixture(autouse=True)
+def _forget_reminders():
+    """Reminders take turns within a process, and every test's virtual time starts anew."""
+    Outage._last_turn_at = -inf

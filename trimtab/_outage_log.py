@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+from collections import deque
 from math import inf
 from typing import ClassVar
 
@@ -15,63 +16,68 @@ from trimtab._clock import SYSTEM_CLOCK
 
 REMINDER_SECONDS = 600.0
 """How often a lasting outage is logged again. Shorter is easier to notice, but noisier."""
-STABLE_SECONDS = 60.0
-"""How long a flapping dependency must work before its outage is over. Longer is quieter, but reports the end later."""
 SPACING_SECONDS = 60.0
-"""The least time between lines that can wait: the reminders of one process, and the further causes of one outage."""
-IMMEDIATE_CAUSES = 3
-"""The causes of one outage that are logged without that spacing. More cost lines if an error's text keeps changing."""
+"""The interval of lines about a problem that keeps changing or returning. Longer is quieter, but delays news."""
+BURST_LINES = 4
+"""The lines that may come sooner than that. With fewer, a second restart would already count as flapping."""
+MAX_CAUSES = 16
+MAX_CAUSE_CHARACTERS = 1000
+"""Bound the memory for the causes that have been logged."""
 
 _DETAILS = re.compile(r"(?<![\w.-])(?![45]\d\d\b)[\w.-]*\d[\w.-]*")
 """Words that vary between retries: addresses, ids, counts and durations, but not an HTTP error status."""
-_COMPARED_CHARACTERS = 1000
 
 
 class Outage:
     """Decides which failures and successes of one repeated operation are worth a line. It has no clock.
 
-    An operation that fails again soon after a recovery is flapping. That counts as one outage until it is stable,
-    so the last line never claims that a failing operation works.
+    Lines come from a token bucket. An outage whose start empties it is flapping, and ends only after `SPACING_SECONDS`
+    without a failure. So the last line never claims that a failing operation works.
 
     Attributes:
         is_open: whether a failure has been reported, and its end has not.
         started_at: when the latest outage began.
+        is_reminder: whether the latest line was a reminder.
     """
 
-    def __init__(self) -> None:
+    _last_turn_at: ClassVar[float] = -inf
+    """The process's last reminder. Many loops fail together when a dependency does, so they take turns."""
+
+    def __init__(self, *, takes_turns: bool = True) -> None:
         self.is_open = False
         self.started_at = -inf
-        self._causes: set[str] = set()
+        self.is_reminder = False
+        self._takes_turns = takes_turns
+        self._causes: deque[str] = deque(maxlen=MAX_CAUSES)
         self._logged_at = -inf
-        self._working_since = -inf
-        """When the current run of successes began; infinite while the operation fails."""
+        self._bucket_full_at = -inf
+        self._working_since = inf
         self._is_flapping = False
 
-    def record_failure(self, message: str, now: float) -> bool:
-        """Record a failure, and return whether it is news: the start of an outage, or another cause."""
-        working_seconds = now - self._working_since
+    def record_failure(self, message: str, now: float, *, has_changed: bool = False) -> bool:
+        """Record a failure, and return whether to log it: as the start, as another cause, or as a reminder.
+
+        Args:
+            has_changed: the message is news, even if it resembles an earlier one.
+        """
+        is_start = not self.is_open or now - self._working_since >= SPACING_SECONDS
         self._working_since = inf
-        if not self.is_open or working_seconds >= STABLE_SECONDS:
+        if is_start:
             self.is_open = True
             self.started_at = now
-            self._is_flapping = working_seconds < STABLE_SECONDS
-            self._causes = set()
-        if len(self._causes) >= IMMEDIATE_CAUSES and now - self._logged_at < SPACING_SECONDS:
+            self._causes = deque(maxlen=MAX_CAUSES)
+        elif not self._has_token(now):
             return False
-        cause = _DETAILS.sub("", message[:_COMPARED_CHARACTERS])
-        if cause in self._causes:
+        cause = _DETAILS.sub("", message[:MAX_CAUSE_CHARACTERS])
+        is_news = is_start or has_changed or cause not in self._causes
+        if not (is_news or self._claim_reminder(now)):
             return False
-        if len(self._causes) >= REMINDER_SECONDS / SPACING_SECONDS:
-            self._causes.pop()  # bounds the memory
-        self._causes.add(cause)
+        self._causes.append(cause)
+        self.is_reminder = not is_news
         self._logged_at = now
-        return True
-
-    def take_reminder(self, now: float) -> bool:
-        """Return whether a failure that is no news should be logged as a reminder, and if so restart the interval."""
-        if now - self._logged_at < REMINDER_SECONDS:
-            return False
-        self._logged_at = now
+        self._bucket_full_at = max(self._bucket_full_at, now) + SPACING_SECONDS
+        if is_start:
+            self._is_flapping = not self._has_token(now)
         return True
 
     def record_success(self, now: float) -> float | None:
@@ -79,46 +85,78 @@ class Outage:
         if not self.is_open:
             return None
         self._working_since = working_since = min(self._working_since, now)
-        if self._is_flapping and now - working_since < STABLE_SECONDS:
+        if self._is_flapping and now - working_since < SPACING_SECONDS:
             return None
         self.is_open = False
         return working_since - self.started_at
+
+    def _has_token(self, now: float) -> bool:
+        """Return whether the bucket allows another line."""
+        return self._bucket_full_at - now <= (BURST_LINES - 1) * SPACING_SECONDS
+
+    def _claim_reminder(self, now: float) -> bool:
+        """Use up the process's turn and return True if a reminder is due."""
+        if now - self._logged_at < REMINDER_SECONDS:
+            return False
+        if self._takes_turns:
+            if abs(now - Outage._last_turn_at) < SPACING_SECONDS:  # event loops may have different clocks
+                return False
+            Outage._last_turn_at = now
+        return True
 
 
 class OutageLog:
     """Writes the outages of one repeated operation to a logger. Report every failure and every success to it.
 
     Messages are formatted as by `logging`. `now` is a monotonic time, by default the event loop's or the system's.
-
-    Args:
-        level: the level of failures. A recovery is logged at INFO.
     """
-
-    _reminded_at: ClassVar[float] = -inf
-    """Many loops fail together when a dependency does, so they take turns with their reminders."""
 
     def __init__(self, log: logging.Logger, level: int = logging.WARNING) -> None:
         self._log = log
         self._level = level
         self._outage = Outage()
 
+    @property
+    def is_open(self) -> bool:
+        """Whether a failure has been logged, and its end has not."""
+        return self._outage.is_open
+
     def failed(
         self, message: str, *args: object, now: float | None = None, exc_info: BaseException | None = None
-    ) -> None:
-        """Log a failure if it starts an outage, has a new cause, or a reminder is due. A reminder has no traceback."""
+    ) -> bool:
+        """Log a failure if it starts an outage, has a new cause, or a reminder is due. Return whether it was logged."""
         now = _monotonic() if now is None else now
         text = message % args if args else message
-        if self._outage.record_failure(text, now):
-            self._log.log(self._level, message, *args, exc_info=exc_info, stacklevel=2)
-        elif abs(now - OutageLog._reminded_at) >= SPACING_SECONDS and self._outage.take_reminder(now):
-            OutageLog._reminded_at = now
-            minutes = (now - self._outage.started_at) / 60
+        outage = self._outage
+        if not outage.record_failure(text if exc_info is None else f"{text}: {exc_info!r}", now):
+            return False
+        if outage.is_reminder:
+            minutes = (now - outage.started_at) / 60
             self._log.log(self._level, "%s (first seen %.0f minutes ago)", text, minutes, stacklevel=2)
+        else:
+            self._log.log(self._level, message, *args, exc_info=exc_info, stacklevel=2)
+        return True
 
     def succeeded(self, message: str, *args: object, now: float | None = None) -> None:
-        """Log a success if it ends an outage."""
+        """Log a success if it ends an outage: at INFO, or at the failures' level if only that one is shown."""
         if self._outage.is_open and self._outage.record_success(_monotonic() if now is None else now) is not None:
-            self._log.info(message, *args, stacklevel=2)
+            level = min(self._level, logging.INFO) if self._log.isEnabledFor(logging.INFO) else self._level
+            self._log.log(level, message, *args, stacklevel=2)
+
+    def attempt_failed(self, message: str, *args: object, now: float | None = None) -> None:
+        """Log a failure that deserves its own line, such as a job's. Call `reset` after each success.
+
+        After `SPACING_SECONDS` of nothing but failures, they are logged as an outage, and each one only at DEBUG.
+        """
+        now = _monotonic() if now is None else now
+        if not self.failed(message, *args, now=now):
+            level = self._level if now - self._outage.started_at < SPACING_SECONDS else logging.DEBUG
+            self._log.log(level, message, *args, stacklevel=2)
+
+    def reset(self) -> None:
+        """Forget the failures so far, without a line."""
+        if self._outage.is_open:
+            self._outage = Outage()
 
 
 def _monotonic() -> float:

@@ -13,6 +13,8 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
+from trimtab._outage_log import OutageLog
+
 PROBE_AFTER_SECONDS = 10.0
 """Silence before a health check. A shorter time detects a dead connection sooner, but costs more idle commands."""
 CONFIRM_SECONDS = 2.0
@@ -72,9 +74,15 @@ class Watchdog:
         return max(0.0, min(longest_seconds, due_at - self._clock()))
 
 
-def log_dead_connection(log: logging.Logger, channel: str) -> None:
+def log_dead_connection(outage_log: OutageLog, channel: str, now: float | None = None) -> None:
     """Warn that a subscription's connection is being replaced."""
-    log.warning("Redis did not confirm the subscription to %s within %g s; reconnecting", channel, CONFIRM_SECONDS)
+    message = "Redis did not confirm the subscription to %s within %g s; reconnecting"
+    outage_log.failed(message, channel, CONFIRM_SECONDS, now=now)
+
+
+def log_reply(outage_log: OutageLog, channel: str, now: float | None = None) -> None:
+    """Report that a subscription works, if its connection was dead."""
+    outage_log.succeeded("the subscription to %s works again", channel, now=now)
 
 
 class Subscription:
@@ -85,7 +93,7 @@ class Subscription:
     ) -> None:
         self._client = client
         self._channels = tuple(channels)
-        self._log = log
+        self._outage_log = OutageLog(log)
         self._clock = clock
         self._pubsub: Any = None
         self._watchdog = Watchdog(clock)
@@ -119,9 +127,11 @@ class Subscription:
                 message: Message | None = self._pubsub.get_message(timeout=timeout)
                 is_probe_reply = self._watchdog.is_probe_reply(message)
                 if not self._watchdog.record_read(message):
-                    log_dead_connection(self._log, self._channels[0])
+                    log_dead_connection(self._outage_log, self._channels[0], self._clock())
                     self.close()
                     return None
+                if message is not None and self._outage_log.is_open:
+                    log_reply(self._outage_log, self._channels[0], self._clock())
                 if is_probe_reply:
                     message = None
                 if message is not None or time.monotonic() >= end:
@@ -155,7 +165,7 @@ class AsyncSubscription:
     def __init__(self, client: Any, channels: Sequence[str], log: logging.Logger, clock: Callable[[], float]) -> None:
         self._client = client
         self._channels = tuple(channels)
-        self._log = log
+        self._outage_log = OutageLog(log)
         self._clock = clock
         self._pubsub: Any = None
         self._watchdog = Watchdog(clock)
@@ -166,8 +176,10 @@ class AsyncSubscription:
         message: Message | None = await self._pubsub.get_message(timeout=self._watchdog.read_timeout(timeout_seconds))
         is_probe_reply = self._watchdog.is_probe_reply(message)
         if not self._watchdog.record_read(message):
-            log_dead_connection(self._log, self._channels[0])
+            log_dead_connection(self._outage_log, self._channels[0], self._clock())
             await self.aclose()
+        elif message is not None and self._outage_log.is_open:
+            log_reply(self._outage_log, self._channels[0], self._clock())
         return None if is_probe_reply else message
 
     async def _subscribe_if_due(self) -> None:

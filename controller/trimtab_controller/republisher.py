@@ -25,7 +25,7 @@ from trimtab_controller.model.snapshot import ServiceSnapshot
 from trimtab_controller.model.state import retain_only
 from trimtab_controller.model.tick import TickReport
 from trimtab_controller.observe.kubernetes.pod_watch import PodWatch, find_outdated
-from trimtab_controller.report.problem_log import ProblemLog
+from trimtab_controller.report.problem_log import BugLog, ProblemLog
 
 SUBJECT = "ranking, between ticks"
 MIN_GAP_SECONDS = 0.5
@@ -67,6 +67,7 @@ class Republisher:
         self._run_now = run_now
         self._log = log
         self._problems = ProblemLog(log)
+        self._bugs = BugLog(log, "the ranking waits for the next tick")
         self._clock = clock
         self._ranked: dict[str, _Ranked] = {}
         self._is_requested = threading.Lock()
@@ -109,7 +110,7 @@ class Republisher:
                 problems = [Problem(SUBJECT, text) for text in self._republish(outdated)]
                 self._problems.report(problems, self._clock.time())
         except Exception as bug:  # noqa: BLE001 - ticks must go on
-            self._log.error("bug", exc_info=bug, message="please report this; the ranking waits for the next tick")
+            self._bugs.report(bug, self._clock.monotonic())
         self._finished_at = self._clock.monotonic()
 
     def _outdated(self) -> Iterator[_Ranked]:

@@ -27,6 +27,7 @@ from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.jobs import accepts_jobs
 from trimtab_gateway.services.policy_services import PolicyServices, Sources
 from trimtab_gateway.services.service import Shared
+from trimtab_gateway.services.status_log import StatusLog
 
 if TYPE_CHECKING:
     from trimtab_gateway.dashboard.http import HttpServer
@@ -154,14 +155,14 @@ class PickerServer:
     async def run(self, until: Callable[[], bool]) -> None:
         """Pass on changes, expire deadlines and log problems, until the condition holds."""
         loop = asyncio.get_running_loop()
-        logged: dict[str, str] = {}
+        status_logs: dict[str, StatusLog] = {}
         next_second = loop.time()
         while not until():
             self.picker.poll()
             if loop.time() + POLL_SECONDS / 2 >= next_second:
                 next_second = max(next_second, loop.time() - POLL_SECONDS) + 1.0
                 self.tasks.check()
-                logged = _log_changes(self.picker, logged)
+                status_logs = _log_changes(self.picker, status_logs, loop.time())
                 self.grpc.check_timeouts()
                 self.directory.shared.guarded_routes = find_guarded_routes(self.directory)
             await self._wait_for_news()
@@ -218,14 +219,12 @@ async def serve(
             await drain(server.grpc, server.picker, interrupt=stop)
 
 
-def _log_changes(picker: Picker, logged: dict[str, str]) -> dict[str, str]:
-    """Log each service's status line if it differs from the one in `logged`, and return the current lines."""
-    lines = {}
+def _log_changes(picker: Picker, earlier: dict[str, StatusLog], now: float) -> dict[str, StatusLog]:
+    """Log what is new about each service, and return the status logs of the current services."""
+    status_logs = {}
     for service in picker.directory.all_services:
-        summary, problems = service.describe()
-        lines[service.policy] = line = "; ".join([summary, *problems])
-        if line != logged.get(service.policy):
-            log.log(logging.WARNING if problems else logging.INFO, "%s: %s", service.policy, line)
+        status_logs[service.policy] = status_log = earlier.get(service.policy) or StatusLog(service.policy)
+        status_log.update(*service.describe(), now)
         for problem in service.find_unenforced():
             picker.warn_once(f"{service.policy}: {problem}")
         for notice in filter(None, (service.take_swap_notice(), service.take_slots_advice())):
@@ -236,4 +235,4 @@ def _log_changes(picker: Picker, logged: dict[str, str]) -> dict[str, str]:
             picker.warn_about_proxy("Envoy reports no priorities or first tokens, so admission uses only the limit")
     if picker.has_outdated_envoy and picker.directory.shared.routes_by_model:
         picker.warn_about_proxy("Envoy may send a request to a server of another model when it retries")
-    return lines
+    return status_logs

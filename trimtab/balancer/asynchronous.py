@@ -10,7 +10,6 @@ from typing import Any, overload
 
 from redis.asyncio import Redis, RedisCluster
 from redis.exceptions import NoPermissionError, NoScriptError, ResponseError
-from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from trimtab import _compat
 from trimtab._compat import Self
@@ -233,11 +232,7 @@ class _RedisSync:
         self._signal_if_ready()
         channels = self._session.channels()
         async with aclosing(AsyncSubscription(self._client, channels, log, clock)) as subscription:
-            try:
-                await self._poll(subscription, channels)
-            except RedisTimeoutError as error:
-                log.warning("%s: Redis stopped responding; reconnecting: %s", self._session.keys.policy, error)
-                raise
+            await self._poll(subscription, channels)
 
     async def _poll(self, subscription: AsyncSubscription, channels: tuple[str, ...]) -> None:
         """Read the ranking when it changes or is due, and send heartbeats, until stopped or the channels change."""

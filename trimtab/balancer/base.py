@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from threading import Lock
 from weakref import WeakMethod, WeakSet
 
+from trimtab._outage_log import OutageLog
 from trimtab._pickling import PickledByArguments
 from trimtab.balancer import uwsgi
 from trimtab.balancer.prompt import Prompt, PromptSource
@@ -81,7 +82,8 @@ class BalancerBase(PickledByArguments):
         self._ranking_cache = RankingCache(self._selector, policy, fallback, last_good_seconds)
         self._session = self._new_session(Keys(policy), share=share_inflight)
         self._pid = os.getpid()
-        self._needs_start = self._warned = False
+        self._needs_start = False
+        self._stall_log = OutageLog(log)
         _balancers.add(self)
 
     def pick(
@@ -223,14 +225,18 @@ class BalancerBase(PickledByArguments):
         return f"the ranking has not been read for {silent_seconds:.0f} s: {reason}"
 
     def _check_liveness(self) -> None:
-        """Detect a fork that bypassed Python's hooks, and warn once if the background sync has stalled."""
+        """Detect a fork that bypassed Python's hooks, and warn if the background sync has stalled."""
         if self._pid != os.getpid():
             with _fork_lock:
                 if self._pid != os.getpid():
                     self._after_fork()
-        if not self._warned and self._is_syncing() and (reason := self._stall_reason(self._selector.clock())):
-            self._warned = True
-            log.warning("%s: requests may go to old addresses: %s", self.policy, reason)
+        if not self._is_syncing():
+            return
+        now = self._selector.clock()
+        if reason := self._stall_reason(now):
+            self._stall_log.failed("%s: requests may go to old addresses: %s", self.policy, reason, now=now)
+        else:
+            self._stall_log.succeeded("%s: the background sync is running again", self.policy, now=now)
 
     def _after_fork(self) -> None:
         """Reset the in-flight counts and the client id in a forked child."""

@@ -12,6 +12,7 @@ from hashlib import sha1
 from importlib.resources import files
 from typing import Any
 
+from trimtab._outage_log import OutageLog
 from trimtab._project import DOCS
 from trimtab.balancer.prefix_router import Record
 from trimtab.balancer.prompt import BLOCK_ENDS, HASH_CHARACTERS
@@ -60,6 +61,7 @@ class PrefixLog:
         self._client = client[:8]
         self._cursor = _START
         self._picks = 0
+        self._outage_log = OutageLog(log)
         self._announced_at = self._exchanged_at = self._retry_at = -math.inf
         self.has_news = True
         self.is_behind = False
@@ -99,6 +101,10 @@ class PrefixLog:
     def on_reply(self, reply: list[str | bytes]) -> None:
         """Adopt the salt that is in force, and apply the other clients' records."""
         self.is_rejected = False
+        if self._outage_log.is_open:
+            self._outage_log.succeeded(
+                "%s: the prefix index is shared again", self._keys.policy, now=self._selector.clock()
+            )
         salt, *fields = map(_text, reply)
         if salt != self._selector.prefixes.salt:
             self._selector.adopt_prefix_salt(salt)
@@ -112,16 +118,16 @@ class PrefixLog:
             self.has_news = self.is_behind = True
 
     def on_rejection(self, error: Exception) -> None:
-        """Pause the exchange because Redis rejected it, and warn once."""
+        """Pause the exchange because Redis rejected it."""
         self._retry_at = self._selector.clock() + RETRY_SECONDS
         self.has_news = True
-        if not self.is_rejected:
-            log.warning(
-                "%s: cannot share the prefix index, so this client uses only its own: %s; see %s/security.md",
-                self._keys.policy,
-                error,
-                DOCS,
-            )
+        self._outage_log.failed(
+            "%s: cannot share the prefix index, so this client uses only its own: %s; see %s/security.md",
+            self._keys.policy,
+            error,
+            DOCS,
+            now=self._selector.clock(),
+        )
         self.is_rejected = True
 
     def _format(self, record: Record) -> str:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
+from trimtab._outage_log import OutageLog
 from trimtab._project import DOCS
 from trimtab._redis_topology import RedisTopology, describe_error
 from trimtab.balancer.heartbeat import JITTER, REWRITE_SECONDS, ROW_TTL_SECONDS, Heartbeat
@@ -73,6 +74,7 @@ class Session:
         self.prefix_log = PrefixLog(selector, keys, self.heartbeat.client)
         self.error = ""
         """The current Redis error, in one line without credentials; empty if there is none."""
+        self.outage_log = OutageLog(log)
         self._heard_at = selector.clock()
         self._has_peer_load = False
         self._peer_work: Mapping[str, float] = {}
@@ -101,6 +103,7 @@ class Session:
         """
         document, clock = reply
         self.ranking_cache.offer(document, int(clock[0]) + int(clock[1]) / 1e6 if clock else time.time())
+        self.outage_log.succeeded("%s: Redis is available again", self.keys.policy, now=self.selector.clock())
         self.error = ""
         self._retries = 0
 
@@ -256,6 +259,9 @@ class Session:
         if self._next_wake_request_at < math.inf:
             self._next_wake_request_at = 0.0  # Redis may have lost the wake request
         self.error = f"{type(error).__name__}: {describe_error(error)}"
+        self.outage_log.failed(
+            "%s: cannot use Redis, trying again: %s", self.keys.policy, self.error, now=self.last_active_at
+        )
         min_seconds, max_seconds = RETRY_SECONDS
         self._retries = min(self._retries + 1, 8)
         return min(max_seconds, min_seconds * 2.0 ** (self._retries - 1))

@@ -6,6 +6,7 @@ ranking, to keep each server's load, failures and cached prefixes, and to share 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from math import inf
@@ -14,6 +15,7 @@ from typing import Any
 
 from trimtab import contract
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab._outage_log import OutageLog
 from trimtab.balancer.affinity import endpoint_for_key, rendezvous_order
 from trimtab.balancer.asynchronous import AsyncBalancer
 from trimtab.balancer.base import (
@@ -21,6 +23,7 @@ from trimtab.balancer.base import (
     RESPONSE_RECORD_WAIT_SECONDS,
     Status,
     awaits_response_record,
+    log,
 )
 from trimtab.balancer.health import Endpoint as EndpointStats
 from trimtab.balancer.prefix_index import PrefixIndex
@@ -81,6 +84,7 @@ class SharedState(AsyncBalancer):
     ) -> None:
         super().__init__(policy, redis, prefix_key=prefix_key)
         self.expects_ranking = expects_ranking
+        self._session.outage_log = OutageLog(log, logging.DEBUG)  # the gateway logs `status().fault` itself
         self._selector.clock = clock.monotonic
         self._selector.unix_time = clock.time
         self.cached_bytes = self._selector.prefixes.cached_bytes

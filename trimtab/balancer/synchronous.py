@@ -11,7 +11,6 @@ from typing import Any
 
 from redis import Redis, RedisCluster
 from redis.exceptions import NoPermissionError, NoScriptError, ResponseError
-from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from trimtab._compat import Self
 from trimtab._redis_topology import RedisTopology
@@ -213,11 +212,7 @@ class _RedisSync:
         self._signal_if_ready()
         channels = self._session.channels()
         with closing(Subscription(self._client, channels, log, clock)) as subscription:
-            try:
-                self._poll(subscription, channels)
-            except RedisTimeoutError as error:
-                log.warning("%s: Redis stopped responding; reconnecting: %s", self._session.keys.policy, error)
-                raise
+            self._poll(subscription, channels)
 
     def _poll(self, subscription: Subscription, channels: tuple[str, ...]) -> None:
         """Read the ranking when it changes or is due, and send heartbeats, until stopped or the channels change."""

@@ -22,6 +22,7 @@ from redis import Redis, RedisCluster
 from redis import exceptions as redis_errors
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab._outage_log import OutageLog
 from trimtab.queue.job import Job
 from trimtab.queue.leak_detection import find_leaked_jobs
 from trimtab.queue.lease_helper import LeaseHelper
@@ -78,6 +79,8 @@ class LeaseRenewer:
         self._wake_at = math.inf
         self._renew_now = False
         self._helper: LeaseHelper | None = None
+        self._outage_log = OutageLog(log)
+        self._failure_log = OutageLog(log)
         self.notifier = self._make_notifier()
 
     def _make_notifier(self) -> WorkNotifier:
@@ -86,8 +89,10 @@ class LeaseRenewer:
 
     def begin(self, take: int, settlements: Sequence[Settlement]) -> TakePlan:
         """Plan a call of the `next` script, limiting `take` while a job is isolated. `end` must follow."""
-        for _, job, _ in settlements:
+        for verb, job, _ in settlements:
             job.settling = True
+            if verb == b"done" and not job.timed_out:
+                self._failure_log.reset()
         if self._pid != os.getpid():
             if not take:
                 return TakePlan(0)
@@ -231,10 +236,10 @@ class LeaseRenewer:
                 self._send_pending_failures(link)
             except redis_errors.RedisError as error:
                 renew_at = self._clock.monotonic() + interval / 10  # the lease is running out: ask again soon
-                log.warning("leases not renewed, trying again: %s", error)
-            except Exception:  # if this thread died, every long job would run twice
+                self._outage_log.failed("leases not renewed, trying again: %s", error, now=self._clock.monotonic())
+            except Exception as error:  # noqa: BLE001 - if this thread died, every long job would run twice
                 renew_at = self._clock.monotonic() + interval / 10
-                log.exception("leases not renewed, trying again")
+                self._outage_log.failed("leases not renewed, trying again", now=self._clock.monotonic(), exc_info=error)
         link.close()
 
     def _earliest_timeout(self) -> float:
@@ -264,7 +269,9 @@ class LeaseRenewer:
         """Stop renewing a job and queue a retryable failure for it. Return False if it was already settled."""
         if self._held.pop(key, None) is None:
             return False  # settled just now
-        log.warning("request %s, attempt %d: %s", job.id, job.attempt, reason)
+        self._failure_log.attempt_failed(
+            "request %s, attempt %d: %s", job.id, job.attempt, reason, now=self._clock.monotonic()
+        )
         failure = self._protocol.failure(job, reason, True, None)
         on_timeout = job.on_timeout
         self._pending_failures.append(failure if on_timeout is None else on_timeout(failure))
@@ -285,6 +292,7 @@ class LeaseRenewer:
         for first in range(0, len(held), MAX_BATCH):
             keys = held[first : first + MAX_BATCH]
             flags = link.evaluate(script("renew"), [self._protocol.lease_ms, *keys])
+            self._outage_log.succeeded("leases are renewed again", now=self._clock.monotonic())
             for key, flag in zip(keys, flags, strict=True):
                 job = self._held.get(key, _no_job)() if flag != ord("1") else None
                 if job is None or job.settling:

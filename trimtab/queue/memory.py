@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Sequence
 
 from redis import exceptions as redis_errors
 
+from trimtab._outage_log import OutageLog
 from trimtab.queue.job import Job
 from trimtab.queue.protocol import Settlement, mark_repeated
 
@@ -17,8 +17,6 @@ LARGE_RESULT_BYTES = 1 << 20
 """Size above which a result is checked, at the cost of a round trip. Redis cannot be set to refuse a smaller one."""
 MAX_CUT_OFFS = 3
 """Cut-off uploads after which a result counts as too large. Fewer could mistake a network fault for a refusal."""
-FULL_WARNING_SECONDS = 60.0
-"""Interval of the warning that Redis is full."""
 _RESULT_VERBS = (b"done", b"failed")
 _CUT_OFF_MESSAGES = ("Protocol error", "while writing to socket", "Error while reading from", "Connection closed by")
 
@@ -74,16 +72,16 @@ class LargeResults:
 
 
 class FullRedisWarning:
-    """The rate-limited warning that a queue starts no jobs because Redis is full."""
+    """The warning that a queue starts no jobs because Redis is full."""
 
     def __init__(self, queue_name: str) -> None:
         self._queue_name = queue_name
-        self._warned_at = -math.inf
+        self._outage_log = OutageLog(log)
 
-    def log(self, now: float) -> None:
-        """Log the warning, unless that was done recently."""
-        if now - self._warned_at >= FULL_WARNING_SECONDS:
-            self._warned_at = now
-            log.warning(
-                "queue %s starts no jobs: Redis is at maxmemory, until results are deleted or expire", self._queue_name
-            )
+    def update(self, now: float, *, is_full: bool) -> None:
+        """Report whether Redis was too full for an attempt to take jobs."""
+        if is_full:
+            message = "queue %s starts no jobs: Redis is at maxmemory, until results are deleted or expire"
+            self._outage_log.failed(message, self._queue_name, now=now)
+        else:
+            self._outage_log.succeeded("queue %s starts jobs again", self._queue_name, now=now)

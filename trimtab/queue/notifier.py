@@ -23,6 +23,7 @@ from redis import Redis, RedisCluster
 from redis import exceptions as redis_errors
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab._outage_log import OutageLog
 from trimtab._subscription import Subscription
 from trimtab.queue.protocol import Protocol, script
 from trimtab.queue.transport import CALL_SECONDS, Link, connect
@@ -152,6 +153,7 @@ class WorkNotifier:
     def _wait(self) -> None:
         """Block on Redis for wake-ups whenever a worker is idle, until closed. Runs in its own thread."""
         link = connect(self._redis, self._protocol.all_keys, BLOCK_SECONDS + CALL_SECONDS)
+        outage_log = OutageLog(log, logging.INFO)
         while not self._stop.is_set():
             with self._changed:
                 if not self._waiters:
@@ -164,9 +166,11 @@ class WorkNotifier:
             try:
                 self._wait_once(link)
             except Exception as error:  # noqa: BLE001 - all idle workers depend on this thread
-                log.info("not waiting for work, trying again: %s", error)
+                outage_log.failed("not waiting for work, trying again: %s", error, now=self._clock.monotonic())
                 self._poll_at = 0.0  # let the workers poll, and report the error
                 self._stop.wait(RECONNECT_SECONDS)
+            else:
+                outage_log.succeeded("waiting for work again", now=self._clock.monotonic())
         link.close()
 
     def _wait_once(self, link: Link) -> None:
@@ -193,24 +197,26 @@ class WorkNotifier:
         client: Any = link.client
         warn_if_not_durable(client)
         channels = [self._protocol.changed, self._protocol.keys.cancelled]
+        outage_log = OutageLog(log, logging.INFO)
         while not self._stop.is_set():
             try:
                 with contextlib.closing(Subscription(client, channels, log, self._clock.monotonic)) as subscription:
-                    self._dispatch_messages(link, subscription)
+                    self._dispatch_messages(link, subscription, outage_log)
             except redis_errors.NoPermissionError as error:
                 if len(channels) == 1:
                     log.warning("not allowed to listen, so a raised limit is noticed within seconds only: %s", error)
                     break
                 channels.pop()
             except Exception as error:  # noqa: BLE001 - such as redis-py's ValueError, on a closed TLS socket
-                log.info("not listening for limits, trying again: %s", error)
+                outage_log.failed("not listening for limits, trying again: %s", error, now=self._clock.monotonic())
                 self._stop.wait(RECONNECT_SECONDS)
         link.close()
 
-    def _dispatch_messages(self, link: Any, subscription: Subscription) -> None:
+    def _dispatch_messages(self, link: Any, subscription: Subscription, outage_log: OutageLog) -> None:
         """Report cancellations from the subscription, and wake a worker after limit changes, with rate limiting."""
         poke_at = math.inf
         poked_at = -math.inf
+        is_confirmed = False
         while not self._stop.is_set():
             now = self._clock.monotonic()
             if now >= poke_at:
@@ -218,6 +224,9 @@ class WorkNotifier:
                 poke_at = math.inf
                 poked_at = now
             message = subscription.receive(min(1.0, max(0.0, poke_at - now)))
+            is_confirmed |= message is not None
+            if is_confirmed:
+                outage_log.succeeded("listening for limits again", now=now)
             if message is None:
                 continue
             name, data = (

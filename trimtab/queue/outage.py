@@ -13,6 +13,7 @@ import math
 import threading
 from dataclasses import dataclass
 
+from trimtab._outage_log import OutageLog
 from trimtab.queue.job import Job
 from trimtab.queue.protocol import Settings, Settlement, release
 
@@ -122,14 +123,20 @@ class OutageBackoff:
         self._suspects: set[str] = set()
         """Requests that failed while later ones succeeded, and so are probably bad."""
         self._outage: _Outage | None = None
+        self._outage_log = OutageLog(log)
         self._gave_up_at = -math.inf
         """When an outage last ran out of time, on Redis's clock. Requests enqueued before then use their attempts."""
 
     def record_success(self, job: Job, now: float) -> None:
         """Note that a job completed, which shows that the worker was healthy when that job started."""
         self._gave_up_at = -math.inf
-        if not self._failures and not self._suspects:
-            return
+        if self._failures or self._suspects:
+            self._forget_failures_before(job)
+        if self._outage is None:
+            self._outage_log.succeeded("jobs succeed again: back to full speed", now=now)
+
+    def _forget_failures_before(self, job: Job) -> None:
+        """Blame the failures that preceded a successful job on their requests, and end an outage that they began."""
         started_at = job.started_at
         with self._lock:
             earlier = {name for name, failure in self._failures.items() if failure.job_started_at <= started_at}
@@ -141,7 +148,6 @@ class OutageBackoff:
             for name in earlier:
                 del self._failures[name]
             if self._outage is not None and self._outage.first.job_started_at <= started_at:
-                log.warning("a job succeeded after %.0f s of failures: back to full speed", now - self._outage.first.at)
                 self._outage = None
                 self._failures.clear()
 
@@ -169,10 +175,11 @@ class OutageBackoff:
             scan_at = self._outage.scan_at
             delay = self._outage.record_failure(seconds, now)
             if self._outage.scan_at > max(scan_at, now):
-                log.warning(
+                self._outage_log.failed(
                     "every job has failed for %.0f s: backing off, and returning jobs without using their attempts, "
                     "until no worker has succeeded for %g s (outage_seconds). Last error: %s",
                     *(now - self._outage.first.at, self._outage_seconds, one_line(text)),
+                    now=now,
                 )
         if getattr(error, "after_seconds", None) is not None:
             delay = max(delay, int(delay_ms) / 1000)

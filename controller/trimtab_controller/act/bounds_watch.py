@@ -11,6 +11,7 @@ from math import inf
 from structlog.typing import FilteringBoundLogger
 
 from trimtab._clock import Clock
+from trimtab._outage_log import Outage
 from trimtab._project import DOCS
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import DependencyError, Rejected
@@ -58,6 +59,7 @@ class _Guarded:
     quick_restores: int = 0
     is_waiting: bool = False
     """Whether a delayed restore is scheduled."""
+    outage: Outage = field(default_factory=Outage)
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
@@ -234,16 +236,19 @@ class BoundsWatch:
             live = self._writer.read(*key, deadline)
             write = None if live is None else self._restoring_write(guarded, live)
             if write is None:
+                guarded.outage.record_success(self._clock.monotonic())
                 return
             now = self._clock.time()
             written = self._writer.write(
                 write, policy=guarded.policy, scaling=guarded.scaling, at=now, fence=fence, deadline=deadline
             )
         except DependencyError as error:
-            self._log.error("bounds not restored", policy=guarded.policy, message=error.message)
+            if guarded.outage.record_failure(error.message, self._clock.monotonic()):
+                self._log.error("bounds not restored", policy=guarded.policy, message=error.message)
             self._record([Outcome(guarded.policy, ACTUATOR, Result.FAILED, error.message, SYSTEM)])
             self._restore_later(key, guarded)
             return
+        guarded.outage.record_success(self._clock.monotonic())
         if written.result is Result.DONE:
             guarded.restored_at = self._clock.monotonic()
             guarded.quick_restores += 1

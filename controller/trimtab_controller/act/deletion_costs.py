@@ -7,10 +7,12 @@ pods meanwhile, so the costs also follow it between ticks. A failure is reported
 from __future__ import annotations
 
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from trimtab._clock import Clock, Timer
+from trimtab._outage_log import Outage
 from trimtab._project import DOCS
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import Denied, DependencyError, NotFound
@@ -70,8 +72,8 @@ class DeletionCosts:
         self._clock = clock
         self._followed: dict[str, _Workload] = {}
         """The workloads to refresh between ticks, by policy key."""
-        self._reported: set[tuple[str, type]] = set()
-        """Each namespace's kinds of failure since its last successful write."""
+        self._outages: defaultdict[str, Outage] = defaultdict(Outage)
+        """The failing writes, by namespace."""
         self._timer: Timer | None = None
         self._lock = threading.Lock()
 
@@ -154,14 +156,12 @@ class DeletionCosts:
                 return False
             else:
                 workload.costs[pod] = cost
-                self._reported = {failure for failure in self._reported if failure[0] != namespace}
+                self._outages[namespace].record_success(self._clock.monotonic())
         return True
 
     def _report(self, namespace: str, error: DependencyError) -> None:
         """Warn about a failure, unless it repeats an earlier one."""
-        failure = (namespace, type(error))
-        if failure not in self._reported:
-            self._reported.add(failure)
+        if self._outages[namespace].record_failure(type(error).__name__, self._clock.monotonic()):
             remedy = f"; add the component deletion-cost ({DOCS}/operate.md)" if isinstance(error, Denied) else ""
             self._warn(f"a scale-down in {namespace} may remove busy pods before idle ones: {error.message}{remedy}")
 

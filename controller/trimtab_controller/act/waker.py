@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 
 from structlog.typing import FilteringBoundLogger
 
 from trimtab._clock import Clock
+from trimtab._outage_log import Outage
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import Conflict, Denied, Rejected
 from trimtab_common.kubernetes.client import KubeApi
@@ -35,6 +37,7 @@ class Waker:
         self._sleeps: dict[str, SleepRecord] = {}
         """By policy. The loop forgets a removed policy before its workload is due to be woken."""
         self._former_policies: dict[str, LoadPolicy] = {}
+        self._outages: defaultdict[str, Outage] = defaultdict(Outage)
         self._handled: set[tuple[str, str]] = set()
         """ScaledObjects that were woken once. KEDA may stop them again, and a second wake would start a loop."""
 
@@ -55,6 +58,7 @@ class Waker:
         self._sleeps.clear()
         self._former_policies.clear()
         self._handled.clear()
+        self._outages.clear()
 
     def wake_all(
         self,
@@ -86,7 +90,8 @@ class Waker:
                 elif live is not None:
                     self._wake_scaled_object(key, live, deadline)
             except (Conflict, Denied, Rejected) as error:  # one workload's refusal must not block the others
-                self._log.warning("wake failed", policy=key, message=error.message)
+                if self._outages[key].record_failure(error.message, self._clock.monotonic()):
+                    self._log.warning("wake failed", policy=key, message=error.message)
                 done = False
         return done
 

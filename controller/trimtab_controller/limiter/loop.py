@@ -27,7 +27,7 @@ from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import Known, Reading, Snapshot, Unknown
 from trimtab_controller.model.state import PolicyState, retain_only
 from trimtab_controller.report.metrics import Metrics
-from trimtab_controller.report.problem_log import ProblemLog
+from trimtab_controller.report.problem_log import BugLog, ProblemLog
 
 LOOP = "limit, each second"
 
@@ -151,9 +151,11 @@ class LimitReporter:
     metrics: Metrics
     clock: Clock = SYSTEM_CLOCK
     problems: ProblemLog = field(init=False)
+    _bugs: BugLog = field(init=False)
 
     def __post_init__(self) -> None:
         self.problems = ProblemLog(self.log)
+        self._bugs = BugLog(self.log, "the limit of this policy stays as it is")
 
     def __call__(self, report: LimiterReport) -> None:
         """Log and count one run of the limiter."""
@@ -165,6 +167,6 @@ class LimitReporter:
                     service.changed["limit"] += 1
                 self.log.debug("limit", policy=move.policy, before=move.before, after=move.after, reason=move.why)
         for bug in report.bugs:
-            self.log.error("bug", exc_info=bug, message="please report this; the limit of this policy stays as it is")
+            self._bugs.report(bug, self.clock.monotonic())
         failed = [outcome.detail for _, outcome in report.moves if outcome.result is Result.FAILED]
         self.problems.report([Problem(LOOP, line) for line in (*report.problems, *failed)], self.clock.time())

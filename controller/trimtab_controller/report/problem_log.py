@@ -7,20 +7,8 @@ from dataclasses import dataclass, field
 
 from structlog.typing import FilteringBoundLogger
 
+from trimtab._outage_log import Outage
 from trimtab_controller.model.problem import Problem
-
-REMIND_AFTER_SECONDS = 600.0
-"""How often an ongoing problem is logged again. Shorter is easier to notice, but noisier."""
-
-
-@dataclass(slots=True)
-class _OpenProblem:
-    """An ongoing problem: its message, when it began, and when it was last logged."""
-
-    message: str
-    since: float
-    logged_at: float
-
 
 ProblemKey = tuple[str, str]
 """The system, and the policy key if only that policy is affected, else an empty string."""
@@ -39,11 +27,11 @@ class ProblemLog:
     """A logger of the start, continuation and end of each system's and policy's problems."""
 
     log: FilteringBoundLogger
-    _open: dict[ProblemKey, _OpenProblem] = field(default_factory=dict)
+    _outages: dict[ProblemKey, Outage] = field(default_factory=dict)
 
     def retain_only(self, kept: Collection[str]) -> None:
         """Drop the ongoing problems of policies that are not in `kept`, without logging a recovery."""
-        self._open = {name: problem for name, problem in self._open.items() if not name[1] or name[1] in kept}
+        self._outages = {name: outage for name, outage in self._outages.items() if not name[1] or name[1] in kept}
 
     def report(self, problems: Iterable[Problem], at: float, waiting: Collection[str] = ()) -> None:
         """Log new problems, reminders of long-running ones, and recoveries.
@@ -56,23 +44,31 @@ class ProblemLog:
         for problem in problems:
             current.setdefault((problem.system, problem.policy), problem)
         for name, line in current.items():
-            open_problem = self._open.get(name)
-            if open_problem is None:
-                self._open[name] = _OpenProblem(line, at, at)
-                self.log.warning("problem", **_fields(name), message=line)
-            elif at - open_problem.logged_at >= REMIND_AFTER_SECONDS:
-                open_problem.message = line
-                open_problem.logged_at = at
-                self.log.warning("problem", **_fields(name), message=line, for_seconds=round(at - open_problem.since))
-        # While a system is down it is not known whether a policy's own trouble with it is over.
-        recovered = [
-            name
-            for name in self._open
-            if name not in current and (name[0], "") not in current and name[1] not in waiting
-        ]
-        for name in recovered:
-            ended = self._open.pop(name)
-            self.log.info("recovered", **_fields(name), after_seconds=round(at - ended.since, 1))
+            outage = self._outages.setdefault(name, Outage(takes_turns=False))
+            if outage.record_failure(line, at):
+                age = {"for_seconds": round(at - outage.started_at)} if at > outage.started_at else {}
+                self.log.warning("problem", **_fields(name), message=line, **age)
+        for name, outage in self._outages.items():
+            system, policy = name
+            # While a system is down it is not known whether a policy's own trouble with it is over.
+            if name in current or (system, "") in current or policy in waiting:
+                continue
+            if (seconds := outage.record_success(at)) is not None:
+                self.log.info("recovered", **_fields(name), after_seconds=round(seconds, 1))
+
+
+class BugLog:
+    """A logger of the unexpected exceptions of a loop, which would repeat each traceback in every run."""
+
+    def __init__(self, log: FilteringBoundLogger, consequence: str) -> None:
+        self._log = log
+        self._consequence = consequence
+        self._outage = Outage(takes_turns=False)
+
+    def report(self, bug: BaseException, now: float) -> None:
+        """Log an exception if it is a new one, or a reminder is due."""
+        if self._outage.record_failure(repr(bug), now):
+            self._log.error("bug", exc_info=bug, message=f"please report this; {self._consequence}")
 
 
 def _fields(name: ProblemKey) -> dict[str, str]:

@@ -20,7 +20,7 @@ from trimtab_controller.model.tick_record import decision_detail, decision_summa
 from trimtab_controller.model.traffic import NO_GATEWAY
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.metrics import Metrics
-from trimtab_controller.report.problem_log import ProblemLog, systems_down
+from trimtab_controller.report.problem_log import BugLog, ProblemLog, systems_down
 from trimtab_controller.report.recent_ticks import PolicyHistory
 
 JOURNAL_REPEAT_SECONDS = 300.0
@@ -46,10 +46,12 @@ class TickReporter:
     systems: tuple[str, ...]
     keep: Callable[[float, dict[str, Any]], str | None] | None = None
     problems: ProblemLog = field(init=False)
+    _bugs: BugLog = field(init=False)
 
     def __post_init__(self) -> None:
         """Create the problem log."""
         self.problems = ProblemLog(self.log)
+        self._bugs = BugLog(self.log, "the policy is held")
 
     def explain(self, tick: TickReport) -> None:
         """Report a finished tick: log its decisions and problems, and update the metrics, health and journal."""
@@ -64,7 +66,7 @@ class TickReporter:
             if outcome.result is Result.REPLACED:
                 self.log.warning("replaced", policy=outcome.policy, message=outcome.detail)
         for bug in tick.bugs:
-            self.log.error("bug", exc_info=bug, message="please report this; the policy is held")
+            self._bugs.report(bug, tick.at)
         self.problems.report(
             problems, tick.at, self.metrics.history.services.keys() - {plan.policy for plan in tick.plans}
         )

@@ -18,6 +18,7 @@ from typing import Any
 from uuid import uuid4
 
 from trimtab._clock import Clock
+from trimtab._outage_log import OutageLog
 from trimtab._subscription import PROBE_AFTER_SECONDS, AsyncSubscription
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Keys
@@ -85,6 +86,7 @@ class PermitExchange:
         self._models_read_at = self._next_report_at = -inf
         self._is_report_scheduled = self._had_waiters = False
         self.error = ""
+        self._outage_log = OutageLog(log)
         queue.ledger.is_shared = redis is not None
         queue.on_change = self._on_change
 
@@ -178,8 +180,7 @@ class PermitExchange:
         except Exception as error:  # noqa: BLE001 - requests must be decided whatever the client raises
             self._on_failure(error)
             return None
-        if self.error:
-            log.info("%s: admission control is shared through Redis again", self._keys.policy)
+        self._outage_log.succeeded("%s: admission control is shared through Redis again", self._keys.policy)
         self.error = ""
         self._has_row = True
         ledger.own_slots = None if own_slots < 0 else own_slots
@@ -241,16 +242,15 @@ class PermitExchange:
         return claim
 
     def _on_failure(self, error: Exception) -> None:
-        """Switch to local decisions, and say so once."""
+        """Switch to local decisions."""
         self._queue.ledger.record_other_gateways({})
         self._queue.jobs.running_elsewhere = 0
         cause = f"no reply within {self.call_seconds:g} s" if isinstance(error, TimeoutError) else explain_error(error)
-        if not self.error:
-            log.warning(
-                "%s: admission control cannot use Redis, so this gateway keeps to its own share of the limit: %s",
-                self._keys.policy,
-                cause,
-            )
+        self._outage_log.failed(
+            "%s: admission control cannot use Redis, so this gateway keeps to its own share of the limit: %s",
+            self._keys.policy,
+            cause,
+        )
         self.error = cause or type(error).__name__
         self._has_failed.set()
 
@@ -266,21 +266,21 @@ class PermitExchange:
         """Run a round whenever another gateway frees a permit. The subscription starts with the first wait."""
         await self._has_waited.wait()
         channels = [self._keys.admission_changed]
-        has_warned = False
+        outage_log = OutageLog(log)
         while not is_cancelled():
             try:
                 async with aclosing(AsyncSubscription(self._redis, channels, log, self._clock.monotonic)) as channel:
                     while not is_cancelled():
                         message = await channel.receive(PROBE_AFTER_SECONDS)
+                        if message is not None:
+                            outage_log.succeeded("subscribed to %s again", self._keys.admission_changed)
                         is_waiting = self._queue.is_backed_up or self._queue.jobs.waiting
                         if message is not None and message["data"] != self.id and is_waiting:
                             self._wake.set()
             except Exception as error:  # noqa: BLE001 - the periodic rounds still find free permits
-                if not has_warned:
-                    log.warning(
-                        "cannot subscribe to %s, so waiting requests poll for permits until that succeeds: %s",
-                        self._keys.admission_changed,
-                        explain_error(error),
-                    )
-                has_warned = True
+                outage_log.failed(
+                    "cannot subscribe to %s, so waiting requests poll for permits until that succeeds: %s",
+                    self._keys.admission_changed,
+                    explain_error(error),
+                )
             await asyncio.sleep(0 if is_cancelled() else RENEW_SECONDS)

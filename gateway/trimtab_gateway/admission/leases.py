@@ -16,6 +16,7 @@ from itertools import count
 from typing import Any
 from urllib.parse import unquote_to_bytes
 
+from trimtab._outage_log import OutageLog
 from trimtab.contract import Keys
 from trimtab_gateway.admission.exchange import PermitExchange
 from trimtab_gateway.admission.hold_queue import HoldQueue
@@ -46,7 +47,7 @@ class Leases:
         self._in_use: set[bytes] = set()
         self._uses = count()
         self._endings: set[asyncio.Task[None]] = set()  # the event loop keeps only weak references
-        self._has_warned = False
+        self._outage_log = OutageLog(log)
 
     @contextmanager
     def use(self, request: Request) -> Iterator[asyncio.Task[bool] | None]:
@@ -84,15 +85,13 @@ class Leases:
                 arguments = [self._exchange.id, use, lease, *keys[1:]]
                 is_accepted = self._script is not None and bool(await self._script(keys=keys[:1], args=arguments))
         except Exception as error:  # noqa: BLE001 - the request goes on whatever the client raises
-            if not self._has_warned:
-                log.warning(
-                    "%s: cannot verify a worker's lease, so its request takes a second slot: %s",
-                    self._keys.policy,
-                    explain_error(error) or "no reply",
-                )
-            self._has_warned = True
+            self._outage_log.failed(
+                "%s: cannot verify a worker's lease, so its request takes a second slot: %s",
+                self._keys.policy,
+                explain_error(error) or "no reply",
+            )
             return False
-        self._has_warned = False  # the next failure is a new outage
+        self._outage_log.succeeded("%s: workers' leases are verified again", self._keys.policy)
         return is_accepted
 
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from math import inf
 
+from trimtab._outage_log import SPACING_SECONDS
 from trimtab.contract import Admission
 from trimtab_gateway.admission.counters import Refusal
 
-SUMMARY_SECONDS = 10.0
-"""The shortest time between two summaries of a service's refusals. With less, an overload would flood the log."""
 _CAUSES = {
     Refusal.TIMEOUT: "could not start in time",
     Refusal.QUEUE_FULL: "found the queue full",
@@ -54,7 +53,7 @@ class RefusalSummary:
     def take(self, refused: Counter[Refusal], rules: Admission | None, now: float) -> str:
         """Describe the refusals since the last summary, given their totals and the stated rules; empty if not due."""
         new = {reason: count for reason, count in (refused - self._reported).items() if reason in _CAUSES}
-        if not new or now - self._reported_at < SUMMARY_SECONDS:
+        if not new or now - self._reported_at < SPACING_SECONDS:
             return ""
         self._reported = refused.copy()
         self._reported_at = now

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from trimtab._outage_log import OutageLog
 from trimtab_gateway.envoy_config.config import EnvoyConfig
 
 REFRESH_SECONDS = 0.5
@@ -84,15 +85,13 @@ class Features:
 
 
 async def _follow(feature: Feature, config: EnvoyConfig) -> None:
-    """Refresh one feature until cancelled, and log the first of a run of failures."""
-    is_failing = False
+    """Refresh one feature until cancelled."""
+    outage_log = OutageLog(log)
     while True:
         await asyncio.sleep(REFRESH_SECONDS)
         try:
             await asyncio.to_thread(feature.refresh, config)
         except OSError as error:
-            if not is_failing:
-                log.warning("cannot update Envoy's files, so it keeps the last ones: %s", error)
-            is_failing = True
+            outage_log.failed("cannot update Envoy's files, so it keeps the last ones: %s", error)
         else:
-            is_failing = False
+            outage_log.succeeded("Envoy's files are updated again")

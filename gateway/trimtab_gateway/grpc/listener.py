@@ -10,6 +10,7 @@ from functools import partial
 from logging import getLogger
 from typing import Any, Self
 
+from trimtab._outage_log import OutageLog
 from trimtab_gateway.grpc.connection import HANDSHAKE_TIMEOUT_SECONDS
 from trimtab_gateway.grpc.tls import Certificate
 
@@ -57,13 +58,15 @@ class Listener:
 
     async def _accept_forever(self, listening: socket.socket) -> None:
         """Accept connections on a listening socket until cancelled, pausing for a second after an error."""
+        outage_log = OutageLog(getLogger("gateway"))
         while True:
             try:
                 peer, _ = await asyncio.get_running_loop().sock_accept(listening)
             except OSError as error:  # typically out of file descriptors
-                getLogger("gateway").warning("cannot accept a connection: %s", error)
+                outage_log.failed("cannot accept a connection: %s", error)
                 await asyncio.sleep(1.0)
             else:
+                outage_log.succeeded("accepting connections again")
                 self._start_task(self._set_up_connection(peer))
 
     async def _set_up_connection(self, peer: socket.socket) -> None:

@@ -9,6 +9,7 @@ from datetime import datetime, timedelta
 from logging import getLogger
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab._outage_log import OutageLog
 
 SELF_SIGNED_VALIDITY = timedelta(days=3650)
 
@@ -35,6 +36,7 @@ class Certificate:
 
     def __init__(self, file: str = "", key: str = "", *, clock: Clock = SYSTEM_CLOCK) -> None:
         self._files = file, key
+        self._outage_log = OutageLog(getLogger("gateway"))
         self._context = _load_context(file, key) if file else _self_signed_context(clock.now())
 
     def context(self) -> ssl.SSLContext:
@@ -45,7 +47,9 @@ class Certificate:
             try:
                 self._context = _load_context(*self._files)
             except OSError as error:
-                getLogger("gateway").warning("the last certificate stays in use, for %s: %s", self._files[0], error)
+                self._outage_log.failed("the last certificate stays in use, for %s: %s", self._files[0], error)
+            else:
+                self._outage_log.succeeded("the certificate %s is valid again", self._files[0])
         return self._context
 
 

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 
 import aiohttp
 
+from trimtab._outage_log import OutageLog
 from trimtab.errors import QueueError
 from trimtab_common.open_files import is_out_of_files
 from trimtab_gateway.jobs.errors import STORAGE_ERRORS, ApiError
@@ -23,7 +24,7 @@ log = logging.getLogger("gateway")
 
 async def repeat(purpose: str, step: Callable[[], Awaitable[bool]], stop: asyncio.Event | None = None) -> None:
     """Call `step` until cancelled or stopped, at once if it returns True. Log when failures start and end."""
-    is_failing = False
+    outage_log = OutageLog(log)
     while not (is_cancelled() or (stop and stop.is_set())):
         has_more = False
         try:
@@ -31,11 +32,7 @@ async def repeat(purpose: str, step: Callable[[], Awaitable[bool]], stop: asynci
         except Exception as error:
             if not (isinstance(error, _OUTAGE_ERRORS) or is_out_of_files(error)):
                 raise
-            if not is_failing:
-                log.warning("jobs: cannot %s, and will keep trying: %s", purpose, str(error) or "no answer in time")
-            is_failing = True
+            outage_log.failed("jobs: cannot %s, and will keep trying: %s", purpose, str(error) or "no answer in time")
         else:
-            if is_failing:
-                log.info("jobs: can %s again", purpose)
-            is_failing = False
+            outage_log.succeeded("jobs: can %s again", purpose)
         await asyncio.sleep(0 if has_more else POLL_SECONDS)

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab._outage_log import OutageLog
 from trimtab_gateway.pool.model_client import ModelClient, ModelListError, NoModelList
 from trimtab_gateway.pool.models import is_valid_name
 from trimtab_gateway.pool.pool import Pool, Server, Tier
@@ -64,7 +65,7 @@ class AdapterLoader:
         self._queue: asyncio.Queue[str] = asyncio.Queue()
         self._refusals: dict[str, _Refusals] = {}
         self._miss_times: deque[float] = deque(maxlen=MAX_MISSES_PER_SECOND)
-        self._last_error = ""
+        self._outage_log = OutageLog(log)
 
     def offer(self, model: str) -> None:
         """Ask a few of the servers that lack a model to load it, unless they have recently refused."""
@@ -121,10 +122,11 @@ class AdapterLoader:
         except NoModelList:
             return False
         except ModelListError as error:
-            if str(error) != self._last_error:
-                self._last_error = str(error)
-                log.warning("%s: %s did not load the adapter %r: %s", self._pool.policy, server.endpoint, model, error)
+            self._outage_log.failed(
+                "%s: %s did not load the adapter %r: %s", self._pool.policy, server.endpoint, model, error
+            )
             return False
+        self._outage_log.succeeded("%s: adapters are loaded again", self._pool.policy)
         self._pool.models.record(server.endpoint, cards)
         self._on_change()
         return model in cards

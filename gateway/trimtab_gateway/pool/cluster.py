@@ -8,6 +8,7 @@ from math import inf
 from typing import Generic, NamedTuple, TypeVar
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab._outage_log import OutageLog
 
 LOAD_SECONDS = 5.0
 """How long a starting gateway waits for Kubernetes. Longer is safer with a stale ranking, and delays readiness."""
@@ -67,6 +68,7 @@ class Mirror(Generic[T]):
         self._if_unknown = if_unknown
         self._on_change = on_change
         self._clock = clock
+        self._outage_log = OutageLog(log)
         self.items: dict[str, T] | None = None
         self.failed_at = inf
 
@@ -77,9 +79,8 @@ class Mirror(Generic[T]):
 
     def replace(self, items: dict[str, T]) -> None:
         """Apply a complete list."""
-        if self.failed_at < inf:
-            log.info("watching %s again", self._description)
-        elif items == self.items:
+        self._log_success()
+        if self.failed_at == inf and items == self.items:
             return
         self.items = items
         self.failed_at = inf
@@ -87,6 +88,7 @@ class Mirror(Generic[T]):
 
     def update(self, name: str, item: T | None) -> None:
         """Apply a change of one object, where None means that it is gone or has become irrelevant."""
+        self._log_success()
         before = None if self.items is None else self.items.get(name)
         if self.items is None or item == before:
             return
@@ -97,13 +99,18 @@ class Mirror(Generic[T]):
         self._on_change([version for version in (before, item) if version is not None])
 
     def fail(self, error: str) -> None:
-        """Note that the watch has failed, and say so once."""
-        if self.failed_at < inf:
-            return
-        self.failed_at = self._clock.time()
+        """Note that the watch has failed."""
         effect = self._if_unknown if self.items is None else "the last known ones stay in use"
-        log.warning("cannot watch %s, so %s: %s", self._description, effect, error)
-        self._on_change(None)
+        self._outage_log.failed(
+            "cannot watch %s, so %s: %s", self._description, effect, error, now=self._clock.monotonic()
+        )
+        if self.failed_at == inf:
+            self.failed_at = self._clock.time()
+            self._on_change(None)
+
+    def _log_success(self) -> None:
+        """Log that the watch works, if it did not."""
+        self._outage_log.succeeded("watching %s again", self._description, now=self._clock.monotonic())
 
 
 class Namespace:

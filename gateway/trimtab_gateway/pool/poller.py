@@ -13,6 +13,7 @@ from enum import Enum
 from math import ceil, inf
 
 from trimtab._clock import Clock
+from trimtab._outage_log import OutageLog
 from trimtab_gateway.engines.reading import EngineReading, Reading, combine
 from trimtab_gateway.engines.state import VALID_SECONDS
 from trimtab_gateway.pool.client import ClientError, NoAnswer, Page, TooLarge
@@ -27,8 +28,6 @@ FIRST_BACKOFF_SECONDS = 1.0
 """The pause after a failed reading. It doubles with each further one."""
 MAX_BACKOFF_SECONDS = 30.0
 """With a longer pause, repaired metrics would be noticed later."""
-QUIET_SECONDS = 3600.0
-"""A fault is logged again only if none of the service's servers has had it for this long."""
 MIN_READINGS_PER_TICK = 8
 """A larger fleet's readings are spread over the ticks, because parsing them all at once would delay requests."""
 
@@ -91,7 +90,7 @@ class Poller:
         self._targets: dict[Server, _Target] = {}
         self._have_servers_changed = True
         self._last_request_at = -inf
-        self._fault_seen_at: dict[Fault, float] = {}
+        self._outage_log = OutageLog(log)
         self._wake = asyncio.Event()
 
     def on_request(self) -> None:
@@ -210,6 +209,8 @@ class Poller:
         else:
             target.problem = ""
             target.backoff_seconds = 0.0
+            if self._outage_log.is_open and not any(other.problem for other in self._targets.values()):
+                self._outage_log.succeeded("%s: the load of all servers can be read again", self._pool.policy, now=now)
         is_unanswered = failure is not None and failure[0] is Fault.UNANSWERED
         may_report_queue = is_unanswered or any(engine.waiting is not None for engine in reading.engines)
         _expect_readings(target.server, is_expected=target.profile.is_llm and may_report_queue and not target.problem)
@@ -227,15 +228,13 @@ class Poller:
             return b"", (Fault.MISSING, str(error))
 
     def _report(self, target: _Target, fault: Fault, cause: str, now: float) -> None:
-        """Note a server's problem, and log it unless the service has had that fault recently."""
+        """Note a server's problem, and log it as an outage of the whole service."""
         if fault in (Fault.UNANSWERED, Fault.MISSING) and not target.backoff_seconds:
             return  # a single one is normal in a burst, and while a server starts or stops
         remedy = fault.value if target.profile.is_llm else f"check `load` in the profile {target.profile.name}"
         target.problem = f"GET {target.profile.poll_path}: {cause}; {remedy}"
-        if now - self._fault_seen_at.get(fault, -inf) > QUIET_SECONDS:
-            message = "%s: cannot read the load of %s, so routing uses the gateway's own counts: %s"
-            log.warning(message, self._pool.policy, target.server.endpoint, target.problem)
-        self._fault_seen_at[fault] = now
+        message = "%s: cannot read the load of %s, so routing uses the gateway's own counts: %s"
+        self._outage_log.failed(message, self._pool.policy, target.server.endpoint, target.problem, now=now)
 
 
 def _expect_readings(server: Server, *, is_expected: bool) -> None:

@@ -13,6 +13,7 @@ from math import inf
 from typing import Protocol
 
 from trimtab._clock import Clock
+from trimtab._outage_log import OutageLog
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.health_check import PATH, REFUSED, UNAVAILABLE, Probe, ask_readiness
 from trimtab_gateway.pool.identify import Inspection
@@ -173,6 +174,7 @@ class Watcher:
 
     async def _follow_url(self, server: Server) -> None:
         """Follow whether a listed server accepts connections, and what it is, until cancelled."""
+        outage_log = OutageLog(log)
         while (inspection := server.inspection) is not None and not is_cancelled():
             before = inspection.summary
             if error := await self._connect(server):
@@ -180,13 +182,13 @@ class Watcher:
                 self._pool.record_probe(server, error)
                 server.awaits_inspection = True
             elif self._clock.monotonic() >= inspection.due_at:
-                await self._inspect(server, inspection)
+                await self._inspect(server, inspection, outage_log)
             inspection.is_checked = True
             if inspection.summary != before:
                 inspection.on_change()
             await asyncio.sleep(INTERVAL_SECONDS * inspection.interval_factor)
 
-    async def _inspect(self, server: Server, inspection: Inspection) -> None:
+    async def _inspect(self, server: Server, inspection: Inspection, outage_log: OutageLog) -> None:
         """Identify a listed server, and log what is new."""
         last = inspection.identity
         was_identified = inspection.is_identified
@@ -194,9 +196,10 @@ class Watcher:
         inspection.record(identity, self._clock)
         inspection.was_ready = not (server.startup.is_starting or server.health.probe_error)
         if not identity.is_conclusive:
-            if not was_identified and identity.error != last.error:
-                log.warning("%s is not identified yet: GET /v1/models: %s", server.endpoint, identity.error)
+            if not was_identified and identity.error:
+                outage_log.failed("%s is not identified yet: GET /v1/models: %s", server.endpoint, identity.error)
             return
+        outage_log.reset()
         description = inspection.identity.describe()
         if not server.startup.is_starting and (not was_identified or description != last.describe()):
             log.info("%s is up: %s", server.endpoint, description)

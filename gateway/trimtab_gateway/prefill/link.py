@@ -15,6 +15,7 @@ from math import inf
 from typing import NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
+from trimtab._outage_log import OutageLog
 from trimtab.contract import Admission
 from trimtab_gateway.admission import room
 from trimtab_gateway.admission.hold_queue import HoldQueue
@@ -30,8 +31,6 @@ MIN_TRANSFERS = 4
 """The prompts that any engine may have under way, so that it never waits for the next one."""
 WINDOW_GROWTH = 0.25
 """A full decode engine gets only those, and this many more for each that ends. More lets a burst follow each pause."""
-WARNING_SECONDS = 60.0
-"""The shortest time between two warnings. With less, an outage of the prefill servers would flood the log."""
 
 log = logging.getLogger("gateway")
 
@@ -78,7 +77,8 @@ class PrefillLink:
         self._transfers: set[Transfer] = set()
         self._windows: WeakKeyDictionary[Engine, float] = WeakKeyDictionary()
         self._room: dict[Limits, PrefillRoom] = {}  # computed once for a round, or until the transfers change
-        self._room_at = self._warned_at = -inf
+        self._room_at = -inf
+        self._outage_log = OutageLog(log)
 
     def add(self, transfer: Transfer) -> None:
         """Count a transfer, or note that its prefill has ended."""
@@ -131,7 +131,9 @@ class PrefillLink:
         return {engine for engine, window in self._windows.items() if counts[engine] >= window}
 
     def warn(self, problem: str, now: float) -> None:
-        """Log why decode servers do prefills, at most once a minute."""
-        if now - self._warned_at >= WARNING_SECONDS:
-            self._warned_at = now
-            log.warning("%s: the decode server prefills instead: %s", self.pool.policy, problem)
+        """Log why decode servers do prefills."""
+        self._outage_log.failed("%s: the decode server prefills instead: %s", self.pool.policy, problem, now=now)
+
+    def record_success(self, now: float) -> None:
+        """Log that prefill servers work, if they did not."""
+        self._outage_log.succeeded("%s: the prefill servers work again", self.pool.policy, now=now)

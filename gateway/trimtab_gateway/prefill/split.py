@@ -147,6 +147,7 @@ class Split:
         self._link.add(self._transfer)
         self.assignment.on_response(status, "", 1)
         if succeeded:
+            self._link.record_success(now)
             self.assignment.on_first_token()
         elif status == NO_BLOCKS_STATUS:
             self._link.warn(f"{self._transfer.source.name} is stopping, or lacks --kv-transfer-config", now)

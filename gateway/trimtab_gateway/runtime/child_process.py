@@ -13,12 +13,14 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any, Protocol
 
+from trimtab._outage_log import OutageLog
+
 POLL_SECONDS = 0.05
 RESTART_SECONDS = 1.0
 """The least time between two starts, so that a program that keeps crashing does not take a whole core."""
 FIRST_BACKOFF_SECONDS = 0.5
 MAX_BACKOFF_SECONDS = 15.0
-"""A supervised child's pause before a restart doubles between these. A longer one logs less, and delays a recovery."""
+"""A supervised child's pause before a restart doubles between these. A longer one is cheaper, and delays a recovery."""
 STABLE_SECONDS = 120.0
 """A run of this length resets the pause. It must exceed the time that Redis takes to find damage in a large file."""
 UNKNOWN_EXIT = 256
@@ -87,17 +89,20 @@ class SupervisedChild:
         self._start = start
         self._explain = explain
         self._is_stopping = False
+        self._outage_log = OutageLog(log, logging.ERROR)
         self.process: Child = adopted or start()
 
     async def supervise(self) -> None:
         """Keep the process running until `stop`."""
-        loop = asyncio.get_running_loop()
         pause_seconds = FIRST_BACKOFF_SECONDS
         while not self._is_stopping:
-            started_at = loop.time()
-            await self._wait()
-            if loop.time() - started_at >= STABLE_SECONDS:
+            try:
+                async with asyncio.timeout(STABLE_SECONDS):
+                    await self._wait()
+            except TimeoutError:
+                self._outage_log.succeeded("%s has kept running since its restart", self.name)
                 pause_seconds = FIRST_BACKOFF_SECONDS
+                await self._wait()
             await self._log_exit(pause_seconds)
             await asyncio.sleep(pause_seconds)
             self._restart()
@@ -108,7 +113,7 @@ class SupervisedChild:
         if not self._is_stopping:
             ending = describe_exit(self.process.returncode or 0)
             details = f". {await self._explain()}" if self._explain else ""
-            log.error("%s %s; restarting it in %g s%s", self.name, ending, pause_seconds, details)
+            self._outage_log.attempt_failed("%s %s; restarting it in %g s%s", self.name, ending, pause_seconds, details)
 
     def _restart(self) -> None:
         """Replace the process that has ended. A failure must not end the picker."""
@@ -117,7 +122,7 @@ class SupervisedChild:
             try:
                 self.process = self._start()
             except OSError as error:
-                log.error("cannot start %s: %s", self.name, error)  # noqa: TRY400 - one line is enough
+                self._outage_log.failed("cannot start %s: %s", self.name, error)
 
     async def stop(self) -> None:
         """Ask the process to end, and wait until it has."""

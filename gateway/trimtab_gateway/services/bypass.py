@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 from math import inf
 
+from trimtab._outage_log import OutageLog
 from trimtab.contract import Balancing
 from trimtab_gateway.reporting.reporter import LEFT_TO_ENVOY
 from trimtab_gateway.request.headers import Request
@@ -14,10 +15,8 @@ from trimtab_gateway.services.directory import ANY_POOL, Directory
 from trimtab_gateway.services.overload import LONG_WAIT_SECONDS, Overload
 from trimtab_gateway.services.service import Service
 
-QUIET_SECONDS = 60.0
-"""The least time between two warnings about an overload."""
 MAX_NAMED_SERVICES = 5
-"""Bounds the length of that warning."""
+"""Bounds the length of the warning about an overload."""
 REMEDY = "add gateways, give the picker a whole core, or leave services of small requests to Envoy (--balancer=envoy)"
 _NOT_RUNNING = "its servers are asleep, starting or down"
 
@@ -37,8 +36,8 @@ class Bypass:
         self._overload = Overload()
         self._published: list[DirectService] = []
         self._obstacles: dict[str, str] = {}  # of the services that the user has left to Envoy
-        self._warned_at = -inf
-        self._is_failing = False
+        self._overload_log = OutageLog(log)
+        self._publish_log = OutageLog(log)
         self.body_wait_seconds: Callable[[], float] = lambda: 0.0
 
     def record_wait(self, seconds: float) -> None:
@@ -51,11 +50,13 @@ class Bypass:
         self.update()
         for service in self._directory:
             service.overloads += 1
-        if now - self._warned_at >= QUIET_SECONDS:
-            self._warned_at = now
-            log.warning(
-                "the picker is overloaded, and requests wait %.1f s for it; %s; %s", seconds, self._describe(), REMEDY
-            )
+        self._overload_log.failed(
+            "the picker is overloaded, and requests wait %.1f s for it; %s; %s",
+            seconds,
+            self._describe(),
+            REMEDY,
+            now=now,
+        )
 
     def may_skip(self, request: Request) -> bool:
         """Return whether a request of the backlog can go back to Envoy unrouted, which is quicker.
@@ -69,7 +70,10 @@ class Bypass:
 
     def update(self) -> None:
         """Tell Envoy about any change. Call this regularly, and whenever a service has news."""
-        is_overloaded = self._overload.is_active(self._shared.clock.monotonic())
+        now = self._shared.clock.monotonic()
+        is_overloaded = self._overload.is_active(now)
+        if not is_overloaded:
+            self._overload_log.succeeded("the picker's overload is over", now=now)
         wanted = (Balancing.ENVOY, Balancing.AUTO) if is_overloaded else (Balancing.ENVOY,)
         obstacles = {service: self._find_obstacle(service) for service in self._directory if service.balancer in wanted}
         direct = [service for service, obstacle in obstacles.items() if not obstacle]
@@ -133,11 +137,9 @@ class Bypass:
         try:
             publish(routes)
         except OSError as error:
-            if not self._is_failing:
-                log.warning("cannot update Envoy's routes, so it keeps the last ones: %s", error)
-            self._is_failing = True
+            self._publish_log.failed("cannot update Envoy's routes, so it keeps the last ones: %s", error)
             return False
-        self._is_failing = False
+        self._publish_log.succeeded("Envoy's routes are updated again")
         self._published = routes
         self._shared.has_bypassed = True
         return True

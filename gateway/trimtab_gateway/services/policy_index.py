@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab._outage_log import OutageLog
 from trimtab.contract import policy_index_key
 from trimtab_gateway.runtime.redis_errors import explain_error
 from trimtab_gateway.runtime.tasks import is_cancelled
@@ -45,7 +46,7 @@ class PolicyIndex:
         self._on_change = on_change
         self._clock = clock
         self._unlisted_since: dict[str, float] = {}
-        self._last_problem = ""
+        self._outage_log = OutageLog(log)
         self.policies: set[str] | None = None
         self.has_failed = False
 
@@ -82,7 +83,9 @@ class PolicyIndex:
             self._report("")
 
     def _report(self, problem: str) -> None:
-        """Log a problem once."""
-        if problem and problem != self._last_problem:
-            log.warning("namespace %s: %s", self._namespace, problem)
-        self._last_problem = problem
+        """Report the problem of a read, which is empty if there was none."""
+        now = self._clock.monotonic()
+        if problem:
+            self._outage_log.failed("namespace %s: %s", self._namespace, problem, now=now)
+        else:
+            self._outage_log.succeeded("namespace %s: its policies are listed", self._namespace, now=now)

@@ -32,10 +32,10 @@ def test_the_log_counts_each_refusal_once_at_intervals_and_gives_the_remedy():
     summary = RefusalSummary()
     refused = Counter()
     lines = []
-    for second in range(60):
-        refused.update({Refusal.TIMEOUT: int(second < 15), Refusal.ABANDONED: 1})
+    for second in range(360):
+        refused.update({Refusal.TIMEOUT: int(second < 65), Refusal.ABANDONED: 1})
         lines.append(summary.take(refused, RULES, second))
-    assert [line.split()[1] for line in lines if line] == ["1", "10", "4"]
+    assert [line.split()[1] for line in lines if line] == ["1", "60", "4"]
     assert "--slo" in lines[0]
 
 

@@ -143,10 +143,10 @@ def test_refused_connection_is_recognised_inside_a_clients_own_exception():
     assert fail(OutageBackoff(DEFAULTS), job("a"), error)[0] == b"back"
 
 
-def test_log_reports_the_outage_a_few_times_and_then_its_end(caplog):
+def test_log_reports_the_outage_once_and_then_its_end(caplog):
     caplog.set_level(logging.WARNING)
     simulate(Scene([GOOD] * 100, outages=[(0, 60)]))
     *during, last = (record.getMessage() for record in caplog.records)
-    assert 2 <= len(during) <= 6
+    assert len(during) == 1
     assert all("backing off" in line and line.endswith("Last error: failed") for line in during)
     assert "back to full speed" in last

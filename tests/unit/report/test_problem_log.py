@@ -2,8 +2,9 @@
 
 import pytest
 
+from trimtab._outage_log import REMINDER_SECONDS
 from trimtab_controller.model.problem import Problem
-from trimtab_controller.report.problem_log import REMIND_AFTER_SECONDS, ProblemLog
+from trimtab_controller.report.problem_log import ProblemLog
 
 
 class Log:
@@ -42,8 +43,8 @@ def test_outages_of_two_systems_are_logged_separately(log):
 def test_long_outage_is_logged_again_periodically(log):
     problems = ProblemLog(log)
     problems.report([Problem("Redis", "timed out")], 0.0)
-    problems.report([Problem("Redis", "timed out")], REMIND_AFTER_SECONDS - 1)
-    problems.report([Problem("Redis", "timed out")], REMIND_AFTER_SECONDS)
+    problems.report([Problem("Redis", "timed out")], REMINDER_SECONDS - 1)
+    problems.report([Problem("Redis", "timed out")], REMINDER_SECONDS)
     assert [fields.get("for_seconds") for _, fields in log.lines] == [None, 600]
 
 

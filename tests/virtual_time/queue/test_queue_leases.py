@@ -120,7 +120,8 @@ def test_a_failed_renewal_is_retried_after_a_tenth_of_the_interval(job, clock, r
         clock.advance(12.5)
     finally:
         redis.execute_command("ACL", "SETUSER", "default", "+@all")
-    assert [message.partition(":")[0] for message in caplog.messages] == ["leases not renewed, trying again"] * 3
+    assert [message.partition(":")[0] for message in caplog.messages] == ["leases not renewed, trying again"]
+    assert redis.info("commandstats")["cmdstat_evalsha"]["rejected_calls"] == 3
     assert expiry_of(job) == LEASE_SECONDS
     clock.advance(0.5)
     assert expiry_of(job) == 13 + LEASE_SECONDS
@@ -138,7 +139,7 @@ def test_renewals_continue_after_an_unexpected_exception(queue, job, clock, expi
 
     queue._lease_renewer._renew_once = flawed
     clock.advance(12)
-    assert caplog.messages == ["leases not renewed, trying again"] * 2
+    assert caplog.messages == ["leases not renewed, trying again"] * 2 + ["leases are renewed again"]
     assert expiry_of(job) == 12 + LEASE_SECONDS
 
 

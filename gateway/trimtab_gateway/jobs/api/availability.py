@@ -12,6 +12,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from redis import exceptions as redis_errors
 
+from trimtab._outage_log import OutageLog
 from trimtab.errors import QueueError
 from trimtab_gateway.jobs.errors import LOADING_MESSAGE, STORAGE_ERRORS, ApiError, unavailable
 
@@ -42,20 +43,19 @@ class Availability:
     async def open(self, prepare: Callable[[], Awaitable[None]]) -> bool:
         """Call `prepare` until it succeeds or the process is stopped, and return whether it has succeeded."""
         self._started_at = asyncio.get_running_loop().time()
-        has_warned = False
+        outage_log = OutageLog(log)
         while not (self._is_open or self._stop.is_set()):
             try:
                 await prepare()
                 self._is_open = True
             except (*STORAGE_ERRORS, QueueError, ApiError, aiohttp.ClientError, TimeoutError) as error:
                 self._is_loading = isinstance(error, redis_errors.BusyLoadingError)
-                if self._is_overdue and not has_warned:
-                    has_warned = True
+                if self._is_overdue:
                     cause = str(error) or "no answer in time"
-                    log.warning("jobs: cannot open the storage, and will keep trying: %s", cause)
+                    outage_log.failed("jobs: cannot open the storage, and will keep trying: %s", cause)
                 await asyncio.sleep(POLL_SECONDS)
-        if has_warned and self._is_open:
-            log.info("jobs: the storage is open")
+        if self._is_open:
+            outage_log.succeeded("jobs: the storage is open")
         return self._is_open
 
     @web.middleware

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Mapping
 from math import inf
 
+from trimtab._outage_log import OutageLog
 from trimtab.queue import AsyncRequestQueue
 from trimtab_gateway.jobs.lanes import Lane
 
@@ -25,6 +26,7 @@ class OutageNotice:
         self._queue = queue
         self._paused_lanes: set[Lane] = set()
         self._is_shown = False
+        self._outage_log = OutageLog(log)
         self.due_at = -inf
 
     async def update(self, reasons: Mapping[Lane, str], now: float) -> None:
@@ -35,10 +37,12 @@ class OutageNotice:
         text = "; ".join(dict.fromkeys(_describe(lane, reasons[lane]) for lane in lasting))
         if text or self._is_shown:
             await self._queue.report_outage(text, VALID_SECONDS)
-        if text and not self._is_shown:
-            log.warning("jobs of %s stay queued until a server can run them: %.1000s", self._policy, text)
-        elif self._is_shown and not text:
-            log.info("jobs of %s are running again", self._policy)
+        if text:
+            self._outage_log.failed(
+                "jobs of %s stay queued until a server can run them: %.1000s", self._policy, text, now=now
+            )
+        else:
+            self._outage_log.succeeded("jobs of %s are running again", self._policy, now=now)
         self._is_shown = bool(text)
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-import math
 from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
@@ -19,6 +18,7 @@ from typing import TypeVar
 from aiohttp import web
 from redis.exceptions import OutOfMemoryError
 
+from trimtab._outage_log import OutageLog
 from trimtab_gateway.jobs.errors import RETRY_AFTER_SECONDS, STORAGE_ERRORS, ApiError, unavailable
 from trimtab_gateway.jobs.formats import BodyFile, StoredRequest, StoredResponse
 from trimtab_gateway.jobs.storage.body_folder import BodyFolder
@@ -42,8 +42,6 @@ IN_DOUBT_SECONDS = 30.0
 """How long files are kept after a call to Redis was interrupted, since Redis may still execute it."""
 RETRY_SECONDS = 0.5
 """The interval at which a result that cannot be written is tried again."""
-WARNING_SECONDS = 60.0
-"""The interval of the warning that bodies cannot be written."""
 
 Stored = TypeVar("Stored", StoredRequest, StoredResponse)
 
@@ -92,7 +90,7 @@ class Bodies:
         self._unwritten_bytes = 0
         self._blocked_results: set[Owner] = set()
         self._has_refused = False
-        self._warned_at = -math.inf
+        self._outage_log = OutageLog(log)
 
     async def open(self) -> None:
         """Find the bodies and measure the room, before any work is accepted. May raise `ApiError` or `RedisError`."""
@@ -126,11 +124,8 @@ class Bodies:
         return False
 
     def _warn(self, cause: str) -> None:
-        """Log why a body was not written, unless that was done recently."""
-        now = asyncio.get_running_loop().time()
-        if now - self._warned_at >= WARNING_SECONDS:
-            self._warned_at = now
-            log.warning("jobs: cannot store more: %s", cause)
+        """Log why a body was not written."""
+        self._outage_log.failed("jobs: cannot store more: %s", cause)
 
     # Writing
 
@@ -166,6 +161,7 @@ class Bodies:
         except OSError as error:
             self._warn(f"writing to --state-dir failed: {error.strerror}")
             raise _translate(error) from error
+        self._outage_log.succeeded("jobs: bodies are stored again")
 
     async def write_body(self, owner: Owner, name: str, body: bytes, work: Work, *, frees_room: bool = False) -> bool:
         """Write a job's large body, or return False if it must stay inline. May raise `ApiError` or `RedisError`.

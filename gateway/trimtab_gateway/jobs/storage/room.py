@@ -20,6 +20,7 @@ from typing import Any
 
 from redis import RedisError, ResponseError
 
+from trimtab._outage_log import OutageLog
 from trimtab_gateway.jobs.storage.body_store import Database
 
 MARGIN_SHARE = 0.03
@@ -130,7 +131,7 @@ class Room:
         self._unmeasured_bytes = 0
         self._writing_bytes = 0
         self._measuring = asyncio.Lock()
-        self._stopped_work: Work | None = None
+        self._outage_log = OutageLog(log)
         self._rewritten_at = -math.inf
         self._rewritten_data_bytes = 0
 
@@ -182,12 +183,11 @@ class Room:
                 raise
             self._unmeasured_bytes -= counted_bytes
         stopped = next((work for work in (Work.START, Work.SUBMISSION) if self._usage.room_bytes(work) < 0), None)
-        if stopped and stopped != self._stopped_work:
+        if stopped:
             effect = "new jobs are refused" + (" and queued jobs wait" if stopped is Work.START else "")
-            log.warning("jobs: %s, so %s; delete results or files, or add space", self.shortage, effect)
-        elif self._stopped_work and not stopped:
-            log.info("jobs: the storage has room again")
-        self._stopped_work = stopped
+            self._outage_log.failed("jobs: %s, so %s; delete results or files, or add space", self.shortage, effect)
+        else:
+            self._outage_log.succeeded("jobs: the storage has room again")
         if stopped is not Work.START:
             self._drain_ceiling_bytes = math.inf
 

@@ -15,6 +15,7 @@ from http import HTTPStatus
 import aiohttp
 
 from trimtab._clock import SYSTEM_CLOCK
+from trimtab._outage_log import OutageLog
 from trimtab.errors import QueueError
 from trimtab.queue import AsyncRequestQueue, Job, Reject, Retry
 from trimtab_gateway.jobs.formats import StoredRequest
@@ -55,6 +56,7 @@ class Sender:
         self._queue = queue
         self._open_calls: Counter[str] = Counter()
         self._tasks = asyncio.TaskGroup()
+        self._failure_log = OutageLog(log)
 
     async def run(self, stop: asyncio.Event) -> None:
         """Make calls until stopped, and then finish the open ones."""
@@ -94,10 +96,11 @@ class Sender:
             try:
                 await self._call(session, job)
             except (Retry, Reject) as error:
-                log.warning("jobs: attempt %d of %s failed: %s", job.attempt, job.id, error)
+                self._failure_log.attempt_failed("jobs: attempt %d of %s failed: %s", job.attempt, job.id, error)
                 delay_seconds = RETRY_DELAYS_SECONDS[min(job.attempt, len(RETRY_DELAYS_SECONDS)) - 1]
                 await self._queue.fail(job, str(error), retry=isinstance(error, Retry), after_seconds=delay_seconds)
             else:
+                self._failure_log.reset()
                 await self._queue.complete(job)
         except QueueError as error:
             log.warning("jobs: the outcome of %s was not stored, so the call may be repeated: %s", job.id, error)
