@@ -27,11 +27,13 @@ from lab.simulator.rules import RULES
 from lab.simulator.scaling import command as scaling
 from lab.simulator.scenes import Scene
 from lab.simulator.servers import KINDS
+from lab.simulator.slots import command as slots
 from lab.simulator.verdict import Verdict
 
 FATAL_HARMS = frozenset(("exception", "leak"))
 SMALL_SLOTS = 10
 GC_THRESHOLD = 50_000
+SIMULATORS = {"scaling": scaling, "ranking": ranking, "limit": limit, "slots": slots}
 SCENE_COMMANDS = {
     "show": "play single scenes, and print all figures",
     "shrink": "remove features while a scene's first harm remains",
@@ -71,9 +73,8 @@ def build_parser() -> argparse.ArgumentParser:
     report.add_argument("files", type=Path, nargs="+")
     report.set_defaults(handle=_report, log=False)
 
-    scaling.add_arguments(commands.add_parser("scaling", help=scaling.__doc__))
-    ranking.add_arguments(commands.add_parser("ranking", help=ranking.__doc__))
-    limit.add_arguments(commands.add_parser("limit", help=limit.__doc__))
+    for name, simulator in SIMULATORS.items():
+        simulator.add_arguments(commands.add_parser(name, help=simulator.__doc__))
 
     for name, purpose in SCENE_COMMANDS.items():
         command = commands.add_parser(name, parents=[playing], help=purpose)
@@ -175,12 +176,8 @@ def main(argv: Sequence[str]) -> int:
     options = build_parser().parse_args(argv if has_command else ["run", *argv])
     logging.basicConfig(level=logging.INFO if options.log else logging.CRITICAL)
     try:
-        if options.command == "scaling":
-            return scaling.run(options)
-        if options.command == "ranking":
-            return ranking.run(options)
-        if options.command == "limit":
-            return limit.run(options)
+        if options.command in SIMULATORS:
+            return int(SIMULATORS[options.command].run(options))
         verdicts = options.handle(options)
     except (LabError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)

@@ -31,14 +31,14 @@ _SUBSCRIBER_PONG = b"*2\r\n$4\r\npong\r\n"
 
 
 @contextmanager
-def run_redis(seed: int = 0) -> Iterator[str]:
+def run_redis(seed: int = 0, round_trip_seconds: float = ROUND_TRIP_SECONDS) -> Iterator[str]:
     """Run an empty Redis on the current loop's time, and yield its URL. May raise `LabError`."""
     if not shutil.which("redis-server"):
         raise LabError("redis-server is not installed; run `make tools`, and add build/tools/bin to PATH")
     with TemporaryDirectory(prefix="trimtab-simulator-") as name:
         folder = Path(name)
         path = folder / "socket"
-        network = _Network(folder)
+        network = _Network(folder, round_trip_seconds)
         options = ["--port", "0", "--unixsocket", str(path), "--save", "", *REDIS_OPTIONS]
         command = [*network.wall_clock.command_prefix, "redis-server", *options]
         with (
@@ -75,7 +75,8 @@ def _are_whole_commands(data: bytes) -> bool:
 class _Network:
     """All connections to one Redis."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, round_trip_seconds: float) -> None:
+        self.round_trip_seconds = round_trip_seconds
         self.clock = LoopClock()
         self.wall_clock = WallClock(folder, self.clock.time())
         self.transports: list[_Transport] = []
@@ -126,7 +127,7 @@ class _Transport(asyncio.Transport):
                 raise LabError("Redis has closed a connection")
             received += chunk
         if replies := received.removesuffix(_MARK).removesuffix(_SUBSCRIBER_PONG):
-            self._loop.call_later(ROUND_TRIP_SECONDS, self._deliver, replies)
+            self._loop.call_later(self._network.round_trip_seconds, self._deliver, replies)
 
     def _deliver(self, replies: bytes) -> None:
         if not self.is_closing():
