@@ -16,7 +16,7 @@ from trimtab_gateway.admission.exchange import RECHECK_SECONDS
 from trimtab_gateway.engines.reading import Reading
 from trimtab_gateway.pool import poll_schedule
 from trimtab_gateway.pool.membership import Member, StaticMembership
-from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.server import Server
 from trimtab_gateway.pool.settings import ServiceSettings
 from trimtab_gateway.services.service import Service, Shared
 
@@ -123,7 +123,7 @@ class Gateways:
     def _start(self, members: Sequence[Member], rules: Admission | None, random: Random) -> Service:
         shared = Shared(clock=self._timeline, random=random)
         service = Service(SharedState("models/llm", clock=self._timeline), None, shared)
-        service.pool.sources = (StaticMembership("the scene", members),)
+        service.pool.members.sources = (StaticMembership("the scene", members),)
         service.pool.policy_settings = ServiceSettings(llm=True, prefix_aware=True, admission=rules)
         service.pool.update()
         service.hold_queue.on_change = lambda _: self._schedule_round(ROUND_SECONDS)

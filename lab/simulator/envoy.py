@@ -102,7 +102,9 @@ class Envoy:
 
     def _choose_for_retry(self, request: _Request) -> Server:
         """Take the less busy of two random servers, if possible among those that the request has not tried."""
-        listed = [self._servers[each.address] for service in self._picker.directory for each in service.pool.serving()]
+        listed = [
+            self._servers[each.address] for service in self._picker.directory for each in service.pool.health.serving()
+        ]
         candidates = [server for server in listed if server not in request.tried] or listed or request.tried
         return min(self._random.choices(candidates, k=2), key=self._active.__getitem__)
 

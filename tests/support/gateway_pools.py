@@ -61,7 +61,7 @@ class Pools:
         timing = {"seq": self._seq, "published_at": self.clock.time(), "valid_for": 900}
         text = ranking_document(policy=service.policy, endpoints=rows, limit=limit, panic=False, **timing, **fields)
         assert service.pool.state._ranking_cache.offer(text, self.clock.time())
-        for name in service.pool.members:
+        for name in service.pool.members.by_endpoint:
             service.pool.models.record(name, parse_cards([{"id": MODEL}]) if lists_models else None)
         service.on_change()
 

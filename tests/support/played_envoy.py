@@ -32,7 +32,7 @@ class PlayedEnvoy(ProxyPeer):
     def set_servers(self, service, profile, servers, **settings):
         profile = self.pools.shared.profiles[profile]
         self.pools.publish(service, servers, lists_models=profile.lists_models, **settings)
-        for endpoint in service.pool.members:
+        for endpoint in service.pool.members.by_endpoint:
             service.pool.models.record_profile(endpoint, profile)
 
     def start(self, line, body=None, **headers):

@@ -32,14 +32,14 @@ class ColdStart:
     @property
     def is_active(self) -> bool:
         """Whether new requests must wait, because there is no server or the proxy does not know it yet."""
-        return self._is_holding or self._pool.is_asleep
+        return self._is_holding or self._pool.members.is_asleep
 
     def request(self, now: float) -> None:
         """Ask for a scale-up on behalf of a request that has just arrived."""
         self._is_holding = True
         if self._requested_at is None:
             self._requested_at = now
-        if not self._pool.members:
+        if not self._pool.members.by_endpoint:
             self._pool.state.ask_for_servers()
 
     def await_proxies(self) -> None:
@@ -56,7 +56,7 @@ class ColdStart:
         if not self._is_holding:
             return
         pool = self._pool
-        if pool.is_asleep or (pool.state.ranking is None and not pool.members):
+        if pool.members.is_asleep or (pool.state.ranking is None and not pool.members.by_endpoint):
             self._servers_ready_at = None
             if has_requests or self._proxy_may_hold_requests:
                 pool.state.ask_for_servers()

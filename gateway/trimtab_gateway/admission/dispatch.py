@@ -15,7 +15,7 @@ from trimtab_gateway.admission.sweep import Sweep
 from trimtab_gateway.admission.tenants import Tenants
 from trimtab_gateway.admission.waiter import Gate, Need, Waiter
 from trimtab_gateway.admission.working_set import WorkingSet
-from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.request.reasons import ChosenBy
 from trimtab_gateway.scheduling.context import NEGLIGIBLE_BYTES, detour_limit
 from trimtab_gateway.scheduling.filters.kv_cache import FULL_USAGE
@@ -106,7 +106,7 @@ class Dispatcher:
     def _waits_for_holder(self, waiter: Waiter) -> bool:
         """Return whether a follow-up's server is full."""
         holder = waiter.request.holder
-        engine = None if holder is None else self._scheduler.pool.engine(holder.name)
+        engine = None if holder is None else self._scheduler.pool.members.engine(holder.name)
         return engine is not None and engine not in waiter.room.engines
 
     def in_order(self, waiters: Collection[Waiter], rules: Admission, now: float) -> Iterator[Waiter]:

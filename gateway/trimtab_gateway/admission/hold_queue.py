@@ -27,7 +27,7 @@ from trimtab_gateway.admission.terms import Terms
 from trimtab_gateway.admission.wait_causes import record_causes
 from trimtab_gateway.admission.wait_plan import expected_server_seconds, plan_wait
 from trimtab_gateway.admission.waiter import Gate, HeldRequest, Need, Permit, Room, Waiter
-from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.reporting.meter import TrafficMeter
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.reasons import WaitedFor
@@ -262,10 +262,10 @@ class HoldQueue:
 
     def start_round(self) -> list[Waiter]:
         """Send the requests that have room and need nothing else. Return those that claim a slot, best first."""
-        has_servers = self.pool.engines and not self.pool.are_all_servers_asleep
+        has_servers = self.pool.engines and not self.pool.health.are_all_servers_asleep
         if self.terms.rules is None or not has_servers:
             for waiter in [each for each in self.waiters if each.traffic.has_caller or not has_servers]:
-                if self.terms.rules is None or not self.pool.draining_holders(waiter.request):
+                if self.terms.rules is None or not self.pool.members.draining_holders(waiter.request):
                     self._release(waiter)
         self.pool.has_waiting_submissions = any(
             holds_submission(self.pool, each.request) for each in islice(self.waiters, CLAIMS_PER_ROUND)

@@ -14,7 +14,8 @@ from trimtab.contract import Admission
 from trimtab_gateway.admission.room import job_capacity
 from trimtab_gateway.admission.tally import Tally
 from trimtab_gateway.admission.waiter import Waiter
-from trimtab_gateway.pool.pool import Engine, Pool, Tier
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Engine, Tier
 from trimtab_gateway.request.traffic import (
     JOB,
 )
@@ -45,12 +46,12 @@ class Jobs:
     @property
     def on_servers(self) -> int:
         """This gateway's jobs that have an open request or a task."""
-        engines = self._pool.serving_engines() if self.were_seen else ()
+        engines = self._pool.health.serving_engines() if self.were_seen else ()
         return len(self.running) + sum(engine.state.tasks.jobs for engine in engines)
 
     def slots(self, rules: Admission, limit: int | None) -> int:
         """Return how many jobs this gateway should have open, so that no server idles without other traffic."""
-        engines = self._pool.serving_engines()
+        engines = self._pool.health.serving_engines()
         if not engines:
             return 0
         if engines[0].tier >= Tier.DOWN:
@@ -63,16 +64,16 @@ class Jobs:
         are_predictions = self.are_predictions or not self._pool.settings.llm
         stated = self._pool.stated_slots(rules) if are_predictions else inf
         if self.are_tasks:
-            engines = self._pool.serving_engines()
+            engines = self._pool.health.serving_engines()
             return {engine: ceil(engine.state.capacity.task_slots(stated, is_job=True)) for engine in engines}
         capacity = partial(job_capacity, is_prediction=are_predictions, has_foreground=self.has_foreground)
-        return {engine: ceil(capacity(engine.state, stated)) for engine in self._pool.serving_engines()}
+        return {engine: ceil(capacity(engine.state, stated)) for engine in self._pool.health.serving_engines()}
 
     def find_stranded(self, now: float) -> list[Waiter]:
         """Return the jobs that wait for a server which gets no work any more. Their next attempt may move."""
         overdue = (job for job in self.waiting if now - job.arrived_at >= SURPLUS_SECONDS)
-        holders = {job: self._pool.engine(job.request.holder.name) for job in overdue if job.request.holder}
-        return [job for job, engine in holders.items() if engine and engine not in self._pool.serving_engines()]
+        holders = {job: self._pool.members.engine(job.request.holder.name) for job in overdue if job.request.holder}
+        return [job for job, engine in holders.items() if engine and engine not in self._pool.health.serving_engines()]
 
     def find_surplus(self, rules: Admission, limit: int | None, now: float) -> list[Waiter]:
         """Return the jobs that would wait here until the backlog is gone, because other gateways fill the servers."""

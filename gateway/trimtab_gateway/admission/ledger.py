@@ -11,7 +11,8 @@ from math import inf
 
 from trimtab_gateway.admission.holding import holds_tasks, is_task_job
 from trimtab_gateway.admission.waiter import PredictionLimits, Waiter
-from trimtab_gateway.pool.pool import Engine, Pool
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Engine
 
 SLOTS = ""
 """The name of the concurrency limit in the gateways' rows in Redis."""
@@ -55,7 +56,9 @@ class Ledger:
     def granted(self) -> dict[str, int]:
         """The slots that this gateway holds, by the engine's name."""
         return {
-            engine.name: count for engine in self._pool.all_engines if (count := engine.state.capacity.claims.granted)
+            engine.name: count
+            for engine in self._pool.members.all_engines
+            if (count := engine.state.capacity.claims.granted)
         }
 
     @property
@@ -80,12 +83,12 @@ class Ledger:
         limits = self._limits[waiter]
         on_engine = _slots_under(limits, self.claims[waiter])
         if limits.slots < inf and limits.forbids_queue:
-            return on_engine, limits.slots * max(len(self._pool.serving_engines()), 1)
+            return on_engine, limits.slots * max(len(self._pool.health.serving_engines()), 1)
         return on_engine, self._learned_total() if limits.uses_inferred_slots else inf
 
     def _learned_total(self) -> float:
         """Return the learned slots that are free, plus all that are held, even on a server that hangs or has left."""
-        capacities = (engine.state.capacity for engine in self._pool.serving_engines())
+        capacities = (engine.state.capacity for engine in self._pool.health.serving_engines())
         free = sum(max(each.learner.request_bound - each.claims.held, 0) for each in capacities)
         elsewhere = sum(count for name, count in self._granted_elsewhere.items() if not name.endswith(TASKS))
         return max(free, 1) + self.held + elsewhere  # a follow-up may claim a slot on a draining server
@@ -127,7 +130,7 @@ class Ledger:
         """Note the slots that the other gateways hold, by the engine's name, and return whether they have changed."""
         if not (granted or self._granted_elsewhere):
             return False
-        for engine in self._pool.all_engines:
+        for engine in self._pool.members.all_engines:
             engine.state.capacity.claims.elsewhere = granted.get(engine.name, 0)
             engine.state.capacity.claims.tasks_elsewhere = granted.get(engine.name + TASKS, 0)
         has_changed = granted != self._granted_elsewhere

@@ -13,7 +13,7 @@ from itertools import islice
 from trimtab_gateway.admission.room_finder import RoomFinder
 from trimtab_gateway.admission.shared_models import shares_models
 from trimtab_gateway.admission.waiter import Gate, Waiter
-from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.scheduling.filters.loaded_model import load_cost_seconds
 from trimtab_gateway.scheduling.scheduler import Scheduler
 

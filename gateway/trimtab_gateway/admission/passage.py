@@ -78,7 +78,7 @@ class Passage:
     async def wait_for_cold_start(self) -> None:
         """Return once the service has a server. Raise `Answered` if the request cannot wait that long."""
         queue = self._queue
-        if not queue.cold_start.is_active or queue.pool.draining_holders(self._request):
+        if not queue.cold_start.is_active or queue.pool.members.draining_holders(self._request):
             return
         if self._body.takes_scarce_memory:
             queue.refuse(self.waiter, Refusal.COLD_START)

@@ -15,7 +15,7 @@ from trimtab_gateway.admission.sweep import Sweep
 from trimtab_gateway.admission.waiter import Gate, Limits, PredictionLimits
 from trimtab_gateway.engines.decoding import SMALL_BATCH
 from trimtab_gateway.engines.state import EngineState
-from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.pool.server import Engine
 
 NORMAL = Limits(queue=0.3, itl=1.0, slots=1.0, kv_cache=1.0, min_batch=16)
 """Holds a request only if it would miss the SLO in the engine."""

@@ -25,7 +25,8 @@ from trimtab_gateway.admission.sweep import Sweep
 from trimtab_gateway.admission.tenants import Tenant, Tenants
 from trimtab_gateway.admission.waiter import Gate, Limits, Need, PredictionLimits, Room, Waiter
 from trimtab_gateway.admission.working_set import WorkingSet
-from trimtab_gateway.pool.pool import Engine, Pool
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Engine
 
 LONG_PREFILL_SHARE = 0.7
 """A prefill cannot be interrupted. One engine gets no background prompt that takes this part of the TTFT target."""
@@ -71,7 +72,7 @@ class RoomFinder:
 
     def for_class(self, waiter: Waiter) -> Room:
         """Return the engines with room for a request's class. This is cheap, because it does not route the request."""
-        if holders := self._pool.draining_holders(waiter.request):
+        if holders := self._pool.members.draining_holders(waiter.request):
             return self.on_engine(waiter, holders[0])
         room = self._under_limits(waiter)
         if waiter not in self.allowed:
@@ -133,7 +134,11 @@ class RoomFinder:
     def _reserved_engine(self, waiter: Waiter, room: Room) -> Engine | None:
         """Return the engine that must stay free of this request's prefill, if there is one."""
         is_background = (waiter.traffic.yields or room.is_flooding) and self._has_foreground
-        if not is_background or waiter.remote_prefill is not None or len(engines := self._pool.serving_engines()) <= 1:
+        if (
+            not is_background
+            or waiter.remote_prefill is not None
+            or len(engines := self._pool.health.serving_engines()) <= 1
+        ):
             return None
         reserve = max(engines, key=attrgetter("name"))  # the same at all gateways
         seconds = reserve.prefill_seconds(waiter.uncached_bytes_on(reserve), self._now, may_guess=not waiter.has_slo)

@@ -31,5 +31,5 @@ def list_uses(pool: Pool, now: float) -> list[Use]:
 def record_uses(pool: Pool, uses: Iterable[Use], now: float) -> None:
     """Take in the other gateways' uses."""
     for endpoint, model, age_ms in uses:
-        if server := pool.members.get(endpoint):
+        if server := pool.members.by_endpoint.get(endpoint):
             server.model_cache.record_use_elsewhere(str(model), now - age_ms / 1000)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from trimtab_gateway.pool.pool import Engine, Pool
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Engine
 
 WINDOW_ENGINES = 32
 """The engines that one search visits in turn. With fewer, room that no event announces stays unused for longer."""
@@ -26,14 +27,14 @@ class Sweep:
 
     def engines(self) -> Sequence[Engine]:
         """Return the engines in the window, with those that have recently finished some work."""
-        engines = self._pool.serving_engines()
+        engines = self._pool.health.serving_engines()
         if len(engines) <= WINDOW_ENGINES:
             return engines
         start = self._position % len(engines)
         window = engines[start : start + WINDOW_ENGINES]
         window += engines[: WINDOW_ENGINES - len(window)]
         worst_tier = max(engine.server.tier for engine in window)
-        current = (each for each in self._revisited if self._pool.engine(each.name) is each)
+        current = (each for each in self._revisited if self._pool.members.engine(each.name) is each)
         return list(dict.fromkeys([*window, *(each for each in current if each.server.tier <= worst_tier)]))
 
     def announce(self, engine: Engine | None) -> None:

@@ -80,7 +80,7 @@ class Terms:
     def limit_under(self, rules: Admission) -> int | None:
         """Return the concurrency limit that these rules imply."""
         if rules.queue is None and rules.slots:
-            return rules.slots * len(self._pool.serving())
+            return rules.slots * len(self._pool.health.serving())
         return self._pool.limit
 
     def rules_for(self, request: Request) -> Admission | None:
@@ -128,7 +128,7 @@ class Terms:
         # A request that yields waits for the other tenants' sake, whatever the speed.
         if waiter.yield_reason or waiter.remote_prefill is not None or reason is Refusal.QUEUE_FULL:
             return False
-        is_confirmed = any(engine.state.backlog.has_seen_queue(now) for engine in self._pool.serving_engines())
+        is_confirmed = any(engine.state.backlog.has_seen_queue(now) for engine in self._pool.health.serving_engines())
         return waiter.gate is Gate.PREFILL_TIME and not is_confirmed
 
     def rank(self, request: Request, *, is_counted: bool) -> tuple[TrafficClass, int]:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from operator import attrgetter
 
 from trimtab_gateway.admission.waiter import Gate, Need, Waiter
-from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.request.reasons import WaitedFor
 
 _TIER = attrgetter("tier")

@@ -8,7 +8,8 @@ from trimtab.contract import Admission
 from trimtab_gateway.admission.refusal import allowed_wait_seconds, longest_wait_seconds, slack_seconds
 from trimtab_gateway.admission.waiter import Waiter
 from trimtab_gateway.engines.predictions import TARGET_SHARE
-from trimtab_gateway.pool.pool import Engine, Pool
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Engine
 
 MAX_WAIT_SECONDS = 3500.0
 """Upper limit of the hold time, because Envoy's message timeout cannot exceed one hour."""
@@ -20,7 +21,7 @@ def expected_server_seconds(
     """Return the part of a request's SLO that its server will take, given the mean response time."""
     if waiter.is_prediction and (target := rules.latency_target_seconds):
         # The mean still includes the queues that saturated servers had before they were limited.
-        is_limited = any(engine.state.predictions.limit < inf for engine in pool.serving_engines())
+        is_limited = any(engine.state.predictions.limit < inf for engine in pool.health.serving_engines())
         if is_limited:
             return TARGET_SHARE * target
     if waiter.is_stream and home is not None:

@@ -13,7 +13,7 @@ from trimtab.contract import Admission
 from trimtab_gateway.admission.counters import AdmissionCounters, Refusal
 from trimtab_gateway.admission.tenants import WORK_PER_REQUEST_BYTES, Tenant
 from trimtab_gateway.engines.decoding import SMALL_BATCH
-from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.traffic import (
     TrafficClass,

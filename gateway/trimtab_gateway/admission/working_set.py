@@ -12,7 +12,8 @@ from collections.abc import Sequence
 
 from trimtab.balancer.prompt import Prompt
 from trimtab_gateway.admission.waiter import Session, Waiter
-from trimtab_gateway.pool.pool import Engine, Pool
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.runtime.averages import DecayingRatio
 
 EVICTED_SESSION_SHARE = 0.9

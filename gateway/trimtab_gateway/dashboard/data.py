@@ -23,7 +23,7 @@ from trimtab_gateway.dashboard.traffic import QUANTILE, EngineWork, Latency, Sam
 from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.load import load_of, load_of_engine
-from trimtab_gateway.pool.pool import Engine, Server, Tier
+from trimtab_gateway.pool.server import Engine, Server, Tier
 from trimtab_gateway.request.traffic import JOB
 from trimtab_gateway.scheduling.metrics import NO_REQUESTS, Histogram, metrics_of
 from trimtab_gateway.services.directory import Directory
@@ -86,7 +86,7 @@ class DashboardData:
         pool = service.pool
         if pool.settings.llm:
             pool.refresh(self._clock.monotonic())  # expires the readings of an unused service
-        totals = {server: metrics_of(server) for server in pool.members.values()}
+        totals = {server: metrics_of(server) for server in pool.members.by_endpoint.values()}
         return Sample(
             servers={server: metrics.copy() for server, metrics in totals.items() if metrics.requests},
             engines={engine: read_work(engine) for server in totals for engine in server.engines},
@@ -129,7 +129,7 @@ class DashboardData:
                 "window_seconds": window_seconds,
                 "llm": pool.settings.llm,
                 "prefix_aware": pool.settings.prefix_aware,
-                "asleep": pool.is_asleep,
+                "asleep": pool.members.is_asleep,
                 "models": models[:MAX_MODELS],
                 "model_count": len(models),
                 "swaps": {"load_seconds": pool.load_time.seconds} if pool.swaps_models else None,
@@ -171,7 +171,7 @@ def _diagnose(service: Service, counted: Sample, seconds: float) -> Diagnosis:
     waiters = [waiter for waiter in queue.waiters if waiter.gate or waiter.need is not Need.ROOM]
     held = Counter(_find_gate(waiter) for waiter in waiters if not waiter.room.waits_for_prefill)
     held.update(Gate.PREFILL_TIME for each in queue.decode_queues for w in each.waiters if w.room.waits_for_prefill)
-    engines = [engine for engine in service.pool.serving_engines() if engine.tier < Tier.DOWN]
+    engines = [engine for engine in service.pool.health.serving_engines() if engine.tier < Tier.DOWN]
     loads = [_measure_load(engine, counted.engines.get(engine, EngineWork()), seconds) for engine in engines]
     if queue.decode_queues:
         loads = [load._replace(prefill_tokens_per_step=inf) for load in loads]
@@ -267,7 +267,7 @@ def _row_order(server: Server) -> tuple[bool, str]:
 
 def _describe_servers(service: Service, counted: Sample, window_seconds: float, now: float) -> list[dict[str, Any]]:
     """Describe a service's servers and their recent traffic, with the unhealthy ones first."""
-    servers = sorted(filterfalse(is_unidentified, service.pool.members.values()), key=_row_order)
+    servers = sorted(filterfalse(is_unidentified, service.pool.members.by_endpoint.values()), key=_row_order)
     recent = {server: counted.servers.get(server, NO_REQUESTS) for server in servers}
     total_requests = sum(metrics.requests for metrics in recent.values())
     service.pool.refresh(now)

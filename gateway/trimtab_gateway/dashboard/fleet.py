@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from typing import Any
 
 from trimtab_gateway.dashboard.recent_requests import describe_requests
-from trimtab_gateway.pool.pool import Server, Tier
+from trimtab_gateway.pool.server import Server, Tier
 from trimtab_gateway.services.directory import Directory
 
 MAX_TENANT_ROWS = 50
@@ -22,7 +22,7 @@ def is_unidentified(server: Server) -> bool:
 
 def describe_fleet(directory: Directory) -> dict[str, Any]:
     """Describe the servers without a known model, the requests without a service, and the busiest tenants."""
-    servers = (server for service in directory.all_services for server in service.pool.members.values())
+    servers = (server for service in directory.all_services for server in service.pool.members.by_endpoint.values())
     usage: dict[str, Counter[str]] = defaultdict(Counter)
     for (_, tenant, token_type), count in directory.usage.tokens.items():
         usage[tenant][token_type] += count

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from trimtab_gateway.pool.health import HealthState
-from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.server import Server
 
 MAX_LOADED_MODELS = 12
 """The models that are shown for one server. More make its row taller, and add series."""

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from trimtab.balancer.shared_state import BYTES_PER_TOKEN
 from trimtab_gateway.admission.counters import WAIT_SECONDS_BUCKETS
 from trimtab_gateway.dashboard.model_loads import ModelLoads
-from trimtab_gateway.pool.pool import Engine, Server
+from trimtab_gateway.pool.server import Engine, Server
 from trimtab_gateway.scheduling.metrics import NO_REQUESTS, RESPONSE_SECONDS_BUCKETS, Failure, Histogram, ServerMetrics
 
 QUANTILE = 0.95

@@ -68,7 +68,7 @@ class ServerList:
         if self._built_from != directory.version and now >= self._paused_until:
             self._built_from = directory.version
             only = directory.only()
-            if only is not None and only.pool.is_asleep:
+            if only is not None and only.pool.members.is_asleep:
                 draining = directory.pools()
                 self.pools = {WAKING: [ANY_POOL], **draining}
                 self._version = " ".join((SCALED_TO_ZERO_VERSION, *draining))

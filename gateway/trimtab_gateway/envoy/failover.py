@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from trimtab_gateway.pool.pool import Server, Tier
+from trimtab_gateway.pool.server import Server, Tier
 from trimtab_gateway.profiles.routes import Route
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.scheduler import Scheduler
@@ -21,7 +21,7 @@ def is_repeatable(request: Request, route: Route) -> bool:
 def has_spare_servers(scheduler: Scheduler, request: Request, chosen: Server) -> bool:
     """Return whether a retry would leave a healthy server for the request's model untouched."""
     pool = scheduler.pool
-    servers = pool.serving()
+    servers = pool.health.serving()
     if pool.models.servers_differ:
         servers = list({engine.server for engine in scheduler.eligible(request)})
     spare_count = 0

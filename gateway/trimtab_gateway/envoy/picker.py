@@ -62,7 +62,7 @@ class Picker:
         self.directory.refresh()
         self.directory.shared.watches.push_updates()
         for service in self.directory.all_services:
-            service.pool.check_sleep()
+            service.pool.members.check_sleep()
             service.hold_queue.poll()
             if service.pool.routes.open_streams:
                 self._warn_about_streams(service.pool)
@@ -72,7 +72,7 @@ class Picker:
 
     def _warn_about_streams(self, pool: Pool) -> None:
         """Name each route whose streams keep all other requests waiting."""
-        slots = sum(engine.state.capacity.stated for engine in pool.serving_engines())
+        slots = sum(engine.state.capacity.stated for engine in pool.health.serving_engines())
         for route in pool.routes.open_streams.find_blocking_routes(slots, self.directory.shared.clock.monotonic()):
             self.warn_once(
                 f"{pool.policy}: open streams of {route} hold all slots. "

@@ -88,9 +88,9 @@ def _assign(service: Service, request: Request, body: Body, engine: str, shared:
             raise GrpcError(UNAVAILABLE, str(error)) from error
     if request.holder is not None and request.holder.is_required:
         raise Answered(HOLDER_GONE)
-    if service.pool.is_asleep:  # since the request arrived
+    if service.pool.members.is_asleep:  # since the request arrived
         raise Answered(still_starting(service.hold_queue.cold_start.retry_after(shared.clock.monotonic())))
-    raise Answered(ALL_SERVERS_ASLEEP if service.pool.are_all_servers_asleep else NO_SERVER)
+    raise Answered(ALL_SERVERS_ASLEEP if service.pool.health.are_all_servers_asleep else NO_SERVER)
 
 
 class RoutedRequest:
@@ -211,8 +211,8 @@ class RoutedRequest:
         pool = self._service.pool
         if not (pool.models.servers_differ or self._request.has_several_services):
             return True
-        shortest = min(each.models.shortest_context_tokens for each in (pool, *pool.neighbours))
-        server = pool.server_at(self._assignment.address)
+        shortest = min(each.models.shortest_context_tokens for each in (pool, *pool.health.neighbours))
+        server = pool.members.server_at(self._assignment.address)
         is_shortest = server is None or pool.models.context_tokens(server.endpoint, self._request.model) <= shortest
         return is_shortest or estimate_tokens(self._request, prompts) <= shortest
 

@@ -29,7 +29,7 @@ from trimtab_gateway.metrics.jobs import job_metrics
 from trimtab_gateway.metrics.model_loads import swap_metrics
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.load import load_of, slots_of
-from trimtab_gateway.pool.pool import Server, Tier
+from trimtab_gateway.pool.server import Server, Tier
 from trimtab_gateway.request.proxy_buffers import UNKNOWN_SERVICE, ProxyBuffers
 from trimtab_gateway.scheduling.metrics import Histogram, ServerMetrics, metrics_of
 from trimtab_gateway.services.directory import Directory

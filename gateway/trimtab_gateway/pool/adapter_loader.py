@@ -16,7 +16,8 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab._outage_log import OutageLog
 from trimtab_gateway.pool.model_client import ModelClient, ModelListError, NoModelList
 from trimtab_gateway.pool.models import is_valid_name
-from trimtab_gateway.pool.pool import Pool, Server, Tier
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Server, Tier
 from trimtab_gateway.runtime.tasks import is_cancelled
 
 SERVERS_PER_ROUND = 4

@@ -6,7 +6,8 @@ import logging
 from http import HTTPStatus
 from weakref import WeakSet
 
-from trimtab_gateway.pool.pool import Pool, Server
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Server
 
 log = logging.getLogger("gateway")
 _warned: WeakSet[Pool] = WeakSet()

@@ -7,7 +7,7 @@ from math import inf
 from trimtab_gateway.capacity.record import SlotUsage, Source
 from trimtab_gateway.engines.reading import EngineReading, combine
 from trimtab_gateway.engines.state import NO_READING, EngineState
-from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.server import Server
 
 
 def load_of(server: Server, now: float) -> EngineReading:

@@ -83,7 +83,7 @@ class ModelLists:
 
     def on_members(self) -> None:
         """Forget the servers that have left, and look at any new ones."""
-        members = self._pool.members
+        members = self._pool.members.by_endpoint
         self._servers = {endpoint: server for endpoint, server in self._servers.items() if endpoint in members}
         self._has_new_members.set()
 
@@ -91,7 +91,7 @@ class ModelLists:
         """Look again at the servers that could not be recognised, or whose models were still loading."""
         self.on_members()
         for endpoint, server in self._servers.items():
-            if server.search.error and not self._pool.members[endpoint].health.probe_error:
+            if server.search.error and not self._pool.members.by_endpoint[endpoint].health.probe_error:
                 server.search.attempts_left = SIGNATURE_ATTEMPTS
                 server.failures = 1
                 self._may_be_due.set()
@@ -133,9 +133,9 @@ class ModelLists:
 
     def problems(self) -> list[str]:
         """Describe what could not be found out, for the log."""
-        unusable = self._pool.addresses.unusable
+        unusable = self._pool.members.addresses.unusable
         problems = [f"{endpoint} is left out: {reason}" for endpoint, reason in unusable.items()]
-        down = set(self._pool.down_endpoints())  # the pool reports these
+        down = set(self._pool.health.down_endpoints())  # the pool reports these
         servers = {endpoint: server for endpoint, server in self._servers.items() if endpoint not in down}
         failed = [(endpoint, server.error) for endpoint, server in servers.items() if server.error]
         if failed:
@@ -167,8 +167,10 @@ class ModelLists:
         seen = {endpoint for endpoint, server in self._servers.items() if server.is_list_wanted or not is_list_wanted}
         if is_list_wanted:  # `serve` may recognise a server only after it has been asked
             seen -= {each for each in pool.models.unasked() if each in seen and self._has_new_api(each)}
-        unseen = (each for each in (pool.models.unasked() if is_list_wanted else pool.members) if each not in seen)
-        is_resolving = pool.addresses.resolver.is_resolving
+        unseen = (
+            each for each in (pool.models.unasked() if is_list_wanted else pool.members.by_endpoint) if each not in seen
+        )
+        is_resolving = pool.members.addresses.resolver.is_resolving
         profiles = {each: pool.models.profile_of(each) for each in unseen if not is_resolving(each)}
         return {
             endpoint: _ServerState(is_list_wanted=is_list_wanted, lists_only_natively=profile.lists_only_natively)
@@ -219,7 +221,7 @@ class ModelLists:
     async def _ask(self, endpoint: str, server: _ServerState, calls: asyncio.Semaphore) -> None:
         """Find out what one server is, and read its models into the catalog if routing needs them."""
         pool = self._pool
-        member = pool.members.get(endpoint)
+        member = pool.members.by_endpoint.get(endpoint)
         if member is not None and member.address and not (pool.settings.llm or member.inspection):
             async with calls:
                 await self._recognise(endpoint, member.upstream, server.search, None)
@@ -232,7 +234,7 @@ class ModelLists:
         if profile.listing is not None:
             server.has_answered = True
             async with calls:
-                await self._read_native_list(endpoint, pool.addresses.upstream(endpoint), server)
+                await self._read_native_list(endpoint, pool.members.addresses.upstream(endpoint), server)
             pool.models.record(endpoint, None)
         server.record_attempt(self._clock.monotonic(), has_failed=bool(server.error or server.search.error))
         self._on_change()
@@ -244,7 +246,9 @@ class ModelLists:
         is_reachable = True
         try:
             async with calls:
-                upstream = self._pool.addresses.upstream(endpoint)  # without an address if it has left in the meantime
+                upstream = self._pool.members.addresses.upstream(
+                    endpoint
+                )  # without an address if it has left in the meantime
                 cards = await self._client.fetch(upstream) if upstream.address else None
             if cards is not None:
                 server.has_answered = True

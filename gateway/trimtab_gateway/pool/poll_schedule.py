@@ -9,7 +9,8 @@ from __future__ import annotations
 from math import inf
 
 from trimtab_gateway.engines.state import VALID_SECONDS
-from trimtab_gateway.pool.pool import Pool, Server
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Server
 
 TICK_SECONDS = 0.1
 """How often to call `is_due`. A longer tick takes less CPU time, and bunches the readings."""
@@ -36,7 +37,7 @@ def is_in_use(pool: Pool, last_request_at: float, now: float) -> bool:
     """Return whether a service has had requests recently. If not, only `sleep_check_at` applies."""
     if now - last_request_at < ACTIVE_SECONDS:
         return True
-    return any(engine.state.models_in_flight or engine.state.tasks.count for engine in pool.all_engines)
+    return any(engine.state.models_in_flight or engine.state.tasks.count for engine in pool.members.all_engines)
 
 
 def is_due(server: Server, last_read_at: float, now: float) -> bool:

@@ -19,7 +19,8 @@ from trimtab_gateway.engines.state import VALID_SECONDS
 from trimtab_gateway.pool.client import ClientError, NoAnswer, Page, TooLarge
 from trimtab_gateway.pool.model_client import ModelClient
 from trimtab_gateway.pool.poll_schedule import BUSY_SECONDS, TICK_SECONDS, is_due, is_in_use, sleep_check_at
-from trimtab_gateway.pool.pool import Pool, Server, Tier
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Server, Tier
 from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.profiles.profile import Profile
 from trimtab_gateway.runtime.tasks import is_cancelled, wait_for_event
@@ -154,7 +155,7 @@ class Poller:
     def _update_targets(self) -> None:
         """Keep one target for each server whose profile reports its load."""
         self._have_servers_changed = False
-        with_tasks = () if self._pool.settings.llm else self._pool.draining.values()
+        with_tasks = () if self._pool.settings.llm else self._pool.members.draining.values()
         draining = [each for each in with_tasks if each.drain and not each.drain.is_drained]
         previous = self._targets
         self._targets = {}
@@ -197,7 +198,7 @@ class Poller:
             _record_tasks(target, combine(reading.engines))
         # An unreadable server counts as awake. A reading that began before a command may not show its effect.
         if target.read_at > target.server.commanded_at:
-            self._pool.record_sleep(target.server, is_asleep=bool(reading.is_asleep))
+            self._pool.health.record_sleep(target.server, is_asleep=bool(reading.is_asleep))
         target.server.reports_sleep |= reading.is_asleep is not None
         is_frozen = not reading.is_asleep and any(engine.state.is_frozen for engine in target.server.engines)
         target.frozen_since = min(target.frozen_since, now) if is_frozen else inf

@@ -18,7 +18,8 @@ from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.health_check import PATH, REFUSED, UNAVAILABLE, Probe, ask_readiness
 from trimtab_gateway.pool.identify import Inspection
 from trimtab_gateway.pool.life_cycle import DRAIN_SECONDS, START_SECONDS, Drain
-from trimtab_gateway.pool.pool import Pool, Server
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Server
 from trimtab_gateway.runtime.lag import timeout_without_lag
 from trimtab_gateway.runtime.tasks import is_cancelled, wait_for_event
 
@@ -64,7 +65,7 @@ class Watcher:
         self._lookup_may_be_due = asyncio.Event()
         self._is_route_trusted = False  # whether a healthy server has passed where another one failed
         self._serves_despite_503 = False
-        pool.on_suspicion = self._on_suspicion
+        pool.health.on_suspicion = self._on_suspicion
 
     def on_servers(self) -> None:
         """Note that the servers or their availability may have changed."""
@@ -93,14 +94,14 @@ class Watcher:
 
     def _applies(self, check: Check, server: Server) -> bool:
         """Return whether a server is still where it was when a check began."""
-        servers = self._pool.draining if check == self._follow_drain else self._pool.members
+        servers = self._pool.members.draining if check == self._follow_drain else self._pool.members.by_endpoint
         return servers.get(server.endpoint) is server
 
     def _due_checks(self) -> Iterator[tuple[Check, Server]]:
         """Yield the checks that should be running."""
         pool = self._pool
-        for server in pool.members.values():
-            if server.inspection is not None and not pool.addresses.resolver.is_resolving(server.endpoint):
+        for server in pool.members.by_endpoint.values():
+            if server.inspection is not None and not pool.members.addresses.resolver.is_resolving(server.endpoint):
                 yield self._follow_url, server
         for server in pool.servers:
             if server.health.needs_probe:
@@ -108,15 +109,15 @@ class Watcher:
             is_new = server.health.is_proven and server.inspection is None and not server.startup.is_checked
             if is_new or server.startup.is_starting:
                 yield self._follow_start, server
-        for server in pool.draining.values():
+        for server in pool.members.draining.values():
             yield self._follow_drain, server
 
     async def _follow_dns(self) -> None:
         """Keep the addresses of the servers' host names current, until cancelled."""
         pool = self._pool
         while not is_cancelled():
-            await pool.resolver.resolve_due(pool.down_endpoints(), pool.update)
-            due_at = min(pool.resolver.due_times(pool.down_endpoints()).values(), default=inf)
+            await pool.members.resolver.resolve_due(pool.health.down_endpoints(), pool.update)
+            due_at = min(pool.members.resolver.due_times(pool.health.down_endpoints()).values(), default=inf)
             seconds = None if due_at == inf else max(due_at - self._clock.monotonic(), 0.0)
             await wait_for_event(self._lookup_may_be_due, seconds)
 
@@ -139,7 +140,7 @@ class Watcher:
         startup.is_checked = True
         self._serves_despite_503 &= bool(error)
         startup.since = self._clock.monotonic()
-        self._pool.record_start(server, is_starting=error == UNAVAILABLE and not self._serves_despite_503)
+        self._pool.health.record_start(server, is_starting=error == UNAVAILABLE and not self._serves_despite_503)
         if startup.is_starting:
             log.info("%s is starting: %s", server.endpoint, error)
 
@@ -149,7 +150,7 @@ class Watcher:
         while server.startup.is_starting:
             await asyncio.sleep(INTERVAL_SECONDS)
             if not await self._is_still_starting(server):
-                self._pool.record_start(server, is_starting=False)
+                self._pool.health.record_start(server, is_starting=False)
                 log.info("%s is up: %s", server.endpoint, server.description or "it has started")
 
     async def _is_still_starting(self, server: Server) -> bool:
@@ -179,7 +180,7 @@ class Watcher:
             before = inspection.summary
             if error := await self._connect(server):
                 inspection.record_outage()
-                self._pool.record_probe(server, error)
+                self._pool.health.record_probe(server, error)
                 server.awaits_inspection = True
             elif self._clock.monotonic() >= inspection.due_at:
                 await self._inspect(server, inspection, outage_log)
@@ -204,14 +205,14 @@ class Watcher:
         if not server.startup.is_starting and (not was_identified or description != last.describe()):
             log.info("%s is up: %s", server.endpoint, description)
         if not server.reports_sleep:  # otherwise the poller knows better
-            self._pool.record_sleep(server, is_asleep=identity.is_asleep)
+            self._pool.health.record_sleep(server, is_asleep=identity.is_asleep)
 
     async def _probe_until_up(self, server: Server) -> None:
         """Probe a server until it passes, and no further request fails."""
         health = server.health
         while health.needs_probe or health.probe_error:
             health.needs_probe = False
-            self._pool.record_probe(server, await self._find_fault(server))
+            self._pool.health.record_probe(server, await self._find_fault(server))
             await asyncio.sleep(INTERVAL_SECONDS)
 
     async def _find_fault(self, server: Server) -> str:
@@ -247,15 +248,15 @@ class Watcher:
         while failures < GONE_AFTER_FAILURES and error != REFUSED and self._clock.monotonic() < drain.deadline:
             await asyncio.sleep(INTERVAL_SECONDS)
             self._check_drained(server, drain)
-            if drain.is_drained and self._gateway.is_listed(server) and not self._pool.has_member_like(server):
+            if drain.is_drained and self._gateway.is_listed(server) and not self._pool.members.has_member_like(server):
                 break  # another service has taken it over
             error = await self._connect(server)
             failures = failures + 1 if error else 0
-            self._pool.record_probe(server, error)
+            self._pool.health.record_probe(server, error)
         if not drain.is_drained:
             cause = error or f"removed {DRAIN_SECONDS:g} s ago"
             self._log_drain(server, f"is gone ({cause}), so any results that were not fetched are lost")
-        self._pool.forget(server)
+        self._pool.members.forget(server)
 
     def _check_drained(self, server: Server, drain: Drain) -> None:
         """Record whether a draining server still has requests, tasks or clients."""
@@ -274,7 +275,7 @@ class Watcher:
             self._log_drain(server, "may still run requests that Envoy sent by itself; check before you stop it")
         else:
             self._log_drain(server, "is drained and idle: this gateway knows of no requests or unfetched tasks on it")
-        self._pool.on_availability()
+        self._pool.health.on_availability()
 
     def _log_drain(self, server: Server, news: str) -> None:
         """Log a step of a drain, unless the server has only moved to another name or service."""

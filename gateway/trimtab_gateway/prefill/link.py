@@ -20,7 +20,7 @@ from trimtab.contract import Admission
 from trimtab_gateway.admission import room
 from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.admission.waiter import Limits
-from trimtab_gateway.pool.pool import Engine, Tier
+from trimtab_gateway.pool.server import Engine, Tier
 from trimtab_gateway.scheduling.scheduler import Scheduler
 
 PREFILL_QUEUE_SECONDS = 0.5

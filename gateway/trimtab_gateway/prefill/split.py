@@ -9,7 +9,7 @@ from math import inf
 from trimtab.balancer.prompt import BLOCK_GROWTH_DIVISOR, Prompt
 from trimtab.contract import Admission
 from trimtab_gateway.admission.waiter import Limits, Room, Waiter
-from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.prefill.link import Outcome, PrefillLink, Transfer
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.assignment import Assignment
@@ -106,7 +106,7 @@ class Split:
         if self.assignment is None:
             link.outcomes[Outcome.UNAVAILABLE] += 1
             link.warn("no prefill server is up", now)
-            if link.pool.is_asleep:
+            if link.pool.members.is_asleep:
                 link.hold_queue.cold_start.request(now)
             return None
         _, uncached_bytes = self.assignment.prompt_and_uncached_bytes

@@ -11,7 +11,8 @@ from trimtab.balancer.shared_state import REFUSAL_STATUSES
 from trimtab_common.traffic_report import Activity, GatewayReport, ServerReport
 from trimtab_gateway.capacity.record import Source
 from trimtab_gateway.pool.health import HealthState
-from trimtab_gateway.pool.pool import Pool, Server
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Server
 from trimtab_gateway.reporting.task_meter import TaskMeter
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.runtime import http_status
@@ -179,7 +180,7 @@ class TrafficMeter:
         for request in (*self._waiting.values(), *(request for request, _ in self._running.values())):
             report.open_jobs += not request.traffic.has_caller
             report.open_leased += not request.traffic.takes_limit
-        report.open_jobs += sum(engine.state.tasks.jobs for engine in self._pool.all_engines)
+        report.open_jobs += sum(engine.state.tasks.jobs for engine in self._pool.members.all_engines)
         counts = {name: count for name, count in self._counts.items() if count}
         self._counts.clear()
         self._reported_at = now
@@ -188,7 +189,7 @@ class TrafficMeter:
     def _add_tasks(self, servers: defaultdict[str, ServerReport], now: float, observers: int) -> None:
         """Add the work whose submission has been answered."""
         self._longest_seconds = max(self._longest_seconds, self._tasks.count_progress(now))
-        for engine in self._pool.all_engines:
+        for engine in self._pool.members.all_engines:
             tasks = engine.state.tasks
             if not tasks.unfinished:
                 continue
@@ -253,7 +254,7 @@ def _slots_of(server: Server) -> float:
 def _typical_slots(pool: Pool) -> tuple[float, str]:
     """Return the median slots of the servers whose slots are most certain, and their source."""
     by_source = defaultdict[Source | None, list[Server]](list)
-    for server in pool.serving():
+    for server in pool.health.serving():
         by_source[server.engines[0].state.slot_usage.source].append(server)
     known = ((median_low(map(_slots_of, by_source[source])), source.value) for source in Source if source in by_source)
     return next(known, (0.0, ""))

@@ -8,7 +8,8 @@ from math import inf
 
 from trimtab_common.traffic_report import Activity
 from trimtab_gateway.engines.tasks import MAX_POLL_GAP_SECONDS, Task
-from trimtab_gateway.pool.pool import Engine, Pool
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Engine
 
 
 @dataclass(slots=True)
@@ -40,7 +41,7 @@ class TaskMeter:
 
     def count_progress(self, now: float) -> float:
         """Count what has happened since the last call, and return the longest time that a task has had on a server."""
-        engines = set(self._pool.all_engines)
+        engines = set(self._pool.members.all_engines)
         longest_seconds = 0.0
         for engine in engines:
             for task in engine.state.tasks.open:

@@ -14,8 +14,9 @@ from trimtab_gateway.engines.model_cache import ModelUse
 from trimtab_gateway.engines.state import SentRequest
 from trimtab_gateway.engines.tasks import Task
 from trimtab_gateway.pool.host_check import warn_of_refused_host
-from trimtab_gateway.pool.pool import Engine, Pool, Server, Tier
+from trimtab_gateway.pool.pool import Pool
 from trimtab_gateway.pool.progress import Attempt
+from trimtab_gateway.pool.server import Engine, Server, Tier
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.reasons import ChosenBy
 from trimtab_gateway.runtime import http_status
@@ -178,7 +179,7 @@ class Assignment:
             warn_of_refused_host(chosen, status)
         may_be_loading = status >= http_status.BAD_REQUEST and chosen.profile.ready is not None
         if attempts > 1 or not status or may_be_loading or status >= http_status.INTERNAL_SERVER_ERROR:
-            chosen.pool.suspect(chosen)
+            chosen.pool.health.suspect(chosen)
         if not follows_failure:
             self._record_status(status, was_retried=attempts > 1 and served_by not in ("", self.address))
         if served_by in ("", self.address):
@@ -187,7 +188,7 @@ class Assignment:
                 self._sent.answered_at = self._clock.monotonic()
                 self._sent.has_ended = not self._request.is_streaming
             elif status == http_status.OK:
-                chosen.pool.record_command(chosen, self._request.path)
+                chosen.pool.health.record_command(chosen, self._request.path)
             if chosen.tier is Tier.DOWN and http_status.OK <= status < http_status.BAD_REQUEST:
                 self._record_recovery()
             self._release_if_cheap()
@@ -266,7 +267,7 @@ class Assignment:
         """Count an error against the server, unless the same request has already failed elsewhere."""
         server = self._server
         if self._classification.is_inference and not self._request.failed_on:
-            server.health.record_fault(server.pool.peers_of(server), self._clock.monotonic())
+            server.health.record_fault(server.pool.health.peers_of(server), self._clock.monotonic())
 
     def abandon(self) -> float:
         """Note that nobody waits for the response any more, and return the seconds until the server should be done.
@@ -277,7 +278,7 @@ class Assignment:
         if attempt is None:
             return 0.0
         server = self._server
-        seconds = server.health.record_abandoned(attempt, server.pool.peers_of(server), self._clock.monotonic())
+        seconds = server.health.record_abandoned(attempt, server.pool.health.peers_of(server), self._clock.monotonic())
         self._update_health()
         goes_on = self._measures_speed and self._classification.is_prediction and not server.profile.stops_on_disconnect
         return seconds if goes_on else 0.0
@@ -287,7 +288,7 @@ class Assignment:
         server = self._server
         needs_inference = server.profile.ready or server.awaits_inspection or self._request.holder is not None
         if self._classification.is_inference or not needs_inference:
-            server.pool.record_probe(server, "")
+            server.pool.health.record_probe(server, "")
 
     def _release_if_cheap(self) -> None:
         """Stop counting a poll, a heartbeat or an event socket as load once it is answered."""
@@ -348,7 +349,7 @@ class Assignment:
             self.ticket.release_with_status(status)
             if status >= http_status.INTERNAL_SERVER_ERROR:
                 self._record_fault()
-                self._server.pool.suspect(self._server)
+                self._server.pool.health.suspect(self._server)
 
     def on_unanswered(self) -> None:
         """Record that the client left before the first byte of the response's body."""
@@ -357,7 +358,7 @@ class Assignment:
             self.failure = Failure.UNANSWERED
             self._server.pool.state.release_unanswered(self.ticket)
             if self._server.stats.last_success_at < self.ticket.started:
-                self._server.pool.suspect(self._server)
+                self._server.pool.health.suspect(self._server)
 
     def on_response_id(self, response_id: str) -> None:
         """Record that the server has stored this response."""
@@ -446,12 +447,14 @@ class Assignment:
 
     def _update_health(self) -> None:
         """Let the server's health reflect the outcome at once."""
-        self._server.pool.update_health(self._server, self._clock.monotonic())
+        self._server.pool.health.update(self._server, self._clock.monotonic())
 
 
 def _find_server(pool: Pool, address: str) -> Server | None:
     """Return the server with this IP:PORT, in a pool or in another that has one of its models."""
-    return next(filter(None, (candidate.server_at(address) for candidate in (pool, *pool.neighbours))), None)
+    return next(
+        filter(None, (candidate.members.server_at(address) for candidate in (pool, *pool.health.neighbours))), None
+    )
 
 
 def _has_rank_everywhere(engine: Engine) -> bool:
@@ -459,7 +462,11 @@ def _has_rank_everywhere(engine: Engine) -> bool:
     if not engine.rank:
         return True
     pool = engine.pool
-    return all(len(server.engines) > engine.rank for each in (pool, *pool.neighbours) for server in each.serving())
+    return all(
+        len(server.engines) > engine.rank
+        for each in (pool, *pool.health.neighbours)
+        for server in each.health.serving()
+    )
 
 
 def failure_of(status: int) -> Failure:

@@ -10,7 +10,8 @@ from statistics import fmean
 
 from trimtab.balancer.prompt import Prompt
 from trimtab_gateway.engines.speed import tolerate
-from trimtab_gateway.pool.pool import Engine, Pool
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.reasons import ChosenBy
 from trimtab_gateway.scheduling.slot_cache import usable_bytes

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from math import inf
 
 from trimtab.balancer.shared_state import MISS_WEIGHT
-from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.scheduling.context import MAX_DETOUR_FACTOR, NEGLIGIBLE_BYTES, Context
 
 PENDING_PREFILL_WEIGHT = MISS_WEIGHT

@@ -10,7 +10,7 @@ from operator import add, sub
 from weakref import WeakKeyDictionary
 
 from trimtab.balancer.shared_state import Ticket
-from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.server import Server
 
 PICK_SECONDS_BUCKETS = (0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.01, 0.05)
 RESPONSE_SECONDS_BUCKETS = tuple(step * 10.0**power for power in range(-3, 3) for step in (1, 1.5, 2, 2.5, 3, 4, 5, 7))

@@ -16,7 +16,8 @@ from types import MappingProxyType
 
 from trimtab.balancer.shared_state import rendezvous_order
 from trimtab_gateway.pool.health import HealthState
-from trimtab_gateway.pool.pool import Engine, Pool
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.reasons import ChosenBy
 from trimtab_gateway.scheduling import equal_hits
@@ -134,7 +135,7 @@ def _eligible(context: Context, among: Sequence[Engine] | None = None) -> Sequen
     engines: Sequence[Engine] = among or ()
     for pool in context.pools if among is None else ():
         pool.refresh(context.now)
-        if pool.draining and (holders := pool.draining_holders(context.request)):
+        if pool.members.draining and (holders := pool.members.draining_holders(context.request)):
             engines = [*engines, *holders]
         engines = [*engines, *pool.engines] if engines else pool.engines
     for keep, rule in _requirements:

@@ -10,7 +10,8 @@ from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.prompt import Prompt
-from trimtab_gateway.pool.pool import Engine, Pool
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.context import Prompts
@@ -92,9 +93,9 @@ class Scheduler:
         pool = self.pool
         started_at = self._clock.monotonic()
         prompt = prompts.get(pool)
-        server = pool.engine(endpoint) or self.choose(request, prompt)
+        server = pool.members.engine(endpoint) or self.choose(request, prompt)
         if server is None:
-            if pool.source is None:
+            if pool.members.source is None:
                 pool.state.ask_for_servers()
                 raise UnknownServers(f"no endpoint is known: {pool.state.status().fault}")
             self.metrics.failures[Failure.NO_SERVER] += 1
@@ -106,7 +107,7 @@ class Scheduler:
             server,
             request,
             prompts,
-            has_alternative=request.has_several_services or len(pool.serving()) > 1,
+            has_alternative=request.has_several_services or len(pool.health.serving()) > 1,
             assignments=self._assignments,
             metrics=self.metrics,
             clock=self._clock,
@@ -118,12 +119,12 @@ class Scheduler:
 
     def record_late_report(self, address: str, *, failed: bool, response_id: str) -> None:
         """Apply what the proxy reports about a request that is no longer in flight, to the server at `address`."""
-        server = self.pool.server_at(address)
+        server = self.pool.members.server_at(address)
         if server is None:
             return
         if failed:
             self.metrics.failures[Failure.ERROR_EVENT] += 1
             self.pool.state.record(server.endpoint, 0.0, ok=False)
-            self.pool.suspect(server)
+            self.pool.health.suspect(server)
         if response_id:
             self.pool.state.record_response(server.endpoint, response_id)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from operator import eq
 
 from trimtab.balancer.prompt import BLOCK_ENDS, Prompt
-from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.pool.server import Engine
 
 
 def usable_bytes(engine: Engine, prompt: Prompt) -> int:

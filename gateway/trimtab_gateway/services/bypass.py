@@ -108,17 +108,17 @@ class Bypass:
             return "its servers load models on demand"
         if self._keeps_burst(service):
             return "a burst of prompts finishes sooner with cache-aware routing"
-        if not (self._directory.is_ready and service.is_running) or pool.are_all_servers_asleep:
+        if not (self._directory.is_ready and service.is_running) or pool.health.are_all_servers_asleep:
             return _NOT_RUNNING
         unasked = set(pool.models.unasked())
-        return _NOT_RUNNING if any(server.endpoint in unasked for server in pool.serving()) else ""
+        return _NOT_RUNNING if any(server.endpoint in unasked for server in pool.health.serving()) else ""
 
     def _keeps_burst(self, service: Service) -> bool:
         """Return whether a service's LLM servers are so slow that a burst would only wait there, in a worse order."""
         pool = service.pool
         if service.balancer is not Balancing.AUTO or service.is_bypassed or not self._overload.may_be_burst:
             return False
-        response_seconds = (engine.state.service_seconds or inf for engine in pool.serving_engines())
+        response_seconds = (engine.state.service_seconds or inf for engine in pool.health.serving_engines())
         return pool.settings.llm and min(response_seconds, default=0.0) > LONG_WAIT_SECONDS
 
     def _route_to(self, service: Service) -> DirectService:

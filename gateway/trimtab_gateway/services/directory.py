@@ -10,7 +10,7 @@ from enum import StrEnum
 from trimtab.contract import Balancing
 from trimtab_gateway.pool.inference_pool import InferencePools
 from trimtab_gateway.pool.models import merge_cards
-from trimtab_gateway.pool.pool import Server, Tier
+from trimtab_gateway.pool.server import Server, Tier
 from trimtab_gateway.prefill.link import PrefillLink
 from trimtab_gateway.profiles.profile import ModelCard
 from trimtab_gateway.request.headers import Request
@@ -58,23 +58,23 @@ class _Listing:
 
 def _weights_of(service: Service) -> dict[str, int]:
     """Return Envoy's weight for each server of a service that is left to it."""
-    servers = service.pool.serving() if service.balancer is Balancing.ENVOY else ()
+    servers = service.pool.health.serving() if service.balancer is Balancing.ENVOY else ()
     top_weight = max((server.stats.weight for server in servers), default=0.0) or 1.0
     return {server.address: max(round(WEIGHT_STEPS * server.stats.weight / top_weight), 1) for server in servers}
 
 
 def _needs_picker(service: Service) -> bool:
     """Return whether Envoy must refuse a service's requests without the picker, as it could return another's file."""
-    return service.pool.routes.state.files_collide and len(service.pool.members) > 1
+    return service.pool.routes.state.files_collide and len(service.pool.members.by_endpoint) > 1
 
 
 def _sources_of(service: Service) -> object:
     """Return all that a service's listing depends on, at a cost that does not grow with its models."""
     pool = service.pool
-    addresses = {endpoint: pool.addresses.address(endpoint) for endpoint in pool.members}
-    serving = {server.endpoint for server in pool.serving()}
-    flags = (pool.source is not None, pool.is_asleep, service.has_state, service.bindings.has_names)
-    return pool.models.version, addresses, serving, set(pool.draining), flags, _weights_of(service)
+    addresses = {endpoint: pool.members.addresses.address(endpoint) for endpoint in pool.members.by_endpoint}
+    serving = {server.endpoint for server in pool.health.serving()}
+    flags = (pool.members.source is not None, pool.members.is_asleep, service.has_state, service.bindings.has_names)
+    return pool.models.version, addresses, serving, set(pool.members.draining), flags, _weights_of(service)
 
 
 class Directory:
@@ -118,7 +118,7 @@ class Directory:
 
     def _is_listed(self, server: Server) -> bool:
         """Return whether any service gives a server new work, under any name."""
-        return any(service.pool.has_member_like(server) for service in self._all_services.values())
+        return any(service.pool.members.has_member_like(server) for service in self._all_services.values())
 
     def __iter__(self) -> Iterator[Service]:
         return iter(list(self._services.values()))
@@ -230,8 +230,10 @@ class Directory:
         """Whether enough is known to route. Until then, the proxy keeps the servers that it has."""
         if not self._has_been_ready and self.is_complete:
             services = self._services.values()
-            has_servers = not services or any(service.pool.source is not None for service in services)
-            self._has_been_ready = has_servers and all(s.is_discovered and not s.pool.is_loading for s in services)
+            has_servers = not services or any(service.pool.members.source is not None for service in services)
+            self._has_been_ready = has_servers and all(
+                s.is_discovered and not s.pool.members.is_loading for s in services
+            )
         return self._has_been_ready
 
     def only(self) -> Service | None:
@@ -240,7 +242,9 @@ class Directory:
 
     def by_name(self, name: str) -> Service | None:
         """Return the service for `namespace/name`, or for a name that only one namespace has."""
-        retired = (each for each in self.retired if name in self._own_names(each) and each.pool.has_awaited_results)
+        retired = (
+            each for each in self.retired if name in self._own_names(each) and each.pool.members.has_awaited_results
+        )
         if "/" in name:
             return self._services.get(name) or self.aliases.get(name) or next(retired, None)
         matches = [service for policy, service in self._services.items() if policy.partition("/")[2] == name]
@@ -312,14 +316,22 @@ class Directory:
     def _list(self, service: Service) -> _Listing:
         """Build a service's listing."""
         pool = service.pool
-        pools: dict[str, tuple[str, ...]] = {server.address: (FOLLOW_UP_POOL,) for server in pool.draining.values()}
+        pools: dict[str, tuple[str, ...]] = {
+            server.address: (FOLLOW_UP_POOL,) for server in pool.members.draining.values()
+        }
         if service in self.retired:
             return _Listing({}, [], pools, knows_servers=True, is_asleep=False)
         if service.policy not in self._services:
             addresses = (server.address for server in pool.servers)
-            return _Listing({}, [], dict.fromkeys(addresses, (PREFILL_POOL,)), pool.source is not None, pool.is_asleep)
+            return _Listing(
+                {},
+                [],
+                dict.fromkeys(addresses, (PREFILL_POOL,)),
+                pool.members.source is not None,
+                pool.members.is_asleep,
+            )
         cards = dict(pool.models.cards())
-        serving = {server.endpoint for server in pool.serving()}
+        serving = {server.endpoint for server in pool.health.serving()}
         all_names = self.models_of(service)
         names = pool.models.names_by_endpoint(all_names)
         served = {name for endpoint in serving for name in names.get(endpoint, ())}
@@ -334,11 +346,17 @@ class Directory:
             own_pools = [f"model:{name}" for name in own_names if is_serving or name not in served]
             own_pools += whole if is_serving else ()
             may_hold_state = service.has_state or service.bindings.has_names
-            if may_hold_state and pool.members[endpoint].tier in (Tier.STARTING, Tier.UNWEIGHTED, Tier.DOWN):
+            if may_hold_state and pool.members.by_endpoint[endpoint].tier in (
+                Tier.STARTING,
+                Tier.UNWEIGHTED,
+                Tier.DOWN,
+            ):
                 own_pools.append(FOLLOW_UP_POOL)
-            if own_pools and (address := pool.addresses.address(endpoint)):
+            if own_pools and (address := pool.members.addresses.address(endpoint)):
                 pools[address] = tuple(sorted(own_pools))
-        return _Listing(cards, all_names, pools, pool.source is not None, pool.is_asleep, _weights_of(service))
+        return _Listing(
+            cards, all_names, pools, pool.members.source is not None, pool.members.is_asleep, _weights_of(service)
+        )
 
     def _rebuild(self) -> None:
         """Index the services by model, and divide the memory for prefix indexes by their numbers of servers."""
@@ -360,4 +378,4 @@ class Directory:
             for service in services:
                 neighbours[service].update(services)
         for service, others in neighbours.items():
-            service.pool.set_neighbours([other.pool for other in others if other is not service])
+            service.pool.health.set_neighbours([other.pool for other in others if other is not service])

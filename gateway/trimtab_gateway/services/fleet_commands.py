@@ -15,7 +15,7 @@ from urllib.parse import unquote
 
 from trimtab_gateway.pool import client
 from trimtab_gateway.pool.model_client import KEY_REFUSALS, ModelClient
-from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.pool.server import Server
 from trimtab_gateway.profiles.routes import Route
 from trimtab_gateway.request.answer import Answer, Answered, error
 from trimtab_gateway.request.headers import Request
@@ -60,7 +60,7 @@ class FleetCommand:
         self._model_client = model_client
         self._request = request
         self._route = unquote(request.path)
-        self._servers = [server for service in services for server in service.pool.members.values()]
+        self._servers = [server for service in services for server in service.pool.members.by_endpoint.values()]
         self.is_reset = route.fleet == "repeat"
         self._clears_prefix_cache = route.clears_prefix_cache
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from http import HTTPStatus
 
-from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.profiles.routes import JOB_POLL_ROUTE
 from trimtab_gateway.request.answer import Answer, Answered
 from trimtab_gateway.request.headers import JOB_HEADER, Classification, Holder, Request
@@ -25,7 +25,7 @@ def describe_check(service: Service, request: Request, engine: Engine) -> str:
 def apply_task_step(service: Service, request: Request, now: float) -> None:
     """Bind a poll to its task's engine. Raise `Answered` if that is gone, or the request reports the task's end."""
     step, key, name = request.headers[JOB_HEADER].split(" ", 2)
-    engine = service.pool.engine(name) or next(iter(service.pool.draining_engines(name)), None)
+    engine = service.pool.members.engine(name) or next(iter(service.pool.members.draining_engines(name)), None)
     if engine is None:
         raise Answered(HOLDER_GONE)
     if step == END_STEP:

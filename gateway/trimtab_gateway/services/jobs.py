@@ -7,7 +7,7 @@ from http import HTTPStatus
 from math import inf
 from typing import Any
 
-from trimtab_gateway.pool.pool import Tier
+from trimtab_gateway.pool.server import Tier
 from trimtab_gateway.request.answer import Answer
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.services.directory import Directory

@@ -7,7 +7,7 @@ from http import HTTPStatus
 
 from trimtab_gateway.engines.readers.parsing import read_entries
 from trimtab_gateway.pool.model_client import ModelClient, ModelListError
-from trimtab_gateway.pool.pool import Server, Tier
+from trimtab_gateway.pool.server import Server, Tier
 from trimtab_gateway.profiles.profile import ModelCard
 from trimtab_gateway.request.answer import Answer
 from trimtab_gateway.request.headers import Request

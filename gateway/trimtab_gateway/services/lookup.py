@@ -134,7 +134,7 @@ def may_name_new_model(service: Service, request: Request) -> bool:
     if not (request.calls_generation_api and request.is_body_readable):
         return False
     pool = service.pool
-    swaps_models = len(pool.members) > 1 and any(profile.swaps_models for profile in pool.models.profiles)
+    swaps_models = len(pool.members.by_endpoint) > 1 and any(profile.swaps_models for profile in pool.models.profiles)
     return swaps_models and _may_have_more_models(service)
 
 
@@ -192,7 +192,9 @@ def for_no_model(directory: Directory, request: Request) -> list[Service] | Answ
     """
     services = sorted(directory.by_protocol(request), key=attrgetter("policy"))
     if request.pool_ips is not None:
-        services = [each for each in services if directory.inference_pools.identifies(each.pool.members)] or services
+        services = [
+            each for each in services if directory.inference_pools.identifies(each.pool.members.by_endpoint)
+        ] or services
     are_llms = all(service.pool.settings.llm for service in services)
     owners = _route_owners(services, request)
     profiles = directory.shared.profiles
@@ -222,7 +224,7 @@ def _interchangeable(services: list[Service], request: Request) -> list[Service]
     if request.calls_generation_api and all(map(_accepts_any_model, services)):
         return services
     first = services[0]
-    return [service for service in services if service is first or service.pool in first.pool.neighbours]
+    return [service for service in services if service is first or service.pool in first.pool.health.neighbours]
 
 
 def _route_owners(services: Iterable[Service], request: Request) -> list[Service]:

@@ -74,7 +74,7 @@ class ModelSearch:
         services = list(self._directory)
         unseen = [service for service in services if _must_be_started(service)]
         for service in unseen:
-            if service.pool.is_asleep:
+            if service.pool.members.is_asleep:
                 service.pool.state.ask_for_servers()
         refreshed_at = min((service.discovery.refreshed_at for service in services), default=now)
         for outcome, search in list(self._searches.items()):

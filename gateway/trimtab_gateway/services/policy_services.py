@@ -130,10 +130,10 @@ class PolicyServices:
     def _prepare(self, service: Service) -> None:
         """Give a new service its pods and its policy's file."""
         policy = service.policy
-        service.pool.sources = service.default_sources
+        service.pool.members.sources = service.default_sources
         if namespace := self._namespaces.get(_namespace_of(policy)):
             self._pods_of[policy] = pods = PodMembership(namespace, None)
-            service.pool.sources = (pods, *service.pool.sources)
+            service.pool.members.sources = (pods, *service.pool.members.sources)
             namespace.listeners[policy] = partial(_on_pods_changed, service, pods)
         self._apply_file(service)
 
@@ -142,8 +142,8 @@ class PolicyServices:
         pool = service.pool
         file = self._files.get(pool.policy) or PolicyFile()
         pool.policy_settings = file.settings
-        pool.addresses.key_owner = pool.policy
-        pool.addresses.server_name = file.settings.server_name
+        pool.members.addresses.key_owner = pool.policy
+        pool.members.addresses.server_name = file.settings.server_name
         if (pods := self._pods_of.get(pool.policy)) is not None:
             pods.set_rule(file.pods)
         pool.update()

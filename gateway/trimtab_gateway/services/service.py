@@ -28,7 +28,8 @@ from trimtab_gateway.pool.model_client import ModelClient
 from trimtab_gateway.pool.model_lists import REFRESH_SECONDS, ModelLists
 from trimtab_gateway.pool.model_store import ModelStore
 from trimtab_gateway.pool.poller import Poller
-from trimtab_gateway.pool.pool import Pool, Server, Tier
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Server, Tier
 from trimtab_gateway.pool.upstream import Upstream, Upstreams
 from trimtab_gateway.pool.watcher import Watcher
 from trimtab_gateway.prefill.link import PrefillLink
@@ -166,10 +167,10 @@ class Service:
         self._model_store = ModelStore(pool, redis if shared.routes_by_model else None, self._report_change, clock)
         self.watcher = Watcher(pool, shared)
         self.poller = Poller(pool, shared.model_client, shared.page_client, clock)
-        pool.sources = self.default_sources = (RankingMembership(), fallback_membership(shared.fallback))
-        pool.lag = shared.lag
+        pool.members.sources = self.default_sources = (RankingMembership(), fallback_membership(shared.fallback))
+        pool.health.lag = shared.lag
         pool.on_update = self._on_pool_update
-        pool.on_availability = self._on_availability
+        pool.health.on_availability = self._on_availability
         pool.update()
 
     @property
@@ -178,7 +179,7 @@ class Service:
         pool = self.pool
         needs_models = self._shared.routes_by_model or (pool.models.is_enabled and self.names_model_in_path)
         lacks_models = needs_models and (pool.models.unasked() or not self._model_store.has_loaded)
-        return not (lacks_models or pool.resolver.unresolved() or self.discovery.awaits_first_look)
+        return not (lacks_models or pool.members.resolver.unresolved() or self.discovery.awaits_first_look)
 
     @property
     def names_model_in_path(self) -> bool:
@@ -221,7 +222,9 @@ class Service:
     @property
     def is_running(self) -> bool:
         """Whether a request would reach a server without a cold start."""
-        return not self.hold_queue.cold_start.is_active and any(s.tier is not Tier.DOWN for s in self.pool.serving())
+        return not self.hold_queue.cold_start.is_active and any(
+            s.tier is not Tier.DOWN for s in self.pool.health.serving()
+        )
 
     def needs_body(self, request: Request) -> bool:
         """Return whether a request's body holds a prompt to read, or a model on which the choice of server depends."""
@@ -261,13 +264,13 @@ class Service:
         pool = self.pool
         status = pool.state.status()
         problems = [status.fault] if status.fault else []
-        problems += pool.problems()
+        problems += pool.health.problems()
         problems += self.discovery.problems()
         problems += self._find_redis_problems()
-        routing = f"requests go to {_count(len(pool.serving()), 'server')}"
-        if pool.is_asleep:
+        routing = f"requests go to {_count(len(pool.health.serving()), 'server')}"
+        if pool.members.is_asleep:
             routing = "the service sleeps, and requests wait"
-        elif pool.are_all_servers_asleep:
+        elif pool.health.are_all_servers_asleep:
             routing = "all servers sleep, and inference requests get 503"
         elif self.is_bypassed and self.balancer is Balancing.ENVOY:
             routing += ", chosen by Envoy"
@@ -279,10 +282,10 @@ class Service:
         if self._shared.routes_by_model and self.is_discovered:
             model_count = len(pool.models.cards())
             summary += f", {_count(model_count, 'model')}"
-            if not model_count and pool.settings.llm and pool.source is not None:
+            if not model_count and pool.settings.llm and pool.members.source is not None:
                 problems.append("no model name is known; list the names in the policy's routing.models")
-        if pool.source is not None:
-            summary += f", servers from {pool.source.name}"
+        if pool.members.source is not None:
+            summary += f", servers from {pool.members.source.name}"
         return summary, problems
 
     def _find_redis_problems(self) -> list[str]:

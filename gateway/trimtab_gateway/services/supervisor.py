@@ -71,9 +71,9 @@ class Supervisor:
         shared = self._directory.shared
         pool = service.pool
         service.hold_queue.refuse_all()
-        pool.sources = (StaticMembership("its removed policy", ()),)
+        pool.members.sources = (StaticMembership("its removed policy", ()),)
         pool.update()
-        if not pool.has_awaited_results and all(map(shared.is_listed, pool.draining.values())):
+        if not pool.members.has_awaited_results and all(map(shared.is_listed, pool.members.draining.values())):
             self._stop(service)
             return
         self._retired[service.policy] = service
@@ -83,7 +83,7 @@ class Supervisor:
     async def _stop_when_drained(self, service: Service) -> None:
         """Stop a retired service after its drain, unless it is wanted again by then."""
         while self._retired.get(service.policy) is service:
-            if not service.pool.is_draining:
+            if not service.pool.members.is_draining:
                 self._stop(self._retired.pop(service.policy))
                 self.on_drained()
             await asyncio.sleep(INTERVAL_SECONDS)

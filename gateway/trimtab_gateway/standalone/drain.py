@@ -39,7 +39,7 @@ class Drain:
 
     def may_close_streams(self) -> bool:
         """Return whether this is a stop, and no stream can be waiting for a task that this gateway has submitted."""
-        engines = (engine for service in self._picker.directory for engine in service.pool.all_engines)
+        engines = (engine for service in self._picker.directory for engine in service.pool.members.all_engines)
         return self._stopping.is_set() and not any(engine.state.tasks.own for engine in engines)
 
     async def wait(self, notice: str = "") -> None:

@@ -98,7 +98,7 @@ class ListedServices:
     async def _follow_dns(self) -> None:
         """Apply changes of the listed names' addresses, until cancelled."""
         while not is_cancelled():
-            down = [endpoint for each in self._services.values() for endpoint in each.pool.down_endpoints()]
+            down = [endpoint for each in self._services.values() for endpoint in each.pool.health.down_endpoints()]
             await self._resolver.resolve_due(down, self._apply_list)
             await asyncio.sleep(REREAD_SECONDS)
 
@@ -163,7 +163,9 @@ class ListedServices:
         self._directory.aliases = self._find_aliases()
         stopped = self._supervisor.keep_only({service.policy for service in self._services.values()})
         self._mixed.difference_update(stopped)
-        self._directory.shared.routes_by_model |= any(each.pool.has_awaited_results for each in self._directory.retired)
+        self._directory.shared.routes_by_model |= any(
+            each.pool.members.has_awaited_results for each in self._directory.retired
+        )
         if all(each.is_checked for each in self._inspections.values()) and not self._resolver.unresolved():
             self._supervisor.mark_complete()
 
@@ -221,7 +223,7 @@ class ListedServices:
 
     def _prepare(self, service: Service) -> None:
         """Have a new service share the lookups of the listed names."""
-        service.pool.addresses.resolver = self._resolver
+        service.pool.members.addresses.resolver = self._resolver
 
     def _update(
         self, service: Service, inspections: Mapping[str, Inspection], given_names: Sequence[str], prefill: str | None
@@ -243,7 +245,7 @@ class ListedServices:
         settings = listed.fleet.settings_of(given_names)[kind]
         notices = settings.notices if has_identified else ()
         pool = service.pool
-        pool.sources = (StaticMembership(self._name_source(inspections), members, problem),)
+        pool.members.sources = (StaticMembership(self._name_source(inspections), members, problem),)
         pool.policy_settings = replace(settings, prefill=prefill, notices=notices)
         pool.update()
 

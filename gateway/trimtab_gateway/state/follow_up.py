@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable
 from trimtab._clock import Clock
 from trimtab.balancer.shared_state import rendezvous_order
 from trimtab_gateway.admission.holding import holds_submission
-from trimtab_gateway.pool.pool import Engine, Tier
+from trimtab_gateway.pool.server import Engine, Tier
 from trimtab_gateway.profiles.profile import StateRules
 from trimtab_gateway.profiles.routes import JOB_POLL_ROUTE, UNKNOWN_ROUTE
 from trimtab_gateway.request.answer import JOB_NOT_TAKEN, Answered
@@ -91,7 +91,7 @@ class FollowUp:
             return
         self.names = names
         self.known = await self.bindings.read(names.all_keys)
-        if self._pool.draining:
+        if self._pool.members.draining:
             self.known = {key: relocate(self._pool, key, binding) for key, binding in self.known.items()}
         ids = self._bindings_of(names.ids)
         check_owner(request, ids)
@@ -139,7 +139,7 @@ class FollowUp:
         """Bind the session of a submission that has waited. Return its engine, or "" if it is bound elsewhere."""
         if not self._binds_on_dispatch:
             return engine_name
-        engine = self._pool.engine(engine_name) or self._scheduler.choose(self.request, None)
+        engine = self._pool.members.engine(engine_name) or self._scheduler.choose(self.request, None)
         if engine is None:
             return ""
         server = await self._bind_sessions(engine.endpoint, may_move=True)
@@ -177,7 +177,7 @@ class FollowUp:
     def cookie_to_set(self, server: str) -> str:
         """Return the `Set-Cookie` header for a client that has no cookie of a running server; empty for any other."""
         is_sticky = self.rules.sticky and self.classification.route.starts_session
-        if not (self.rules.has_cookie and (self._starts_session or is_sticky)) or server in self._pool.draining:
+        if not (self.rules.has_cookie and (self._starts_session or is_sticky)) or server in self._pool.members.draining:
             return ""
         if self._can_keep_session(self._server_of_cookie()) and not self._has_moved:
             return ""
@@ -185,7 +185,7 @@ class FollowUp:
 
     def _can_keep_session(self, server: str) -> bool:
         """Return whether a server is up and awake."""
-        member = self._pool.members.get(server)
+        member = self._pool.members.by_endpoint.get(server)
         return is_up(self._pool, server) and (member is None or member.tier is not Tier.ASLEEP)
 
     def _bindings_of(self, keys: Iterable[str]) -> list[Binding]:
@@ -201,16 +201,16 @@ class FollowUp:
         cookie = self.rules.has_cookie and find_cookie(self.request, policy)
         if not cookie:
             return ""
-        endpoints = (*self._pool.members, *self._pool.draining)
+        endpoints = (*self._pool.members.by_endpoint, *self._pool.members.draining)
         return next((each for each in endpoints if cookie_for(policy, each) == cookie), "")
 
     def _choose_server(self) -> Engine | None:
         """Choose a new session's server: by load, or by its client's address if nothing else will identify it."""
         request = self.request
         if self._can_keep_session(server := self._server_of_cookie()):
-            return self._pool.members[server].engines[0]
+            return self._pool.members.by_endpoint[server].engines[0]
         if self._needs_address:
-            engines = {engine.stats: engine for engine in self._pool.serving_engines()}
+            engines = {engine.stats: engine for engine in self._pool.health.serving_engines()}
             order = rendezvous_order(f"{request.owner} {request.client_address}", list(engines))
             return engines[order[0]] if order else None
         engine = self._scheduler.choose(request, None)
@@ -234,7 +234,7 @@ class FollowUp:
     def _record_return(self, holder: Holder) -> None:
         """Count a polled task as load, and note which routes have state."""
         self._record_fetch(holder.name, self.names.ids)
-        engine = self._pool.engine(holder.name)
+        engine = self._pool.members.engine(holder.name)
         for key in filter(self.known.__contains__, self.names.ids):
             binding = self.known[key]
             if binding.is_task and engine is not None:
@@ -244,7 +244,7 @@ class FollowUp:
 
     def _record_fetch(self, holder: str, names: Iterable[str]) -> None:
         """Note that a client has returned for the tasks of these names."""
-        engine = self._pool.engine(holder) or next(iter(self._pool.draining_engines(holder)), None)
+        engine = self._pool.members.engine(holder) or next(iter(self._pool.members.draining_engines(holder)), None)
         if engine is not None:
             for name in names:
                 engine.server.results.record_fetch(name)

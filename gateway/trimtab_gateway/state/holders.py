@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from http import HTTPStatus
 
 from trimtab_gateway.pool.health_check import REFUSED
-from trimtab_gateway.pool.pool import Pool, Tier
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Tier
 from trimtab_gateway.pool.upstream import IP_SUFFIX
 from trimtab_gateway.request.answer import Answered, error
 from trimtab_gateway.request.headers import Holder, Request
@@ -33,7 +34,7 @@ _NOT_FOUND = error(HTTPStatus.NOT_FOUND, "Nothing with this id exists for this A
 
 def is_up(pool: Pool, holder: str) -> bool:
     """Return whether an engine or a server can take new work."""
-    found = pool.engine(holder) or pool.members.get(holder)
+    found = pool.members.engine(holder) or pool.members.by_endpoint.get(holder)
     return found is not None and bool(found.address) and found.tier is not Tier.DOWN
 
 
@@ -44,15 +45,15 @@ def _is_reachable(pool: Pool, holder: str) -> bool:
 
 def is_draining(pool: Pool, holder: str) -> bool:
     """Return whether an engine or a server can answer follow-ups, but takes no new work."""
-    return any(engine.tier is not Tier.DOWN for engine in pool.draining_engines(holder))
+    return any(engine.tier is not Tier.DOWN for engine in pool.members.draining_engines(holder))
 
 
 def relocate(pool: Pool, key: str, binding: Binding) -> Binding:
     """Return an id's binding, corrected if its holder's host name has passed to another server since."""
-    successor = pool.members.get(binding.holders[0])
+    successor = pool.members.by_endpoint.get(binding.holders[0])
     if successor is None or len(binding.holders) > 1:
         return binding
-    for endpoint, server in pool.draining.items():
+    for endpoint, server in pool.members.draining.items():
         had_name = endpoint.startswith(successor.endpoint + IP_SUFFIX)
         if had_name and server.results.has_issued(key) and not successor.results.has_issued(key):
             return binding._replace(holders=(endpoint,))
@@ -89,7 +90,7 @@ def holder_of_ids(
     if len(holders) != 1:
         return None
     holder = holders.pop()
-    engine = pool.engine(holder)
+    engine = pool.members.engine(holder)
     if engine is not None and is_work and engine.is_failing:
         return None
     # A task that blocks its server's event loop also fails the probe. If Envoy cannot connect, it tries another.
@@ -118,7 +119,7 @@ def holder_of_files(pool: Pool, files: Sequence[Binding], session: str) -> Holde
         )
     if files or session:
         return _require(pool, _common_holder(files, session) if files else session)
-    if len(pool.members) > 1:
+    if len(pool.members.by_endpoint) > 1:
         raise Answered(_AMBIGUOUS)
     return None
 
@@ -142,5 +143,5 @@ def _require(pool: Pool, holder: str) -> Holder:
     """Return the only server that may answer, or raise `Answered` if it is lost."""
     if _is_reachable(pool, holder):
         return Holder(holder, is_required=True)
-    exists = pool.engine(holder) or holder in pool.members or pool.draining_engines(holder)
+    exists = pool.members.engine(holder) or holder in pool.members.by_endpoint or pool.members.draining_engines(holder)
     raise Answered(HOLDER_DOWN if exists else HOLDER_GONE)

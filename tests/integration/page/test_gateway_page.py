@@ -44,7 +44,7 @@ def cells(page, heading):
 def test_an_llm_shows_its_slo_its_queue_and_each_servers_figures(gateway, render):
     admission = Admission(first_token_seconds=2.0, inter_token_seconds=0.1)
     service = gateway.add("chat", [1, 2], llm=True, prefix_aware=True, admission=admission)
-    service.pool.record_probe(service.pool.members[endpoint(1)], "Connection refused")
+    service.pool.health.record_probe(service.pool.members.by_endpoint[endpoint(1)], "Connection refused")
     service.hold_queue.counters.refused[Refusal.TIMEOUT] += 3
     for _ in range(2):
         assignment = gateway.route(input="x" * 100_000)
@@ -94,8 +94,8 @@ def test_model_and_server_names_with_markup_stay_text(gateway, render, clock):
     ranking = ranking_document(policy=pool.policy, endpoints=rows, limit=None, panic=False, **timing)
     assert pool.state._ranking_cache.offer(ranking, clock.time())
     pool.models.record(endpoint(1), parse_cards([{"id": MARKUP}]))
-    pool.record_probe(pool.members[endpoint(1)], MARKUP)
-    pool.members[endpoint(1)].description = MARKUP
+    pool.health.record_probe(pool.members.by_endpoint[endpoint(1)], MARKUP)
+    pool.members.by_endpoint[endpoint(1)].description = MARKUP
     page = render()
     escaped = MARKUP.replace("<", "&lt;").replace(">", "&gt;")
     assert f"Model: {escaped}" in page
@@ -150,7 +150,7 @@ def test_an_overload_is_red_only_against_a_stated_slo(gateway, render, has_slo):
 def test_a_dead_server_is_the_only_red_and_the_page_fits_360_px(gateway, render, tmp_path):
     fleet = Fleet(2, pools=gateway)
     pool = fleet.service.pool
-    pool.record_probe(pool.members[endpoint(1)], "x" * 200)
+    pool.health.record_probe(pool.members.by_endpoint[endpoint(1)], "x" * 200)
     gateway.play_fleet(fleet, 20, 1)
     page = render()
     assert red_texts(page) == ["1 of 2", "down"]
@@ -175,7 +175,7 @@ def test_a_dead_server_gets_one_banner_although_its_model_list_fails_too(gateway
     discovery.cancel()
     gateway.loop.run_until_complete(asyncio.wait([discovery]))
     assert f"cannot read the models of {endpoint(1)}: Connection refused" in gateway.services()[0]["problems"]
-    service.pool.record_probe(service.pool.members[endpoint(1)], "Connection refused")
+    service.pool.health.record_probe(service.pool.members.by_endpoint[endpoint(1)], "Connection refused")
     banners = re.findall("<li>(.*?)</li>", render())
     assert [banner for banner in banners if endpoint(1) in banner] == [f"{endpoint(1)} is down (Connection refused)"]
 
@@ -210,7 +210,7 @@ def test_the_page_says_when_the_gateway_stops_answering(gateway, render, monkeyp
 def test_a_server_that_swaps_shows_its_model_as_text(gateway, render):
     pool = gateway.add("images", [1, 2]).pool
     pool.load_time.seconds = 1.5
-    cache = pool.members[endpoint(1)].model_cache
+    cache = pool.members.by_endpoint[endpoint(1)].model_cache
     cache.record_use_elsewhere(MARKUP, 0.0)
     cache.loads = 2
     cache.load_seconds = 3.0

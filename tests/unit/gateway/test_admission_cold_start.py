@@ -46,7 +46,7 @@ def test_requests_of_a_dead_picker_ask_for_only_one_start():
     cold_start, pool, asked = cold_start_of()
     cold_start.adopt_proxy_held_requests()
     cold_start.advance(0.0, has_requests=False)
-    pool.is_asleep = True
+    pool.members.is_asleep = True
     cold_start.advance(1.0, has_requests=False)
     assert not asked
 

@@ -26,7 +26,7 @@ def llm_service(clock, servers=1):
 
 def decoding_engine(clock, batch_size, itl_seconds):
     """Return the state of an engine that has decoded a batch at this speed for a second, without a queue."""
-    server = llm_service(clock).pool.members[endpoint(1)]
+    server = llm_service(clock).pool.members.by_endpoint[endpoint(1)]
     for tokens in (100.0, 200.0, 300.0):
         clock.advance(0.5)
         reading = EngineReading(batch_size, 0, 0.1, itl_count=tokens, itl_seconds=tokens * itl_seconds)

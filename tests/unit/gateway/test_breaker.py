@@ -42,7 +42,7 @@ def count_sent(desk, clients, after_seconds):
 def test_a_failing_server_gets_one_trial_after_a_pause(desk, traffic):
     clients = [desk.send(traffic=traffic) for _ in range(5)]
     assert [count_sent(desk, clients, 0.6 * MIN_PAUSE_SECONDS) for _ in range(3)] == [0, 1, 1]
-    assert "is failing" in desk.service.pool.problems()[0]
+    assert "is failing" in desk.service.pool.health.problems()[0]
 
 
 def test_a_successful_trial_opens_all_slots(desk):

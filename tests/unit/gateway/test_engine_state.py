@@ -23,10 +23,10 @@ class Fleet:
             engine.state.cache_tokens = 100_000
 
     def state(self, number):
-        return self.pool.members[endpoint(number)].engines[0].state
+        return self.pool.members.by_endpoint[endpoint(number)].engines[0].state
 
     def report(self, number, reading):
-        self.pool.members[endpoint(number)].record_reading(reading, self.clock.monotonic())
+        self.pool.members.by_endpoint[endpoint(number)].record_reading(reading, self.clock.monotonic())
 
     def report_all(self, reading):
         for number in range(1, len(self.pool.servers) + 1):

@@ -53,9 +53,9 @@ def test_each_address_of_one_family_of_a_plain_name_is_a_server(endpoint, ips, s
 
 def test_a_policys_pool_has_a_server_for_each_address_of_a_name(clock):
     pool = Pools(clock, fallback=[NAMED]).add("llm").pool
-    pool.resolver.record_lookup("llm-0.llm", ["10.0.0.1", "10.0.0.2"])
+    pool.members.resolver.record_lookup("llm-0.llm", ["10.0.0.1", "10.0.0.2"])
     pool.update()
-    assert [server.address for server in pool.serving()] == ["10.0.0.1:8000", "10.0.0.2:8000"]
+    assert [server.address for server in pool.health.serving()] == ["10.0.0.1:8000", "10.0.0.2:8000"]
 
 
 def test_a_failed_lookup_is_reported_unless_an_earlier_address_is_known():

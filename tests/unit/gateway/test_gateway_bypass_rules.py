@@ -115,7 +115,7 @@ def load_adapter(pool):
 
 def put_to_sleep(pool):
     for server in pool.servers:
-        pool.record_sleep(server, is_asleep=True)
+        pool.health.record_sleep(server, is_asleep=True)
 
 
 def add_unknown_server(pool):

@@ -9,8 +9,8 @@ from trimtab.contract import Admission, Endpoint, Ranking
 from trimtab_gateway.commands.gateway.policies import PolicyFolder
 from trimtab_gateway.pool.advice import OBSERVATION_LAG_SECONDS
 from trimtab_gateway.pool.cluster import LOAD_SECONDS, Namespace
+from trimtab_gateway.pool.members import SLEEP_SECONDS
 from trimtab_gateway.pool.pod_membership import VERDICT_SECONDS, PodMembership, PodRule
-from trimtab_gateway.pool.pool import SLEEP_SECONDS
 from trimtab_gateway.pool.settings import ServiceSettings
 
 BY_SERVICE = {"namespace": "models", "service": "llm"}
@@ -40,7 +40,7 @@ class Site:
         self.pool = self.service.pool
         self.namespace = namespace_with(clock, [], llm={"app": "llm"})
         self.source = PodMembership(self.namespace, rule)
-        self.pool.sources = (self.source, *self.pool.sources)
+        self.pool.members.sources = (self.source, *self.pool.members.sources)
         self.namespace.listeners["llm"] = self._on_change
         self.start(*pods, age_seconds=-LONG_AGO)
         self.pool.update()
@@ -93,7 +93,7 @@ def test_a_rollout_is_followed_without_any_ranking(site, policy):
     site.stop(1, 2)
     assert site.servers() == [3, 4]
     site.stop(3, 4)
-    assert (site.servers(), site.pool.source) == ([], site.source)
+    assert (site.servers(), site.pool.members.source) == ([], site.source)
 
 
 @pytest.mark.parametrize(
@@ -107,12 +107,12 @@ def test_a_rollout_is_followed_without_any_ranking(site, policy):
 )
 def test_one_ranking_suffices_to_follow_later_rollouts(site, policy):
     site = site(**policy)
-    assert site.pool.source is None
-    assert "pass --policies" in site.pool.problems()[0]
+    assert site.pool.members.source is None
+    assert "pass --policies" in site.pool.health.problems()[0]
     site.publish([1, 2])
     site.start(pod(3), pod(4))
     site.stop(1, 2)
-    assert (site.servers(), site.pool.problems()) == ([3, 4], [])
+    assert (site.servers(), site.pool.health.problems()) == ([3, 4], [])
 
 
 @pytest.mark.parametrize(
@@ -231,28 +231,28 @@ def test_a_starting_gateway_waits_for_kubernetes_only_briefly(clock):
 def test_scale_to_zero_holds_requests_before_the_pods_are_gone_and_until_a_new_one_is_ready(site):
     site = site(**SCALED)
     site.publish([], asleep=True)
-    assert (site.pool.is_asleep, site.servers()) == (True, [])
+    assert (site.pool.members.is_asleep, site.servers()) == (True, [])
     site.stop(1)
     site.start(pod(2, terminating=True), age_seconds=-LONG_AGO)
-    assert (site.pool.is_asleep, site.servers()) == (True, [])
+    assert (site.pool.members.is_asleep, site.servers()) == (True, [])
     site.start(pod(3))
-    assert (site.pool.is_asleep, site.servers()) == (False, [3])
+    assert (site.pool.members.is_asleep, site.servers()) == (False, [3])
 
 
 def test_pods_that_a_dead_controller_failed_to_remove_serve_again(site):
     site = site(**SCALED)
     site.publish([], asleep=True)
     site.clock.advance(SLEEP_SECONDS)
-    site.pool.check_sleep()
-    assert (site.pool.is_asleep, site.servers()) == (False, [1, 2])
+    site.pool.members.check_sleep()
+    assert (site.pool.members.is_asleep, site.servers()) == (False, [1, 2])
 
 
 def test_a_pod_of_another_model_does_not_end_the_sleep(site):
     site = site(pod(2, "Deployment/another-model"), **SCALED)
     site.publish([], asleep=True)
     site.clock.advance(SLEEP_SECONDS)
-    site.pool.check_sleep()
-    assert site.pool.is_asleep
+    site.pool.members.check_sleep()
+    assert site.pool.members.is_asleep
 
 
 def test_policy_files_give_the_settings_of_the_policies_that_gateways_serve(tmp_path, caplog):

@@ -125,7 +125,7 @@ def test_invalid_gateway_arguments_name_their_cause(capsys, arguments, message):
 def test_an_unchanged_list_of_models_is_not_indexed_again(clock, monkeypatch):
     pools = Pools(clock)
     service = pools.add("llm", [1, 2])
-    first, _ = service.pool.members
+    first, _ = service.pool.members.by_endpoint
     assert pools.directory.by_model(MODEL) == [service]
     with monkeypatch.context() as patch:
         patch.delattr(ModelCatalog, "names_by_endpoint")

@@ -90,7 +90,7 @@ def test_job_slots_are_what_the_servers_can_run(servers, options, elsewhere, slo
 def test_a_service_whose_servers_are_down_is_listed_with_one_slot(jobs):
     desk = plain(2, jobs=jobs)
     for server in desk.service.pool.servers:
-        desk.service.pool.record_probe(server, "refused")
+        desk.service.pool.health.record_probe(server, "refused")
     counts = {"servers": 2, "healthy_servers": 0, "job_slots": 1, "models": ["m"], "swapping": None, "names": ()}
     assert next(describe_services(desk.pools.directory)) == [
         {"policy": "models/llm", "accepts_jobs": jobs is not None, "needs_key": False, **counts}

@@ -85,7 +85,7 @@ def test_a_server_that_is_down_gets_no_request_for_its_prefix():
     first = desk.send(chat("a"))
     first.end()
     pool = desk.service.pool
-    pool.record_probe(pool.server_at(first.assignment.address), "connection refused")
+    pool.health.record_probe(pool.members.server_at(first.assignment.address), "connection refused")
     assert server_of(desk.send(chat("a"))) != server_of(first)
 
 

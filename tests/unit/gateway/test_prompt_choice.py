@@ -95,7 +95,7 @@ def test_long_answers_to_tiny_prompts_count_as_work(clock, answer_tokens, expect
     for server, sizes in {1: [8000] * 2, 2: [100] * 6}.items():
         for number, size_bytes in enumerate(sizes):
             send(service, text(f"{server} {number}", size_bytes), to=server).on_first_token()
-        state = service.pool.engine(endpoint(server)).state
+        state = service.pool.members.engine(endpoint(server)).state
         state.cache_tokens = cache_tokens
         usage = (sum(sizes) / 4 + len(sizes) * answer_tokens) / cache_tokens
         state.record_reading(EngineReading(running=len(sizes), waiting=0, kv_usage=usage), clock.monotonic())
@@ -178,7 +178,7 @@ def test_full_caches_are_compared_by_what_their_answers_will_take(clock):
     for server, (requests, usage) in {1: (4, 0.8), 2: (8, 0.75)}.items():
         for number in range(requests):
             send(service, text(number, 100), to=server).on_first_token()
-        state = service.pool.engine(endpoint(server)).state
+        state = service.pool.members.engine(endpoint(server)).state
         state.cache_tokens = 100_000
         state.record_reading(EngineReading(running=requests, waiting=0, kv_usage=usage), clock.monotonic())
     assert server_for(service, text("new", 100)) == 1

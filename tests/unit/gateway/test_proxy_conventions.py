@@ -37,7 +37,7 @@ def test_proxies_are_accepted_as_people_list_them(text, tmp_path):
 @pytest.mark.parametrize(("status", "failures"), [(101, 0), (200, 1)], ids=["WebSocket", "response"])
 def test_a_closed_connection_is_a_failure_unless_it_was_upgraded(clock, status, failures):
     pools = Pools(clock)
-    (server,) = pools.add("llm", [1]).pool.serving()
+    (server,) = pools.add("llm", [1]).pool.health.serving()
     assignment = pools.route()
     assignment.on_response(status, assignment.address, 1)
     batch = StreamAccessLogsMessage()
@@ -58,7 +58,7 @@ def test_a_closed_connection_is_a_failure_unless_it_was_upgraded(clock, status, 
 def test_the_remedy_for_ollamas_403_is_logged_once(clock, caplog, owner, status, rewrites_host, warnings):
     pools = Pools(clock)
     pool = pools.add("llm", [1]).pool
-    (server,) = pool.serving()
+    (server,) = pool.health.serving()
     pool.models.record(server.endpoint, parse_cards([{"id": "m", "owned_by": owner}]))
     server.upstream = replace(server.upstream, rewrites_host=rewrites_host)
     for _ in range(2):

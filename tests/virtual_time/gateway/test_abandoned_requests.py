@@ -172,7 +172,7 @@ def test_a_server_that_hangs_is_named_and_gets_single_trials(changes):
 
     played, stalled = play_and_find_stalls(replace(THREE_SERVERS, **changes), IMPATIENT, HANG, (0.0, record_arrivals))
     assert stalled == {0}
-    assert f"{played.servers[0].address} is stalled" in played.service.pool.problems()[0]
+    assert f"{played.servers[0].address} is stalled" in played.service.pool.health.problems()[0]
     assert min(end - start for start, end in pairwise(times[-3:])) > LONGEST_PAUSE_SECONDS
 
 

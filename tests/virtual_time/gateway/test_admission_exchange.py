@@ -276,7 +276,7 @@ def test_a_request_claims_a_server_as_soon_as_redis_shows_that_another_gateway_h
 
 def test_gateways_tell_each_other_the_slots_that_their_tasks_take(run):
     async def scenario(desk, redis, advance):
-        tasks = desk.service.pool.engine(SERVER).state.tasks
+        tasks = desk.service.pool.members.engine(SERVER).state.tasks
         tasks.record_submission(["a"], desk.clock.monotonic())
         redis.servers = {f"{SERVER} tasks": 2}
         desk.send()

@@ -23,8 +23,8 @@ from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.envoy.replies import DESTINATION
 from trimtab_gateway.grpc import writer
 from trimtab_gateway.grpc.frames import FrameKind, frame
-from trimtab_gateway.pool.pool import MAX_STALL_SECONDS
 from trimtab_gateway.pool.progress import MAX_GUESS_SECONDS
+from trimtab_gateway.pool.server import MAX_STALL_SECONDS
 from trimtab_gateway.request import body as request_body
 
 INSTANT = 2**-10
@@ -347,7 +347,7 @@ def test_only_inference_waits_for_a_service_that_is_not_an_llm(method, path, sta
 def test_a_backlog_for_one_server_does_not_delay_requests_for_the_others():
     async def scenario(proxy):
         pool = proxy.service.pool
-        for number, endpoint in enumerate(pool.members):
+        for number, endpoint in enumerate(pool.members.by_endpoint):
             pool.models.record(endpoint, {name: {"id": name} for name in ["base", "adapter"][: 1 if number else 2]})
         proxy.report(slots=1)
         backlog = [await proxy.request(model="adapter") for _ in range(100)]

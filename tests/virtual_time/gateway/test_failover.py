@@ -73,7 +73,7 @@ def test_a_request_with_a_stated_slot_does_not_fail_over(envoy):
 
 def test_the_last_healthy_server_gets_no_retry(envoy):
     pool = envoy.add("vllm").pool
-    pool.record_probe(pool.members[endpoint(1)], "Connection refused")
+    pool.health.record_probe(pool.members.by_endpoint[endpoint(1)], "Connection refused")
     assert not may_fail_over(envoy)
 
 

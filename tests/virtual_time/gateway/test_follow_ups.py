@@ -26,7 +26,7 @@ def servers_of(envoy, line, body=None, **headers):
 
 
 def set_down(service, number):
-    service.pool.record_probe(service.pool.members[endpoint(number)], "Connection refused")
+    service.pool.health.record_probe(service.pool.members.by_endpoint[endpoint(number)], "Connection refused")
 
 
 def key_of(tenant):
@@ -238,7 +238,7 @@ def test_a_lost_holder_ends_follow_ups_at_once_and_new_work_goes_on(envoy, code)
     if code == "state_lost":
         envoy.set_servers(service, "comfyui", sorted(ALL - {holder}))
         assert envoy.call(f"GET /history/{ID}").server == envoy.call(VIEW).server == holder
-        service.pool.forget(service.pool.draining[endpoint(holder)])
+        service.pool.members.forget(service.pool.members.draining[endpoint(holder)])
     else:
         set_down(service, holder)
     assert envoy.call("POST /prompt", {}).server in ALL - {holder}

@@ -39,7 +39,7 @@ def test_a_server_without_requests_has_no_figures_instead_of_zeros(gateway):
 
 
 def test_the_engine_state_is_exported_until_its_reading_expires(gateway, clock):
-    server = gateway.add("chat", [1, 2], **LLM).pool.members[endpoint(1)]
+    server = gateway.add("chat", [1, 2], **LLM).pool.members.by_endpoint[endpoint(1)]
     for tokens in (1, 2):
         server.record_reading(Reading([EngineReading(4, 3, 0.5, 4, tokens)]), clock.monotonic())
     assert gateway.column("load")[0] == {"running": 4, "waiting": 3, "kv_usage": 0.5, "slots": 4}
@@ -141,7 +141,7 @@ def test_figures_cover_the_last_minute_while_the_metrics_keep_counting(gateway):
 
 def test_a_server_that_is_down_comes_first_with_the_error_of_its_probe(gateway):
     pool = gateway.add("web", [1, 2]).pool
-    pool.record_probe(pool.members[endpoint(2)], "Connection refused")
+    pool.health.record_probe(pool.members.by_endpoint[endpoint(2)], "Connection refused")
     assert gateway.column("endpoint") == [endpoint(2), endpoint(1)]
     assert gateway.column("health") == ["down", "healthy"]
     assert gateway.column("probe_error") == ["Connection refused", ""]

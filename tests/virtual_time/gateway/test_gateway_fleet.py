@@ -93,7 +93,7 @@ def test_a_service_at_its_limit_yields_to_a_healthy_one_with_room(pools, status,
     assert len(pools.directory.by_model("m")) == 2
     for assignment in earlier:
         answer(assignment, status)
-    assert large.pool.members.keys().isdisjoint(small.pool.members)
+    assert large.pool.members.by_endpoint.keys().isdisjoint(small.pool.members.by_endpoint)
     assert Counter(number_of(pools.route().address) for _ in range(10)) == expected
 
 

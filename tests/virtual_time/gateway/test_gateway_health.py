@@ -69,7 +69,7 @@ def test_a_dead_server_costs_one_request_and_returns_as_soon_as_it_is_up(run, fa
         fleet.faults[1] = fault
         fleet.failing.add(1)
         assert (await fleet.send(300)).count(1) == 1
-        assert f"127.0.0.1:8000 is down ({fault.error})" in fleet.service.pool.problems()[0]
+        assert f"127.0.0.1:8000 is down ({fault.error})" in fleet.service.pool.health.problems()[0]
         assert "127.0.0.1:8000" not in fleet.directory.pools(), "Envoy must not retry there"
         fleet.faults.clear()
         fleet.failing.clear()
@@ -117,7 +117,7 @@ def test_a_new_pod_gets_requests_once_it_accepts_a_connection(run):
     async def scenario(fleet):
         pool = fleet.service.pool
         namespace = namespace_with(fleet.clock, [pod(n) for n in range(1, 6)])
-        pool.sources = (PodMembership(namespace, Rule()), *pool.sources)
+        pool.members.sources = (PodMembership(namespace, Rule()), *pool.members.sources)
         fleet.faults[5] = REFUSED  # like the worker of a multi-node replica
         namespace.pods.items = {
             name: each._replace(ready_at=fleet.clock.time()) for name, each in namespace.pods.items.items()

@@ -11,7 +11,7 @@ from lab.clock import VirtualEventLoop
 from trimtab_gateway.grpc.connection import TURN_SECONDS, GrpcServer
 from trimtab_gateway.grpc.frames import PREFACE, FrameKind, frame
 from trimtab_gateway.pool import client
-from trimtab_gateway.pool.pool import Tier
+from trimtab_gateway.pool.server import Tier
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.server import PickerServer
 

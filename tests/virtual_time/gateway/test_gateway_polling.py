@@ -52,7 +52,7 @@ class Gateway(Pools):
         self.connections = set()
         self.service = self.add("llm", range(1, servers + 1), llm=True, **fields)
         self.server = self.service.pool.servers[0]
-        for endpoint in self.service.pool.members:
+        for endpoint in self.service.pool.members.by_endpoint:
             self.service.pool.models.record(endpoint, parse_cards([{"id": MODEL, "owned_by": owner}]))
         self.task = asyncio.create_task(self.service.poller.run())
 
@@ -249,7 +249,7 @@ def test_a_confirmed_command_to_sleep_or_wake_applies_before_the_next_reading(ru
         gateway = Gateway(clock, sleep_page(is_asleep=False), servers=2)
         await asyncio.sleep(1)
         for path, servers in (("/sleep", {2}), ("/wake_up", {1, 2})):
-            gateway.service.pool.record_command(gateway.server, path)
+            gateway.service.pool.health.record_command(gateway.server, path)
             assignments = gateway.send(40)
             assert {number_of(each.address) for each in assignments} == servers
             for assignment in assignments:

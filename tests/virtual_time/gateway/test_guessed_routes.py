@@ -80,7 +80,7 @@ def test_new_work_leaves_a_failing_holder(envoy):
 def test_a_read_waits_for_a_blocked_holder_and_work_does_not(envoy):
     service = envoy.add()
     holder = envoy.call("POST /submit", {}, {"id": ID}).server
-    service.pool.record_probe(service.pool.members[endpoint(holder)], "no answer within 3 s")
+    service.pool.health.record_probe(service.pool.members.by_endpoint[endpoint(holder)], "no answer within 3 s")
     assert envoy.directory.pools()[f"127.0.0.{holder}:8000"] != ["*"]
     assert servers_of(envoy, f"GET /tasks/{ID}") == {holder}
     assert servers_of(envoy, "POST /upscale", {"source": ID}) == ALL - {holder}

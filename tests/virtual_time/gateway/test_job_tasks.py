@@ -88,7 +88,7 @@ def test_a_job_that_waits_for_a_dead_server_returns_to_its_queue(envoy):
     first = run_job(envoy, "POST /prompt").respond({"prompt_id": "0"}).end()
     waiting = run_job(envoy, "POST /prompt")
     for _ in range(3):
-        service.pool.record_probe(service.pool.engines[first.server - 1].server, "connection refused")
+        service.pool.health.record_probe(service.pool.engines[first.server - 1].server, "connection refused")
     wait(envoy, service, 6.0)
     assert waiting.error == "yielded"
     assert run_job(envoy, "POST /prompt").server not in (None, first.server)

@@ -36,7 +36,7 @@ class Site(PlayedEnvoy):
         self.pool = self.service.pool
         self.namespace = namespace_with(clock, [], llm={"app": "llm"})
         if source == "pods":
-            self.pool.sources = (PodMembership(self.namespace, RULE),)
+            self.pool.members.sources = (PodMembership(self.namespace, RULE),)
 
     async def _probe(self, upstream, path):
         number = number_of(upstream.address)

@@ -72,7 +72,7 @@ def test_a_request_beside_an_idle_failing_server_waits_for_a_slot():
     desk = Desk(2, llm=False, prefix_aware=False, admission=Admission(slots=1))
     server = desk.engines[0].server
     server.health.breaker.open(60.0, desk.now, is_hung=False)
-    desk.service.pool.update_health(server, desk.now)
+    desk.service.pool.health.update(server, desk.now)
     clients = [desk.send(path="/generate") for _ in range(2)]
     desk.run_round()
     assert list(map(waited_for, clients)) == [None, "slot"]
@@ -144,7 +144,7 @@ def test_load_sessions_retries_and_health_are_told_apart(envoy):
     second = envoy.start("POST /generate", {})
     assert second.facts["chosen_by"] == "load"
     assert second.respond(served_by=3 - second.server, first_attempt="refused").facts["chosen_by"] == "retry"
-    pool.record_probe(pool.members[endpoint(1)], "Connection refused")
+    pool.health.record_probe(pool.members.by_endpoint[endpoint(1)], "Connection refused")
     assert envoy.start("POST /generate", {}).facts["chosen_by"] == "health"
 
 

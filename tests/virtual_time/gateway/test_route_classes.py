@@ -104,7 +104,7 @@ def test_a_model_in_the_path_selects_its_server_and_limits_a_key(play, routes_by
     service = envoy.add("kserve")
     if routes_by_model:
         envoy.add("http", [4], "another")
-    for name, state in zip(service.pool.members, ("UNAVAILABLE", "READY", "LOADING"), strict=True):
+    for name, state in zip(service.pool.members.by_endpoint, ("UNAVAILABLE", "READY", "LOADING"), strict=True):
         service.pool.models.record_native_list(name, {"ocr": {"state": state}, "faces": {"state": "READY"}})
     limited = APPLICATION | {"x_trimtab_models": "ocr"}
     assert {envoy.start("POST /v2/models/ocr/infer", {}, **limited).server for _ in range(9)} == {2}
@@ -158,7 +158,7 @@ def test_a_task_keeps_its_slot_on_a_server_that_refuses_work_beside_it(envoy):
 def test_no_job_goes_to_a_server_that_is_not_ready(play):
     envoy = play(jobs=object())
     service = envoy.add("kserve", [1])
-    service.pool.record_probe(service.pool.servers[0], "not ready")
+    service.pool.health.record_probe(service.pool.servers[0], "not ready")
     envoy.call("GET /v2/health/live")
     job = send(envoy, "POST /v2/models/m/infer", x_trimtab_job="run")
     service.hold_queue.start_round()

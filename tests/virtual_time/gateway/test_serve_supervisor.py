@@ -79,7 +79,9 @@ class World:
         """Return the addresses that get each service's requests after this time."""
         await asyncio.sleep(seconds)
         self.tasks.check()
-        return {s.policy.removeprefix("serve/"): sorted(x.address for x in s.pool.serving()) for s in self.directory}
+        return {
+            s.policy.removeprefix("serve/"): sorted(x.address for x in s.pool.health.serving()) for s in self.directory
+        }
 
     @property
     def pool(self):
@@ -152,14 +154,14 @@ def test_a_restarted_server_is_assumed_to_have_an_empty_cache(play):
         await world.after(1)
         state = world.pool.state
         prompt = state.read_prompt({"prompt": "word " * 1000})
-        state.open_ticket(world.pool.server_at(A).stats, prompt, 0.0).release()
+        state.open_ticket(world.pool.members.server_at(A).stats, prompt, 0.0).release()
         await world.after(2 * INSPECT_SECONDS)
-        assert state.cached_bytes(world.pool.server_at(A).stats, prompt) > 0
+        assert state.cached_bytes(world.pool.members.server_at(A).stats, prompt) > 0
         world.servers[A] = None
         await world.after(3)
         world.servers[A] = LLAMA
         await world.after(3)
-        assert state.cached_bytes(world.pool.server_at(A).stats, prompt) == 0
+        assert state.cached_bytes(world.pool.members.server_at(A).stats, prompt) == 0
 
     play({A: LLAMA}, scene)
 
@@ -276,7 +278,7 @@ def test_a_server_that_moves_to_the_service_of_its_model_is_not_reported_as_remo
         await world.after(1)
         world.servers[B] = QWEN
         assert await world.after(10) == {"llama": [A], "qwen": [B]}
-        assert not world.directory.by_name("llama").pool.draining
+        assert not world.directory.by_name("llama").pool.members.draining
         assert "no longer listed" not in caplog.text
 
     caplog.set_level("INFO")

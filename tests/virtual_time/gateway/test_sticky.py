@@ -97,7 +97,7 @@ def test_a_client_leaves_a_server_that_is_down(envoy, sticky):
     pool = envoy.add(settings=GatewaySettings(sticky=sticky)).pool
     client = Client(envoy)
     first = client.call()
-    pool.record_probe(pool.members[endpoint(first)], "Connection refused")
+    pool.health.record_probe(pool.members.by_endpoint[endpoint(first)], "Connection refused")
     assert {client.call()} == client.burst() != {first}
 
 
@@ -106,9 +106,9 @@ def test_a_client_leaves_a_sleeping_server_and_does_not_return_when_it_wakes(env
     pool = envoy.add("vllm", settings=GatewaySettings(sticky=sticky, llm=True)).pool
     client = Client(envoy)
     first = client.call(CHAT, {})
-    pool.record_sleep(pool.members[endpoint(first)], is_asleep=True)
+    pool.health.record_sleep(pool.members.by_endpoint[endpoint(first)], is_asleep=True)
     second = client.call(CHAT, {})
-    pool.record_sleep(pool.members[endpoint(first)], is_asleep=False)
+    pool.health.record_sleep(pool.members.by_endpoint[endpoint(first)], is_asleep=False)
     assert client.burst(CHAT) == {second} != {first}
 
 

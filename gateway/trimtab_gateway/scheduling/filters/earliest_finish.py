@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from trimtab_gateway.engines.request_sizes import EQUAL_WORK, SizeModel
-from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.scheduling.context import Context
 
 BLOCKING_WEIGHT = 4.0

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import sqrt
 
-from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.scheduling.context import Context, detour_limit, wait_seconds
 from trimtab_gateway.scheduling.filters.kv_cache import FULL_USAGE
 

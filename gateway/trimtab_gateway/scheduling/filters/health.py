@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from operator import attrgetter
 
-from trimtab_gateway.pool.pool import Engine, Pool, Tier
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.server import Engine, Tier
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.context import Context
 
@@ -14,7 +15,7 @@ _TIER = attrgetter("tier")
 
 def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     """Keep the servers of the best tier, or none if they sleep and the request needs the model."""
-    if context.with_room is not None and context.pools[0].has_had_trials:
+    if context.with_room is not None and context.pools[0].health.has_had_trials:
         engines = [engine for engine in engines if engine.tier or not engine.has_claimed_trial] or engines
     if not any(map(_TIER, engines)):
         return engines

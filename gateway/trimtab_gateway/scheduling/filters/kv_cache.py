@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.scheduling.context import Context, detour_limit
 from trimtab_gateway.scheduling.filters.context_length import MIN_BYTES_PER_TOKEN
 from trimtab_gateway.scheduling.slot_cache import context_bytes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
-from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.scheduling.context import Context
 
 MAX_MISSED_TURNS = 4

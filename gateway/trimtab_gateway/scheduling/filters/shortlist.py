@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, filterfalse, islice
 from operator import attrgetter
 
-from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.scheduling.context import Context
 
 MAX_FULL_SCAN = 16
@@ -46,7 +46,7 @@ def _find_holders(engines: Sequence[Engine], context: Context) -> Iterator[Engin
     for pool in context.pools if context.is_by_prompt else ():
         among = None if engines is pool.engines else set(map(_NAME, engines))
         for name in pool.state.find_holders(context.prompts[pool], HOLDERS, context.random, among):
-            engine = pool.engine(name)
+            engine = pool.members.engine(name)
             # Two services may list the same server.
             if engine is not None and (len(context.pools) == 1 or engine in engines):
                 yield engine

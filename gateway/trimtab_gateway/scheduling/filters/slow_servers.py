@@ -11,7 +11,7 @@ from statistics import fmean
 from trimtab.balancer.prompt import least_uncached_bytes
 from trimtab_gateway.engines.speed import MIN_SAMPLE_BYTES
 from trimtab_gateway.pool.health import HealthState
-from trimtab_gateway.pool.pool import Engine
+from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.scheduling.context import Context
 
 MIN_SLOWDOWN = 2.0
