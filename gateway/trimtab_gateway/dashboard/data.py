@@ -19,7 +19,15 @@ from trimtab_gateway.dashboard.fleet import is_unidentified
 from trimtab_gateway.dashboard.jobs import JobFigures
 from trimtab_gateway.dashboard.model_loads import ModelLoads, describe_loads
 from trimtab_gateway.dashboard.recent_requests import describe_requests
-from trimtab_gateway.dashboard.traffic import QUANTILE, EngineWork, Latency, Sample, Traffic, measure_traffic, read_work
+from trimtab_gateway.dashboard.traffic import (
+    QUANTILE,
+    EngineWork,
+    Latency,
+    Sample,
+    TrafficSummary,
+    measure_traffic,
+    read_work,
+)
 from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.load import load_of, load_of_engine
@@ -50,7 +58,7 @@ class DashboardData:
         self._samples: deque[tuple[float, dict[Service, Sample]]] = deque(
             [(self._clock.monotonic(), {})], maxlen=round(WINDOW_SECONDS / SAMPLE_SECONDS) + 1
         )
-        self._history: dict[Service, deque[tuple[float, Traffic]]] = {}
+        self._history: dict[Service, deque[tuple[float, TrafficSummary]]] = {}
         self.jobs = JobFigures(self._clock)
 
     @contextmanager
@@ -195,7 +203,7 @@ def _measure_load(engine: Engine, work: EngineWork, seconds: float) -> EngineLoa
     return EngineLoad(load_of_engine(engine.state), work.itl_seconds, input_tokens / steps if steps else 0.0)
 
 
-def _find_violations(rules: Admission | None, counted: Sample, traffic: Traffic) -> list[str]:
+def _find_violations(rules: Admission | None, counted: Sample, traffic: TrafficSummary) -> list[str]:
     """Return the fields of the traffic that are above a stated target."""
     if rules is None:
         return []
@@ -207,9 +215,9 @@ def _find_violations(rules: Admission | None, counted: Sample, traffic: Traffic)
     return [name for name, is_violated in verdicts.items() if is_violated]
 
 
-def _describe_history(points: Sequence[tuple[float, Traffic]]) -> dict[str, list[float | None]]:
+def _describe_history(points: Sequence[tuple[float, TrafficSummary]]) -> dict[str, list[float | None]]:
     """Return the times of the charts' points, and a list of values for each field of the traffic."""
-    columns = {name: [traffic[index] for _, traffic in points] for index, name in enumerate(Traffic._fields)}
+    columns = {name: [traffic[index] for _, traffic in points] for index, name in enumerate(TrafficSummary._fields)}
     return {"at": [at for at, _ in points], **columns}
 
 

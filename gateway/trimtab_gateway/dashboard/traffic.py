@@ -87,7 +87,7 @@ class Sample:
         return [w for e, w in self.engines.items() if w.output_tokens or e.state.reading.itl_count is not None]
 
 
-class Traffic(NamedTuple):
+class TrafficSummary(NamedTuple):
     """A service's traffic in one period. The ITL is a mean, and the other times are at `QUANTILE`."""
 
     requests_per_second: float | None = None
@@ -107,13 +107,13 @@ def read_work(engine: Engine) -> EngineWork:
     return EngineWork(decoding.total_tokens, decoding.total_seconds, input_tokens)
 
 
-def measure_traffic(counted: Sample, seconds: float) -> Traffic:
+def measure_traffic(counted: Sample, seconds: float) -> TrafficSummary:
     """Return the rates and latencies of what was counted in a period, with None for what was not measured."""
     if seconds <= 0.0:
-        return Traffic()
+        return TrafficSummary()
     reported = counted.reported_work()
     work = EngineWork(*map(sum, zip(*reported, strict=True)))
-    return Traffic(
+    return TrafficSummary(
         requests_per_second=sum(metrics.requests for metrics in counted.servers.values()) / seconds,
         refused_per_second=sum(counted.refused.values()) / seconds,
         output_tokens_per_second=work.output_tokens / seconds if reported else None,

@@ -36,7 +36,7 @@ class Startup:
 
 
 @dataclass(slots=True)
-class Drain:
+class ServerDrain:
     """The state of a server that gets no new work.
 
     Attributes:

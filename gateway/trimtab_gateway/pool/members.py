@@ -14,7 +14,7 @@ from trimtab_gateway.pool.address import AddressBook, host_and_port
 from trimtab_gateway.pool.advice import advise
 from trimtab_gateway.pool.dns import Resolver
 from trimtab_gateway.pool.health import Health
-from trimtab_gateway.pool.life_cycle import DRAIN_SECONDS, Drain, PendingResults
+from trimtab_gateway.pool.life_cycle import DRAIN_SECONDS, PendingResults, ServerDrain
 from trimtab_gateway.pool.membership import Member, MembershipSource
 from trimtab_gateway.pool.server import Engine, Server
 from trimtab_gateway.pool.settings import ServiceSettings
@@ -183,7 +183,7 @@ class Members:
         self.draining = {}
         for endpoint, server in servers.items():
             if endpoint not in self.by_endpoint and (endpoint in self._listed or not lists_draining):
-                server.drain = server.drain or Drain(self._clock.monotonic() + DRAIN_SECONDS, server.profile)
+                server.drain = server.drain or ServerDrain(self._clock.monotonic() + DRAIN_SECONDS, server.profile)
                 self.draining[endpoint] = server
 
     def _displaced_endpoint(self, server: Server) -> str:

@@ -16,7 +16,7 @@ from trimtab_gateway.engines.state import EngineState
 from trimtab_gateway.pool.address import NO_UPSTREAM
 from trimtab_gateway.pool.health import Health
 from trimtab_gateway.pool.identify import Inspection
-from trimtab_gateway.pool.life_cycle import DRAIN_SECONDS, Drain, PendingResults, Startup
+from trimtab_gateway.pool.life_cycle import DRAIN_SECONDS, PendingResults, ServerDrain, Startup
 from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.profiles.profile import Profile
 
@@ -81,7 +81,7 @@ class Server:
     inspection: Inspection | None = None
     awaits_inspection: bool = False
     startup: Startup = field(default_factory=Startup)
-    drain: Drain | None = None
+    drain: ServerDrain | None = None
     results: PendingResults = field(default_factory=PendingResults)
 
     def __post_init__(self) -> None:

@@ -17,7 +17,7 @@ from trimtab._outage_log import OutageLog
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.health_check import PATH, REFUSED, UNAVAILABLE, Probe, ask_readiness
 from trimtab_gateway.pool.identify import Inspection
-from trimtab_gateway.pool.life_cycle import DRAIN_SECONDS, START_SECONDS, Drain
+from trimtab_gateway.pool.life_cycle import DRAIN_SECONDS, START_SECONDS, ServerDrain
 from trimtab_gateway.pool.pool import Pool
 from trimtab_gateway.pool.server import Server
 from trimtab_gateway.runtime.lag import timeout_without_lag
@@ -258,7 +258,7 @@ class Watcher:
             self._log_drain(server, f"is gone ({cause}), so any results that were not fetched are lost")
         self._pool.members.forget(server)
 
-    def _check_drained(self, server: Server, drain: Drain) -> None:
+    def _check_drained(self, server: Server, drain: ServerDrain) -> None:
         """Record whether a draining server still has requests, tasks or clients."""
         now = self._clock.monotonic()
         self._pool.refresh(now)

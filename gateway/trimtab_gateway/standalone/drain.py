@@ -14,7 +14,7 @@ from contextlib import suppress
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.shutdown import DRAIN_SECONDS, POLL_SECONDS
 from trimtab_gateway.request.open_streams import IDLE_SECONDS
-from trimtab_gateway.standalone.envoy_process import Envoy, Traffic
+from trimtab_gateway.standalone.envoy_process import DownstreamStats, Envoy
 
 HEARTBEAT_BYTES_PER_SECOND = 50
 """The most that an idle stream carries. More would cut a slow stream of tokens; less waits for verbose heartbeats."""
@@ -24,7 +24,7 @@ MAX_IDLE_BYTES_PER_SECOND = 500
 log = logging.getLogger("gateway")
 
 
-class Drain:
+class EnvoyDrain:
     """Waits for the requests of one Envoy.
 
     Args:
@@ -51,7 +51,7 @@ class Drain:
     async def _wait_until_idle(self, notice: str) -> None:
         """Poll until nothing is open, or there have been only heartbeats for `IDLE_SECONDS`."""
         loop = asyncio.get_running_loop()
-        traffic = baseline = await self._envoy.read_traffic()
+        traffic = baseline = await self._envoy.read_downstream_stats()
         idle_since = loop.time()
         if notice and traffic.is_open:
             log.info(notice)
@@ -63,9 +63,9 @@ class Drain:
                 log.info("closing idle WebSockets and event streams: %d", traffic.requests)
                 return
             await asyncio.sleep(POLL_SECONDS)
-            traffic = await self._envoy.read_traffic()
+            traffic = await self._envoy.read_downstream_stats()
 
-    def _is_idle(self, traffic: Traffic, baseline: Traffic) -> bool:
+    def _is_idle(self, traffic: DownstreamStats, baseline: DownstreamStats) -> bool:
         """Return whether all work has ended, and no more than heartbeats have passed since the baseline."""
         streams = len(self._picker.passive_streams)
         if traffic.requests > streams or traffic.unsent_bytes or not self.may_close_streams():

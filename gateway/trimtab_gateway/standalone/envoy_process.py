@@ -36,7 +36,7 @@ KEEP_ALIVE_SECONDS = 10.0
 a response moves its client safely. A longer time covers slower clients, and keeps the old process for longer."""
 CONNECTION_POLL_SECONDS = 0.5
 _CONNECTION_STATS = r"listener\.[^/]*_[0-9]{1,5}\.downstream_(pre_)?cx_active"
-_TRAFFIC_STATS = r"http\.gateway\.downstream_(rq_active|cx_tx_bytes_buffered|cx_[rt]x_bytes_total)"
+_DOWNSTREAM_STATS = r"http\.gateway\.downstream_(rq_active|cx_tx_bytes_buffered|cx_[rt]x_bytes_total)"
 
 log = logging.getLogger("gateway")
 
@@ -45,7 +45,7 @@ class EnvoyError(Exception):
     """Envoy cannot be started. The message says why."""
 
 
-class Traffic(NamedTuple):
+class DownstreamStats(NamedTuple):
     """Envoy's traffic with its clients and the jobs process.
 
     Attributes:
@@ -104,10 +104,12 @@ class Envoy:
                     if not _sum_values(await self._wait_for_admin("GET", _stats_target(_CONNECTION_STATS))):
                         return
 
-    async def read_traffic(self) -> Traffic:
+    async def read_downstream_stats(self) -> DownstreamStats:
         """Return the current traffic, however slowly Envoy answers. Raise `OSError` if it has ended."""
-        stats = await self._wait_for_admin("GET", _stats_target(_TRAFFIC_STATS))
-        return Traffic(_sum_values(stats, "_active"), _sum_values(stats, "_buffered"), _sum_values(stats, "_total"))
+        stats = await self._wait_for_admin("GET", _stats_target(_DOWNSTREAM_STATS))
+        return DownstreamStats(
+            _sum_values(stats, "_active"), _sum_values(stats, "_buffered"), _sum_values(stats, "_total")
+        )
 
     async def reopen_logs(self) -> None:
         """Have Envoy reopen its access log, which may have been renamed."""

@@ -16,7 +16,7 @@ from trimtab_gateway.runtime.hangup import handle_hangups
 from trimtab_gateway.runtime.tasks import wait_for_event
 from trimtab_gateway.server import PickerServer
 from trimtab_gateway.services.service import Shared
-from trimtab_gateway.standalone.drain import Drain
+from trimtab_gateway.standalone.drain import EnvoyDrain
 from trimtab_gateway.standalone.envoy_config import Addresses, adapt_config
 from trimtab_gateway.standalone.envoy_process import Envoy
 from trimtab_gateway.standalone.fleet import Fleet
@@ -138,7 +138,7 @@ async def _shut_down(picker: PickerServer, succession: Succession, envoy: Envoy)
     """Close the port, and finish the requests in progress."""
     await envoy.stop_accepting()
     succession.stopping.set()
-    drain = Drain(envoy, picker.picker, succession.stopping)
+    drain = EnvoyDrain(envoy, picker.picker, succession.stopping)
     await drain.wait(_DRAIN_NOTICE)
     await succession.wait_for_predecessor(drain.may_close_streams)
 
@@ -148,7 +148,7 @@ async def _retire(picker: PickerServer, succession: Succession, envoy: Envoy) ->
     await envoy.stop_accepting()
     succession.close()
     await envoy.wait_for_clients_to_leave()
-    drain = Drain(envoy, picker.picker, succession.stopping)
+    drain = EnvoyDrain(envoy, picker.picker, succession.stopping)
     await drain.wait()
     if succession.stopping.is_set() and picker.picker.passive_streams:  # they may report on the predecessor's work
         await succession.wait_for_predecessor(drain.may_close_streams)

@@ -12,7 +12,7 @@ import pytest
 from lab.clock import VirtualEventLoop
 from trimtab_gateway.envoy.shutdown import DRAIN_SECONDS
 from trimtab_gateway.request.open_streams import IDLE_SECONDS
-from trimtab_gateway.standalone.drain import Drain
+from trimtab_gateway.standalone.drain import EnvoyDrain
 from trimtab_gateway.standalone.envoy_process import Envoy
 from trimtab_gateway.standalone.handover.binding_link import BindingLink
 from trimtab_gateway.state.bindings import Memory
@@ -78,7 +78,7 @@ def time_drain(clock, monkeypatch, tmp_path):
         stopping = asyncio.Event()
         monkeypatch.setattr(asyncio, "open_unix_connection", connect)
         picker = SimpleNamespace(passive_streams=range(streams), directory=[Mock(pool=Mock(all_engines=[engine]))])
-        await Drain(Envoy("envoy", tmp_path, ""), picker, stopping).wait()
+        await EnvoyDrain(Envoy("envoy", tmp_path, ""), picker, stopping).wait()
         return loop.time() - started_at
 
     with closing(VirtualEventLoop(clock)) as loop:
