@@ -24,7 +24,8 @@ class Picker:
         awaiting_first_token: what to call when Envoy reports a request's first token, by request id.
         awaiting_response_id: the requests whose stored response has begun, but whose id Envoy has yet to report.
         awaiting_prefill: what to call when Envoy reports the status of a remote prefill, by its id.
-        passive_streams: the ids of the open WebSockets and event streams that are not work.
+        passive_streams: for each open WebSocket or event stream that is not known to be work, by request id, whether
+            it may follow a task.
         has_prefill_script: whether the bundled Envoy can call prefill servers.
         uploads: what to call when Envoy reports the size of a body that has no length, by upload id.
         wait_deadlines: what to call for each request that has had to wait, and at which monotonic time, earliest first.
@@ -43,7 +44,7 @@ class Picker:
         self.awaiting_first_token: dict[str, Callable[[], None]] = {}
         self.awaiting_response_id: set[str] = set()
         self.awaiting_prefill: dict[str, Callable[[int], None]] = {}
-        self.passive_streams: set[str] = set()
+        self.passive_streams: dict[str, bool] = {}
         self.has_prefill_script = False
         self.uploads: dict[str, Callable[[int], None]] = {}
         self.wait_deadlines: dict[Callable[[], None], float] = {}

@@ -263,7 +263,7 @@ class RoutedRequest:
             stream = OpenStream(self._slot_history.name, self._picker.directory.shared.clock.monotonic())
             self._service.pool.routes.open_streams[assignment.id] = stream
         if self._request.method == "GET" and is_passive_stream(self._request, head.status, head.headers):
-            self._picker.passive_streams.add(assignment.id)
+            self._record_passive_stream(head, follow_up)
         if head.is_from_server and self._request.origin:
             self._learn_cors(head.headers)
 
@@ -322,6 +322,16 @@ class RoutedRequest:
             self._prefill.on_first_token()
         self._service.hold_queue.on_first_token(waiter)
 
+    def _record_passive_stream(self, head: ResponseHeaders, follow_up: FollowUp) -> None:
+        """Note a stream that a stop may close, unless it follows a task.
+
+        An id from a quick response may name a task or a conversation, and a conversation's WebSocket never ends.
+        """
+        is_socket = head.status == HTTPStatus.SWITCHING_PROTOCOLS
+        is_work = follow_up.names_accepted_task if is_socket else follow_up.may_name_task
+        if not is_work:
+            self._picker.passive_streams[self._assignment.id] = follow_up.may_name_task
+
     def _learn_models(self, status: int) -> None:
         """Note what a response's status says about the server's models."""
         request = self._request
@@ -348,7 +358,7 @@ class RoutedRequest:
             self._end_stream(self._picker.directory.shared.clock.monotonic())
         self._picker.awaiting_first_token.pop(self._assignment.id, None)
         self._picker.awaiting_response_id.discard(self._assignment.id)
-        self._picker.passive_streams.discard(self._assignment.id)
+        self._picker.passive_streams.pop(self._assignment.id, None)
         if self._prefill is not None:
             self._prefill.close(self._assignment)
         self._service.pool.routes.open_streams.pop(self._assignment.id, None)

@@ -20,6 +20,7 @@ COLD_START_SECONDS = 20.0
 """How long requests keep waiting for a cold start. Below Kubernetes' default grace period, so that they get a 503."""
 DRAIN_SECONDS = 3600.0
 """Upper limit for stuck calls. In a pod, `terminationGracePeriodSeconds` normally ends the process much earlier."""
+HOW_TO_STOP = "send the signal again to stop now"
 
 log = logging.getLogger("gateway")
 
@@ -30,7 +31,7 @@ async def drain(server: GrpcServer, picker: Picker, interrupt: asyncio.Event) ->
     started_at = loop.time()
     busy_at: dict[Connection, float] = {}
     if any(connection.needs_draining() for connection in server.connections):
-        log.info("waiting for responses in progress to end; send the signal again to stop now")
+        log.info("waiting for responses in progress to end; %s", HOW_TO_STOP)
     while server.connections and not interrupt.is_set():
         now = loop.time()
         if now - started_at >= DRAIN_SECONDS:

@@ -73,6 +73,7 @@ class RouteHistory:
         has_state: whether an id that it issued has returned, or it has had such an id.
         is_polled: whether such an id has returned in a GET, unlike that of an upload or a conversation.
         starts_task: whether its last response only accepted the work.
+        has_accepted_task: whether a response has ever said so, with the status 202.
     """
 
     def __init__(self, name: str) -> None:
@@ -84,7 +85,7 @@ class RouteHistory:
         self._cache_hits_left = 0
         self.name = name
         self.seconds: float | None = None
-        self.has_state = self.is_polled = self.starts_task = False
+        self.has_state = self.is_polled = self.starts_task = self.has_accepted_task = False
         self.model_sampler = ModelSampler()
 
     @property

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from trimtab_gateway.envoy.shutdown import HOW_TO_STOP
 from trimtab_gateway.envoy_config.config import EnvoyConfig
 from trimtab_gateway.envoy_config.feature import Features
 from trimtab_gateway.runtime.hangup import handle_hangups
@@ -26,8 +27,6 @@ from trimtab_gateway.standalone.handover.succession import Succession
 from trimtab_gateway.standalone.handover.systemd import notify_ready
 from trimtab_gateway.standalone.listed_services import ListedServers, ListedServices
 from trimtab_gateway.standalone.urls import LOOPBACK, Address
-
-_DRAIN_NOTICE = "waiting for responses in progress to end; send the signal again to stop now"
 
 log = logging.getLogger("gateway")
 
@@ -138,9 +137,8 @@ async def _shut_down(picker: PickerServer, succession: Succession, envoy: Envoy)
     """Close the port, and finish the requests in progress."""
     await envoy.stop_accepting()
     succession.stopping.set()
-    drain = EnvoyDrain(envoy, picker.picker, succession.stopping)
-    await drain.wait(_DRAIN_NOTICE)
-    await succession.wait_for_predecessor(drain.may_close_streams)
+    await _drain(picker, succession, envoy)
+    await succession.wait_for_predecessor()
 
 
 async def _retire(picker: PickerServer, succession: Succession, envoy: Envoy) -> None:
@@ -148,21 +146,27 @@ async def _retire(picker: PickerServer, succession: Succession, envoy: Envoy) ->
     await envoy.stop_accepting()
     succession.close()
     await envoy.wait_for_clients_to_leave()
-    drain = EnvoyDrain(envoy, picker.picker, succession.stopping)
-    await drain.wait()
+    await _drain(picker, succession, envoy)
     if succession.stopping.is_set() and picker.picker.passive_streams:  # they may report on the predecessor's work
-        await succession.wait_for_predecessor(drain.may_close_streams)
+        await succession.wait_for_predecessor()
     envoy.kill()  # first, or a submission on an idle connection would be refused by a jobs process that is stopping
     if jobs := picker.directory.shared.jobs:
         await jobs.drain()
-    await succession.wait_for_predecessor(drain.may_close_streams)
+    await succession.wait_for_predecessor()
+
+
+async def _drain(picker: PickerServer, succession: Succession, envoy: Envoy) -> None:
+    """Wait for Envoy's requests. On a stop, the time for a predecessor's idle streams runs beside that for these."""
+    drain = EnvoyDrain(envoy, picker.picker, succession.stopping)
+    picker.tasks.start(partial(succession.pass_on_stop, drain.may_close_streams))
+    await drain.wait()
 
 
 async def _wait_for_two_signals(succession: Succession, stop: asyncio.Event) -> None:
     """Return after the second signal, so that the first cuts no response of a replaced gateway either."""
     await wait_for_event(stop, None)
     succession.stopping.set()
-    log.info(_DRAIN_NOTICE)
+    log.info("waiting for the work in progress to end; %s", HOW_TO_STOP)
     await stop.wait()
 
 

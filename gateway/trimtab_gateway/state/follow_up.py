@@ -156,6 +156,18 @@ class FollowUp:
         return self.names.ids or self.names.sessions or (f"stream {id(self)}",)
 
     @property
+    def may_name_task(self) -> bool:
+        """Whether one of its ids comes from a response that may only have accepted the work."""
+        return any(binding.is_task for binding in self._bindings_of(self.names.ids))
+
+    @property
+    def names_accepted_task(self) -> bool:
+        """Whether a profile or the status 202 says that one of its ids names a task."""
+        histories = self._pool.routes.histories
+        routes = (binding.route for binding in self._bindings_of(self.names.ids) if binding.is_task)
+        return any(not route or histories.named(route).has_accepted_task for route in routes)
+
+    @property
     def _needs_address(self) -> bool:
         """Whether only its client's address will identify a new session."""
         is_anonymous = not self.request.session and (self.rules.files_collide or self.classification.route.by_address)

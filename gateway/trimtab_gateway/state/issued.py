@@ -66,7 +66,7 @@ class IssuedNames:
     async def record_headers(self) -> None:
         """Record the ids in `Location`."""
         if self._history is not None and self._is_task:
-            self._history.has_state = True
+            self._history.has_state = self._history.has_accepted_task = True
         ids = ids_in_url(self._headers.get("location", "")) if self._history is not None else []
         if ids or not self.awaits_body:
             await self._follow_up.bindings.add(self._bind_ids(ids))

@@ -1,4 +1,4 @@
-"""A stop of `serve` finishes the work, and waits for nothing else."""
+"""A stop of `serve` finishes the work, and waits when in doubt."""
 
 import asyncio
 import errno
@@ -11,15 +11,16 @@ import pytest
 
 from lab.clock import VirtualEventLoop
 from trimtab_gateway.envoy.shutdown import DRAIN_SECONDS
-from trimtab_gateway.request.open_streams import IDLE_SECONDS
-from trimtab_gateway.standalone.drain import EnvoyDrain
+from trimtab_gateway.standalone.drain import DOUBT_SECONDS, IDLE_SECONDS, EnvoyDrain
 from trimtab_gateway.standalone.envoy_process import Envoy
 from trimtab_gateway.standalone.handover.binding_link import BindingLink
+from trimtab_gateway.standalone.stream_activity import WINDOW_SECONDS
 from trimtab_gateway.state.bindings import Memory
 
 ID = "0b5d1c7e-53a2-4f0e-9c41-7d2e8a6b3f10"
 EVENTS = {"content-type": "text/event-stream"}
-WORK_SECONDS = 8.0
+WORK_SECONDS = 400.0
+POLL_SECONDS = 0.5
 
 
 @pytest.mark.parametrize(
@@ -44,11 +45,52 @@ def test_only_open_streams_that_are_not_work_are_passive(envoy, profile, line, r
     assert not envoy.picker.passive_streams
 
 
+@pytest.mark.parametrize(
+    ("status", "is_socket", "may_follow_task"),
+    [
+        pytest.param(202, False, [], id="events of an accepted task"),
+        pytest.param(202, True, [], id="socket of an accepted task"),
+        pytest.param(200, False, [], id="events of a quick response"),
+        pytest.param(200, True, [True], id="socket of a task or a conversation"),
+    ],
+)
+def test_a_stream_that_follows_a_task_is_work(envoy, status, is_socket, may_follow_task):
+    envoy.add()
+    envoy.start("POST /tasks", {}).respond({"id": ID}, status=status).end()
+    exchange = envoy.start(f"GET /tasks/{ID}/events", upgrade="websocket" if is_socket else "")
+    exchange.respond(status=101 if is_socket else 200, headers={} if is_socket else EVENTS, chunks=[b":"])
+    assert list(envoy.picker.passive_streams.values()) == may_follow_task
+
+
+def feed(every, size, start=0.0, end=DRAIN_SECONDS):
+    """Return a function for the bytes that regular messages have carried until a time."""
+    return lambda seconds: size * max(int((min(seconds, end) - start) // every) + 1, 0)
+
+
+def heartbeats(streams, every=15, size=20):
+    """Return a scene of idle streams whose heartbeats fill as many seconds as they can."""
+    return {"streams": streams, "feeds": [feed(every, size, every * n / streams) for n in range(streams)]}
+
+
 @pytest.fixture
 def time_drain(clock, monkeypatch, tmp_path):
     """Return how long a drain takes. The streams stay open, and each other condition lasts for `WORK_SECONDS`."""
+    monkeypatch.setattr("trimtab_gateway.standalone.drain.POLL_SECONDS", POLL_SECONDS)
 
-    async def run(*, streams=0, requests=0, unsent=0, tasks=0, rx=0, tx=0, is_stop=True, stall=0, error=None):
+    async def run(
+        *,
+        streams=0,
+        requests=0,
+        unsent=0,
+        tasks=0,
+        rx=0,
+        tx=0,
+        feeds=(),
+        names_id=False,
+        is_stop=True,
+        stall=0,
+        error=None,
+    ):
         loop = asyncio.get_running_loop()
         started_at = loop.time()
 
@@ -65,7 +107,7 @@ def time_drain(clock, monkeypatch, tmp_path):
                 "rq_active": streams + requests * is_working,
                 "cx_tx_bytes_buffered": unsent * is_working,
                 "cx_rx_bytes_total": 10**6 + int(rx * seconds),
-                "cx_tx_bytes_total": 10**6 + int(tx * seconds),
+                "cx_tx_bytes_total": 10**6 + int(tx * seconds) + sum(sent(loop.time() - started_at) for sent in feeds),
             }
             body = "".join(f"http.gateway.downstream_{name}: {value}\n" for name, value in stats.items())
             reader = asyncio.StreamReader()
@@ -73,11 +115,12 @@ def time_drain(clock, monkeypatch, tmp_path):
             reader.feed_eof()
             return reader, writer
 
-        writer = Mock()
+        writer = SimpleNamespace(write=len, close=lambda: None)
         engine = Mock()
         stopping = asyncio.Event()
         monkeypatch.setattr(asyncio, "open_unix_connection", connect)
-        picker = SimpleNamespace(passive_streams=range(streams), directory=[Mock(pool=Mock(all_engines=[engine]))])
+        service = Mock(**{"pool.members.all_engines": [engine]})
+        picker = SimpleNamespace(passive_streams=dict.fromkeys(range(streams), names_id), directory=[service])
         await EnvoyDrain(Envoy("envoy", tmp_path, ""), picker, stopping).wait()
         return loop.time() - started_at
 
@@ -93,7 +136,10 @@ def time_drain(clock, monkeypatch, tmp_path):
         pytest.param({"requests": 1}, WORK_SECONDS, id="a request"),
         pytest.param({"unsent": 1}, WORK_SECONDS, id="a slow download"),
         pytest.param({"streams": 1}, IDLE_SECONDS, id="a silent stream"),
-        pytest.param({"streams": 100, "tx": 300}, IDLE_SECONDS, id="heartbeats"),
+        pytest.param(heartbeats(100), DOUBT_SECONDS, id="heartbeats that could hide a chat"),
+        pytest.param(heartbeats(3, every=5), DOUBT_SECONDS, id="a few quick heartbeats"),
+        pytest.param({"streams": 1, "feeds": [feed(10, 10**5)]}, DOUBT_SECONDS, id="sparse, large messages"),
+        pytest.param({"streams": 1, "names_id": True}, DOUBT_SECONDS, id="a socket that may follow a task"),
         pytest.param({"requests": 1, "stall": 6}, WORK_SECONDS, id="a slow admin interface"),
         pytest.param({"error": OSError(errno.EMFILE, "")}, WORK_SECONDS, id="too many open files"),
         pytest.param({"error": ConnectionRefusedError()}, 0, id="Envoy has ended"),
@@ -101,7 +147,7 @@ def time_drain(clock, monkeypatch, tmp_path):
     ],
 )
 def test_a_drain_lasts_as_long_as_the_work(time_drain, scene, seconds):
-    assert time_drain(scene) == pytest.approx(seconds, abs=0.1)
+    assert time_drain(scene) == pytest.approx(seconds, abs=POLL_SECONDS)
 
 
 @pytest.mark.parametrize(
@@ -111,12 +157,41 @@ def test_a_drain_lasts_as_long_as_the_work(time_drain, scene, seconds):
         pytest.param({"unsent": 1}, id="a slow download"),
         pytest.param({"tasks": 1}, id="a task"),
         pytest.param({"tx": 150}, id="tokens"),
-        pytest.param({"rx": 1000, "streams": 1000}, id="speech among idle streams"),
+        pytest.param({"tx": 1}, id="one byte a second"),
+        pytest.param(heartbeats(3) | {"tx": 35}, id="five words a second among heartbeats"),
+        pytest.param({"feeds": [feed(1, 35, IDLE_SECONDS - 2, WORK_SECONDS)]}, id="an answer that begins late"),
+        pytest.param({"rx": 4000, "streams": 20}, id="speech among idle streams"),
         pytest.param({"is_stop": False}, id="a reload without a stop"),
     ],
 )
 def test_passive_streams_outlast_the_work(time_drain, scene):
-    assert WORK_SECONDS < time_drain({"streams": 1} | scene) <= WORK_SECONDS + IDLE_SECONDS + 0.1
+    extra_seconds = time_drain({"streams": 1} | scene) - WORK_SECONDS
+    assert IDLE_SECONDS - POLL_SECONDS <= extra_seconds <= IDLE_SECONDS + WINDOW_SECONDS
+
+
+@pytest.mark.parametrize("size", [2, 1000])
+@pytest.mark.parametrize("streams", [1, 3, 7])
+def test_heartbeats_delay_a_stop_by_less_than_a_minute(time_drain, streams, size):
+    assert IDLE_SECONDS <= time_drain(heartbeats(streams, size=size)) < 60
+
+
+@pytest.mark.parametrize(
+    ("scene", "reasons"),
+    [
+        pytest.param({"requests": 1}, ["responses in progress", "seem idle"], id="a request"),
+        pytest.param({"tasks": 1}, ["tasks", "seem idle"], id="a task"),
+        pytest.param({"tx": 35}, ["seem idle", "deliver data", "seem idle"], id="a chat"),
+        pytest.param({"is_stop": False}, ["seem idle"], id="nothing before the stop"),
+    ],
+)
+def test_the_log_says_what_a_stop_waits_for_and_how_to_end_it(time_drain, caplog, scene, reasons):
+    caplog.set_level("INFO", "gateway")
+    time_drain({"streams": 1} | scene)
+    *waits, closing = caplog.messages
+    assert closing.startswith("closing")
+    for reason, line in zip(reasons, waits, strict=True):
+        assert reason in line
+        assert line.endswith("send the signal again to stop now")
 
 
 def test_a_successor_passes_on_its_stop(clock):

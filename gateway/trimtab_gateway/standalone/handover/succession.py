@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, cast
 
-from trimtab_gateway.envoy.shutdown import DRAIN_SECONDS, POLL_SECONDS
+from trimtab_gateway.envoy.shutdown import DRAIN_SECONDS, HOW_TO_STOP, POLL_SECONDS
 from trimtab_gateway.server import PickerServer
 from trimtab_gateway.standalone.handover.binding_link import BindingLink
 from trimtab_gateway.standalone.handover.channel import Channel
@@ -99,22 +99,27 @@ class Succession:
         if self._control:
             self._control.close()
 
-    async def wait_for_predecessor(self, may_close_streams: Callable[[], bool]) -> None:
-        """Outlast the replaced gateway, which needs the private Redis, and which systemd would otherwise kill.
-
-        Args:
-            may_close_streams: returns whether to pass on a stop, so that it no longer waits for its idle streams.
-        """
-        link = self._link
-        if not self._has_taken_over or link is None or link.closed.is_set():
-            return
-        log.info("waiting for the replaced process to finish its requests")
-        with suppress(TimeoutError):
-            async with asyncio.timeout(DRAIN_SECONDS):
-                while not (link.closed.is_set() or may_close_streams()):  # noqa: ASYNC110 - tasks have no event
-                    await asyncio.sleep(POLL_SECONDS)
+    async def pass_on_stop(self, may_close_streams: Callable[[], bool]) -> None:
+        """Once the condition holds, tell the replaced gateway that it need not keep its idle streams any longer."""
+        while link := self._running_predecessor():
+            if may_close_streams():
                 link.announce_stop()
-                await link.closed.wait()
+                return
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def wait_for_predecessor(self) -> None:
+        """Outlast the replaced gateway, which needs the private Redis, and which systemd would otherwise kill."""
+        if link := self._running_predecessor():
+            hint = f"; {HOW_TO_STOP}" if self.stopping.is_set() else ""
+            log.info("waiting for the replaced process to finish its requests%s", hint)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(DRAIN_SECONDS):
+                    await link.closed.wait()
+
+    def _running_predecessor(self) -> BindingLink | None:
+        """Return the link to the replaced gateway, unless that has ended."""
+        link = self._link
+        return link if self._has_taken_over and link is not None and not link.closed.is_set() else None
 
     def close(self) -> None:
         """Close the port of the metrics, and tell any successor that it now gets all connections."""
