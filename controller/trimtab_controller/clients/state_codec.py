@@ -8,6 +8,8 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
+from functools import reduce
+from operator import getitem
 from types import MappingProxyType
 from typing import Any, ClassVar, Literal
 
@@ -24,8 +26,8 @@ MAX_BYTES = 2 << 20
 class StateDocument:
     """The stored form of a policy's state.
 
-    `v` increases only if a field changes its meaning; removed and retyped fields are detected by validation. Parts of
-    the learned scaling state that fail validation are reset, and the rest is kept.
+    `v` increases only if a field changes its meaning; removed and retyped fields are detected by validation. Unknown
+    fields are dropped, so that a rollback keeps the others. Invalid parts of the learned scaling state are reset.
     """
 
     v: Literal[1]
@@ -73,7 +75,7 @@ def decode_state(text: str, policy: str, at: float) -> PolicyState | None:
 
 
 def _decode_other_release(text: str) -> StateDocument:
-    """Parse a document after migrating its scaling state, and resetting the parts of that which are still invalid."""
+    """Parse a document after migrating its scaling state, and dropping what this release cannot read."""
     raw = from_json(text)
     with suppress(TypeError, KeyError, AttributeError, ArithmeticError):  # validation rejects what is left
         _migrate_capacity(raw["memory"]["replicas"])
@@ -82,7 +84,7 @@ def _decode_other_release(text: str) -> StateDocument:
     try:
         return _DOCUMENT.validate_json(text)
     except ValidationError as error:
-        return _DOCUMENT.validate_json(_drop_invalid_scaling_state(text, error))
+        return _DOCUMENT.validate_json(_drop_unreadable_fields(text, error))
 
 
 def _migrate_capacity(replicas: dict[str, Any]) -> None:
@@ -117,15 +119,19 @@ def _forget_utilisation(replicas: dict[str, Any]) -> None:
         capacity |= {"capacity": served or capacity["capacity"], "highest_served": served, "ceiling": None}
 
 
-def _drop_invalid_scaling_state(text: str, error: ValidationError) -> str:
-    """Return the document without the fields of `memory.replicas` that failed validation, so that they are reset.
+def _drop_unreadable_fields(text: str, error: ValidationError) -> str:
+    """Return the document without its unknown fields, and without the invalid fields of `memory.replicas`.
 
     Raises `KeyError` if anything else is invalid.
     """
     raw = from_json(text)
     for detail in error.errors():
         path = detail["loc"]
-        if path[:2] != ("memory", "replicas") or len(path) < 3:
+        if detail["type"] == "unexpected_keyword_argument":
+            with suppress(KeyError):  # it was in a part that has been reset
+                del reduce(getitem, path[:-1], raw)[path[-1]]
+        elif path[:2] == ("memory", "replicas") and len(path) > 2:
+            raw["memory"]["replicas"].pop(path[2], None)
+        else:
             raise KeyError(path)
-        raw["memory"]["replicas"].pop(path[2], None)
     return json.dumps(raw)

@@ -1,7 +1,11 @@
-"""The stored state document is either decoded in full or ignored."""
+"""The stored state document is decoded as far as this release knows it, or ignored if it is invalid."""
 
 import json
-from dataclasses import replace
+from collections.abc import Mapping
+from dataclasses import is_dataclass, replace
+from enum import Enum
+from types import NoneType, UnionType
+from typing import Union, get_args, get_origin, get_type_hints
 
 import pytest
 
@@ -37,6 +41,34 @@ def remembered(**fields):
     return changed(memory={**json.loads(TEXT)["memory"], **fields})
 
 
+def example_of(kind):
+    """Return a value of a type, with an item in each container and a record in each optional field."""
+    origin, arguments = get_origin(kind), get_args(kind)
+    if is_dataclass(kind) or hasattr(kind, "_fields"):
+        return kind(**{name: example_of(hint) for name, hint in get_type_hints(kind).items() if name[0] != "_"})
+    if origin in (Union, UnionType):
+        return example_of(arguments[0])
+    if origin in (Mapping, dict):
+        return {example_of(arguments[0]): example_of(arguments[1])}
+    if origin in (tuple, frozenset):
+        return origin(example_of(each) for each in arguments if each is not ...)
+    if kind is NoneType:
+        return None
+    return next(iter(kind)) if issubclass(kind, Enum) else kind(1)
+
+
+@pytest.mark.parametrize("has_legacy_speeds", [False, True])
+def test_fields_of_a_later_release_are_dropped_alone_at_every_depth(has_legacy_speeds):
+    def add_field(fields):
+        is_mapping = len(fields) == 1
+        return fields if is_mapping else fields | {"added_later": {"count": 1}}
+
+    text = encode_state(KEY, replace(example_of(PolicyState), has_legacy_speeds=has_legacy_speeds))
+    later = json.dumps(json.loads(text, object_hook=add_field))
+    assert later.count("added_later") > 10
+    assert encode_state(KEY, decode_state(later, KEY, AT)) == text
+
+
 def test_state_round_trips():
     assert decode_state(TEXT, KEY, AT) == MEMORY
 
@@ -52,7 +84,6 @@ def test_state_round_trips():
         pytest.param(remembered(at=AT + 1), id="from the future"),
         pytest.param(remembered(at=None), id="of no time"),
         pytest.param(remembered(at=str(AT)), id="text for a number"),
-        pytest.param(remembered(gone=1), id="a field that is gone"),
         pytest.param(remembered(routing={"weights": {"pod-1": float("nan")}, "records": {}}), id="not a number"),
         pytest.param(remembered(routing={"weights": {"pod-1": float("inf")}, "records": {}}), id="infinite"),
         pytest.param(
