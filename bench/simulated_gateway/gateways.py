@@ -107,7 +107,7 @@ class Gateways:
             if any(engine.state.models_in_flight for engine in service.pool.engines):
                 used_at[service] = now
             if is_used := poll_schedule.is_in_use(service.pool, used_at[service], now):
-                service.pool.refresh(now)
+                service.pool.upkeep.refresh(now)
             for server in service.pool.servers:
                 is_due = server not in read_at or (is_used and poll_schedule.is_due(server, read_at[server], now))
                 if is_due and server not in in_progress:

@@ -13,6 +13,8 @@ MIN_INTERVALS = {
     "trimtab_gateway.admission.exchange.RENEW_SECONDS": 1.0,
     "trimtab_gateway.server.POLL_SECONDS": 2.0,
     "trimtab_gateway.pool.poller.TICK_SECONDS": 0.1,
+    "trimtab_gateway.pool.upkeep.REFRESH_SECONDS": 0.25,
+    "trimtab_gateway.pool.upkeep.ACTIVE_SECONDS": 2.0,
     PROBE_INTERVAL: 0.25,
     FILE_INTERVAL: 100.0,
 }

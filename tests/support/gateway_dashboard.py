@@ -24,7 +24,14 @@ class Dashboard(Pools):
         self.url = ""
 
     def pass_time(self, seconds):
-        self.loop.run_until_complete(self.loop.advance(seconds))
+        async def advance():
+            async with asyncio.TaskGroup() as group:
+                upkeep = [group.create_task(service.pool.upkeep.run()) for service in self.directory.all_services]
+                await self.loop.advance(seconds)
+                for task in upkeep:
+                    task.cancel()
+
+        self.loop.run_until_complete(advance())
 
     def play_fleet(self, fleet, seconds, rps, **options):
         """Send traffic to simulated engines, and let the dashboard take its samples."""

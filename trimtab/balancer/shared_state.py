@@ -38,7 +38,7 @@ from trimtab.balancer.prompt import Prompt, PromptSource, hash_response_id
 from trimtab.balancer.ranking_cache import State
 from trimtab.balancer.ranks import Rank
 from trimtab.balancer.retries import REFUSAL_STATUSES, RetryBudget
-from trimtab.balancer.selector import DEFAULT_CHOICES
+from trimtab.balancer.selector import DEFAULT_CHOICES, REFRESH_SECONDS
 from trimtab.balancer.ticket import Ticket
 
 __all__ = [
@@ -46,6 +46,7 @@ __all__ = [
     "DEFAULT_CHOICES",
     "MIN_FAILURES",
     "MISS_WEIGHT",
+    "REFRESH_SECONDS",
     "REFUSAL_STATUSES",
     "RESPONSE_RECORD_POLL_SECONDS",
     "RESPONSE_RECORD_WAIT_SECONDS",

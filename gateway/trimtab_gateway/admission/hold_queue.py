@@ -274,7 +274,7 @@ class HoldQueue:
             return []
         rules = self.terms.round_rules
         now = self._clock.monotonic()
-        self.pool.refresh(now)
+        self.pool.upkeep.on_demand(now)
         self._observe(now)
         dispatcher = self._dispatcher
         dispatcher.sweep.start_round()

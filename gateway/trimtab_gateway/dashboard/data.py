@@ -92,8 +92,6 @@ class DashboardData:
     def _sample(self, service: Service) -> Sample:
         """Copy a service's counters."""
         pool = service.pool
-        if pool.settings.llm:
-            pool.refresh(self._clock.monotonic())  # expires the readings of an unused service
         totals = {server: metrics_of(server) for server in pool.members.by_endpoint.values()}
         return Sample(
             servers={server: metrics.copy() for server, metrics in totals.items() if metrics.requests},
@@ -278,7 +276,6 @@ def _describe_servers(service: Service, counted: Sample, window_seconds: float, 
     servers = sorted(filterfalse(is_unidentified, service.pool.members.by_endpoint.values()), key=_row_order)
     recent = {server: counted.servers.get(server, NO_REQUESTS) for server in servers}
     total_requests = sum(metrics.requests for metrics in recent.values())
-    service.pool.refresh(now)
     slowdowns = service.pool.slowdowns(now) if service.pool.settings.prefix_aware else {}
     return [
         {
@@ -291,7 +288,7 @@ def _describe_servers(service: Service, counted: Sample, window_seconds: float, 
             "ranks": len(server.engines) if len(server.engines) > 1 else None,
             "slowdown": slowdowns.get(server.endpoint),
             "in_flight": server.stats.in_flight,
-            "load": _describe_load(load_of(server, now)),
+            "load": _describe_load(load_of(server)),
             "engines": [_describe_load(load_of_engine(e.state)) for e in server.engines if service.pool.settings.llm],
             "capacity": [engine.state.slot_usage._asdict() for engine in server.engines],
             "swaps": describe_loads(server, counted.model_loads.get(server, ModelLoads()), window_seconds),

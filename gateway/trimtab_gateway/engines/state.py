@@ -327,6 +327,11 @@ class EngineState:
         ) > FULL_KV_USAGE
         self.backlog.record_queue(most if waiting else 0.0, most + 1.0, now, is_batch_full=is_full)
 
+    @property
+    def reading_expires_at(self) -> float:
+        """When its reading becomes too old to use; infinite if it has none."""
+        return inf if self.reading is NO_READING else self._changed_at + VALID_SECONDS
+
     def refresh(self, now: float) -> None:
         """Drop what has expired. Call this regularly."""
         if now - self._changed_at > VALID_SECONDS:

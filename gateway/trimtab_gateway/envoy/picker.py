@@ -63,7 +63,6 @@ class Picker:
         self.directory.refresh()
         self.directory.shared.watches.push_updates()
         for service in self.directory.all_services:
-            service.pool.members.check_sleep()
             service.hold_queue.poll()
             if service.pool.routes.open_streams:
                 self._warn_about_streams(service.pool)

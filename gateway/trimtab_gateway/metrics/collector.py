@@ -100,15 +100,14 @@ def _read_servers(directory: Directory) -> Iterator[list[_ServerReading]]:
     """Yield each service's servers, up to `MAX_SERVERS`. The order by name keeps the same series in every scrape."""
     for service in directory.all_services:
         servers = sorted(service.pool.servers, key=lambda server: server.endpoint)[:MAX_SERVERS]
-        now = directory.shared.clock.monotonic()
         yield [
             _ServerReading(
                 (service.policy, s.endpoint),
                 s.health.state,
                 s.stats.in_flight,
                 metrics_of(s).copy(),
-                load_of(s, now),
-                slots_of(s, now),
+                load_of(s),
+                slots_of(s),
             )
             for s in servers
         ]

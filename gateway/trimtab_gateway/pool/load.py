@@ -10,17 +10,15 @@ from trimtab_gateway.engines.state import NO_READING, EngineState
 from trimtab_gateway.pool.server import Server
 
 
-def load_of(server: Server, now: float) -> EngineReading:
+def load_of(server: Server) -> EngineReading:
     """Return the running and waiting requests, KV cache usage and slots of an LLM server, as routing sees them."""
     if not server.pool.settings.llm:
         return NO_READING
-    server.pool.refresh(now)  # no request or reading does that for an unused service
     return combine([load_of_engine(engine.state) for engine in server.engines])
 
 
-def slots_of(server: Server, now: float) -> SlotUsage:
+def slots_of(server: Server) -> SlotUsage:
     """Return the slots of any server, with the least certain source among its ranks."""
-    server.pool.refresh(now)
     ranks = [engine.state.slot_usage for engine in server.engines]
     in_use = sum(rank.in_use for rank in ranks)
     sources = [rank.source for rank in ranks if rank.source is not None]

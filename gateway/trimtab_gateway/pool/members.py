@@ -143,6 +143,11 @@ class Members:
 
     # Scale to zero
 
+    @property
+    def is_scaling_to_zero(self) -> bool:
+        """Whether the controller still has time to remove the pods."""
+        return self._sleep_started_at is not None and bool(self._put_to_sleep)
+
     def check_sleep(self) -> None:
         """Return to the pods that a scale to zero should have removed by now. Call this regularly."""
         started_at = self._sleep_started_at

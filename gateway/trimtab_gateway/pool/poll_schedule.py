@@ -7,10 +7,13 @@ about twice a second. Each reads in proportion to its share of the server's requ
 from __future__ import annotations
 
 from math import inf
+from typing import TYPE_CHECKING
 
 from trimtab_gateway.engines.state import VALID_SECONDS
-from trimtab_gateway.pool.pool import Pool
 from trimtab_gateway.pool.server import Server
+
+if TYPE_CHECKING:
+    from trimtab_gateway.pool.pool import Pool
 
 TICK_SECONDS = 0.1
 """How often to call `is_due`. A longer tick takes less CPU time, and bunches the readings."""

@@ -137,8 +137,6 @@ class Poller:
             return False
         now = self._clock.monotonic()
         is_used = is_in_use(self._pool, self._last_request_at, now)
-        if is_used:
-            self._pool.refresh(now)  # the other gateways' counts, without which theirs would look like direct traffic
         ready = (t for t in self._targets.values() if now >= t.paused_until and t.server.tier is not Tier.DOWN)
         due = [
             t

@@ -6,7 +6,6 @@ This module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from math import inf
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.shared_state import SharedState
@@ -14,7 +13,6 @@ from trimtab.contract import Admission, Endpoint
 from trimtab_common.policy.concurrency_limit import base_limit
 from trimtab_gateway.capacity.record import stated_slots
 from trimtab_gateway.engines.load_time import LoadTime
-from trimtab_gateway.engines.predictions import compare_speeds
 from trimtab_gateway.engines.speed import Speeds, beyond_tolerance
 from trimtab_gateway.pool.fleet_health import FleetHealth
 from trimtab_gateway.pool.members import Members
@@ -23,6 +21,7 @@ from trimtab_gateway.pool.models import ModelCatalog
 from trimtab_gateway.pool.routes import ServiceRoutes
 from trimtab_gateway.pool.server import Engine, Server
 from trimtab_gateway.pool.settings import ServiceSettings
+from trimtab_gateway.pool.upkeep import Upkeep
 from trimtab_gateway.pool.upstream import Upstreams
 from trimtab_gateway.profiles.catalog import Profiles
 from trimtab_gateway.profiles.profile import Profile
@@ -64,6 +63,7 @@ class Pool:
         self.settings = self.policy_settings = ServiceSettings()
         self.members = Members(self, upstreams or Upstreams(), clock)
         self.health = FleetHealth(self.members, state, clock)
+        self.upkeep = Upkeep(self, clock)
         self.has_waiting_submissions = False
         self.has_inferred_slots = self.has_recent_refusal = False
         self.speeds = Speeds()
@@ -96,17 +96,8 @@ class Pool:
         self.health.on_members()
         self._apply_advice(rows)
         self._apply_profiles(members)
+        self.upkeep.on_change()
         self.on_update()
-
-    def refresh(self, now: float) -> None:
-        """Bring the statistics and the health of all servers up to date, if that is due."""
-        if self.state.refresh_if_due(now):
-            self.health.check_servers(now)
-            for engine in self.members.all_engines:
-                engine.state.refresh(now)
-            self.health.check_stalls(now)
-            compare_speeds([] if self.settings.llm else [engine.state.predictions for engine in self.engines], now)
-            self._update_capacities(now)
 
     # Profiles and routes
 
@@ -164,23 +155,6 @@ class Pool:
     def stated_slots(self, rules: Admission) -> float:
         """Return the most predictions that one engine may have by these rules."""
         return stated_slots(rules, self.limit, len(self.health.serving()), len(self.health.serving_engines()))
-
-    def _update_capacities(self, now: float) -> None:
-        """Record the stated slots, and whether a wait in the gateway would avoid a server's refusal."""
-        settings = self.settings
-        stated = self.stated_slots(settings.limits.servers)
-        is_worth_waiting = has_refused = False
-        for engine in self.engines:
-            capacity = engine.state.capacity
-            runs_predictions = capacity.runs_predictions or not settings.llm
-            capacity.stated = stated if runs_predictions else inf
-            reader = engine.server.profile.reader
-            capacity.has_no_queue = reader.refuses_when_busy
-            capacity.reported = reader.slots or capacity.reported
-            is_worth_waiting |= runs_predictions and capacity.learner.refuses_when_busy
-            has_refused |= capacity.learner.has_refused_recently(now)
-        self.has_inferred_slots = settings.may_infer_slots and is_worth_waiting
-        self.has_recent_refusal = settings.may_infer_slots and has_refused and not settings.llm
 
     # Weights and speeds
 

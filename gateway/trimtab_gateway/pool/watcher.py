@@ -261,7 +261,6 @@ class Watcher:
     def _check_drained(self, server: Server, drain: ServerDrain) -> None:
         """Record whether a draining server still has requests, tasks or clients."""
         now = self._clock.monotonic()
-        self._pool.refresh(now)
         if any(engine.state.tasks.count for engine in server.engines):
             server.results.record_use(now)
         has_requests = self._gateway.has_requests(server) and not self._gateway.is_listed(server)

@@ -94,7 +94,7 @@ class PrefillLink:
 
     def sources(self, now: float) -> list[Engine]:
         """Return the prefill engines that are up. There is no last resort, as the decode server is a better one."""
-        self.pool.refresh(now)
+        self.pool.upkeep.on_demand(now)
         if self.hold_queue.cold_start.is_active:
             return []
         # A slow prefill shows no output, and so looks like a stall. After a timeout, one request at a time tests it.

@@ -162,7 +162,6 @@ class TrafficMeter:
         Args:
             task_observers: the gateways that see the servers' tasks.
         """
-        self._pool.refresh(now)
         servers = defaultdict[str, ServerReport](ServerReport)
         for key, (_, assignment) in self._running.items():
             self._add_busy_time(assignment, now, is_socket=key in self._sockets)

@@ -134,7 +134,7 @@ def _eligible(context: Context, among: Sequence[Engine] | None = None) -> Sequen
     """Return the servers that meet all requirements."""
     engines: Sequence[Engine] = among or ()
     for pool in context.pools if among is None else ():
-        pool.refresh(context.now)
+        pool.upkeep.on_demand(context.now)
         if pool.members.draining and (holders := pool.members.draining_holders(context.request)):
             engines = [*engines, *holders]
         engines = [*engines, *pool.engines] if engines else pool.engines

@@ -249,6 +249,7 @@ class Service:
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self.pool.state.start())
+                tasks.create_task(self.pool.upkeep.run())
                 tasks.create_task(self.discovery.run())
                 tasks.create_task(self.adapters.run())
                 tasks.create_task(self.watcher.run())

@@ -28,6 +28,7 @@ SLOW_TIMERS = {
     "trimtab_gateway.admission.exchange.RENEW_SECONDS": 30.0,
     "trimtab_gateway.server.POLL_SECONDS": 60.0,
     "trimtab_gateway.pool.poller.TICK_SECONDS": 4.0,
+    "trimtab_gateway.pool.upkeep.REFRESH_SECONDS": 4.0,
     "trimtab_gateway.pool.watcher.INTERVAL_SECONDS": 10.0,
     "trimtab_gateway.services.policy_services.REREAD_SECONDS": 3600.0,
 }

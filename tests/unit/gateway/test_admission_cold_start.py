@@ -10,7 +10,7 @@ from trimtab_gateway.admission.cold_start import ColdStart
 def cold_start_of(*, is_asleep=False, members=(), has_ranking=True, is_usable=True):
     asked = []
     state = SimpleNamespace(ranking=object() if has_ranking else None, ask_for_servers=lambda: asked.append(True))
-    pool = SimpleNamespace(is_asleep=is_asleep, members=members, state=state)
+    pool = SimpleNamespace(members=SimpleNamespace(is_asleep=is_asleep, by_endpoint=members), state=state)
     return ColdStart(pool, lambda: is_usable), pool, asked
 
 

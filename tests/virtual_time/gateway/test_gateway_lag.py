@@ -52,7 +52,7 @@ def test_an_overdue_first_token_is_a_stall_only_if_the_picker_keeps_up(clock, la
     service.scheduler.assign(request, {})
     clock.advance(3.0)
     pools.shared.lag.record(lag_seconds, clock.monotonic())
-    service.pool.refresh(clock.monotonic())
+    service.pool.upkeep.refresh(clock.monotonic())
     assert service.pool.engines[0].tier is tier
 
 

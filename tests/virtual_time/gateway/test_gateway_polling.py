@@ -55,6 +55,7 @@ class Gateway(Pools):
         for endpoint in self.service.pool.members.by_endpoint:
             self.service.pool.models.record(endpoint, parse_cards([{"id": MODEL, "owned_by": owner}]))
         self.task = asyncio.create_task(self.service.poller.run())
+        self.upkeep = asyncio.create_task(self.service.pool.upkeep.run())
 
     def send(self, count):
         self.service.poller.on_request()
@@ -62,7 +63,7 @@ class Gateway(Pools):
 
     def load(self):
         assert not self.task.done()
-        return load_of(self.server, self.clock.monotonic())[:2]
+        return load_of(self.server)[:2]
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ def report(envoy, engine, step):
 
 def wait(envoy, service, seconds):
     envoy.clock.advance(seconds)
-    service.pool.refresh(envoy.clock.monotonic())
+    service.pool.upkeep.refresh(envoy.clock.monotonic())
     envoy.admit()
 
 

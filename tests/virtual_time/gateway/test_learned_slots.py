@@ -112,8 +112,7 @@ def bursts(size, count, start=0.0):
 
 
 def usages(run):
-    now = run.gateway.picker.directory.shared.clock.monotonic()
-    return [slots_of(server, now) for server in run.service.pool.servers]
+    return [slots_of(server) for server in run.service.pool.servers]
 
 
 def refusing(servers=1, slots=1):

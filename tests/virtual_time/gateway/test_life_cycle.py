@@ -69,7 +69,8 @@ def run(request, clock, caplog):
     async def main(scene, profile="http", **settings):
         site = Site(clock, request.param, profile, settings)
         async with asyncio.TaskGroup() as tasks:
-            running = [tasks.create_task(each.run()) for each in (site.service.watcher, site.service.exchange)]
+            parts = (site.service.watcher, site.service.exchange, site.service.pool.upkeep)
+            running = [tasks.create_task(each.run()) for each in parts]
             await scene(site)
             for task in running:
                 task.cancel()

@@ -44,7 +44,7 @@ def desk_with_one_learned_slot(servers=1, **ranking):
         learner = engine.state.capacity.learner
         learner.record_status(learner.record_sent(desk.now, elsewhere=1), 409)
     desk.clock.advance(1.0)
-    desk.service.pool.refresh(desk.now)
+    desk.service.pool.upkeep.refresh(desk.now)
     return desk
 
 
@@ -91,7 +91,7 @@ def test_a_stray_refusal_leaves_failover_on_and_takes_slots_only_for_a_while(env
     envoy.start("POST /v1/embeddings", {}).respond(status=409).end()
     for seconds, held in ((1.0, 1), (RETEST_SECONDS, 0)):
         envoy.clock.advance(seconds)
-        service.pool.refresh(envoy.clock.monotonic())
+        service.pool.upkeep.refresh(envoy.clock.monotonic())
         exchange = envoy.start("POST /v1/embeddings", {})
         envoy.admit()
         assert ledger.held == held

@@ -21,7 +21,7 @@ def submit(envoy, session):
 def add_busy_comfyui(envoy, admission=ONE_SLOT):
     service = envoy.add("comfyui", [1], admission=admission)
     envoy.clock.advance(1.0)
-    service.pool.refresh(envoy.clock.monotonic())
+    service.pool.upkeep.refresh(envoy.clock.monotonic())
     submit(envoy, "first").respond({"prompt_id": "a"}).end()
     return service
 

@@ -45,6 +45,7 @@ class Gateway:
         self.envoy = PlayedEnvoy(clock)
         self.service = service = self.envoy.add(profile, [1], **settings)
         service.reporter = TrafficReporter(service.hold_queue.meter, service.pool.state, self, 1.0, clock)
+        self.upkeep = asyncio.create_task(service.pool.upkeep.run())
         self.task = asyncio.create_task(service.reporter.run())
 
     def register_script(self, text):
@@ -80,9 +81,10 @@ class World:
             try:
                 await scenario()
             finally:
-                for gateway in self.gateways:
-                    gateway.task.cancel()
-                await asyncio.wait([gateway.task for gateway in self.gateways])
+                tasks = [task for gateway in self.gateways for task in (gateway.task, gateway.upkeep)]
+                for task in tasks:
+                    task.cancel()
+                await asyncio.wait(tasks)
 
         with closing(VirtualEventLoop(self.clock)) as loop:
             loop.run_until_complete(main())
