@@ -172,7 +172,8 @@ class PermitExchange:
         try:
             async with asyncio.timeout(self.call_seconds):
                 reply = await self._script(keys=[self._keys.admission], args=arguments)
-            flags, own_slots, protects, servers, jobs, *models = reply
+            flags, own_slots, protects, servers, jobs, verdicts, *models = reply
+            ledger.adopt_verdicts(verdicts, self._clock.monotonic())
             if models:
                 self._models_read_at = self._clock.monotonic()
                 record_uses(queue.pool, json.loads(models[0]), self._models_read_at)
@@ -216,6 +217,8 @@ class PermitExchange:
             "protects": queue.protects_requests(now),
             "counts": counts,
         }
+        if may_hold_slots and (verdicts := queue.ledger.encode_verdicts()):
+            row["verdicts"] = verdicts
         if shares_models(queue.pool):
             row["models"] = list_uses(queue.pool, now)
         return json.dumps(row, separators=(",", ":"))

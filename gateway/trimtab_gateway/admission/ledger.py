@@ -6,11 +6,13 @@ if that is true, and returns what the other gateways hold, so that a denied requ
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
+from collections.abc import Iterable, Mapping
 from math import inf
 
 from trimtab_gateway.admission.holding import holds_tasks, is_task_job
 from trimtab_gateway.admission.waiter import PredictionLimits, Waiter
+from trimtab_gateway.capacity.learner import Verdict
 from trimtab_gateway.pool.pool import Pool
 from trimtab_gateway.pool.server import Engine
 
@@ -56,9 +58,7 @@ class Ledger:
     def granted(self) -> dict[str, int]:
         """The slots that this gateway holds, by the engine's name."""
         return {
-            engine.name: count
-            for engine in self._pool.members.all_engines
-            if (count := engine.state.capacity.claims.granted)
+            engine.name: count for engine in self._pool.members.all_engines if (count := engine.state.capacity.claims.granted)
         }
 
     @property
@@ -89,7 +89,7 @@ class Ledger:
     def _learned_total(self) -> float:
         """Return the learned slots that are free, plus all that are held, even on a server that hangs or has left."""
         capacities = (engine.state.capacity for engine in self._pool.health.serving_engines())
-        free = sum(max(each.learner.request_bound - each.claims.held, 0) for each in capacities)
+        free = sum(max(each.learner.load_bound(is_backlog=False) - each.claims.held, 0) for each in capacities)
         elsewhere = sum(count for name, count in self._granted_elsewhere.items() if not name.endswith(TASKS))
         return max(free, 1) + self.held + elsewhere  # a follow-up may claim a slot on a draining server
 
@@ -126,6 +126,23 @@ class Ledger:
         if waiter.permit is not None and waiter.permit.engine is not None:
             waiter.permit.engine.state.capacity.claims.granted += change
 
+    def encode_verdicts(self) -> str:
+        """Serialize what refusals have shown about each engine; empty if they have shown nothing."""
+        verdicts = {
+            engine.name: verdict
+            for engine in self._pool.engines
+            if (verdict := engine.state.capacity.learner.verdict).revision
+        }
+        return json.dumps(verdicts, separators=(",", ":")) if verdicts else ""
+
+    def adopt_verdicts(self, encoded: Iterable[str], now: float) -> None:
+        """Pass what the other gateways have encoded to the engines' learners."""
+        for text in encoded:
+            for name, fields in json.loads(text).items():
+                if engine := self._pool.members.engine(name):
+                    verdict = Verdict(*fields[: len(Verdict._fields)])  # a later release may add some
+                    engine.state.capacity.learner.adopt(verdict, now)
+
     def record_other_gateways(self, granted: Mapping[str, int]) -> bool:
         """Note the slots that the other gateways hold, by the engine's name, and return whether they have changed."""
         if not (granted or self._granted_elsewhere):
@@ -144,4 +161,6 @@ def _slots_under(limits: PredictionLimits, engine: Engine) -> float:
     slots = limits.slots
     if limits.forbids_queue:
         slots = capacity.backlog_slots(slots, has_foreground=limits.has_foreground)
-    return min(slots, capacity.learner.request_bound) if limits.uses_inferred_slots else slots
+    if limits.uses_inferred_slots:
+        slots = min(slots, capacity.learner.load_bound(is_backlog=limits.forbids_queue))
+    return slots

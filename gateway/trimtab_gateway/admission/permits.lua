@@ -3,7 +3,7 @@
 --          "waiting": n, "in_flight": n, "low_priority": [waiting, in flight], "protects": whether it has requests
 --          that are not of low priority, "servers": {engine: slots held there, engine .. " tasks": those
 --          that tasks take}, "jobs": those in flight,
---          "models": [[server, model, ms since it was sent there]]}.
+--          "models": [[server, model, ms since it was sent there]], "verdicts": a string with the learned slots}.
 --          Gateways up to 0.4.0 share the hash during an upgrade. They delete a row
 --          without "stalled", and name resources other than "". The policy's other keys are derived from it.
 -- ARGV     gateway id; its row, with "claims": [[rank in ms from now, "job" or whether "waiting" leaves it out, and for a
@@ -12,8 +12,8 @@
 --          "wants" and "stalled", and "counts": {counter: increment}, or "" to delete the row; 1 to announce that a
 --          slot is free; the limit to use if none is published, or 0 for no limit; the queue's key prefix, or ""
 -- Reply    {a digit per claim: 1 if granted; this gateway's share of the limit, or -1; 1 if another gateway protects;
---          the other gateways' "servers", added up, as JSON; the sum of their "jobs"; and, only if its row has
---          "models", theirs as JSON}
+--          the other gateways' "servers", added up, as JSON; the sum of their "jobs"; a list of their "verdicts";
+--          and, only if its row has "models", theirs as JSON}
 local call, key, gateway, queue = redis.call, KEYS[1], ARGV[1], ARGV[5]
 local PERMIT_MS = 3000 -- a silent gateway's permits are freed after this long
 local WANT_MS = 250 -- and its claims stop taking precedence
@@ -23,7 +23,7 @@ local SLOTS = ''
 local time = call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 
-local used, wants, elsewhere, models = 0, {}, {}, {}
+local used, wants, elsewhere, models, verdicts = 0, {}, {}, {}, {}
 local gateways, waiting, in_flight, jobs = 1, 0, 0, 0
 local low_waiting, low_in_flight, protects = 0, 0, false
 
@@ -47,6 +47,7 @@ local function add_other_row(text)
   if age >= PERMIT_MS then return end
   add_row(row)
   jobs = jobs + (row.jobs or 0)
+  verdicts[#verdicts + 1] = row.verdicts
   for engine, count in pairs(row.servers or {}) do
     elsewhere[engine] = (elsewhere[engine] or 0) + count
   end
@@ -152,5 +153,5 @@ if ARGV[3] == '1' and others_are_waiting then
   call('PUBLISH', key .. ':changed', gateway)
 end
 local own_slots = limit and limit > 0 and math.max(math.floor(slots / gateways), 1) or -1
-return {table.concat(flags), own_slots, protects and 1 or 0, cjson.encode(elsewhere), jobs,
+return {table.concat(flags), own_slots, protects and 1 or 0, cjson.encode(elsewhere), jobs, verdicts,
   own.models and cjson.encode(models) or nil}

@@ -90,7 +90,8 @@ def _find_slot_shortage(state: EngineState, limits: PredictionLimits, now: float
     if limits.has_target and requests >= predictions.limit:
         return Gate.BATCH_SLOTS
     occupied = state.occupied_slots + reserved + claims.tasks
-    is_full = limits.uses_inferred_slots and occupied >= state.capacity.learner.request_bound
+    learner = state.capacity.learner
+    is_full = limits.uses_inferred_slots and occupied >= learner.load_bound(is_backlog=limits.forbids_queue)
     return Gate.INFERRED_SLOTS if is_full else None
 
 

@@ -3,18 +3,21 @@
 Slots show only when a server has more requests than it can run: it then queues them, or refuses them. Direct requests
 cause that by themselves. A backlog is sent at the gateway's pace, so it goes through a cycle: single requests that show
 the latency without a queue, a trial that shows the throughput with one, and a long rest at the result.
+
+A request's load is only an estimate. The other gateways' counts lag, and a request that the proxy retries elsewhere is
+counted on the wrong server until its response. So refusals and successes at one load are weighed against each other.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Iterable
 from enum import Enum, auto
-from heapq import nlargest
 from http import HTTPStatus
 from itertools import chain, islice, takewhile
 from math import ceil, inf
 from statistics import fmean, median_low
+from typing import NamedTuple
 
 from trimtab.balancer.shared_state import REFUSAL_STATUSES
 from trimtab_gateway.capacity.estimate import (
@@ -60,6 +63,21 @@ class _Phase(Enum):
     REST = auto()
 
 
+class Verdict(NamedTuple):
+    """What refusals have shown about an engine. Gateways exchange their verdicts, and all adopt the greatest.
+
+    Attributes:
+        revision: one more than that of the verdict which it has replaced.
+        confirmations: the tests that the limit has passed; negative after refusals that had another cause.
+        growth: how far successes have raised the limit since a refusal last confirmed it.
+    """
+
+    revision: int = 0
+    confirmations: int = 0
+    limit: float = inf
+    growth: float = 0
+
+
 class Learner:
     """One engine's learned slots. Times are monotonic.
 
@@ -86,8 +104,8 @@ class Learner:
         self._phase_responses = 0
 
         self._refused_beside: deque[int] = deque(maxlen=SAMPLES)  # the other requests at each unjudged refusal
-        self._refusal_limit = inf
-        self._confirmations = 0
+        self._outcomes: deque[tuple[Sample, bool]] = deque(maxlen=SAMPLES)  # each with whether it was accepted
+        self.verdict = Verdict()
         self._responses_at_limit = 0
         self._confirmed_at = -inf
         self._refused_at = -inf
@@ -101,25 +119,24 @@ class Learner:
     def slots(self) -> float:
         """The requests that the server runs at once; infinity until it has queued or refused some."""
         by_queue = self._estimate.slots if self._has_queued else inf
-        return min(by_queue, self._refusal_limit) if self.refuses_when_busy else by_queue
+        return min(by_queue, self.verdict.limit) if self.refuses_when_busy else by_queue
 
     @property
     def refuses_when_busy(self) -> bool:
         """Whether the server has repeatedly refused exactly the requests beyond some number."""
-        return self._confirmations > 1
+        return self.verdict.confirmations > 1
 
     @property
     def idle_seconds(self) -> float:
         """The mean time of the requests that found the server idle; 0 if there were none."""
         return fmean(without_outlier(self._idle_seconds)) if self._idle_seconds else 0.0
 
-    @property
-    def request_bound(self) -> float:
-        """The load from which the server would refuse a direct request.
+    def load_bound(self, *, is_backlog: bool) -> float:
+        """Return the load from which the server would refuse a job or a direct request.
 
         Latency sets no bound, because longer requests look like a queue, and holding them would hide the mistake.
         """
-        return self._accepted_load(is_backlog=False) if self.refuses_when_busy else inf
+        return self._accepted_load(is_backlog=is_backlog) if self.refuses_when_busy else inf
 
     def has_refused_recently(self, now: float) -> bool:
         """Return whether a recent refusal may yet turn out to be a limit."""
@@ -132,7 +149,7 @@ class Learner:
     def backlog_window(self, *, has_foreground: bool) -> int:
         """Return the load from which the server gets no more of a backlog, given whether direct requests use it too."""
         slots = self._estimate.slots
-        if self._refusal_limit < inf and not self._has_queued:
+        if self.verdict.limit < inf and not self._has_queued:
             window = MAX_WINDOW
         elif self._phase is _Phase.TRIAL:
             window = self._trial_load if has_foreground else self._deep_trial_load
@@ -143,6 +160,10 @@ class Learner:
         else:
             window = self._rest_load
         return int(max(min(window, MAX_WINDOW, self._accepted_load(is_backlog=True), *self._refused_beside), 1))
+
+    @property
+    def _is_limit_settled(self) -> bool:
+        return self.refuses_when_busy and not self.verdict.growth
 
     @property
     def _is_shared(self) -> bool:
@@ -176,14 +197,16 @@ class Learner:
         return min(int(PIPELINE_SECONDS * self._estimate.throughput_rps), most)
 
     def _accepted_load(self, *, is_backlog: bool) -> float:
-        """Return the limit that refusals have shown, plus one if a trial is due. Those become rare very quickly."""
-        rest = GROWTH ** (2 * self._confirmations - 2)
+        """Return the limit that refusals have shown, or more if a trial is due. Those become rare very quickly."""
+        if self.verdict.growth and not self._refused_beside:  # the steps double, as in TCP's slow start
+            return self.verdict.limit + self.verdict.growth
+        rest = GROWTH ** (2 * self.verdict.confirmations - 2)
         if is_backlog:  # a refused job is only run again, so jobs take the trials before any caller does
             rest = min(rest / 2, SAMPLES)
         elif self._answered_at > self._confirmed_at + RETEST_SECONDS:
             rest = min(rest, RETEST_RESPONSES)
         is_trial_due: bool = self._responses_at_limit >= rest and not self._refused_beside
-        return self._refusal_limit + is_trial_due
+        return self.verdict.limit + is_trial_due
 
     # Observations
 
@@ -192,6 +215,13 @@ class Learner:
         if self.refuses_when_busy:
             self._responses_at_limit = RETEST_RESPONSES
             self._confirmed_at = -inf
+
+    def adopt(self, verdict: Verdict, now: float) -> None:
+        """Take over another gateway's verdict if it is newer, so that no caller here repeats its test."""
+        if verdict > self.verdict:
+            self.verdict = verdict
+            self._confirmed_at = self._refused_at = now
+            self._responses_at_limit = 0
 
     def record_sent(self, now: float, *, elsewhere: int = 0, is_backlog: bool = False) -> Sample:
         """Follow a request, given those of other gateways on the server. The caller must call `record_end`."""
@@ -218,15 +248,17 @@ class Learner:
             self._refused_at = max(self._refused_at, sample.sent_at)
         others = max(sample.load, len(self._in_flight)) - 1
         self._discard(sample)
-        accepted = _proven_load(self._recent)
+        for ended in self._recent:  # the proxy reports a refusal only when its retry has been answered
+            ended.held -= ended.sent_at > sample.sent_at
+        self._outcomes.append((sample, False))
+        accepted = self._proven_load()
         is_excess = others >= accepted
-        may_be_releasing = others + 1 >= accepted and self.has_just_answered(sample.sent_at)
         if is_excess and sample.elsewhere and not has_crashed:
             # A gateway that the others crowd out gets no success by which to judge the refusal.
-            self._confirm_limit(min(self._refusal_limit, others), sample.sent_at)
+            self._confirm_limit(min(self.verdict.limit, others), sample.sent_at)
         elif is_excess:
             self._refused_beside.append(others)
-        elif not (self.refuses_when_busy or may_be_releasing):  # it has taken as many, so the request was at fault
+        elif others + 1 < accepted and not self._is_limit_settled:  # one uncounted request would not explain it
             self._forget_refusals()
         return is_excess
 
@@ -336,31 +368,60 @@ class Learner:
 
     def _judge_refusals(self, success: Sample) -> None:
         """Take the refusals since the last success for a limit, unless the server has accepted as much at any time."""
-        self._responses_at_limit += success.load >= self._refusal_limit
-        if success.held > self._refusal_limit and _proven_load(self._recent) > self._refusal_limit:
+        self._responses_at_limit += success.load >= self.verdict.limit or self.verdict.growth > 0
+        self._outcomes.append((success, True))
+        if success.held > self.verdict.limit and (accepted := self._proven_load()) > self.verdict.limit:
+            self._raise_limit(accepted)
+        elif self.verdict.growth and self._responses_at_limit >= SAMPLES:  # the trial has met no limit
             self._forget_refusals()
         if not self._refused_beside:
             return
-        # A refusal comes quickly, so a request that has been there for a while was accepted.
+        # A request that has been there for a while was accepted, or else its refusal will correct the limit.
         accepted_until = self._answered_at - JITTER_SECONDS
         running = (each for each in self._in_flight if each.sent_at < accepted_until)
-        accepted = _proven_load([*self._recent, *running])
-        if median_low(self._refused_beside) >= accepted:
+        accepted = self._proven_load(running)
+        refused_beside = median_low(self._refused_beside)
+        if refused_beside >= self.verdict.limit >= accepted:
+            self._confirm_limit(self.verdict.limit, self._answered_at)
+        elif refused_beside >= accepted:
             self._confirm_limit(accepted, self._answered_at)
         self._refused_beside.clear()
 
+    def _proven_load(self, running: Iterable[Sample] = ()) -> int:
+        """Return the most requests that the server has held at once.
+
+        A load that includes other gateways' requests must have been accepted clearly more often than refused.
+        """
+        own = max((each.held - each.elsewhere for each in chain(self._recent, running)), default=1)
+        loads = {each.held for each, _ in self._outcomes if each.held > own}
+        return max(own, 1, *(load for load in loads if self._net_successes(load) >= MIN_QUEUED))
+
+    def _net_successes(self, load: float) -> int:
+        """Return the recent successes at this load or a higher one, minus the refusals at this load."""
+        return sum(each.held >= load if was_accepted else -(each.load == load) for each, was_accepted in self._outcomes)
+
     def _confirm_limit(self, limit: float, now: float) -> None:
-        """Set the limit, and put off its next trial."""
+        """Set the limit, and put off its next trial. It falls only if refusals outweigh the successes above it."""
+        margin = MIN_QUEUED if self._is_limit_settled else 0
+        if limit < self.verdict.limit and self._net_successes(limit + 1) + margin > 0:
+            return
         was_tested = not self.refuses_when_busy or self._responses_at_limit > GROWTH
-        self._confirmations += was_tested
+        self._revise(limit, self.verdict.confirmations + was_tested)
         self._confirmed_at = now
-        self._refusal_limit = limit
+        self._responses_at_limit = 0
+
+    def _raise_limit(self, accepted: int) -> None:
+        """Raise the limit, and let its trial go on. Lifting it would send all waiting requests to a full server."""
+        verdict = self.verdict
+        self._revise(accepted, verdict.confirmations, growth=verdict.growth + accepted - verdict.limit)
         self._responses_at_limit = 0
 
     def _forget_refusals(self) -> None:
         """Lift the limit. A server whose refusals had another cause needs more of them for the next one."""
-        self._refusal_limit = inf
-        self._confirmations = -2
+        self._revise(inf, confirmations=-2)
+
+    def _revise(self, limit: float, confirmations: int, growth: float = 0) -> None:
+        self.verdict = Verdict(self.verdict.revision + 1, confirmations, limit, growth)
 
     def _advance_cycle(self, sample: Sample) -> None:
         """Count a backlog's response, and start the next phase once this one has enough."""
@@ -411,14 +472,3 @@ class Learner:
     def _start(self, phase: _Phase) -> None:
         self._phase = phase
         self._phase_responses = 0
-
-
-def _proven_load(accepted: Collection[Sample]) -> int:
-    """Return the most requests that a server has held at once.
-
-    A load that includes other gateways' slots must recur, because their requests may have ended or been refused.
-    """
-    own = max((each.held - each.elsewhere for each in accepted), default=1)
-    highest = nlargest(MIN_QUEUED, (each.held for each in accepted))
-    shared = highest[-1] if len(highest) == MIN_QUEUED else 1
-    return max(own, shared, 1)

@@ -66,7 +66,7 @@ async def _play(scene: SlotScene) -> Outcome:
                 jobs = tasks.create_task(StoredBacklog(gateways, url).run(lambda: job_random.choice(calls)))
             records = await clients.play(calls)
             learners = [engine.state.capacity.learner for each in gateways for engine in each.service.pool.engines]
-            learned_slots = [each._refusal_limit if each.refuses_when_busy else inf for each in learners]  # noqa: SLF001 - no public view
+            learned_slots = [each.verdict.limit if each.refuses_when_busy else inf for each in learners]
             if base.has_jobs:
                 jobs.cancel()
 

@@ -44,7 +44,7 @@ class Redis:
             raise ConnectionError(self.fault)
         claims = len(row["claims"]) if row else 0
         flags = ("1" * self.free).ljust(claims, "0")[:claims]
-        return flags, self.own_slots, self.protects, json.dumps(self.servers), self.jobs
+        return flags, self.own_slots, self.protects, json.dumps(self.servers), self.jobs, []
 
     def subscribe(self, *_):
         self.subscriptions += 1

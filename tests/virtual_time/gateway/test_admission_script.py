@@ -65,11 +65,22 @@ def test_a_freed_slot_goes_to_the_gateway_whose_request_ranks_first(client, firs
 def test_a_gateway_is_told_which_models_the_others_have_sent(client, clock):
     def exchange(gateway, *uses):
         row = {"held": {SLOT: 0}, "waiting": 0, "in_flight": 0, "counts": {}, "claims": [], "models": uses}
-        return list(json.loads(client.eval(SCRIPT, 1, KEYS.admission, gateway, json.dumps(row), 0, 0, "")[5]))
+        return list(json.loads(client.eval(SCRIPT, 1, KEYS.admission, gateway, json.dumps(row), 0, 0, "")[6]))
 
     assert exchange("a", (SERVER, "flux", 100)) == []
     clock.advance(10)
     assert exchange("b") == [[SERVER, "flux", 10_100]]
+
+
+@pytest.mark.parametrize("release", RELEASED_SCRIPTS)
+def test_verdicts_on_slots_reach_the_other_gateways_beside_an_earlier_release(client, release):
+    def exchange(gateway):
+        row = {"held": {SLOT: 1}, "waiting": 0, "in_flight": 1, "counts": {}, "claims": [], "verdicts": gateway}
+        return client.eval(SCRIPT, 1, KEYS.admission, gateway, json.dumps(row), 0, 0, "")[5]
+
+    assert exchange("a") == []
+    assert granted(client, release, 0, 0) == "10"
+    assert exchange("b") == ["a"]
 
 
 def test_a_dead_gateway_loses_first_its_precedence_and_then_its_permits(client, clock):

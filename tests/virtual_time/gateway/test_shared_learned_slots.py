@@ -1,6 +1,7 @@
 """Gateways that share a Redis count learned slots together."""
 
 from dataclasses import replace
+from math import inf
 from random import Random
 from statistics import fmean
 from unittest.mock import patch
@@ -18,8 +19,10 @@ from lab.simulator.redis import run_redis
 from lab.simulator.scenes import Scene
 from lab.simulator.scripted import Fleet, play
 from lab.simulator.servers import ServerSpec, build_servers
+from lab.simulator.slots import player as slot_player
+from lab.simulator.slots.scenes import draw_scene
 from trimtab_gateway.admission.exchange import PermitExchange
-from trimtab_gateway.capacity.learner import RETEST_SECONDS
+from trimtab_gateway.capacity.learner import RETEST_SECONDS, SAMPLES, Learner
 from trimtab_gateway.envoy.replies import FAILOVER
 
 
@@ -46,6 +49,56 @@ def desk_with_one_learned_slot(servers=1, **ranking):
     desk.clock.advance(1.0)
     desk.service.pool.upkeep.refresh(desk.now)
     return desk
+
+
+def learner_after(*outcomes):
+    """Return a learner that has seen these statuses, each beside a number of other gateways' requests."""
+    learner = Learner()
+    for now, (status, elsewhere) in enumerate(outcomes):
+        sample = learner.record_sent(now, elsewhere=elsewhere)
+        learner.record_status(sample, status)
+        learner.record_end(sample, now + 0.5, succeeded=status == 200)
+    return learner
+
+
+TWO_SLOTS = 3 * [(200, 1)] + 2 * [(503, 2)]
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "slots"),
+    [
+        pytest.param(TWO_SLOTS + 4 * [(200, 2), (503, 2)], 2, id="counts that are sometimes too high"),
+        pytest.param(3 * [(200, 1)] + [(503, 2), (503, 1), (503, 2)], 2, id="an uncounted request while learning"),
+        pytest.param([(503, 2), (503, 2), (503, 1)], 2, id="an uncounted request afterwards"),
+        pytest.param(TWO_SLOTS + 6 * [(503, 1)], 1, id="one slot fewer"),
+        pytest.param(TWO_SLOTS + 5 * [(200, 2)] + [(503, 3)], 3, id="one slot more"),
+        pytest.param(TWO_SLOTS + (5 + SAMPLES) * [(200, 2)], inf, id="stray refusals"),
+    ],
+)
+def test_learned_slots_follow_the_majority_of_outcomes(outcomes, slots):
+    assert learner_after(*outcomes).slots == slots
+
+
+def test_a_gateway_keeps_to_the_slots_that_another_has_learned():
+    async def main():
+        servers = build_servers(ServerSpec("refuse", 2), [1.0])
+        with run_redis() as url:
+            flags = [f"--redis-url={url}"]
+            async with serve(servers, flags, 0) as first, serve(servers, flags, 1) as second:
+                await Clients(first.envoy).play(bursts(3))
+                # Its first refusal makes it use the ledger.
+                await Clients(second.envoy).play([Call(status=409), Call(0.5, 0.5)])
+                return await Clients(second.envoy).play(bursts(1))
+
+    assert [record.reply.status for record in loop.run(main())] == 6 * [200]
+
+
+@pytest.mark.slow
+def test_two_gateways_with_jobs_and_a_delayed_redis_fail_few_requests():
+    scenes = [draw_scene(seed) for seed in (0, 4, 6)]
+    outcomes = [slot_player.play(scene) for scene in scenes]
+    assert sum(each.failed for each in outcomes) <= 0.02 * sum(each.requests for each in outcomes)
+    assert [set(each.learned_slots) for each in outcomes] == [{scene.base.slots} for scene in scenes]
 
 
 def test_the_jobs_of_two_gateways_leave_slots_for_requests():
