@@ -7,6 +7,7 @@
 --   job that it gets now is settled. The nonce is unique for each call, and has no colon.
 --   done  value = result          retry  value = delay_ms:reason
 --   dead  value = reason          back   value = delay_ms or empty; the attempt is not counted
+--   whole  like done, but also accepted after the lease has expired, unless the request has started again
 --   failed  value = reason, LF, result: a dead letter that also has a result, and is kept for result_ttl_ms
 --   again  value = delay_ms:note, LF, reason: a retry whatever max_attempts says, for a request in a lane. It returns
 --     behind others, and keeps the note and the reason until it ends
@@ -113,12 +114,30 @@ local function finish(id, state, digest, stamp, attempts, priority, enqueued, he
   end
 end
 
+-- Take a request out of the backlog if the expiry of this lease has put it there, and no attempt has followed.
+-- An outage of Redis expires all leases, and the first call after it requeues their requests.
+local function take_back(lease)
+  local _, charged, _, _, attempt, lost, cost, priority, deadline, enqueued, digest, head, id = match(lease, LEASE)
+  local record = table.concat({attempt + 1, lost + 1, cost, priority, deadline, enqueued, digest, head}, ':')
+  if call('HGET', own .. 'records', id) ~= record or call('ZREM', waiting, id) + call('ZREM', due, id) == 0 then
+    return false
+  end
+  call('HDEL', own .. 'records', id)
+  call('ZREM', own .. 'deadlines', id)
+  starts, leased, extra = starts + 1, leased + 1, extra + (charged - 1) -- the first start has been counted as lost
+  return true
+end
+
 for i = 3, #argv - 2, 3 do
   local verb, lease, value = argv[i], argv[i + 1], argv[i + 2]
   local stamp, start, charged, attempt, priority, enqueued, digest, head, id =
     match(lease, '^((%d+):[^:]+):(%d+):%d:%d+:(%d+):%d+:%d+:(%-?%d+):%d+:(%d+):(%w+):(%-?%d+):(.*)$')
   local flag = '0'
-  if start and call('ZREM', leases, lease) == 1 then
+  local is_whole = verb == 'whole'
+  if is_whole then
+    verb = 'done'
+  end
+  if start and (call('ZREM', leases, lease) == 1 or is_whole and take_back(lease)) then
     flag = '1'
     changed = true
     leased = leased - 1

@@ -17,7 +17,7 @@ LARGE_RESULT_BYTES = 1 << 20
 """Size above which a result is checked, at the cost of a round trip. Redis cannot be set to refuse a smaller one."""
 MAX_CUT_OFFS = 3
 """Cut-off uploads after which a result counts as too large. Fewer could mistake a network fault for a refusal."""
-_RESULT_VERBS = (b"done", b"failed")
+_RESULT_VERBS = (b"done", b"whole", b"failed")
 _CUT_OFF_MESSAGES = ("Protocol error", "while writing to socket", "Error while reading from", "Connection closed by")
 
 

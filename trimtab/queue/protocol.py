@@ -243,7 +243,8 @@ class Protocol:
             raise ValueError(f"{n} to take and {len(settlements)} to settle; each must be 0 to {MAX_BATCH}")
         arguments = [b"0 %d %d %b" % (n, alone, self._next_settings), self.nonce()]
         for verb, job, value in (*settlements, *back):
-            arguments += (verb, job.key, value)
+            is_whole = verb == b"done" and not job.lost  # a handler that sees `lost` may return early
+            arguments += (b"whole" if is_whole else verb, job.key, value)
         return arguments
 
     def failure(self, job: Job, reason: object, retry: bool, after_seconds: object) -> Settlement:

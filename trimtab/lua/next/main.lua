@@ -6,6 +6,7 @@
 --   job that it gets now is settled. The nonce is unique for each call, and has no colon.
 --   done  value = result          retry  value = delay_ms:reason
 --   dead  value = reason          back   value = delay_ms or empty; the attempt is not counted
+--   whole  like done, but also accepted after the lease has expired, unless the request has started again
 --   failed  value = reason, LF, result: a dead letter that also has a result, and is kept for result_ttl_ms
 --   again  value = delay_ms:note, LF, reason: a retry whatever max_attempts says, for a request in a lane. It returns
 --     behind others, and keeps the note and the reason until it ends

@@ -21,12 +21,30 @@ local function finish(id, state, digest, stamp, attempts, priority, enqueued, he
   end
 end
 
+-- Take a request out of the backlog if the expiry of this lease has put it there, and no attempt has followed.
+-- An outage of Redis expires all leases, and the first call after it requeues their requests.
+local function take_back(lease)
+  local _, charged, _, _, attempt, lost, cost, priority, deadline, enqueued, digest, head, id = match(lease, LEASE)
+  local record = table.concat({attempt + 1, lost + 1, cost, priority, deadline, enqueued, digest, head}, ':')
+  if call('HGET', own .. 'records', id) ~= record or call('ZREM', waiting, id) + call('ZREM', due, id) == 0 then
+    return false
+  end
+  call('HDEL', own .. 'records', id)
+  call('ZREM', own .. 'deadlines', id)
+  starts, leased, extra = starts + 1, leased + 1, extra + (charged - 1) -- the first start has been counted as lost
+  return true
+end
+
 for i = 3, #argv - 2, 3 do
   local verb, lease, value = argv[i], argv[i + 1], argv[i + 2]
   local stamp, start, charged, attempt, priority, enqueued, digest, head, id =
     match(lease, '^((%d+):[^:]+):(%d+):%d:%d+:(%d+):%d+:%d+:(%-?%d+):%d+:(%d+):(%w+):(%-?%d+):(.*)$')
   local flag = '0'
-  if start and call('ZREM', leases, lease) == 1 then
+  local is_whole = verb == 'whole'
+  if is_whole then
+    verb = 'done'
+  end
+  if start and (call('ZREM', leases, lease) == 1 or is_whole and take_back(lease)) then
     flag = '1'
     changed = true
     leased = leased - 1
