@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -13,7 +12,7 @@ from typing import Protocol
 
 from trimtab import _compat
 from trimtab._clock import Clock
-from trimtab.errors import LeaseLost, QueueUnavailable
+from trimtab.errors import QueueUnavailable
 from trimtab.queue.counters import Inspection
 from trimtab.queue.job import Job
 from trimtab.queue.protocol import MAX_BATCH, Settlement
@@ -23,13 +22,12 @@ from trimtab.queue.worker import (
     MAX_HANGING,
     STOP_CHECK_SECONDS,
     UNAVAILABLE_RETRY_SECONDS,
+    Delivery,
     Outcomes,
     check_timeout,
     is_shutdown_request,
     too_many_hung_error,
 )
-
-log = logging.getLogger("trimtab.queue")
 
 AsyncHandler = Callable[[Job], Awaitable[bytes | None]]
 
@@ -98,6 +96,7 @@ class _WorkerPool:
         self.stop = stop
         self.timeout_seconds = timeout_seconds
         self.outcomes = Outcomes(queue.protocol, queue._clock)  # noqa: SLF001 - the loop is part of the queue
+        self.delivery = Delivery(queue.protocol, self.outcomes.clock)
         self.running: set[asyncio.Task[None]] = set()
         self.hanging: set[asyncio.Task[None]] = set()
         """Past their time-out and cancelled, but not ended."""
@@ -150,12 +149,11 @@ class _WorkerPool:
             _, jobs, lost = await self.queue.step(sending, free_slots)
         except QueueUnavailable as error:
             # The settlements are kept and tried again: only Redis knows whether the leases are still ours.
-            log.warning("queue unavailable, trying again: %s", error)
+            self.delivery.record_failure(error)
             await asyncio.sleep(UNAVAILABLE_RETRY_SECONDS)
             return True
         del self.settled[: len(sending)]
-        if lost:
-            log.warning("lease lost, result dropped: %s", ", ".join(lost))
+        self.delivery.record_reply(lost)
         loop = asyncio.get_running_loop()
         for job in jobs:
             task = asyncio.create_task(self._handle(job))
@@ -215,12 +213,28 @@ class _WorkerPool:
     async def _finish(self) -> None:
         """Wait for the running handlers, or cancel them if the worker itself was cancelled, and settle their jobs."""
         self.interrupted = not self.stop.is_set()
-        for task in self.running if self.interrupted else ():
-            task.cancel()
-        while self.running or self.settled:
-            if self.settled:
-                with contextlib.suppress(QueueUnavailable, LeaseLost):  # without Redis, the leases run out
-                    await self.queue.settle(self.settled[:MAX_BATCH])
-                del self.settled[:MAX_BATCH]
-            if self.running:
-                await asyncio.wait(self.running, return_when=asyncio.FIRST_COMPLETED)
+        for task in self.running:
+            task.add_done_callback(lambda _: self.changed.set())
+            if self.interrupted:
+                task.cancel()
+        try:
+            while self.running or self.settled:
+                if not self.running:
+                    self.delivery.start_grace_period()
+                if not self.settled:
+                    self.changed.clear()
+                    await self.changed.wait()
+                elif self.interrupted or self.delivery.is_last_attempt:
+                    await self._settle_or_give_up()
+                else:
+                    await self._settle_and_take(0)
+        finally:
+            while self.settled:  # cancelled during the stop
+                await self._settle_or_give_up()
+
+    async def _settle_or_give_up(self) -> None:
+        """Make the last attempt to report the oldest outcomes."""
+        sending = self.settled[:MAX_BATCH]
+        del self.settled[:MAX_BATCH]
+        with self.delivery.last_attempt(sending):
+            await self.queue.settle(sending)

@@ -9,12 +9,13 @@ import signal
 import threading
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from inspect import iscoroutinefunction
 from typing import Protocol
 
 from trimtab._clock import Clock
+from trimtab._outage_log import OutageLog
 from trimtab.errors import LeaseLost, QueueError, QueueUnavailable
 from trimtab.queue.counters import Inspection
 from trimtab.queue.job import Job, Reject, Retry
@@ -31,6 +32,8 @@ FLUSH_SECONDS = 0.05
 """Interval for writing results during a batch. A shorter one delivers them sooner, and costs round trips."""
 UNAVAILABLE_RETRY_SECONDS = 0.5
 """Pause after Redis was unavailable for a whole call."""
+STOP_GRACE_SECONDS = 60.0
+"""How long a stop waits for Redis after the work has ended. Longer repeats fewer jobs, and delays a reboot."""
 STOP_CHECK_SECONDS = 0.5
 """Interval at which an idle worker checks whether it should stop."""
 PAUSE_CHECK_SECONDS = 0.1
@@ -125,6 +128,48 @@ class Outcomes:
         return min(PAUSE_CHECK_SECONDS, self._backoff.claim_turn(self.clock.monotonic()))
 
 
+class Delivery:
+    """Logs what becomes of one worker's settlements, and decides how long a stop keeps sending them."""
+
+    def __init__(self, protocol: QueueProtocol, clock: Clock) -> None:
+        self._call_seconds = protocol.settings.timeout_seconds
+        self._clock = clock
+        self._outage_log = OutageLog(log)
+        self._deadline = math.inf
+
+    def record_reply(self, lost_ids: Sequence[str]) -> None:
+        """Note that Redis has answered."""
+        self._outage_log.succeeded("the queue is available again", now=self._clock.monotonic())
+        if lost_ids:
+            log.warning("lease lost, result dropped: %s", ", ".join(lost_ids))
+
+    def record_failure(self, error: QueueUnavailable) -> None:
+        """Note that a call has failed, and will be repeated."""
+        self._outage_log.failed("queue unavailable, trying again: %s", error, now=self._clock.monotonic())
+
+    def start_grace_period(self) -> None:
+        """Note that a stopping worker's last handler has ended. Only the first call counts."""
+        self._deadline = min(self._deadline, self._clock.monotonic() + STOP_GRACE_SECONDS)
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether a call that starts now would retry until the end of the grace period."""
+        return self._clock.monotonic() + self._call_seconds >= self._deadline
+
+    @contextlib.contextmanager
+    def last_attempt(self, settlements: Sequence[Settlement]) -> Iterator[None]:
+        """Log the failure of a `settle` in the block, after which these jobs' leases are left to expire."""
+        try:
+            yield
+        except LeaseLost as error:
+            self.record_reply(error.ids)
+        except QueueUnavailable as error:
+            ids = ", ".join(job.id for _, job, _ in settlements)
+            log.warning(
+                "results not stored, so these requests run again if Redis has kept its data: %s (%s)", ids, error
+            )
+
+
 def too_many_hung_error(handlers: int) -> QueueError:
     """Create the error with which a worker stops when too many timed-out handlers are still running."""
     return QueueError(f"{handlers} handlers still hang after their timeouts; restart this worker's process")
@@ -169,6 +214,11 @@ class _Slot:
         """The handler hangs, and another thread works in its place."""
         self.lock = threading.Lock()
 
+    def release_unstarted(self) -> None:
+        """Add the return of each unstarted job to the unreported outcomes."""
+        self.settled += [(b"back", job, b"") for job in self.jobs]
+        self.jobs = []
+
 
 class _WorkerPool:
     """The worker threads of one `work()` call."""
@@ -182,7 +232,10 @@ class _WorkerPool:
         self.stop = stop
         self.timeout_seconds = timeout_seconds
         self.outcomes = Outcomes(queue.protocol, queue._clock)  # noqa: SLF001 - the loop is part of the queue
+        self.delivery = Delivery(queue.protocol, self.outcomes.clock)
         self.threads: dict[_Slot, threading.Thread] = {}
+        self.running: set[_Slot] = set()
+        """The slots that are in a handler which has not timed out."""
         self.hanging = 0
         self.max_hanging = MAX_HANGING
         self.error: BaseException | None = None
@@ -237,22 +290,34 @@ class _WorkerPool:
                     _, slot.jobs, lost = self.queue.step(slot.settled, self.batch)
                 except QueueUnavailable as error:
                     # The settlements are kept and tried again: only Redis knows whether the leases are still ours.
-                    log.warning("queue unavailable, trying again: %s", error)
+                    self.delivery.record_failure(error)
                     self.stop.wait(UNAVAILABLE_RETRY_SECONDS)
                     continue
                 slot.settled.clear()
-                if lost:
-                    log.warning("lease lost, result dropped: %s", ", ".join(lost))
+                self.delivery.record_reply(lost)
                 if slot.jobs:
                     self._handle_batch(slot)
                 else:
                     while not self.stop.is_set() and not self.queue.idle(STOP_CHECK_SECONDS):
                         pass
+            self._flush_until_last_attempt(slot)
         finally:
-            slot.settled += [(b"back", job, b"") for job in slot.jobs]
+            slot.release_unstarted()
             if slot.settled:
-                with contextlib.suppress(QueueUnavailable, LeaseLost):  # without Redis, the leases run out
+                with self.delivery.last_attempt(slot.settled):
                     self.queue.settle(slot.settled)
+
+    def _flush_until_last_attempt(self, slot: _Slot) -> None:
+        """Keep reporting a stopped slot's outcomes while any handler runs, and then for the grace period."""
+        slot.release_unstarted()
+        while slot.settled:
+            if not self.running:
+                self.delivery.start_grace_period()
+            if self.delivery.is_last_attempt:
+                return
+            self._flush(slot)
+            if slot.settled:
+                self.outcomes.clock.sleep(UNAVAILABLE_RETRY_SECONDS)
 
     def _handle_batch(self, slot: _Slot) -> None:
         """Run the handler on each of a slot's jobs and collect the outcomes, stopping early between jobs if told to."""
@@ -260,6 +325,7 @@ class _WorkerPool:
         slot.jobs.reverse()
         while slot.jobs and not self.stop.is_set():
             job = slot.job = slot.jobs.pop()
+            self.running.add(slot)
             if self.timeout_seconds is not None:
                 job.interrupt = partial(self._replace_hung_thread, slot, job)
                 job.on_timeout = self.outcomes.timed_out
@@ -274,6 +340,8 @@ class _WorkerPool:
                     )
                     raise
                 settlement = self.outcomes.failed(job, error, started_at)
+            finally:
+                self.running.discard(slot)
             with slot.lock:
                 slot.job = job.interrupt = None
                 job.ends_at = math.inf
@@ -289,14 +357,17 @@ class _WorkerPool:
 
     def _flush(self, slot: _Slot) -> None:
         """Report a slot's outcomes now, or keep them for the next step if Redis is unavailable."""
-        with contextlib.suppress(QueueUnavailable):
-            self.queue.step(slot.settled, 0)
+        try:
+            _, _, lost = self.queue.step(slot.settled, 0)
+        except QueueUnavailable as error:
+            self.delivery.record_failure(error)
+        else:
             slot.settled.clear()
+            self.delivery.record_reply(lost)
 
     def _back_off(self, slot: _Slot) -> None:
         """Return all of a slot's jobs, and wait until it is this thread's turn, the outage ends or the worker stops."""
-        slot.settled += [(b"back", job, b"") for job in slot.jobs]
-        slot.jobs = []
+        slot.release_unstarted()
         self._flush(slot)
         timer = self.outcomes.clock.event()
         while not self.stop.is_set() and (seconds := self.outcomes.claim_turn()):
@@ -310,9 +381,10 @@ class _WorkerPool:
             if slot.job is not job:
                 return
             slot.abandoned = True
-            settled = slot.settled + [(b"back", unstarted, b"") for unstarted in slot.jobs]
+            self.running.discard(slot)
+            slot.release_unstarted()
+            settled = slot.settled
             slot.settled = []
-            slot.jobs = []
             self.hanging += 1
         if self.hanging >= self.max_hanging:
             self._fail(too_many_hung_error(self.hanging))
