@@ -170,9 +170,9 @@ class JobScene:
 
         async def run():
             async with asyncio.TaskGroup() as group:
-                loop = group.create_task(repeat("take jobs", self.forwarder.take))
+                self.taking = group.create_task(repeat("take jobs", self.forwarder.take))
                 result = await story(self)
-                loop.cancel()
+                self.taking.cancel()
             return result
 
         with asyncio.Runner(loop_factory=lambda: VirtualEventLoop(self.clock)) as runner:

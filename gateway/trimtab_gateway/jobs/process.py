@@ -33,6 +33,7 @@ from trimtab_gateway.jobs.gateway import Gateway
 from trimtab_gateway.jobs.loops import POLL_SECONDS, repeat
 from trimtab_gateway.jobs.options import STANDBY_SIGNALS, JobOptions
 from trimtab_gateway.jobs.running.forwarder import Forwarder
+from trimtab_gateway.jobs.running.stop import finish_jobs
 from trimtab_gateway.jobs.storage.index_upkeep import IndexUpkeep
 from trimtab_gateway.jobs.storage.orphans import Orphans
 from trimtab_gateway.jobs.storage.store import Storage
@@ -82,8 +83,8 @@ class JobService:
             self._storage.bodies.is_stopping = True
             for loop in self._loops:
                 loop.cancel()
-        for forwarder in self._forwarders.values():
-            await forwarder.finish()
+            await asyncio.gather(*self._loops, return_exceptions=True)  # a last step may still start a job
+            await finish_jobs(self._forwarders.values())  # beside the open webhook calls
         listener.close()
         await runner.cleanup()
         await self._gateway.close()

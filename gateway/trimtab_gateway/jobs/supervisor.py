@@ -133,7 +133,7 @@ class JobSupervisor:
             self.private_redis.remove_socket_folder()
 
     async def drain(self) -> None:
-        """Take no more jobs, and return when the running ones have been stored."""
+        """Take no more jobs, and return when the running ones have been stored, or Redis has stayed away."""
         if self._process is None:
             return
         message = "waiting for responses to running jobs, and serving until then; send the signal again to stop now"

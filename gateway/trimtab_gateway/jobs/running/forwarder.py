@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -15,6 +15,7 @@ from typing import NamedTuple
 import aiohttp
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab._outage_log import OutageLog
 from trimtab.queue import Job
 from trimtab.queue.lanes import Backlog, LaneState
 from trimtab.queue.protocol import completion, failed_result, noted_retry, release
@@ -83,7 +84,8 @@ class Forwarder:
         self._settler = Settler(self._queue)
         self._window = Window(policy, self._services)
         self._random = Random(policy)  # noqa: S311 - trials and jitter
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[asyncio.Task[None], str] = {}
+        self._attempt_log = OutageLog(log)
         self._slot_freed = asyncio.Event()
         self._isolation = asyncio.Lock()
 
@@ -108,9 +110,15 @@ class Forwarder:
         """Whether a job has started, and is not stored yet."""
         return bool(self._tasks)
 
-    async def finish(self) -> None:
-        """Wait until the jobs that have started are stored."""
-        await asyncio.gather(*self._tasks)
+    @property
+    def open_jobs(self) -> Mapping[asyncio.Task[None], str]:
+        """The id of each job that has started and is not stored yet, by its task."""
+        return self._tasks
+
+    async def wait_for_responses(self) -> None:
+        """Wait until no job is at a server. Call it after the last `take`."""
+        while self._window.open_jobs.total():
+            await wait_for_event(self._slot_freed, None)
 
     async def _find_obstacles(self, backlog: Backlog) -> dict[Lane, str]:
         """Return the lanes whose service is missing, not ready, or paused in its own queue, each with that reason."""
@@ -166,8 +174,8 @@ class Forwarder:
         for job in jobs:
             self._window.open_jobs[lane] += 1
             task = asyncio.create_task(self._run(job, lane))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks[task] = job.id
+            task.add_done_callback(self._tasks.pop)
         return bool(jobs)
 
     async def _run(self, job: Job, lane: Lane) -> None:
@@ -248,6 +256,7 @@ class Forwarder:
         now = self._clock.monotonic()
         attempt = Attempt(job.id, lane, job.attempt, run.server, job.started_at, run.sent_at, now)
         if run.outcome.kind is Kind.SUCCESS:
+            self._attempt_log.succeeded("jobs: attempts succeed again in %s", self._policy)
             self._outages.record_success(attempt)
             self._pauses.record_success(attempt)
             self._window.record_success(run.sent_at, now)
@@ -270,7 +279,8 @@ class Forwarder:
             )
             is_final = self._pauses.give_up_if_overdue(attempt, job.started_at - job.enqueued_at) or verdict.is_final
             if verdict.history.strikes > history.strikes and not is_final:
-                log.warning("jobs: attempt %d of %s failed: %s", job.attempt, job.id, outcome.reason)
+                log.debug("jobs: attempt %d of %s failed: %s", job.attempt, job.id, outcome.reason)
+                self._attempt_log.failed("jobs: attempts fail in %s, and are retried: %s", self._policy, outcome.reason)
             history = replace(verdict.history, server=run.server)
 
         error = with_error_text(outcome.reason, run.response) if run.response else outcome.reason
@@ -294,6 +304,7 @@ class Forwarder:
             with self._bodies.writing() as writer:
                 result = await writer.pack(self._policy, job.id, run.response, freed_bytes=freed_bytes)
                 if run.outcome.kind is Kind.SUCCESS or lane.batch:  # a batch keeps its own failed lines
+                    job.lost = False  # the response is complete, even if an outage has expired the lease
                     await self._settler.settle(completion(job, result))
                 else:
                     reason = with_error_text(run.outcome.reason, run.response)

@@ -27,7 +27,7 @@ class Settler:
         self._lock = asyncio.Lock()
 
     async def settle(self, settlement: Settlement) -> None:
-        """Return once the queue has an outcome, however long Redis is unavailable."""
+        """Return once the queue has an outcome, however long Redis is unavailable. A stop cancels this in time."""
         lease = settlement[1].key
         self._pending[lease] = settlement
         try:

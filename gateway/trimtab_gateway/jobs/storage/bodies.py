@@ -214,7 +214,7 @@ class Bodies:
                     if len(body) > self._room.max_result_bytes:
                         message = f"the result of {len(body):,} bytes is too large to store: raise Redis's maxmemory"
                         raise ResultNeverFits(message) from error
-                    if self.is_stopping or await self._is_abandoned(owner):
+                    if (self.is_stopping and isinstance(error, StorageFull)) or await self._is_abandoned(owner):
                         raise
                 if not self._blocked_results:
                     message = (
