@@ -10,6 +10,7 @@ from itertools import chain
 from operator import attrgetter
 from typing import NamedTuple
 
+from trimtab._outage_log import OutageLog
 from trimtab_gateway.profiles.routes import UNKNOWN_ROUTE, Route
 from trimtab_gateway.request.answer import Answer
 from trimtab_gateway.request.headers import TENANT_HEADER, Request
@@ -94,6 +95,7 @@ class Outcomes:
         self.server_seconds = Histogram(RESPONSE_SECONDS_BUCKETS)
         self._failed: deque[Outcome] = deque(maxlen=LISTED_REQUESTS)
         self._slowest_by_minute: deque[list[Outcome]] = deque(maxlen=RECENT_MINUTES + 1)
+        self._timeout_log = OutageLog(log)
         self._minute: float | None = None
         self._rank_to_beat: tuple[bool, float] | None = None
 
@@ -106,6 +108,12 @@ class Outcomes:
         has_failed = not 0 < facts.status < http_status.BAD_REQUEST or bool(assignment and assignment.failure)
         is_inference = assignment and request.classification and request.classification.is_inference
         is_timed = is_inference and not has_failed and facts.status >= http_status.OK  # a WebSocket has 101
+        if assignment and assignment.failure is Failure.TIMEOUT:  # if all servers hang, none counts as stalled
+            self._timeout_log.failed(
+                "%s: requests time out, as on %s", facts.policy, assignment.engine.name, now=ended_at
+            )
+        elif is_timed:
+            self._timeout_log.succeeded("%s: requests finish in time again", facts.policy, now=ended_at)
         if is_timed and has_caller:
             self.latency_seconds.observe(seconds)
             self.wait_seconds.observe(seconds - server_seconds)
