@@ -47,7 +47,7 @@ def test_a_stop_names_the_unstored_results_a_minute_after_the_last_response(play
         assert caplog.messages[-1].endswith(f"run again if Redis has kept its data: {', '.join(ids)}")
         assert not scene.forwarder.has_open_jobs
 
-    play(story, seconds=work_seconds)
+    play(story, seconds=work_seconds, is_standalone=True)
 
 
 @pytest.mark.parametrize("fault", [refuse, hang])

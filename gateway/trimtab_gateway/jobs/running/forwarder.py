@@ -19,6 +19,7 @@ from trimtab._outage_log import OutageLog
 from trimtab.queue import Job
 from trimtab.queue.lanes import Backlog, LaneState
 from trimtab.queue.protocol import completion, failed_result, noted_retry, release
+from trimtab_common.jobs.summary import public_id
 from trimtab_gateway.jobs.errors import STORAGE_ERRORS, ApiError
 from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse, UnknownFormat
 from trimtab_gateway.jobs.gateway import Gateway, ResultTooLarge
@@ -112,8 +113,11 @@ class Forwarder:
 
     @property
     def open_jobs(self) -> Mapping[asyncio.Task[None], str]:
-        """The id of each job that has started and is not stored yet, by its task."""
-        return self._tasks
+        """The public id of each job that has started and is not stored yet, by its task."""
+        is_standalone = self._options.is_standalone
+        return {
+            task: public_id(job_id, self._policy, is_standalone=is_standalone) for task, job_id in self._tasks.items()
+        }
 
     async def wait_for_responses(self) -> None:
         """Wait until no job is at a server. Call it after the last `take`."""
