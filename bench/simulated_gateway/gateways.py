@@ -106,7 +106,7 @@ class Gateways:
             now = timeline.monotonic()
             if any(engine.state.models_in_flight for engine in service.pool.engines):
                 used_at[service] = now
-            if is_used := poll_schedule.is_in_use(service.pool, used_at[service], now):
+            if is_used := poll_schedule.is_in_use(service.pool.members, used_at[service], now):
                 service.pool.upkeep.refresh(now)
             for server in service.pool.servers:
                 is_due = server not in read_at or (is_used and poll_schedule.is_due(server, read_at[server], now))

@@ -7,13 +7,10 @@ about twice a second. Each reads in proportion to its share of the server's requ
 from __future__ import annotations
 
 from math import inf
-from typing import TYPE_CHECKING
 
 from trimtab_gateway.engines.state import VALID_SECONDS
+from trimtab_gateway.pool.members import Members
 from trimtab_gateway.pool.server import Server
-
-if TYPE_CHECKING:
-    from trimtab_gateway.pool.pool import Pool
 
 TICK_SECONDS = 0.1
 """How often to call `is_due`. A longer tick takes less CPU time, and bunches the readings."""
@@ -36,11 +33,11 @@ def sleep_check_at(server: Server, last_read_at: float) -> float:
     return last_read_at + SLEEP_CHECK_SECONDS if server.reports_sleep else inf
 
 
-def is_in_use(pool: Pool, last_request_at: float, now: float) -> bool:
+def is_in_use(members: Members, last_request_at: float, now: float) -> bool:
     """Return whether a service has had requests recently. If not, only `sleep_check_at` applies."""
     if now - last_request_at < ACTIVE_SECONDS:
         return True
-    return any(engine.state.models_in_flight or engine.state.tasks.count for engine in pool.members.all_engines)
+    return any(engine.state.models_in_flight or engine.state.tasks.count for engine in members.all_engines)
 
 
 def is_due(server: Server, last_read_at: float, now: float) -> bool:

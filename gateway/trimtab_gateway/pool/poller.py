@@ -136,7 +136,7 @@ class Poller:
         if not self._targets:
             return False
         now = self._clock.monotonic()
-        is_used = is_in_use(self._pool, self._last_request_at, now)
+        is_used = is_in_use(self._pool.members, self._last_request_at, now)
         ready = (t for t in self._targets.values() if now >= t.paused_until and t.server.tier is not Tier.DOWN)
         due = [
             t

@@ -46,7 +46,7 @@ class Upkeep:
             now = self._clock.monotonic()
             members.check_sleep()
             self.refresh(now)
-            if members.is_scaling_to_zero or is_in_use(self._pool, self._demanded_at, now):
+            if members.is_scaling_to_zero or is_in_use(members, self._demanded_at, now):
                 await asyncio.sleep(REFRESH_SECONDS)
             else:
                 await wait_for_event(self._wake, self._seconds_until_deadline(now))
