@@ -21,6 +21,7 @@ from structlog.typing import FilteringBoundLogger
 
 from trimtab import __version__
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab._outage_log import Outage
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import ConfigError, Fault, Suspicious
 from trimtab_common.kubernetes.client import KubeApi
@@ -112,6 +113,7 @@ class App:
     """The policies that are due now, whatever their interval."""
     _reported_faults: tuple[Fault, ...] = ()
     _reported_leadership: str = ""
+    _missed_ticks: Outage = field(default_factory=Outage)
 
     def __post_init__(self) -> None:
         self.policies = self.store.policies
@@ -319,7 +321,8 @@ class App:
     def _on_tick_missed(self, reason: str) -> None:
         """Count and log a tick that did not start or that raised."""
         self.metrics.missed.inc()
-        self.log.error("tick missed", message=reason, exc_info=sys.exception())
+        if self._missed_ticks.record_failure(f"{reason}: {sys.exception()!r}", self.clock.monotonic()):
+            self.log.error("tick missed", message=reason, exc_info=sys.exception())
 
     def _on_limiter_run_missed(self, reason: str) -> None:
         """Count a run of the limiter that did not start or that raised, and log it at debug level."""

@@ -88,6 +88,8 @@ class Outcomes:
     def __init__(self, protocol: QueueProtocol, clock: Clock) -> None:
         self._protocol = protocol
         self._backoff = OutageBackoff(protocol.settings)
+        self._failure_log = OutageLog(log)
+        self._retry_log = OutageLog(log, logging.INFO)
         self.clock = clock
 
     def completed(self, job: Job, result: bytes | None) -> Settlement:
@@ -95,20 +97,23 @@ class Outcomes:
         settlement = completion(job, result)
         if not job.timed_out and not job.cancelled:
             self._backoff.record_success(job, self.clock.monotonic())
+            self._failure_log.reset()
+            self._retry_log.reset()
         return settlement
 
     def failed(self, job: Job, error: BaseException, started_at: float) -> Settlement:
         """Log a handler's exception, and return the settlement that retries, releases or dead-letters the job."""
         verb, _, value = settlement = self._protocol.outcome(job, error)
+        now = self.clock.monotonic()
         if not job.timed_out:
-            now = self.clock.monotonic()
             settlement = self._backoff.record_failure(settlement, now - started_at, now, error)
         reason = one_line(value.partition(b":")[2] if verb == b"retry" else value)
         if settlement[0] == b"back":
-            log.info("request %s failed, and keeps its attempt: %s", job.id, reason)
+            log.debug("request %s failed, and keeps its attempt: %s", job.id, reason)
         else:
-            level = logging.INFO if job.cancelled or isinstance(error, (Reject, Retry)) else logging.WARNING
-            log.log(level, "request %s, attempt %d failed: %s", job.id, job.attempt, reason)
+            is_expected = job.cancelled or isinstance(error, (Reject, Retry))
+            outage_log = self._retry_log if is_expected else self._failure_log
+            outage_log.attempt_failed("request %s, attempt %d failed: %s", job.id, job.attempt, reason, now=now)
         return settlement
 
     def timed_out(self, failure: Settlement) -> Settlement:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from math import inf
 
 from trimtab._clock import Clock
+from trimtab._outage_log import Outage
 from trimtab_gateway.pool.apps import GRPC_APP, MODEL_APP, OPENAPI_PATH, App, parse_app, parse_models
 from trimtab_gateway.pool.client import NotHttp
 from trimtab_gateway.pool.life_cycle import Startup
@@ -94,6 +95,7 @@ class Inspection:
         is_identified: whether it has said what it is since it came up. Another model may have taken over its port.
         was_ready: whether it passed for healthy at the last inspection, so that waiting would reveal no more.
         came_up_at: the Unix time at which its last outage ended.
+        downtime: keeps a flapping server from being logged each time that it is up.
     """
 
     inspect: Callable[[Upstream, Identity], Awaitable[Identity]]
@@ -106,6 +108,7 @@ class Inspection:
     was_ready: bool = False
     is_down: bool = False
     came_up_at: float | None = None
+    downtime: Outage = field(default_factory=lambda: Outage(takes_turns=False))
     due_at: float = -inf
 
     @property

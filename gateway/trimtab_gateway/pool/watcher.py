@@ -13,7 +13,7 @@ from math import inf
 from typing import Protocol
 
 from trimtab._clock import Clock
-from trimtab._outage_log import Outage, OutageLog
+from trimtab._outage_log import OutageLog
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.health_check import PATH, REFUSED, UNAVAILABLE, Probe, ask_readiness
 from trimtab_gateway.pool.identify import Inspection
@@ -175,23 +175,22 @@ class Watcher:
 
     async def _follow_url(self, server: Server) -> None:
         """Follow whether a listed server accepts connections, and what it is, until cancelled."""
-        downtime = Outage(takes_turns=False)
         outage_log = OutageLog(log)
         while (inspection := server.inspection) is not None and not is_cancelled():
             before = inspection.summary
             if error := await self._connect(server):
-                downtime.record_failure("", self._clock.monotonic())  # the service's status line reports it
+                inspection.downtime.record_failure("", self._clock.monotonic())  # the status line reports it
                 inspection.record_outage()
                 self._pool.health.record_probe(server, error)
                 server.awaits_inspection = True
             elif self._clock.monotonic() >= inspection.due_at:
-                await self._inspect(server, inspection, downtime, outage_log)
+                await self._inspect(server, inspection, outage_log)
             inspection.is_checked = True
             if inspection.summary != before:
                 inspection.on_change()
             await asyncio.sleep(INTERVAL_SECONDS * inspection.interval_factor)
 
-    async def _inspect(self, server: Server, inspection: Inspection, downtime: Outage, outage_log: OutageLog) -> None:
+    async def _inspect(self, server: Server, inspection: Inspection, outage_log: OutageLog) -> None:
         """Identify a listed server, and log what is new."""
         last = inspection.identity
         was_identified = inspection.is_identified
@@ -204,8 +203,8 @@ class Watcher:
             return
         outage_log.reset()
         description = inspection.identity.describe()
-        is_back = downtime.record_success(self._clock.monotonic()) is not None
-        is_new = not (was_identified or downtime.is_open)
+        is_back = inspection.downtime.record_success(self._clock.monotonic()) is not None
+        is_new = not (was_identified or inspection.downtime.is_open)
         if not server.startup.is_starting and (is_back or is_new or description != last.describe()):
             log.info("%s is up: %s", server.endpoint, description)
         if not server.reports_sleep:  # otherwise the poller knows better

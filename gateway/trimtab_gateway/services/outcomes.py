@@ -6,6 +6,7 @@ import logging
 from bisect import insort
 from collections import deque
 from dataclasses import dataclass
+from http import HTTPStatus
 from itertools import chain
 from operator import attrgetter
 from typing import NamedTuple
@@ -108,7 +109,8 @@ class Outcomes:
         has_failed = not 0 < facts.status < http_status.BAD_REQUEST or bool(assignment and assignment.failure)
         is_inference = assignment and request.classification and request.classification.is_inference
         is_timed = is_inference and not has_failed and facts.status >= http_status.OK  # a WebSocket has 101
-        if assignment and assignment.failure is Failure.TIMEOUT:  # if all servers hang, none counts as stalled
+        if has_failed and assignment and facts.status == HTTPStatus.GATEWAY_TIMEOUT:
+            # If all servers hang, none counts as stalled, and the status line shows no problem.
             self._timeout_log.failed(
                 "%s: requests time out, as on %s", facts.policy, assignment.engine.name, now=ended_at
             )

@@ -87,6 +87,7 @@ class Forwarder:
         self._random = Random(policy)  # noqa: S311 - trials and jitter
         self._tasks: dict[asyncio.Task[None], str] = {}
         self._attempt_log = OutageLog(log)
+        self._failure_log = OutageLog(log)
         self._slot_freed = asyncio.Event()
         self._isolation = asyncio.Lock()
 
@@ -261,6 +262,7 @@ class Forwarder:
         attempt = Attempt(job.id, lane, job.attempt, run.server, job.started_at, run.sent_at, now)
         if run.outcome.kind is Kind.SUCCESS:
             self._attempt_log.succeeded("jobs: attempts succeed again in %s", self._policy)
+            self._failure_log.reset()
             self._outages.record_success(attempt)
             self._pauses.record_success(attempt)
             self._window.record_success(run.sent_at, now)
@@ -292,7 +294,7 @@ class Forwarder:
             with suppress(*STORAGE_ERRORS):  # `take` logs that
                 await self._on_line_failure(lane.batch, error)
         if is_final:
-            log.warning("jobs: %s has failed: %s", job.id, outcome.reason)
+            self._failure_log.attempt_failed("jobs: %s has failed: %s", job.id, outcome.reason)
             await self._store(job, lane, run)
         else:
             delay_seconds = max(self._jitter(backoff_seconds(job.attempt)), outcome.retry_after_seconds)
