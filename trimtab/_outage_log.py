@@ -153,6 +153,11 @@ class OutageLog:
             level = self._level if now - self._outage.started_at < SPACING_SECONDS else logging.DEBUG
             self._log.log(level, message, *args, stacklevel=2)
 
+    def start(self, now: float) -> None:
+        """Count the outage from a failure that is logged elsewhere, unless it has already begun."""
+        if not self._outage.is_open:
+            self._outage.record_failure("", now)
+
     def reset(self) -> None:
         """Forget the failures so far, without a line."""
         if self._outage.is_open:

@@ -108,11 +108,12 @@ class Outcomes:
         if not job.timed_out:
             settlement = self._backoff.record_failure(settlement, now - started_at, now, error)
         reason = one_line(value.partition(b":")[2] if verb == b"retry" else value)
+        is_expected = job.cancelled or isinstance(error, (Reject, Retry))
+        outage_log = self._retry_log if is_expected else self._failure_log
         if settlement[0] == b"back":
+            outage_log.start(now)
             log.debug("request %s failed, and keeps its attempt: %s", job.id, reason)
         else:
-            is_expected = job.cancelled or isinstance(error, (Reject, Retry))
-            outage_log = self._retry_log if is_expected else self._failure_log
             outage_log.attempt_failed("request %s, attempt %d failed: %s", job.id, job.attempt, reason, now=now)
         return settlement
 

@@ -108,7 +108,9 @@ def test_restarts_back_off_until_a_run_is_stable_and_each_exit_is_explained(run,
         run(asyncio.wait_for(SupervisedChild("Redis", start, AsyncMock(return_value="Why")).supervise(), 200))
     pauses = [later[0] - earlier[1] for earlier, later in pairwise(runs)]
     assert pauses == pytest.approx([0.5, 1, 2, 4, 8, 15, 15, 0.5, 1], abs=0.1)
-    assert [message.endswith(". Why") for message in caplog.messages] == [True] * 9
+    messages = caplog.messages
+    assert messages.pop(7) == "Redis has kept running since its restart"
+    assert [message.endswith(". Why") for message in messages] == [True] * 9
 
 
 @pytest.fixture

@@ -279,6 +279,7 @@ class Forwarder:
         outcome = run.outcome
         is_final = outcome.kind is Kind.FINAL
         if not is_final:
+            self._failure_log.start(asyncio.get_running_loop().time())
             verdict = self._outages.record_failure(attempt, outcome.kind, history)
             self._pauses.record_failure(
                 attempt, outcome, is_fresh=verdict.is_fresh, running=self._window.open_jobs[lane]
