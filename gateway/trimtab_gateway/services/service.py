@@ -333,8 +333,10 @@ class Service:
         if self._has_suggested_slots or pool.settings.llm or not has_choice:
             return ""
         for engine in pool.engines:
+            if not engine.state.capacity.learner.has_evident_queue:
+                continue
             usage = engine.state.slot_usage
-            if usage.source is not Source.STATED and engine.state.capacity.learner.has_evident_queue:
+            if usage.source is not Source.STATED:
                 self._has_suggested_slots = True
                 return (
                     f"requests queue inside {engine.name}, which seems to run {usage.slots:g} at a time; set --slots, "
