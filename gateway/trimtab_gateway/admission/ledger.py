@@ -58,7 +58,9 @@ class Ledger:
     def granted(self) -> dict[str, int]:
         """The slots that this gateway holds, by the engine's name."""
         return {
-            engine.name: count for engine in self._pool.members.all_engines if (count := engine.state.capacity.claims.granted)
+            engine.name: count
+            for engine in self._pool.members.all_engines
+            if (count := engine.state.capacity.claims.granted)
         }
 
     @property
