@@ -17,6 +17,8 @@ LOOKBACK_SECONDS = 300.0
 """Prometheus' lookback delta: how long the last sample of a series remains current."""
 CPU_WINDOW_SECONDS = 120.0
 """The window of the CPU query in `presets/kubernetes.yaml`."""
+DEFAULT_QUANTILE = 0.95
+"""That of a policy without `slo.quantile`."""
 NO_SERIES, IDLE = Absent("no series answered"), Absent("idle: no requests in the window")
 
 
@@ -81,7 +83,9 @@ def preset_of(profile: ServerProfile) -> str:
     return "tgi" if profile.ttft_slo_seconds == inf else "vllm"
 
 
-def query_signals(pod: Replica, at: float, config: Signals, profile: ServerProfile) -> dict[Signal, Sample]:
+def query_signals(
+    pod: Replica, at: float, config: Signals, profile: ServerProfile, quantile: float
+) -> dict[Signal, Sample]:
     """Return one pod's samples for the signals that its preset defines."""
     window = config.window
     preset = preset_of(profile)
@@ -109,17 +113,17 @@ def query_signals(pod: Replica, at: float, config: Signals, profile: ServerProfi
         values[Signal.UTILISATION] = min((last.busy_seconds - first.busy_seconds) / (last.at - first.at), 1.0)
         if finished or preset in {"tei", "triton"}:  # these have no gauge to fall back on
             values[Signal.IN_FLIGHT] = (last.latency_seconds_sum - first.latency_seconds_sum) * per_second
-        latency_p95 = (
-            histogram_quantile(0.95, profile.latency_bounds, first.latency_buckets, last.latency_buckets)
+        latency_quantile = (
+            histogram_quantile(quantile, profile.latency_bounds, first.latency_buckets, last.latency_buckets)
             if first.latency_buckets != last.latency_buckets
             else None
         )
-        values[Signal.LATENCY_QUANTILE if profile.ttft_slo_seconds == inf else Signal.TTFT] = latency_p95
+        values[Signal.LATENCY_QUANTILE if profile.ttft_slo_seconds == inf else Signal.TTFT] = latency_quantile
         tokens = last.generated_tokens - first.generated_tokens
         values[Signal.TOKENS] = tokens * per_second
         values[Signal.ITL_MEAN] = (last.itl_seconds_sum - first.itl_seconds_sum) / tokens if tokens else None
         values[Signal.ITL] = (
-            histogram_quantile(0.95, ITL_BUCKETS, first.itl_buckets, last.itl_buckets) if tokens else None
+            histogram_quantile(quantile, ITL_BUCKETS, first.itl_buckets, last.itl_buckets) if tokens else None
         )
     recent = scrapes_in_window(pod, at, CPU_WINDOW_SECONDS)
     if Signal.CPU in defined and at - pod.ready_at >= CPU_WINDOW_SECONDS and len(recent) > 1:
@@ -148,8 +152,10 @@ def query_optional_signals(pod: Replica, at: float, config: Signals, profile: Se
     return values
 
 
-def query_fleet_quantiles(observation: Observation, config: Signals, profile: ServerProfile) -> dict[Signal, float]:
-    """Return the p95 of the sum of the pods' histograms, for each histogram that has a sample in the window."""
+def query_fleet_quantiles(
+    observation: Observation, config: Signals, profile: ServerProfile, quantile: float = DEFAULT_QUANTILE
+) -> dict[Signal, float]:
+    """Return a quantile of the sum of the pods' histograms, for each histogram that has a sample in the window."""
     if preset_of(profile) == "triton":  # it exports summaries, which cannot be added
         return {}
     latency_rates, itl_rates = [], []
@@ -160,11 +166,11 @@ def query_fleet_quantiles(observation: Observation, config: Signals, profile: Se
             latency_rates.append(_bucket_rates(recent[0].latency_buckets, recent[-1].latency_buckets, per_second))
             itl_rates.append(_bucket_rates(recent[0].itl_buckets, recent[-1].itl_buckets, per_second))
     if profile.ttft_slo_seconds == inf:
-        quantiles = {Signal.LATENCY_QUANTILE: _pooled_p95(profile.latency_bounds, latency_rates)}
+        quantiles = {Signal.LATENCY_QUANTILE: _pooled_quantile(quantile, profile.latency_bounds, latency_rates)}
     else:
         quantiles = {
-            Signal.TTFT: _pooled_p95(profile.latency_bounds, latency_rates),
-            Signal.ITL: _pooled_p95(ITL_BUCKETS, itl_rates),
+            Signal.TTFT: _pooled_quantile(quantile, profile.latency_bounds, latency_rates),
+            Signal.ITL: _pooled_quantile(quantile, ITL_BUCKETS, itl_rates),
         }
     return {signal: value for signal, value in quantiles.items() if value is not None}
 
@@ -173,23 +179,25 @@ def _bucket_rates(before: Sequence[float], after: Sequence[float], per_second: f
     return [(b - a) * per_second for a, b in zip(before, after, strict=True)]
 
 
-def _pooled_p95(bounds: Sequence[float], histograms: Iterable[Sequence[float]]) -> float | None:
+def _pooled_quantile(quantile: float, bounds: Sequence[float], histograms: Iterable[Sequence[float]]) -> float | None:
     totals = [sum(bucket) for bucket in zip(*histograms, strict=True)]
-    return histogram_quantile(0.95, bounds, [0.0] * len(totals), totals) if any(totals) else None
+    return histogram_quantile(quantile, bounds, [0.0] * len(totals), totals) if any(totals) else None
 
 
 def _sample(value: float | None, age: float, fresh_seconds: float) -> Sample:
     return IDLE if value is None else classify_sample(value, age, fresh_for_seconds=fresh_seconds)
 
 
-def observe_instances(observation: Observation, config: Signals, profile: ServerProfile) -> tuple[Instance, ...]:
+def observe_instances(
+    observation: Observation, config: Signals, profile: ServerProfile, quantile: float = DEFAULT_QUANTILE
+) -> tuple[Instance, ...]:
     """Return the fleet as the controller would observe it through Kubernetes and Prometheus."""
     at = observation.at
     return tuple(
         Instance(
             pod.name,
             f"http://{pod.name}",
-            query_signals(pod, at, config, profile) if pod.ready_at <= at else {},
+            query_signals(pod, at, config, profile, quantile) if pod.ready_at <= at else {},
             ready=pod.ready_at <= at,
             uid=pod.name,
             revision=pod.revision,

@@ -138,7 +138,8 @@ class ControllerLoop:
         self._state = replace(self._state, replicas=known)
 
     def _observe(self, observation: Observation) -> tuple[Instance, ...]:
-        return observe_instances(observation, self._policy.spec.signals, self._profile)
+        spec = self._policy.spec
+        return observe_instances(observation, spec.signals, self._profile, spec.slo.quantile)
 
     def __call__(self, observation: Observation) -> tuple[int, int, Metric, Read]:
         self.apply(*decide(self._policy, self._snapshot(observation), self._state))
@@ -170,7 +171,8 @@ class ControllerLoop:
             admission=self.admission,
         )
         if hasattr(service, "fleet_quantiles"):  # the controller may be that of an earlier release
-            quantiles = query_fleet_quantiles(observation, self._policy.spec.signals, self._profile)
+            spec = self._policy.spec
+            quantiles = query_fleet_quantiles(observation, spec.signals, self._profile, spec.slo.quantile)
             service = replace(service, fleet_quantiles=quantiles)
         return service
 

@@ -13,14 +13,14 @@ from bench.scaling.service import SYNC_SECONDS
 
 WIDTH, HEIGHT = 800, 400
 LEFT, RIGHT, TOP, BOTTOM = 44, 776, 96, 344
-LEGEND_COLUMN_WIDTH = 196
+LEGEND_COLUMN_WIDTH = 200
 MAX_AXIS_STEPS = 8
 NEED_POINTS = 288
 NEED_COLOUR = "#d9dee4"
 LINES = {
     "trimtab": ("Trimtab", 'stroke="#0072b2" stroke-width="2.4"'),
-    "keda-tuned": ("KEDA, tuned in hindsight", 'stroke="#d55e00" stroke-width="1.2"'),
-    "fixed": ("Smallest fixed fleet", 'stroke="#444" stroke-width="1.4" stroke-dasharray="6 4"'),
+    "keda-equal": ("KEDA, tuned to equal misses", 'stroke="#d55e00" stroke-width="1.2"'),
+    "fixed-equal": ("Smallest such fixed fleet", 'stroke="#444" stroke-width="1.4" stroke-dasharray="6 4"'),
 }
 CREDITS = {
     "servegen_": "Alibaba ServeGen, Apache License 2.0",
@@ -69,7 +69,8 @@ def _describe_traffic(day: Day) -> str:
     if day.trace == CONSTANT:
         return "Traffic: random arrivals at a constant rate."
     credit = next((f" ({source})" for prefix, source in CREDITS.items() if day.trace.startswith(prefix)), "")
-    return f"Traffic: day {day.number} of {day.trace}{credit}, scaled to a peak of {day.peak_replicas} replicas."
+    source = f"day {day.number} of {day.trace}{credit}"
+    return f"Traffic: from the trough of {source}, scaled to a peak of {day.peak_replicas} replicas."
 
 
 def _draw_need(axes: _Axes, needed: Sequence[float]) -> str:

@@ -1,7 +1,7 @@
 """Judge the autoscaler over whole simulated days, beside a fixed fleet and models of an HPA and KEDA.
 
-Every scaler of a day gets the same requests and the same load balancer. The fixed fleet and `keda-tuned` are chosen in
-hindsight, for the fewest replica-hours within the SLO.
+Every scaler of a day gets the same requests and the same load balancer. `fixed` and `keda-tuned` are chosen in
+hindsight, for the fewest replica-hours within the SLO. `fixed-equal` and `keda-equal` may miss only as much as Trimtab.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from bench.arguments import positive
 from bench.report import Cell, Report
-from bench.scaling.days.chart import draw_day
+from bench.scaling.days.chart import LINES, draw_day
 from bench.scaling.days.scalers import SCALERS, Run
 from bench.scaling.days.scenes import (
     CONSTANT,
@@ -25,6 +25,7 @@ from bench.scaling.days.scenes import (
     DEFAULT_DAYS,
     KINDS,
     Day,
+    build_previous_scene,
     build_scene,
     parse_day,
 )
@@ -33,7 +34,7 @@ from bench.scaling.runner import CONTROLLER_PATH, make_parser, run_all
 from bench.scaling.scene import HOUR, Result, Scene
 from bench.scaling.service import ALLOWED_VIOLATION_RATIO, SYNC_SECONDS
 
-BASELINES = ("fixed", "keda-tuned")
+BASELINES = ("fixed", "keda-tuned", "fixed-equal", "keda-equal")
 GOAL_HOURS_RATIO = 1.05
 MAX_STARTS_PER_DAY = 45
 GOAL_STARTS_PER_DAY = 12
@@ -46,11 +47,12 @@ class _Task(NamedTuple):
     day: Day
     scene: Scene
     scalers: Sequence[str]
+    previous_scene: Scene | None = None
 
 
 def _run_task(task: _Task) -> Runs:
     simulation_type = GatewaySimulation if task.day.has_gateway else DirectSimulation
-    simulation = simulation_type(task.scene, KINDS[task.day.kind])
+    simulation = simulation_type(task.scene, KINDS[task.day.kind], task.previous_scene)
     return {name: SCALERS[name](simulation) for name in task.scalers}
 
 
@@ -83,8 +85,8 @@ def _check(report: Report, real_days: Sequence[Runs], constant_days: Sequence[Ru
     worst = max(runs["trimtab"].result.miss_ratio for runs in (*real_days, *constant_days))
     limit = ALLOWED_VIOLATION_RATIO
     report.check("miss_% of the worst day", 100.0 * worst, f"<= {100.0 * limit:g}", worst <= limit)
-    if real_days and (ratio := _hours_ratio(real_days, "trimtab", "keda-tuned")):
-        report.goal("hours relative to keda-tuned", ratio, f"<= {GOAL_HOURS_RATIO:g}", ratio <= GOAL_HOURS_RATIO)
+    if real_days and (ratio := _hours_ratio(real_days, "trimtab", "keda-equal")):
+        report.goal("hours relative to keda-equal", ratio, f"<= {GOAL_HOURS_RATIO:g}", ratio <= GOAL_HOURS_RATIO)
     if constant_days:
         starts = fmean(runs["trimtab"].result.starts for runs in constant_days) * 24.0 / hours
         report.check(
@@ -108,8 +110,26 @@ def _make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--seeds", nargs=2, type=int, default=(1, 2), metavar=("FIRST", "END"), help="default: 1 2")
     parser.add_argument("--scalers", nargs="+", choices=SCALERS, default=list(SCALERS))
     parser.add_argument("--hours", type=positive(float), default=24.0, help="the length of each day; default: 24")
-    parser.add_argument("--svg", type=Path, metavar="FILE", help="draw the first day")
+    parser.add_argument("--svg", type=Path, metavar="FILE", help="also run and draw the first day from its trough")
     return parser
+
+
+def _plan_task(day: Day, seed: int, options: argparse.Namespace) -> _Task:
+    seconds = options.hours * HOUR
+    task = _Task(day, build_scene(day, options.traces, seed, seconds), options.scalers)
+    if "keda-yesterday" not in task.scalers:
+        return task
+    if previous_scene := build_previous_scene(day, options.traces, seed, seconds):
+        return task._replace(previous_scene=previous_scene)
+    print(f"{day} has no previous day, so keda-yesterday does not run.", flush=True)
+    return task._replace(scalers=[name for name in task.scalers if name != "keda-yesterday"])
+
+
+def _draw_from_trough(task: _Task, options: argparse.Namespace) -> str:
+    """Run a day again from its lowest rate, so that no scaler starts with the replicas for its peak."""
+    scene = build_scene(task.day, options.traces, task.scene.seed, options.hours * HOUR, from_trough=True)
+    runs = _run_task(_Task(task.day, scene, [name for name in task.scalers if name in LINES]))
+    return draw_day(task.day, scene.needed_replicas, {name: run.result for name, run in runs.items()})
 
 
 def _plan_tasks(parser: argparse.ArgumentParser, options: argparse.Namespace) -> list[_Task]:
@@ -127,7 +147,7 @@ def _plan_tasks(parser: argparse.ArgumentParser, options: argparse.Namespace) ->
     tasks = []
     for day, seed in product(days, range(*options.seeds)):
         try:
-            tasks.append(_Task(day, build_scene(day, options.traces, seed, options.hours * HOUR), options.scalers))
+            tasks.append(_plan_task(day, seed, options))
         except OSError as error:
             parser.error(f"{error.filename}: {error.strerror}; select other traces with --days")
         except ValueError as error:
@@ -151,11 +171,12 @@ def main(argv: list[str]) -> int:
         group.append(runs)
         for name, run in runs.items():
             report.row(day=str(task.day), seed=task.scene.seed, **_summarize([runs], name), setting=run.setting)
-        if options.svg and task is tasks[0]:
-            options.svg.write_text(draw_day(task.day, task.scene.needed_replicas, results), encoding="utf-8")
+    if options.svg:
+        options.svg.write_text(_draw_from_trough(tasks[0], options), encoding="utf-8")
     if len(real_days) > 1:
         for name in options.scalers:
-            report.row(day="all real days", **_summarize(real_days, name))
+            if all(name in runs for runs in real_days):
+                report.row(day="all real days", **_summarize(real_days, name))
     if "trimtab" in options.scalers:
         _check(report, real_days, constant_days, options.hours)
     return report.finish()

@@ -83,14 +83,14 @@ def parse_day(text: str) -> Day:
     return Day(kind, trace, int(number), int(peak), has_gateway=route == "gateway")
 
 
-def build_scene(day: Day, traces: Path | None, seed: int, seconds: float = DAY) -> Scene:
-    """Return the scene for the first `seconds` of a day.
+def build_scene(day: Day, traces: Path | None, seed: int, seconds: float = DAY, *, from_trough: bool = False) -> Scene:
+    """Return the scene for `seconds` from the start of a day, or from its lowest rate.
 
     Raises:
         OSError: the trace cannot be read.
         ValueError: the trace is malformed, or has no traffic for the period.
     """
-    rates = _read_rates(day, traces, seconds)
+    rates = _read_rates(day, traces, seconds, from_trough=from_trough)
     peak_rate = max(rates, default=0.0)
     if not peak_rate:
         raise ValueError("no requests in that period")
@@ -108,7 +108,14 @@ def build_scene(day: Day, traces: Path | None, seed: int, seconds: float = DAY) 
     )
 
 
-def _read_rates(day: Day, traces: Path | None, seconds: float) -> list[float]:
+def build_previous_scene(day: Day, traces: Path | None, seed: int, seconds: float) -> Scene | None:
+    """Return the day before, scaled to the same peak and with other requests; None on a trace's first day."""
+    if day.trace != CONSTANT and not day.number:
+        return None
+    return build_scene(day._replace(number=day.number - 1), traces, seed + 1, seconds)
+
+
+def _read_rates(day: Day, traces: Path | None, seconds: float, *, from_trough: bool) -> list[float]:
     """Return the trace's rate at each tick."""
     if day.trace == CONSTANT:
         return [1.0] * len(tick_times(seconds))
@@ -120,4 +127,7 @@ def _read_rates(day: Day, traces: Path | None, seconds: float) -> list[float]:
     start = day.number * DAY
     if start + seconds > covered_seconds:
         raise ValueError(f"the trace covers only {covered_seconds / HOUR:g} hours, and its first day is 0")
+    if from_trough:
+        starts = (start + at for at in tick_times(seconds) if start + at + seconds <= covered_seconds)
+        start = min(starts, key=trace, default=start)
     return [trace(start + at) for at in tick_times(seconds)]

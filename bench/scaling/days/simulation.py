@@ -7,7 +7,8 @@ from bisect import bisect
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
-from math import inf
+from functools import cached_property
+from math import ceil, inf
 from operator import attrgetter
 from statistics import fmean
 
@@ -37,13 +38,35 @@ TunableRun = Callable[[int, float], Result]
 
 
 class Simulation(ABC):
-    """One day's requests. KEDA's targets are percentages of a replica's capacity."""
+    """One day's requests. KEDA's targets are percentages of a replica's capacity.
 
-    def __init__(self, scene: Scene, kind: ServerKind) -> None:
+    Args:
+        previous_scene: the day before, if the trace has one.
+    """
+
+    def __init__(self, scene: Scene, kind: ServerKind, previous_scene: Scene | None = None) -> None:
         self.scene = scene
+        self._previous_scene = previous_scene
         self._kind = kind
         self._requests = list(scene.requests())
-        self.allowed_violations = ALLOWED_VIOLATION_RATIO * len(self._requests)
+        self._whole_runs: dict[tuple[TunableRun, int], Result] = {}
+
+    def previous_day(self) -> Simulation:
+        """Return the simulation of the day before."""
+        assert self._previous_scene is not None
+        return type(self)(self._previous_scene, self._kind)
+
+    @cached_property
+    def trimtab_result(self) -> Result:
+        """The controller's run, which several comparisons need."""
+        return self.run_trimtab()
+
+    def try_setting(self, run: TunableRun, setting: int, max_miss_ratio: float) -> Result:
+        """Run a scaler until it has certainly missed too much. A run that has lasted the whole day is not repeated."""
+        result = self._whole_runs.get((run, setting)) or run(setting, ceil(max_miss_ratio * len(self._requests)))
+        if len(result.replicas) == len(self.scene.loads):
+            self._whole_runs[run, setting] = result
+        return result
 
     @abstractmethod
     def run_trimtab(self) -> Result:
@@ -65,9 +88,9 @@ class Simulation(ABC):
         """Return a run for each signal that KEDA can follow."""
         return {"rate": self.run_keda_on_rate}
 
-    def meets_slo(self, result: Result) -> bool:
-        """Return whether a run lasted the whole day, and met the SLO."""
-        return len(result.replicas) == len(self.scene.loads) and result.miss_ratio <= ALLOWED_VIOLATION_RATIO
+    def meets_slo(self, result: Result, max_miss_ratio: float = ALLOWED_VIOLATION_RATIO) -> bool:
+        """Return whether a run lasted the whole day, and missed at most this share."""
+        return len(result.replicas) == len(self.scene.loads) and result.miss_ratio <= max_miss_ratio
 
     def _recent_load_milli(self, at: float) -> int:
         """Return the arrival rate in KEDA's window, in thousandths of a replica's capacity."""

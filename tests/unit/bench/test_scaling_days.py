@@ -66,7 +66,29 @@ def test_tuned_keda_meets_the_slo_in_fewer_hours_than_at_70_percent(route, kind)
     simulation = simulate(route, kind)
     tuned = SCALERS["keda-tuned"](simulation).result
     assert simulation.meets_slo(tuned)
-    assert tuned.hours < SCALERS["keda-70"](simulation).result.hours
+    assert tuned.hours < simulation.run_keda_on_rate(70).hours
+
+
+@pytest.mark.parametrize(("equal", "at_limit"), [("keda-equal", "keda-tuned"), ("fixed-equal", "fixed")])
+def test_an_opponent_at_equal_misses_misses_no_more_than_trimtab(equal, at_limit):
+    simulation = simulate(GatewaySimulation, "gpu")
+    simulation.trimtab_result = simulation.run_fixed(8)
+    strict, loose = (SCALERS[name](simulation).result for name in (equal, at_limit))
+    assert strict.miss_ratio <= simulation.trimtab_result.miss_ratio < loose.miss_ratio
+    assert strict.hours > loose.hours
+
+
+def test_keda_keeps_yesterdays_target_whatever_it_misses_today():
+    simulation = GatewaySimulation(constant_scene("gpu", 8, 900.0), KINDS["gpu"], constant_scene("gpu", 1, 900.0))
+    run = SCALERS["keda-yesterday"](simulation)
+    assert run.setting == SCALERS["keda-tuned"](simulation.previous_day()).setting
+    assert run.setting != SCALERS["keda-tuned"](simulation).setting
+
+
+def test_the_charts_day_begins_at_the_trough_and_reaches_the_next_peak(tmp_path):
+    (tmp_path / "t.csv").write_text(HEADER + "0,8\n30000,2\n86400,8\n172800,8\n")
+    needed = build_scene(parse_day("gpu:t:0:8:direct"), tmp_path, 1, from_trough=True).needed_replicas
+    assert (needed[0], needed[-1]) == (2.0, 8.0)
 
 
 @on_both_routes

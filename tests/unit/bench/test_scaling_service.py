@@ -70,6 +70,9 @@ def test_the_fleets_quantile_weighs_each_pod_by_its_requests():
     observation = Observation(60.0, service.pods)
     assert observe_instances(observation, config, KIND)[1].fresh_value(Signal.TTFT) > 2.5
     assert query_fleet_quantiles(observation, config, KIND)[Signal.TTFT] < 1.0
+    assert query_fleet_quantiles(observation, config, KIND, 0.99)[Signal.TTFT] > 2.5
+    p50, p99 = (observe_instances(observation, config, KIND, each)[1].fresh_value(Signal.TTFT) for each in (0.5, 0.99))
+    assert p50 < p99
 
 
 def test_a_quantile_lies_in_its_bucket():
