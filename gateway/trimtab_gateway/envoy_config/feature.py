@@ -23,6 +23,7 @@ class Output(NamedTuple):
     failure_stats: str
     success_stats: str
     warning: str
+    recovery: str
 
 
 class Feature:

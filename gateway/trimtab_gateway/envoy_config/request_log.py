@@ -76,6 +76,7 @@ class AccessLog(Feature):
         failure_stats=r"filesystem\.(write|reopen)_failed",
         success_stats=r"filesystem\.write_completed",
         warning="cannot write the access log; check the disk and the file's permissions",
+        recovery="the access log is written again",
     )
 
     def edit(self, config: EnvoyConfig) -> None:

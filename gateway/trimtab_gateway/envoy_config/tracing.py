@@ -50,6 +50,7 @@ class Tracing(Feature):
             failure_stats=rf"cluster\.{CLUSTER}\.upstream_(cx_connect_fail|cx_none_healthy|rq_4xx|rq_5xx)",
             success_stats=rf"cluster\.{CLUSTER}\.upstream_rq_2xx",
             warning=f"cannot export spans to {url.netloc}; check the collector and the OTEL_EXPORTER_OTLP_ variables",
+            recovery="spans are exported again",
         )
 
     def edit(self, config: EnvoyConfig) -> None:

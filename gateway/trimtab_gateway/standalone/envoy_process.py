@@ -14,6 +14,7 @@ from threading import Thread
 from typing import NamedTuple
 from urllib.parse import quote
 
+from trimtab._outage_log import OutageLog
 from trimtab_gateway.envoy.shutdown import DRAIN_SECONDS
 from trimtab_gateway.envoy_config.feature import Output
 from trimtab_gateway.runtime.child_process import RESTART_SECONDS, describe_exit, start_child
@@ -81,13 +82,14 @@ class Envoy:
 
     async def supervise(self, restore_files: Callable[[], None]) -> None:
         """Keep Envoy running after `start`, until cancelled. May raise `EnvoyError`."""
+        outage_log = OutageLog(log, logging.ERROR)
         while True:
             await asyncio.gather(self._exited.wait(), asyncio.sleep(RESTART_SECONDS))
-            log.error("Envoy %s, which cut its connections; restarting it", self._describe_exit())
+            outage_log.failed("Envoy %s, which cut its connections; restarting it", self._describe_exit())
             with suppress(OSError):  # Envoy names the file that it lacks
                 restore_files()
             await self.start()
-            log.info("Envoy is running again")
+            outage_log.succeeded("Envoy is running again")
 
     async def stop_accepting(self) -> None:
         """Close the clients' port, and have each connection end after its next response."""
@@ -119,20 +121,18 @@ class Envoy:
             log.warning("Envoy has not reopened its access log: %s", error.strerror or "it does not answer")
 
     async def watch_output(self, output: Output) -> None:
-        """Warn when an output starts to fail, and not again until it has recovered. Run until cancelled."""
+        """Log the outages of an output, until cancelled."""
         last_failures = last_successes = 0
-        is_failing = False
+        outage_log = OutageLog(log)
         while True:
             await asyncio.sleep(OUTPUT_CHECK_SECONDS)
             with suppress(OSError):  # `supervise` reports an Envoy that has ended
                 failures = await self._sum_stats(output.failure_stats)
                 successes = await self._sum_stats(output.success_stats)
                 if failures > last_failures:
-                    if not is_failing:
-                        log.warning("%s", output.warning)
-                    is_failing = True
+                    outage_log.failed(output.warning)
                 elif successes > last_successes:
-                    is_failing = False
+                    outage_log.succeeded(output.recovery)
                 last_failures = failures
                 last_successes = successes
 
@@ -183,13 +183,15 @@ class Envoy:
     def _follow(self, process: subprocess.Popen[bytes], loop: asyncio.AbstractEventLoop) -> None:
         """Log Envoy's errors until it exits, in a thread. Those of a failed start are left to `EnvoyError`."""
         assert process.stderr is not None  # noqa: S101 - it is a pipe
+        export_log = OutageLog(log)
         with process.stderr:
             for raw in process.stderr:
                 if line := raw.decode(errors="replace").strip()[-MAX_MESSAGE_CHARACTERS:]:
-                    is_repeat = line.startswith("OTLP") and line in self._last_lines  # one for each batch of spans
                     self._last_lines.append(line)
-                    level = logging.WARNING if self._is_ready and not is_repeat else logging.DEBUG
-                    log.log(level, "Envoy: %s", line)
+                    if self._is_ready and line.startswith("OTLP"):  # one for each batch of spans
+                        export_log.failed("Envoy: %s", line)
+                    else:
+                        log.log(logging.WARNING if self._is_ready else logging.DEBUG, "Envoy: %s", line)
         process.wait()
         with suppress(RuntimeError):  # the gateway has stopped
             loop.call_soon_threadsafe(self._exited.set)
