@@ -150,8 +150,7 @@ def test_unusable_state_document_is_ignored():
     world = World(1)
     plan(loop(world))
     document = json.loads(world.state)
-    document["memory"]["demand"] = None
-    document["memory"]["fullness"] = {"held": [1.0], "broken": [], "latency": [], "at": world.at}
+    document["memory"]["routing"] = None
     world.turn()
     world.state = ""
     without = plan(loop(world, acts=False))
