@@ -57,14 +57,14 @@ def _restore_logging():
 
 @contextlib.contextmanager
 def _restore_environment():
-    variables = dict(os.environ)
+    variables = os.environ._data.copy()  # `dict(os.environ)` decodes each entry, which costs as much as a small test
     folder = Path.cwd()  # `contextlib.chdir` needs Python 3.11, and the client's tests also run on 3.10
     try:
         yield
     finally:
-        if os.environ != variables:
+        if os.environ._data != variables:
             os.environ.clear()
-            os.environ.update(variables)
+            os.environb.update(variables)
         os.chdir(folder)
 
 

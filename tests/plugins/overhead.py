@@ -1,5 +1,6 @@
 """Save the CPU time that the test process spends on neither the product nor an assertion."""
 
+import fcntl
 import functools
 import gc
 
@@ -18,3 +19,13 @@ def pytest_configure(config):
     patch = pytest.MonkeyPatch()
     config.add_cleanup(patch.undo)
     patch.setattr(redis.utils, "get_lib_version", functools.cache(redis.utils.get_lib_version))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """Let one worker at a time import a test module, so that the others find its bytecode and need not compile it."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as source:
+        fcntl.flock(source, fcntl.LOCK_EX)
+        return (yield)

@@ -5,7 +5,6 @@ import errno
 import socket
 from contextlib import closing
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 
@@ -19,8 +18,8 @@ from trimtab_gateway.state.bindings import Memory
 
 ID = "0b5d1c7e-53a2-4f0e-9c41-7d2e8a6b3f10"
 EVENTS = {"content-type": "text/event-stream"}
-WORK_SECONDS = 400.0
-POLL_SECONDS = 0.5
+WORK_SECONDS = DOUBT_SECONDS + 20
+POLL_SECONDS = 1.0
 
 
 @pytest.mark.parametrize(
@@ -116,10 +115,10 @@ def time_drain(clock, monkeypatch, tmp_path):
             return reader, writer
 
         writer = SimpleNamespace(write=len, close=lambda: None)
-        engine = Mock()
+        engine = SimpleNamespace(state=SimpleNamespace(tasks=SimpleNamespace()))
         stopping = asyncio.Event()
         monkeypatch.setattr(asyncio, "open_unix_connection", connect)
-        service = Mock(**{"pool.members.all_engines": [engine]})
+        service = SimpleNamespace(pool=SimpleNamespace(members=SimpleNamespace(all_engines=[engine])))
         picker = SimpleNamespace(passive_streams=dict.fromkeys(range(streams), names_id), directory=[service])
         await EnvoyDrain(Envoy("envoy", tmp_path, ""), picker, stopping).wait()
         return loop.time() - started_at
