@@ -107,10 +107,12 @@ class EnvoyDrain:
         """Return whether the passive streams are active, idle or unclear."""
         activity = self._activity
         streams = self._picker.passive_streams
-        if activity.is_steady and activity.exceeds_heartbeats(len(streams)):
+        is_large = activity.is_large(len(streams))
+        signs_of_payload = (activity.is_steady, is_large, activity.is_frequent(len(streams)))
+        if sum(signs_of_payload) > 1:  # unusual heartbeats could explain any one of them
             return Wait.ACTIVE_STREAMS
         may_follow_task = any(streams.values())
-        if activity.is_steady or activity.is_large(len(streams)) or may_follow_task:
+        if activity.is_steady or is_large or may_follow_task:
             return Wait.UNCLEAR_STREAMS
         return Wait.IDLE_STREAMS
 

@@ -39,10 +39,9 @@ class StreamActivity:
         """Whether there was data in most seconds."""
         return self._active_seconds > WINDOW_SECONDS / 2
 
-    def exceeds_heartbeats(self, streams: int) -> bool:
-        """Return whether the data is too frequent or too large for this many idle streams."""
-        is_too_frequent = self._active_seconds > streams * HEARTBEATS_PER_WINDOW
-        return is_too_frequent or self.is_large(streams)
+    def is_frequent(self, streams: int) -> bool:
+        """Return whether there was data in more seconds than the heartbeats of this many streams fill."""
+        return self._active_seconds > streams * HEARTBEATS_PER_WINDOW
 
     def is_large(self, streams: int) -> bool:
         """Return whether there were more bytes than this many idle streams carry."""

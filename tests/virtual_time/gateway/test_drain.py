@@ -156,6 +156,7 @@ def test_a_drain_lasts_as_long_as_the_work(time_drain, scene, seconds):
         pytest.param({"unsent": 1}, id="a slow download"),
         pytest.param({"tasks": 1}, id="a task"),
         pytest.param({"tx": 150}, id="tokens"),
+        pytest.param({"feeds": [feed(3, 50_000, end=WORK_SECONDS)]}, id="segments of audio"),
         pytest.param({"tx": 1}, id="one byte a second"),
         pytest.param(heartbeats(3) | {"tx": 35}, id="five words a second among heartbeats"),
         pytest.param({"feeds": [feed(1, 35, IDLE_SECONDS - 2, WORK_SECONDS)]}, id="an answer that begins late"),
