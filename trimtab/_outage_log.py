@@ -114,6 +114,7 @@ class OutageLog:
     def __init__(self, log: logging.Logger, level: int = logging.WARNING) -> None:
         self._log = log
         self._level = level
+        self._attempt_logged_at = -inf
         self._outage = Outage()
 
     @property
@@ -146,12 +147,16 @@ class OutageLog:
     def attempt_failed(self, message: str, *args: object, now: float | None = None) -> None:
         """Log a failure that deserves its own line, such as a job's. Call `reset` after each success.
 
-        After `SPACING_SECONDS` of nothing but failures, they are logged as an outage, and each one only at DEBUG.
+        After `SPACING_SECONDS` without a success, one is logged in each such period, and the others only at DEBUG.
         """
         now = _monotonic() if now is None else now
-        if not self.failed(message, *args, now=now):
-            level = self._level if now - self._outage.started_at < SPACING_SECONDS else logging.DEBUG
-            self._log.log(level, message, *args, stacklevel=2)
+        if self.failed(message, *args, now=now):
+            self._attempt_logged_at = now
+        elif now - self._outage.started_at < SPACING_SECONDS or now - self._attempt_logged_at >= SPACING_SECONDS:
+            self._attempt_logged_at = now
+            self._log.log(self._level, message, *args, stacklevel=2)
+        else:
+            self._log.debug(message, *args, stacklevel=2)
 
     def start(self, now: float) -> None:
         """Count the outage from a failure that is logged elsewhere, unless it has already begun."""

@@ -77,8 +77,8 @@ def test_loops_that_fail_together_take_turns_with_their_reminders():
     assert times == [0, 0, 0, 600, 660, 720]
 
 
-@pytest.mark.parametrize(("has_successes", "lines"), [(True, 30), (False, 6)])
-def test_every_failed_job_is_logged_until_none_has_succeeded_for_a_minute(outage_log, caplog, has_successes, lines):
+@pytest.mark.parametrize(("has_successes", "lines"), [(True, 30), (False, 6 + 4)])
+def test_failed_jobs_are_logged_once_a_minute_after_a_minute_without_a_success(outage_log, caplog, has_successes, lines):
     for now in range(0, 300, 10):
         outage_log.attempt_failed("job %d failed", now, now=now)
         if has_successes:
@@ -107,3 +107,10 @@ def test_a_bug_in_every_run_is_logged_rarely_and_hides_no_other():
         bug_log.report(KeyError("a"), now)
     bug_log.report(ValueError("b"), 601)
     assert [type(call.kwargs["exc_info"]) for call in logger.error.mock_calls] == [KeyError, KeyError, ValueError]
+
+
+def test_rare_failures_of_different_jobs_are_all_logged(caplog):
+    outage_log = OutageLog(logging.getLogger("jobs"))
+    for number in range(5):
+        outage_log.attempt_failed("job %d has failed", number, now=100.0 * number)
+    assert [record.levelname for record in caplog.records] == 5 * ["WARNING"]

@@ -89,7 +89,9 @@ class Envoy:
             with suppress(OSError):  # Envoy names the file that it lacks
                 restore_files()
             await self.start()
-            outage_log.succeeded("Envoy is running again")
+            while outage_log.is_open and not self._exited.is_set():  # a crash loop ends only after a stable period
+                outage_log.succeeded("Envoy is running again")
+                await asyncio.sleep(POLL_SECONDS)
 
     async def stop_accepting(self) -> None:
         """Close the clients' port, and have each connection end after its next response."""
