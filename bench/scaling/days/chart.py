@@ -19,7 +19,7 @@ NEED_POINTS = 288
 NEED_COLOUR = "#d9dee4"
 LINES = {
     "trimtab": ("Trimtab", 'stroke="#0072b2" stroke-width="2.4"'),
-    "keda-equal": ("KEDA, tuned to equal misses", 'stroke="#d55e00" stroke-width="1.2"'),
+    "keda-equal": ("KEDA at equal misses", 'stroke="#d55e00" stroke-width="1.2"'),
     "fixed-equal": ("Smallest such fixed fleet", 'stroke="#444" stroke-width="1.4" stroke-dasharray="6 4"'),
 }
 CREDITS = {
@@ -70,7 +70,7 @@ def _describe_traffic(day: Day) -> str:
         return "Traffic: random arrivals at a constant rate."
     credit = next((f" ({source})" for prefix, source in CREDITS.items() if day.trace.startswith(prefix)), "")
     source = f"day {day.number} of {day.trace}{credit}"
-    return f"Traffic: from the trough of {source}, scaled to a peak of {day.peak_replicas} replicas."
+    return f"From the trough of {source}, with a peak of {day.peak_replicas} replicas."
 
 
 def _draw_need(axes: _Axes, needed: Sequence[float]) -> str:
