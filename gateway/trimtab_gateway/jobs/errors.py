@@ -86,4 +86,6 @@ async def translate_errors(request: web.Request, handler: Handler) -> web.Stream
         refusal = unavailable("Redis is unavailable. Try again; an Idempotency-Key makes that safe for a job.")
     except UnknownFormat as failure:
         refusal = unavailable(f"This gateway cannot read it: {failure}.")
+    except ConnectionResetError:  # the client has left, which aiohttp would log with a traceback
+        refusal = invalid("The connection was closed before the end of the body.")
     return refusal.to_response()
