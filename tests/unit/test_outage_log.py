@@ -78,7 +78,9 @@ def test_loops_that_fail_together_take_turns_with_their_reminders():
 
 
 @pytest.mark.parametrize(("has_successes", "lines"), [(True, 30), (False, 6 + 4)])
-def test_failed_jobs_are_logged_once_a_minute_after_a_minute_without_a_success(outage_log, caplog, has_successes, lines):
+def test_failed_jobs_are_logged_once_a_minute_after_a_minute_without_a_success(
+    outage_log, caplog, has_successes, lines
+):
     for now in range(0, 300, 10):
         outage_log.attempt_failed("job %d failed", now, now=now)
         if has_successes:
