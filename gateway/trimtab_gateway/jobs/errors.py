@@ -62,6 +62,15 @@ def unavailable(message: str) -> ApiError:
     return ApiError(status, "jobs_unavailable", message, retry_after_seconds=RETRY_AFTER_SECONDS)
 
 
+def _explain_storage_error(failure: Exception) -> ApiError:
+    """Build the response to a failure of Redis. The background tasks log its cause, which may name addresses."""
+    if isinstance(failure, redis_errors.OutOfMemoryError):
+        return full("Redis is at its maxmemory. Delete results or files, or wait until they expire.")
+    if isinstance(failure, redis_errors.BusyLoadingError):
+        return unavailable(LOADING_MESSAGE)
+    return unavailable("Redis is unavailable. Try again; an Idempotency-Key makes that safe for a job.")
+
+
 @web.middleware
 async def translate_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Turn the exceptions of handlers and of the storage into responses."""
@@ -78,12 +87,8 @@ async def translate_errors(request: web.Request, handler: Handler) -> web.Stream
         refusal = ApiError(HTTPStatus.UNPROCESSABLE_ENTITY, "idempotency_key_reused", message)
     except QueueFull as failure:
         refusal = full(f"Nothing was stored: {failure}.", failure.retry_after_seconds)
-    except redis_errors.OutOfMemoryError:
-        refusal = full("Redis is at its maxmemory. Delete results or files, or wait until they expire.")
-    except redis_errors.BusyLoadingError:
-        refusal = unavailable(LOADING_MESSAGE)
-    except STORAGE_ERRORS:  # the background tasks log the cause, which may name addresses
-        refusal = unavailable("Redis is unavailable. Try again; an Idempotency-Key makes that safe for a job.")
+    except STORAGE_ERRORS as failure:
+        refusal = _explain_storage_error(failure)
     except UnknownFormat as failure:
         refusal = unavailable(f"This gateway cannot read it: {failure}.")
     except ConnectionResetError:  # the client has left, which aiohttp would log with a traceback
