@@ -28,5 +28,5 @@ def clock():
 
 @pytest.fixture(autouse=True)
 def _forget_reminders():
-    """Reminders take turns within a process, and every test's virtual time starts anew."""
+    """Reset the process-wide rate limit of reminders, because each test restarts the virtual time."""
     Outage._last_turn_at = -inf

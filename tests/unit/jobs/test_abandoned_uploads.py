@@ -1,4 +1,4 @@
-"""A client that leaves during an upload is no fault of the gateway."""
+"""A client disconnect during an upload is handled as a client error."""
 
 import asyncio
 from unittest.mock import Mock
