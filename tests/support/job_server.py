@@ -36,6 +36,8 @@ class JobServer(MockServer):
             is_refused = self._key and call.headers["Authorization"] != f"Bearer {self._key}"
             status = 401 if is_refused else 200 if call.path in self._pages else 404
             return Reply(self._pages.get(call.path, b""), status)
+        if call.path == "/tokenize":  # the gateway's own search for an adapter, while a model is not listed yet
+            return Reply(b"", 404)
         self.requests.append(call)
         if call.path == "/hold" or b'"hold"' in call.body:
             self.gate.wait()

@@ -34,7 +34,8 @@ def test_a_job_waits_for_its_model_across_a_restart_and_delays_no_other(serve, s
     large.statuses.clear()
     urls.write_text(f"{large.url}\n{small.url}\n")
     assert client.wait(waiting)["status"] == "succeeded"
-    assert len(small.requests) == 1
+    assert client.call("POST", "/predict", json={"model": "unlisted"}).status_code == 404  # probes both servers
+    assert [call.body for call in small.requests] == [b'{"model": "small"}']
 
 
 def test_files_that_were_stored_under_a_policys_name_are_served_without_it(serve, server, tmp_path):
