@@ -69,7 +69,7 @@ def _interval_seconds(server: Server, last_read_at: float) -> float:
 
 
 def _is_lightly_loaded(state: EngineState) -> bool:
-    """Return whether an engine has so much room that a reading would only confirm the gateways' own count."""
+    """Return whether an engine has so much spare capacity that a reading would only confirm the gateways' own count."""
     reading = state.reading
     has_free_cache = reading.kv_usage is not None and reading.kv_usage <= LIGHT_KV_USAGE
     return has_free_cache and not reading.waiting and state.requests <= LIGHT_REQUESTS
