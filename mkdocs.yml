@@ -29,6 +29,7 @@ plugins:
         decisions.md: introduction.md
         from-cronhpa.md: scaling.md#schedules
         from-keda-cron.md: scaling.md#schedules
+        serve-reference.md: gateway-reference.md
         uninstall.md: install.md#uninstall
         zero.md: scaling.md#scale-to-zero
 
@@ -52,7 +53,7 @@ nav:
       - metrics.md
       - python-api.md
       - presets.md
-      - serve-reference.md
+      - gateway-reference.md
       - admission-reference.md
       - jobs-reference.md
       - scaling-reference.md

@@ -27,7 +27,7 @@ gateway:
   replicas: null
   # Autoscale by CPU use, from `replicas` up to this many pods. It needs the metrics server.
   maxReplicas: null
-  # Requests and limits of the two containers. Envoy's memory limit must cover its buffers (docs/gateway.md#uploads).
+  # Requests and limits of the two containers. Envoy's memory limit must cover its buffers (docs/gateway-reference.md#uploads).
   resources:
     picker: {}
     envoy: {}
