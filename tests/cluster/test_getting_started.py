@@ -9,7 +9,6 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-import requests
 import yaml
 from acceptance_world import ROOT, TIMEOUTS
 from support.daemon import Daemon, environment, trimtab
@@ -120,12 +119,9 @@ def fleet(scaling_cluster, namespace, tmp_path):
 
     with Exporters() as exporters, RedisServer.start(tmp_path / "redis") as redis:
         scraped = eventually(targets)
-        with PrometheusServer.start(tmp_path / "prometheus", targets=scraped) as prometheus:
-            query = {
-                "query": f"count(count_over_time(up[1m]) > 8) == {len(scraped)}"
-            }  # enough for rates, and to tell the scrape interval
-            url = f"{prometheus.url}/api/v1/query"
-            eventually(lambda: requests.get(url, params=query, timeout=PATIENCE_SECONDS).json()["data"]["result"])
+        flags = ["--web.enable-remote-write-receiver"]
+        with PrometheusServer.start(tmp_path / "prometheus", flags=flags) as prometheus:
+            exporters.store_scrapes(prometheus.url, scraped)
             yield {f"redis.{namespace}:6379": redis, f"kube-prometheus-stack-prometheus.{namespace}:9090": prometheus}
 
 

@@ -49,6 +49,12 @@ class Exporters(MockServer):
         named = {"namespace": namespace, "pod": pod, "instance": f"{ip}:{port}", "__metrics_path__": f"/{text}"}
         return Target(self.address, {**labels, **named})
 
+    def store_scrapes(self, prometheus_url, targets):
+        """Write ten minutes of scrapes on each side of now, so that no rate depends on the machine's speed."""
+        now = int(time.time())
+        for target in targets:
+            remote_write.write(prometheus_url, self.scraped(target, range(now - 600, now + 600, 15)))
+
     def scraped(self, target, times):
         """Return, for `remote_write.write`, what Prometheus would store if it scraped `target` at these times."""
         target_labels = dict(target.labels)

@@ -7,12 +7,10 @@ import shlex
 import shutil
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 import requests
-from support import remote_write
 from support.daemon import environment
 from support.eventually import PATIENCE_SECONDS
 from support.exporters import Exporters
@@ -25,7 +23,6 @@ from lab.redis import RedisServer
 from lab.serve import Serve
 
 README = (ROOT / "README.md").read_text()
-SCRAPE_SECONDS = 15
 
 
 def run(command, folder, **variables):
@@ -55,16 +52,6 @@ http_request_duration_highr_seconds_bucket{{le="+Inf"}} {rps}
 """
 
 
-def store_scrapes(prometheus, job, servers):
-    """Store scrapes from before now until after it, so that the result does not depend on when they are read."""
-    now = int(time.time())
-    times = range(now - 300, now + 300, SCRAPE_SECONDS)
-    with Exporters(**servers) as exporters:
-        for address in servers:
-            target = Target(address, {"job": job, "instance": address, "__metrics_path__": address})
-            remote_write.write(prometheus.url, exporters.scraped(target, times))
-
-
 def test_the_controller_example_publishes_the_ranking_that_is_shown(tmp_path):
     section = read_section(README, "Rank and scale with the controller")
     (_, policy), (_, transcript), *_ = BLOCK.findall(section)
@@ -74,13 +61,15 @@ def test_the_controller_example_publishes_the_ranking_that_is_shown(tmp_path):
     policy_file.write_text(policy)
     job = re.search(r"the job `(.*?)`", section)[1]
     twice_as_fast = {"127.0.0.1:8001": fastapi_metrics(4, 0.1), "127.0.0.1:8002": fastapi_metrics(2, 0.2)}
+    targets = [Target(each, {"job": job, "instance": each, "__metrics_path__": each}) for each in twice_as_fast]
     evaluate, read = find_commands(section)
 
     with (
+        Exporters(**twice_as_fast) as exporters,
         PrometheusServer.start(tmp_path / "prometheus", flags=["--web.enable-remote-write-receiver"]) as prometheus,
         RedisServer.start(tmp_path / "redis") as redis,
     ):
-        store_scrapes(prometheus, job, twice_as_fast)
+        exporters.store_scrapes(prometheus.url, targets)
         evaluation = run(evaluate, tmp_path, TRIMTAB_PROMETHEUS_URL=prometheus.url, TRIMTAB_REDIS_URL=redis.url)
         printed = run(read.replace("redis-cli", f"redis-cli -p {redis.port}"), tmp_path).stdout.split()
 
