@@ -1,6 +1,7 @@
 """The real HPA controller with the placeholder target, under today's controller and an earlier release's."""
 
 import contextlib
+import itertools
 import json
 import os
 import select
@@ -22,6 +23,8 @@ pytestmark = [
 
 LAST_WITHOUT_CORES = "68575361"
 """This release writes only the percentage, and keeps a placeholder that it finds."""
+STRICT_READERS = {"68575361", "961051fb"}
+"""These releases discard a state that has unknown fields, as today's has for the concurrency limit."""
 REPLICAS = 4
 FULL = (CALM[0], 0.95)
 """Within the SLO, but with no replica to spare."""
@@ -114,7 +117,7 @@ def test_an_upgrade_or_rollback_stops_no_busy_pod_and_the_idle_fleet_then_shrink
     set_minimum(world, 1)
     world.exporter.set(FULL)
     metric = PERCENT_PLACEHOLDER
-    first_seen = set()
+    first_seen = []
     with History(world.cluster, world.paths.deployments, world.paths.hpas) as history, contextlib.ExitStack() as stack:
         for source in sources:
             stack.close()
@@ -124,10 +127,11 @@ def test_an_upgrade_or_rollback_stops_no_busy_pod_and_the_idle_fleet_then_shrink
             tick_until(world, tick, lambda metric=metric: has_settled(world, metric))
             for _ in range(5):
                 tick()
-            first_seen.add(stored_scaling_state(world)["hpa_seen_at"])
+            first_seen.append(stored_scaling_state(world)["hpa_seen_at"])
         specs = [thing["spec"] for _, thing in history.states()]
         assert {spec.get("replicas") or spec["minReplicas"] for spec in specs} == {REPLICAS}
-        assert len(first_seen) == 1, "a release did not resume from the other's state"
+        has_resumed = [before == after for before, after in itertools.pairwise(first_seen)]
+        assert has_resumed == [source == TODAY or release not in STRICT_READERS for source in sources[1:]]
 
         world.exporter.set(IDLE)
         tick_until(world, tick, lambda: world.replicas() == 1)
