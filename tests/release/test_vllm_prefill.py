@@ -106,7 +106,9 @@ def test_a_request_that_the_gateway_refuses_is_never_prefilled(pair, new_prompt)
     with pair.serve("--slo=ttft=1s") as gateway:
         with pair.decode.occupied():
             connections = [gateway.send(Call(new_prompt())) for _ in range(24)]
-            select.select([connections[-1].sock], [], [], TIMEOUT_SECONDS)
+            # Requests arrive in any order. An admitted one gets its headers at once, and a held one when it is refused.
+            for connection in connections:
+                select.select([connection.sock], [], [], TIMEOUT_SECONDS)
         statuses = [read_answer(connection).status for connection in connections]
     refused = statuses.count(HTTPStatus.TOO_MANY_REQUESTS)
     assert refused > 0
