@@ -128,12 +128,14 @@ def test_the_jobs_of_two_gateways_leave_slots_for_requests():
     assert outcome.served - outcome.valid >= 60
 
 
+@pytest.mark.slow(except_for=["3"])
 @pytest.mark.parametrize("slots", [1, 3])
 def test_two_gateways_exceed_learned_slots_only_to_test_them(slots):
     records = play_two_gateways(ServerSpec("refuse", slots), bursts(20))
     assert sum(record.reply.status != 200 for record in records[60:]) <= 2
 
 
+@pytest.mark.slow(except_for=["0.3"])
 @pytest.mark.parametrize("share", [0.05, 0.3])
 def test_conflicting_input_does_not_throttle_two_gateways(share):
     scene = Scene(1, requests=300, servers=1, slots=500, load=0.01, work_seconds=0.5)
