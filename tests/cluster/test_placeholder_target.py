@@ -24,7 +24,7 @@ pytestmark = [
 LAST_WITHOUT_CORES = "68575361"
 """This release writes only the percentage, and keeps a placeholder that it finds."""
 STRICT_READERS = {"68575361", "961051fb"}
-"""These releases discard a state that has unknown fields, as today's has for the concurrency limit."""
+"""These releases discard a state with unknown fields. The concurrency limit has added some since."""
 REPLICAS = 4
 FULL = (CALM[0], 0.95)
 """Within the SLO, but with no replica to spare."""
@@ -131,7 +131,9 @@ def test_an_upgrade_or_rollback_stops_no_busy_pod_and_the_idle_fleet_then_shrink
         specs = [thing["spec"] for _, thing in history.states()]
         assert {spec.get("replicas") or spec["minReplicas"] for spec in specs} == {REPLICAS}
         has_resumed = [before == after for before, after in itertools.pairwise(first_seen)]
-        assert has_resumed == [source == TODAY or release not in STRICT_READERS for source in sources[1:]]
+        rollback_keeps_state = release not in STRICT_READERS
+        should_resume = [successor == TODAY or rollback_keeps_state for successor in sources[1:]]
+        assert has_resumed == should_resume, "the wrong controllers resumed from their predecessor's state"
 
         world.exporter.set(IDLE)
         tick_until(world, tick, lambda: world.replicas() == 1)

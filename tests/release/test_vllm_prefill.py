@@ -108,7 +108,8 @@ def test_a_request_that_the_gateway_refuses_is_never_prefilled(pair, new_prompt)
             connections = [gateway.send(Call(new_prompt())) for _ in range(24)]
             # Requests arrive in any order. An admitted one gets its headers at once, and a held one when it is refused.
             for connection in connections:
-                select.select([connection.sock], [], [], TIMEOUT_SECONDS)
+                readable, _, _ = select.select([connection.sock], [], [], TIMEOUT_SECONDS)
+                assert readable, "a request was neither admitted nor refused"
         statuses = [read_answer(connection).status for connection in connections]
     refused = statuses.count(HTTPStatus.TOO_MANY_REQUESTS)
     assert refused > 0
