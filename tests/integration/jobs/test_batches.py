@@ -122,7 +122,7 @@ def test_a_batch_that_is_stopped_keeps_its_results_and_lists_the_rest(serve, ser
     assert {line["error"]["code"] for line in rest.values()} == {f"batch_{status}"}
 
 
-def test_a_job_passes_a_batch_and_a_batch_past_the_backlog_is_refused(serve, server, connect):
+def test_a_job_is_queued_ahead_of_a_batch_and_a_batch_past_the_backlog_is_refused(serve, server, connect):
     client = serve(server.url, "--slots=1", "--jobs-max-backlog=30")
     sdk = connect(client)
     create(sdk, jsonl([{"input": "hold"}] * 20))
@@ -130,9 +130,9 @@ def test_a_job_passes_a_batch_and_a_batch_past_the_backlog_is_refused(serve, ser
     with pytest.raises(openai.RateLimitError, match="jobs-max-backlog"):
         create(sdk, jsonl([{}] * 11))
     location = client.submit(data=b"urgent")
+    assert client.status(location)["position"] == 1  # test_job_turns.py checks the order of starts, in virtual time
     server.gate.set()
-    client.wait(location)
-    assert server.requests[1].body == b"urgent"
+    assert client.result(location).content == b"urgent"
 
 
 @pytest.fixture

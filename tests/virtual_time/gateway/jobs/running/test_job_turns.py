@@ -40,6 +40,17 @@ def test_a_batchs_share_of_its_tenants_starts(play, priority, window, lines):
     play(story, servers=1)
 
 
+def test_a_job_that_arrives_during_a_batch_gets_the_next_free_slot(play):
+    async def story(scene):
+        batch = await scene.submit(3, window=86_400)
+        await sleep(0.5)
+        job = await scene.submit()
+        await sleep(1)
+        assert scene.sent == [batch[0], *job]
+
+    play(story, servers=1)
+
+
 @pytest.mark.parametrize(("seconds", "most"), [(10, 4), (0.1, 8)], ids=["slow", "fast"])
 def test_only_fast_jobs_are_prefetched(play, seconds, most):
     async def story(scene):
