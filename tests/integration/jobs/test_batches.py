@@ -122,15 +122,21 @@ def test_a_batch_that_is_stopped_keeps_its_results_and_lists_the_rest(serve, ser
     assert {line["error"]["code"] for line in rest.values()} == {f"batch_{status}"}
 
 
-def test_a_job_is_queued_ahead_of_a_batch_and_a_batch_past_the_backlog_is_refused(serve, server, connect):
-    client = serve(server.url, "--slots=1", "--jobs-max-backlog=30")
-    sdk = connect(client)
+def test_a_batch_that_would_exceed_the_backlog_limit_is_refused(serve, server, connect):
+    sdk = connect(serve(server.url, "--slots=1", "--jobs-max-backlog=30"))
     create(sdk, jsonl([{"input": "hold"}] * 20))
     eventually(lambda: server.requests)
     with pytest.raises(openai.RateLimitError, match="jobs-max-backlog"):
         create(sdk, jsonl([{}] * 11))
+
+
+def test_a_job_is_queued_ahead_of_an_earlier_batch(serve, server, connect):
+    client = serve(server.url, "--slots=1")
+    create(connect(client), jsonl([{"input": "hold"}] * 20))
+    eventually(lambda: server.requests)
     location = client.submit(data=b"urgent")
-    assert client.status(location)["position"] == 1  # test_job_turns.py checks the order of starts, in virtual time
+    # The order of starts depends on when the forwarder reads the lanes, so test_job_turns.py checks it in virtual time.
+    assert client.status(location)["position"] == 1
     server.gate.set()
     assert client.result(location).content == b"urgent"
 

@@ -41,14 +41,16 @@ def test_a_batchs_share_of_its_tenants_starts(play, priority, window, lines):
 
 
 def test_a_job_that_arrives_during_a_batch_gets_the_next_free_slot(play):
+    job_seconds = 1.0
+
     async def story(scene):
         batch = await scene.submit(3, window=86_400)
-        await sleep(0.5)
-        job = await scene.submit()
-        await sleep(1)
-        assert scene.sent == [batch[0], *job]
+        await sleep(job_seconds / 2)
+        (job,) = await scene.submit()
+        await sleep(job_seconds)
+        assert scene.sent == [batch[0], job]
 
-    play(story, servers=1)
+    play(story, servers=1, seconds=job_seconds)
 
 
 @pytest.mark.parametrize(("seconds", "most"), [(10, 4), (0.1, 8)], ids=["slow", "fast"])
