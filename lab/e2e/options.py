@@ -10,8 +10,8 @@ from pathlib import Path
 
 from lab.e2e.paths import ROOT
 
-SUITES = ("gateway", "scaling", "demand", "bare")
-PREVIOUS_RELEASE = "dcabd539"
+SUITES = ("gateway", "scaling", "demand", "blocking", "bare")
+PREVIOUS_RELEASE = "666efbb1"
 INSTALLS = ("quickstart", "helm")
 OUTAGES = ("none", "controller", "prometheus", "redis", "all")
 """Redis restarts empty, so it goes down after the outages in which its stale ranking matters."""
@@ -42,6 +42,7 @@ class Options:
         scenarios: those of the gateway suite.
         scaling: whether the scaling suite runs.
         demand: whether the demand suite runs.
+        blocking: whether the blocking suite runs.
         bare: whether the bare suite runs.
         revision: takes precedence over `tree`.
     """
@@ -49,6 +50,7 @@ class Options:
     scenarios: list[Scenario]
     scaling: bool
     demand: bool
+    blocking: bool
     bare: bool
     tree: Path
     revision: str | None
@@ -58,6 +60,11 @@ class Options:
     def has_upgrade(self) -> bool:
         """Whether the previous release is needed."""
         return UPGRADE in self.scenarios
+
+    @property
+    def has_fastapi_model(self) -> bool:
+        """Whether a suite runs the FastAPI app under an HPA."""
+        return self.scaling or self.demand or self.blocking
 
 
 def parse_options(arguments: Sequence[str]) -> Options:
@@ -85,7 +92,14 @@ def parse_options(arguments: Sequence[str]) -> Options:
         parser.error("--install, --down and --event apply only to the gateway suite")
     scenarios = select_scenarios(flags.install, flags.down, flags.event) if "gateway" in suites else []
     return Options(
-        scenarios, "scaling" in suites, "demand" in suites, "bare" in suites, flags.source, flags.revision, flags.keep
+        scenarios,
+        scaling="scaling" in suites,
+        demand="demand" in suites,
+        blocking="blocking" in suites,
+        bare="bare" in suites,
+        tree=flags.source,
+        revision=flags.revision,
+        keep=flags.keep,
     )
 
 

@@ -34,6 +34,7 @@ COMMITS = (
     "68575361",
     "961051fb",
     "dcabd539",
+    "666efbb1",
 )
 LAST = COMMITS[-1]
 FIRST_OF_QUEUE_FORMAT = {1: "c0f410a", 2: "95a846f", 3: "864f028"}

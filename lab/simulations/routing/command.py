@@ -42,12 +42,6 @@ NOISE_STANDARD_ERRORS = 2.0
 BATCH_SCENES = 10
 """The scenes that one process of the previous release plays. Fewer spend more time on its imports."""
 BATCH_TIMEOUT_SECONDS = 600.0
-MODULES_IN_0_10 = {
-    b"lab.models.engine.": b"lab.sim.",
-    b"lab.simulations.llm_fleets.": b"bench.llm_routing.",
-    b"lab.simulations.routing.": b"bench.random_routing.",
-}
-"""The names that 0.10 has for the packages of the types in a scene."""
 
 
 class Comparison(NamedTuple):
@@ -72,11 +66,7 @@ def play_in_checkout(source: Path, scenes: Sequence[Scene | OrdinaryScene]) -> l
     """Return the scores of another source tree's gateway, from its copy of the module that defines the scenes."""
     name = Path(getfile(type(scenes[0]))).name
     player = source / "lab/simulations/routing" / name
-    pickled = pickle.dumps([tuple(scene) for scene in scenes], protocol=3)  # it names modules in plain lines
-    if not player.exists():
-        player = source / "bench/random_routing" / name
-        for module, earlier in MODULES_IN_0_10.items():
-            pickled = pickled.replace(module, earlier)
+    pickled = pickle.dumps([tuple(scene) for scene in scenes])
     process = subprocess.run(
         [sys.executable, player],
         input=pickled,

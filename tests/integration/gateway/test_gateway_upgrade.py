@@ -39,7 +39,7 @@ METRICS = {
 
 @pytest.fixture(
     scope="module",
-    params=["8760708", "2843da6", "0ed1141a", "7c6d0f69", "50e483d6", "68575361", "961051fb", "dcabd539"],
+    params=["8760708", "2843da6", "0ed1141a", "7c6d0f69", "50e483d6", "68575361", "961051fb", "dcabd539", "666efbb1"],
 )
 def release_folder(request):
     return stored_data.FOLDER / request.param

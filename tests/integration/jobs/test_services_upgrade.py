@@ -31,6 +31,8 @@ STORES = [
     ("961051fb", "shared-redis"),
     ("dcabd539", "state-dir"),
     ("dcabd539", "shared-redis"),
+    ("666efbb1", "state-dir"),
+    ("666efbb1", "shared-redis"),
 ]
 STORED_PORTS = {"images": 8001, "speech": 8002, "east": 8003, "west": 8004}
 STORED_RECEIVERS = {
@@ -38,6 +40,7 @@ STORED_RECEIVERS = {
     "68575361": b"http://127.0.0.1:28771",
     "961051fb": b"http://127.0.0.1:28772",
     "dcabd539": b"http://127.0.0.1:28773",
+    "666efbb1": b"http://127.0.0.1:28774",
 }
 SECRET = b"test data, and not a real secret"
 PADDING = "large enough for a file " * 1700

@@ -59,6 +59,7 @@ RELEASES = (
     Release("68575361", ranking_seq=2, ports=(14942, 14943)),
     Release("961051fb", ranking_seq=2, ports=(16102, 16103)),
     Release("dcabd539", ranking_seq=2, ports=(16388, 16389)),
+    Release("666efbb1", ranking_seq=2, ports=(12051, 12052)),
 )
 
 

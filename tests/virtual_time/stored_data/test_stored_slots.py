@@ -16,7 +16,7 @@ from lab.simulations.scaling.peers.fleet import Fleet
 from lab.simulations.scaling.peers.scenes import build_scene
 from trimtab_controller.clients.state_codec import decode_state
 
-STORED_REPLICAS = {"50e483d6": 13, "68575361": 12, "961051fb": 12, "dcabd539": 12}
+STORED_REPLICAS = {"50e483d6": 13, "68575361": 12, "961051fb": 12, "dcabd539": 12, "666efbb1": 12}
 
 pytestmark = pytest.mark.parametrize("commit", STORED_REPLICAS)
 

@@ -18,7 +18,7 @@ SERVER = "http://10.0.0.1:8000"
 OLD_SCRIPT = (stored_data.FOLDER / "2843da6" / "permits.lua").read_text()
 RELEASED_SCRIPTS = {
     name: (stored_data.FOLDER / name / "permits.lua").read_text()
-    for name in ("0ed1141a", "7c6d0f69", "50e483d6", "68575361", "961051fb", "dcabd539")
+    for name in ("0ed1141a", "7c6d0f69", "50e483d6", "68575361", "961051fb", "dcabd539", "666efbb1")
 }
 EACH_PAIR = pytest.mark.parametrize(
     ("first", "second"),
