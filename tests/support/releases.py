@@ -13,12 +13,12 @@ import json
 import os
 import subprocess
 import sys
-import tarfile
 import threading
 from concurrent.futures import Future
 from pathlib import Path
 
 import pytest
+from support.archives import unpack_tar
 from support.eventually import PATIENCE_SECONDS
 
 FOLDER = Path(__file__).parent / "releases"
@@ -65,8 +65,7 @@ def environment(release: str) -> dict[str, str]:
 
 def unpack_release(release: str, folder: Path) -> Path:
     """Unpack the source of a release's controller and gateway, and return its root."""
-    with tarfile.open(FOLDER / f"{release}.tar.xz") as archive:
-        archive.extractall(folder, filter="data")
+    unpack_tar(FOLDER / f"{release}.tar.xz", folder)
     return folder
 
 
