@@ -1,9 +1,11 @@
-"""Standard library features of Python 3.11, with fallbacks for Python 3.10."""
+"""Standard library features of Python 3.11, with fallbacks for Python 3.10 and for a bug before 3.11.3."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from enum import Enum
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
@@ -75,10 +77,28 @@ class FallbackTimeout:
 
 
 if sys.version_info >= (3, 11):
-    from asyncio import timeout
     from enum import StrEnum
     from math import exp2
     from typing import Self
+
+    @asynccontextmanager
+    async def cleanup_safe_timeout(seconds: float | None) -> AsyncIterator[asyncio.Timeout]:
+        """Raise `TimeoutError` like `asyncio.timeout`, also in a task that is cleaning up after a cancellation.
+
+        Before Python 3.11.3, `asyncio.timeout` raises `CancelledError` there. Debian 12 has 3.11.2.
+        """
+        task = asyncio.current_task()
+        earlier_cancels = task.cancelling() if task else 0
+        deadline = asyncio.timeout(seconds)
+        try:
+            async with deadline:
+                yield deadline
+        except asyncio.CancelledError as error:
+            if deadline.expired() and task and task.cancelling() <= earlier_cancels:
+                raise TimeoutError from error
+            raise
+
+    timeout = asyncio.timeout if sys.version_info >= (3, 11, 3) else cleanup_safe_timeout
 else:
     if TYPE_CHECKING:
         from typing_extensions import Self
