@@ -320,6 +320,17 @@ class Spec(Section):
         return frozenset({*from_preset, *self.signals.custom()}) - self.signals.disabled()
 
     @property
+    def reads_socket_wait(self) -> bool:
+        """Whether Prometheus' scrapes sample the wait before the servers' timers start.
+
+        A server with a `queue` reports its own wait. An LLM's API process can be busy while its engine has room.
+        """
+        measured = self.measured_signals
+        has_latency = not measured.isdisjoint(SIGNALS_BY_OBJECTIVE[LATENCY])
+        is_excluded = self.is_llm or Signal.QUEUE in measured or Signal.SCRAPE_WAIT in self.signals.disabled()
+        return has_latency and not is_excluded
+
+    @property
     def follows_demand(self) -> bool:
         """Whether the policy asks for demand, or has it as the default, so that the signals for it are read."""
         return self.scaling is not None and (self.scaling.demand is not None or self.has_demand_by_default)

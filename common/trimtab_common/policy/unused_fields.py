@@ -13,6 +13,7 @@ from trimtab_common.signals import (
     GATEWAY_SIGNALS,
     LATENCY,
     REJECTION_SIGNALS,
+    SCRAPE_SIGNALS,
     SIGNALS_BY_OBJECTIVE,
     Signal,
 )
@@ -21,6 +22,7 @@ Finding = tuple[Path, str]
 
 _IGNORES_WEIGHTS = "cache-aware routing does not use the weights; remove it, or set `routing.prefixAware: false`"
 _LLM_ROUTING = "the `routing` of an LLM"
+_SOCKET_WAIT = "`signals.scrapeWait`, and a server that has a latency, is not an LLM and has no `queue`"
 
 
 def unused_field_warnings(spec: Spec) -> Iterator[Finding]:
@@ -69,6 +71,8 @@ def _missing_consumer(spec: Spec, signal: Signal, query: str) -> str | None:
             return None if spec.is_prefix_aware else "`routing: {prefixAware: true}`"
         case Signal.ITL_QUARTILE | Signal.ENGINES:
             return None if routes_llm else _LLM_ROUTING
+        case _ if signal in SCRAPE_SIGNALS:
+            return None if spec.reads_socket_wait else _SOCKET_WAIT
         case _ if signal in DEMAND_SIGNALS or signal is Signal.PREFILL_TOKENS:
             return None if routes_llm or spec.follows_demand else f"`scaling.demand` or {_LLM_ROUTING}"
     return None
