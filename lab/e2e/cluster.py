@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import json
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -20,6 +21,10 @@ from lab.e2e.verdict import Route
 NAMESPACE = "models"
 READY_TIMEOUT_SECONDS = 90.0
 """Several times what a rollout takes on two busy cores. A scenario that is stuck waits this long."""
+
+Probes = Mapping[str, Mapping[str, object]]
+"""A container's `readinessProbe` and `livenessProbe`."""
+TCP_READINESS: Probes = {"readinessProbe": {"tcpSocket": {"port": "http"}, "periodSeconds": 2, "timeoutSeconds": 5}}
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +70,9 @@ class Cluster:
         self.apply("fleet.yaml", python_image=PYTHON_IMAGE, replicas=SERVERS.replicas, lab=ROOT / "lab", logs=LOGS)
         self.wait_until_ready(SERVERS)
 
-    def deploy_model(self, model: Deployment, *, max_replicas: int, stabilization_seconds: int = 300) -> None:
+    def deploy_model(
+        self, model: Deployment, *, max_replicas: int, stabilization_seconds: int = 300, probes: Probes = TCP_READINESS
+    ) -> None:
         """Start the FastAPI app with a Service and an HPA, which has Kubernetes' scale-down window by default."""
         self.apply(
             "model.yaml",
@@ -75,6 +82,8 @@ class Cluster:
             replicas=model.replicas,
             max_replicas=max_replicas,
             stabilization_seconds=stabilization_seconds,
+            readiness_probe=json.dumps(probes.get("readinessProbe")),
+            liveness_probe=json.dumps(probes.get("livenessProbe")),
         )
         self.wait_until_ready(model)
 

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import json
-import re
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
-import requests
-
+from lab.e2e.client_latency import STEADY_SECONDS, judge_recovery, recent_requests
 from lab.e2e.clients import PredictionLoad, Request, post
-from lab.e2e.cluster import REDIS, Cluster, Deployment
-from lab.e2e.commands import E2eError, report, run, wait_for
-from lab.e2e.images import TRIMTAB_IMAGE
-from lab.e2e.install import SCRAPES_BEFORE_INIT, run_in_shell
-from lab.e2e.paths import LOGS, SOURCE
+from lab.e2e.cluster import Cluster, Deployment
+from lab.e2e.commands import E2eError, report, wait_for
+from lab.e2e.fleet import Fleet, enforce, replace_once
 from lab.e2e.timeline import Sample, Timeline, p95_seconds
 from lab.e2e.verdict import OK, ScalingVerdict, format_counts
 
@@ -25,8 +20,6 @@ NAMESPACE = "inference"
 MODEL = Deployment("gpu-model", 2, NAMESPACE)
 CONTROLLER = Deployment("trimtab", 1, NAMESPACE)
 GATEWAY = Deployment("trimtab-gateway", 2, NAMESPACE)
-FLEET = SOURCE / "gpu-fleet"
-POLICY_FILE = FLEET / f"{NAMESPACE}.{MODEL.name}.yaml"
 PATH = "/predict-gpu"
 REFUSED = "429"
 
@@ -45,8 +38,6 @@ HIGH_RPS = 7.0
 SURGE_RPS = 1.5 * MAX_REPLICAS * REPLICA_RPS
 """No replica count within the HPA's range can serve this, so the servers never see a third of it."""
 
-STEADY_SECONDS = 60.0
-"""The client's latency and the rate of its answers are judged over this time."""
 SURGE_SECONDS = 105.0
 """Covers the minute over which the controller averages arrivals, a scrape and two of its ticks."""
 RATE_TOLERANCE = 0.15
@@ -70,6 +61,7 @@ class DemandChecks:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
+        self._fleet = Fleet(cluster, CONTROLLER)
         self._timeline = Timeline(cluster, MODEL, CONTROLLER)
 
     def run(self) -> Iterator[ScalingVerdict]:
@@ -80,7 +72,8 @@ class DemandChecks:
         """
         service_ip = self._cluster.service_ip(MODEL.name, NAMESPACE)
         with PredictionLoad(partial(post, f"http://{service_ip}:8000{PATH}"), LOW_RPS) as load:
-            self._install()
+            self._fleet.generate(PATH, MODEL)
+            self._fleet.apply()  # unchanged, so in observe mode
             yield self._check_light_load(load)
             self._cluster.wait_until_ready(GATEWAY)
             gateway_url = f"http://{self._cluster.service_ip(GATEWAY.name, NAMESPACE)}{PATH}"
@@ -92,40 +85,26 @@ class DemandChecks:
             if any(verdict.failure for verdict in scale_up):
                 return
             # Only now, because admission control alone would reveal the overload to the controller.
-            _edit_policy(enable_admission)
+            self._fleet.edit_policy(MODEL, enable_admission)
+            self._fleet.apply()
             self._follow_until("admission control", load, lambda sample: sample.dashboard.get("refused") is not None)
             yield from self._check_surge(load)
             yield from self._check_scale_down(load)
-
-    def _install(self) -> None:
-        """Run `trimtab init`, and apply its files unchanged, so in observe mode."""
-        prometheus_url = self._cluster.prometheus_url()
-
-        def has_metrics() -> bool:
-            query = f'count_over_time(http_requests_total{{job="{MODEL.name}",handler="{PATH}"}}[1m])'
-            params = {"query": f"{query} >= {SCRAPES_BEFORE_INIT}"}
-            response = requests.get(f"{prometheus_url}/api/v1/query", params=params, timeout=10)
-            return len(response.json()["data"]["result"]) >= MODEL.replicas
-
-        wait_for("the model's metrics", has_metrics, SETUP_TIMEOUT_SECONDS, interval_seconds=1)
-        urls = f"--prometheus-url={prometheus_url} --redis-url=redis://{REDIS.name}.{REDIS.namespace}:6379/0"
-        run_in_shell(f"trimtab init {FLEET.name} --namespace={NAMESPACE} --image={TRIMTAB_IMAGE} {urls}")
-        run("kubectl", "apply", "-k", FLEET)
-        self._cluster.wait_until_ready(CONTROLLER)
 
     def _check_light_load(self, load: PredictionLoad) -> ScalingVerdict:
         """Enforce the policy once the controller sees the CPU usage, from which it must not derive a capacity."""
         samples = self._follow_until("a CPU signal", load, _has_cpu_signal)
         cpu_seen_at = time.time()
-        _edit_policy(enforce)
+        self._fleet.edit_policy(MODEL, partial(enforce, slo_seconds=SLO_SECONDS))
+        self._fleet.apply()
         samples += self._follow_until("the enforced policy", load, lambda sample: sample.dashboard["mode"] == "enforce")
 
         def has_new_record(_: Sample) -> bool:
-            record = _explain("light-load")
+            record = self._fleet.explain(MODEL, "light-load")
             return bool(record["at"] > cpu_seen_at and record["capacity"])
 
         samples += self._follow_until("a decision with a capacity", load, has_new_record)
-        return judge_light_load(samples, _explain("light-load")["capacity"])
+        return judge_light_load(samples, self._fleet.explain(MODEL, "light-load")["capacity"])
 
     def _check_scale_up(self, load: PredictionLoad) -> Iterator[ScalingVerdict]:
         report(f"overloading the model with {HIGH_RPS:g} requests/s")
@@ -133,12 +112,12 @@ class DemandChecks:
         samples = []
         for sample in self._timeline.follow(load, SCALE_UP_TIMEOUT_SECONDS):
             samples.append(sample)
-            recent = _recent_requests(load)
+            recent = recent_requests(load, SLO_SECONDS)
             if time.monotonic() > started_at + STEADY_SECONDS + SLO_SECONDS and p95_seconds(recent) <= SLO_SECONDS:
                 break
-        _explain("scale-up")
+        self._fleet.explain(MODEL, "scale-up")
         yield judge_scale_up(samples)
-        yield judge_recovery(load.sent_between(started_at, time.monotonic() - SLO_SECONDS), recent)
+        yield judge_recovery(load.sent_between(started_at, time.monotonic() - SLO_SECONDS), recent, SLO_SECONDS)
 
     def _check_surge(self, load: PredictionLoad) -> Iterator[ScalingVerdict]:
         report(f"overloading the gateway with {SURGE_RPS:g} requests/s")
@@ -146,7 +125,7 @@ class DemandChecks:
         samples = list(self._timeline.follow(load, SURGE_SECONDS))
         ended = load.ended_since(time.monotonic() - STEADY_SECONDS)
         load.rps = LOW_RPS
-        _explain("surge")
+        self._fleet.explain(MODEL, "surge")
         outcomes = Counter(request.outcome for request in ended)
         yield judge_admission(samples, outcomes)
         yield judge_demand(samples, outcomes)
@@ -160,7 +139,7 @@ class DemandChecks:
             counts.append(sample.replicas)
             if sample.replicas <= MODEL.replicas:
                 break
-        _explain("scale-down")
+        self._fleet.explain(MODEL, "scale-down")
         yield judge_scale_down(counts, time.monotonic() - started_at)
 
         def has_only_kept_pods(sample: Sample) -> bool:
@@ -180,48 +159,15 @@ class DemandChecks:
         raise E2eError(f"timed out after {SETUP_TIMEOUT_SECONDS:g} s waiting for {what}")
 
 
-def enforce(policy: str) -> str:
-    """Set the mode and the SLO in the text of a policy from `init`, as its comments ask."""
-    policy = _replace_once(policy, r"^  mode: observe", "  mode: enforce")
-    return _replace_once(policy, r"^  slo: \{latency: \S+\}", f"  slo: {{latency: {SLO_SECONDS:g}s}}")
-
-
 def enable_admission(policy: str) -> str:
     """Uncomment `admission` in the text of a policy from `init`, and add the `concurrency` that its comment names."""
     comment = r"^  # admission: \{\}.*needs concurrency: \{perInstance: N\}$"
-    return _replace_once(policy, comment, f"  admission: {{}}\n  concurrency: {{perInstance: {SLOTS}}}")
-
-
-def _replace_once(policy: str, pattern: str, replacement: str) -> str:
-    edited, count = re.subn(pattern, replacement, policy, flags=re.MULTILINE)
-    if count != 1:
-        raise E2eError(f"expected one line like `{pattern}` in the policy that `init` wrote, but found {count}")
-    return edited
-
-
-def _edit_policy(edit: Callable[[str], str]) -> None:
-    POLICY_FILE.write_text(edit(POLICY_FILE.read_text()))
-    run("cat", POLICY_FILE)  # for commands.log
-    run("kubectl", "apply", "-k", FLEET)
-
-
-def _explain(phase: str) -> dict[str, Any]:
-    """Run `trimtab explain` in the controller's pod. Save its text, and return the decision's record."""
-    command = ("kubectl", "exec", f"--namespace={NAMESPACE}", f"deploy/{CONTROLLER.name}", "--", "trimtab", "explain")
-    (LOGS / f"explain-{phase}.txt").write_text(run(*command, MODEL.name))
-    record: dict[str, Any] = json.loads(run(*command, MODEL.name, "--output=json"))["record"]
-    return record
+    return replace_once(policy, comment, f"  admission: {{}}\n  concurrency: {{perInstance: {SLOTS}}}")
 
 
 def _has_cpu_signal(sample: Sample) -> bool:
     instances = sample.dashboard.get("instances", ())
     return sum("cpu" in instance["signals"] for instance in instances) >= MODEL.replicas
-
-
-def _recent_requests(load: PredictionLoad) -> list[Request]:
-    """Return the last minute's requests that are old enough to have met or missed the SLO."""
-    end = time.monotonic() - SLO_SECONDS
-    return load.sent_between(end - STEADY_SECONDS, end)
 
 
 def judge_light_load(samples: Sequence[Sample], explained_capacity: dict[str, Any]) -> ScalingVerdict:
@@ -249,18 +195,6 @@ def judge_scale_up(samples: Sequence[Sample]) -> ScalingVerdict:
     elif counts[-1] * REPLICA_RPS < HIGH_RPS:
         failure = f"{counts[-1]} replicas cannot serve {HIGH_RPS:g} requests/s"
     return ScalingVerdict("scale-up", f"{format_counts(counts)}, CPU at most {cpu_percent} %", failure)
-
-
-def judge_recovery(sent: Sequence[Request], recent: Sequence[Request]) -> ScalingVerdict:
-    """Require that the overload violated the SLO, and that the most recent of its requests meet it."""
-    missed = [request for request in sent if request.outcome != OK or request.latency_seconds > SLO_SECONDS]
-    if not missed:
-        return ScalingVerdict("SLO after scale-up", f"0 of {len(sent)} missed", "the load was no overload")
-    missed_seconds = missed[-1].sent_at - sent[0].sent_at
-    p95 = p95_seconds(recent)
-    summary = f"{len(missed)} missed in the first {missed_seconds:.0f} s, then p95 {p95:.2f} s"
-    failure = f"the p95 stayed above {SLO_SECONDS:g} s" if p95 > SLO_SECONDS else ""
-    return ScalingVerdict("SLO after scale-up", summary, failure)
 
 
 def judge_admission(samples: Sequence[Sample], outcomes: Counter[str]) -> ScalingVerdict:

@@ -34,12 +34,12 @@ def build_images(options: Options) -> None:
         _build(TRIMTAB_IMAGE, SOURCE)
         _export("localhost/sandbox:e2e", "sandbox")
         _export(PYTHON_IMAGE, "python")
-        if options.scenarios or options.demand or options.bare:
+        if options.scenarios or options.demand or options.blocking or options.bare:
             _export("localhost/envoy:e2e", "envoy", name=_envoy_image_name())
         if options.has_upgrade:
             _build(PREVIOUS_IMAGE, PREVIOUS_SOURCE)
             _export(PREVIOUS_IMAGE, "previous")
-        if options.scaling or options.demand:
+        if options.has_fastapi_model:
             _build(MODEL_IMAGE, PACKAGE / "model")
             _export(MODEL_IMAGE, "model")
         _export(TRIMTAB_IMAGE, "trimtab")

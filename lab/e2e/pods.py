@@ -32,6 +32,7 @@ class Pod:
     is_serving: bool
     is_terminating: bool
     changed_at: float
+    restarts: int
 
 
 class PodWatch:
@@ -87,6 +88,7 @@ def _parse_pod(document: Any) -> Pod:
         is_serving=conditions.get("Ready") == "True" and not is_terminating,
         is_terminating=is_terminating,
         changed_at=time.time(),
+        restarts=sum(status["restartCount"] for status in document["status"].get("containerStatuses", [])),
     )
 
 

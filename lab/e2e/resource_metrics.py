@@ -12,8 +12,11 @@ from lab.cluster.metrics import MetricsServer
 from lab.cluster.pod_usage import PodUsageTable
 from lab.e2e.node import PKI, connect
 
-CPU_QUERY = 'deriv(process_cpu_seconds_total{{pod="{pod}"}}[20s])'
-MEMORY_QUERY = 'process_resident_memory_bytes{{pod="{pod}"}}'
+CPU_QUERY = (
+    'deriv(process_cpu_seconds_total{{pod="{pod}"}}[20s]) or deriv(process_cpu_seconds_total{{pod="{pod}"}}[5m])'
+)
+"""The long window covers rare or failed scrapes, which the real metrics-server does not depend on."""
+MEMORY_QUERY = 'last_over_time(process_resident_memory_bytes{{pod="{pod}"}}[5m])'
 
 
 def serve_resource_metrics(namespaces: Iterable[str], prometheus_url: str) -> None:

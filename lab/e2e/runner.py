@@ -14,7 +14,7 @@ import requests
 
 from lab.cluster.api import ApiError
 from lab.cluster.processes import StartError
-from lab.e2e import bare, demand, scaling
+from lab.e2e import bare, blocking, demand, scaling
 from lab.e2e.cluster import CONTROLLER, GATEWAY, PROMETHEUS, REDIS, SERVERS, Cluster
 from lab.e2e.commands import E2eError, poll, report, run
 from lab.e2e.events import EVENTS
@@ -113,22 +113,32 @@ def run_suites(options: Options, results: Results) -> None:
     if options.scenarios:
         for result in run_gateway_suite(cluster, options.scenarios):
             results.gateway.append(result)
-    if options.scenarios and (options.bare or options.scaling or options.demand):
+    if options.scenarios and (options.bare or options.has_fastapi_model):
         _stop_gateway_suite(cluster)
     if options.bare:
         _collect(bare.run_bare_suite(cluster), results.bare)
-    if options.scaling or options.demand:
+    if options.has_fastapi_model:
         if options.bare:
             cluster.scale(bare.GATEWAY, 0)
             cluster.stop(bare.CONTROLLER, bare.MODEL)
-        serve_resource_metrics((scaling.NAMESPACE, demand.NAMESPACE), cluster.prometheus_url())
+        _run_fastapi_suites(cluster, options, results)
+    results.is_complete = True
+
+
+def _run_fastapi_suites(cluster: Cluster, options: Options, results: Results) -> None:
+    """Run the selected suites that scale the FastAPI app, each after freeing the node of the one before it."""
+    serve_resource_metrics((scaling.NAMESPACE, demand.NAMESPACE, blocking.NAMESPACE), cluster.prometheus_url())
     if options.scaling:
         _collect(scaling.run_scaling_suite(cluster), results.scaling)
-    if options.scaling and options.demand:
+    if options.scaling and (options.demand or options.blocking):
         cluster.stop(scaling.CONTROLLER, scaling.MODEL)
     if options.demand:
         _collect(demand.run_demand_suite(cluster), results.demand)
-    results.is_complete = True
+    if options.demand and options.blocking:
+        cluster.scale(demand.GATEWAY, 0)
+        cluster.stop(demand.CONTROLLER, demand.MODEL)
+    if options.blocking:
+        _collect(blocking.run_blocking_suite(cluster), results.blocking)
 
 
 def _collect(verdicts: Iterable[ScalingVerdict], results: list[ScalingVerdict]) -> None:

@@ -28,15 +28,18 @@ class Sample:
     Attributes:
         cpu_percent: the CPU utilisation that the HPA sees; None while it has no metrics.
         dashboard: the controller's latest tick, as its dashboard gets it.
+        restarts: how often the containers of its present pods have restarted.
     """
 
     replicas: int
     cpu_percent: int | None
     dashboard: dict[str, Any]
+    ready: int = 0
+    restarts: int = 0
 
 
 class Timeline:
-    """Takes samples of a model, and appends a line for each to `timeline.txt`."""
+    """Takes samples of a model, and appends a line for each to `timeline-MODEL.txt`."""
 
     def __init__(self, cluster: Cluster, model: Deployment, controller: Deployment) -> None:
         self._cluster = cluster
@@ -48,9 +51,20 @@ class Timeline:
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
             time.sleep(SAMPLE_SECONDS)
-            sample = Sample(self._cluster.requested_replicas(self._model), self._read_cpu(), self._read_dashboard())
-            self._log(sample, load)
-            yield sample
+            yield self.sample(load)
+
+    def sample(self, load: PredictionLoad) -> Sample:
+        """Take one sample, and log it."""
+        pods = self._cluster.pods.of(self._model.name)
+        sample = Sample(
+            replicas=self._cluster.requested_replicas(self._model),
+            cpu_percent=self._read_cpu(),
+            dashboard=self._read_dashboard(),
+            ready=sum(pod.is_serving for pod in pods),
+            restarts=sum(pod.restarts for pod in pods),
+        )
+        self._log(sample, load)
+        return sample
 
     def _read_cpu(self) -> int | None:
         hpas = f"/apis/autoscaling/v1/namespaces/{self._model.namespace}/horizontalpodautoscalers"
@@ -72,12 +86,12 @@ class Timeline:
         cells = [
             format_time(time.time()),
             f"{load.rps:g} requests/s, slowest {max(latencies, default=0):.1f} s, {len(ended) - len(latencies)} failed",
-            f"{sample.replicas} replicas, CPU {sample.cpu_percent} %",
+            f"{sample.replicas} replicas, {sample.ready} ready, {sample.restarts} restarts, CPU {sample.cpu_percent} %",
             f"{dashboard.get('waiting') or 0} waiting, {dashboard.get('refused') or 0:.1f}/s refused",
             *(dashboard[name]["summary"] for name in ("capacity", "demand") if dashboard.get(name)),
             *(note["text"] for note in dashboard.get("notes", ())),
         ]
-        with (LOGS / "timeline.txt").open("a") as log:
+        with (LOGS / f"timeline-{self._model.name}.txt").open("a") as log:
             log.write(" | ".join(cells) + "\n")
 
 

@@ -54,6 +54,7 @@ class Results:
     gateway: list[tuple[Scenario, Verdict]] = field(default_factory=list)
     scaling: list[ScalingVerdict] = field(default_factory=list)
     demand: list[ScalingVerdict] = field(default_factory=list)
+    blocking: list[ScalingVerdict] = field(default_factory=list)
     bare: list[ScalingVerdict] = field(default_factory=list)
     is_complete: bool = False
 
@@ -61,7 +62,7 @@ class Results:
     def has_passed(self) -> bool:
         """Whether every selected check ran and passed."""
         failures = [verdict.failure for _, verdict in self.gateway]
-        failures += [verdict.failure for verdict in self.scaling + self.demand + self.bare]
+        failures += [verdict.failure for verdict in self.scaling + self.demand + self.blocking + self.bare]
         return self.is_complete and not any(failures)
 
     def format(self) -> str:
@@ -69,7 +70,8 @@ class Results:
         parts = []
         if self.gateway:
             parts.append(format_results(self.gateway))
-        parts += [format_scaling_results(verdicts) for verdicts in (self.scaling, self.demand, self.bare) if verdicts]
+        suites = (self.scaling, self.demand, self.blocking, self.bare)
+        parts += [format_scaling_results(verdicts) for verdicts in suites if verdicts]
         if not self.is_complete:
             parts.append("The run ended early, so some checks are missing.")
         return "\n\n".join(parts)

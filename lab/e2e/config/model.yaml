@@ -1,4 +1,5 @@
-# The FastAPI app under an ordinary HPA. One replica serves at most 5 requests/s on /predict, or 2.5 on /predict-gpu.
+# The FastAPI app under an ordinary HPA.
+# One replica serves at most 5 requests/s on /predict, 2.5 on /predict-gpu, or 2 on /predict-blocking.
 { apiVersion: v1, kind: Namespace, metadata: { name: "$namespace" } }
 ---
 apiVersion: apps/v1
@@ -18,7 +19,8 @@ spec:
           env:
             - { name: CPU_LIMIT_MILLICORES, valueFrom: { resourceFieldRef: { resource: limits.cpu, divisor: 1m } } }
           lifecycle: { preStop: { sleep: { seconds: 15 } } } # clients need a tick and a poll to drop the pod
-          readinessProbe: { tcpSocket: { port: http }, periodSeconds: 2, timeoutSeconds: 5 }
+          readinessProbe: $readiness_probe
+          livenessProbe: $liveness_probe
 ---
 apiVersion: v1
 kind: Service

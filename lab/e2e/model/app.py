@@ -1,4 +1,4 @@
-"""Two models behind FastAPI: one that is CPU-bound, and one that only waits, as for a GPU."""
+"""Three models behind FastAPI: one is CPU-bound, one awaits a GPU, and one blocks the event loop while it waits."""
 
 import asyncio
 import hashlib
@@ -13,6 +13,8 @@ LIMIT_CORES = int(os.environ["CPU_LIMIT_MILLICORES"]) / 1000
 GPU_SLOTS = 2
 GPU_SECONDS_PER_REQUEST = 0.8
 """With the slots, this gives `REPLICA_RPS` in demand.py."""
+BLOCKING_SECONDS_PER_REQUEST = 0.5
+"""This gives `REPLICA_RPS` in blocking.py."""
 
 
 class CpuModel:
@@ -48,7 +50,20 @@ class GpuModel:
         return "done"
 
 
+async def predict_blocking() -> str:
+    """Block the event loop, as a synchronous call to a GPU does. Requests, scrapes and probes wait in the socket."""
+    time.sleep(BLOCKING_SECONDS_PER_REQUEST)  # noqa: ASYNC251 - the behaviour under test
+    return "done"
+
+
+async def health() -> str:
+    """Answer a probe."""
+    return "ok"
+
+
 app = FastAPI()
 app.add_api_route("/predict", CpuModel().predict, methods=["POST"])
 app.add_api_route("/predict-gpu", GpuModel().predict, methods=["POST"])
+app.add_api_route("/predict-blocking", predict_blocking, methods=["POST"])
+app.add_api_route("/health", health)
 Instrumentator(should_instrument_requests_inprogress=True).instrument(app).expose(app)

@@ -1,12 +1,15 @@
 """When the demand suite of `make e2e` passes."""
 
 from collections import Counter
+from functools import partial
 
 import pytest
 
 from lab.e2e import demand
+from lab.e2e.client_latency import judge_recovery
 from lab.e2e.clients import Request
 from lab.e2e.commands import E2eError
+from lab.e2e.fleet import enforce
 from lab.e2e.timeline import Sample
 from lab.e2e.verdict import OK, Results, ScalingVerdict
 
@@ -62,7 +65,7 @@ def test_the_replicas_must_rise_without_help_from_the_cpu_target_or_a_limit(last
     ],
 )
 def test_the_slo_must_be_violated_first_and_met_in_the_end(sent, recent, fails):
-    assert bool(demand.judge_recovery(sent, recent).failure) is fails
+    assert bool(judge_recovery(sent, recent, demand.SLO_SECONDS).failure) is fails
 
 
 @pytest.mark.parametrize(
@@ -107,7 +110,7 @@ def test_the_scale_down_must_keep_the_slo_and_lose_no_request(sent, fails):
     assert bool(demand.judge_quiet_period(sent).failure) is fails
 
 
-@pytest.mark.parametrize("edit", [demand.enforce, demand.enable_admission])
+@pytest.mark.parametrize("edit", [partial(enforce, slo_seconds=2), demand.enable_admission])
 def test_an_edit_fails_if_init_no_longer_suggests_it(edit):
     with pytest.raises(E2eError, match="expected one line"):
         edit("spec:\n  routing: {}\n")

@@ -52,6 +52,13 @@ def test_all_suites_run_unless_a_flag_selects_some(command_line, has_gateway, ha
     assert (bool(selected.scenarios), selected.scaling, selected.demand) == (has_gateway, has_scaling, has_demand)
 
 
+def test_the_blocking_suite_runs_by_default_and_on_its_own():
+    alone = parse_options(["--suite", "blocking"])
+    assert parse_options([]).blocking
+    assert alone.blocking
+    assert not any((alone.scenarios, alone.scaling, alone.demand, alone.bare))
+
+
 def test_a_gateway_flag_without_the_gateway_suite_is_rejected(capsys):
     with pytest.raises(SystemExit):
         select("--suite scaling --down redis")
