@@ -371,7 +371,14 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
         kube = KubeApi.connect(settings)
         if kube:
             closing.callback(kube.close)
-        observer = Observer(settings, kube=kube, redis=redis, clock=clock, on_notice=partial(_log_notice, log))
+        observer = Observer(
+            settings,
+            kube=kube,
+            redis=redis,
+            clock=clock,
+            on_notice=partial(_log_notice, log),
+            on_wait_warning=lambda text: log.warning("unseen wait", message=text),
+        )
         closing.callback(observer.close)
         actor = None if dry_run else Actor(settings, kube=kube, redis=redis, installation=installation, clock=clock)
         if actor:

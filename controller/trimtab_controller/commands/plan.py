@@ -20,6 +20,7 @@ from trimtab_controller.model.slo_status import slo_report
 from trimtab_controller.model.snapshot import Snapshot
 from trimtab_controller.observe.diagnosis.role_warnings import describe_unused_prefill_pods, namespaces_with_roles
 from trimtab_controller.observe.diagnosis.shutdown import read_shutdown_warnings
+from trimtab_controller.observe.diagnosis.unseen_wait import describe_unseen_wait
 from trimtab_controller.observe.kubernetes.reader import read_pods
 
 
@@ -29,6 +30,7 @@ def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> i
     with build(settings, dry_run=True, daemon=False, clock=clock) as app:
         report = app.once(app.store.policies)
         warnings = [*map(str, app.store.current.warnings), *_warnings_about_pods(app, report.snapshot)]
+        warnings += app.loop.observer.wait_warnings.values()
     pools = pool_reports(report.plans)
     problems = (
         *(f"rejected: {fault}" for fault in app.store.current.faults),
@@ -76,6 +78,8 @@ def _format_plan(plan: Plan, spec: Spec) -> str:
     lines.append(table(("WHAT", "OLD -> NEW", "WHY"), rows, indent="  ") if rows else "  no change")
     lines += [f"  SLO: {line}" for line in format_slo(slo_report(plan.level))]
     lines += [f"  slots: {line}" for line in describe_slots(spec)]
+    if unseen_wait := describe_unseen_wait(spec):
+        lines.append(f"  unseen wait: {unseen_wait}")
     return "\n".join(lines)
 
 

@@ -41,6 +41,7 @@ class Preset:
             are not inherited.
         cpu_ignores_load: whether the server uses CPU regardless of load, which the preset declares by `cpu: null`.
         llm: whether the server generates text. A proxy's preset does not know what is behind it, so it is false there.
+        unseen_wait: where requests wait without any signal or scrape showing it, and what to do about that.
     """
 
     name: str
@@ -55,6 +56,7 @@ class Preset:
     extends: tuple[str, ...] = ()
     cpu_ignores_load: bool = False
     llm: bool = False
+    unseen_wait: str = ""
 
 
 @cache
@@ -92,6 +94,7 @@ def load_preset(name: str) -> Preset:
         extends=extends,
         cpu_ignores_load=queries.get(Signal.CPU, "") is None,
         llm=raw.get("llm", False),
+        unseen_wait=raw.get("unseen_wait", ""),
     )
 
 

@@ -10,10 +10,16 @@ notes:
   - >-
     If Ray requires a token, Prometheus must send it, or its scrapes fail with 401.
   - >-
-    There is no queue signal, because requests queue in the deployment handles rather than in the replicas. Only recent
-    releases expose utilisation.
+    Beyond `max_ongoing_requests` (default 5) on each replica, requests wait in Ray's proxy or in a deployment handle.
+    That wait is unseen: the replicas' latency leaves it out, and there is no queue signal. Ray counts those requests in
+    `ray_serve_deployment_queued_queries`, which has no `replica` label.
+  - >-
+    Only recent releases expose utilisation.
   - >-
     There are no CPU or memory signals, because several replicas may share one pod.
+unseen_wait: >-
+  requests beyond max_ongoing_requests wait in Ray's proxy, which the replicas' latency leaves out; watch
+  ray_serve_deployment_queued_queries, or define signals.queue from it
 age: |-
   max by ($by) (timestamp(ray_serve_deployment_processing_latency_ms_count{$selector}))
 queries:

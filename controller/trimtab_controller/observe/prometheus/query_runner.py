@@ -79,6 +79,11 @@ class QueryRunner:
         """Run a diagnostic instant query, whose failure is raised but not recorded against any policy."""
         return self._guarded_call(lambda: self.server.instant_query(query, self.at, self.deadline))
 
+    def run_diagnostic_range(self, query: str, since: float, step_seconds: float) -> list[float]:
+        """Run a diagnostic range query of one series up to this tick, and return its values without the gaps."""
+        points = self._guarded_call(lambda: self.server.range(query, since, self.at, step_seconds, self.deadline))
+        return [value for _, value in points]
+
     def labels(self, series: str) -> tuple[str, ...]:
         """Return the label names of the recent series that match a selector."""
         return self._guarded_call(lambda: self.server.labels(series, self.at, self.deadline))

@@ -74,6 +74,7 @@ class PolicyMetrics:
         problem: why the results are missing or partial; None if they are complete.
         optional: each optional signal's valid values by instance name.
         fleet: the quantiles of the sum of all histograms that the selector matches.
+        full_workers: the whole number at which the servers' mean in flight has lately stayed, if any.
     """
 
     values: dict[Measurement, Mapping[str, float]] = field(default_factory=dict)
@@ -91,6 +92,7 @@ class PolicyMetrics:
     problem: str | None = None
     optional: dict[Signal, Mapping[str, float]] = field(default_factory=dict)
     fleet: dict[Signal, float] = field(default_factory=dict)
+    full_workers: int | None = None
 
     def fail(self, what: Measurement, reason: str) -> None:
         """Record that a measurement's query failed, and mark the policy's results as incomplete."""

@@ -72,7 +72,19 @@ def test_preset_definitions_are_complete_and_consistent(name):
     assert preset.summary
     assert preset.source
     assert preset.requires
-    known = {"summary", "source", "requires", "notes", "age", "queries", "extends", "port", "metrics", "llm"}
+    known = {
+        "summary",
+        "source",
+        "requires",
+        "notes",
+        "unseen_wait",
+        "age",
+        "queries",
+        "extends",
+        "port",
+        "metrics",
+        "llm",
+    }
     raw = yaml.safe_load((ROOT / "common/trimtab_common/policy/presets" / f"{name}.yaml").read_text())
     assert set(raw) <= known
     for base in preset.extends:
