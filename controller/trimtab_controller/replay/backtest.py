@@ -82,12 +82,15 @@ class BacktestResult:
         return max(load for load in self.history.load if not isnan(load))
 
 
-def run_backtest(policy: LoadPolicy, past: MetricHistory, autoscaler: HpaView | None = None) -> BacktestResult:
+def run_backtest(
+    policy: LoadPolicy, past: MetricHistory, autoscaler: HpaView | None = None, *, window_minutes: int = 1
+) -> BacktestResult:
     """Fit a replica's capacity to a service's history, and simulate the policy and the baselines on it.
 
     Args:
         policy: the policy to test; it need not have been active.
         autoscaler: the service's current HPA or ScaledObject, if known.
+        window_minutes: the window of the history's rates.
 
     Raises:
         InsufficientHistoryError: the history has no request rates or no latencies.
@@ -99,7 +102,9 @@ def run_backtest(policy: LoadPolicy, past: MetricHistory, autoscaler: HpaView | 
             "or `signals` does not match these servers (see `trimtab plan`)"
         )
     policy = adapt_assumed_slo_to_history(policy, past)
-    history = build_timeline(past, policy.spec.slo)
+    history = build_timeline(
+        past, policy.spec.slo, window_minutes=window_minutes, may_hide_wait=policy.spec.reads_socket_wait
+    )
     if all(map(isnan, history.over)):
         raise InsufficientHistoryError(
             "no latency data in this period, so the SLO cannot be evaluated; check `slo` and `signals`"

@@ -153,6 +153,9 @@ def fit_capacity(history: Timeline) -> Capacity | None:
         if log_likelihood > (1.0 - MIN_EXPLAINED_DEVIANCE) * null_log_likelihood:
             among = median(ready for ready, (_, violated) in zip(history.ready, observations, strict=True) if violated)
             return _centered_in_load_gap(replace(capacity, observed_replicas=among), observations)
+    if (full_rps := history.full_rps()) is not None:  # busy workers show the limit, even if no curve fits
+        among = median(ready for ready, workers in zip(history.ready, history.full_workers, strict=True) if workers)
+        return Capacity(full_rps, reached=True, spread=TYPICAL_SPREAD, observed_replicas=among)
     served = _highest_sustained_load(observations)
     if not served:
         return None

@@ -30,6 +30,7 @@ def data_caveats(policy: LoadPolicy, past: MetricHistory, history: Timeline) -> 
         yield f"the history mixes prefill and decode servers, so do not size either pool by it; {SHARED_SERIES_ADVICE}"
     if uses_mean_latency(slo, past):
         yield "the servers export only mean latency, so more requests may miss the target than the SLO allows"
+    yield from _describe_hidden_overload(history)
     if slo.sets("errors") and round(slo.max_error_ratio - slo.errors, 9) > 0.0:
         yield "replay allows as many failed requests as slow ones, which is more than `slo.errors`"
     if len(history) < SHORT_HISTORY_DAYS * MINUTES_PER_DAY:
@@ -42,6 +43,19 @@ def data_caveats(policy: LoadPolicy, past: MetricHistory, history: Timeline) -> 
                 yield f"the history has no data for `slo.{name}`, so the SLO is evaluated without it"
     if policy.spec.queues_at_gateways and not past.known(Column.OFFERED):
         yield "the history has no gateway metrics, so requests that the gateway refused are missing from the load"
+
+
+def _describe_hidden_overload(history: Timeline) -> Iterator[str]:
+    """Yield a note on any minutes that count as violations although their latency met the SLO."""
+    counts = [workers for workers in history.full_workers if workers]
+    if not counts:
+        return
+    yield (
+        f"in {len(counts):,} of the minutes, the mean in flight stayed at {max(counts)} per replica, or the scrapes "
+        "failed on reaching that, so requests probably waited before the servers' timers started; these minutes count "
+        "as violations, and their load is a lower bound. If clients keep to a fixed concurrency or pace, "
+        "set signals.scrapeWait to null"
+    )
 
 
 def scaling_caveats(policy: LoadPolicy, autoscaler: HpaView | None) -> Iterator[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from itertools import pairwise
 from math import isnan, nan
@@ -16,6 +16,7 @@ from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE
 from trimtab_controller.decide.slo import may_be_clipped
 from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 from trimtab_controller.replay.admission import overload_slo_ratios, unseen_rps
+from trimtab_controller.replay.hidden_overload import HIDDEN_OVERLOAD_SLO_RATIO, FullMinute, find_full_minutes
 
 OUTPUT_TOKEN_WEIGHT = 3.3
 """The cost of an output token in input tokens. It gives short and long prompts nearly the same capacity."""
@@ -49,6 +50,7 @@ class Timeline:
         tokens: whether the load is weighted by tokens.
         per_request: the mean input and output tokens of a request.
         failed: the error ratio. Exceeding the SLO's also counts in `over`.
+        full_workers: a replica's workers in a minute in which all were busy and the wait is unknown; otherwise 0.
     """
 
     begins: int
@@ -66,10 +68,16 @@ class Timeline:
     tokens: bool = False
     per_request: tuple[float, float] = (0.0, 0.0)
     failed: tuple[float, ...] = ()
+    full_workers: tuple[int, ...] = ()
 
     def __len__(self) -> int:
         """Return the number of minutes."""
         return len(self.load)
+
+    def full_rps(self) -> float | None:
+        """Return the requests/s that a replica served while all its workers were busy; None if they never were."""
+        rates = [self.load[minute] / self.ready[minute] for minute, workers in enumerate(self.full_workers) if workers]
+        return median(rates) if rates else None
 
     def part(self, first: int, last: int) -> Timeline:
         """Return the timeline for the minutes from index `first` up to, but excluding, `last`."""
@@ -77,8 +85,43 @@ class Timeline:
         return replace(self, begins=self.begins + MINUTE * first, **columns)
 
 
-def build_timeline(past: MetricHistory, slo: Slo) -> Timeline:
-    """Derive per-minute replicas, load and SLO compliance from a service's raw metric history."""
+def build_timeline(past: MetricHistory, slo: Slo, *, window_minutes: int = 1, may_hide_wait: bool = True) -> Timeline:
+    """Derive per-minute replicas, load and SLO compliance from a service's raw metric history.
+
+    Args:
+        window_minutes: the window of the history's rates.
+        may_hide_wait: whether minutes in which all workers were busy count as violations at any latency.
+    """
+    history = _measured_timeline(past, slo)
+    full_minutes = find_full_minutes(past, window_minutes) if may_hide_wait else {}
+    return _with_hidden_overloads(history, full_minutes)
+
+
+def _with_hidden_overloads(history: Timeline, full_minutes: Mapping[int, FullMinute]) -> Timeline:
+    """Turn the full minutes into violations, except for those whose measured latency already is one."""
+    ready = list(history.ready)
+    load = list(history.load)
+    over = list(history.over)
+    live_slo_ratio = list(history.live_slo_ratio)
+    workers = [0] * len(history)
+    for minute, full in full_minutes.items():
+        if not over[minute] > 1.0:
+            ready[minute] = full.replicas
+            load[minute] = full.rps
+            over[minute] = live_slo_ratio[minute] = HIDDEN_OVERLOAD_SLO_RATIO
+            workers[minute] = full.workers
+    return replace(
+        history,
+        ready=tuple(ready),
+        load=tuple(load),
+        over=tuple(over),
+        live_slo_ratio=tuple(live_slo_ratio),
+        full_workers=tuple(workers),
+    )
+
+
+def _measured_timeline(past: MetricHistory, slo: Slo) -> Timeline:
+    """Build the timeline from the latencies and the load as they were reported."""
     rate = past.column(Column.RATE)
     running = _running_instances(past)
     serving = [

@@ -126,4 +126,4 @@ class WarmStartLoader:
         for gap in history_queries.gaps:
             if gap.column is None:
                 raise DependencyError("Prometheus", gap.reason)
-        return seed_state(policy, past)
+        return seed_state(policy, past, window_minutes=history_queries.window)

@@ -18,7 +18,7 @@ from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.replay.admission import overload_slo_ratios
 from trimtab_controller.replay.measurements import prefill_token_rates
-from trimtab_controller.replay.timeline import adapt_assumed_slo_to_history, build_timeline
+from trimtab_controller.replay.timeline import Timeline, adapt_assumed_slo_to_history, build_timeline
 
 SUMMED_SIGNALS = {
     Signal.RATE: Column.RATE,
@@ -50,11 +50,17 @@ SEED_COLUMNS = frozenset(
 )
 
 
-def seed_state(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
-    """Learn a replica's capacity and the recent arrival rates from history; None if no capacity can be learned."""
+def seed_state(policy: LoadPolicy, past: MetricHistory, *, window_minutes: int = 1) -> ReplicasState | None:
+    """Learn a replica's capacity and the recent arrival rates from history; None if no capacity can be learned.
+
+    Args:
+        window_minutes: the window of the history's rates.
+    """
     past = past.trimmed()
     policy = adapt_assumed_slo_to_history(policy, past)
-    history = build_timeline(past, policy.spec.slo)
+    history = build_timeline(
+        past, policy.spec.slo, window_minutes=window_minutes, may_hide_wait=policy.spec.reads_socket_wait
+    )
     scaling_only = {"routing": None, "concurrency": None, "interval": float(MINUTE)}
     policy = policy.model_copy(update={"spec": policy.spec.model_copy(update=scaling_only)})
     sums = [(signal, past.column(column)) for signal, column in SUMMED_SIGNALS.items()]
@@ -97,7 +103,18 @@ def seed_state(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
         if not isnan(load)
     )
     arrivals = ArrivalsState(memory.at, rate_history=rate_history)
-    return ReplicasState(arrivals=arrivals, load=learned.load, capacity=_without_probe(learned.capacity))
+    capacity = _within_full_workers(_without_probe(learned.capacity), history)
+    return ReplicasState(arrivals=arrivals, load=learned.load, capacity=capacity)
+
+
+def _within_full_workers(state: CapacityState, history: Timeline) -> CapacityState:
+    """Back off from what a replica served while all its workers were busy, as its latency has shown no overload."""
+    full_rps = history.full_rps()
+    if full_rps is None:
+        return state
+    # Requests may have become cheaper since, which the latest throughput then shows.
+    latest = 0.0 if history.full_workers[-1] else state.sustained
+    return back_off(state, min(state.capacity, max(BACKOFF_FACTOR * full_rps, latest)), state.at)
 
 
 def _without_trial(state: CapacityState, highest_served: float) -> CapacityState:

@@ -35,6 +35,8 @@ from trimtab_controller.scaler.triggers import CPU
 
 DAY_SECONDS = 86400
 TIMEOUT_SECONDS = 30.0
+UNSTATED_WINDOW_MINUTES = 4
+"""The rate window assumed for the chunks of earlier releases: that of one scrape a minute, the longest usual one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,12 +47,14 @@ class SavedChunk:
         mark: the fingerprint of the queries that produced it.
         definition: the policy's settings that give the columns their meaning; None if the file has no such policy.
         gaps: the periods that could not be read. A chunk with any is read again by the next `--save`.
+        window_minutes: the window of its rates.
     """
 
     mark: str
     past: MetricHistory
     definition: str | None
     gaps: tuple[Gap, ...]
+    window_minutes: int
 
     def is_complete(self, since: int, until: int) -> bool:
         """Return whether the chunk has no gaps, and covers the whole period."""
@@ -122,7 +126,9 @@ class HistoryFile:
                 for gap in chunk.gaps
                 if gap.last >= since and gap.first <= until and not _is_filled(gap, past, usable)
             ]
-            yield BacktestInput(policy, past.between(since, until), self.scalers.get(policy.key), describe_gaps(gaps))
+            window_minutes = usable[-1].window_minutes if usable else 1
+            scaler = self.scalers.get(policy.key)
+            yield BacktestInput(policy, past.between(since, until), scaler, describe_gaps(gaps), window_minutes)
 
     def add_policy(self, item: LoadedPolicy) -> None:
         """Append a policy to the file unless it is already saved unchanged, so that the file is self-contained."""
@@ -146,10 +152,10 @@ class HistoryFile:
         }
         self._write({"scaler_of": policy, "spec": spec, "created": autoscaler.created, **details})
 
-    def add(self, mark: str, past: MetricHistory, gaps: Sequence[Gap] = ()) -> None:
+    def add(self, mark: str, past: MetricHistory, gaps: Sequence[Gap] = (), *, window_minutes: int = 1) -> None:
         """Append a chunk of history, with its query fingerprint and any gaps, to the file."""
         columns = {c.value: [None if isnan(v) else v for v in values] for c, values in past.columns.items()}
-        line = {"of": past.policy, "mark": mark, "begins": past.begins, "columns": columns}
+        line = {"of": past.policy, "mark": mark, "begins": past.begins, "window": window_minutes, "columns": columns}
         self._write(line | {"gaps": [astuple(gap) for gap in gaps]} if gaps else line)
 
     def _definition(self, policy: str) -> str | None:
@@ -209,7 +215,8 @@ class HistoryFile:
             Gap(int(first), int(last), column and Column(column), str(reason), str(advice))
             for first, last, column, reason, advice in line.get("gaps", ())
         )
-        chunk = SavedChunk(str(line["mark"]), past, self._definition(past.policy), gaps)
+        window_minutes = max(int(line.get("window", UNSTATED_WINDOW_MINUTES)), 1)
+        chunk = SavedChunk(str(line["mark"]), past, self._definition(past.policy), gaps, window_minutes)
         self._kept.setdefault(past.policy, []).append(chunk)
 
 
@@ -271,19 +278,16 @@ def fetch_histories(
             if scaler is not None:
                 store.add_scaler(policy.key, scaler)
             try:
-                past, problems = _fetch_history(
-                    retriers[url], policy, store, (since, until), by_cpu=_scales_on_cpu(scaler)
-                )
+                inputs = _fetch_history(retriers[url], policy, store, (since, until), scaler)
             except DependencyError as error:
                 young = _short_history_warning(retriers[url], policy, until) if isinstance(error, NotFound) else None
-                past = MetricHistory(policy.key, since)
-                problems = [young or str(error)]
-            yield BacktestInput(policy, past, scaler, problems)
+                inputs = BacktestInput(policy, MetricHistory(policy.key, since), scaler, [young or str(error)])
+            yield inputs
 
 
 def _fetch_history(
-    retrier: Retrier, policy: LoadPolicy, store: HistoryFile, period: tuple[int, int], *, by_cpu: bool
-) -> tuple[MetricHistory, list[str]]:
+    retrier: Retrier, policy: LoadPolicy, store: HistoryFile, period: tuple[int, int], scaler: HpaView | None
+) -> BacktestInput:
     """Return one service's history and the problems in reading it, saving each day as soon as it has been read.
 
     Raises:
@@ -291,7 +295,9 @@ def _fetch_history(
     """
     since, until = period
     retrier.server.reload_credentials()
-    queries = build_history_queries(retrier.server, policy, since, until, by_cpu=by_cpu, retrier=retrier)
+    queries = build_history_queries(
+        retrier.server, policy, since, until, by_cpu=_scales_on_cpu(scaler), retrier=retrier
+    )
     parts = store.pieces(policy.key, queries.mark)
     for first, last in _split_by_utc_day(since, until):
         show_progress(policy.key, first - since, until - since)
@@ -300,7 +306,7 @@ def _fetch_history(
             day = read_history(retrier.server, queries, first, last)
             gaps = queries.gaps[earlier_gaps:]
             if day.known(Column.RATE) or not gaps:
-                store.add(queries.mark, day, gaps)
+                store.add(queries.mark, day, gaps, window_minutes=queries.window)
             parts.append(day)
     show_progress(policy.key, until - since, until - since)
     past = merge_histories(policy.key, parts).between(since, until)
@@ -308,8 +314,8 @@ def _fetch_history(
     if not past.known(Column.RATE):
         young = None if queries.gaps else _short_history_warning(retrier, policy, until)
         if young or queries.gaps:
-            return MetricHistory(policy.key, since), [young] if young else problems
-    return past, [*problems, *store.left_out(past, since)]
+            return BacktestInput(policy, MetricHistory(policy.key, since), scaler, [young] if young else problems)
+    return BacktestInput(policy, past, scaler, [*problems, *store.left_out(past, since)], queries.window)
 
 
 def _short_history_warning(retrier: Retrier, policy: LoadPolicy, until: int) -> str | None:

@@ -36,6 +36,8 @@ class BacktestInput:
     past: MetricHistory
     scaler: HpaView | None = None
     problems: list[str] = field(default_factory=list)
+    window_minutes: int = 1
+    """The window of the history's rates."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,7 +77,7 @@ def backtest_and_render(inputs: BacktestInput, options: ReportOptions) -> Render
         targets = derive_latency_targets(inputs.past)
         policy = with_latency_targets(policy, targets) if targets else policy
         slo_source = SloSource.HISTORY if targets else SloSource.DEFAULT
-    result = run_backtest(policy, inputs.past, inputs.scaler)
+    result = run_backtest(policy, inputs.past, inputs.scaler, window_minutes=inputs.window_minutes)
     report = build_report(
         result,
         slo_source=slo_source,
