@@ -18,6 +18,7 @@ from trimtab_controller.commands.table import format_value, table
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.slo_status import slo_report
 from trimtab_controller.model.snapshot import Snapshot
+from trimtab_controller.observe.diagnosis.probe_timeouts import read_probe_warnings
 from trimtab_controller.observe.diagnosis.role_warnings import describe_unused_prefill_pods, namespaces_with_roles
 from trimtab_controller.observe.diagnosis.shutdown import read_shutdown_warnings
 from trimtab_controller.observe.diagnosis.unseen_wait import describe_unseen_wait
@@ -56,7 +57,7 @@ def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> i
 
 
 def _warnings_about_pods(app: App, snapshot: Snapshot) -> list[str]:
-    """Return the warnings about pods that get no requests, or that will cut requests when they stop."""
+    """Return the warnings about pods that get no requests, fail probes when busy, or cut requests when they stop."""
     if app.kube is None:
         return []
     observer = app.loop.observer
@@ -64,7 +65,8 @@ def _warnings_about_pods(app: App, snapshot: Snapshot) -> list[str]:
     rosters = observer.membership.rosters
     pods = read_pods(app.kube, namespaces_with_roles(app.store.policies, rosters), deadline)
     shutdown = read_shutdown_warnings(app.kube, app.store.policies, rosters, snapshot.services, deadline)
-    return [*observer.notices.values(), *describe_unused_prefill_pods(rosters, pods), *shutdown]
+    probes = read_probe_warnings(app.kube, app.store.policies, snapshot.services, deadline)
+    return [*observer.notices.values(), *describe_unused_prefill_pods(rosters, pods), *shutdown, *probes]
 
 
 def _format_plan(plan: Plan, spec: Spec) -> str:
