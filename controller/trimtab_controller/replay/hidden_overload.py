@@ -110,10 +110,11 @@ def _silent_minutes(
         if nearby:
             near_silence |= nearby
             seconds_by_minute |= dict.fromkeys(silence, median(latency[minute] for minute in nearby))
-    # If the same load was mostly served with working scrapes, the network or Prometheus was at fault.
-    if len(near_silence) < max(MIN_NEARLY_FULL_MINUTES, len(nearly_full) / 2):
-        return {}
     partly_silent = {minute: latency[minute] for minute in nearly_full if serving[minute] < replicas[minute]}
+    # If the same load was mostly served with working scrapes, the network or Prometheus was at fault.
+    with_working_scrapes = nearly_full.difference(near_silence, partly_silent)
+    if len(near_silence) < max(MIN_NEARLY_FULL_MINUTES, len(with_working_scrapes)):
+        return {}
     return partly_silent | seconds_by_minute
 
 

@@ -75,6 +75,8 @@ SILENCE = minutes(6, nan, seconds=nan, serving=nan)
         pytest.param([CALM, SILENCE, NEARLY_FULL], range(15, 21), id="nearly full afterwards"),
         pytest.param([CALM, minutes(5, 0.99, IN_FLIGHT=nan), CALM], range(15, 20), id="bridged by counters"),
         pytest.param([CALM, minutes(4, 1.0, serving=3), SILENCE], range(15, 25), id="some scrapes fail first"),
+        pytest.param([CALM, minutes(12, 1.5, serving=2)], range(15, 27), id="rates outlast the failed scrapes"),
+        pytest.param([CALM, minutes(20, 0.95, serving=3), SILENCE], range(15, 41), id="some fail for a long time"),
         pytest.param([CALM, minutes(6, 0.95, serving=3)], (), id="one replica fails"),
         pytest.param([CALM, NEARLY_FULL, minutes(6, 0.95, running=8)], (), id="replicas are starting"),
         pytest.param([CALM, SILENCE, CALM], (), id="network fault with spare capacity"),
