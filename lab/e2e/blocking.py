@@ -11,7 +11,7 @@ from lab.e2e.client_latency import STEADY_SECONDS, judge_recovery, missed_reques
 from lab.e2e.clients import PredictionLoad, Request, post
 from lab.e2e.cluster import Cluster, Deployment, Probes
 from lab.e2e.commands import report
-from lab.e2e.fleet import Fleet, enforce
+from lab.e2e.fleet import Fleet, enforce, replace_once
 from lab.e2e.timeline import Sample, Timeline, p95_seconds
 from lab.e2e.verdict import OK, ScalingVerdict, format_counts
 
@@ -35,7 +35,7 @@ SLO_SECONDS = 3.0
 CPU_TARGET_PERCENT = 70
 """That of the HPA in config/model.yaml."""
 MAX_REPLICAS = 6
-"""Twice what the doubled load needs. With more, the scale-down could take another step, and five more minutes."""
+"""Twice what the doubled load needs. It bounds the overshoot, and so the time that the scale-down takes."""
 BASE_RPS = 2.4
 """Keeps two replicas 60 % busy, so that twice as much overloads them by 20 %."""
 SETTLED_REPLICAS = 3
@@ -81,6 +81,7 @@ class BlockingChecks:
         self._fleet.remove_gateway()
         for model in (MODEL, TWIN):
             self._fleet.edit_policy(model, partial(enforce, slo_seconds=SLO_SECONDS))
+        self._fleet.edit_policy(MODEL, shorten_cooldown)
         self._fleet.apply()
 
     def _check_base_load(self, load: PredictionLoad) -> ScalingVerdict:
@@ -125,6 +126,11 @@ class BlockingChecks:
         yield judge_scale_down(counts, seconds)
         sent = load.sent_between(started_at, time.monotonic() - SLO_SECONDS)
         yield judge_smaller_fleet(sent, recent_requests(load, SLO_SECONDS))
+
+
+def shorten_cooldown(policy: str) -> str:
+    """Let a policy from `init` lower its minimum every 30 s. By default, each further step takes five minutes."""
+    return replace_once(policy, r"^  scaling:$", "  scaling:\n    steps: {lowerEvery: 30s}")
 
 
 def _has_failed_probes(sample: Sample) -> bool:

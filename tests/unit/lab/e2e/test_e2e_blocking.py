@@ -81,6 +81,11 @@ def test_the_smaller_fleet_must_meet_the_slo_and_lose_no_request(sent, recent, f
     assert bool(blocking.judge_smaller_fleet(sent, recent).failure) is fails
 
 
+def test_the_cooldown_is_added_to_the_scaling_section():
+    policy = yaml.safe_load(blocking.shorten_cooldown("spec:\n  scaling:\n    minReplicas: 2\n"))
+    assert policy["spec"]["scaling"] == {"steps": {"lowerEvery": "30s"}, "minReplicas": 2}
+
+
 def test_a_failure_of_the_blocking_suite_fails_the_run():
     results = Results(blocking=[ScalingVerdict("scale-up", "2 replicas", "too few")], is_complete=True)
     assert not results.has_passed
