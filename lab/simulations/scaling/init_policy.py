@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import yaml
@@ -9,13 +10,13 @@ import yaml
 from lab.simulations.scaling.prometheus import preset_of
 from lab.simulations.scaling.scalers import ControllerLoop
 from lab.simulations.scaling.scene import Scene
-from lab.simulations.scaling.service import SYNC_SECONDS
+from lab.simulations.scaling.service import SYNC_SECONDS, Observation
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.scaler_kinds import HPA
 from trimtab_controller.commands.init.discovery import DiscoveredService, ModelServer
 from trimtab_controller.commands.init.templates import render_policy
-from trimtab_controller.model.snapshot import HpaSpec, ResourceTarget
+from trimtab_controller.model.snapshot import HpaSpec, ResourceTarget, ServiceSnapshot
 from trimtab_controller.observe.kubernetes.cluster_inventory import AutoscalerInfo
 
 HPA_CPU_PERCENT = 70
@@ -48,9 +49,23 @@ def init_document(scene: Scene) -> dict[str, Any]:
 
 
 class TrimtabFromInit(ControllerLoop):
-    """The controller with `init_policy`, which adopts an HPA on CPU."""
+    """The controller with `init_policy`, which adopts an HPA on CPU.
 
-    def __init__(self, scene: Scene) -> None:
+    Args:
+        sections: those that the user has added to the policy.
+    """
+
+    def __init__(self, scene: Scene, **sections: Any) -> None:
+        document = init_document(scene)
+        document["spec"] |= sections
         targets = (ResourceTarget("cpu", HPA_CPU_PERCENT),)
         hpa = HpaSpec("Deployment", "m", scene.min_replicas, scene.max_replicas, targets)
-        super().__init__(scene.profile, init_policy(scene), hpa)
+        super().__init__(scene.profile, LoadPolicy.model_validate(document), hpa)
+        self._scrapes = scene.scrapes
+
+    def _snapshot(self, observation: Observation) -> ServiceSnapshot:
+        service = super()._snapshot(observation)
+        if self._scrapes is None or not self._scrapes.is_prometheus_down(observation.at):
+            return service
+        instances = tuple(replace(instance, signals={}, optional_signals={}) for instance in service.instances)
+        return replace(service, instances=instances, fleet_quantiles={}, metrics_problem="connection refused")

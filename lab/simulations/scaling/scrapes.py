@@ -1,0 +1,70 @@
+"""How long Prometheus' scrape of a simulated server takes, and when it fails."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from random import Random
+from typing import NamedTuple
+
+from lab.models.servers.server import Server
+
+TIMEOUT_SECONDS = 10.0
+"""Prometheus' default `scrape_timeout`."""
+PAGE_SIGMA = 0.25
+"""Standard deviation of the logarithm of a metrics page's own time."""
+RETRANSMISSION_SECONDS = (0.2, 1.0, 3.0)
+"""What TCP takes to repeat a lost segment, a lost SYN, and two lost SYNs."""
+
+
+class ScrapeAttempt(NamedTuple):
+    """One sample of `scrape_duration_seconds`, and of `up`."""
+
+    at: float
+    seconds: float
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether the server answered in time."""
+        return self.seconds < TIMEOUT_SECONDS
+
+
+class Fault(NamedTuple):
+    """A period in which the network between Prometheus and all servers loses this share of the packets."""
+
+    start: float
+    end: float
+    loss: float = 1.0
+
+
+@dataclass(frozen=True)
+class ScrapeModel:
+    """What delays a scrape.
+
+    Args:
+        page_seconds: the median time of the metrics page on an idle server.
+        shares_queue: whether it waits for a worker, as a request does.
+        shares_cpu: whether the page is computed on the cores that the running requests share.
+        outages: the (start, end) of each period in which Prometheus itself is down.
+    """
+
+    page_seconds: float = 0.01
+    shares_queue: bool = False
+    shares_cpu: bool = False
+    faults: tuple[Fault, ...] = ()
+    outages: tuple[tuple[float, float], ...] = ()
+
+    def is_prometheus_down(self, at: float) -> bool:
+        """Return whether Prometheus neither scrapes nor answers at this time."""
+        return any(start <= at < end for start, end in self.outages)
+
+    def attempt(self, server: Server, at: float, rng: Random) -> ScrapeAttempt:
+        """Scrape a server that has been advanced to this time."""
+        seconds = self.page_seconds * rng.lognormvariate(0.0, PAGE_SIGMA)
+        if self.shares_cpu:
+            seconds *= max((server.batch_size + 1) / server.profile.cpu_cores, 1.0)
+        if self.shares_queue:
+            seconds += server.predict_wait_seconds()
+        loss = max((fault.loss for fault in self.faults if fault.start <= at < fault.end), default=0.0)
+        if rng.random() < loss:
+            seconds += TIMEOUT_SECONDS if loss == 1.0 else rng.choice(RETRANSMISSION_SECONDS)
+        return ScrapeAttempt(at, min(seconds, TIMEOUT_SECONDS))
