@@ -52,7 +52,11 @@ def _check_instances(spec: Spec) -> Iterator[Finding]:
 def _check_signals(spec: Spec) -> Iterator[Finding]:
     """Warn about the policy's own queries whose results nothing uses."""
     for signal, query in spec.signals.custom().items():
-        if needed := _missing_consumer(spec, signal, query) or _missing_for_rejections(spec, signal):
+        if (
+            needed := _missing_consumer(spec, signal, query)
+            or _missing_for_rejections(spec, signal)
+            or _missing_for_socket_wait(spec, signal)
+        ):
             yield ("signals", signal.value), f"is not used without {needed}; add that, or remove the query"
     if spec.signals.cacheUsage and not (spec.routing and spec.routing.prefill):
         yield ("signals", "cacheUsage"), "is not used without `routing.prefill`; add that, or remove the query"
@@ -71,11 +75,14 @@ def _missing_consumer(spec: Spec, signal: Signal, query: str) -> str | None:
             return None if spec.is_prefix_aware else "`routing: {prefixAware: true}`"
         case Signal.ITL_QUARTILE | Signal.ENGINES:
             return None if routes_llm else _LLM_ROUTING
-        case _ if signal in SCRAPE_SIGNALS:
-            return None if spec.reads_socket_wait else _SOCKET_WAIT
         case _ if signal in DEMAND_SIGNALS or signal is Signal.PREFILL_TOKENS:
             return None if routes_llm or spec.follows_demand else f"`scaling.demand` or {_LLM_ROUTING}"
     return None
+
+
+def _missing_for_socket_wait(spec: Spec, signal: Signal) -> str | None:
+    """Return what else is needed to read the wait in the servers' sockets, if the signal is a part of that."""
+    return _SOCKET_WAIT if signal in SCRAPE_SIGNALS and not spec.reads_socket_wait else None
 
 
 def _missing_for_rejections(spec: Spec, signal: Signal) -> str | None:

@@ -66,10 +66,13 @@ def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) ->
     )
     states = {}
     demand_view = without_low_priority(view)
+    views = {
+        "concurrency": demand_view.without_socket_waits(),
+        "routing": view,  # it compares the servers with each other, under all of their load
+        "replicas": demand_view,
+    }
     for name, controller in CONTROLLERS.items():
-        # Routing compares the servers with each other, under all of their load.
-        own_view = view if name == "routing" else demand_view
-        plan, states[name] = controller(own_view, getattr(memory, name), plan)
+        plan, states[name] = controller(views[name], getattr(memory, name), plan)
     plan = concurrency.report_stopped_queue(view, plan)
     plan = amend_outdated_settings(view, plan)
     plan = add_startup_status(view, states["replicas"], plan)

@@ -94,7 +94,7 @@ def fill(tmp_path):
             BEGUN + 15.0 * tick,
             tuple(fleet),
             published=Known(said),
-            queue=Known(QueueView(40, 12)),
+            queue=Known(QueueView(40, 14)),
             hpa=Known(HpaView(spec, current_replicas=3, desired_replicas=3, adopted=True)),
             scale=Known(ScaleView(3, 3)),
         )

@@ -7,7 +7,7 @@ from support.decide.decide_world import NOTHING, instance, policy, row, snapshot
 
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.policy.unused_fields import unused_field_warnings
-from trimtab_common.signals import REJECTION_SIGNALS, Signal
+from trimtab_common.signals import REJECTION_SIGNALS, SCRAPE_SIGNALS, Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.observe.prometheus.promql import optional_queries_for
 
@@ -125,7 +125,8 @@ def test_an_llm_server_whose_rate_omits_rejections_loses_weight_and_is_ejected()
 )
 def test_the_queries_for_rejections_follow_a_policys_overrides(signals, section, expected):
     rules = policy(signals={"preset": "fastapi", **signals}, **{section: {}})
-    assert {query.measurement for query in optional_queries_for(rules, load_preset("fastapi"))} == expected
+    sent = {query.measurement for query in optional_queries_for(rules, load_preset("fastapi"))}
+    assert sent == expected | SCRAPE_SIGNALS
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from trimtab_controller.decide.replicas.plan.bounds import ScalingSignals
 from trimtab_controller.decide.replicas.size.by_capacity import estimate_demand
 from trimtab_controller.decide.replicas.size.by_slots import estimate_slot_demand
 from trimtab_controller.decide.replicas.size.demand import DemandEstimate
+from trimtab_controller.decide.replicas.size.floor import Floor
 from trimtab_controller.decide.replicas.size.overload import overload_floor
 from trimtab_controller.decide.replicas.size.unused_replicas import why_new_replicas_are_unused
 from trimtab_controller.decide.view import ServiceView
@@ -75,7 +76,13 @@ def assess_by_slots(
 
 
 def assess_by_capacity(
-    view: ServiceView, rules: Scaling, state: ReplicasState, pressure: Reason | None, sustained_pressure: Reason | None
+    view: ServiceView,
+    rules: Scaling,
+    state: ReplicasState,
+    pressure: Reason | None,
+    sustained_pressure: Reason | None,
+    *,
+    bottleneck: Floor | None,
 ) -> Assessment:
     """Assess a service from its servers' metrics, and the capacity that was learned from them."""
     warm_up_seconds = warmup.warm_up_seconds(rules.warmUp, state.warm_ups)
@@ -88,7 +95,16 @@ def assess_by_capacity(
         )  # open work may be hidden
     state = replace(state, recent_demand=demand.state, slots=state.slots and replace(state.slots, needs=()))
     floors = compute_floors(
-        Tick(view, rules, state, demand, warm_up_seconds, pressure=sustained_pressure, unused=unused)
+        Tick(
+            view,
+            rules,
+            state,
+            demand,
+            warm_up_seconds,
+            pressure=sustained_pressure,
+            unused=unused,
+            bottleneck=bottleneck,
+        )
     )
     follows_demand = rules.demand is not None
     knows_offered_load = overload_floor(view) is not None

@@ -16,6 +16,7 @@ from trimtab_controller.decide.replicas.measure.saturation import (
     overload_without_more_replicas,
     scale_up_pressure,
 )
+from trimtab_controller.decide.replicas.measure.worker_queue import find_bottleneck, report_bottleneck, without_backlog
 from trimtab_controller.decide.replicas.plan import hpa_plan, preconditions
 from trimtab_controller.decide.replicas.plan.concurrency_target import current_requests_target, propose_requests_target
 from trimtab_controller.decide.replicas.plan.guards import GuardContext
@@ -55,10 +56,14 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
     view = admission_load.with_callers_latency(view.without_canaries())
     if is_sized_by_slots:
         view = gateway_traffic.without_optional_metrics(view)
-    pressure = scale_up_pressure(view, is_on_trial=is_trying_replicas(view, rules, state))
-    state = update_state(view, rules, state, pressure)
+    bottleneck = None if rules is None else find_bottleneck(view)
+    demand_view = view if bottleneck is None or is_sized_by_slots else without_backlog(view)
+    pressure = scale_up_pressure(demand_view, is_on_trial=is_trying_replicas(view, rules, state))
+    state = update_state(demand_view, rules, state, pressure)
     sustained_pressure = pressure if _is_sustained(view, state.pressure_since) else None
-    request_view, request_pressure = _pressure_of_requests(view, rules, state, sustained_pressure)
+    # Clients are told about a backlog whatever it waits for.
+    felt_pressure = sustained_pressure if bottleneck is None else scale_up_pressure(view) or sustained_pressure
+    request_view, request_pressure = _pressure_of_requests(view, rules, state, felt_pressure)
     overload = detect_overload(request_view, rules, request_pressure)
     plan = replace(plan, overload=overload, publish=plan.publish and replace(plan.publish, overload=overload))
     if rules is None:
@@ -68,7 +73,7 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
     if is_sized_by_slots and state.slots is not None:
         assessment = assess_by_slots(view, rules, state, state.slots, sustained_pressure)
     else:
-        assessment = assess_by_capacity(view, rules, state, pressure, sustained_pressure)
+        assessment = assess_by_capacity(demand_view, rules, state, pressure, sustained_pressure, bottleneck=bottleneck)
     state, demand, signals, floors, held, under_pressure = assessment
     desired = desired_replicas(view, rules, demand, floors.required, floors.scale_in, under_pressure=under_pressure)
     state = replace(state, desired_replicas=keep_during_backlog(view, rules, desired, state.desired_replicas))
@@ -112,7 +117,7 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
         plan = with_hold(plan, Code.ScalesOnLowPriority())
     if rules.demand is not None and demand.floor is None:
         plan = with_hold(plan, Code.MissingData(what=demand.missing))
-    plan = with_hold(plan, held)
+    plan = with_hold(plan, held or report_bottleneck(view, bottleneck))
     plan = with_hold(plan, why_crashes_add_no_more(view, state.crashes, warm_up_seconds))
     context = _guard_context(view, state, rules, view.hpa, view.scale)
     if is_held_by_manager:

@@ -6,15 +6,12 @@ import pytest
 from support.decide.decide_world import (
     NOTHING,
     change,
-    demand_policy,
     hold,
-    hpa,
     instance,
     policy,
     published,
     queue,
     remember,
-    scale,
     snapshot,
 )
 
@@ -254,21 +251,3 @@ def test_latency_leaves_no_server_idle_and_no_slot_unused_by_jobs(concurrency, s
 def test_a_trial_of_slow_requests_also_waits_for_those_that_began_before_it():
     servers = [instance(n, latency=30.0) for n in "abcd"]
     assert ticks(servers, 20, count=8) == [20, *[14] * 6, 20]
-
-
-@pytest.mark.parametrize(
-    ("adaptive", "depth", "in_flight", "is_full"),
-    [
-        pytest.param(True, 500, 20, True, id="a backlog"),
-        pytest.param(True, 10, 20, False, id="a burst"),
-        pytest.param(True, 500, 10, False, id="too few workers"),
-        pytest.param(False, 500, 20, False, id="a configured limit"),
-    ],
-)
-def test_a_backlog_at_an_adaptive_limit_shows_that_the_replicas_are_full(adaptive, depth, in_flight, is_full):
-    rules = demand_policy(20, concurrency={"adaptive": adaptive}, slo=SLO)
-    fields = {"hpa": hpa(), "scale": scale(), "published": published(20), "queue": queue(depth, in_flight)}
-    memory = NOTHING
-    for tick in range(10):
-        plan, memory = decide(rules, snapshot(FOUR, at=1000.0 + 15 * tick, **fields), memory)
-    assert (plan.capacity.rps == pytest.approx(10.0)) is is_full

@@ -11,8 +11,10 @@ from math import fsum
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.instance_arrivals import NO_DATA, instance_arrivals, with_current_source
+from trimtab_controller.decide.replicas.measure.waiting import has_stored_backlog
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.replicas_state import ArrivalsState
+from trimtab_controller.model.snapshot import known
 
 RATE_WINDOW_SECONDS = 60.0
 """The arrival rate is a mean over at least this time, which covers a scrape of every replica."""
@@ -29,6 +31,7 @@ def count_arrivals(view: ServiceView, before: ArrivalsState | None) -> ArrivalsS
     now = view.now
     window_seconds = view.policy.spec.signals.window
     before = exclude_due_jobs(view, before or ArrivalsState(now, rates_valid_at=now + window_seconds))
+    before = _exclude_stored_backlog(view, before)
     counted = view.counted_arrivals
     current = with_current_source(view.policy.spec, before, view.fleet)
     if counted is None and current.source != before.source:  # the new counters are only a baseline
@@ -62,6 +65,21 @@ def exclude_due_jobs(view: ServiceView, before: ArrivalsState) -> ArrivalsState:
     started = view.queue.due_starts
     newly_started = 0 if before.due_starts is None else max(started - before.due_starts, 0)
     return replace(before, total=before.total - newly_started, due_starts=started)
+
+
+def _exclude_stored_backlog(view: ServiceView, before: ArrivalsState) -> ArrivalsState:
+    """Subtract what the workers have taken from their backlog, which has already been planned for as a backlog.
+
+    Full replicas finish as much as they can. If that counted as the load, each new replica would ask for more.
+    """
+    queue = known(view.service.queue)
+    if queue is None:
+        return replace(before, stored_backlog=0) if before.stored_backlog else before
+    # More than the replicas can have served was cancelled or has expired.
+    served = fsum(member.facts.served for member in view.serving) * (view.now - before.at)
+    drained = min(max(before.stored_backlog - queue.depth, 0), served)
+    backlog = queue.depth if has_stored_backlog(view) else 0
+    return replace(before, total=before.total - drained, stored_backlog=backlog)
 
 
 def arrival_rps(state: ArrivalsState) -> float:

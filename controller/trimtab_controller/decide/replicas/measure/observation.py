@@ -21,10 +21,9 @@ class Observation:
         error_ratio: the errors beyond the usual ones, as a multiple of what the SLO allows.
         queued_share: the share of the replicas in which a request waits.
         has_backlog: whether many requests wait at this moment.
-        has_standing_queue: whether that has lasted, in the servers or at the gateways.
+        has_standing_queue: whether work has waited for long enough to prove that the replicas are full.
         revision: the pod template of all replicas, if they share one.
         cache_usage: the share of a decode server's KV cache that is in use; 0 if that is unknown.
-        is_at_adaptive_limit: whether a backlog waits for an adaptive concurrency limit, which keeps the servers full.
     """
 
     at: float
@@ -42,4 +41,3 @@ class Observation:
     has_standing_queue: bool
     revision: str | None
     cache_usage: float = 0.0
-    is_at_adaptive_limit: bool = False

@@ -85,8 +85,6 @@ def _learn_from_slo(before: CapacityState | None, observed: Observation, warm_up
         return replace(state, trial=continue_trial(state.trial or _new_trial(state, observed, peak), observed, peak))
     if state.trial is not None:
         return _end_trial(state, state.trial, observed)
-    if observed.is_at_adaptive_limit:  # it sets no ceiling, because the limit may still grow
-        return replace(state, capacity=peak)
     # A replica that drains a backlog serves more than it can sustain.
     is_recovering = state.violated_at is not None and observed.at - state.violated_at <= observed.lag_seconds
     if observed.has_backlog or is_recovering:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.policy.schema import Mode
 from trimtab_common.scaler_kinds import HPA
-from trimtab_controller.decide.replicas.measure.server_queues import has_backlog
+from trimtab_controller.decide.replicas.measure.waiting import has_backlog
 from trimtab_controller.decide.replicas.size.demand import DemandEstimate
 from trimtab_controller.decide.replicas.size.floor import Floor
 from trimtab_controller.decide.view import ServiceView

@@ -15,8 +15,9 @@ from trimtab_controller.decide.replicas.measure.admission_load import cold_start
 from trimtab_controller.decide.replicas.measure.arrival_rate import arrival_rps, peak_work
 from trimtab_controller.decide.replicas.measure.fleet_load import tokens_per_request
 from trimtab_controller.decide.replicas.measure.replica_capacity import is_far_above_earlier_load, planned_work
-from trimtab_controller.decide.replicas.measure.server_queues import has_backlog, waiting_in_servers
 from trimtab_controller.decide.replicas.measure.trial import MIN_IN_FLIGHT
+from trimtab_controller.decide.replicas.measure.waiting import has_backlog, waiting_in_servers
+from trimtab_controller.decide.replicas.measure.worker_queue import most_usable_replicas
 from trimtab_controller.decide.replicas.size import due_jobs
 from trimtab_controller.decide.replicas.size.demand import (
     MAX_REPLICAS,
@@ -36,7 +37,7 @@ from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import BacklogTerms, DemandCalculation, ReplicaCapacity
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState, Reserve
-from trimtab_controller.model.snapshot import Unknown
+from trimtab_controller.model.snapshot import Unknown, known
 
 ROUNDING_MARGIN = 1.0 - 1e-9
 """Keeps 13.000000000000002 replicas from being rounded up to 14."""
@@ -57,6 +58,7 @@ class _Rates:
         recent_peak: the highest rate within the shortest scale-down window.
         peak: the same within the reserve's window.
         confirmed: the load that the replicas are seen to sustain, with its trend and the request queue's backlog.
+        without_queue: the expected rate without the backlog of the workers' queue.
         waiting: the backlog, in requests.
         draining: the rate that clears the backlog in time.
     """
@@ -66,6 +68,7 @@ class _Rates:
     recent_peak: float
     peak: float
     confirmed: float
+    without_queue: float
     waiting: float
     draining: float
 
@@ -96,6 +99,7 @@ def estimate_demand(
     rps_per_replica = max(rps_per_replica, MIN_IN_FLIGHT / response_seconds)
 
     limit = _growth_limit(view, state, capacity, _replicas_for(rates.confirmed, rps_per_replica))
+    limit = _within_maximum_concurrency(view, limit, _replicas_for(rates.without_queue, rps_per_replica))
     if unused is not None:
         limit = limit_to_running(view, limit or Floor(MAX_REPLICAS, unused), unused)
     for_load, reserved = _load_floors(rates, reserve, rps_per_replica, limit, warm_up_seconds)
@@ -144,12 +148,15 @@ def _plan_rates(view: ServiceView, arrivals: ArrivalsState, state: ReplicasState
     served_rps = 0.0
     if state.load is not None and state.capacity is not None:
         served_rps = len(view.serving) * min(state.load.served_rps, planned_work(state.capacity) / request_cost)
+    workers = known(view.service.queue)
+    waiting_elsewhere = waiting - (0 if workers is None else workers.depth)
     return _Rates(
         current=current,
         expected=max(current + rise + waiting / drain_seconds, surge_rps(view, current)),
         recent_peak=recent_peak,
         peak=max(recent_peak, peak_share * peak_work(arrivals, view.now - reserve.window_seconds) / request_cost),
         confirmed=reserve.headroom * served_rps + rise + queued / drain_seconds,
+        without_queue=max(current + rise + waiting_elsewhere / drain_seconds, surge_rps(view, current)),
         waiting=waiting,
         draining=waiting / drain_seconds,
     )
@@ -192,6 +199,15 @@ def _growth_limit(
         return None  # the replicas were nearly full already, so the estimate cannot be far too low
     replicas = max(len(view.serving) * (MAX_UNCONFIRMED_GROWTH if is_overloaded else 1), confirmed_replicas)
     return Floor(replicas, Code.NewLoad(replicas=replicas))
+
+
+def _within_maximum_concurrency(view: ServiceView, limit: Floor | None, for_other_load: int) -> Floor | None:
+    """Lower a growth limit to the replicas that the workers' backlog can fill, or that the other load needs."""
+    usable = most_usable_replicas(view)
+    if usable is None:
+        return limit
+    usable = replace(usable, replicas=max(usable.replicas, for_other_load))
+    return usable if limit is None or usable.replicas < limit.replicas else limit
 
 
 def _load_floors(

@@ -8,6 +8,7 @@ from math import ceil, inf
 from trimtab_controller.decide.replicas.measure import slot_speed
 from trimtab_controller.decide.replicas.measure.open_work import OpenWork
 from trimtab_controller.decide.replicas.measure.traffic_history import span_of, steady_arrivals
+from trimtab_controller.decide.replicas.measure.worker_queue import find_bottleneck
 from trimtab_controller.decide.replicas.size.floor import Floor
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code
@@ -63,6 +64,9 @@ def _limits(view: ServiceView, state: SlotsState, work: OpenWork, arrival_rps: f
     measured = state.speed
     if work.is_blocked:
         yield Floor(current, Code.BacklogBlocked(waiting=work.waiting, free=work.free_slots))
+    is_only_stored = work.waiting == state.reading.queued and not work.in_servers
+    if is_only_stored and work.waiting > work.free_slots and (bottleneck := find_bottleneck(view)) is not None:
+        yield Floor(current, bottleneck.reason)
     if not slot_speed.has_known_slots(state) and not has_queue(view, state, work):
         yield Floor(current, Code.SlotsNotKnown())
     elif work.in_servers > work.running and not work.waiting:

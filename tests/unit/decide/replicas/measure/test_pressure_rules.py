@@ -12,7 +12,7 @@ from support.decide.tables import code_of, gateways, replicas_of, service, table
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.admission import AdmissionWindow
-from trimtab_controller.decide.replicas.measure import admission_load, saturation, server_queues
+from trimtab_controller.decide.replicas.measure import admission_load, saturation, waiting
 from trimtab_controller.decide.replicas.size import crashes
 from trimtab_controller.decide.replicas.size.overload import overload_floor, queue_floor, trial_floor
 from trimtab_controller.model.reason import Code
@@ -180,7 +180,7 @@ def test_producers_are_told_to_retry_when_the_waiting_requests_are_done(servers,
 )
 def test_servers_are_full_if_half_of_them_share_a_backlog_while_they_work(servers, has_backlog, are_full):
     view = service(servers)
-    assert (server_queues.has_backlog(view), server_queues.are_servers_full(view)) == (has_backlog, are_full)
+    assert (waiting.has_backlog(view), waiting.are_servers_full(view)) == (has_backlog, are_full)
 
 
 @pytest.mark.parametrize(("seconds", "replicas"), [(59, None), (60, 4), (900, 4)])

@@ -1,0 +1,85 @@
+"""Find out what the requests in the workers' queue wait for: replicas, or something that replicas cannot change."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from math import ceil, floor
+
+from trimtab_controller.decide.queues import total_queue
+from trimtab_controller.decide.replicas.size.floor import Floor
+from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.reason import Code, Reason
+from trimtab_controller.model.snapshot import Known, known
+
+REACHED_LIMIT_SHARE = 0.9
+"""The limit is reached once this share of it is in flight. Higher takes a slot that changes hands for a free one."""
+
+
+def waiting_for_replicas(view: ServiceView) -> int:
+    """Return how many requests wait for a concurrency limit that more replicas would raise."""
+    queue = known(view.service.queue)
+    return queue.depth if queue is not None and _limit(view) and find_bottleneck(view) is None else 0
+
+
+def find_bottleneck(view: ServiceView) -> Floor | None:
+    """Return why requests wait for something else than replicas, and the replicas for those that run; else None.
+
+    That is `concurrency.max`, a pause, or a lack of workers.
+    """
+    queue = known(view.service.queue)
+    limit = _limit(view)
+    if queue is None or queue.depth <= 0 or not limit:
+        return None
+    in_flight = _in_flight(view)
+    if in_flight < REACHED_LIMIT_SHARE * limit:
+        # With fewer replicas, the workers would reach the limit, and the backlog would look like demand again.
+        replicas = floor(in_flight / (REACHED_LIMIT_SHARE * _slots_per_replica(view, limit))) + 1
+        return Floor(replicas, Code.WorkersBelowLimit(waiting=queue.depth, in_flight=in_flight, limit=limit))
+    usable = most_usable_replicas(view)
+    return usable if usable is not None and len(view.serving) >= usable.replicas else None
+
+
+def report_bottleneck(view: ServiceView, bottleneck: Floor | None) -> Reason | None:
+    """Return the bottleneck's reason if more requests wait than run. A few may just be about to start."""
+    queue = known(view.service.queue)
+    return bottleneck.reason if bottleneck is not None and queue is not None and queue.depth > queue.in_flight else None
+
+
+def most_usable_replicas(view: ServiceView) -> Floor | None:
+    """Return how many replicas the waiting requests can fill within `concurrency.max`; None if none waits."""
+    rules = view.policy.spec.concurrency
+    queue = known(view.service.queue)
+    limit = _limit(view)
+    if rules is None or queue is None or queue.depth <= 0 or not limit:
+        return None
+    replicas = ceil(rules.max / _slots_per_replica(view, limit))
+    return Floor(replicas, Code.QueueAtMaximum(waiting=queue.depth, max=rules.max, replicas=replicas))
+
+
+def without_backlog(view: ServiceView) -> ServiceView:
+    """Return the view in which no request waits in the workers' queue."""
+    queue = known(view.service.queue)
+    if queue is None:
+        return view
+    service = replace(view.service, queue=Known(replace(queue, depth=0)))
+    return replace(view, service=service, queue=total_queue(service))
+
+
+def _limit(view: ServiceView) -> int | None:
+    """Return the published limit of the serving replicas; None if there is none, or if no replica serves."""
+    if view.policy.spec.concurrency is None or view.published is None or not view.serving:
+        return None
+    return view.published.limit
+
+
+def _slots_per_replica(view: ServiceView, limit: int) -> float:
+    """Return by how much a further replica would raise the limit, apart from `concurrency.max`."""
+    rules = view.policy.spec.concurrency
+    return rules.perInstance if rules is not None and limit >= rules.max else limit / len(view.serving)
+
+
+def _in_flight(view: ServiceView) -> int:
+    """Return the requests that count against the limit: those of the workers, and those of the gateways."""
+    queue = view.queue or known(view.service.queue)
+    admitted = 0 if view.admission is None else view.admission.level.in_flight
+    return admitted + (0 if queue is None else queue.in_flight)

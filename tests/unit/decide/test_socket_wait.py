@@ -1,0 +1,165 @@
+"""The wait in a server's socket, as Prometheus' scrapes show it."""
+
+import pytest
+from support.decide.decide_world import (
+    NOTHING,
+    demand_policy,
+    hpa,
+    instance,
+    policy,
+    published,
+    queue,
+    scale,
+    snapshot,
+    weights,
+)
+from support.decide.tables import table
+
+from trimtab_common.policy.presets import load_preset
+from trimtab_common.signals import SCRAPE_SIGNALS, Signal
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.sample import Absent
+from trimtab_controller.model.slo_status import slo_report
+from trimtab_controller.observe.prometheus.promql import optional_queries_for
+
+SLO = {"latency": "3s"}
+RULES = demand_policy(40, slo=SLO)
+GONE = Absent("no series answered")
+
+
+def scrapes(seconds, page, success):
+    signals = {Signal.SCRAPE_WAIT: seconds, Signal.SCRAPE_BASELINE: page, Signal.SCRAPE_SUCCESS: success}
+    return {signal: value for signal, value in signals.items() if value is not None}
+
+
+def server(name, scrape=0.01, *, page=0.01, success=1.0, in_flight=0.7, latency=0.5, **fields):
+    extra = {Signal.LATENCY_QUANTILE: latency, Signal.IN_FLIGHT: in_flight}
+    optional = scrapes(scrape, page, success)
+    rate = in_flight / latency
+    return instance(name, rate=rate, cpu=None, latency=latency, extra=extra, optional_signals=optional, **fields)
+
+
+def fleet(scrape=0.01, count=4, **fields):
+    return [server(f"m-{number}", scrape, **fields) for number in range(count)]
+
+
+def silent(count=4, seconds=10.0, **fields):
+    signals = {"rate": GONE, "cpu": None, "latency": GONE, "errors": GONE}
+    optional = scrapes(seconds, 0.01, 0.0)
+    return [instance(f"m-{number}", **signals, optional_signals=optional, **fields) for number in range(count)]
+
+
+def play(*phases, rules=RULES, **readings):
+    """Return the plan after phases of (instances, ticks)."""
+    memory, at = NOTHING, 1000.0
+    for instances, ticks in phases:
+        for _ in range(ticks):
+            at += 15.0
+            fields = {"hpa": hpa(4, 40), "scale": scale(len(instances)), **readings}
+            plan, memory = decide(rules, snapshot(instances, at=at, **fields), memory)
+    return plan
+
+
+@table(
+    ("phases", "latency"),
+    {
+        "quick scrapes": ([(fleet(), 1)], 0.5),
+        "late scrapes": ([(fleet(4.05), 1)], 4.0),
+        "the server times its own queue": ([(fleet(4.05, latency=4.5), 1)], 4.5),
+        "a nearly idle server": ([(fleet(4.05, in_flight=0.2), 1)], 0.5),
+        "a slow page that varies": ([(fleet(8.0, page=2.0), 1)], 0.5),
+        "a saturated server has no quick scrape": ([(fleet(4.0, page=3.5, in_flight=0.98), 1)], 4.0),
+        "a page that was slow before": ([(fleet(4.0, page=3.5), 1), (fleet(4.0, page=3.5, in_flight=1.0), 1)], 0.5),
+        "a slow page on its peers": (
+            [([server("a", 4.0, page=3.5, in_flight=1.0), server("b", 4.0, page=3.5)], 1)],
+            0.5,
+        ),
+        "one late server of many": ([([server("a", 9.0), *fleet(count=9)], 1)], 0.5),
+        "a timeout alone": ([(fleet(10.05, success=0.75), 1)], 0.5),
+        "a timeout after a late scrape": ([(fleet(1.0), 1), (fleet(10.05, success=0.75), 1)], 10.0),
+        "a timeout an hour after it": ([(fleet(1.0), 1), (fleet(), 240), (fleet(10.05, success=0.75), 1)], 0.5),
+        "a timeout after a long request": (
+            [(fleet(3.0, latency=5.0), 1), (fleet(10.05, latency=5.0, success=0.75), 1)],
+            10.0,
+        ),
+    },
+)
+def test_the_latency_includes_only_a_wait_that_the_servers_did_not_time(phases, latency):
+    assert play(*phases).level.latency == pytest.approx(latency)
+
+
+def test_the_report_names_the_wait_in_the_sockets():
+    report = slo_report(play((fleet(4.05), 1)).level)
+    assert report["status"] == "over"
+    assert "3.5 s of that is a wait in the servers' sockets" in report["explanation"]
+    assert report["objectives"][0]["summary"] == (
+        "p95 latency 4 s, target 3 s: violated "
+        "(includes a wait of 3.5 s in the servers' sockets, which their own timers miss)"
+    )
+
+
+def test_a_wait_that_stands_in_the_sockets_shows_the_capacity():
+    calm = play((fleet(in_flight=1.0), 40))
+    full = play((fleet(2.8, in_flight=1.0), 40))
+    assert calm.capacity.rps > 2.5
+    assert (full.capacity.rps, full.capacity.is_measured) == (pytest.approx(1.8), True)
+    assert full.desired_replicas > 4
+
+
+@table(
+    ("phases", "replicas"),
+    {
+        "after a late scrape": ([(fleet(), 8), (fleet(1.0), 1), (silent(), 2)], 8),
+        "their probes fail too": ([(fleet(), 8), (fleet(1.0), 1), (silent(ready=False), 1)], 8),
+        "one step for a fault that lasts": ([(fleet(), 8), (fleet(1.0), 1), (silent(), 2), (silent(8), 40)], 8),
+        "without a late scrape": ([(fleet(), 9), (silent(), 2)], 4),
+        "refused connections": ([(fleet(), 8), (fleet(1.0), 1), (silent(seconds=0.001), 2)], 4),
+        "replacements that still load": ([(fleet(), 8), (fleet(1.0), 1), (silent(ready=False, uid="new"), 2)], 4),
+        "they terminate": ([(fleet(), 8), (fleet(1.0), 1), (silent(terminating=True), 2)], 4),
+    },
+)
+def test_servers_too_busy_to_be_scraped_ask_for_twice_the_replicas(phases, replicas):
+    assert play(*phases).desired_replicas == replicas
+
+
+def test_the_replicas_that_silence_adds_stay_when_the_scrapes_return():
+    plan = play((fleet(), 40), (fleet(1.0), 1), (silent(), 2), (fleet(), 1))
+    assert (plan.capacity.rps, plan.capacity.is_measured) == (pytest.approx(0.9 * 1.4), True)
+
+
+def test_a_step_for_silence_says_why():
+    plan = play((fleet(), 8), (fleet(1.0), 1), (silent(), 1))
+    assert [change.reason.code for change in plan.changes] == [Code.ScrapesTimeOut]
+
+
+def test_failing_scrapes_are_not_blamed_on_the_policy():
+    (hold,) = (hold for hold in play((silent(), 1)).holds if hold.field == "slo.latency")
+    assert "overloaded, or unreachable" in str(hold.reason)
+    assert "Add signals" not in str(hold.reason)
+
+
+def test_late_scrapes_lower_neither_a_weight_nor_the_limit():
+    rules = policy(routing={}, concurrency={}, slo=SLO)
+    readings = {"published": published(20), "queue": queue(0, 20)}
+    servers = [*fleet(9.0, count=3), server("quick")]
+    for ticks in range(1, 20):
+        plan = play((servers, ticks), rules=rules, **readings)
+        assert plan.level.slow is not None
+        assert plan.publish.limit == 20
+        assert list(weights(plan).values()) == pytest.approx([0.25] * 4)
+
+
+@table(
+    ("signals", "is_read"),
+    {
+        "a web server": ({"preset": "fastapi"}, True),
+        "an LLM": ({"preset": "vllm", "queue": None}, False),
+        "a server with a queue": ({"preset": "triton"}, False),
+        "turned off": ({"preset": "fastapi", "scrapeWait": None}, False),
+        "no latency": ({"preset": "kubernetes"}, False),
+    },
+)
+def test_scrapes_are_read_only_where_they_can_show_a_hidden_wait(signals, is_read):
+    queries = optional_queries_for(policy(signals=signals), load_preset(signals["preset"]))
+    assert {query.measurement for query in queries} & SCRAPE_SIGNALS == (SCRAPE_SIGNALS if is_read else set())
