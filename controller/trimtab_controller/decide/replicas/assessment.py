@@ -14,12 +14,12 @@ from trimtab_controller.decide.replicas.measure.saturation import (
     why_replicas_did_not_help,
     why_violation_adds_no_replicas,
 )
+from trimtab_controller.decide.replicas.measure.worker_queue import UsableReplicas
 from trimtab_controller.decide.replicas.pipeline import Floors, Tick, compute_floors
 from trimtab_controller.decide.replicas.plan.bounds import ScalingSignals
 from trimtab_controller.decide.replicas.size.by_capacity import estimate_demand
 from trimtab_controller.decide.replicas.size.by_slots import estimate_slot_demand
 from trimtab_controller.decide.replicas.size.demand import DemandEstimate
-from trimtab_controller.decide.replicas.size.floor import Floor
 from trimtab_controller.decide.replicas.size.overload import overload_floor
 from trimtab_controller.decide.replicas.size.unused_replicas import why_new_replicas_are_unused
 from trimtab_controller.decide.view import ServiceView
@@ -82,7 +82,7 @@ def assess_by_capacity(
     pressure: Reason | None,
     sustained_pressure: Reason | None,
     *,
-    bottleneck: Floor | None,
+    bottleneck: UsableReplicas | None,
 ) -> Assessment:
     """Assess a service from its servers' metrics, and the capacity that was learned from them."""
     warm_up_seconds = warmup.warm_up_seconds(rules.warmUp, state.warm_ups)

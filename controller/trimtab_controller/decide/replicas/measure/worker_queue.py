@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 from math import ceil, floor
+from typing import NamedTuple
 
 from trimtab_controller.decide.queues import total_queue
-from trimtab_controller.decide.replicas.size.floor import Floor
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import Known, known
@@ -15,13 +15,20 @@ REACHED_LIMIT_SHARE = 0.9
 """The limit is reached once this share of it is in flight. Higher takes a slot that changes hands for a free one."""
 
 
+class UsableReplicas(NamedTuple):
+    """How many replicas the workers' queue can keep busy, and why it cannot use more."""
+
+    replicas: int
+    reason: Reason
+
+
 def waiting_for_replicas(view: ServiceView) -> int:
     """Return how many requests wait for a concurrency limit that more replicas would raise."""
     queue = known(view.service.queue)
     return queue.depth if queue is not None and _limit(view) and find_bottleneck(view) is None else 0
 
 
-def find_bottleneck(view: ServiceView) -> Floor | None:
+def find_bottleneck(view: ServiceView) -> UsableReplicas | None:
     """Return why requests wait for something else than replicas, and the replicas for those that run; else None.
 
     That is `concurrency.max`, a pause, or a lack of workers.
@@ -34,18 +41,18 @@ def find_bottleneck(view: ServiceView) -> Floor | None:
     if in_flight < REACHED_LIMIT_SHARE * limit:
         # With fewer replicas, the workers would reach the limit, and the backlog would look like demand again.
         replicas = floor(in_flight / (REACHED_LIMIT_SHARE * _slots_per_replica(view, limit))) + 1
-        return Floor(replicas, Code.WorkersBelowLimit(waiting=queue.depth, in_flight=in_flight, limit=limit))
+        return UsableReplicas(replicas, Code.WorkersBelowLimit(waiting=queue.depth, in_flight=in_flight, limit=limit))
     usable = most_usable_replicas(view)
     return usable if usable is not None and len(view.serving) >= usable.replicas else None
 
 
-def report_bottleneck(view: ServiceView, bottleneck: Floor | None) -> Reason | None:
+def report_bottleneck(view: ServiceView, bottleneck: UsableReplicas | None) -> Reason | None:
     """Return the bottleneck's reason if more requests wait than run. A few may just be about to start."""
     queue = known(view.service.queue)
     return bottleneck.reason if bottleneck is not None and queue is not None and queue.depth > queue.in_flight else None
 
 
-def most_usable_replicas(view: ServiceView) -> Floor | None:
+def most_usable_replicas(view: ServiceView) -> UsableReplicas | None:
     """Return how many replicas the waiting requests can fill within `concurrency.max`; None if none waits."""
     rules = view.policy.spec.concurrency
     queue = known(view.service.queue)
@@ -53,7 +60,7 @@ def most_usable_replicas(view: ServiceView) -> Floor | None:
     if rules is None or queue is None or queue.depth <= 0 or not limit:
         return None
     replicas = ceil(rules.max / _slots_per_replica(view, limit))
-    return Floor(replicas, Code.QueueAtMaximum(waiting=queue.depth, max=rules.max, replicas=replicas))
+    return UsableReplicas(replicas, Code.QueueAtMaximum(waiting=queue.depth, max=rules.max, replicas=replicas))
 
 
 def without_backlog(view: ServiceView) -> ServiceView:

@@ -206,8 +206,8 @@ def _within_maximum_concurrency(view: ServiceView, limit: Floor | None, for_othe
     usable = most_usable_replicas(view)
     if usable is None:
         return limit
-    usable = replace(usable, replicas=max(usable.replicas, for_other_load))
-    return usable if limit is None or usable.replicas < limit.replicas else limit
+    replicas = max(usable.replicas, for_other_load)
+    return Floor(replicas, usable.reason) if limit is None or replicas < limit.replicas else limit
 
 
 def _load_floors(
