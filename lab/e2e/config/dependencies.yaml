@@ -26,8 +26,9 @@ data:
           - { source_labels: [__meta_kubernetes_service_name], target_label: job }
           - { source_labels: [__meta_kubernetes_pod_name], target_label: pod }
           - { source_labels: [__meta_kubernetes_pod_container_name], target_label: container }
-      - job_name: blocking # with the usual timeout of 10 s, which an interval of 5 s would halve
+      - job_name: blocking
         scrape_interval: 15s
+        scrape_timeout: 5s # half the usual, so an overload hides the servers sooner
         kubernetes_sd_configs: [{ role: endpoints, namespaces: { names: [blocking] } }]
         relabel_configs: *labels
   # The pods have no cgroups, so these stand in for cAdvisor and kube-state-metrics. The limits are those of model.yaml.
