@@ -25,6 +25,12 @@ BAD_INPUT_SHARE = 0.1
 SLOW_FACTOR = 4
 FULL_BATCH_FACTOR = 1.5
 """How much longer a request takes in a full batch."""
+ERROR_PAGE = "<!DOCTYPE html><html><body><h1>The endpoint is offline</h1></body></html>"
+ERROR_PAGE_SECONDS = 0.2
+"""The round trip to a tunnel's edge."""
+BAD_GATEWAY = 502
+KEEPALIVE_INTERVAL_SECONDS = 5.0
+"""The time until a host that has returned gets a packet of an old connection, and resets it."""
 
 
 class State(StrEnum):
@@ -37,6 +43,10 @@ class State(StrEnum):
     HANGING = "hanging"
     FAILING = "failing"
     SLOW = "slow"
+    VANISHED = "vanished"
+    """Its host answers no packet, so connections are neither refused nor reset."""
+    ERROR_PAGE = "error page"
+    """It has stopped behind a tunnel, which answers every path by itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +60,8 @@ class ServerSpec:
         warmup_seconds: added to its first request.
         load_seconds: the time to load a model.
         held_models: how many models fit into its memory; 0 for all.
+        error_page_status: what its tunnel answers while it is stopped.
+        dead_peer_seconds: the time after which TCP gives up a connection to its vanished host.
     """
 
     kind: str = "queue"
@@ -61,6 +73,8 @@ class ServerSpec:
     load_seconds: float = 0.0
     held_models: int = 1
     batch_window_seconds: float = 0.01
+    error_page_status: int = 404
+    dead_peer_seconds: float = 60.0
 
     @property
     def is_batching(self) -> bool:
@@ -77,6 +91,7 @@ class Work:
         self.timer: asyncio.TimerHandle | None = None
         self.document: dict[str, Any] = {}
         self.is_streaming = False
+        self.is_error_page = False
         self.done: asyncio.Future[int] = loop.create_future()
         self.first_token: asyncio.Future[int] = loop.create_future() if call.stream else self.done
 
@@ -103,12 +118,14 @@ class Server:
         starts: when each request began to run.
         finished_at: when each request ended, by its number.
         on_request: called before it takes an inference request.
+        on_start: called before a request begins to run.
         on_state: each is called after a change of its state.
     """
 
     def __init__(self, address: str, spec: ServerSpec, speed: float = 1.0) -> None:
         self._loop = asyncio.get_running_loop()
         self._open: set[Work] = set()
+        self._stranded: list[Work] = []
         self.address = address
         self.spec = spec
         self.speed = speed
@@ -121,6 +138,7 @@ class Server:
         self.starts: list[tuple[float, Call]] = []
         self.finished_at: dict[int, float] = {}
         self.on_request: Callable[[Server], None] = lambda _: None
+        self.on_start: Callable[[Work], None] = lambda _: None
         self.on_state: list[Callable[[], None]] = []
         self._boot()
 
@@ -135,7 +153,7 @@ class Server:
     @property
     def is_up(self) -> bool:
         """Whether it accepts connections."""
-        return self.state not in (State.CRASHED, State.ABSENT)
+        return self.state not in (State.CRASHED, State.ABSENT, State.VANISHED)
 
     @property
     def is_listed(self) -> bool:
@@ -147,9 +165,11 @@ class Server:
         was_hanging = self.state is State.HANGING
         self.state = state
         self.changed_at = self._loop.time()
-        if state is State.CRASHED:
+        while self._stranded:
+            self._loop.call_later(KEEPALIVE_INTERVAL_SECONDS, self._stranded.pop().end, RESET)
+        if state in (State.CRASHED, State.VANISHED, State.ERROR_PAGE):
             for work in (*self.running, *self.waiting, *self._idle_sockets):
-                work.end(RESET)
+                self._lose(work)
             self._boot()
         if was_hanging:
             self._run([work for work in self.running if not work.timer])
@@ -165,6 +185,13 @@ class Server:
     def submit(self, call: Call) -> Work:
         """Take a client's request."""
         work = Work(call, self._loop)
+        if self.state is State.VANISHED:
+            self._lose(work)
+            return work
+        if self.state is State.ERROR_PAGE:
+            work.is_error_page = True
+            self._loop.call_later(ERROR_PAGE_SECONDS, work.end, self.spec.error_page_status)
+            return work
         if call.is_poll and call.is_websocket:
             self._idle_sockets.append(work)
             work.timer = self._loop.call_later(call.seconds, work.end, 200)
@@ -194,6 +221,16 @@ class Server:
         elif work in self.running and self.state is not State.HANGING:
             self._abort(work)
 
+    def _lose(self, work: Work) -> None:
+        """End a request that the server will never answer, when and as its proxy would notice."""
+        if self.state is not State.VANISHED:
+            work.end(BAD_GATEWAY if self.state is State.ERROR_PAGE else RESET)
+            return
+        if work.timer:
+            work.timer.cancel()
+        work.timer = self._loop.call_later(self.spec.dead_peer_seconds, work.end, RESET)
+        self._stranded.append(work)
+
     def _answer(self, work: Work, status: int) -> None:
         self._loop.call_later(INSTANT_SECONDS, work.end, status)
 
@@ -218,6 +255,7 @@ class Server:
         while self.waiting and self._can_start_next():
             work = self.waiting.popleft()
             self._prepare(work)
+            self.on_start(work)
             self.running.append(work)
             self.starts.append((self._loop.time(), work.call))
             started.append(work)

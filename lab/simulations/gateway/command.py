@@ -13,6 +13,7 @@ from pathlib import Path
 
 from lab.models.servers.plain import KINDS
 from lab.process import LabError
+from lab.simulations.gateway.departures import draw_departure_scene
 from lab.simulations.gateway.generator import draw_scene, draw_shared_scene, draw_sizes, draw_transfers
 from lab.simulations.gateway.player import Player, judge, play_control, play_gateway, shrink
 from lab.simulations.gateway.replay import replay
@@ -40,12 +41,10 @@ def build_parser() -> argparse.ArgumentParser:
     playing.add_argument("--without", action="append", default=[], choices=RULES, help="turn off a rule")
     playing.add_argument("--control", action="store_true", help="play HAProxy with random ties, not the gateway")
     playing.add_argument(
-        "--shared",
-        dest="draw",
-        action="store_const",
-        const=draw_shared_scene,
-        default=draw_scene,
-        help="draw scenes with Redis, two gateways and the real job forwarder",
+        "--shared", action="store_true", help="draw scenes with Redis, two gateways and the real job forwarder"
+    )
+    playing.add_argument(
+        "--departures", action="store_true", help="draw servers that drain, vanish, or answer a tunnel's error page"
     )
     playing.add_argument("--sizes", action="store_true", help="draw bodies whose size may predict their time")
     playing.add_argument("--transfers", action="store_true", help="draw clients that upload or download slowly")
@@ -65,6 +64,8 @@ def build_parser() -> argparse.ArgumentParser:
     for name, purpose in SCENE_COMMANDS.items():
         command = commands.add_parser(name, parents=[playing], help=purpose)
         command.add_argument("scenes", nargs="+", help='a seed, or fields of a scene such as {"bad_share": 0.02}')
+        if name == "shrink":
+            command.add_argument("--harm", default="", help="keep this harm, such as idle, instead of the first")
         command.set_defaults(handle=_examine)
     return parser
 
@@ -76,7 +77,10 @@ def _choose_player(options: argparse.Namespace) -> Player:
 
 
 def _draw(options: argparse.Namespace, seed: int) -> Scene:
-    scene: Scene = options.draw(seed)
+    if options.departures:
+        scene = draw_departure_scene(seed, is_shared=options.shared)
+    else:
+        scene = draw_shared_scene(seed) if options.shared else draw_scene(seed)
     if options.transfers:
         scene = draw_transfers(scene)
     return draw_sizes(scene) if options.sizes else scene
@@ -154,7 +158,7 @@ def _parse_scene(text: str, draw: Callable[[int], Scene]) -> Scene:
 def _examine(options: argparse.Namespace) -> list[Verdict]:
     if options.command == "replay" and (options.without or options.control):
         raise LabError("--without and --control work only in virtual time")
-    examine = shrink if options.command == "shrink" else judge
+    examine = partial(shrink, harm=options.harm) if options.command == "shrink" else judge
     verdicts = []
     for scene in [_parse_scene(text, partial(_draw, options)) for text in options.scenes]:
         verdict = asyncio.run(replay(scene)) if options.command == "replay" else examine(scene, _choose_player(options))

@@ -11,13 +11,16 @@ from dataclasses import dataclass, field
 from random import Random
 
 from lab.models.servers.calls import HOP_SECONDS, Call, Reply, download
-from lab.models.servers.plain import RESET, Server, Work
+from lab.models.servers.plain import ERROR_PAGE, RESET, Server, State, Work
 from lab.simulations.gateway.ext_proc import ExtProcStream, Headers, LocalReply
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.replies import DESTINATION, FAILOVER, MAY_RETRY, REQUEST_ID
 
 MAX_RETRIES = 3
 MAX_BACKOFF_SECONDS = 0.025
+CONNECT_TIMEOUT_SECONDS = 3.5
+IDLE_CONNECTION_SECONDS = 1.0
+"""For this long after a host has vanished, a request is written to a pooled connection, and hangs there."""
 CONNECT_FAILURE = -1
 """Stands for the status of an attempt on a server that is down."""
 REFUSALS = (429, 503)
@@ -78,7 +81,7 @@ class Envoy:
     async def _attempt(self, request: _Request, server: Server) -> Reply | None:
         """Return the client's response, or None if the request is to be retried."""
         request.tried.append(server)
-        if not server.is_up:
+        if not await _connect(server):
             return await self._conclude(request, CONNECT_FAILURE, {})
         work = server.submit(request.call)
         self._active[server] += 1
@@ -86,6 +89,8 @@ class Envoy:
             if request.call.is_websocket:
                 await self._report_response(request, 101, {})
                 return Reply(await request.stream.wait_for(work.done) or 502, {}, server.address)
+            if work.is_error_page:
+                return await self._relay_error_page(request, work)
             if work.is_streaming:
                 return await self._relay_stream(request, work)
             return await self._conclude(request, await request.stream.wait_for(work.done), work.document)
@@ -125,6 +130,11 @@ class Envoy:
         body = None if status == 101 else json.dumps(document).encode()
         await request.stream.respond(headers, body, request.tried[-1].address, request.first_attempt)
 
+    async def _relay_error_page(self, request: _Request, work: Work) -> Reply:
+        status = await request.stream.wait_for(work.done)
+        await self._report_response(request, status, ERROR_PAGE, (("content-type", "text/html"),))
+        return Reply(status, {}, request.tried[-1].address)
+
     async def _relay_stream(self, request: _Request, work: Work) -> Reply:
         request_id = request.routing[REQUEST_ID]
         await self._report_response(request, 200, {}, (("content-type", "text/event-stream"),))
@@ -138,3 +148,13 @@ class Envoy:
             on_first_token()
         status = await request.stream.wait_for(work.done)
         return Reply(status or 502, {}, request.tried[-1].address, first_token_at)
+
+
+async def _connect(server: Server) -> bool:
+    """Return whether a request can be written to a server, after the time that it takes to find out."""
+    if server.state is not State.VANISHED:
+        return server.is_up
+    if asyncio.get_running_loop().time() - server.changed_at < IDLE_CONNECTION_SECONDS:
+        return True
+    await asyncio.sleep(CONNECT_TIMEOUT_SECONDS)
+    return False

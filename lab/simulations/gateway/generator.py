@@ -224,4 +224,5 @@ def _find_rate_rps(scene: Scene, lengths: list[float]) -> float:
         slot_seconds *= FULL_BATCH_FACTOR
     if scene.kind == "swap":
         slot_seconds += EXPECTED_LOAD_REQUESTS * scene.work_seconds
-    return scene.load * sum(scene.speeds[len(scene.server_events) :]) * scene.slots / slot_seconds
+    speeds = scene.speeds[len(scene.server_events) :] or scene.speeds
+    return scene.load * sum(speeds) * scene.slots / slot_seconds

@@ -32,7 +32,7 @@ Player = Callable[[Scene], Outcome]
 
 def play_gateway(scene: Scene, *, without: Sequence[str] = (), has_exact_timers: bool = False) -> Outcome:
     """Play a scene behind the gateway, with these rules turned off. An exception counts as a violation."""
-    timers = {} if has_exact_timers or scene.has_redis else scale_timers(scene)
+    timers = {} if has_exact_timers or scene.has_redis or scene.has_departures else scale_timers(scene)
     with replacing(timers, *(RULES[name].replacements for name in without)):
         try:
             return loop.run(_play_gateway(scene), scene.seed)
@@ -46,7 +46,7 @@ async def _play_gateway(scene: Scene) -> Outcome:
     world = World(scene)
     flags = scene.flags
     async with AsyncExitStack() as stack:
-        if scene.join_at or scene.leave_at:
+        if scene.join_at or scene.leave_at or scene.drain_at:
             flags.append(f"--url-file={stack.enter_context(keep_url_file(world.servers))}")
         redis_url = stack.enter_context(run_redis(scene.seed)) if scene.has_redis else ""
         if redis_url:
@@ -89,12 +89,12 @@ def judge(scene: Scene, play: Player = play_gateway, baseline: Outcome | None = 
     return Verdict(scene, play(scene), baseline or play_haproxy(scene), round(time.process_time() - started_at, 3))
 
 
-def shrink(scene: Scene, play: Player = play_gateway) -> Verdict:
-    """Remove each feature without which the scene's first harm remains."""
+def shrink(scene: Scene, play: Player = play_gateway, harm: str = "") -> Verdict:
+    """Remove each feature without which a harm remains; by default, the scene's first."""
     smallest = judge(scene, play)
     if not smallest.harms:
         return smallest
-    harm = smallest.harms[0]
+    harm = harm or smallest.harms[0]
     steps = [{name: getattr(Scene, name)} for name in reversed(scene.features) if name not in UNSHRUNK_FIELDS]
     for step in (*steps, {"work_seconds": REPLAY_WORK_SECONDS}):
         smaller = replace(smallest.scene, **step)

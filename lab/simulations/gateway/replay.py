@@ -14,7 +14,7 @@ from lab.models.servers.plain import Server
 from lab.ports import free_port
 from lab.process import LabError, Process, tcp_ready
 from lab.serve import TRIMTAB, Serve
-from lab.simulations.gateway.scenes import Scene
+from lab.simulations.gateway.scenes import DEPARTURES, Scene
 from lab.simulations.gateway.sockets import HttpClient, Listener
 from lab.simulations.gateway.verdict import Verdict
 from lab.simulations.gateway.world import World
@@ -25,6 +25,7 @@ VIRTUAL_ONLY = (
     "task",
     "join_at",
     "leave_at",
+    *DEPARTURES,
     "has_redis",
     "slow_upload_share",
     "slow_download_share",

@@ -9,6 +9,8 @@ from lab.models.servers.plain import ServerSpec
 
 SERVER_EVENTS = ("restart_at", "join_at", "leave_at", "hang_at", "fail_at", "slow_at")
 """Each of these happens to a server of its own, starting with the fastest."""
+DEPARTURES = ("drain_at", "vanish_at", "error_page_at")
+"""Further such events, which only the scenes of `--departures` have."""
 LONGER_FACTOR = 10
 MODEL_LOAD_REQUESTS = 3
 """The time to load a model, in mean requests."""
@@ -74,6 +76,15 @@ class Scene:
     outage_at: float = 0.0  # all servers answer 500 for the time of one request
     fault_share: float = 0.15  # how much of the run a fault lasts
 
+    # Departures, which are timed in seconds, as are the gateway's promises about them
+    drain_at: float = 0.0  # a server is removed from the file just after it has begun a long request
+    vanish_at: float = 0.0  # the same, but its host goes silent
+    error_page_at: float = 0.0  # a server stops, and its tunnel answers in its place
+    error_page_status: int = 404
+    starts_with_error_page: bool = False  # it has been stopped since before the load balancer's start
+    absence_seconds: float = 0.0  # from a departure to the server's return; 0 for never
+    dead_peer_seconds: float = 60.0
+
     @property
     def features(self) -> dict[str, Any]:
         """The fields that differ from their defaults."""
@@ -82,7 +93,12 @@ class Scene:
     @property
     def server_events(self) -> list[str]:
         """The events that happen to the first servers, in their order."""
-        return [name for name in SERVER_EVENTS if getattr(self, name)]
+        return [name for name in (*SERVER_EVENTS, *DEPARTURES) if getattr(self, name)]
+
+    @property
+    def has_departures(self) -> bool:
+        """Whether a server drains, vanishes, or stops behind a tunnel."""
+        return any(getattr(self, name) for name in DEPARTURES)
 
     @property
     def problem(self) -> str:
@@ -93,7 +109,7 @@ class Scene:
             return "size_correlation must be between -1 and 1"
         if self.gateways < 1 or (self.gateways > 1 and not self.has_redis):
             return "expected one gateway, or several with has_redis"
-        if len(self.server_events) >= self.servers:
+        if len(self.server_events) >= self.servers and (self.servers, self.server_events) != (1, ["error_page_at"]):
             return "at least one server must be without an event"
         return "only the kind llm can stream" if self.stream and self.kind != "llm" else ""
 
@@ -138,6 +154,8 @@ class Scene:
             blocks_pages=self.blocks_pages,
             warmup_seconds=self.warmup * self.work_seconds,
             load_seconds=MODEL_LOAD_REQUESTS * self.work_seconds,
+            error_page_status=self.error_page_status,
+            dead_peer_seconds=self.dead_peer_seconds,
         )
 
     @property

@@ -13,7 +13,7 @@ from lab.models.servers.calls import Balancer, Call
 from lab.models.servers.plain import build_servers
 from lab.simulations.gateway.backlog import Backlog
 from lab.simulations.gateway.clients import Clients, ClientSpec, Record
-from lab.simulations.gateway.events import Events
+from lab.simulations.gateway.events import LONG_REQUEST_SECONDS, Events
 from lab.simulations.gateway.generator import add_transfers, draw_calls
 from lab.simulations.gateway.invariants import Invariants
 from lab.simulations.gateway.scenes import Scene
@@ -48,14 +48,18 @@ class World:
         async with asyncio.TaskGroup() as tasks:
             if backlog and self.scene.has_jobs:
                 jobs = tasks.create_task(backlog.run(self._draw_job))
+                self._count_backlog(1)
                 clients.on_last_arrival = lambda: self._stop_jobs(jobs, backlog)
             await clients.play(add_transfers(self.scene, self.calls))
         return self._summarize(loop.time() - started_at)
 
     def _describe_clients(self) -> ClientSpec:
         scene = self.scene
+        default_seconds = DEFAULT_PATIENCE * max(scene.longest_seconds, 1)
+        if scene.has_departures:
+            default_seconds += LONG_REQUEST_SECONDS
         return ClientSpec(
-            patience_seconds=scene.patience * scene.longest_seconds or DEFAULT_PATIENCE * max(scene.longest_seconds, 1),
+            patience_seconds=scene.patience * scene.longest_seconds or default_seconds,
             retries=scene.retries,
             workers=math.ceil(scene.workers_per_slot * scene.servers * scene.slots),
             usual_seconds=scene.work_seconds,
@@ -67,8 +71,14 @@ class World:
         call = self._random.choice(self.calls[first : first + JOB_TEMPLATES])
         return replace(call, stream=False) if call.stream else call
 
+    def _count_backlog(self, change: int) -> None:
+        """Count the backlog as a waiting request, because jobs that stop never reach the load balancer's queue."""
+        if self.scene.has_departures:
+            self.invariants.count_held(change)
+
     def _stop_jobs(self, jobs: asyncio.Task[None], backlog: Backlog) -> None:
         jobs.cancel()
+        self._count_backlog(-1)
         self._served = backlog.served + sum(record.reply.status == 200 for record in self.records)
 
     def _summarize(self, run_seconds: float) -> Outcome:
