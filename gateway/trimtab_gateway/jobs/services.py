@@ -130,6 +130,8 @@ class Services:
         if queue in self.named_queues:
             name = queue.partition("/")[2]
             return f"no service is named {name}; list any servers as {name}=URL to move the jobs there, {cancel}"
+        if any(service.get("has_unidentified_servers") for service in self.by_policy.values()):
+            return "no ready server has the model; the jobs wait for the listed servers that are down or unidentified"
         return f"no listed server has the model; list one, {cancel}"
 
     def presence(self, queue: str, model: str) -> Presence:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
+from codecs import BOM_UTF8
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from trimtab_gateway.engines.readers.parsing import read_entries, read_object
 
@@ -19,11 +20,13 @@ class App:
 
     Attributes:
         models: those that it lists at `models_path`; empty if they are unknown. Requests are not routed by them.
+        has_catch_all_page: whether it answers 200 with HTML where it has no route, as some tunnels do.
     """
 
     description: str
     routes: frozenset[str] = frozenset()
     models: frozenset[str] = frozenset()
+    has_catch_all_page: bool = False
 
     @property
     def models_path(self) -> str:
@@ -41,7 +44,12 @@ def parse_app(page: bytes) -> App:
     match read_object(page):
         case {"info": {"title": str(title)}, "paths": dict(paths)}:
             return App(f"the HTTP app {title[:MAX_QUOTED_CHARACTERS]!r}", frozenset(paths))
-    return UNDESCRIBED_APP
+    return replace(UNDESCRIBED_APP, has_catch_all_page=is_html(page))
+
+
+def is_html(page: bytes) -> bool:
+    """Return whether a page is markup. Its content type would not tell, since Flask calls any text HTML."""
+    return page.removeprefix(BOM_UTF8).lstrip().startswith(b"<")
 
 
 def parse_models(page: bytes) -> frozenset[str]:

@@ -2,6 +2,9 @@
 
 A listed URL is inspected in full, because its identity decides its service. For any other server, the policy says
 whether it is an LLM, so only its profile is searched for.
+
+A tunnel answers every path with its own page while its server is stopped, and so does a plain server that has only
+POST routes. Such a blank answer is therefore provisional, and replaces a known identity only with further evidence.
 """
 
 from __future__ import annotations
@@ -10,12 +13,24 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
+from http import HTTPStatus
 from math import inf
 
 from trimtab._clock import Clock
 from trimtab._outage_log import Outage
-from trimtab_gateway.pool.apps import GRPC_APP, MODEL_APP, OPENAPI_PATH, App, parse_app, parse_models
-from trimtab_gateway.pool.client import NotHttp
+from trimtab_gateway.pool.apps import (
+    GRPC_APP,
+    MODEL_APP,
+    OPENAPI_PATH,
+    UNDESCRIBED_APP,
+    App,
+    is_html,
+    parse_app,
+    parse_models,
+)
+from trimtab_gateway.pool.client import ClientError, NotHttp, request
+from trimtab_gateway.pool.health_check import PATH as HEALTH_PATH
+from trimtab_gateway.pool.health_check import REFUSED
 from trimtab_gateway.pool.life_cycle import Startup
 from trimtab_gateway.pool.model_client import HandlerFailed, ModelClient, ModelListError, NoModelList
 from trimtab_gateway.pool.models import ModelList
@@ -23,13 +38,15 @@ from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.profiles.profile import METRICS_PATH, Profile
 
 INSPECT_SECONDS = 15.0
-"""Interval for reading an LLM server's metrics and models, as Prometheus would. Others are asked until they answer."""
+"""Interval for reading an LLM server's metrics and models, as Prometheus would, and for a blank server's pages."""
 RETRY_SECONDS = 4.0
 """The same for a server that has not answered. A longer one gives it traffic later, and fills its log less."""
 FULL_RATE_SERVERS = 64
 """A larger fleet shares as many checks as this one gets. Failed requests and readings still reveal a server's fault."""
 SIGNATURE_ATTEMPTS = 3
 """Unanswered attempts to recognise a server by its pages. Each one delays a refresh of the models by its timeout."""
+COMMON_PATHS = (HEALTH_PATH, "/")
+"""Pages that most programs have, and a tunnel without its server does not."""
 _METRIC_NAME = re.compile(r"^[a-zA-Z_:][\w:]*", re.MULTILINE)
 
 
@@ -64,6 +81,17 @@ class Identity:
         """Whether it says what the server is."""
         return self.models is not None or bool(self.llm_kind)
 
+    @property
+    def is_blank(self) -> bool:
+        """Whether the server has answered, but with no page that says what it is."""
+        is_described = self.app is not None and self.app.description != UNDESCRIBED_APP.description
+        return self.models == () and not (self.llm_kind or self.profile or is_described)
+
+    @property
+    def has_catch_all_page(self) -> bool:
+        """Whether an error page would pass for a successful response."""
+        return self.app is not None and self.app.has_catch_all_page
+
     def describe(self) -> str:
         """Return a few words for the log and the dashboard."""
         if self.app == GRPC_APP:
@@ -94,6 +122,9 @@ class Inspection:
         is_checked: whether the first attempt to reach the server has ended.
         is_identified: whether it has said what it is since it came up. Another model may have taken over its port.
         was_ready: whether it passed for healthy at the last inspection, so that waiting would reveal no more.
+        has_stopped: whether it has refused a connection since it last said what it is. A tunnel keeps its port open.
+        blank: its last answer, if that was blank.
+        blank_since: when it gave the first of these answers in a row.
         came_up_at: the Unix time at which its last outage ended.
         downtime: keeps a flapping server from being logged each time that it is up.
     """
@@ -107,6 +138,9 @@ class Inspection:
     is_identified: bool = False
     was_ready: bool = False
     is_down: bool = False
+    has_stopped: bool = False
+    blank: Identity | None = None
+    blank_since: float = inf
     came_up_at: float | None = None
     downtime: Outage = field(default_factory=lambda: Outage(takes_turns=False))
     due_at: float = -inf
@@ -122,6 +156,16 @@ class Inspection:
         return not (self.identity.is_conclusive or self.was_ready)
 
     @property
+    def is_provisional(self) -> bool:
+        """Whether the server may yet turn out to be something else."""
+        return not self.is_identified or (self.identity.is_blank and self.due_at < inf)
+
+    @property
+    def shows_error_page(self) -> bool:
+        """Whether a known server's last answer was blank, and has been taken for an outage."""
+        return self.blank is not None and not self.identity.is_blank
+
+    @property
     def interval_factor(self) -> float:
         """How many times longer the intervals are, for a known server of a large fleet."""
         return max(self.fleet_size() / FULL_RATE_SERVERS, 1.0) if self.is_identified else 1.0
@@ -132,15 +176,47 @@ class Inspection:
         last = self.identity if self.is_identified else Identity(error=last_error)
         return await self.inspect(upstream, last)
 
-    def record_outage(self) -> None:
-        """Note that the server accepts no connections, so that it counts as new when it does again."""
+    async def has_evidence_of_program(self, upstream: Upstream, served_at: float) -> bool:
+        """Return whether a program, and not a tunnel, has answered since the last answer was blank.
+
+        Call this before `ask`. Otherwise a server that returns between the two would vouch for its tunnel's page.
+
+        Args:
+            served_at: when the latest inference request that succeeded was sent.
+        """
+        if self.blank is None:
+            return False
+        if served_at > self.blank_since and not self.blank.has_catch_all_page:
+            return True
+        return self.shows_error_page and await _has_common_page(upstream, self.blank)
+
+    def record_outage(self, error: str) -> None:
+        """Note that the server cannot be reached, so that it counts as new when it can again."""
+        self.has_stopped |= error == REFUSED
+        self.blank = None
+        self.blank_since = inf
+        self._record_down(due_at=-inf)
+
+    def _record_down(self, due_at: float) -> None:
         self.is_down = True
         self.is_identified = self.was_ready = self.startup.is_checked = False
-        self.due_at = -inf
+        self.due_at = due_at
 
-    def record(self, identity: Identity, clock: Clock) -> None:
-        """Take in the server's answer, and schedule the next inspection."""
+    def record(self, identity: Identity, clock: Clock, *, is_program: bool = False) -> None:
+        """Take in the server's answer, and schedule the next inspection.
+
+        Args:
+            is_program: the result of `has_evidence_of_program`, with which a blank answer is believed.
+        """
         last = self.identity
+        is_known = last.is_conclusive and not (last.is_blank or self.has_stopped)
+        is_doubtful = identity.is_blank and not is_program
+        if identity.is_conclusive or not last.is_blank:  # a busy plain server may miss an inspection
+            self.blank = identity if identity.is_blank else None
+            self.blank_since = min(self.blank_since, clock.monotonic()) if identity.is_blank else inf
+        if is_known and is_doubtful:
+            self._record_down(due_at=clock.monotonic() + RETRY_SECONDS)
+            return
         if self.is_down:
             self.is_down = False
             self.came_up_at = clock.time()  # which gives it a new record, with an empty cache
@@ -156,7 +232,21 @@ class Inspection:
                 identity = replace(identity, engines=last.engines)
         self.identity = identity
         self.is_identified = True
-        self.due_at = clock.monotonic() + INSPECT_SECONDS * self.interval_factor if identity.llm_kind else inf
+        self.has_stopped = False
+        may_change = bool(identity.llm_kind) or is_doubtful or (identity.is_blank and is_known)
+        self.due_at = clock.monotonic() + INSPECT_SECONDS * self.interval_factor if may_change else inf
+
+
+async def _has_common_page(upstream: Upstream, blank: Identity) -> bool:
+    """Return whether a server has a page that differs from its answer to unknown paths."""
+    for path in COMMON_PATHS:
+        try:
+            response = await request(upstream, "GET", path)
+        except ClientError:
+            return False
+        if response.status == HTTPStatus.OK and not (blank.has_catch_all_page and is_html(response.body)):
+            return True
+    return False
 
 
 @dataclass(slots=True)

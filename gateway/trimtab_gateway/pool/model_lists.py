@@ -25,6 +25,8 @@ MIN_REFRESH_SECONDS = 1.0
 """The least time between two calls to a server, however many requests name unknown models."""
 MAX_RETRY_SECONDS = 60.0
 """Once the backoff after failed calls has reached this, only requests prompt another call."""
+MISSING_LIST_SECONDS = 30.0
+"""Age at which a server without a list is asked again while requests arrive. A proxy may have answered in its place."""
 CALLS_PER_SERVICE = 4
 """New servers of one service that are asked at once, and as many known ones. More would delay requests."""
 
@@ -216,7 +218,8 @@ class ModelLists:
 
     def _has_list(self, endpoint: str, server: _ServerState) -> bool:
         """Return whether a server may list its models, in any API."""
-        return server.has_list or self._pool.models.profile_of(endpoint).listing is not None
+        is_outdated = self._clock.monotonic() - server.asked_at >= MISSING_LIST_SECONDS
+        return server.has_list or is_outdated or self._pool.models.profile_of(endpoint).listing is not None
 
     async def _ask(self, endpoint: str, server: _ServerState, calls: asyncio.Semaphore) -> None:
         """Find out what one server is, and read its models into the catalog if routing needs them."""
@@ -251,7 +254,9 @@ class ModelLists:
                 )  # without an address if it has left in the meantime
                 cards = await self._client.fetch(upstream) if upstream.address else None
             if cards is not None:
-                server.has_answered = True
+                if not server.has_list:  # its other pages were missing too
+                    server.search.attempts_left = SIGNATURE_ATTEMPTS
+                server.has_answered = server.has_list = True
                 server.api_key = self._client.key_of(upstream)
         except NoModelList:
             server.has_answered = True

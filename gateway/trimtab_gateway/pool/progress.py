@@ -67,6 +67,11 @@ class Progress:
         """The median time of its recent responses; 0 if there are none."""
         return median_low(each.seconds for each in self._answered) if self._answered else 0.0
 
+    @property
+    def served_at(self) -> float:
+        """When the latest request was sent that has got a successful response."""
+        return max((each.sent_at for each in self._answered), default=-inf)
+
     def silent_seconds(self, now: float) -> float:
         """Return how long a client has been waiting without the server answering anyone."""
         return now - max(next(iter(self._open)).sent_at, self.answered_at) if self._open else 0.0

@@ -29,6 +29,8 @@ FIRST_PROBE_SECONDS = 0.8
 """Time for a new server to say that it is starting. One whose health route is slow gets requests this much later."""
 GONE_AFTER_FAILURES = 3
 """Connection timeouts in a row that end a drain. With fewer, a short network fault would lose the server's tasks."""
+ERROR_PAGE = "none of its pages is there, as when a tunnel has lost its server; if it was replaced, list it anew"
+"""The error of a known server whose address gives only blank answers."""
 
 Check = Callable[[Server], Coroutine[None, None, None]]
 
@@ -179,12 +181,13 @@ class Watcher:
         while (inspection := server.inspection) is not None and not is_cancelled():
             before = inspection.summary
             if error := await self._connect(server):
-                inspection.downtime.record_failure("", self._clock.monotonic())  # the status line reports it
-                inspection.record_outage()
-                self._pool.health.record_probe(server, error)
-                server.awaits_inspection = True
+                inspection.record_outage(error)
             elif self._clock.monotonic() >= inspection.due_at:
                 await self._inspect(server, inspection, outage_log)
+            if error or inspection.shows_error_page:
+                inspection.downtime.record_failure("", self._clock.monotonic())  # the status line reports it
+                self._pool.health.record_probe(server, error or ERROR_PAGE)
+                server.awaits_inspection = True
             inspection.is_checked = True
             if inspection.summary != before:
                 inspection.on_change()
@@ -194,8 +197,11 @@ class Watcher:
         """Identify a listed server, and log what is new."""
         last = inspection.identity
         was_identified = inspection.is_identified
+        is_program = await inspection.has_evidence_of_program(server.upstream, server.health.progress.served_at)
         identity, _ = await asyncio.gather(inspection.ask(server.upstream), self._check_start(server))
-        inspection.record(identity, self._clock)
+        inspection.record(identity, self._clock, is_program=is_program)
+        if inspection.shows_error_page:
+            return
         inspection.was_ready = not (server.startup.is_starting or server.health.probe_error)
         if not identity.is_conclusive:
             if not was_identified and identity.error:

@@ -41,6 +41,7 @@ def _describe(service: Service, directory: Directory) -> dict[str, Any]:
         "accepts_jobs": accepts_jobs(service),
         "servers": len(pool.servers),
         "healthy_servers": sum(server.tier < Tier.DOWN for server in pool.servers),
+        "has_unidentified_servers": any(each.inspection and each.inspection.is_provisional for each in pool.servers),
         "models": directory.models_of(service),
         "job_slots": 0 if _awaits_profile(service) else service.hold_queue.job_slots,
         "swapping": describe_swapping(service),

@@ -206,12 +206,12 @@ def test_a_sleeping_server_gets_no_requests_until_it_wakes(play):
     play({A: LLAMA, B: Identity("vllm", ("llama",), is_asleep=True)}, scene)
 
 
-def test_a_plain_http_server_is_inspected_only_once(play):
+def test_a_server_with_an_openapi_document_is_inspected_only_once(play):
     async def scene(world):
         await world.after(600)
         assert world.inspections == 1
 
-    play({C: PLAIN}, scene)
+    play({C: WEB}, scene)
 
 
 @pytest.fixture
