@@ -26,6 +26,8 @@ NEXT_ADDRESS_SECONDS = 1.0
 """Time to connect while a server has another address. Less skips a dead one sooner, but also a distant one."""
 MAX_BODY_BYTES = 4 << 20
 """vLLM's metrics have 50 kB for each rank. A larger default lets one faulty server block the event loop for longer."""
+TIMED_OUT = "no answer within"
+"""How the error of a call that has run out of time begins."""
 _PROTOCOL = b"HTTP/1."
 _VERSION_AND_STATUS = re.compile(r"([01]) (\d{3})")
 
@@ -179,7 +181,7 @@ async def _deadline(seconds: float) -> AsyncIterator[None]:
         async with timeout_without_lag(seconds):
             yield
     except TimeoutError:
-        raise NoAnswer(f"no answer within {seconds:g} s") from None
+        raise NoAnswer(f"{TIMED_OUT} {seconds:g} s") from None
     except asyncio.IncompleteReadError:
         raise NoAnswer("connection closed without an answer") from None
     except ssl.SSLCertVerificationError as error:

@@ -28,7 +28,7 @@ from trimtab_gateway.pool.apps import (
     parse_app,
     parse_models,
 )
-from trimtab_gateway.pool.client import ClientError, NotHttp, request
+from trimtab_gateway.pool.client import TIMED_OUT, ClientError, NotHttp, request
 from trimtab_gateway.pool.health_check import PATH as HEALTH_PATH
 from trimtab_gateway.pool.health_check import REFUSED
 from trimtab_gateway.pool.life_cycle import Startup
@@ -119,7 +119,7 @@ class Inspection:
         on_change: called when `summary` has changed.
         fleet_size: returns the number of listed servers.
         identity: the last one, which stays while the server is down so that its models remain known.
-        is_checked: whether the first attempt to reach the server has ended.
+        has_replied: whether an attempt has ended with an answer or a refusal, and not with a timeout.
         is_identified: whether it has said what it is since it came up. Another model may have taken over its port.
         was_ready: whether it passed for healthy at the last inspection, so that waiting would reveal no more.
         has_stopped: whether it has refused a connection since it last said what it is. A tunnel keeps its port open.
@@ -134,7 +134,7 @@ class Inspection:
     fleet_size: Callable[[], int]
     identity: Identity = field(default_factory=Identity)
     startup: Startup = field(default_factory=Startup)
-    is_checked: bool = False
+    has_replied: bool = False
     is_identified: bool = False
     was_ready: bool = False
     is_down: bool = False
@@ -148,7 +148,7 @@ class Inspection:
     @property
     def summary(self) -> object:
         """All that decides the server's service and its place there."""
-        return self.identity, self.is_checked, self.is_identified, self.came_up_at
+        return self.identity, self.has_replied, self.is_identified, self.came_up_at
 
     @property
     def is_pending(self) -> bool:
@@ -192,6 +192,7 @@ class Inspection:
 
     def record_outage(self, error: str) -> None:
         """Note that the server cannot be reached, so that it counts as new when it can again."""
+        self.has_replied |= not error.startswith(TIMED_OUT)
         self.has_stopped |= error == REFUSED
         self.blank = None
         self.blank_since = inf
@@ -209,6 +210,7 @@ class Inspection:
             is_program: the result of `has_evidence_of_program`, with which a blank answer is believed.
         """
         last = self.identity
+        self.has_replied |= not identity.error.startswith(TIMED_OUT)
         is_known = last.is_conclusive and not (last.is_blank or self.has_stopped)
         is_doubtful = identity.is_blank and not is_program
         if identity.is_conclusive or not last.is_blank:  # a busy plain server may miss an inspection
@@ -234,7 +236,8 @@ class Inspection:
         self.is_identified = True
         self.has_stopped = False
         may_change = bool(identity.llm_kind) or is_doubtful or (identity.is_blank and is_known)
-        self.due_at = clock.monotonic() + INSPECT_SECONDS * self.interval_factor if may_change else inf
+        seconds = INSPECT_SECONDS * self.interval_factor if self.has_replied else RETRY_SECONDS
+        self.due_at = clock.monotonic() + seconds if may_change else inf
 
 
 async def _has_common_page(upstream: Upstream, blank: Identity) -> bool:

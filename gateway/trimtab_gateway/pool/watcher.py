@@ -188,7 +188,6 @@ class Watcher:
                 inspection.downtime.record_failure("", self._clock.monotonic())  # the status line reports it
                 self._pool.health.record_probe(server, error or ERROR_PAGE)
                 server.awaits_inspection = True
-            inspection.is_checked = True
             if inspection.summary != before:
                 inspection.on_change()
             await asyncio.sleep(INTERVAL_SECONDS * inspection.interval_factor)

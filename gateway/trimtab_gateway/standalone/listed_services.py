@@ -27,10 +27,8 @@ from trimtab_gateway.standalone.url_file import UrlFile, UrlList
 
 REREAD_SECONDS = 0.5
 """Interval for reading the URLs and policies. They are polled, because network file systems report no changes."""
-FIRST_CHECK_SECONDS = 0.9
-"""How long the first requests wait for all servers to be identified. One that is slower joins later."""
-FIRST_APP_CHECK_SECONDS = 5.0
-"""The same if the servers may be apps, whose requests can fail until all of them are recognised."""
+FIRST_CHECK_SECONDS = 10.0
+"""The longest wait for all servers at the start. With less, a distant server's requests may reach another model."""
 PREFILL_SUFFIX = ".prefill"
 NO_URLS = "no server is listed; add URLs to the file"
 
@@ -81,10 +79,9 @@ class ListedServices:
         self._is_regroup_due = False
 
     def start(self) -> None:
-        """Start following the servers. The gateway is not ready until they have been checked, or that takes long."""
+        """Start following the servers. The gateway is not ready until all have replied, or that takes long."""
         self._apply_list()
-        asyncio.get_running_loop().call_later(FIRST_CHECK_SECONDS, self._mark_complete_unless_apps)
-        asyncio.get_running_loop().call_later(FIRST_APP_CHECK_SECONDS, self._supervisor.mark_complete)
+        asyncio.get_running_loop().call_later(FIRST_CHECK_SECONDS, self._supervisor.mark_complete)
         self._tasks.start(self._follow_dns)
         if self._listed.file or self._listed.refresh_fleet:
             self._tasks.start(self._follow_files)
@@ -166,7 +163,7 @@ class ListedServices:
         self._directory.shared.routes_by_model |= any(
             each.pool.members.has_awaited_results for each in self._directory.retired
         )
-        if all(each.is_checked for each in self._inspections.values()) and not self._resolver.unresolved():
+        if all(each.has_replied for each in self._inspections.values()) and not self._resolver.unresolved():
             self._supervisor.mark_complete()
 
     def _group(self) -> dict[str, list[str]]:
@@ -262,9 +259,3 @@ class ListedServices:
         if any(self._url_of[endpoint] in in_policies for endpoint in inspections):
             return "--policy"
         return "the command line" if self._listed.file is None else "--url-file"
-
-    def _mark_complete_unless_apps(self) -> None:
-        """Stop waiting for the slow servers if others can take their requests."""
-        known = [each.identity for each in self._inspections.values() if each.is_identified]
-        if known and not any(identity.profile for identity in known):
-            self._supervisor.mark_complete()

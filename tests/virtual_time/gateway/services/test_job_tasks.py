@@ -72,7 +72,7 @@ def test_no_job_starts_before_a_server_has_been_looked_at(envoy, monkeypatch, is
     (server,) = envoy.add("http", [1]).pool.servers
     assert next(describe_services(envoy.directory))[0]["job_slots"] > 0
     if is_listed:
-        server.inspection = Inspection(None, None, None, is_checked=True)  # it was down or loading
+        server.inspection = Inspection(None, None, None, has_replied=True)  # it was down or loading
     else:
         monkeypatch.setattr(ModelLists, "awaits_first_look", True)
     assert next(describe_services(envoy.directory))[0]["job_slots"] == 0

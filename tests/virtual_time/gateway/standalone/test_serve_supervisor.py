@@ -420,6 +420,59 @@ def test_the_gateway_is_ready_only_once_a_slow_app_is_recognised_with_its_models
     play({A: KSERVE, B: KSERVE}, scene)
 
 
+def test_the_gateway_is_ready_only_once_a_distant_model_is_identified(play, monkeypatch):
+    async def inspect(world, upstream, _last):
+        await asyncio.sleep(8.0 if upstream.address == B else 0.0)
+        return world.servers[upstream.address]
+
+    async def scene(world):
+        await world.after(7.9)
+        assert not world.directory.is_ready
+        assert await world.after(0.2) == {"llama": [A], "qwen": [B]}
+        assert world.directory.is_ready
+
+    monkeypatch.setattr(World, "inspect", inspect)
+    play({A: LLAMA, B: QWEN}, scene)
+
+
+@pytest.mark.parametrize("kind", ["", "vllm"], ids=["no page", "only metrics"])
+def test_the_start_waits_for_a_second_inspection_after_a_timeout(play, kind):
+    async def scene(world):
+        await world.after(3)
+        assert not world.directory.is_ready
+        world.servers[B] = QWEN
+        assert await world.after(2.5) == {"llama": [A], "qwen": [B]}
+        assert world.directory.is_ready
+
+    play({A: LLAMA, B: Identity(kind, error="no answer within 2 s")}, scene)
+
+
+def test_a_silent_host_delays_the_start_by_ten_seconds(play, monkeypatch):
+    async def probe(_world, upstream, _path):
+        if upstream.address == A:
+            return ProbeResult()
+        await asyncio.sleep(3.0)
+        return ProbeResult("no answer within 3 s", is_connected=False)
+
+    async def scene(world):
+        await world.after(9.9)
+        assert not world.directory.is_ready
+        assert await world.after(0.2) == {"llama": [A]}
+        assert world.directory.is_ready
+
+    monkeypatch.setattr(World, "probe", probe)
+    play({A: LLAMA, B: None}, scene)
+
+
+@pytest.mark.parametrize("other", [None, LOADING, Identity(error="status 401")], ids=["stopped", "loading", "no key"])
+def test_a_server_that_refuses_does_not_delay_the_start(play, other):
+    async def scene(world):
+        await world.after(0.1)
+        assert world.directory.is_ready
+
+    play({A: LLAMA, B: other}, scene)
+
+
 def test_an_inspection_knows_the_previous_error_until_the_server_restarts(play, monkeypatch):
     errors = []
 
