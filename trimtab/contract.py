@@ -418,6 +418,8 @@ class Admission:
     """The SLO for the inter-token latency."""
     slots: int | None = None
     """The most requests that one server may have, other than an LLM's generations; None if only the limit says."""
+    max_limit: int | None = None
+    """The policy's own `concurrency.max`. Unlike the limit, it also counts requests on servers that no longer serve."""
 
     @property
     def latency_target_seconds(self) -> float | None:
@@ -697,6 +699,7 @@ def _parse_admission(section: Any, name: str = "admission") -> Admission | None:
         queue=None if section.get("queue") is None else _string_field(section, "queue"),
         inter_token_seconds=_number_field(section, "inter_token_seconds", optional=True),
         slots=int(_number_field(section, "slots", optional=True) or 0) or None,
+        max_limit=int(_number_field(section, "max_limit", optional=True) or 0) or None,
     )
 
 

@@ -54,6 +54,8 @@ class Client:
         self.outcome = "sent"
         prompts = {self._service.pool: self.prompt} if self.prompt else {}
         self.assignment = self._service.scheduler.assign(self.waiter.request, prompts, endpoint=endpoint)
+        if self.assignment is not None:
+            self._service.hold_queue.ledger.record_route(self.waiter, self.assignment.engine.endpoint)
 
     def on_refused(self, reason, retry_after_seconds):
         self.outcome = str(reason)

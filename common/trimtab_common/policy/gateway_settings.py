@@ -47,7 +47,8 @@ def _job_settings(spec: Spec) -> Admission | None:
     """Return the limits that jobs keep to even without admission control, or None if the policy accepts no jobs."""
     if spec.jobs is None:
         return None
-    return Admission(queue=None if spec.concurrency is None else spec.concurrency.queue, slots=_slots_per_server(spec))
+    queue = None if spec.concurrency is None else spec.concurrency.queue
+    return Admission(queue=queue, slots=_slots_per_server(spec), max_limit=_stated_maximum(spec))
 
 
 def admission_settings(spec: Spec) -> Admission | None:
@@ -63,7 +64,14 @@ def admission_settings(spec: Spec) -> Admission | None:
         queue=None if spec.concurrency is None else spec.concurrency.queue,
         inter_token_seconds=slo.itl if slo.sets("itl") else None,
         slots=_slots_per_server(spec),
+        max_limit=_stated_maximum(spec),
     )
+
+
+def _stated_maximum(spec: Spec) -> int | None:
+    """Return `concurrency.max` if the policy states it."""
+    rules = spec.concurrency
+    return rules.max if rules is not None and "max" in rules.model_fields_set else None
 
 
 def _slots_per_server(spec: Spec) -> int | None:

@@ -155,7 +155,8 @@ class PermitExchange:
             return TASK_RENEW_SECONDS
         if self._queue.jobs.running or self._queue.jobs.running_elsewhere or self._queue.ledger.has_slots_elsewhere:
             return RENEW_SECONDS
-        is_in_use = len(self._queue) or self._queue.ledger.held or self._state.own_in_flight
+        ledger = self._queue.ledger
+        is_in_use = len(self._queue) or ledger.held or ledger.held_by_server or self._state.own_in_flight
         return RENEW_SECONDS if is_in_use and (self._queue.terms.rules or self._queue.decode_queues) else None
 
     async def _call(self, claims: Sequence[Waiter], *, is_leaving: bool = False) -> list[bool] | None:
@@ -169,6 +170,8 @@ class PermitExchange:
         arguments = [self.id, row, int(self._has_freed_permit), queue.terms.limit or 0, queue_prefix]
         self._has_freed_permit = False
         ledger = queue.ledger
+        if departed := ledger.count_departed():
+            arguments += [departed, rules.max_limit or MAX_SLOTS]
         try:
             async with asyncio.timeout(self.call_seconds):
                 reply = await self._script(keys=[self._keys.admission], args=arguments)
@@ -207,11 +210,11 @@ class PermitExchange:
         without_demand = low_priority_in_flight + queue.tally.requests_from_queues + len(queue.meter.downloads)
         row = {
             "held": {SLOTS: queue.ledger.held},
-            "servers": granted | queue.ledger.task_slots,
+            "servers": granted | queue.ledger.task_slots | queue.ledger.held_by_server,
             "claims": [self._describe_claim(waiter, now) for waiter in claims],
             "waiting": queue.waiting_for_servers,
             "in_flight": max(round(self._state.own_in_flight) - without_demand, 0),
-            "jobs": queue.jobs.on_servers,
+            "jobs": queue.jobs.on_serving,
             "low_priority": (low_priority_waiting, low_priority_in_flight),
             "protects": queue.protects_requests(now),
             "counts": counts,

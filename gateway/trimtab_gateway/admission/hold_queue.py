@@ -183,7 +183,8 @@ class HoldQueue:
         limit = self.terms.limit
         if limit is None or self.terms.need_of(request, sees_first_token=True) not in (Need.SLOT, Need.ROOM_AND_SLOT):
             return False
-        in_flight = sum(server.stats.fleet_requests() for server in self.pool.servers) - len(self.meter.downloads)
+        serving = self.pool.health.serving()
+        in_flight = sum(server.stats.fleet_requests() for server in serving) - len(self.meter.downloads)
         return in_flight + len(self) >= limit or (self.is_backed_up and bool(self._awaiting_permits))
 
     def admit(self, waiter: Waiter, need: Need, prompt: Prompt | None) -> None:
@@ -320,7 +321,7 @@ class HoldQueue:
 
     def grant_locally(self, claims: Sequence[Waiter]) -> list[bool]:
         """Decide on a round's claims without Redis. A request with a lease needs no slot of the limit."""
-        granted = iter(self.ledger.grant_locally(len(claims), self.terms.limit))
+        granted = iter(self.ledger.grant_locally(len(claims), self.terms.limit, self.terms.round_rules.max_limit))
         return [not waiter.takes_limit or next(granted) for waiter in claims]
 
     def _waiting_for(self, need: Need, *, predictions: bool = False) -> list[Waiter]:

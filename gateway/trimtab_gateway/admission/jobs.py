@@ -31,7 +31,7 @@ class Jobs:
         are_predictions: whether the last one was a prediction, which even an LLM server can answer.
         are_tasks: whether the last one holds its slot until a task ends.
         has_foreground: whether they share the servers with interactive requests.
-        running_elsewhere: the jobs that other gateways had on the servers in the last round.
+        running_elsewhere: the jobs that other gateways had on the serving servers in the last round.
         were_seen: whether this gateway has ever had one for the service.
     """
 
@@ -46,8 +46,17 @@ class Jobs:
     @property
     def on_servers(self) -> int:
         """This gateway's jobs that have an open request or a task."""
-        engines = self._pool.health.serving_engines() if self.were_seen else ()
+        engines = self._pool.members.all_engines if self.were_seen else ()
         return len(self.running) + sum(engine.state.tasks.jobs for engine in engines)
+
+    @property
+    def on_serving(self) -> int:
+        """Those of them that take room from other jobs, because their server is neither down nor draining."""
+        if not self.were_seen:
+            return 0
+        serving = self._pool.health.serving_endpoints()
+        requests = sum(not job.endpoint or job.endpoint in serving for job in self.running)
+        return requests + sum(engine.state.tasks.jobs for engine in self._pool.health.serving_engines())
 
     def slots(self, rules: Admission, limit: int | None) -> int:
         """Return how many jobs this gateway should have open, so that no server idles without other traffic."""
@@ -57,7 +66,8 @@ class Jobs:
         if engines[0].tier >= Tier.DOWN:
             return 1  # so that the forwarder notices the outage, and its end
         fleet_slots = min(sum(self.slots_by_engine(rules).values()), limit or inf)
-        return int(max(fleet_slots - self.running_elsewhere, 0))
+        with_departed = max(fleet_slots - self.running_elsewhere, 0) + self.on_servers - self.on_serving
+        return int(min(with_departed, rules.max_limit or inf))
 
     def slots_by_engine(self, rules: Admission) -> dict[Engine, int]:
         """Return how many jobs each serving engine can have, from all gateways."""

@@ -2,6 +2,9 @@
 
 In a round, a prediction claims a slot on the server that this gateway believes to be free. Redis grants the claim only
 if that is true, and returns what the other gateways hold, so that a denied request can choose again at once.
+
+The limit is derived from the servers that serve. A request on any other server, such as one that drains or is down,
+therefore extends the limit by its own slot, up to the policy's `concurrency.max`.
 """
 
 from __future__ import annotations
@@ -20,6 +23,8 @@ SLOTS = ""
 """The name of the concurrency limit in the gateways' rows in Redis."""
 TASKS = " tasks"
 """Follows an engine's name in those rows, for the slots that its tasks take."""
+LIMIT = " limit"
+"""Follows a server's endpoint in those rows, for the slots of the concurrency limit that its requests hold."""
 CLAIMS_PER_ROUND = 32
 """Bounds the work of one call of the script in Redis."""
 
@@ -30,6 +35,7 @@ class Ledger:
     Attributes:
         is_shared: whether there is a Redis, through which other gateways may hold slots.
         held: this gateway's slots of the concurrency limit.
+        held_by_server: where those slots and its workers' leases are in use, by their names in Redis.
         own_slots: those that it may use while it cannot reach Redis; None if that is not known.
         protects_elsewhere: whether another gateway has recently had a request that is not of low priority.
         has_task_jobs: whether a job has ever taken a slot for a task.
@@ -45,6 +51,7 @@ class Ledger:
         self.is_shared = False
         self.slots = inf
         self.held = 0
+        self.held_by_server: dict[str, int] = {}
         self.own_slots: int | None = None
         self.protects_elsewhere = False
         self.has_task_jobs = False
@@ -75,6 +82,18 @@ class Ledger:
         """Whether other gateways held any slot in the last round. Only another round shows that they have freed it."""
         return any(self._granted_elsewhere.values())
 
+    def count_departed(self) -> int:
+        """Return the slots of the limit that any gateway's requests hold on servers that do not serve."""
+        if not (self.held_by_server or self._granted_elsewhere):
+            return 0
+        serving = self._pool.health.serving_endpoints()
+        return sum(
+            count
+            for counts in (self.held_by_server, self._granted_elsewhere)
+            for name, count in counts.items()
+            if name.endswith(LIMIT) and name[: -len(LIMIT)] not in serving
+        )
+
     def limits_for(self, waiter: Waiter) -> tuple[float, float]:
         """Return the slots that may be held with a claim: on its engine, and on all engines together.
 
@@ -85,14 +104,14 @@ class Ledger:
         limits = self._limits[waiter]
         on_engine = _slots_under(limits, self.claims[waiter])
         if limits.slots < inf and limits.forbids_queue:
-            return on_engine, limits.slots * max(len(self._pool.health.serving_engines()), 1)
+            return on_engine, limits.slots * max(len(self._pool.health.serving_engines()), 1) + self.count_departed()
         return on_engine, self._learned_total() if limits.uses_inferred_slots else inf
 
     def _learned_total(self) -> float:
         """Return the learned slots that are free, plus all that are held, even on a server that hangs or has left."""
         capacities = (engine.state.capacity for engine in self._pool.health.serving_engines())
         free = sum(max(each.learner.load_bound(is_backlog=False) - each.claims.held, 0) for each in capacities)
-        elsewhere = sum(count for name, count in self._granted_elsewhere.items() if not name.endswith(TASKS))
+        elsewhere = sum(count for name, count in self._granted_elsewhere.items() if not name.endswith((TASKS, LIMIT)))
         return max(free, 1) + self.held + elsewhere  # a follow-up may claim a slot on a draining server
 
     def claim(self, waiter: Waiter, engine: Engine, limits: PredictionLimits) -> None:
@@ -109,19 +128,34 @@ class Ledger:
             engine.state.capacity.claims.pending -= 1
         return claims
 
-    def grant_locally(self, claims: int, limit: int | None) -> list[bool]:
+    def grant_locally(self, claims: int, limit: int | None, max_limit: int | None = None) -> list[bool]:
         """Decide on a number of claims without Redis, from this gateway's last share of the limit."""
         slots = limit if self.own_slots is None else self.own_slots
-        return [not slots or self.held + position < slots for position in range(claims)]
+        if not (slots and claims):
+            return [True] * claims
+        extension = min(self.count_departed(), max((max_limit or inf) - (limit or slots), 0))
+        return [self.held + position < slots + extension for position in range(claims)]
 
     def take(self, waiter: Waiter) -> None:
         """Count the slots of a request that has just got its permit. The caller must call `free`."""
         self._count(waiter, 1)
         self.has_task_jobs |= is_task_job(self._pool, waiter.request)
 
+    def record_route(self, waiter: Waiter, endpoint: str) -> None:
+        """Note the server to which a request has been sent."""
+        waiter.endpoint = endpoint
+        if waiter.has_slot and not waiter.bypasses_limit:
+            name = endpoint + LIMIT
+            self.held_by_server[name] = self.held_by_server.get(name, 0) + 1
+
     def free(self, waiter: Waiter) -> None:
         """Give a request's slots back."""
         self._count(waiter, -1)
+        if waiter.endpoint and waiter.has_slot and not waiter.bypasses_limit:
+            name = waiter.endpoint + LIMIT
+            self.held_by_server[name] -= 1
+            if not self.held_by_server[name]:
+                del self.held_by_server[name]
 
     def _count(self, waiter: Waiter, change: int) -> None:
         self.held += change * waiter.holds_limit_slot

@@ -2,7 +2,7 @@
 -- KEYS[1]  hash: gateway id -> {"at": ms, "held": {"": slots}, "wants": [["", 1, rank in ms, true for a job]], "stalled": [],
 --          "waiting": n, "in_flight": n, "low_priority": [waiting, in flight], "protects": whether it has requests
 --          that are not of low priority, "servers": {engine: slots held there, engine .. " tasks": those
---          that tasks take}, "jobs": those in flight,
+--          that tasks take, endpoint .. " limit": slots of the limit in use there}, "jobs": those on serving servers,
 --          "models": [[server, model, ms since it was sent there]], "verdicts": a string with the learned slots}.
 --          Gateways up to 0.4.0 share the hash during an upgrade. They delete a row
 --          without "stalled", and name resources other than "". The policy's other keys are derived from it.
@@ -10,7 +10,8 @@
 --          prediction its engine, or "" if it has none, that engine's slots, and a limit of its own, or -1 if a worker
 --          holds its slot of the limit; and for a submission the slots that it shares with tasks]] in place of "at",
 --          "wants" and "stalled", and "counts": {counter: increment}, or "" to delete the row; 1 to announce that a
---          slot is free; the limit to use if none is published, or 0 for no limit; the queue's key prefix, or ""
+--          slot is free; the limit to use if none is published, or 0 for no limit; the queue's key prefix, or "";
+--          and optionally the slots that are held on servers that do not serve, and the most that they may extend the limit to
 -- Reply    {a digit per claim: 1 if granted; this gateway's share of the limit, or -1; 1 if another gateway protects;
 --          the other gateways' "servers", added up, as JSON; the sum of their "jobs"; a list of their "verdicts";
 --          and, only if its row has "models", theirs as JSON}
@@ -72,6 +73,8 @@ local limit = queue ~= '' and tonumber(call('GET', key:sub(1, -#'admission' - 1)
 if not limit and ARGV[4] ~= '0' then
   limit = tonumber(ARGV[4])
 end
+-- The limit is derived from the serving servers, so requests on any other take no part of it.
+local extension = ARGV[6] and limit and limit > 0 and math.max(math.min(ARGV[6] + 0, ARGV[7] - limit), 0) or 0
 local slots, has_backlog = limit or math.huge, false
 local has_workers = limit and queue ~= ''
 if has_workers then
@@ -102,7 +105,7 @@ for i, claim in ipairs(own.claims) do
   local has_room = not engine or (engine ~= '' and held(engine) < claim[4])
   if has_room and claim[6] then has_room = held(engine) + held(engine .. ' tasks') < claim[6] end
   local is_leased = claim[5] == -1
-  if has_room and (is_leased or taken < math.min(slots, claim[5] or slots)) then
+  if has_room and (is_leased or taken < math.min(slots + extension, claim[5] or math.huge)) then
     flags[i] = '1'
     if engine then own.servers[engine] = (own.servers[engine] or 0) + 1 end
     if not is_leased then
@@ -121,9 +124,10 @@ end
 
 if has_workers then
   local wanted = used + #wants + #denied
-  local reserved = math.max(used, math.min(wanted, math.ceil(limit / 2)))
+  -- It is negative if only workers' requests are on servers that do not serve.
+  local reserved = math.max(used - extension, math.min(wanted - extension, math.ceil(limit / 2)))
   local before = tonumber(call('GET', queue .. ':gateway_slots')) or 0
-  if reserved > 0 or before > 0 then
+  if reserved ~= 0 or before ~= 0 then
     call('SET', queue .. ':gateway_slots', string.format('%d', reserved), 'PX', PERMIT_MS)
   end
   local has_work = reserved < before and (has_backlog or call('EXISTS', queue .. ':3:due') == 1)

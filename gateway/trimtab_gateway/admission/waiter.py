@@ -183,6 +183,7 @@ class Waiter:
         room: the result of its last search for an engine.
         searches_at: when it may search again.
         engine: the one to which it was admitted, if admission chose it.
+        endpoint: the server that it has been sent to; empty before that.
     """
 
     held: HeldRequest
@@ -208,6 +209,7 @@ class Waiter:
     room: Room = Room()  # noqa: RUF009 - immutable
     searches_at: float = -inf
     engine: Engine | None = None
+    endpoint: str = ""
     permit: Permit | None = None
     remote_prefill: RemotePrefill | None = None
 

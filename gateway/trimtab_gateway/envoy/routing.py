@@ -142,6 +142,7 @@ class RoutedRequest:
         request = self._request
         service = self._service
         assignment = self._assignment
+        service.hold_queue.ledger.record_route(self._passage.waiter, assignment.engine.endpoint)
         service.hold_queue.meter.record_start(self._passage.waiter, request, assignment)
         is_llm = service.pool.settings.llm
         is_inference = service.pool.routes.classify(request).is_inference

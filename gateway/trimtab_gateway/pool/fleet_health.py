@@ -32,6 +32,7 @@ class FleetHealth:
         self._state = state
         self._clock = clock
         self._serving: list[Server] | None = None  # caches `serving`
+        self._serving_endpoints: frozenset[str] = frozenset()
         self._stalled: Collection[str] = ()
         self._stalled_at = 0.0
         self._neighbours: Sequence[FleetHealth] = ()
@@ -147,7 +148,14 @@ class FleetHealth:
         if self._serving is None:
             worst_tier = max(min((server.tier for server in self._members.servers), default=Tier.NORMAL), Tier.STALLED)
             self._serving = [server for server in self._members.servers if server.tier <= worst_tier]
+            self._serving_endpoints = frozenset(server.endpoint for server in self._serving)
         return self._serving
+
+    def serving_endpoints(self) -> frozenset[str]:
+        """Return the endpoints of the servers that requests go to."""
+        if self._serving is None:
+            self.serving()
+        return self._serving_endpoints
 
     def serving_engines(self) -> list[Engine]:
         """Return the engines of the servers that requests go to."""

@@ -33,6 +33,6 @@ def resolve_limits(settings: GatewaySettings) -> ServiceLimits:
     if (admission := settings.admission) is not None:
         return ServiceLimits(admission, admission, admission, slots_only)
     stated = settings.jobs or Admission()
-    jobs = replace(PACING, queue=stated.queue, slots=stated.slots or settings.slots)
+    jobs = replace(PACING, queue=stated.queue, slots=stated.slots or settings.slots, max_limit=stated.max_limit)
     servers = replace(PACING, slots=settings.slots) if settings.slots else jobs
     return ServiceLimits(slots_only, jobs, servers, slots_only)

@@ -75,8 +75,8 @@ def test_a_new_controller_keeps_the_servers_limit_admission_settings_and_models(
 
     before = parse_ranking(stored(KEYS.ranking))
     after = parse_ranking(redis.get(KEYS.ranking))
-    with_itl_target = replace(before.admission, inter_token_seconds=0.1)  # which that release did not publish
-    assert (after.seq, after.limit, after.admission) == (before.seq + 1, before.limit, with_itl_target)
+    completed = replace(before.admission, inter_token_seconds=0.1, max_limit=4)  # which that release did not publish
+    assert (after.seq, after.limit, after.admission) == (before.seq + 1, before.limit, completed)
     assert [(row.endpoint, row.weight, row.cache_tokens) for row in after.endpoints] == [
         (row.endpoint, row.weight, row.cache_tokens) for row in before.endpoints
     ]

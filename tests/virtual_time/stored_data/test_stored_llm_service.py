@@ -117,7 +117,8 @@ def test_a_new_controller_keeps_the_servers_limit_admission_settings_and_models(
 
     before = stored_ranking(dump)
     after = parse_ranking(redis.get(KEYS.ranking))
-    assert (after.seq, after.limit, after.admission) == (before.seq + 1, before.limit, before.admission)
+    completed = replace(before.admission, max_limit=4)  # which those releases did not publish
+    assert (after.seq, after.limit, after.admission) == (before.seq + 1, before.limit, completed)
     assert servers(after) == servers(before)
     assert redis.get(KEYS.models) == models
 

@@ -106,7 +106,7 @@ def test_a_row_has_the_claims_the_requests_and_each_count_once(run):
             "counts": {"arrived": 2},
         }
         assert (second["held"], second["in_flight"], second["counts"]) == ({"": 2}, 2, {"arrived": 1, "admitted": 2})
-        assert second["servers"] == {SERVER: 2}
+        assert second["servers"] == {SERVER: 2, f"{SERVER} limit": 2}
         assert (redis.calls[0]["limit"], redis.calls[0]["queue"]) == (3, "trimtab:{models/llm}:queue:jobs")
 
     assert run(scenario).calls[-1] | {"at": 0, "queue": ""} == {"at": 0, "row": "", "freed": 1, "limit": 3, "queue": ""}
