@@ -18,11 +18,13 @@ READY_LINE = "Trimtab is serving at"
 class Serve:
     """A context manager that runs `trimtab serve` with these arguments, and waits until it has printed its URL."""
 
-    def __init__(self, log: Path, *arguments: str, trimtab: Sequence[str] = TRIMTAB, port: int = 0) -> None:
+    def __init__(
+        self, log: Path, *arguments: str, trimtab: Sequence[str] = TRIMTAB, port: int = 0, host: str = "127.0.0.1"
+    ) -> None:
         self._log = log
         self.port = port or free_port()
-        self.url = f"http://127.0.0.1:{self.port}"
-        self._command = [*trimtab, "serve", *arguments, f"--listen=127.0.0.1:{self.port}"]
+        self.url = f"http://{host}:{self.port}"
+        self._command = [*trimtab, "serve", *arguments, f"--listen={host}:{self.port}"]
 
     def __enter__(self) -> Self:
         self.process = Process.start("serve", self._command, log=self._log, ready=lambda: READY_LINE in self.output())

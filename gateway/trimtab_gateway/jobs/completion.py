@@ -26,7 +26,7 @@ POLL_TIMEOUT_SECONDS = 10.0
 """A poll is repeated after this long. With the pause, it must be below `engines.tasks.JOB_SECONDS`."""
 UNKNOWN_SECONDS = 2.0
 """A task is lost once its server has denied it for this long. Less repeats those that a server lists late."""
-UNREADABLE_SECONDS = 15.0
+UNREADABLE_SECONDS = 45.0
 """The same while its polls fail. Less repeats a task after a brief network fault, and more delays it after a crash."""
 SILENT_SECONDS = 3600.0
 """The same while they time out, unless the service has a timeout. The task itself may be blocking its server."""

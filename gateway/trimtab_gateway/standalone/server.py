@@ -13,6 +13,7 @@ from typing import Any
 from trimtab_gateway.envoy.shutdown import HOW_TO_STOP
 from trimtab_gateway.envoy_config.config import EnvoyConfig
 from trimtab_gateway.envoy_config.feature import Features
+from trimtab_gateway.envoy_config.retransmissions import limit_retransmissions
 from trimtab_gateway.runtime.hangup import handle_hangups
 from trimtab_gateway.runtime.tasks import wait_for_event
 from trimtab_gateway.server import PickerServer
@@ -191,6 +192,7 @@ async def _run_picker(picker: PickerServer) -> None:
 def _prepare_envoy(options: Options, addresses: Addresses, config: EnvoyConfig) -> Envoy:
     """Complete and save Envoy's configuration, and return the Envoy that will use it."""
     adapt_config(config, addresses)
+    limit_retransmissions(config)
     options.features.finish(config)
     return Envoy(
         options.envoy_program,

@@ -31,6 +31,7 @@ from trimtab_gateway.commands.gateway.policies import PolicyFolder
 from trimtab_gateway.envoy_config.config import CONFIG_FILE
 from trimtab_gateway.envoy_config.dual_stack import listen_on_both_families
 from trimtab_gateway.envoy_config.feature import Features
+from trimtab_gateway.envoy_config.retransmissions import limit_retransmissions
 from trimtab_gateway.grpc.tls import certificate
 from trimtab_gateway.server import ListenError, serve
 from trimtab_gateway.services.policy_services import Sources
@@ -117,6 +118,7 @@ def _render_envoy_config(arguments: argparse.Namespace, features: Features) -> N
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         config = features.apply(shipped, folder)
         listen_on_both_families(config)
+        limit_retransmissions(config)
         features.finish(config)
         config.save()
         if not all("transport_socket" in chain for chain in config.listener["filter_chains"]):

@@ -85,7 +85,7 @@ def test_the_servers_words_reach_the_job_but_not_the_log(complete):
     assert (failure.reason, failure.message) == ("the work failed on the server", "the work failed on the server: OOM")
 
 
-@pytest.mark.parametrize(("page", "grace_seconds"), [(404, 2), (500, 15), ({}, 15), (None, 15), (TimeoutError, 60)])
+@pytest.mark.parametrize(("page", "grace_seconds"), [(404, 2), (500, 45), ({}, 45), (None, 45), (TimeoutError, 60)])
 def test_a_task_is_lost_only_if_its_polls_keep_failing(complete, page, grace_seconds):
     def flicker(_, seconds):
         if seconds > 4 * grace_seconds:
