@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Self
 
-from trimtab_gateway.envoy import access_log, eds, ext_proc, first_token, health, prefill, upload_size
+from trimtab_gateway.envoy import access_log, eds, first_token, health, upload_size
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.shutdown import drain
 from trimtab_gateway.envoy_config.feature import Features
@@ -28,6 +28,7 @@ from trimtab_gateway.services.jobs import accepts_jobs
 from trimtab_gateway.services.policy_services import PolicyServices, Sources
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.services.status_log import StatusLog
+from trimtab_gateway.stages import ext_proc, prefill
 
 if TYPE_CHECKING:
     from trimtab_gateway.dashboard.http import HttpServer

@@ -11,7 +11,7 @@ from hpack import Decoder, Encoder, NeverIndexedHeaderTuple
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.shared_state import SharedState
-from trimtab_gateway.envoy import eds, ext_proc, first_token, health, upload_size
+from trimtab_gateway.envoy import eds, first_token, health, upload_size
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.grpc.connection import GrpcServer
 from trimtab_gateway.grpc.frames import (
@@ -30,6 +30,7 @@ from trimtab_gateway.grpc.stream import GrpcStream
 from trimtab_gateway.server import grpc_methods
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service, Shared
+from trimtab_gateway.stages import ext_proc
 
 PATHS = (ext_proc.PATH, eds.PATH, first_token.PATH, upload_size.PATH, health.CHECK, health.WATCH, b"/nothing")
 

@@ -13,7 +13,7 @@ from lab.clients.http2 import encode_request_headers, for_each_frame, grpc_messa
 from lab.counts.workloads import Workload
 from lab.models.servers.calls import Call, Reply
 from lab.models.servers.plain import Server
-from trimtab_gateway.envoy import ext_proc, first_token
+from trimtab_gateway.envoy import first_token
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.protos import FirstToken, ProcessingRequest, ProcessingResponse
 from trimtab_gateway.envoy.proxy import SERVED, UPLOAD_NAMESPACE
@@ -22,6 +22,7 @@ from trimtab_gateway.grpc.connection import GrpcServer
 from trimtab_gateway.grpc.frames import FRAME_HEADER, MAX_FRAME_BYTES, PREFACE, Flag, FrameKind
 from trimtab_gateway.grpc.writer import MESSAGE_PREFIX
 from trimtab_gateway.server import grpc_methods
+from trimtab_gateway.stages import ext_proc
 
 INLINE_BODY_BYTES = 8192
 """As in `uploads.lua`."""

@@ -5,10 +5,11 @@ import json
 from support.ext_proc import ProxyPeer, header_list
 from support.gateway_pools import Pools, number_of
 
-from trimtab_gateway.envoy import ext_proc, upload_size
+from trimtab_gateway.envoy import upload_size
 from trimtab_gateway.envoy.protos import ProcessingRequest, UploadSize
 from trimtab_gateway.envoy.proxy import FIRST_ATTEMPT, SERVED, UPLOAD_NAMESPACE
 from trimtab_gateway.envoy.replies import DESTINATION, FACTS
+from trimtab_gateway.stages import ext_proc
 
 
 class PlayedEnvoy(ProxyPeer):

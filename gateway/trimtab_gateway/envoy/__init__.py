@@ -1,1 +1,1 @@
-"""The gRPC services that Envoy calls: external processing, endpoint discovery, access log and health."""
+"""Envoy's protocols: the messages of external processing, endpoint discovery, the access log and health."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from copy import deepcopy
 
 from trimtab_gateway.envoy.eds import PREFILL_SCRIPT
-from trimtab_gateway.envoy.prefill import PLAN
 from trimtab_gateway.envoy_config.config import EXT_PROC, ROUTER, EnvoyConfig, lua_filter, named
 from trimtab_gateway.envoy_config.feature import Feature
 from trimtab_gateway.services.directory import PREFILL_POOL
+from trimtab_gateway.stages.prefill import PLAN
 
 
 class RemotePrefill(Feature):

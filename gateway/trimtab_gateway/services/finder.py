@@ -33,7 +33,7 @@ LISTING_POLL_SECONDS = 0.01
 
 
 class RequestBody(Protocol):
-    """What the search for a service needs from a request's body. See `envoy.body.Body`."""
+    """What the search for a service needs from a request's body. See `stages.body.Body`."""
 
     is_read: bool
     document: Mapping[str, Any] | None

@@ -10,11 +10,11 @@ from functools import lru_cache, partial
 from typing import Any, cast
 
 from lab.models.servers.calls import Call, Reply
-from trimtab_gateway.envoy import ext_proc
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.protos import ProcessingRequest, ProcessingResponse, ProtocolConfiguration, UploadSize
 from trimtab_gateway.envoy.proxy import FIRST_ATTEMPT, SERVED, UPLOAD_NAMESPACE
 from trimtab_gateway.grpc.call import Call as GrpcCall
+from trimtab_gateway.stages import ext_proc
 
 Headers = tuple[tuple[str, str], ...]
 ROUTING_NAMESPACE = "envoy.lb"

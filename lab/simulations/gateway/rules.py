@@ -67,9 +67,9 @@ RULES = {
     "slo-limit": Rule(
         {"trimtab_gateway.engines.predictions.Predictions._update_limit": _returning(None)}, _with_any("slo")
     ),
-    "upload-wait": Rule({"trimtab_gateway.envoy.upload.MAX_WAIT_SECONDS": 0.0}, _with_any("slow_upload_share")),
+    "upload-wait": Rule({"trimtab_gateway.stages.upload.MAX_WAIT_SECONDS": 0.0}, _with_any("slow_upload_share")),
     "download-release": Rule(
-        {"trimtab_gateway.envoy.routing.RoutedRequest._detect_end_of_work": _returning(None)},
+        {"trimtab_gateway.stages.routing.RoutedRequest._detect_end_of_work": _returning(None)},
         _with_any("slow_download_share"),
     ),
     "task-load": Rule({"trimtab_gateway.engines.tasks.Tasks.count": 0}, _choosing_with("task")),

@@ -12,11 +12,11 @@ from lab.clients.http2 import Peer, grpc_message
 from lab.clock import VirtualClock
 from trimtab_gateway.envoy import messages_pb2
 from trimtab_gateway.envoy.body_modes import FULL_DUPLEX_STREAMED
-from trimtab_gateway.envoy.ext_proc import PATH
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.envoy.proxy import SERVED
 from trimtab_gateway.envoy.replies import DESTINATION
 from trimtab_gateway.grpc.frames import Flag, FrameKind, frame
+from trimtab_gateway.stages.ext_proc import PATH
 
 BROKEN = "10.0.0.1:8000"
 REAL = {

@@ -17,8 +17,6 @@ from trimtab.contract import Admission, Endpoint, ranking_document
 from trimtab_gateway.admission.order import OVERTAKING_SECONDS
 from trimtab_gateway.admission.refusal import PATIENT_WAIT_SECONDS
 from trimtab_gateway.engines.reading import EngineReading, Reading
-from trimtab_gateway.envoy import ext_proc
-from trimtab_gateway.envoy.body_transfer import UPLOAD_SECONDS
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.envoy.replies import DESTINATION
 from trimtab_gateway.grpc import writer
@@ -26,6 +24,8 @@ from trimtab_gateway.grpc.frames import FrameKind, frame
 from trimtab_gateway.pool.progress import MAX_GUESS_SECONDS
 from trimtab_gateway.pool.server import MAX_STALL_SECONDS
 from trimtab_gateway.request import body as request_body
+from trimtab_gateway.stages import ext_proc
+from trimtab_gateway.stages.body_transfer import UPLOAD_SECONDS
 
 INSTANT = 2**-10
 WEB = {"limit": 1, "admission": Admission(response_seconds=4.0, queue="jobs")}

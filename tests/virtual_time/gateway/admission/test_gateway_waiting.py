@@ -10,10 +10,10 @@ from support.ext_proc import ProxyPeer
 from lab.clients.http2 import grpc_message
 from trimtab.contract import Endpoint, ranking_document
 from trimtab_gateway.admission.wait_plan import MAX_WAIT_SECONDS
-from trimtab_gateway.envoy.ext_proc import PATH
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.grpc.frames import FrameKind, frame
 from trimtab_gateway.services.service import Shared
+from trimtab_gateway.stages.ext_proc import PATH
 
 EDS = b"/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints"
 HEADERS = ProcessingRequest(request_headers={}).SerializeToString()

@@ -7,10 +7,10 @@ from support.ext_proc import ProxyPeer
 
 from lab.clients.http2 import encode_request_headers, grpc_message
 from trimtab.contract import Endpoint, ranking_document
-from trimtab_gateway.envoy.ext_proc import PATH
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.grpc import budget, writer
 from trimtab_gateway.grpc.frames import MAX_FRAME_BYTES, Flag, FrameKind, frame
+from trimtab_gateway.stages.ext_proc import PATH
 
 HEADERS = ProcessingRequest(request_headers={}).SerializeToString()
 SERVER = "http://10.0.0.1:8000"

@@ -18,7 +18,6 @@ from lab.clock import VirtualEventLoop
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import ranking_document
 from trimtab_gateway.envoy.body_modes import FULL_DUPLEX_STREAMED
-from trimtab_gateway.envoy.ext_proc import PATH
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.grpc import listener
 from trimtab_gateway.grpc.frames import FRAME_HEADER, PREFACE, Flag, FrameKind, frame
@@ -26,6 +25,7 @@ from trimtab_gateway.grpc.tls import Certificate
 from trimtab_gateway.server import serve
 from trimtab_gateway.services.policy_services import Sources
 from trimtab_gateway.services.service import Shared
+from trimtab_gateway.stages.ext_proc import PATH
 
 POLICY = "models/llm"
 STREAMED_BODIES = {"request_body_mode": FULL_DUPLEX_STREAMED, "response_body_mode": FULL_DUPLEX_STREAMED}

@@ -10,8 +10,6 @@ from trimtab.balancer.prompt import Prompt
 from trimtab.balancer.shared_state import RESPONSE_RECORD_POLL_SECONDS, RESPONSE_RECORD_WAIT_SECONDS
 from trimtab_gateway.admission.passage import Passage
 from trimtab_gateway.envoy import replies
-from trimtab_gateway.envoy.body_transfer import BodyTransfer
-from trimtab_gateway.envoy.prefill import PrefillPlan
 from trimtab_gateway.envoy.proxy import Proxy
 from trimtab_gateway.grpc.call import OutOfMemory
 from trimtab_gateway.pool.server import ServerPool
@@ -22,6 +20,8 @@ from trimtab_gateway.request.document import NO_EXCERPT, parse_or_scan, read_bod
 from trimtab_gateway.request.models import models_in_body
 from trimtab_gateway.services.lookup import Destination
 from trimtab_gateway.services.service import Service
+from trimtab_gateway.stages.body_transfer import BodyTransfer
+from trimtab_gateway.stages.prefill import PrefillPlan
 from trimtab_gateway.state.follow_up import FollowUp
 
 _NO_ROUTE = replies.Route()

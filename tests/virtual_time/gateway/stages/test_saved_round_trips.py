@@ -8,12 +8,12 @@ import pytest
 from support.ext_proc import header_list
 from support.played_envoy import PlayedEnvoy
 
-from trimtab_gateway.envoy import ext_proc
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.envoy.proxy import UPLOAD_NAMESPACE
 from trimtab_gateway.envoy.replies import REUSE
 from trimtab_gateway.grpc.budget import EXPECTED_BYTES, LARGE_MESSAGE_BYTES
 from trimtab_gateway.grpc.frames import FrameKind
+from trimtab_gateway.stages import ext_proc
 
 BODY = json.dumps({"prompt": "wörd " * 200, "stream": True}, ensure_ascii=False).encode()
 

@@ -14,8 +14,8 @@ from lab.models.servers.plain import ServerSpec
 from lab.simulations.gateway.player import judge
 from lab.simulations.gateway.scenes import Scene
 from lab.simulations.gateway.scripted import Fleet, play
-from trimtab_gateway.envoy.upload import MAX_WAIT_SECONDS, SILENT_SECONDS
 from trimtab_gateway.request.proxy_buffers import ProxyBuffers
+from trimtab_gateway.stages.upload import MAX_WAIT_SECONDS, SILENT_SECONDS
 
 SPEECH = Scene(requests=60, work_seconds=0.3, load=0.45, states_slots=True, slow_upload_share=0.3)
 

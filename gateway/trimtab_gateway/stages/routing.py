@@ -11,11 +11,7 @@ from typing import Self
 from trimtab.integrations.streams import is_event_stream
 from trimtab_gateway.admission.passage import Passage
 from trimtab_gateway.envoy import replies
-from trimtab_gateway.envoy.body import Body
-from trimtab_gateway.envoy.failover import has_spare_servers, is_repeatable
-from trimtab_gateway.envoy.prefill import PrefillPlan
 from trimtab_gateway.envoy.proxy import Proxy, ResponseHeaders
-from trimtab_gateway.envoy.response import ResponseTracker
 from trimtab_gateway.envoy.token_events import marker_for
 from trimtab_gateway.grpc.stream import UNAVAILABLE, GrpcError
 from trimtab_gateway.request.answer import (
@@ -43,6 +39,10 @@ from trimtab_gateway.services.fleet_commands import FleetCommand
 from trimtab_gateway.services.job_tasks import describe_check
 from trimtab_gateway.services.lookup import Destination
 from trimtab_gateway.services.service import Service, Shared
+from trimtab_gateway.stages.body import Body
+from trimtab_gateway.stages.failover import has_spare_servers, is_repeatable
+from trimtab_gateway.stages.prefill import PrefillPlan
+from trimtab_gateway.stages.response import ResponseTracker
 from trimtab_gateway.state.follow_up import FollowUp
 from trimtab_gateway.state.holders import HOLDER_DOWN, HOLDER_GONE
 from trimtab_gateway.state.issued import IssuedNames

@@ -10,11 +10,8 @@ from contextlib import nullcontext
 
 from trimtab_gateway.admission.leases import is_verified
 from trimtab_gateway.admission.passage import Passage, check_priority
-from trimtab_gateway.envoy.body import Body
-from trimtab_gateway.envoy.body_transfer import BodyTransfer
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.proxy import Proxy
-from trimtab_gateway.envoy.routing import route
 from trimtab_gateway.grpc.call import Call
 from trimtab_gateway.request.answer import Answered
 from trimtab_gateway.request.headers import JOB_HEADER, LEASE_HEADER, Request
@@ -30,6 +27,9 @@ from trimtab_gateway.services.job_tasks import apply_task_step
 from trimtab_gateway.services.jobs import name_service
 from trimtab_gateway.services.lookup import Destination
 from trimtab_gateway.services.service import Service
+from trimtab_gateway.stages.body import Body
+from trimtab_gateway.stages.body_transfer import BodyTransfer
+from trimtab_gateway.stages.routing import route
 
 PATH = b"/envoy.service.ext_proc.v3.ExternalProcessor/Process"
 _NO_LEASE = nullcontext()

@@ -4,11 +4,11 @@ import pytest
 from support.gateway_pools import endpoint
 
 from trimtab.contract import Admission
-from trimtab_gateway.envoy.failover import is_repeatable
 from trimtab_gateway.envoy.replies import FAILOVER, REUSE, STATE_FIELD
 from trimtab_gateway.profiles.catalog import Profiles
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.traffic import JOB
+from trimtab_gateway.stages.failover import is_repeatable
 
 CHAT = "POST /v1/chat/completions"
 EMBED = "POST /v1/embeddings"

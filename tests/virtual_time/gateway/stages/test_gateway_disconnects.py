@@ -14,12 +14,13 @@ from lab.clock import VirtualClock, VirtualEventLoop
 from trimtab.balancer.prompt import MAX_BODY_BYTES
 from trimtab.contract import Admission
 from trimtab_gateway.engines.reading import EngineReading, Reading
-from trimtab_gateway.envoy import ext_proc, upload_size
+from trimtab_gateway.envoy import upload_size
 from trimtab_gateway.envoy.protos import ProcessingRequest, UploadSize
 from trimtab_gateway.envoy.proxy import MAX_TOTAL_WAIT_SECONDS, UPLOAD_NAMESPACE
 from trimtab_gateway.grpc.call import Call
 from trimtab_gateway.grpc.frames import Flag, FrameKind, frame
 from trimtab_gateway.pool.progress import MAX_GUESS_SECONDS
+from trimtab_gateway.stages import ext_proc
 
 INSTANT = 2**-10
 PROXY_MEMORY_BYTES = 32 << 20

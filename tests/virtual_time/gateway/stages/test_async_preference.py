@@ -7,8 +7,8 @@ from support.ext_proc import ProxyPeer, header_list
 from support.gateway_pools import Pools
 
 from lab.clock import VirtualClock
-from trimtab_gateway.envoy import ext_proc
 from trimtab_gateway.envoy.protos import ProcessingRequest
+from trimtab_gateway.stages import ext_proc
 
 
 @pytest.mark.parametrize(

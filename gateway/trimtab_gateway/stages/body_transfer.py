@@ -15,12 +15,12 @@ from trimtab_gateway.envoy import replies
 from trimtab_gateway.envoy.body_modes import STREAMED
 from trimtab_gateway.envoy.protos import ProcessingRequest, UploadSize
 from trimtab_gateway.envoy.proxy import Proxy
-from trimtab_gateway.envoy.upload import Upload
 from trimtab_gateway.grpc.call import Fragment, OutOfMemory
 from trimtab_gateway.request.answer import NO_ROOM_FOR_BODY, Answered
 from trimtab_gateway.request.body import MAX_OPTIONAL_BYTES, BodyCollector
 from trimtab_gateway.request.document import ModelScanner
 from trimtab_gateway.runtime import http_status
+from trimtab_gateway.stages.upload import Upload
 
 UPLOAD_SECONDS = 10.0
 """How long a streamed body may take to arrive. A slower one is routed by load, which frees its memory."""

@@ -12,12 +12,12 @@ from support.gateway_pools import change_settings
 from lab.clock import VirtualClock, VirtualEventLoop
 from trimtab.balancer.base import RESPONSE_RECORD_WAIT_SECONDS, selector_of
 from trimtab.contract import Endpoint, ranking_document
-from trimtab_gateway.envoy import body_transfer, ext_proc
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.envoy.replies import DESTINATION
 from trimtab_gateway.grpc import budget, writer
 from trimtab_gateway.grpc.frames import MAX_FRAME_BYTES, Flag, FrameKind, frame
 from trimtab_gateway.request import body as request_body
+from trimtab_gateway.stages import body_transfer, ext_proc
 
 SERVERS = ("http://10.0.0.1:8000", "http://10.0.0.2:8000")
 BUNDLED = {}
