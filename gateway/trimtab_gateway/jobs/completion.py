@@ -11,10 +11,10 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 from trimtab_gateway.engines.readers.parsing import read_object
+from trimtab_gateway.follow_ups.names import id_keys
 from trimtab_gateway.jobs.formats import MAX_SUMMARY_CHARACTERS, StoredResponse
 from trimtab_gateway.profiles.outcome import OutcomeRules, WorkState
 from trimtab_gateway.request.job_check import END_STEP, POLL_STEP, JobCheck
-from trimtab_gateway.state.names import id_keys
 
 POLL_SHARE = 0.05
 """The pause between polls, as a part of the task's age. The slot may idle for that long after the task."""

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
+from trimtab_gateway.follow_ups.names import find_cookie, find_names
 from trimtab_gateway.request.document import Excerpt
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service
-from trimtab_gateway.state.names import find_cookie, find_names
 
 MAX_ASKED_SERVICES = 64
 """Bounds the calls to Redis for a name that this gateway does not know."""

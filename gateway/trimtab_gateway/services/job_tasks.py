@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from http import HTTPStatus
 
+from trimtab_gateway.follow_ups.holders import HOLDER_GONE
 from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.profiles.routes import JOB_POLL_ROUTE
 from trimtab_gateway.request.answer import Answer, Answered
 from trimtab_gateway.request.headers import JOB_HEADER, Classification, Holder, Request
 from trimtab_gateway.request.job_check import END_STEP, NO_CHECK, JobCheck
 from trimtab_gateway.services.service import Service
-from trimtab_gateway.state.holders import HOLDER_GONE
 
 
 def describe_check(service: Service, request: Request, engine: Engine) -> str:

@@ -19,6 +19,8 @@ from trimtab_gateway.admission.hold_queue import WAIT_REQUESTS, WAIT_SECONDS, Ho
 from trimtab_gateway.admission.leases import Leases
 from trimtab_gateway.admission.messages import RefusalSummary
 from trimtab_gateway.capacity.record import Source
+from trimtab_gateway.follow_ups.bindings import Bindings, Memory
+from trimtab_gateway.follow_ups.follow_up import FollowUp
 from trimtab_gateway.grpc.stream import WatchRegistry
 from trimtab_gateway.pool.adapter_loader import AdapterLoader
 from trimtab_gateway.pool.client import Page
@@ -44,8 +46,6 @@ from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.scheduler import Scheduler
 from trimtab_gateway.services.direct import DirectService
 from trimtab_gateway.services.outcomes import Outcomes
-from trimtab_gateway.state.bindings import Bindings, Memory
-from trimtab_gateway.state.follow_up import FollowUp
 
 
 class JobQueues(Protocol):

@@ -11,6 +11,7 @@ from trimtab.balancer.shared_state import RESPONSE_RECORD_POLL_SECONDS, RESPONSE
 from trimtab_gateway.admission.passage import Passage
 from trimtab_gateway.envoy import replies
 from trimtab_gateway.envoy.proxy import Proxy
+from trimtab_gateway.follow_ups.follow_up import FollowUp
 from trimtab_gateway.grpc.call import OutOfMemory
 from trimtab_gateway.pool.server import ServerPool
 from trimtab_gateway.profiles.routes import MAX_CACHED_CHARACTERS, find_model_fields
@@ -22,7 +23,6 @@ from trimtab_gateway.services.lookup import Destination
 from trimtab_gateway.services.service import Service
 from trimtab_gateway.stages.body_transfer import BodyTransfer
 from trimtab_gateway.stages.prefill import PrefillPlan
-from trimtab_gateway.state.follow_up import FollowUp
 
 _NO_ROUTE = replies.Route()
 

@@ -13,6 +13,9 @@ from trimtab_gateway.admission.passage import Passage
 from trimtab_gateway.envoy import replies
 from trimtab_gateway.envoy.proxy import Proxy, ResponseHeaders
 from trimtab_gateway.envoy.token_events import marker_for
+from trimtab_gateway.follow_ups.follow_up import FollowUp
+from trimtab_gateway.follow_ups.holders import HOLDER_DOWN, HOLDER_GONE
+from trimtab_gateway.follow_ups.issued import IssuedNames
 from trimtab_gateway.grpc.stream import UNAVAILABLE, GrpcError
 from trimtab_gateway.request.answer import (
     ALL_SERVERS_ASLEEP,
@@ -43,9 +46,6 @@ from trimtab_gateway.stages.body import Body
 from trimtab_gateway.stages.failover import has_spare_servers, is_repeatable
 from trimtab_gateway.stages.prefill import PrefillPlan
 from trimtab_gateway.stages.response import ResponseTracker
-from trimtab_gateway.state.follow_up import FollowUp
-from trimtab_gateway.state.holders import HOLDER_DOWN, HOLDER_GONE
-from trimtab_gateway.state.issued import IssuedNames
 
 DOWNLOAD_SLOT_SECONDS = 1.0
 """How long a response with a length keeps its slot after its headers. Some servers refuse work until they have sent it.

@@ -8,7 +8,7 @@ import socket
 from collections.abc import Callable
 from contextlib import closing, suppress
 
-from trimtab_gateway.state.bindings import Binding, Memory, decode_binding, encode_binding
+from trimtab_gateway.follow_ups.bindings import Binding, Memory, decode_binding, encode_binding
 
 LINES_PER_STEP = 200
 """Bindings that are copied between two turns of the event loop. More copy faster, and delay requests for longer."""

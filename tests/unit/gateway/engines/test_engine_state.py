@@ -8,7 +8,7 @@ from support.gateway_pools import MODEL, Pools, answer, endpoint, number_of
 
 from lab.clock import VirtualClock
 from trimtab_gateway.engines.reading import EngineReading, Reading
-from trimtab_gateway.state.holders import is_up
+from trimtab_gateway.follow_ups.holders import is_up
 
 SYSTEM_PROMPT = "s" * 6000
 

@@ -3,10 +3,10 @@
 import pytest
 
 from trimtab.contract import Admission
+from trimtab_gateway.follow_ups.names import id_keys
 from trimtab_gateway.pool.identify import Inspection
 from trimtab_gateway.pool.model_lists import ModelLists
 from trimtab_gateway.services.jobs import describe_services
-from trimtab_gateway.state.names import id_keys
 
 
 @pytest.fixture

@@ -10,11 +10,11 @@ import pytest
 
 from lab.clock import VirtualEventLoop
 from trimtab_gateway.envoy.shutdown import DRAIN_SECONDS
+from trimtab_gateway.follow_ups.bindings import Memory
 from trimtab_gateway.standalone.drain import DOUBT_SECONDS, IDLE_SECONDS, EnvoyDrain
 from trimtab_gateway.standalone.envoy_process import Envoy
 from trimtab_gateway.standalone.handover.binding_link import BindingLink
 from trimtab_gateway.standalone.stream_activity import WINDOW_SECONDS
-from trimtab_gateway.state.bindings import Memory
 
 ID = "0b5d1c7e-53a2-4f0e-9c41-7d2e8a6b3f10"
 EVENTS = {"content-type": "text/event-stream"}

@@ -9,13 +9,13 @@ from contextlib import ExitStack
 import pytest
 
 from trimtab_common.errors import TrimtabError
+from trimtab_gateway.follow_ups.bindings import Binding, Memory
 from trimtab_gateway.jobs.storage.shared_child import AdoptedChild, start_shared_child
 from trimtab_gateway.standalone.handover import protocol
 from trimtab_gateway.standalone.handover.binding_link import BindingLink
 from trimtab_gateway.standalone.handover.ports import claim_port
 from trimtab_gateway.standalone.handover.protocol import Incumbent, Offer
 from trimtab_gateway.standalone.urls import Address
-from trimtab_gateway.state.bindings import Binding, Memory
 
 
 @pytest.fixture

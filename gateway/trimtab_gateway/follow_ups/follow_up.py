@@ -8,6 +8,9 @@ from collections.abc import Collection, Iterable
 from trimtab._clock import Clock
 from trimtab.balancer.shared_state import rendezvous_order
 from trimtab_gateway.admission.holding import holds_submission
+from trimtab_gateway.follow_ups.bindings import Binding, Bindings
+from trimtab_gateway.follow_ups.holders import check_owner, holder_of_files, holder_of_ids, is_draining, is_up, relocate
+from trimtab_gateway.follow_ups.names import Names, cookie_for, find_cookie, find_names
 from trimtab_gateway.pool.server import Engine, Tier
 from trimtab_gateway.profiles.profile import StateRules
 from trimtab_gateway.profiles.routes import JOB_POLL_ROUTE, UNKNOWN_ROUTE
@@ -15,9 +18,6 @@ from trimtab_gateway.request.answer import JOB_NOT_TAKEN, Answered
 from trimtab_gateway.request.document import MAX_EXCERPT_BYTES, Excerpt
 from trimtab_gateway.request.headers import Holder, Request
 from trimtab_gateway.scheduling.scheduler import Scheduler
-from trimtab_gateway.state.bindings import Binding, Bindings
-from trimtab_gateway.state.holders import check_owner, holder_of_files, holder_of_ids, is_draining, is_up, relocate
-from trimtab_gateway.state.names import Names, cookie_for, find_cookie, find_names
 
 _NO_NAMES = Names()
 

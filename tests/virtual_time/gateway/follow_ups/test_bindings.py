@@ -7,8 +7,8 @@ import pytest
 from redis.asyncio import Redis
 
 from trimtab._redis_topology import RedisTopology
-from trimtab_gateway.state import bindings
-from trimtab_gateway.state.bindings import RETRY_SECONDS, Binding, Bindings, Memory
+from trimtab_gateway.follow_ups import bindings
+from trimtab_gateway.follow_ups.bindings import RETRY_SECONDS, Binding, Bindings, Memory
 
 A, B, C = (Binding((name,)) for name in "abc")
 

@@ -9,13 +9,13 @@ from http import HTTPStatus
 from trimtab.integrations.streams import is_event_stream
 from trimtab_gateway.admission.holding import is_task_job
 from trimtab_gateway.engines.readers.parsing import read_object
+from trimtab_gateway.follow_ups.bindings import Binding
+from trimtab_gateway.follow_ups.follow_up import FollowUp
+from trimtab_gateway.follow_ups.names import file_keys, id_keys
 from trimtab_gateway.request.document import MAX_EXCERPT_BYTES
 from trimtab_gateway.request.headers import as_integer
 from trimtab_gateway.request.ids import ids_in_json, ids_in_url, ids_outside_lists
 from trimtab_gateway.scheduling.assignment import Assignment
-from trimtab_gateway.state.bindings import Binding
-from trimtab_gateway.state.follow_up import FollowUp
-from trimtab_gateway.state.names import file_keys, id_keys
 
 SUBMISSION_SECONDS = 0.5
 """A response with an id that comes sooner has only accepted the work. A later one has probably done it."""

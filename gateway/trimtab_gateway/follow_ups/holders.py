@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from http import HTTPStatus
 
+from trimtab_gateway.follow_ups.bindings import Binding
 from trimtab_gateway.pool.health_check import REFUSED
 from trimtab_gateway.pool.pool import Pool
 from trimtab_gateway.pool.server import Tier
@@ -12,7 +13,6 @@ from trimtab_gateway.pool.upstream import IP_SUFFIX
 from trimtab_gateway.request.answer import Answered, error
 from trimtab_gateway.request.headers import Holder, Request
 from trimtab_gateway.request.ids import ids_in_url
-from trimtab_gateway.state.bindings import Binding
 
 HOLDER_GONE = error(
     HTTPStatus.GONE, "The server that had this request's task or file is gone. Submit the work again.", "state_lost"

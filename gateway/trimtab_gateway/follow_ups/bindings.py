@@ -20,7 +20,7 @@ from trimtab.contract import Keys
 from trimtab_gateway.runtime.lag import timeout_without_lag
 from trimtab_gateway.runtime.redis_errors import explain_error
 
-SCRIPT = files("trimtab_gateway.state").joinpath("bindings.lua").read_text(encoding="utf-8")
+SCRIPT = files("trimtab_gateway.follow_ups").joinpath("bindings.lua").read_text(encoding="utf-8")
 MAX_NAMES = 100_000
 """The names in a gateway's memory, which take about 30 MB, and those of one service in Redis."""
 TTL_SECONDS = 7 * 86400
