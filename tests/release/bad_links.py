@@ -24,7 +24,7 @@ PAUSE_SECONDS = 80
 
 
 class Handler(BaseHTTPRequestHandler):
-    """`/render/SECONDS` sleeps, `/stream/CHUNKS` sends ten chunks a second, and `/tasks` issues an id."""
+    """`/render/SECONDS` sleeps, `/stream/CHUNKS/SECONDS` streams and then sleeps, and `/tasks` issues an id."""
 
     def do_POST(self):
         self.rfile.read(int(self.headers["Content-Length"]))
@@ -35,6 +35,7 @@ class Handler(BaseHTTPRequestHandler):
             for _ in range(int(arguments[0])):
                 self.wfile.write(CHUNK)
                 time.sleep(0.1)
+            time.sleep(float(arguments[1]))
         elif route == "tasks":
             self.server.tasks.append(str(uuid.uuid4()))
             self.answer(202, json.dumps({"task_id": self.server.tasks[-1]}).encode())
@@ -110,21 +111,22 @@ def vanished_server(_network, gateway, servers):
         return render.result()[0], time.monotonic() - cut_at
 
 
-def vanished_client(network, gateway, servers, path="/stream/2000"):
+def vanished_client(network, gateway, _servers, path="/stream/2000/0"):
     phone = network.add_host()
-    with open_request(phone, gateway, path):
-        wait_until(lambda: servers[0].requests, TIMEOUT_SECONDS, "the request")
+    with open_request(phone, gateway, path) as client, client.makefile("rb") as response:
+        response.read(len(CHUNK))
+        time.sleep(1)  # to acknowledge what has arrived
         phone.is_cut = True
         cut_at = time.monotonic()
         return send(gateway, "/render/0")[0], time.monotonic() - cut_at
 
 
 def vanished_idle_client(network, gateway, servers):
-    return vanished_client(network, gateway, servers, "/render/1000")
+    return vanished_client(network, gateway, servers, "/stream/1/1000")
 
 
 def paused_client(network, gateway, _servers):
-    with open_request(network.add_host(), gateway, "/stream/400") as client, client.makefile("rb") as response:
+    with open_request(network.add_host(), gateway, "/stream/400/0") as client, client.makefile("rb") as response:
         time.sleep(PAUSE_SECONDS)
         return response.read().count(CHUNK)
 
