@@ -274,18 +274,19 @@ def test_a_blank_server_is_left_alone_once_it_has_served_a_request(play, pages, 
     play({A: pages}, scene)
 
 
-def test_a_list_of_models_that_was_missing_is_read_again(play):
+def test_a_missing_list_of_models_is_read_again_together_with_the_profile(play):
     async def scene(world):
         await world.after(1)
         service = world.directory.only()
         world.servers[A] = tunnel(404)
         service.discovery.refresh()
         await world.after(2)
-        world.servers[A] = llm("llama", "new")
+        world.servers[A] = llm("llama", "new") | {"/metrics": (200, "lmdeploy:num_requests_running 0")}
         await world.after(30)
         service.discovery.refresh()
         await world.after(2)
         assert "new" in service.pool.models.names()
+        assert world.server(A).profile.name == "lmdeploy"
         world.servers[A] = llm("llama", "newer")
         service.discovery.refresh()
         await world.after(2)
