@@ -92,6 +92,7 @@ def test_a_service_whose_servers_are_down_is_listed_with_one_slot(jobs):
     for server in desk.service.pool.servers:
         desk.service.pool.health.record_probe(server, "refused")
     counts = {"servers": 2, "healthy_servers": 0, "job_slots": 1, "models": ["m"], "swapping": None, "names": ()}
+    counts["has_unidentified_servers"] = False
     assert next(describe_services(desk.pools.directory)) == [
         {"policy": "models/llm", "accepts_jobs": jobs is not None, "needs_key": False, **counts}
     ]
