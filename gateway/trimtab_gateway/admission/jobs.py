@@ -6,6 +6,8 @@ queue behind all other requests.
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Mapping
 from functools import partial
 from math import ceil, inf
 from operator import attrgetter
@@ -65,9 +67,17 @@ class Jobs:
             return 0
         if engines[0].tier >= Tier.DOWN:
             return 1  # so that the forwarder notices the outage, and its end
-        fleet_slots = min(sum(self.slots_by_engine(rules).values()), limit or inf)
-        with_departed = max(fleet_slots - self.running_elsewhere, 0) + self.on_servers - self.on_serving
-        return int(min(with_departed, rules.max_limit or inf))
+        slots_by_engine = self.slots_by_engine(rules)
+        fleet_slots = min(sum(slots_by_engine.values()), limit or inf)
+        own_slots = max(fleet_slots - self.running_elsewhere, 0) + self._count_excess(slots_by_engine)
+        return int(min(own_slots, rules.max_limit or inf))
+
+    def _count_excess(self, slots_by_engine: Mapping[Engine, int]) -> int:
+        """Return the jobs beyond their server's slots, which take no other server's. One that has left has none."""
+        excess = Counter(job.endpoint for job in self.running if job.endpoint)
+        for engine in self._pool.members.all_engines:
+            excess[engine.endpoint] += engine.state.tasks.jobs - slots_by_engine.get(engine, 0)
+        return sum(count for count in excess.values() if count > 0)
 
     def slots_by_engine(self, rules: Admission) -> dict[Engine, int]:
         """Return how many jobs each serving engine can have, from all gateways."""

@@ -117,9 +117,10 @@ def test_a_job_that_a_trial_may_have_failed_is_retried_and_ends_the_trial(status
         desk.run_round(1.0)
         job.end()
     send(desk, traffic=JOB)
-    second = send(desk, traffic=JOB).assignment
-    second.on_response(status, "", 1)
-    assert second.was_excess is is_retried
+    second = send(desk, traffic=JOB)
+    second.assignment.on_response(status, "", 1)
+    assert second.assignment.was_excess is is_retried
+    desk.queue.leave(second.waiter, succeeded=False)
     assert desk.queue.job_slots == slots
 
 

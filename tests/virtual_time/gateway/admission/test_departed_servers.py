@@ -112,6 +112,15 @@ def test_a_server_that_returns_counts_again():
     assert [client.outcome for client in later] == ["sent", "waits"]
 
 
+def test_jobs_beyond_one_servers_slots_take_none_of_another():
+    desk = Desk(2, llm=False, prefix_aware=False, admission=Admission(slots=3))
+    for _ in range(3):
+        desk.send(holder=Holder(desk.engines[0].name), traffic=JOB)
+    desk.run_round()
+    desk.pools.publish(desk.service, [1, 2], **desk.ranking | {"admission": Admission(slots=1)})
+    assert (desk.queue.jobs.on_servers, desk.queue.job_slots) == (3, 4)
+
+
 def test_other_gateways_are_told_only_of_the_jobs_on_serving_servers():
     desk, _ = desk_with_a_request_on_each_server(traffic=JOB)
     desk.pools.publish(desk.service, [1], **desk.ranking | {"limit": 1})
