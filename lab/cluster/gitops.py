@@ -10,11 +10,14 @@ import copy
 import json
 import os
 import subprocess
+import tempfile
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any
+
+import yaml
 
 from lab.cluster.api import JSON_PATCH, ApiError
 from lab.cluster.control_plane import Cluster
@@ -171,14 +174,8 @@ class ArgoCd(Deployer):
         return not in_sync
 
     def _normalize(self, manifest: Manifest) -> Manifest:
-        """Return the manifest with the live value in each ignored field. A new object is created as written."""
-        live = self._read_live(manifest)
-        if live is None:
-            return manifest
-        ignored = _ignored_fields(self._ignore, manifest)
-        from_git = {field: value for field, value in manifest["spec"].items() if field not in ignored}
-        from_cluster = {field: value for field, value in live["spec"].items() if field in ignored}
-        return {**manifest, "spec": from_git | from_cluster}
+        """Return the manifest with the live value in each ignored field."""
+        return _with_live_values(manifest, self._read_live(manifest), _ignored_fields(self._ignore, manifest))
 
 
 class Flux(Deployer):
@@ -236,6 +233,71 @@ class Flux(Deployer):
             else:
                 desired["spec"][field] = live["spec"][field]
         return desired
+
+
+class HelmRelease(Deployer):
+    """A Flux HelmRelease whose chart renders to the manifests.
+
+    Args:
+        ignore: its `driftDetection.ignore`, which affects neither upgrades nor rollbacks.
+        post_renderers: its `postRenderers`. Only their kustomize patches are supported.
+    """
+
+    MANAGER = "helm-controller"
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        namespace: str,
+        *,
+        ignore: IgnoreRules | None = None,
+        post_renderers: Sequence[Manifest] = (),
+    ) -> None:
+        super().__init__(cluster, namespace)
+        self._ignore = ignore or {}
+        self.post_renderers = post_renderers
+        self._revisions: list[Sequence[Manifest]] = []
+
+    def deploy(self, manifests: Sequence[Manifest]) -> None:
+        """Install or upgrade: post-render the chart, and force-apply all of it."""
+        for renderer in self.post_renderers:
+            manifests = self._patch(manifests, renderer["kustomize"]["patches"])
+        self._release(manifests)
+
+    def rollback(self) -> None:
+        """Force-apply the previous revision as it was stored, with the post-renderers of that time."""
+        self._release(self._revisions[-2])
+
+    def correct_drift(self) -> None:
+        """Restore the fields of the current revision that are not ignored, as `driftDetection` does."""
+        for manifest in self._revisions[-1]:
+            live = self._read_live(manifest)
+            desired = _with_live_values(manifest, live, _ignored_fields(self._ignore, manifest))
+            if not _is_subset(desired, live):
+                self._cluster.api().apply(self._path(manifest), desired, self.MANAGER, force="true")
+
+    def _release(self, manifests: Sequence[Manifest]) -> None:
+        for manifest in manifests:
+            self._cluster.api().apply(self._path(manifest), manifest, self.MANAGER, force="true")
+        self._revisions.append(copy.deepcopy(manifests))
+
+    def _patch(self, manifests: Sequence[Manifest], patches: Sequence[Manifest]) -> list[Manifest]:
+        with tempfile.TemporaryDirectory() as folder:
+            Path(folder, "chart.yaml").write_text("\n---\n".join(json.dumps(manifest) for manifest in manifests))
+            Path(folder, "kustomization.yaml").write_text(json.dumps({"resources": ["chart.yaml"], "patches": patches}))
+            try:
+                return list(yaml.safe_load_all(self._cluster.kubectl("kustomize", folder)))
+            except RuntimeError as error:
+                raise DeployError(str(error)) from error
+
+
+def _with_live_values(manifest: Manifest, live: Manifest | None, fields: set[str]) -> Manifest:
+    """Return the manifest with the live value in these fields of its spec. A new object is created as written."""
+    if live is None or not fields:
+        return manifest
+    from_git = {field: value for field, value in manifest["spec"].items() if field not in fields}
+    from_cluster = {field: value for field, value in live["spec"].items() if field in fields}
+    return {**manifest, "spec": from_git | from_cluster}
 
 
 def _ignored_fields(rules: IgnoreRules, manifest: Manifest) -> set[str]:
