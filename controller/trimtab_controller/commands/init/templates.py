@@ -189,7 +189,8 @@ def manifest_advice(fleet: Sequence[DiscoveredService]) -> list[str]:
     if hpas := ", ".join(name for scaler, name in moved if scaler == HPA):
         advice.append(
             f"Once its policy is in `mode: enforce`, remove minReplicas from the manifest of HPA {hpas}. "
-            f"Otherwise each deployment resets the minimum. See {DOCS}/gitops.md."
+            "Otherwise each deployment resets the minimum. "
+            f"Removing it can stop pods too, so follow {DOCS}/gitops.md#migrate-an-existing-manifest."
         )
     if scaled_objects := ", ".join(name for scaler, name in moved if scaler == SCALED_OBJECT):
         advice.append(
