@@ -142,7 +142,7 @@ def test_envoy_may_hold_more_request_bodies_on_a_larger_machine(memory_gb, buffe
 def test_a_policy_gives_the_remaining_settings_and_slo_overrides_it(tmp_path):
     lines = ("slo: {ttft: 5s, itl: 200ms}", "admission: {maxWait: 9s}", "concurrency: {perInstance: 16, max: 40}")
     settings = settings_for(policy_flag(tmp_path, "vllm", *lines, "routing: {prefixAware: false}"), "--slo=ttft=1s")
-    assert settings[ENGINE].admission == Admission(1.0, None, 9.0, "model_requests", 0.2)
+    assert settings[ENGINE].admission == Admission(1.0, None, 9.0, "model_requests", 0.2, max_limit=40)
     assert not settings[ENGINE].prefix_aware
     assert settings[PLAIN].llm
     assert settings[PLAIN].admission == settings[ENGINE].admission
