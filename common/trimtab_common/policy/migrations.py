@@ -12,6 +12,7 @@ from typing import Any
 
 import yaml
 
+from trimtab._project import DOCS
 from trimtab_common.errors import DeprecatedUsage, Fault
 from trimtab_common.policy.quantity import duration_seconds, duration_text
 from trimtab_common.policy.yaml import Document, Path, dotted
@@ -21,7 +22,7 @@ REMOVED_FIELDS: Mapping[str, str] = {
     "spec.routing.maxChange": "leave it out; a weight goes where it belongs at once, and `maxShare` bounds it",
     "spec.routing.recover": "leave it out; an ejected instance comes back by itself, after longer each time",
     "spec.scaling.adopt": (
-        "leave it out; to keep an HPA as it is, annotate it with `trimtab/paused=true`, or leave out `scaling`"
+        f"leave it out; to keep an HPA as it is, annotate it with `trimtab/paused=true` as in {DOCS}/hpa.md#pause"
     ),
     "spec.scaling.behavior": "leave it out; the HPA keeps its own",
     "spec.scaling.cpu.pointsPerDay": "leave it out; a tuned target rises by 5 points a day at most",

@@ -41,6 +41,7 @@ _KIND_ALIASES = {kind.lower(): kind for kind in DEFAULT_API_VERSIONS} | {
 _UNSUPPORTED_KIND_ADVICE = {
     "HorizontalPodAutoscaler": "name the workload that the HPA scales, and Trimtab finds the HPA",
     "InferenceService": "KServe scales that. Annotate it with serving.kserve.io/autoscalerClass=external, "
+    "which restarts its pods, "
     f"give its Deployment an HPA of another name, and name that Deployment here ({DOCS}/hpa.md)",
 }
 

@@ -211,7 +211,7 @@ class BoundsWatch:
         reason = str(restore_reason(live, restored[0]))
         if after.max_replicas < live.spec.max_replicas:
             manager = taken_by(live, "maxReplicas")
-            reason = f"{manager} raised the maximum above the GPU pool's grant; let it ignore that ({DOCS}/gitops.md)"
+            reason = f"{manager} raised the maximum above the GPU pool's grant; see {DOCS}/gitops.md#gpu-pools"
         return HpaWrite(live.namespace, live.name, live.spec, after, reason, overrides_holder=True)
 
     def _restore_later(self, key: tuple[ScalerKind, str, str], guarded: _Guarded) -> None:

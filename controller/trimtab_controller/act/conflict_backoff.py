@@ -12,8 +12,8 @@ from math import inf
 from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab._project import DOCS
 from trimtab_controller.model.snapshot import HpaView
+from trimtab_controller.scaler.advice import describe_remedy
 from trimtab_controller.scaler.parse import INSTALLATION, MANAGER, field_managers, field_values, is_handed_over
 
 REVERT_WINDOW_SECONDS = 600.0
@@ -85,14 +85,16 @@ def _moved_values(live: HpaView) -> Mapping[str, Any]:
 
 def _record_revert(record: _Record, live: HpaView, who: str, now: float) -> _Record:
     """Return the record after a revert, starting or doubling the backoff if the previous revert was recent."""
-    stands, scaler = _moved_values(live), live.scaler
+    stands = _moved_values(live)
     # A backoff does not count towards the window, since nothing could be reverted during it.
     if now - max(record.reverted_at, record.backoff_until) > REVERT_WINDOW_SECONDS:
         return _Record(stands, now)
     quiet = min(max(BACKOFF_SECONDS, 2.0 * record.backoff_seconds), MAX_BACKOFF_SECONDS)
+    reverted = (field for field, value in stands.items() if record.values.get(field, value) != value)
+    managers = (name for field in reverted for name in field_managers(live, field) if name != MANAGER)
+    remedy = describe_remedy(next(managers, ""), live.moved_names)
     why = (
         f"{who} back again; for {quiet / 60:.0f} min nothing is written except needed raises. "
-        f"Let it ignore {live.moved_names} ({DOCS}/gitops.md), "
-        f"take the {scaler.word} out of what it applies, or set mode: observe"
+        f"{remedy}, or set mode: observe"
     )
     return _Record(stands, now, quiet, now + quiet, why)

@@ -1,20 +1,55 @@
-"""Commands and advice that Trimtab prints about an HPA or ScaledObject."""
+"""Commands and advice that Trimtab prints about an HPA or ScaledObject.
+
+Users follow them under load, and their deployment tool runs afterwards. A command that sets a field therefore names
+`USER_MANAGER`, and advice to remove one from a manifest links to the steps that keep its value.
+"""
 
 from __future__ import annotations
 
+import json
+
+from trimtab._project import DOCS
 from trimtab_common.scaler_kinds import ScalerKind
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.parse import MANAGER, USER_MANAGER
+from trimtab_controller.scaler.parse import MANAGER, USER_MANAGER, is_run_by_hand
 
 CLIENT_SIDE_APPLIERS = ("kubectl-client-side-apply", "helm")
 """Managers that apply a manifest again with each deployment, although they appear as plain updates."""
+HELM_RELEASE_MANAGER = "helm-controller"
+"""The manager of a Flux HelmRelease, whose upgrades apply even the fields that its drift detection ignores."""
 
 
 def annotate_command(scaler: ScalerKind, name: str, namespace: str, annotation: str) -> str:
     """Return the kubectl command that sets an annotation, given as `key=value`."""
     target = f"{scaler.word.lower()} {name} -n {namespace}"
     return f"kubectl annotate {target} --overwrite {annotation} --field-manager={USER_MANAGER}"
+
+
+def remove_annotation_command(scaler: ScalerKind, name: str, namespace: str, key: str) -> str:
+    """Return the kubectl command that removes an annotation. A removal leaves no field manager."""
+    return f"kubectl annotate {scaler.word.lower()} {name} -n {namespace} {key}-"
+
+
+def set_minimum_command(scaler: ScalerKind, name: str, namespace: str, replicas: int) -> str:
+    """Return the kubectl command that sets an autoscaler's minimum."""
+    target = f"{scaler.word.lower()} {name} -n {namespace}"
+    patch = json.dumps({"spec": {scaler.min: replicas}}, separators=(",", ":"))
+    return f"kubectl patch {target} --type=merge -p '{patch}' --field-manager={USER_MANAGER}"
+
+
+def can_ignore_fields(manager: str) -> bool:
+    """Return whether a deployment tool may have ignore rules. kubectl, Helm and a Flux HelmRelease have none."""
+    return manager != HELM_RELEASE_MANAGER and not is_run_by_hand(manager)
+
+
+def describe_remedy(manager: str, fields: str) -> str:
+    """Return the sentence that says how to keep a deployment tool from applying these fields again."""
+    if can_ignore_fields(manager):
+        return f"Let it ignore {fields} ({DOCS}/gitops.md#ignore-a-field)"
+    if manager == HELM_RELEASE_MANAGER:
+        return f"A HelmRelease cannot ignore {fields}, so follow {DOCS}/gitops.md#flux-helmrelease"
+    return f"It cannot ignore {fields}, so follow {DOCS}/gitops.md#migrate-an-existing-manifest"
 
 
 def manifest_warning(view: HpaView) -> Reason | None:
@@ -31,9 +66,12 @@ def manifest_warning(view: HpaView) -> Reason | None:
     if not fields_by_manager:
         return None
     contested = [field for field in view.moved if any(field in fields for fields in fields_by_manager.values())]
-    code = Code.WillConflict if conflicts else Code.WillReset
     names = ", ".join(view.scaler.names[field] for field in contested)
-    warning = code(by=", ".join(fields_by_manager), fields=names)
+    managers = ", ".join(fields_by_manager)
+    if all(map(can_ignore_fields, fields_by_manager)):  # the object does not show whether they do
+        return Code.MayReset(by=managers, fields=names)
+    code = Code.WillConflict if conflicts else Code.WillReset
+    warning = code(by=managers, fields=names)
     # The other fields are required, and a ScaledObject's minimum defaults to 0.
     can_omit_minimum = "minReplicas" in contested and view.scaler.default_min > 0
     return warning.and_(Code.OmitFromManifest(field=view.scaler.min) if can_omit_minimum else None)

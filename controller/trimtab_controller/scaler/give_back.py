@@ -11,6 +11,7 @@ from trimtab._project import DOCS
 from trimtab_common.scaler_kinds import BOUNDS, FIELDS
 from trimtab_controller.model.plan import HpaWrite
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
+from trimtab_controller.scaler.advice import set_minimum_command
 from trimtab_controller.scaler.own_metric import reads_trimtab
 from trimtab_controller.scaler.parse import (
     ADOPTED_BY,
@@ -127,13 +128,13 @@ def _scale_down_warning(live: HpaView, minimum: int) -> str:
     at_risk = running - max(minimum, 1)
     if minimum >= live.spec.min_replicas or at_risk <= 0:
         return ""
-    patch = json.dumps({"spec": {scaler.min: live.spec.min_replicas}}, separators=(",", ":"))
-    command = f"kubectl patch {scaler.word.lower()} {live.name} -n {live.namespace} --type=merge -p '{patch}'"
+    command = set_minimum_command(scaler, live.name, live.namespace, live.spec.min_replicas)
     return (
         f". Warning: {scaler.min} falls from {live.spec.min_replicas} to {minimum}, "
         f"so the HPA stops up to {at_risk} of "
         f"the {running} running replicas within 15 s, without stabilisation, unless its own metrics need them. "
         f"To avoid that, use `trimtab uninstall --keep-bounds`, or see {DOCS}/hpa.md before removing a policy. "
+        f"If a manifest sets {scaler.min}, raise it there too. "
         f"To raise it again: {command}"
     )
 

@@ -52,8 +52,8 @@ ADOPT = "adopt"
 ADOPTED_BY = "trimtab/adopted-by"
 """The annotation that names the policy if a manifest declares `trimtab/policy: adopt`, which must then stay."""
 USER_MANAGER = "trimtab-user"
-"""Field manager for annotations that users set. Flux removes the fields of any manager named `kubectl...`."""
-INTERACTIVE_MANAGERS = ("kubectl-edit", "kubectl-patch")
+"""Field manager for the commands that users are given. Flux removes the fields of any manager named `kubectl...`."""
+INTERACTIVE_MANAGERS = ("kubectl-edit", "kubectl-patch", USER_MANAGER)
 """A value from one of these is one that a person has just chosen, not a side effect of a deployment."""
 MANAGED_BY = "app.kubernetes.io/managed-by"
 STATUS = (
@@ -71,13 +71,13 @@ _FOREIGN_KINDS = (*KINDS, "PodAutoscaler", "VariantAutoscaling")
 """Owner kinds that write their HPAs, whether or not the owner reference has `controller: true`."""
 _INSTEAD = {
     "InferenceService": " (set minReplicas and maxReplicas there; "
-    "or annotate it with serving.kserve.io/autoscalerClass=external, "
+    "or annotate it with serving.kserve.io/autoscalerClass=external, which restarts its pods, "
     f"and give its Deployment an HPA of another name: {DOCS}/hpa.md)"
 }
 """Advice for owners that keep the bounds themselves."""
 _MANIFEST_TOOLS = ("kubectl-client-side-apply", "kubectl", "helm", "before-first-apply")
 """Managers that apply whole manifests, so a value that they set was not necessarily just chosen by a person."""
-_ONE_OFF_MANAGERS = (MANAGER, USER_MANAGER, "kubectl-annotate", *INTERACTIVE_MANAGERS)
+_ONE_OFF_MANAGERS = (MANAGER, "kubectl-annotate", *INTERACTIVE_MANAGERS)
 """Managers that do not set an annotation again after it has changed. Any other is assumed to apply a manifest."""
 _KEDA_MANAGERS = ("keda", "keda-operator")
 """KEDA adds its finalizer with a PUT that normalizes `triggers`, and so owns them without setting a value."""
@@ -334,7 +334,7 @@ def blocking_owner(view: HpaView, fields: Sequence[str]) -> FieldOwner | None:
 
 def is_run_by_hand(manager: str) -> bool:
     """Return whether a field manager is a tool that a person runs, rather than a controller that reverts changes."""
-    return manager.startswith("kubectl") or manager in _MANIFEST_TOOLS
+    return manager.startswith("kubectl") or manager in {*_MANIFEST_TOOLS, *INTERACTIVE_MANAGERS}
 
 
 def _managed_fields(live: RawAutoscaler, scaler: ScalerKind) -> tuple[ManagedFieldsEntry, ...]:

@@ -102,7 +102,10 @@ def suspicion(control: WorkloadControl, hpa: HpaView | None, replicas: int, targ
 def describe(code: Code, control: WorkloadControl, target: str) -> Reason:
     """Create a reason that names who sets the replicas of the workload `target`, and the next step."""
     controller = control.manager or "another controller"
-    advice = "remove replicas from the workload's manifest, or have its operator or deployment tool leave them alone"
+    advice = (
+        f"stop its operator or deployment tool from setting them as in {DOCS}/gitops.md#stop-setting-replicas, "
+        "because just deleting the field can leave one pod"
+    )
     if control.owner:
         controller = f"the operator of {control.owner}" + (f" ({control.manager})" if control.manager else "")
         advice = (
@@ -111,5 +114,9 @@ def describe(code: Code, control: WorkloadControl, target: str) -> Reason:
         )
     elif not control.manager:
         advice += " (kubectl get -o yaml --show-managed-fields on the workload shows who wrote them last)"
-    advice += f"; otherwise remove scaling from the policy and delete any autoscaler ({DOCS}/hpa.md#operators)"
+    # Removing `scaling` first would restore the autoscaler's original minimum.
+    advice += (
+        "; otherwise set enough replicas there, delete any autoscaler, and then remove scaling from the policy "
+        f"({DOCS}/hpa.md#operators)"
+    )
     return code(controller=controller, target=target, advice=advice)

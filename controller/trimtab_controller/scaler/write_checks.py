@@ -7,10 +7,14 @@ import textwrap
 from dataclasses import dataclass
 from datetime import datetime
 
-from trimtab._project import DOCS
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import Condition, FieldOwner, HpaView
-from trimtab_controller.scaler.advice import annotate_command
+from trimtab_controller.scaler.advice import (
+    annotate_command,
+    can_ignore_fields,
+    describe_remedy,
+    remove_annotation_command,
+)
 from trimtab_controller.scaler.parse import ADOPT, KEDA_PAUSED, PAUSE_SEPARATOR, PAUSED, POLICY, policy_annotation
 
 AMBIGUOUS = "AmbiguousSelector"
@@ -43,7 +47,7 @@ def ownership_objection(hpa: HpaView, now: float, *, name: str, namespace: str, 
     if hpa.holder is not None:
         return Code.Refused(message=describe_holder(hpa.holder, hpa, name, namespace))
     if pause.lowering and pause.raising:
-        command = f"kubectl annotate {hpa.scaler.word.lower()} {name} -n {namespace} {pause.by}-"
+        command = remove_annotation_command(hpa.scaler, name, namespace, pause.by)
         return Code.Paused(why=f"{pause.why}; to resume: {command}")
     return None
 
@@ -51,7 +55,7 @@ def ownership_objection(hpa: HpaView, now: float, *, name: str, namespace: str, 
 def describe_holder(holder: FieldOwner, hpa: HpaView, name: str, namespace: str) -> str:
     """Return which manager holds the object of this name, and the command that hands it over."""
     mark = policy_annotation(hpa)
-    command = f"kubectl annotate {hpa.scaler.word.lower()} {name} -n {namespace} {mark}-"
+    command = remove_annotation_command(hpa.scaler, name, namespace, mark)
     if holder.by_hand:
         return (
             f"not steered: {holder.manager} set {holder.field} at {holder.since}, and that stays. "
@@ -59,10 +63,10 @@ def describe_holder(holder: FieldOwner, hpa: HpaView, name: str, namespace: str)
         )
     if mark == POLICY:  # otherwise it says `adopt` already
         command = annotate_command(hpa.scaler, name, namespace, f"{POLICY}={ADOPT}")
-    return (
-        f"not steered: {holder.manager} keeps {holder.field}. Let it ignore {hpa.moved_names} ({DOCS}/gitops.md), "
-        f"then: {command}"
-    )
+    remedy = describe_remedy(holder.manager, hpa.moved_names)
+    # A field that leaves a manifest before Trimtab owns it is reset to its default.
+    order = "then" if can_ignore_fields(holder.manager) else "but first"
+    return f"not steered: {holder.manager} keeps {holder.field}. {remedy}, {order}: {command}"
 
 
 def describe_condition(condition: Condition) -> str:

@@ -53,6 +53,16 @@ REST = ALL[1:]
             id="an edited manifest",
         ),
         pytest.param(
+            live(ours(*REST), entry("trimtab-user", "minReplicas")),
+            ("trimtab-user", "minReplicas", True),
+            id="a person with the manual's field manager",
+        ),
+        pytest.param(
+            live(ours(*REST), entry("kubectl-edit", "minReplicas")),
+            ("kubectl-edit", "minReplicas", True),
+            id="a person in an editor",
+        ),
+        pytest.param(
             live(ours(*REST), entry("kubectl-patch", "minReplicas")),
             ("kubectl-patch", "minReplicas", True),
             id="a person, even to the first value",

@@ -272,8 +272,25 @@ def test_server_side_apply_conflict_is_reported_before_the_next_apply_fails():
     (why,) = [str(change.reason) for change in plan.changes if change.field == "hpa manager"]
     assert (
         "the next apply by helm will conflict with Trimtab or reset minReplicas, maxReplicas "
-        f"({DOCS}/gitops.md); remove minReplicas"
+        f"({DOCS}/gitops.md); remove minReplicas from the manifest "
+        f"as in {DOCS}/gitops.md#migrate-an-existing-manifest"
     ) in why
+
+
+@pytest.mark.parametrize(
+    ("manager", "code"),
+    [
+        ("argocd-controller", Code.MayReset),
+        ("kustomize-controller", Code.MayReset),
+        ("helm-controller", Code.WillConflict),
+        ("kubectl", Code.WillConflict),
+    ],
+)
+def test_a_reset_is_stated_as_a_fact_only_for_a_tool_that_cannot_ignore_the_field(manager, code):
+    applied = ManagedFieldsEntry(manager, applies=True, fields=frozenset({"minReplicas"}))
+    plan, _ = tick(hpa=hpa(adopted=False, managed_fields=(applied,)))
+    (adoption,) = [change.reason for change in plan.changes if change.field == "hpa manager"]
+    assert adoption.more[0].code is code
 
 
 @pytest.mark.parametrize(
