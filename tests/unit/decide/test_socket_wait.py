@@ -11,6 +11,7 @@ from support.decide.decide_world import (
     queue,
     scale,
     snapshot,
+    view,
     weights,
 )
 from support.decide.tables import table
@@ -18,7 +19,10 @@ from support.decide.tables import table
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.signals import SCRAPE_SIGNALS, Signal
 from trimtab_controller.decide.decide import decide
+from trimtab_controller.decide.replicas.measure.fleet_load import measure_load
+from trimtab_controller.decide.replicas.measure.saturation import only_slow_instance
 from trimtab_controller.model.reason import Code
+from trimtab_controller.model.replicas_state import ArrivalsState
 from trimtab_controller.model.sample import Absent
 from trimtab_controller.model.slo_status import slo_report
 from trimtab_controller.observe.prometheus.promql import optional_queries_for
@@ -163,3 +167,12 @@ def test_late_scrapes_lower_neither_a_weight_nor_the_limit():
 def test_scrapes_are_read_only_where_they_can_show_a_hidden_wait(signals, is_read):
     queries = optional_queries_for(policy(signals=signals), load_preset(signals["preset"]))
     assert {query.measurement for query in queries} & SCRAPE_SIGNALS == (SCRAPE_SIGNALS if is_read else set())
+
+
+def test_one_server_with_a_wait_is_named_as_the_only_slow_one():
+    assert only_slow_instance(view([server("a", 9.0), *fleet(count=2)], RULES)).values == {"instance": "a"}
+
+
+def test_a_trial_compares_response_times_that_include_the_wait():
+    load = measure_load(view(fleet(4.05), RULES), None, ArrivalsState(0.0))
+    assert load.response_seconds == pytest.approx(4.0)

@@ -17,7 +17,7 @@ from lab.simulations.gateway.gateway import keep_url_file, serve
 from lab.simulations.gateway.redis import run_redis
 from trimtab.contract import Admission, Keys, parse_ranking, ranking_document
 from trimtab_common.policy.gateway_settings import gateway_settings
-from trimtab_gateway.admission.exchange import MAX_SLOTS, SCRIPT
+from trimtab_gateway.admission.exchange import MAX_SLOTS, SCRIPT, PermitExchange
 from trimtab_gateway.request.headers import Holder
 from trimtab_gateway.request.traffic import JOB
 
@@ -124,7 +124,23 @@ def test_jobs_beyond_one_servers_slots_take_none_of_another():
 def test_other_gateways_are_told_only_of_the_jobs_on_serving_servers():
     desk, _ = desk_with_a_request_on_each_server(traffic=JOB)
     desk.pools.publish(desk.service, [1], **desk.ranking | {"limit": 1})
-    assert (desk.queue.jobs.on_servers, desk.queue.jobs.on_serving) == (2, 1)
+    exchange = PermitExchange(desk.queue, desk.service.pool.state, None, 1.0, desk.clock)
+    assert (desk.queue.jobs.on_servers, json.loads(exchange._row([]))["jobs"]) == (2, 1)
+
+
+@pytest.mark.parametrize(("max_limit", "slots"), [(None, 2), (1, 1)])
+def test_a_job_on_a_departed_server_counts_only_towards_an_explicit_maximum(max_limit, slots):
+    desk, _ = desk_with_a_request_on_each_server(max_limit, traffic=JOB)
+    desk.pools.publish(desk.service, [1], **desk.ranking | {"limit": 1})
+    assert desk.queue.job_slots == slots
+
+
+def test_a_job_may_claim_a_slot_beside_one_that_is_held_on_a_departed_server():
+    desk = Desk(1, llm=False, prefix_aware=False, admission=Admission(slots=1))
+    desk.queue.ledger.record_other_gateways({"http://gone:8000 limit": 1})
+    job = desk.send(traffic=JOB)
+    assert desk.queue.start_round() == [job.waiter]
+    assert desk.queue.ledger.limits_for(job.waiter) == (1, 2)
 
 
 @pytest.mark.parametrize(

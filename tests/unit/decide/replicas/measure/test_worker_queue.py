@@ -14,10 +14,11 @@ from support.decide.decide_world import (
     scale,
     snapshot,
 )
-from support.decide.tables import table
+from support.decide.tables import gateways, service, table
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
+from trimtab_controller.decide.replicas.measure.worker_queue import find_bottleneck
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.slo_status import slo_report
 from trimtab_controller.model.snapshot import Known
@@ -177,3 +178,10 @@ def test_clients_still_learn_of_a_backlog_that_replicas_cannot_drain():
 def test_the_report_names_each_wait_beside_the_latency(depth, readings, note):
     report = slo_report(hold_still(one_slot(), depth, 4, ticks=1, **readings).level)
     assert report["objectives"][0]["summary"] == f"mean latency 0.5 s, target 3 s: met{note}"
+
+
+@pytest.mark.parametrize(("admitted", "lacks_workers"), [(0, True), (2, False)])
+def test_requests_of_the_gateways_also_use_up_the_limit(admitted, lacks_workers):
+    readings = {"published": published(4), "queue": queue(500, 2)}
+    view = service(servers(4, 2.0), one_slot(), admission=gateways(in_flight=admitted), **readings)
+    assert (find_bottleneck(view) is not None) is lacks_workers
