@@ -32,7 +32,8 @@
   {{- range $kustomization.configMapGenerator }}
     {{- $data := dict }}
     {{- range .files }}{{ $_ := printf "%s/%s" $folder . | $.Files.Get | set $data . }}{{ end }}
-    {{- $objects = append $objects (dict "apiVersion" "v1" "kind" "ConfigMap" "metadata" (dict "name" .name "labels" .options.labels) "data" $data) }}
+    {{- $metadata := pick .options "labels" "annotations" | merge (dict "name" .name) }}
+    {{- $objects = append $objects (dict "apiVersion" "v1" "kind" "ConfigMap" "metadata" $metadata "data" $data) }}
     {{- if not .options.disableNameSuffixHash }}{{ $hashed = append $hashed (last $objects) }}{{ end }}
   {{- end }}
   {{- range $kustomization.patches }}

@@ -7,4 +7,5 @@ configMapGenerator:
     files: [trimtab.json]
     options:
       labels: { grafana_dashboard: "1" }
+      annotations: { kustomize.toolkit.fluxcd.io/substitute: disabled } # Flux would replace Grafana's variables
       disableNameSuffixHash: true

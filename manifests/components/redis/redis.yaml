@@ -31,12 +31,13 @@ spec:
         - name: redis
           image: redis:7.2-alpine
           workingDir: /data
-          command:
+          command: # no braces around variables, which Flux's postBuild would substitute
             - sh
             - -c
             - |
               password=$(cat "$PASSWORD_FILE")
-              exec redis-server --requirepass "${password:?the Secret trimtab-redis has none}" --maxmemory "$MAX_MEMORY" \
+              [ -n "$password" ] || { echo "password: the Secret trimtab-redis has none" >&2; exit 1; }
+              exec redis-server --requirepass "$password" --maxmemory "$MAX_MEMORY" \
                 --maxmemory-policy noeviction --appendonly yes --appendfsync always --save '' "$@"
             - redis
           env:
@@ -60,7 +61,9 @@ spec:
       volumes:
         - { name: redis-password, secret: { secretName: trimtab-redis } }
   volumeClaimTemplates:
-    - metadata: { name: data }
+    - apiVersion: v1 # the API server adds this and the kind; without them, Argo CD's server-side apply stays OutOfSync
+      kind: PersistentVolumeClaim
+      metadata: { name: data }
       spec:
         accessModes: [ReadWriteOnce]
         resources: { requests: { storage: 5Gi } } # the log grows to twice the data before it is rewritten beside itself
