@@ -100,4 +100,5 @@ def _counts_running_requests(metric: str) -> bool:
 
 def _trigger_query(service: DiscoveredService) -> str:
     """Build the PromQL that sums a service's running requests."""
-    return f"sum({_running_requests_metric(service)}{{{matchers([service.target.selector])}}})"
+    selector = templates.escape_substitutions(matchers([service.target.selector]))
+    return f"sum({_running_requests_metric(service)}{{{selector}}})"

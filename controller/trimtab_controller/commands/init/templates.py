@@ -32,6 +32,8 @@ SLOTS_HINT = (
 _PLAIN_SCALAR = re.compile(r"([a-z]|\.\./)[A-Za-z0-9_./-]*")
 _YAML_KEYWORDS = frozenset({"null", "true", "false", "yes", "no", "on", "off", "y", "n"})
 """Words that are not text in YAML 1.1, which kubectl and kustomize read."""
+_SUBSTITUTED_DOLLAR = re.compile(r"\$(?=[{$])")
+"""The start of what a Flux Kustomization with `postBuild` variables rewrites: `${name}` and `$$`."""
 
 
 def scalar(text: str) -> str:
@@ -45,13 +47,18 @@ def quote(text: str) -> str:
     return '"' + "".join(char if char.isprintable() else f"\\U{ord(char):08x}" for char in escaped) + '"'
 
 
+def escape_substitutions(text: str) -> str:
+    """Escape what Flux would substitute, in YAML or PromQL whose dollar signs are all in double quotes or comments."""
+    return _SUBSTITUTED_DOLLAR.sub(r"\\x24", text)
+
+
 def render_policy(service: DiscoveredService, *, cluster_known: bool = True) -> str:
     """Render a discovered service's policy as YAML, with a comment on each choice.
 
     `cluster_known` tells whether the cluster inventory is complete.
     """
     sections = _render_with_metrics(service) if service.has_metrics else _render_without_metrics(service)
-    return f"""\
+    policy = f"""\
 # Written by `trimtab init`. A file for Trimtab, not an object for kubectl.
 apiVersion: trimtab/v1
 kind: LoadPolicy
@@ -61,6 +68,7 @@ spec:
 {sections}\
 {"" if service.target.preset.llm else SLOTS_HINT}\
 {_render_scaling(service, cluster_known=cluster_known)}"""
+    return escape_substitutions(policy)
 
 
 def _render_without_metrics(service: DiscoveredService) -> str:
