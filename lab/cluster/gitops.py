@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import json
 import os
+import re
 import subprocess
 import tempfile
 from abc import ABC, abstractmethod
@@ -21,6 +22,7 @@ import yaml
 
 from lab.cluster.api import JSON_PATCH, ApiError
 from lab.cluster.control_plane import Cluster
+from lab.cluster.flux_build import substitute
 
 Manifest = dict[str, Any]
 IgnoreRules = Mapping[str, Sequence[str]]
@@ -47,8 +49,10 @@ class Deployer(ABC):
         """Create or update the objects."""
 
     def _path(self, manifest: Manifest) -> str:
-        plural = f"{manifest['kind'].lower()}s"
-        return f"/apis/{manifest['apiVersion']}/namespaces/{self._namespace}/{plural}/{manifest['metadata']['name']}"
+        version = manifest["apiVersion"]
+        root = "apis" if "/" in version else "api"
+        plural = re.sub(r"ys$", "ies", f"{manifest['kind'].lower()}s")
+        return f"/{root}/{version}/namespaces/{self._namespace}/{plural}/{manifest['metadata']['name']}"
 
     def _read_live(self, manifest: Manifest) -> Manifest | None:
         try:
@@ -167,11 +171,21 @@ class ArgoCd(Deployer):
             self._cluster.api().apply(self._path(manifest), manifest, self.MANAGER, force="true")
 
     def self_heal(self, manifests: Sequence[Manifest]) -> bool:
-        """Sync if a field that the manifests name, and that is not ignored, has drifted. Return whether it synced."""
-        in_sync = all(_is_subset(self._normalize(manifest), self._read_live(manifest)) for manifest in manifests)
-        if not in_sync:
+        """Sync if an object is OutOfSync. Return whether it synced."""
+        has_drifted = bool(self.out_of_sync(manifests))
+        if has_drifted:
             self.deploy(manifests)
-        return not in_sync
+        return has_drifted
+
+    def out_of_sync(self, manifests: Sequence[Manifest]) -> list[str]:
+        """Return each object that differs from Git in a field that is not ignored, as `KIND/NAME`."""
+        return [f"{each['kind']}/{each['metadata']['name']}" for each in manifests if not self._is_synced(each)]
+
+    def _is_synced(self, manifest: Manifest) -> bool:
+        live = self._read_live(manifest)
+        if live is None or not _is_subset(self._normalize(manifest), live):
+            return False
+        return not self._server_side or _claim_templates(manifest) == _claim_templates(live)
 
     def _normalize(self, manifest: Manifest) -> Manifest:
         """Return the manifest with the live value in each ignored field."""
@@ -179,18 +193,31 @@ class ArgoCd(Deployer):
 
 
 class Flux(Deployer):
-    """A Flux Kustomization. `ignore` is its `spec.ignore`, which kustomize-controller has since 1.9."""
+    """A Flux Kustomization.
+
+    Args:
+        ignore: its `spec.ignore`, which kustomize-controller has since 1.9.
+        variables: its `postBuild.substitute`.
+    """
 
     MANAGER = "kustomize-controller"
 
-    def __init__(self, cluster: Cluster, namespace: str, *, ignore: IgnoreRules | None = None) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        namespace: str,
+        *,
+        ignore: IgnoreRules | None = None,
+        variables: Mapping[str, str] | None = None,
+    ) -> None:
         super().__init__(cluster, namespace)
         self._ignore = ignore or {}
+        self._variables = variables or {}
 
     def deploy(self, manifests: Sequence[Manifest]) -> None:
         """Reconcile once: take over what kubectl has set, then force-apply each object that has drifted."""
         for manifest in manifests:
-            self._reconcile(manifest)
+            self._reconcile(substitute(manifest, self._variables))
 
     def _reconcile(self, manifest: Manifest) -> None:
         api = self._cluster.api()
@@ -225,7 +252,7 @@ class Flux(Deployer):
     def _keep_ignored(self, manifest: Manifest, live: Manifest, ignored: set[str]) -> Manifest:
         """Omit each drifted, ignored field that another applier owns; send the live value for the others."""
         desired = copy.deepcopy(manifest)
-        for field in ignored & manifest["spec"].keys():
+        for field in ignored & manifest.get("spec", {}).keys():
             if live["spec"].get(field) == manifest["spec"][field]:
                 continue
             if field not in live["spec"] or _appliers(live, field) - {self.MANAGER}:
@@ -318,8 +345,27 @@ def _appliers(live: Manifest, field: str) -> set[str]:
 
 def _comparable(body: Manifest, ignored: set[str]) -> Manifest:
     """Return the parts of an object in which Flux detects drift."""
-    spec = {field: value for field, value in body["spec"].items() if field not in ignored}
-    return {"spec": spec, "labels": body["metadata"].get("labels"), "annotations": body["metadata"].get("annotations")}
+    content = {field: value for field, value in body.items() if field not in {"metadata", "status"}}
+    spec = {field: value for field, value in body.get("spec", {}).items() if field not in ignored}
+    marks = {field: body["metadata"].get(field) for field in ("labels", "annotations")}
+    return {**content, "spec": spec, "metadata": marks}
+
+
+def _claim_templates(body: Manifest) -> list[Manifest]:
+    """Return a StatefulSet's claim templates as Argo CD compares them for a server-side apply.
+
+    The list is atomic, so it must match as a whole. Argo CD fills in a claim's defaults, but not the `apiVersion`
+    and `kind` that the API server adds.
+    """
+    return [
+        {
+            **claim,
+            "metadata": {"creationTimestamp": None} | claim["metadata"],
+            "spec": {"volumeMode": "Filesystem"} | claim["spec"],
+            "status": {"phase": "Pending"} | claim.get("status", {}),
+        }
+        for claim in body.get("spec", {}).get("volumeClaimTemplates", ())
+    ]
 
 
 def _union(left: Manifest, right: Manifest) -> Manifest:
