@@ -7,6 +7,7 @@
 
 `releases/COMMIT.zip` is `git archive COMMIT trimtab`. The release "today" is this checkout's.
 `COMMIT.tar.xz` adds `common controller gateway manifests`. That of 50e483d6 has only the gateway's manifests.
+`COMMIT-manifests.tar.xz` is `git archive COMMIT charts manifests policies`, for a release whose installation is tested.
 """
 
 import json
@@ -66,6 +67,12 @@ def environment(release: str) -> dict[str, str]:
 def unpack_release(release: str, folder: Path) -> Path:
     """Unpack the source of a release's controller and gateway, and return its root."""
     unpack_tar(FOLDER / f"{release}.tar.xz", folder)
+    return folder
+
+
+def unpack_manifests(release: str, folder: Path) -> Path:
+    """Unpack a release's chart, manifests and example policies, and return their root."""
+    unpack_tar(FOLDER / f"{release}-manifests.tar.xz", folder)
     return folder
 
 
