@@ -21,6 +21,8 @@ CHECK_INTERVAL_SECONDS = 300.0
 """How long the result of a policy's two range queries is reused. Shorter warns sooner but costs more queries."""
 NEAR_WHOLE_REQUESTS = 0.15
 """The history is read only if the current mean is this close to a whole number. Long requests make it noisy."""
+MAX_WINDOW_SECONDS = 3600
+"""A longer rate window, as after one stray sample, would take too long a history."""
 GATEWAY_REMEDY = (
     "To make the wait visible, send the requests through the gateway with slots: "
     "add `routing`, and set concurrency.perInstance to {workers}"
@@ -68,6 +70,8 @@ def _read_full_workers(runner: QueryRunner, queries: Sequence[SignalQuery]) -> i
     if in_flight is None or rate is None or Join.PODS in {in_flight.join, rate.join}:  # those cover a namespace
         return None
     window_seconds = max(round(queries[0].policy.spec.signals.window), 1)
+    if window_seconds > MAX_WINDOW_SECONDS:
+        return None
     since = runner.at - (STEADY_WINDOWS - 1) * window_seconds
     means = runner.run_diagnostic_range(f"avg(({in_flight.query}) >= 0)", since, window_seconds)
     rates = runner.run_diagnostic_range(f"sum(({rate.query}) >= 0)", since, window_seconds)

@@ -27,6 +27,9 @@ MAX_CONSECUTIVE_FAILURES = 2
 FAILURE_MEMORY_SECONDS = 3600.0
 """How long a query that has failed still runs last."""
 
+DIAGNOSTIC_RANGE_SECONDS = 2.0
+"""The timeout of a diagnostic range query. Longer suits slow stores, but takes more of the tick."""
+
 
 @dataclass(slots=True)
 class ServerState:
@@ -80,9 +83,14 @@ class QueryRunner:
         return self._guarded_call(lambda: self.server.instant_query(query, self.at, self.deadline))
 
     def run_diagnostic_range(self, query: str, since: float, step_seconds: float) -> list[float]:
-        """Run a diagnostic range query of one series up to this tick, and return its values without the gaps."""
-        points = self._guarded_call(lambda: self.server.range(query, since, self.at, step_seconds, self.deadline))
-        return [value for _, value in points]
+        """Run a diagnostic range query of one series up to this tick, and return its values without the gaps.
+
+        A store may deny or delay range queries and still answer all others, so a failure never marks it as down.
+        """
+        if self.down is not None:
+            raise self.down
+        deadline = Deadline.after(self.deadline.cap(DIAGNOSTIC_RANGE_SECONDS), self.server.clock)
+        return [value for _, value in self.server.range(query, since, self.at, step_seconds, deadline)]
 
     def labels(self, series: str) -> tuple[str, ...]:
         """Return the label names of the recent series that match a selector."""

@@ -5,7 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from trimtab_common.errors import TimedOut
+from trimtab._clock import SYSTEM_CLOCK
+from trimtab_common.deadline import Deadline
+from trimtab_common.errors import Denied, TimedOut
+from trimtab_common.policy.scrape_defaults import adapt_to_scrape_interval
 from trimtab_common.signals import Signal
 from trimtab_controller.commands.plan import _format_plan
 from trimtab_controller.decide.decide import decide
@@ -15,6 +18,7 @@ from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.traffic import Traffic
 from trimtab_controller.observe.diagnosis.full_workers import count_full_workers
 from trimtab_controller.observe.diagnosis.unseen_wait import FullWorkersDetector, warn_unseen_wait
+from trimtab_controller.observe.prometheus.query_runner import QueryRunner, ServerState
 from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics
 from trimtab_controller.observe.prometheus.signal_reader import default_queries
 
@@ -126,6 +130,21 @@ def test_the_history_is_read_only_near_a_whole_number_and_once_in_five_minutes(p
     found, queried_at = run_ticks(policy(), {0: 0.6, 15: 1.0, 30: 1.0, 315: 0.6, 700: 0.6})
     assert found == [None, 1, 1, None, None]
     assert queried_at == [15, 15, 315, 315]
+
+
+def test_a_huge_scrape_interval_causes_no_range_query(policy):
+    assert run_ticks(adapt_to_scrape_interval(policy(), 1.8e9), {0: 1.0}) == ([None], [])
+
+
+def test_a_denied_range_query_does_not_mark_prometheus_as_down():
+    def deny(*_):
+        raise Denied("Prometheus", "HTTP 403")
+
+    server = SimpleNamespace(range=deny, clock=SYSTEM_CLOCK)
+    runner = QueryRunner(server, 1000.0, Deadline.after(100.0), {}, ServerState())
+    with pytest.raises(Denied):
+        runner.run_diagnostic_range("up", 0.0, 60.0)
+    assert runner.down is None
 
 
 def test_a_failed_query_keeps_the_result_and_is_not_repeated_at_once(policy):
