@@ -3,6 +3,7 @@
 import contextlib
 import io
 import json
+import math
 import os
 import shutil
 import subprocess
@@ -175,6 +176,7 @@ class World:
         self.paths = Paths(namespace)
         self.folder = folder
         self.redis = redis
+        self._backlogs = {}
         self.clock = clock
         self.exporter = Exporter(cluster, namespace, prometheus.url, clock)
         self.prometheus_url = prometheus.url
@@ -213,11 +215,21 @@ class World:
         return f"{self.namespace}/{name}"
 
     def backlog(self, depth, name="web"):
-        """So many requests wait in the policy's queue."""
-        waiting = Keys(self.key(name)).queue(f"{name}_jobs").waiting
-        self.redis.delete(waiting)
-        if depth:
-            self.redis.zadd(waiting, {f"job-{n}": n for n in range(depth)})
+        """Keep this many more requests waiting in the policy's queue than its workers run."""
+        self._backlogs[name] = depth
+        self._fill_queues()
+
+    def _fill_queues(self):
+        """Let the workers of each backlog use the whole limit. A queue that lacks workers would add no replicas."""
+        for name, depth in self._backlogs.items():
+            keys = Keys(self.key(name))
+            queue = keys.queue(f"{name}_jobs")
+            running = int(self.redis.get(keys.limit) or 0) if depth else 0
+            self.redis.delete(queue.waiting, queue.leases)
+            if depth:
+                self.redis.zadd(queue.waiting, {f"job-{n}": n for n in range(depth + running)})
+            if running:
+                self.redis.zadd(queue.leases, {f"lease-{n}": math.inf for n in range(running)})
 
     def deploy(self, name="web", replicas=2):
         """A Deployment with ready pods."""
@@ -231,6 +243,7 @@ class World:
         enforces the bounds itself, because Trimtab raises a minimum at most one step above the running replicas.
         """
         eventually(self._try_to_settle, every_seconds=0.02)
+        self._fill_queues()
 
     def _try_to_settle(self):
         workloads = {thing["metadata"]["name"]: thing for thing in self.api.get(self.paths.deployments)["items"]}
