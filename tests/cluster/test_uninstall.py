@@ -103,7 +103,7 @@ def test_uninstall_keeps_queued_requests_by_default(world, uninstall):
     world.backlog(3)
     assert f"trimtab:{{{world.key()}}}:queue:web_jobs holds requests or results, and stays" in uninstall().stdout
     queue = Keys(world.key()).queue("web_jobs")
-    assert keys(world) == {queue.waiting, queue.counters}
+    assert keys(world) == {queue.waiting, queue.leases, queue.counters}
 
 
 @pytest.mark.usefixtures("used")
