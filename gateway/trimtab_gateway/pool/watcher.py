@@ -29,7 +29,7 @@ FIRST_PROBE_SECONDS = 0.8
 """Time for a new server to say that it is starting. One whose health route is slow gets requests this much later."""
 GONE_AFTER_FAILURES = 3
 """Connection timeouts in a row that end a drain. With fewer, a short network fault would lose the server's tasks."""
-ERROR_PAGE = "none of its pages is there, as when a tunnel has lost its server; if it was replaced, list it anew"
+ERROR_PAGE = "none of its pages is there, as when a tunnel has lost its server; if it was replaced, list it again"
 """The error of a known server whose address gives only blank answers."""
 
 Check = Callable[[Server], Coroutine[None, None, None]]

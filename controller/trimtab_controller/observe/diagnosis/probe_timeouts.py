@@ -141,7 +141,7 @@ def _describe_harm(probe: Probe, pod: Raw, now: float) -> str:
 
 
 def _was_killed_recently(status: Raw, now: float) -> bool:
-    """Return whether a container's previous run ended lately, and neither by a crash nor for lack of memory."""
+    """Return whether a container's previous run ended recently, and neither by a crash nor for lack of memory."""
     ended = (status.get("lastState") or {}).get("terminated") or {}
     was_killed = ended.get("exitCode") in _KILLED_EXIT_CODES and ended.get("reason") != "OOMKilled"
     return was_killed and now - _parse_time(ended.get("finishedAt"), default=-inf) < RECENT_RESTART_SECONDS

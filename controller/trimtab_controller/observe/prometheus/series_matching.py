@@ -74,7 +74,7 @@ class PolicyMetrics:
         problem: why the results are missing or partial; None if they are complete.
         optional: each optional signal's valid values by instance name.
         fleet: the quantiles of the sum of all histograms that the selector matches.
-        full_workers: the whole number at which the servers' mean in flight has lately stayed, if any.
+        full_workers: the whole number at which the servers' mean in flight has recently stayed, if any.
     """
 
     values: dict[Measurement, Mapping[str, float]] = field(default_factory=dict)
