@@ -39,8 +39,8 @@ def url(backfilled_prometheus):
             (f"{METRIC}_sum", {}, [REQUEST_SECONDS * count for count in counts]),
             *((f"{METRIC}_bucket", {"le": le}, counts) for le in ("0.5", "+Inf")),
         ]
-        for name, labels, values in series:
-            labels = {"__name__": name, "service": service, "pod": "a", **labels}  # noqa: PLW2901
+        for name, own_labels, values in series:
+            labels = {"__name__": name, "service": service, "pod": "a", **own_labels}
             write(url, [(labels, [sample(value, at) for value, at in zip(values, times, strict=True)], [])])
     return url
 

@@ -61,9 +61,9 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
     pressure = scale_up_pressure(demand_view, is_on_trial=is_trying_replicas(view, rules, state))
     state = update_state(demand_view, rules, state, pressure)
     sustained_pressure = pressure if _is_sustained(view, state.pressure_since) else None
-    # Clients are told about a backlog whatever it waits for.
-    felt_pressure = sustained_pressure if bottleneck is None else scale_up_pressure(view) or sustained_pressure
-    request_view, request_pressure = _pressure_of_requests(view, rules, state, felt_pressure)
+    # Clients are told about a backlog even if more replicas would not drain it.
+    backlog_pressure = None if bottleneck is None else scale_up_pressure(view)
+    request_view, request_pressure = _pressure_of_requests(view, rules, state, backlog_pressure or sustained_pressure)
     overload = detect_overload(request_view, rules, request_pressure)
     plan = replace(plan, overload=overload, publish=plan.publish and replace(plan.publish, overload=overload))
     if rules is None:
