@@ -8,6 +8,7 @@ import sys
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_common.deadline import Deadline
 from trimtab_common.logs import configure
+from trimtab_common.policy.presets import load_preset
 from trimtab_common.policy.schema import Spec
 from trimtab_common.settings import Settings
 from trimtab_common.terminal import print_safe
@@ -82,7 +83,18 @@ def _format_plan(plan: Plan, spec: Spec) -> str:
     lines += [f"  slots: {line}" for line in describe_slots(spec)]
     if unseen_wait := describe_unseen_wait(spec):
         lines.append(f"  unseen wait: {unseen_wait}")
+    lines += [f"  not in the metrics: {line}" for line in describe_blind_spots(spec)]
     return "\n".join(lines)
+
+
+def describe_blind_spots(spec: Spec) -> list[str]:
+    """Say what the preset's signals cannot show, except for those that the policy replaces or turns off."""
+    signals = spec.signals
+    if signals.preset is None:
+        return []
+    replaced = signals.disabled() | signals.custom().keys()
+    blind_spots = load_preset(signals.preset).cannot_show
+    return [f"{signal}: {text}" for signal, text in blind_spots.items() if signal not in replaced]
 
 
 def describe_slots(spec: Spec) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from importlib.resources import files
 from types import MappingProxyType
@@ -42,6 +42,9 @@ class Preset:
         cpu_ignores_load: whether the server uses CPU regardless of load, which the preset declares by `cpu: null`.
         llm: whether the server generates text. A proxy's preset does not know what is behind it, so it is false there.
         unseen_wait: where requests wait without any signal or scrape showing it, and what to do about that.
+        cannot_show: by signal, what the server's metrics leave out, and what to do about that.
+        may_push: whether each of the server's processes may push its own series instead of being scraped.
+        former_rate: the query for `rate` up to release 0.11, if it counted other requests than today's.
     """
 
     name: str
@@ -57,6 +60,9 @@ class Preset:
     cpu_ignores_load: bool = False
     llm: bool = False
     unseen_wait: str = ""
+    cannot_show: Mapping[Signal, str] = field(default_factory=dict)
+    may_push: bool = False
+    former_rate: str = ""
 
 
 @cache
@@ -80,7 +86,7 @@ def load_preset(name: str) -> Preset:
     for base in extends:
         queries.update(load_preset(base).queries)
     for key, template in raw["queries"].items():
-        queries[Signal(key)] = template and template.strip().replace("$probes", PROBE_PATHS)
+        queries[Signal(key)] = template and _expand(template, raw)
     return Preset(
         name=name,
         summary=raw["summary"],
@@ -95,7 +101,17 @@ def load_preset(name: str) -> Preset:
         cpu_ignores_load=queries.get(Signal.CPU, "") is None,
         llm=raw.get("llm", False),
         unseen_wait=raw.get("unseen_wait", ""),
+        cannot_show=MappingProxyType({Signal(key): text for key, text in raw.get("cannot_show", {}).items()}),
+        may_push=raw.get("may_push", False),
+        former_rate=_expand(raw.get("former_rate", ""), raw),
     )
+
+
+def _expand(template: str, raw: Mapping[str, Any]) -> str:
+    """Replace `$probes` and the file's own `fragments` in a query. A fragment may use those that follow it."""
+    for name, fragment in {**raw.get("fragments", {}), "probes": PROBE_PATHS}.items():
+        template = template.replace(f"${name}", fragment.strip())
+    return template.strip()
 
 
 def _read_preset_file(name: str) -> dict[str, Any]:
