@@ -10,7 +10,7 @@ export PATH := $(PATH):$(CURDIR)/build/tools/bin
 # Targets run this before `env`, so that one message names all that is missing before any download.
 TOOLS := $(if $(wildcard $(VENV)/.ready),,CHECK_PYTHON="$(PYTHON)") hack/tools.sh
 
-.PHONY: help env tools tools-for-example tools-for-tests cluster demo example test-tools test test-slow test-slow-foreground test-slow-background test-integration test-cluster test-servers test-realtime test-release test-client test-all mutation e2e soak simulate check format reference docs docs-serve docs-words bench clean lock
+.PHONY: help env tools tools-for-example tools-for-tests cluster demo example test-tools test test-slow test-slow-foreground test-slow-background test-integration test-cluster test-servers test-realtime test-release test-client test-all mutation e2e soak simulate recordings check format reference docs docs-serve docs-words bench clean lock
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 
@@ -135,6 +135,9 @@ soak: tools env $(if $(findstring serve,$(ARGS)),,cluster)  ## the whole product
 
 simulate: env  ## random scenes in virtual time: ARGS="NAME FIRST END"; without ARGS, the list
 	@$(BIN)/python -m lab.simulations $(ARGS)
+
+recordings: env  ## record real servers' metrics for the presets' tests: ARGS="NAME..."
+	@$(BIN)/python -m lab.recordings $(ARGS)
 
 check: env  ## lint (Python and Lua), types, import contracts
 	@$(BIN)/ruff format --check .

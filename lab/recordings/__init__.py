@@ -1,0 +1,1 @@
+"""Record real servers' metrics beside what their clients measured."""

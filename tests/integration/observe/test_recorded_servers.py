@@ -1,0 +1,161 @@
+"""What Trimtab reads from recordings of real servers, against what their clients measured. See `lab/recordings/`."""
+
+from contextlib import closing
+from functools import cache
+from typing import NamedTuple
+
+import pytest
+from support.eventually import PATIENCE_SECONDS
+from support.recorded_servers import replay
+
+from lab.recordings.load import State
+from lab.recordings.recording import FOLDER, WINDOW_SECONDS, load_recording, recording_path
+from lab.recordings.server import Reading, Remedy
+from lab.recordings.servers import find_servers
+from trimtab._clock import SYSTEM_CLOCK
+from trimtab_common.deadline import Deadline
+from trimtab_common.policy.presets import load_preset
+from trimtab_common.settings import Settings
+from trimtab_common.signals import Signal
+from trimtab_controller.decide.replicas.measure.waiting import waiting_in_servers
+from trimtab_controller.decide.view import build_view
+from trimtab_controller.model.state import PolicyState
+from trimtab_controller.observe.observer import Observer
+
+pytestmark = pytest.mark.integration
+
+NOW = int(SYSTEM_CLOCK.time()) // 60 * 60
+"""On a whole minute, so that the steps of subqueries meet the same scrapes in every run."""
+SERVERS = find_servers()
+CASES = [(name, state) for name in SERVERS for state in State]
+BLIND_SPOTS = [(name, spot) for name, server in SERVERS.items() for spot in server.blind_spots]
+MAX_TOTAL_BYTES = 3_000_000
+
+
+class Tolerance(NamedTuple):
+    """A reading is right if it is within this factor of the truth, or within this distance."""
+
+    factor: float
+    distance: float
+
+
+TOLERANCES = {
+    Signal.RATE: Tolerance(1.15, 0.0),
+    Signal.LATENCY: Tolerance(1.25, 0.03),  # a client also times its connection, and the server's HTTP parser
+    Signal.LATENCY_QUANTILE: Tolerance(2.0, 0.03),  # a quantile is only as exact as its bucket
+    Signal.ERRORS: Tolerance(1.0, 0.03),
+    Signal.IN_FLIGHT: Tolerance(1.25, 0.1),
+}
+
+
+def compare(signal, value, truth):
+    """Return how a value differs from the truth, or None if it is right."""
+    if value is None:
+        return Reading.ABSENT
+    factor, distance = TOLERANCES[signal]
+    if truth / factor <= value <= truth * factor or abs(value - truth) <= distance:
+        return None
+    return Reading.LOW if value < truth else Reading.HIGH
+
+
+def expected_readings(name, state):
+    spots = [spot for spot in SERVERS[name].blind_spots if state in spot.states]
+    return dict.fromkeys(TOLERANCES) | {signal: spot.reading for spot in spots for signal in spot.signals}
+
+
+def states_with(remedy):
+    return [(name, state) for name, spot in BLIND_SPOTS if spot.remedy is remedy for state in spot.states]
+
+
+@pytest.fixture(scope="module")
+def view_of(backfilled_prometheus, policy):
+    """Return a function that replays a recording, and returns the controller's view at its end."""
+    url = backfilled_prometheus("", "--web.enable-remote-write-receiver")
+    settings = Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS)
+
+    @cache
+    def observe(name, state):
+        server = SERVERS[name]
+        job = f"{name}-{state}"
+        replay(url, load_recording(name, state), {"job": job, "instance": "server:8000"}, NOW - 1)
+        rules = policy(
+            job,
+            selector={"job": job, **server.selector},
+            key=server.key,
+            endpoint=f"http://{{{server.key}}}",
+            signals={"preset": server.preset, "window": f"{WINDOW_SECONDS}s"},
+            slo={"latency": "30s"},
+        )
+        with closing(Observer(settings, kube=None, redis=None)) as observer:
+            snapshot = observer.observe([rules], NOW, Deadline.after(PATIENCE_SECONDS))
+        return build_view(rules, snapshot.services[rules.key], PolicyState())
+
+    return observe
+
+
+@pytest.mark.parametrize(("name", "state"), CASES)
+def test_each_signal_matches_the_clients_except_in_a_known_blind_spot(view_of, name, state):
+    (instance,) = view_of(name, state).service.instances
+    expected = expected_readings(name, state)
+    wrong = [
+        f"{signal} is {truth:.3g}, and reads {instance.fresh_value(signal)}; expected {expected[signal] or 'a match'}"
+        for signal, truth in load_recording(name, state).truth().items()
+        if compare(signal, instance.fresh_value(signal), truth) is not expected[signal]
+    ]
+    assert not wrong, "\n".join(wrong)
+
+
+@pytest.mark.parametrize(
+    ("name", "state"),
+    [
+        (name, state)
+        for name, state in CASES
+        if "histogram_quantile" in load_preset(SERVERS[name].preset).queries.get(Signal.LATENCY_QUANTILE, "")
+    ],
+)
+def test_the_fleet_quantile_matches_the_clients_except_in_a_known_blind_spot(view_of, name, state):
+    signal = Signal.LATENCY_QUANTILE
+    value = view_of(name, state).service.fleet_quantiles.get(signal)
+    truth = load_recording(name, state).truth()[signal]
+    assert compare(signal, value, truth) is expected_readings(name, state)[signal], f"is {truth:.3g}, reads {value}"
+
+
+@pytest.mark.parametrize(
+    ("name", "signal"),
+    [(name, signal) for name, spot in BLIND_SPOTS if spot.remedy is Remedy.CANNOT_SHOW for signal in spot.signals],
+)
+def test_the_preset_says_what_its_metrics_cannot_show(name, signal):
+    assert load_preset(SERVERS[name].preset).cannot_show.get(signal)
+
+
+@pytest.mark.parametrize(("name", "state"), states_with(Remedy.UNSEEN_WAIT))
+def test_the_preset_declares_a_wait_that_not_even_the_scrapes_show(view_of, name, state):
+    truth = load_recording(name, state).truth()[Signal.LATENCY_QUANTILE]
+    assert compare(Signal.LATENCY_QUANTILE, view_of(name, state).level.latency, truth) is Reading.LOW
+    assert load_preset(SERVERS[name].preset).unseen_wait
+
+
+@pytest.mark.parametrize(("name", "state"), states_with(Remedy.SCRAPE_WAIT))
+def test_the_controller_recovers_the_wait_in_a_blocked_socket_from_the_scrapes(view_of, name, state):
+    view = view_of(name, state)
+    truth = load_recording(name, state).truth()
+    in_flight = view.serving[0].facts.in_flight + waiting_in_servers(view)
+    # A scrape on a new connection takes several turns of the event loop, so it may overstate the wait.
+    assert 0.5 < view.level.latency / truth[Signal.LATENCY_QUANTILE] < 2.5
+    assert 0.5 < in_flight / truth[Signal.IN_FLIGHT] < 2.5
+
+
+@pytest.mark.parametrize("name", SERVERS)
+def test_each_recording_shows_the_state_that_it_is_named_for(name):
+    recordings = {state: load_recording(name, state) for state in State}
+    truths = {state: recording.truth() for state, recording in recordings.items()}
+    assert truths[State.CALM][Signal.ERRORS] == truths[State.PROBED][Signal.ERRORS] == 0
+    assert truths[State.FULL][Signal.LATENCY] > 1.5 * truths[State.CALM][Signal.LATENCY]
+    assert truths[State.FAILING][Signal.ERRORS] > 0.1
+    assert recordings[State.PROBED].probes >= 25 * len(recordings[State.PROBED].responses)
+
+
+def test_the_recordings_belong_to_known_servers_and_stay_small():
+    paths = set(FOLDER.iterdir())
+    assert paths == {recording_path(name, state) for name, state in CASES}
+    assert sum(path.stat().st_size for path in paths) <= MAX_TOTAL_BYTES
