@@ -35,10 +35,11 @@ def prometheus(tmp_path_factory):
         twice = [exporters.target("vllm", f"llm-{i}", service="llm-headless", ip=f"10.0.0.{i}") for i in (1, 2)]
         fastapi = exporters.target("fastapi", "api-1", service="api", namespace="web", port=8080)
         mlserver = exporters.target("mlserver", "rank-1", job="models/servers", container="rank", port=8082)
-        other = exporters.target("opentelemetry", "shop-1", service="shop", namespace="shops")
-        targets = [*vllm, *twice, fastapi, mlserver, other]
+        targets = [*vllm, *twice, fastapi, mlserver]
+        other = {"__name__": "shop_request_latency_count", "job": "shop", "namespace": "shops"}
         with PrometheusServer.start(tmp_path_factory.mktemp("prometheus"), flags=REMOTE_WRITE) as running:
             write(running.url, [series for target in targets for series in exporters.scraped(target, SCRAPES)])
+            write(running.url, [(other, [sample(1, SCRAPES[-1])], [])])
             yield running
 
 
@@ -143,8 +144,5 @@ def test_likely_model_servers_are_named_when_none_is_recognised(init, tmp_path):
     done = init("-n", "shops")
     assert done.returncode == 1
     assert "has no metrics of a known model server in shops" in done.stderr
-    assert (
-        "job shop has http_server_request_duration_seconds_count: write a policy with `preset: opentelemetry`"
-        in done.stderr
-    )
+    assert "job shop has shop_request_latency_count: write a policy with `latency` and `rate` as PromQL" in done.stderr
     assert not (tmp_path / "fleet").exists()

@@ -7,7 +7,7 @@ import os
 import shlex
 import sys
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict
 from enum import Enum, auto
 from functools import partial
@@ -30,10 +30,11 @@ from trimtab_controller.commands.init import (
     hpa_metrics,
     manifest_copy,
     operators,
+    other_jobs,
     scaled_object,
     templates,
 )
-from trimtab_controller.commands.init.discovery import DiscoveredService
+from trimtab_controller.commands.init.discovery import DiscoveredService, namespace_of
 from trimtab_controller.commands.init.naming import assign_names, file_name, has_real_namespace
 from trimtab_controller.commands.init.pools import link_pools
 from trimtab_controller.commands.table import table
@@ -256,8 +257,8 @@ def discover_fleet(
         _raise_if_prometheus_is_expected(error, settings, kube, search)
         outage = error
         problems.append(f"no Prometheus was found, so only GPU workloads are listed; see --prometheus-url: {error}")
-    targets = [target for target in all_targets if not only or target.labels.get("namespace") in only]
-    namespaces = {target.labels["namespace"] for target in targets if "namespace" in target.labels}
+    targets = [target for target in all_targets if not only or namespace_of(target.labels) in only]
+    namespaces = _namespaces_of(targets)
     if kube is not None and search is not Search.PROMETHEUS:
         namespaces.update(only or find_gpu_namespaces(kube, Deadline.after(DISCOVERY_TIMEOUT_SECONDS), problems))
     cluster = read_cluster(kube, namespaces, Deadline.after(DISCOVERY_TIMEOUT_SECONDS)) if kube else ClusterInventory()
@@ -276,9 +277,27 @@ def discover_fleet(
     if kube is not None:
         read_deadline = Deadline.after(DISCOVERY_TIMEOUT_SECONDS)
         fleet = [operators.check_replicas(kube, service, read_deadline, problems) for service in fleet]
+    problems += [_explain_assumed_port(service) for service in fleet if service.is_port_assumed]
+    has_prometheus = search is not Search.GPU_WORKLOADS and outage is None
+    left_out_jobs = other_jobs.explain_other_jobs(ask, all_targets, only) if has_prometheus else {}
     if not fleet and not skipped:
-        problems += _explain_empty_search(settings, only, search, all_targets, ask)
+        problems += _explain_empty_search(settings, only, search, all_targets, ask, explained_jobs=left_out_jobs)
+    problems += sorted(message for messages in left_out_jobs.values() for message in messages)
     return cluster, fleet, problems
+
+
+def _explain_assumed_port(service: DiscoveredService) -> str:
+    """Ask for a check of an endpoint that neither the labels nor Kubernetes have confirmed."""
+    note = ". Its metrics are pushed, so only Kubernetes knows its pods' addresses" if service.target.is_pushed else ""
+    return (
+        f"the port of {service.namespace}/{service.name} is unknown, so its policy assumes {service.endpoint}: "
+        f"check `instances.endpoint`{note}"
+    )
+
+
+def _namespaces_of(targets: Sequence[discovery.ModelServer]) -> set[str]:
+    """Return the namespaces that the servers' labels name."""
+    return {namespace for target in targets if (namespace := namespace_of(target.labels))}
 
 
 def _explain_empty_search(
@@ -287,16 +306,18 @@ def _explain_empty_search(
     search: Search,
     targets: Sequence[discovery.ModelServer],
     ask: discovery.RunQuery,
+    *,
+    explained_jobs: Collection[str],
 ) -> list[str]:
     """Say what was not found, and what may help."""
     where = f" in {' or '.join(only)}" if only else ""
     if search is Search.GPU_WORKLOADS:
         return [f"no pod with a GPU was found{where}; {DOCS}/policies.md shows a policy for any other server"]
-    others = {target.labels["namespace"] for target in targets if "namespace" in target.labels} - set(only)
+    others = _namespaces_of(targets) - set(only)
     advice = f"configure it to scrape your model servers; {DOCS}/presets.md has their metrics ports and paths"
     if others:
         advice = f"there are model servers in {', '.join(sorted(others))}"
-    hints = discovery.suggest_other_servers(ask, only) or [advice]
+    hints = discovery.suggest_other_servers(ask, only, explained_jobs) or ([] if explained_jobs else [advice])
     return [f"{settings.prometheus_url} has no metrics of a known model server{where}", *hints]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -20,13 +20,14 @@ from trimtab_common.signals import Signal
 from trimtab_controller.observe.kubernetes.cluster_inventory import AutoscalerInfo, ClusterInventory, PodPorts, Workload
 from trimtab_controller.observe.prometheus.promql import MODEL_LABEL, matcher, matchers
 from trimtab_controller.observe.prometheus.response import Labels, QueryResult
+from trimtab_controller.observe.prometheus.scrape_detection import preset_histograms, use_native_histograms
 from trimtab_controller.observe.prometheus.spelling import respelled_preset, spellings_of
 
 RunQuery = Callable[[str], QueryResult[Labels]]
 GROUPING_LABELS = ("app_kubernetes_io_instance", "app_kubernetes_io_name", "app", "container")
 """Labels that distinguish services within one job if there is no `service` label, as with a PodMonitor."""
-METRICS_ONLY_PORTS = frozenset({8002, 9088, 9090, 9091, 15020, 15090})
-"""Ports on which Triton, KServe, Dynamo, Knative and Istio expose metrics but serve no requests."""
+METRICS_ONLY_PORTS = frozenset({8002, 9088, 9090, 9091, 9464, 15020, 15090})
+"""Ports on which Triton, KServe, Dynamo, Knative, OpenTelemetry and Istio expose metrics but serve no requests."""
 _RAY = (
     "its requests come through Ray's own proxy, which chooses a replica itself. To watch it, "
     "write a policy with `preset: {}`"
@@ -41,29 +42,59 @@ DISTINGUISHING_METRICS = {"fastapi": ("http_request_duration_highr_seconds_count
 """Extra metrics needed to recognize a preset whose required ones are also exported by unrelated services."""
 _TARGET_IDENTITY_LABELS = "cluster, job, instance, namespace, pod"
 """The labels that together identify a scrape target."""
+GENERIC_PRESETS = ("opentelemetry", "opentelemetry-legacy")
+"""Presets for any HTTP server, whose metrics may also be pushed. They have no port, and every other preset wins."""
+ASSUMED_PORT = 8000
+"""The request port of a server for which neither its preset, its labels nor Kubernetes gives one."""
+DEFAULT_PUSH_SECONDS = 60.0
+"""The export interval of OpenTelemetry's SDKs, assumed until a server has pushed twice."""
+MISSED_PUSHES = 2
+"""A server that has been silent for this many of its intervals has stopped."""
+NAMESPACE_LABELS = ("k8s_namespace_name", "namespace")
+"""OpenTelemetry's resource attribute comes first, because `namespace` may be that of a collector."""
+_OTEL_POD_LABEL = "k8s_pod_name"
+_PUSHED_LABELS = ", ".join(("cluster", "job", "exported_job", _OTEL_POD_LABEL, *INSTANCE_KEY_LABELS, *NAMESPACE_LABELS))
+"""The labels of pushed series that describe the server, and not its requests."""
+
+
+def namespace_of(labels: Labels) -> str:
+    """Return the namespace in a series' labels; empty if they have none."""
+    return next((labels[name] for name in NAMESPACE_LABELS if name in labels), "")
 
 
 class ModelServer(NamedTuple):
-    """One scraped server: its matching preset, labels, scrape interval in seconds, and model names."""
+    """One server: its matching preset, labels, scrape interval in seconds, and model names.
+
+    Args:
+        is_pushed: whether it is no scrape target itself, so that it has no `up` and `instance` may be any text.
+        has_collector_labels: whether its labels identify the collector that relays its metrics.
+    """
 
     preset: Preset
     labels: Labels
     every: float
     models: frozenset[str] = frozenset()
+    is_pushed: bool = False
+    has_collector_labels: bool = False
 
     @property
     def key(self) -> str:
         """The name of the label that identifies this server, such as `pod`."""
-        return next((name for name in INSTANCE_KEY_LABELS if name in self.labels), "instance")
+        names = (_OTEL_POD_LABEL, *INSTANCE_KEY_LABELS) if self.is_pushed else INSTANCE_KEY_LABELS
+        return next((name for name in names if name in self.labels), "instance")
 
     @property
     def place(self) -> tuple[str, str]:
         """The server's namespace and instance name."""
-        return self.labels.get("namespace", "default"), self.labels.get(self.key, "")
+        return namespace_of(self.labels) or "default", self.labels.get(self.key, "")
 
     @property
     def selector(self) -> dict[str, str]:
         """The labels that select this server's service: by Service if it has one, else by job and application."""
+        if self.is_pushed:
+            namespace_label = next((name for name in NAMESPACE_LABELS if name in self.labels), "namespace")
+            pushed_names = ("cluster", namespace_label, "job", "exported_job")
+            return {name: self.labels[name] for name in pushed_names if name in self.labels}
         names = ("namespace", "service") if "service" in self.labels else ("namespace", "job", *GROUPING_LABELS)
         return {name: self.labels[name] for name in ("cluster", *names, ROLE_SERIES_LABEL) if name in self.labels}
 
@@ -85,6 +116,7 @@ class DiscoveredService(NamedTuple):
         prefill: the name of the service that prefills for it.
         has_proxy: whether requests go to another port than the one that is scraped, as with llm-d's sidecar.
         replicas: its workload's replica count, or else the number of its scraped pods; None if it is unknown.
+        is_port_assumed: whether nothing has shown the port in `endpoint`.
     """
 
     namespace: str
@@ -104,6 +136,7 @@ class DiscoveredService(NamedTuple):
     prefill: str | None = None
     has_proxy: bool = False
     replicas: int | None = None
+    is_port_assumed: bool = False
 
     @property
     def has_metrics(self) -> bool:
@@ -117,7 +150,7 @@ class DiscoveredService(NamedTuple):
 
 
 def find_model_servers(run_query: RunQuery) -> list[ModelServer]:
-    """Find every scrape target that exports a preset's required metrics, and assign it the most specific preset."""
+    """Find every server that exports a preset's required metrics, and assign it the most specific preset."""
     presets = [load_preset(name) for name in preset_names()]
     presets = [
         preset
@@ -129,6 +162,7 @@ def find_model_servers(run_query: RunQuery) -> list[ModelServer]:
     presets.sort(
         key=lambda preset: (first.get(preset.name, len(first)), Signal.CPU in preset.queries, -len(preset.requires))
     )
+    presets += map(load_preset, GENERIC_PRESETS)
     servers: list[ModelServer] = []
     places = set[tuple[str | None, ...]]()
     for preset in (variant for original in presets for variant in _variants(original.name)):
@@ -141,13 +175,40 @@ def find_model_servers(run_query: RunQuery) -> list[ModelServer]:
             # The maximum age of the newest sample is the scrape interval. This works for new targets too.
             age = "time() - timestamp(up)"
             every = f"(max_over_time(({age})[5m:1s]) or {age}) and up and on ({_TARGET_IDENTITY_LABELS}) ({either})"
-            targets = ((series, models.get(_target_identity(series.labels))) for series in run_query(every).series)
-            servers += [
-                ModelServer(preset, series.labels, series.value, names)
-                for series, names in targets
-                if names is not None
-            ]
+            found = [ModelServer(preset, series.labels, series.value) for series in run_query(every).series]
+            if preset.name in GENERIC_PRESETS:
+                taken = {server.place for server in servers}
+                found = [one for one in _with_pushing_servers(run_query, preset, found) if one.place not in taken]
+            targets = ((server, models.get(_target_identity(server.labels))) for server in found)
+            servers += [server._replace(models=names) for server, names in targets if names is not None]
     return servers
+
+
+def _with_pushing_servers(run_query: RunQuery, preset: Preset, scraped: Sequence[ModelServer]) -> list[ModelServer]:
+    """Add the servers whose metrics are pushed or relayed by a collector, and drop the scraped collectors."""
+    names = (preset.requires[0], preset.requires[0].removesuffix("_count"))
+    stamps = " or ".join(f"timestamp({name})" for name in names)
+    relayed = " or ".join(f'timestamp({name}{{exported_job!=""}})' for name in names)
+    newest = f"max by ({_PUSHED_LABELS}) ((({stamps}) unless on ({_TARGET_IDENTITY_LABELS}) up) or {relayed})"
+    past = f"({newest})[5m:5s]"
+    interval = f"(max_over_time({past}) - min_over_time({past})) / changes({past})"
+    # Nothing marks the series of a stopped server as stale, so they stay for five minutes.
+    intervals = f"(({interval}) and {newest}) unless (time() - {newest} > {MISSED_PUSHES} * {interval})"
+    # With `honor_labels`, a collector's series keep their own job and instance, but get its other target labels.
+    of_collectors = f'({stamps}) and on (namespace, pod, container, endpoint, service) up{{pod!=""}}'
+    collectors = {
+        _target_identity(series.labels)
+        for series in run_query(f"group by ({_TARGET_IDENTITY_LABELS}) ({of_collectors})").series
+    }
+    pushing = []
+    for series in run_query(intervals).series:
+        labels = series.labels
+        seconds = series.value if 0.0 < series.value < math.inf else DEFAULT_PUSH_SECONDS
+        is_relayed = "exported_job" in labels or _target_identity(labels) in collectors
+        has_collector_labels = is_relayed and _OTEL_POD_LABEL not in labels
+        pushing.append(ModelServer(preset, labels, seconds, is_pushed=True, has_collector_labels=has_collector_labels))
+    identities = {_target_identity(server.labels) for server in pushing}
+    return [*(server for server in scraped if _target_identity(server.labels) not in identities), *pushing]
 
 
 def _variants(name: str) -> list[Preset]:
@@ -177,7 +238,7 @@ def _recent_series_queries(name: str) -> list[str]:
     return [f"last_over_time({spelling}[5m])" for spelling in dict.fromkeys([name, name.removesuffix("_count")])]
 
 
-def suggest_other_servers(run_query: RunQuery, only: Sequence[str]) -> list[str]:
+def suggest_other_servers(run_query: RunQuery, only: Sequence[str], explained_jobs: Collection[str]) -> list[str]:
     """Return hints for when no model server was found: targets that are down, and jobs with request-like metrics."""
     where = matcher("namespace", only) if only else ""
     down = [series.labels.get("job") for series in run_query(f"group by (job) (up{{{where}}} == 0)").series]
@@ -196,6 +257,8 @@ def suggest_other_servers(run_query: RunQuery, only: Sequence[str]) -> list[str]
     except Rejected:  # Google's managed Prometheus takes exact names only
         candidates = ()
     for series in candidates:
+        if series.labels.get("job") in explained_jobs:
+            continue
         name = series.labels["__name__"]
         how = f"`preset: {required[name]}`" if name in required else "`latency` and `rate` as PromQL"
         hints.append(f"job {series.labels.get('job')} has {name}: write a policy with {how}, see {DOCS}/policies.md")
@@ -209,7 +272,7 @@ def group_into_services(
     groups: dict[tuple[Any, ...], list[ModelServer]] = defaultdict(list)
     for target in targets:
         # A Service may lead to several workloads; what one PodMonitor selects need not serve the same model.
-        workload = None if "service" in target.selector else cluster.workloads.get(target.place)
+        workload = None if "service" in target.selector or target.is_pushed else cluster.workloads.get(target.place)
         # A policy tells prefill pods from the others by their label, so they may share a selector.
         is_prefill = _role_of([target], cluster) is Role.PREFILL
         groups[(tuple(target.selector.items()), is_prefill), workload].append(target)
@@ -219,6 +282,10 @@ def group_into_services(
     selector_counts = Counter(selector for selector, _ in groups)
     for (selector, _), group in sorted(groups.items(), key=lambda item: (-len(item[1]), str(item[0]))):
         places = {target.place for target in group}
+        if why := _identity_problem(group[0]):
+            job = group[0].labels.get("exported_job") or group[0].labels.get("job", "without a name")
+            skipped.append(f"job {job} is left out: {why}")
+            continue
         if places <= taken:  # scraped by way of two Services
             continue
         taken |= places
@@ -231,6 +298,30 @@ def group_into_services(
             else:
                 fleet.append(service)
     return _disambiguate_names(fleet), [*dict.fromkeys(skipped)]
+
+
+def _identity_problem(server: ModelServer) -> str | None:
+    """Return why the labels of a server that pushes its metrics do not lead to it; None if they do."""
+    if not server.is_pushed:
+        return None
+    remedy = "Have the resource attributes k8s.pod.name and k8s.namespace.name stored as labels"
+    if server.has_collector_labels:
+        return f"its series have the labels of the collector that relays them. {remedy}"
+    if "job" not in server.labels:
+        return "its series have no label `job`. Set OTEL_SERVICE_NAME"
+    if server.key == "instance" and _instance_port(server) is None:
+        return f"its series name neither a pod nor an address. {remedy}, or set service.instance.id to HOST:PORT"
+    if server.key != "instance" and not namespace_of(server.labels):
+        return f"its series name a pod, but no namespace. {remedy}"
+    return None
+
+
+def _instance_port(server: ModelServer) -> int | None:
+    """Return the port in a server's label `instance`, if that is its own address."""
+    host, _, port = server.labels.get("instance", "").rpartition(":")
+    # Beside a pod's name, the `instance` of pushed series identifies a worker or a collector.
+    is_own = not server.is_pushed or (bool(host) and server.key == "instance")
+    return int(port) if is_own and port.isdecimal() else None
 
 
 def _role_of(group: Sequence[ModelServer], cluster: ClusterInventory) -> Role | None:
@@ -293,15 +384,16 @@ def _build_service(
     }
     response_times: dict[Signal, list[float]] = {}
     for signal in (Signal.LATENCY_QUANTILE, Signal.LATENCY, Signal.TTFT, Signal.ITL):
-        query = fill_placeholders(preset.queries.get(signal, ""), **placeholders)
-        response_times[signal] = [series.value for series in (run_query(query).series if query else ())]
+        response_times[signal] = _read_signal(run_query, preset, signal, placeholders)
     p95_seconds = _highest_latency(response_times.pop(Signal.LATENCY_QUANTILE))
     mean_seconds = _highest_latency(response_times.pop(Signal.LATENCY))
     if p95_seconds is not None and (mean_seconds is None or math.isnan(mean_seconds)):
         p95_seconds = math.nan  # a histogram without route labels has counted only scrapes and probes
     key, endpoint = _choose_key_and_endpoint(group, cluster)
+    is_port_assumed = endpoint is None
+    endpoint = endpoint or f"http://{{pod_ip}}:{ASSUMED_PORT}"
     urls = {url for server in group if (url := render_endpoint(endpoint, server.labels, None))}
-    name = _slug(next(named[name] for name in (*titles, *GROUPING_LABELS, "job") if name in named))
+    name = _slug(next(named[name] for name in (*titles, *GROUPING_LABELS, "exported_job", "job") if name in named))
     role = _role_of(group, cluster)
     if role is Role.PREFILL:
         del response_times[Signal.ITL]
@@ -329,7 +421,22 @@ def _build_service(
         role=role,
         has_proxy=port.isdecimal() and port not in scraped_ports,
         replicas=sum(cluster.workloads.get(place) == workload for place in places) if workload else None,
+        is_port_assumed=is_port_assumed,
     )
+
+
+def _read_signal(run_query: RunQuery, preset: Preset, signal: Signal, placeholders: Mapping[str, str]) -> list[float]:
+    """Return the values of a preset's query, from native histograms if there are no classic ones."""
+    classic = preset.queries.get(signal)
+    if classic is None:
+        return []
+    if found := run_query(fill_placeholders(classic, **placeholders)).series:
+        return [series.value for series in found]
+    native = use_native_histograms(classic, preset_histograms(preset.name))
+    try:
+        return [series.value for series in run_query(fill_placeholders(native, **placeholders)).series]
+    except Rejected:  # a store without native histograms lacks their functions
+        return []
 
 
 def _highest_latency(values: Sequence[float]) -> float | None:
@@ -354,15 +461,15 @@ def _slug(title: str) -> str:
     return re.sub(r"[^a-z0-9.-]+", "-", title.rpartition("/")[2].lower()).strip("-.")
 
 
-def _choose_key_and_endpoint(group: Sequence[ModelServer], cluster: ClusterInventory) -> tuple[str, str]:
-    """Choose the label that identifies an instance, and the endpoint template by which clients reach it."""
+def _choose_key_and_endpoint(group: Sequence[ModelServer], cluster: ClusterInventory) -> tuple[str, str | None]:
+    """Choose the label that identifies an instance, and its endpoint template; None if its port is unknown."""
     preset = group[0].preset
     key = group[0].key
     ports: dict[tuple[str, str], set[int]] = defaultdict(set)
     for target in group:
-        port = target.labels.get("instance", "").rpartition(":")[2]
-        if preset.metrics.startswith("/") and port.isdecimal():  # else metrics are on a port of their own
-            ports[target.place].add(int(port))
+        port = _instance_port(target)
+        if preset.metrics.startswith("/") and port is not None:  # else metrics are on a port of their own
+            ports[target.place].add(port)
     # A server may also be scraped through its sidecar.
     answering = [
         own - {*METRICS_ONLY_PORTS, *cluster.pod_ports.get(place, PodPorts()).non_serving} or own
@@ -376,7 +483,8 @@ def _choose_key_and_endpoint(group: Sequence[ModelServer], cluster: ClusterInven
     pod_ports = next(
         (cluster.pod_ports[target.place] for target in group if target.place in cluster.pod_ports), PodPorts()
     )
-    return key, f"http://{{pod_ip}}:{_choose_serving_port(preset.port, next(iter(scraped_ports), None), pod_ports)}"
+    port = _choose_serving_port(preset.port, next(iter(scraped_ports), None), pod_ports)
+    return key, None if port is None else f"http://{{pod_ip}}:{port}"
 
 
 def _choose_serving_port(preset_port: int | None, scraped_port: int | None, pod_ports: PodPorts) -> int | None:

@@ -89,14 +89,16 @@ def _render_with_metrics(service: DiscoveredService) -> str:
     target = service.target
     selector = ", ".join(f"{name}: {quote(value)}" for name, value in target.selector.items())
     scrape_seconds = round_scrape_interval(target.every)
+    port_note = "; the port is a guess" if service.is_port_assumed else ""
+    samples = "pushes" if target.is_pushed else "scrapes"
     return f"""\
   instances:
     selector: {{{selector}}}  # the labels of its series in Prometheus
     key: {service.key}  # the label that identifies an instance
-    endpoint: "{service.endpoint}"  # where clients reach an instance
+    endpoint: "{service.endpoint}"  # where clients reach an instance{port_note}
   signals:
     preset: {target.preset.name}  # it exports {target.preset.requires[0]}
-    window: {math.ceil(4 * scrape_seconds / 60)}m  # at least four scrapes: they come every {scrape_seconds:.0f} s
+    window: {math.ceil(4 * scrape_seconds / 60)}m  # at least four {samples}: they come every {scrape_seconds:.0f} s
   {_render_slo(service)}
 {_render_routing(service)}"""
 

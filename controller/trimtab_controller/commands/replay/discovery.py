@@ -19,7 +19,7 @@ from trimtab_common.signals import Signal
 from trimtab_common.terminal import print_safe
 from trimtab_controller.commands.init import templates
 from trimtab_controller.commands.init.command import discover_fleet
-from trimtab_controller.commands.init.discovery import DISTINGUISHING_METRICS, DiscoveredService
+from trimtab_controller.commands.init.discovery import DISTINGUISHING_METRICS, GENERIC_PRESETS, DiscoveredService
 from trimtab_controller.commands.replay.progress import RetryNotice
 from trimtab_controller.commands.replay.slo_option import with_objectives
 from trimtab_controller.model.metric_history import MINUTE
@@ -115,7 +115,7 @@ def _last_seen_times(retrier: Retrier, begins: int, latest: float) -> list[float
 
 def _identifying_metrics() -> set[str]:
     """Return one metric for each kind of model server that discovery knows, in every spelling."""
-    names = (name for name in preset_names() if load_preset(name).port)
+    names = (name for name in preset_names() if load_preset(name).port or name in GENERIC_PRESETS)
     presets = (respelled_preset(name, spelling) for name in names for spelling in spellings_of(name))
     return {DISTINGUISHING_METRICS.get(preset.name, preset.requires)[0] for preset in presets} - {"up"}
 

@@ -46,6 +46,7 @@ def run_init(tmp_path, monkeypatch, capsys):
         monkeypatch.setattr(command.KubeApi, "connect", lambda _settings: kube)
         monkeypatch.setattr(command.operators, "check_replicas", lambda _kube, found, *_: found)
         monkeypatch.setattr(command.discovery, "find_model_servers", find_model_servers)
+        monkeypatch.setattr(command.other_jobs, "explain_other_jobs", lambda *_arguments: {})
         monkeypatch.setattr(command.discovery, "group_into_services", lambda targets, *_: ([], ["seen"] * len(targets)))
         options |= {"only": (), "image": "", "overwrite": False, "as_json": False}
         return command.init(settings or Settings(), Path("fleet"), {}, **options), capsys.readouterr().err

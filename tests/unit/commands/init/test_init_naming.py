@@ -26,6 +26,7 @@ def run_init(tmp_path, monkeypatch, capsys):
         monkeypatch.setattr(command, "read_cluster", lambda *_arguments: ClusterInventory())
         monkeypatch.setattr(command.PrometheusServer, "reload_credentials", lambda _server: None)
         monkeypatch.setattr(command.discovery, "find_model_servers", lambda _ask: [])
+        monkeypatch.setattr(command.other_jobs, "explain_other_jobs", lambda *_arguments: {})
         monkeypatch.setattr(command.discovery, "group_into_services", lambda *_arguments: (fleet, []))
         assert (
             command.init(Settings(), tmp_path / "fleet", {}, only=(), image="", overwrite=overwrite, as_json=False) == 0
