@@ -7,8 +7,9 @@ from collections.abc import Mapping
 from lab.ports import free_port
 from lab.recordings.install import Installation, install_pinned
 from lab.recordings.load import Load, Request, State
-from lab.recordings.server import Endpoints, Site
+from lab.recordings.server import BlindSpot, Endpoints, Reading, Site
 from lab.recordings.sleeping_model import FAILURE, SUCCESS, standard_loads
+from trimtab_common.signals import Signal
 
 PINS = (
     "fastapi==0.170.4",
@@ -27,6 +28,9 @@ BROKEN_STREAM_LOADS = LOADS | {
     )
 }
 """A quarter of the requests get a 500, and another quarter break after the headers of a 200."""
+BROKEN_STREAMS = BlindSpot(
+    (Signal.ERRORS,), Reading.LOW, "a stream that breaks after its headers counts as a 200", states=(State.FAILING,)
+)
 
 
 def install_asgi(package: str) -> Installation:

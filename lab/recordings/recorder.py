@@ -23,6 +23,8 @@ SECONDS = WINDOW_SECONDS + 10
 LOAD_TAIL_SECONDS = 5
 """How long the load outlasts the last scrape's start, so that this scrape also meets a loaded server."""
 WARM_UP_SECONDS = 120.0
+PROBERS = 20
+"""Enough concurrent probes to outnumber the requests even on a server that answers none while its model runs."""
 
 
 def record(server: Server, installation: Installation, state: State, pages: Path | None) -> Recording:
@@ -38,11 +40,14 @@ def record(server: Server, installation: Installation, state: State, pages: Path
         if state is not State.FAILING:  # in which every request may fail
             _await_success(endpoints, server.loads[state].requests[0])
         load = server.loads[state]
-        probing = Load((server.probe,), period_seconds=1.0 / server.probe_rps)
+        probing = Load((server.probe,), clients=PROBERS, period_seconds=PROBERS / server.probe_rps)
         probe_seconds = SECONDS if state is State.PROBED else 0
         origin = time.monotonic()
-        with ThreadPoolExecutor(load.clients + 1) as pool:
-            prober = pool.submit(run_client, endpoints.url, probing, 0, origin, probe_seconds)
+        with ThreadPoolExecutor(load.clients + PROBERS) as pool:
+            probers = [
+                pool.submit(run_client, endpoints.url, probing, number, origin, probe_seconds)
+                for number in range(PROBERS)
+            ]
             clients = [
                 pool.submit(run_client, endpoints.url, load, number, origin, SECONDS + LOAD_TAIL_SECONDS)
                 for number in range(load.clients)
@@ -58,7 +63,7 @@ def record(server: Server, installation: Installation, state: State, pages: Path
         scraped_at=[scrape.at for scrape in scrapes],
         series=_collect_series(scrapes, server.kept_metrics, folder),
         responses=sorted(response for client in clients for response in client.result()),
-        probes=len(prober.result()),
+        probes=sum(len(prober.result()) for prober in probers),
     )
 
 

@@ -94,6 +94,16 @@ class BlindSpot:
     remedy: Remedy = Remedy.CANNOT_SHOW
 
 
+SOCKET_WAIT = BlindSpot(
+    (Signal.LATENCY, Signal.LATENCY_QUANTILE, Signal.IN_FLIGHT),
+    Reading.LOW,
+    "requests wait in the socket, before the server's timer starts",
+    states=(State.FULL,),
+    remedy=Remedy.SCRAPE_WAIT,
+)
+"""The blind spot of any server whose model blocks its event loop."""
+
+
 @dataclass(frozen=True)
 class Server:
     """A real server with one set of options.

@@ -42,7 +42,7 @@ class Tolerance(NamedTuple):
 TOLERANCES = {
     Signal.RATE: Tolerance(1.15, 0.0),
     Signal.LATENCY: Tolerance(1.25, 0.03),  # a client also times its connection, and the server's HTTP parser
-    Signal.LATENCY_QUANTILE: Tolerance(2.0, 0.03),  # a quantile is only as exact as its bucket
+    Signal.LATENCY_QUANTILE: Tolerance(2.5, 0.03),  # only as exact as its bucket, such as 2 to 5 s
     Signal.ERRORS: Tolerance(1.0, 0.03),
     Signal.IN_FLIGHT: Tolerance(1.25, 0.1),
 }
@@ -85,6 +85,7 @@ def view_of(backfilled_prometheus, policy):
             endpoint=f"http://{{{server.key}}}",
             signals={"preset": server.preset, "window": f"{WINDOW_SECONDS}s"},
             slo={"latency": "30s"},
+            scaling={"scaleTargetRef": {"name": job}},
         )
         with closing(Observer(settings, kube=None, redis=None)) as observer:
             snapshot = observer.observe([rules], NOW, Deadline.after(PATIENCE_SECONDS))

@@ -14,6 +14,11 @@ notes:
     excluded, and the scrape itself does not count as a request in flight.
   - >-
     The latency histogram ends at 10 s. Above that, the mean is used as the quantile if it is higher.
+cannot_show:
+  latency: >-
+    a stream that breaks counts as an error, but is timed only until its last chunk
+  inFlight: >-
+    a stream that breaks is in flight only until its last chunk
 age: |-
   max by ($by) (timestamp(starlette_request_duration_seconds_count{$selector}))
 queries:
