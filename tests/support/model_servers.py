@@ -1,9 +1,15 @@
-"""The metrics that each model server exports for one standard load, in current and older releases.
+"""The metrics that each model server exports under a steady load, in current and older releases.
 
-Each server completes four requests per second with a latency of 0.5 s, and fails one more per second. A server whose
-latency histogram includes failures completes three and fails one.
+Series are written by hand only for versions and options that `lab/recordings/` has not recorded. Each such server
+completes four requests per second with a latency of 0.5 s, and fails one more per second. A server whose latency
+histogram includes failures completes three and fails one.
 """
 
+from support.recorded_servers import steady_series
+
+from lab.recordings.load import State
+from lab.recordings.recording import recording_path
+from lab.recordings.servers import find_servers
 from trimtab_common.signals import Signal
 
 ANSWERS, FAILURES, SECONDS = 4.0, 1.0, 0.5
@@ -124,33 +130,8 @@ RAY = {"deployment": "llm", "application": "default", "SessionName": "s"}
 LITE = {"litellm_model_name": "m", "api_base": "http://a", "api_provider": "openai"}
 ISTIO = {"reporter": "destination", "source_workload": "web", "destination_workload": "m", "request_protocol": "http"}
 OVMS = {"name": "resnet", "version": "1"}
-OTEL = {"http_request_method": "POST", "http_route": "/predict", "url_scheme": "http"}
-SERVERS = {
+HAND_WRITTEN = {
     # preset and release: its series, what it says besides or unlike TOLD, and the label that names an instance.
-    ("bentoml", "newest"): (
-        [
-            *by_status(
-                "bentoml_service_request_duration_seconds",
-                "http_response_code",
-                "200",
-                "500",
-                endpoint="/predict",
-                service_name="s",
-            ),
-            *counted(
-                "bentoml_service_request_total",
-                "http_response_code",
-                "200",
-                "500",
-                endpoint="/predict",
-                service_name="s",
-            ),
-            *counter(
-                "bentoml_service_request_total", 9.0, http_response_code="200", endpoint="/livez", service_name="s"
-            ),
-        ],
-        INSIDE,
-    ),
     ("bentoml-legacy", "1.1"): (
         [
             *by_status(
@@ -206,15 +187,6 @@ SERVERS = {
         ],
         INSIDE,
     ),
-    ("fastapi", "newest"): (
-        [
-            *histogram("http_request_duration_seconds", handler="/predict", method="POST"),
-            *histogram("http_request_duration_seconds", 9.0, handler="/health", method="GET"),
-            *histogram("http_request_duration_highr_seconds"),
-            *counted("http_requests_total", "status", "2xx", "5xx", handler="/predict", method="POST"),
-        ],
-        INSIDE,
-    ),
     ("fastdeploy", "newest"): (
         [*llm("fastdeploy:", "time_per_output_token_seconds"), *waiting("fastdeploy:")],
         UNCOUNTED,
@@ -236,13 +208,6 @@ SERVERS = {
             *counted("revision_app_request_count", "response_code_class", "2xx", "5xx"),
         ],
         INSIDE,
-    ),
-    ("kserve", "newest"): (
-        [
-            *histogram("request_predict_seconds", **MODEL),
-            *histogram("request_preprocess_seconds", each=0.1, **MODEL),
-        ],
-        {**UNCOUNTED, Signal.LATENCY: 0.6, Signal.IN_FLIGHT: 2.4},
     ),
     ("kserve", "no model names"): (histogram("request_predict_seconds"), UNCOUNTED),
     ("kubernetes", "newest"): ([], {}),
@@ -291,44 +256,7 @@ SERVERS = {
         ],
         INSIDE,
     ),
-    ("mlserver", "newest"): (
-        by_status(
-            "rest_server_request_duration_seconds",
-            "status_code",
-            "200",
-            "500",
-            method="POST",
-            path="/v2/models/m/infer",
-        ),
-        INSIDE,
-    ),
     ("nim", "newest"): ([*llm("", "time_per_output_token_seconds", **MODEL), *waiting("", **MODEL)], UNCOUNTED),
-    ("opentelemetry", "newest"): (
-        by_status("http_server_request_duration_seconds", "http_response_status_code", "200", "500", **OTEL),
-        INSIDE,
-    ),
-    ("opentelemetry-legacy", "without the opt-in"): (
-        [
-            *by_status(
-                "http_server_duration_milliseconds",
-                "http_status_code",
-                "200",
-                "500",
-                SECONDS * 1e3,
-                http_method="POST",
-                http_target="/predict",
-            ),
-            *histogram(
-                "http_server_duration_milliseconds",
-                9.0,
-                each=1.0,
-                http_method="GET",
-                http_target="/health",
-                http_status_code="200",
-            ),
-        ],
-        INSIDE,
-    ),
     ("openvino", "newest"): (
         [
             *histogram("ovms_request_time_us", each=SECONDS * 1e6, interface="REST", **OVMS),
@@ -344,15 +272,6 @@ SERVERS = {
             *counter("ray_serve_deployment_error_counter_total", 1.0, replica="r", **RAY),
         ],
         {**INSIDE, Signal.UTILISATION: None},
-        "replica",
-    ),
-    ("ray-serve", "newest"): (
-        [
-            *histogram("ray_serve_deployment_processing_latency_ms", each=SECONDS * 1e3, replica="r", route="/", **RAY),
-            *counter("ray_serve_deployment_error_counter_total", 1.0, replica="r", route="/", **RAY),
-            *gauge("ray_serve_replica_utilization_percent", 60, replica="r", **RAY),
-        ],
-        INSIDE,
         "replica",
     ),
     ("ray-serve-llm", "old names"): (
@@ -394,18 +313,6 @@ SERVERS = {
             ),
         ],
         BESIDE,
-    ),
-    ("starlette-exporter", "newest"): (
-        by_status(
-            "starlette_request_duration_seconds",
-            "status_code",
-            "200",
-            "500",
-            method="POST",
-            path="/predict",
-            app_name="a",
-        ),
-        INSIDE,
     ),
     ("tei", "newest"): (
         [
@@ -510,3 +417,14 @@ SERVERS = {
         BESIDE,
     ),
 }
+RECORDED = {
+    (server.preset, f"recorded as {name}"): (
+        steady_series(server),
+        None,
+        "pod" if server.key == "instance" else server.key,
+    )
+    for name, server in find_servers().items()
+    if recording_path(name, State.FAILING).exists()  # a missing one fails its own tests only
+}
+"""In the same form, without expected values: `test_recorded_servers.py` compares those with the clients' own."""
+SERVERS = RECORDED | HAND_WRITTEN

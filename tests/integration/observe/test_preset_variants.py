@@ -29,7 +29,7 @@ pytestmark = pytest.mark.integration
 NOW = int(SYSTEM_CLOCK.time()) // 60 * 60
 WITH_COLONS = {preset: series for (preset, _), (series, *_) in SERVERS.items() if len(spellings_of(preset)) > 1}
 VLLM = [series for series in WITH_COLONS["vllm"] if series[0] != "vllm:engine_sleep_state"]
-FASTAPI = next(series for (preset, _), (series, *_) in SERVERS.items() if preset == "fastapi")
+FASTAPI = SERVERS["fastapi", "recorded as fastapi"][0]
 
 
 @pytest.fixture(scope="module")

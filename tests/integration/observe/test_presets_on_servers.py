@@ -6,7 +6,7 @@ import time
 
 import pytest
 from support.eventually import PATIENCE_SECONDS
-from support.model_servers import CACHE, SERVERS, TOLD
+from support.model_servers import CACHE, HAND_WRITTEN, RECORDED, SERVERS, TOLD
 from support.remote_write import sample, write
 
 from trimtab_common.deadline import Deadline
@@ -129,7 +129,8 @@ def test_every_preset_has_a_test_case():
 
 @pytest.mark.parametrize("variant", EVERY)
 @pytest.mark.parametrize(
-    ("preset", "release", "own"), [pytest.param(p, r, own, id=f"{p} {r}") for p, r, _, own, _ in cases()]
+    ("preset", "release", "own"),
+    [pytest.param(p, r, own, id=f"{p} {r}") for (p, r), (_, own, *_) in HAND_WRITTEN.items()],
 )
 def test_preset_values_do_not_depend_on_the_scrape_setup(read, preset, release, own, variant):
     instances, problem, _ = read[preset, release, variant]
@@ -148,6 +149,22 @@ def test_preset_values_do_not_depend_on_the_scrape_setup(read, preset, release, 
     assert not wrong, name
 
 
+@pytest.mark.parametrize("variant", [variant for variant in EVERY if variant != "plain"])
+@pytest.mark.parametrize(("preset", "release"), RECORDED)
+def test_recorded_values_do_not_depend_on_the_scrape_setup(read, preset, release, variant):
+    def fresh_values(variant):
+        instances, problem, _ = read[preset, release, variant]
+        assert problem is None
+        (samples,) = instances.values()
+        return {signal: sample.value for signal, sample in samples.items() if isinstance(sample, Fresh)}
+
+    plain = fresh_values("plain")
+    from_kubelet = {Signal.CPU, Signal.MEMORY} & load_preset(preset).queries.keys()
+    assert plain.keys() > from_kubelet
+    expected = plain | {signal: TOLD[signal] for signal in from_kubelet}
+    assert fresh_values(variant) == pytest.approx(expected, rel=0.04)  # a total is up to 30 s older
+
+
 @pytest.mark.parametrize(("preset", "release"), SERVERS)
 def test_a_fleet_of_one_has_the_quantiles_of_its_server(read, preset, release):
     queries = load_preset(preset).queries
@@ -160,7 +177,7 @@ def test_a_fleet_of_one_has_the_quantiles_of_its_server(read, preset, release):
 
 
 @pytest.mark.parametrize("variant", EVERY)
-@pytest.mark.parametrize(("preset", "release"), [case for case in SERVERS if case[0] in {"vllm", "sglang"}])
+@pytest.mark.parametrize(("preset", "release"), [case for case in HAND_WRITTEN if case[0] in {"vllm", "sglang"}])
 def test_optional_signals_are_read_where_the_server_has_them(read, preset, release, variant):
     _, problem, optional = read[preset, release, variant]
     (found,) = optional.values()

@@ -43,15 +43,17 @@ STATUSES = {
     "trtllm-serve": ("500", "400", "429"),
     "vllm": ("5xx", "4xx", "429"),
 }
-STANDARD = {preset: case for (preset, _), case in SERVERS.items()}
-"""Each preset's newest series, and their expected values."""
+STANDARD = {preset: series for (preset, _), (series, *_) in SERVERS.items()}
+"""One server's series for each preset."""
 
 
 def with_status(preset, status, factor=1.0):
     """Return the standard series with this status in place of the errors, at a multiple of their rate."""
     error = STATUSES[preset][0]
     series = []
-    for name, labels, first, rate in STANDARD[preset][0]:
+    for name, labels, first, rate in STANDARD[preset]:
+        if "error_type" in labels and error not in labels.values():
+            continue  # a broken stream, which has no error status to replace
         replaced = {label: status for label, value in labels.items() if value == error}
         scale = factor if replaced or name == error else 1.0
         series.append((status if name == error else name, labels | replaced, first, scale * rate))
@@ -59,7 +61,7 @@ def with_status(preset, status, factor=1.0):
 
 
 def series_by_server(preset):
-    _, rejection, refusal = STATUSES[preset]
+    error, rejection, refusal = STATUSES[preset]
     healthy = with_status(preset, rejection, 0.0)
     busy = with_status(preset, refusal) if refusal else healthy
     if preset == "envoy":
@@ -69,7 +71,14 @@ def series_by_server(preset):
     broken = with_status(preset, rejection, 100.0)
     if preset == "tei":
         broken += counter("te_request_count", 99.0, method="single")
-    return {"healthy": healthy, "busy": busy, "partial": with_status(preset, rejection), "broken": broken}
+    partial = with_status(preset, rejection)
+    return {
+        "healthy": healthy,
+        "busy": busy,
+        "partial": partial,
+        "broken": broken,
+        "failing": with_status(preset, error),
+    }
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +111,8 @@ def test_every_preset_with_rejections_has_a_test_case():
 def test_a_4xx_is_a_rejection_but_no_error_and_a_429_is_no_rejection(observed, preset):
     _, services = observed[preset]
     metrics = {instance.name: instance_metrics(instance, None) for instance in services[-1].instances}
-    assert metrics["partial:80"].rejections == pytest.approx(STANDARD[preset][1][Signal.ERRORS])
+    assert metrics["failing:80"].errors > 0.1
+    assert metrics["partial:80"].rejections == pytest.approx(metrics["failing:80"].errors)
     assert metrics["partial:80"].errors == metrics["busy:80"].rejections == metrics["healthy:80"].rejections == 0
 
 
