@@ -377,7 +377,7 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
             redis=redis,
             clock=clock,
             on_notice=partial(_log_notice, log),
-            on_wait_warning=lambda text: log.warning("unseen wait", message=text),
+            on_metric_warning=lambda subject, text: log.warning(subject, message=text),
         )
         closing.callback(observer.close)
         actor = None if dry_run else Actor(settings, kube=kube, redis=redis, installation=installation, clock=clock)

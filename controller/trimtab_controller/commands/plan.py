@@ -32,7 +32,7 @@ def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> i
     with build(settings, dry_run=True, daemon=False, clock=clock) as app:
         report = app.once(app.store.policies)
         warnings = [*map(str, app.store.current.warnings), *_warnings_about_pods(app, report.snapshot)]
-        warnings += app.loop.observer.wait_warnings.values()
+        warnings += app.loop.observer.metric_warnings.texts()
     pools = pool_reports(report.plans)
     problems = (
         *(f"rejected: {fault}" for fault in app.store.current.faults),

@@ -60,7 +60,7 @@ def status(settings: Settings, *, as_json: bool, watch_seconds: float | None, cl
         while True:
             app.store.refresh()
             state, problems = _collect_status(app)
-            warnings = [*map(str, app.store.current.warnings), *app.loop.observer.wait_warnings.values()]
+            warnings = [*map(str, app.store.current.warnings), *app.loop.observer.metric_warnings.texts()]
             members = [policy for policy in app.store.policies if policy.gpu_pool is not None]
             pools = pool_reports(app.once(members).plans) if members else []  # only a decision knows what they want
             document = {"policies": state, "gpu_pools": pools, "problems": problems, "warnings": warnings}

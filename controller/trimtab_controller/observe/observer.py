@@ -49,9 +49,9 @@ from trimtab_controller.observe.diagnosis.instance_warnings import (
     warn_unrouted_pods,
     warn_wrong_units,
 )
+from trimtab_controller.observe.diagnosis.metric_warnings import MetricWarnings
 from trimtab_controller.observe.diagnosis.metrics_diagnoser import expected_problems
 from trimtab_controller.observe.diagnosis.role_warnings import describe_wrong_roles
-from trimtab_controller.observe.diagnosis.unseen_wait import warn_unseen_wait
 from trimtab_controller.observe.gateway_signals import with_gateway_signals
 from trimtab_controller.observe.kubernetes.membership import Membership, lacks_namespace_pods
 from trimtab_controller.observe.kubernetes.reader import (
@@ -72,6 +72,7 @@ from trimtab_controller.observe.kubernetes.roster import (
 from trimtab_controller.observe.metrics_reader import MetricsReader, MetricsResult, failed_metrics
 from trimtab_controller.observe.prometheus.client import SYSTEM as PROMETHEUS
 from trimtab_controller.observe.prometheus.fleet_quantiles import valid_fleet_quantiles
+from trimtab_controller.observe.prometheus.former_rate import former_rate_ratio
 from trimtab_controller.observe.prometheus.optional_signals import fresh_optional_signals
 from trimtab_controller.observe.prometheus.promql import SignalQuery
 from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics, classify_samples
@@ -94,7 +95,7 @@ class Observer:
         kube: the API server; None when it is switched off.
         redis: a client with `decode_responses=True`.
         on_notice: called once for each new entry of `notices`.
-        on_wait_warning: called once for each new entry of `wait_warnings`.
+        on_metric_warning: called with the subject and the text of each new entry of `metric_warnings`.
     """
 
     def __init__(
@@ -105,7 +106,7 @@ class Observer:
         redis: redis.Redis,
         clock: Clock = SYSTEM_CLOCK,
         on_notice: Callable[[str], None] = lambda _: None,
-        on_wait_warning: Callable[[str], None] = lambda _: None,
+        on_metric_warning: Callable[[str, str], None] = lambda *_: None,
     ) -> None:
         self._metrics = MetricsReader(settings, clock)
         self._kube = kube
@@ -115,9 +116,7 @@ class Observer:
         self.notices: dict[tuple[str, str], str] = {}
         """What limits the choice of servers without being a failure, by policy key or namespace, and by kind."""
         self._on_notice = on_notice
-        self.wait_warnings: dict[str, str] = {}
-        """The warnings about servers that seem full while nothing shows a wait, by policy key."""
-        self._on_wait_warning = on_wait_warning
+        self.metric_warnings = MetricWarnings(on_metric_warning)
         self.own: Collection[str] = ()
         """The policies whose state need not be read, as this replica has written it."""
         self._metrics_call: BackgroundCall[MetricsResult] = BackgroundCall(PROMETHEUS, clock)
@@ -172,7 +171,7 @@ class Observer:
                 policy, at, *answers, evidence=evidence[key], problems=warnings
             )
             expected |= expected_problems(policy, own_metrics, services[key].ready_pods)
-            self._update_wait_warning(policy, services[key], own_metrics)
+            self.metric_warnings.update(policy, services[key], own_metrics)
         metrics_problems = [problem for problem in metrics.problems if problem not in expected]
         problems = dict.fromkeys([*metrics_problems, *warnings, *kube_problems, *redis_problems])
         systems = (*((PROMETHEUS,) if scraped else ()), REDIS, *((KUBERNETES,) if uses_kubernetes else ()))
@@ -185,7 +184,7 @@ class Observer:
         self.membership.retain_only(kept)
         self._unavailable.retain_only(kept)
         retain_only({*kept, *(key.partition("/")[0] for key in kept)}, self.notices)
-        retain_only(kept, self.wait_warnings)
+        self.metric_warnings.retain_only(kept)
 
     def close(self) -> None:
         """Close the Prometheus connections. The Kubernetes and Redis clients belong to the caller."""
@@ -313,15 +312,8 @@ class Observer:
             others=frozenset(instance.name for instance in instances if instance.pod in others),
             ready_pods=self.membership.count_ready(policy, kube, roster),
             fleet_quantiles=read_only(valid_fleet_quantiles(metrics, replicas)),
+            former_rate_ratio=former_rate_ratio(metrics),
         )
-
-    def _update_wait_warning(self, policy: LoadPolicy, service: ServiceSnapshot, metrics: PolicyMetrics) -> None:
-        """Add or withdraw a policy's warning about an unseen wait, and pass on a new one."""
-        previous = self.wait_warnings.pop(policy.key, None)
-        if (text := warn_unseen_wait(policy, service, metrics.full_workers)) is not None:
-            self.wait_warnings[policy.key] = text
-            if text != previous:
-                self._on_wait_warning(text)
 
     def _update_notices(self, policy: LoadPolicy, view: KubeView, roster: Roster) -> None:
         """Add or withdraw the notices about a policy's pods, and pass on each new one."""

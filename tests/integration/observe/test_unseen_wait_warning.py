@@ -79,11 +79,12 @@ def test_replay_notes_only_the_full_service(run):
 def test_the_running_controller_reports_the_warning_once(url, policy, redis_client):
     settings = Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS)
     logged = []
-    with closing(Observer(settings, kube=None, redis=redis_client, on_wait_warning=logged.append)) as observer:
+    observer = Observer(settings, kube=None, redis=redis_client, on_metric_warning=lambda _, text: logged.append(text))
+    with closing(observer):
         for _ in range(2):
             observer.observe([policy("full", signals=SIGNALS)], SYSTEM_CLOCK.time(), Deadline.after(PATIENCE_SECONDS))
-        assert [*observer.wait_warnings.values()] == logged
+        assert observer.metric_warnings.texts() == logged
         observer.retain_only(())
-        assert not observer.wait_warnings
+        assert not observer.metric_warnings.texts()
     (warning,) = logged
     assert warning.startswith(WARNING)

@@ -13,13 +13,25 @@ notes:
     Set `should_instrument_requests_inprogress=True` so that a server that completes nothing still reports its requests
     in flight.
   - >-
-    The quantile comes from the high-resolution histogram, which has no labels and so includes health checks; the other
-    histogram ends at 1 s.
+    The quantile combines two histograms. One has a label for the path, but ends at 1 s. The other ends at 60 s, but
+    includes probes, so its fastest requests are taken to be the probes and left out.
+  - >-
+    Probes cannot be subtracted from native histograms. There, the mean is used if it exceeds 20 times the quantile.
   - >-
     /metrics, common probes such as /health* and /ping, unmatched paths and the pods' HTTP probes are excluded.
   - >-
     If the server sheds load with 429, set `should_group_status_codes=False`. Otherwise a 429 looks like any other 4xx,
     and counts among the `rejections`.
+cannot_show:
+  errors: >-
+    a stream that breaks after its headers counts as a success; the opentelemetry preset counts it as an error
+fragments:
+  count: |-
+    sum by ($by) (rate(http_request_duration_seconds_count{$selector,handler!~"$probes|none"}[$window]))
+  total: |-
+    sum by ($by) (rate(http_request_duration_highr_seconds_count{$selector}[$window]))
+  buckets: |-
+    sum by ($by, le) (rate(http_request_duration_highr_seconds_bucket{$selector}[$window]))
 age: |-
   max by ($by) (timestamp(http_request_duration_seconds_count{$selector}))
 queries:
@@ -27,7 +39,15 @@ queries:
     sum by ($by) (rate(http_request_duration_seconds_sum{$selector,handler!~"$probes|none"}[$window]))
     / sum by ($by) (rate(http_request_duration_seconds_count{$selector,handler!~"$probes|none"}[$window]))
   latencyQuantile: |-
-    histogram_quantile($quantile, sum by ($by, le) (rate(http_request_duration_highr_seconds_bucket{$selector}[$window])))
+    histogram_quantile(
+      $quantile,
+      sum by ($by, le) (rate(http_request_duration_seconds_bucket{$selector,handler!~"$probes|none",le!=""}[$window]))
+      + on ($by) group_left () 0 * $total
+      or clamp_min($buckets - on ($by) group_left () clamp_min($total - $count, 0), 0)
+    )
+    or sum by ($by) (rate(http_request_duration_seconds_sum{$selector,handler!~"$probes|none"}[$window])) / $count
+    > 20 * histogram_quantile($quantile, $buckets)
+    or histogram_quantile($quantile, $buckets)
   rate: |-
     sum by ($by) (rate(http_request_duration_seconds_count{$selector,handler!~"$probes|none"}[$window]))
   errors: |-

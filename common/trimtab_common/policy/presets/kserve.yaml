@@ -12,14 +12,18 @@ notes:
   - >-
     The mean covers pre-processing, prediction and post-processing; the quantile covers prediction alone.
   - >-
-    The server does not count failed requests. To get an error rate, set `errors` to a PromQL query on Knative or Istio
-    metrics.
-  - >-
     Requests to the OpenAI routes are not counted. If vLLM serves them, use the vllm preset.
   - >-
     Requests in flight are derived from completed requests by Little's law.
   - >-
     The latency histogram ends at 10 s. Above that, the mean is used as the quantile if it is higher.
+cannot_show:
+  errors: >-
+    there are no statuses, so any exception in predict counts as an error, even for bad input, and none in preprocess
+    or postprocess does; for the statuses, set signals.errors to a query on Knative or Istio metrics
+fragments:
+  predictions: |-
+    sum by ($by) (rate(request_predict_seconds_count{$selector}[$window]))
 age: |-
   max by ($by) (timestamp(request_predict_seconds_count{$selector}))
 queries:
@@ -37,6 +41,15 @@ queries:
     or histogram_quantile($quantile, sum by ($by, le) (rate(request_predict_seconds_bucket{$selector}[$window])))
   rate: |-
     sum by ($by) (rate(request_predict_seconds_count{$selector}[$window]))
+  # A prediction that raises is timed like any other, but no post-processing follows it.
+  errors: |-
+    clamp_min(
+      1 - (
+        sum by ($by) (rate(request_postprocess_seconds_count{$selector}[$window]))
+        or 0 * sum by ($by) (rate(request_preprocess_seconds_count{$selector}[$window]))
+      ) / ($predictions + (sum by ($by) (rate(request_explain_seconds_count{$selector}[$window])) or 0 * $predictions)),
+      0
+    )
   inFlight: |-
     (
       sum by ($by) (rate(request_predict_seconds_sum{$selector}[$window]))

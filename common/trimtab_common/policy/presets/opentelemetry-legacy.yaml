@@ -1,6 +1,7 @@
 summary: "OpenTelemetry's HTTP metrics under their old names, Python's default"
 source: 'opentelemetry-instrumentation-asgi 0.67b1, without the opt-in'
 metrics: /metrics
+may_push: true
 extends: [kubernetes]
 requires:
   - http_server_duration_milliseconds_count
@@ -13,6 +14,10 @@ notes:
     either scrape the pods or have the collector keep their resource attributes.
   - >-
     The latency histogram ends at 10 s. Above that, the mean is used as the quantile if it is higher.
+cannot_show:
+  errors: >-
+    a stream that breaks after its headers counts as a success; the stable names and the opentelemetry preset count it
+    as an error
 age: |-
   max by ($by) (timestamp(http_server_duration_milliseconds_count{$selector}))
 queries:

@@ -11,6 +11,7 @@ from trimtab_common.errors import DependencyError
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.state import retain_only
+from trimtab_controller.observe.diagnosis.misreadings import CounterResetDetector
 from trimtab_controller.observe.diagnosis.missing_metrics import diagnose_missing_metrics, suggest_selector_fix
 from trimtab_controller.observe.diagnosis.unseen_wait import FullWorkersDetector
 from trimtab_controller.observe.prometheus.client import SYSTEM
@@ -48,6 +49,7 @@ class MetricsDiagnoser:
         self._diagnoses: dict[str, _Diagnosis] = {}
         self._warned_of_unknown_age: set[str] = set()
         self._full_workers = FullWorkersDetector()
+        self._counter_resets = CounterResetDetector()
 
     def diagnose(self, runner: QueryRunner, queries: Mapping[str, Sequence[SignalQuery]]) -> None:
         """Add the cause of each gap to the runner's metrics, and report the gaps as problems."""
@@ -62,12 +64,14 @@ class MetricsDiagnoser:
             )
             runner.problems += [Problem(SYSTEM, message, policy=key) for message in messages if message]
         self._full_workers.detect(runner, queries)
+        self._counter_resets.detect(runner, queries)
 
     def retain_only(self, kept: Collection[str]) -> None:
         """Forget every policy whose key is not in `kept`."""
         retain_only(kept, self._diagnoses)
         self._warned_of_unknown_age.intersection_update(kept)
         self._full_workers.retain_only(kept)
+        self._counter_resets.retain_only(kept)
 
     def _find_cause(self, runner: QueryRunner, queries: Sequence[SignalQuery]) -> None:
         """Record why a policy has no request metrics, caching the result because it costs unbatched queries."""

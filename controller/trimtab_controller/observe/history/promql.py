@@ -17,6 +17,7 @@ from trimtab_common.scaler_kinds import HPA
 from trimtab_common.signals import Signal
 from trimtab_controller.model.metric_history import MINUTE, Column
 from trimtab_controller.observe.history.gpu_promql import gpus_per_replica_query
+from trimtab_controller.observe.prometheus.fleet_quantiles import sums_histograms
 from trimtab_controller.observe.prometheus.pod_cgroups import CONTAINERS, POD_CGROUP
 from trimtab_controller.observe.prometheus.promql import (
     SignalQuery,
@@ -158,7 +159,8 @@ class HistoryQueryBuilder:
     def _fleet_wide_query(self, signal_query: SignalQuery, per_instance: str, rate: str) -> str:
         """Aggregate a per-instance latency query over the fleet: exactly if possible, else as a rate-weighted mean."""
         key = self.policy.spec.instances.key
-        if "sum by ($by" in signal_query.template and "max by ($by" not in signal_query.template:
+        has_only_sums = "sum by ($by" in signal_query.template and "max by ($by" not in signal_query.template
+        if has_only_sums or sums_histograms(signal_query.template):
             names = ", ".join(sorted(self.policy.spec.instances.selector))
             by_service = replace(signal_query, template=signal_query.template.replace("$by", names))
             return f"max({batch_queries([by_service])[0].query})"

@@ -116,7 +116,7 @@ def build_history_queries(
     required = _first_required(preset, scraped.spellings) if preset else []
     duplicate_check = ""
     if len(required) == 1:
-        duplicate_labels = duplicate_scrape_labels(policy, scraped.labels)
+        duplicate_labels = duplicate_scrape_labels(policy, scraped.duplicate_labels)
         duplicate_check = _duplicate_scrapes_query(required[0], selector, duplicate_labels)
     window_seconds = max(float(MINUTE), SCRAPES_PER_WINDOW * scrape_seconds)
     return HistoryQueries(
@@ -194,7 +194,9 @@ def _detect_scraping(retrier: Retrier, policy: LoadPolicy, times: Sequence[float
         if isinstance(error, PartialAnswer) or not isinstance(error, Rejected):
             raise error
         problems.append(f"cannot measure the scrape interval, assuming {DEFAULT_SCRAPE_SECONDS:.0f} s: {error.message}")
-    return ScrapeProfile(scrape_seconds or DEFAULT_SCRAPE_SECONDS, labels, spellings=spellings), problems
+    is_pushed = any(profile.is_pushed for profile in profiles)
+    profile = ScrapeProfile(scrape_seconds or DEFAULT_SCRAPE_SECONDS, labels, spellings=spellings, is_pushed=is_pushed)
+    return profile, problems
 
 
 def _first_required(preset: Preset, spellings: Sequence[Spelling]) -> list[str]:

@@ -22,9 +22,12 @@ ROUNDING_TOLERANCE = 1e-6
 
 _STRING = re.compile(r'"(?:\\.|[^"\\])*"|\'(?:\\.|[^\'\\])*\'|`[^`]*`|#.*')
 _OPERATION = re.compile(r"(\w+)\s*(?=\(|\sby\b)")
-_GROUPING = re.compile(r"\bby\s*\(([^)]*)\)")
+_GROUPING = re.compile(r"\b(?:by|on)\s*\(([^)]*)\)")
+_SERVICE_CHOICE = re.compile(r"\band on \(\$by, \w+\) topk by \(\$by\) \(")
 _QUANTILE_OPERAND = re.compile(r"\bhistogram_quantile\s*\([^,]*,[\s(]*(\w+)")
-_ALLOWED_OPERATIONS = frozenset({"histogram_quantile", "sum", "by", "rate", "irate", "increase", "or"})
+_ALLOWED_OPERATIONS = frozenset(
+    {"histogram_quantile", "sum", "by", "rate", "irate", "increase", "or", "on", "group_left", "clamp_min"}
+)
 _BUCKET_LABELS = frozenset({"le", "vmrange"})
 
 
@@ -46,15 +49,28 @@ def fleet_queries_for(policy: LoadPolicy, instance_queries: Iterable[SignalQuery
 @lru_cache(maxsize=1024)
 def sums_histograms(template: str) -> bool:
     """Return whether a template gives the fleet's quantile once the instance key is left out of `$by`."""
-    bare = _STRING.sub("", template)
+    bare = _without_service_choice(_STRING.sub("", template))
     groupings = [set(re.findall(r"[$\w]+", labels)) - _BUCKET_LABELS for labels in _GROUPING.findall(bare)]
     operations = _OPERATION.findall(bare)
     return (
         set(_QUANTILE_OPERAND.findall(bare)) == {"sum"}
         and _ALLOWED_OPERATIONS.issuperset(operations)
-        and groupings == [{"$by"}] * operations.count("sum")
+        and groupings == [{"$by"}] * (operations.count("sum") + operations.count("on"))
         and "$pods" not in bare
     )
+
+
+def _without_service_choice(query: str) -> str:
+    """Remove a filter that chooses one of the services on a metrics page. It chooses for a whole fleet just as well."""
+    choice = _SERVICE_CHOICE.search(query)
+    if choice is None:
+        return query
+    depth = 1
+    end = choice.end()
+    while depth and end < len(query):
+        depth += (query[end] == "(") - (query[end] == ")")
+        end += 1
+    return query[: choice.start()] + query[end:]
 
 
 def valid_fleet_quantiles(metrics: PolicyMetrics, replicas: Iterable[Instance]) -> dict[Signal, float]:

@@ -12,7 +12,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from trimtab_common.errors import DependencyError
-from trimtab_common.policy.presets import load_preset
+from trimtab_common.policy.presets import Preset, load_preset
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
 from trimtab_controller.observe.prometheus.pod_cgroups import reads_kubelet, with_fallback
@@ -39,6 +39,7 @@ DEFAULT_TARGET_LABELS = (*TARGET_LABELS, "endpoint")
 LABELS_MAX_CHARS = 500
 """Length limit of the label list in a deduplicating query, which keeps its URL short enough for proxies."""
 POD_NAME_LABELS = ("exported_pod", "kubernetes_pod_name", "pod", "pod_name")
+_PUSHED = "pushed"
 _AGGREGATION_START = re.compile(r"\b(?:sum|avg) by \(\$by[^)]*\) \(")
 _TOKEN = re.compile(r'"(?:\\.|[^"\\])*"|.', re.DOTALL)
 
@@ -52,6 +53,7 @@ class ScrapeProfile(NamedTuple):
         native: whether the server's histograms are stored as native ones.
         spellings: how the preset's metric names are stored; empty if unknown, in which case the original is read.
         pod_cgroups: whether some kubelet measures only whole pods.
+        is_pushed: whether each process pushes its own series; None if that is not known.
     """
 
     scrape_seconds: float | None = None
@@ -59,6 +61,12 @@ class ScrapeProfile(NamedTuple):
     native: bool = False
     spellings: tuple[Spelling, ...] = ()
     pod_cgroups: bool = False
+    is_pushed: bool | None = None
+
+    @property
+    def duplicate_labels(self) -> tuple[str, ...]:
+        """The labels in which copies of one series may differ. A pushed `instance` names one process of a pod."""
+        return tuple(label for label in self.labels if label != "instance" or not self.is_pushed)
 
 
 def detect_scraping(runner: QueryRunner, policies: Iterable[LoadPolicy]) -> dict[str, ScrapeProfile]:
@@ -83,7 +91,8 @@ def adapt_to_scraping(signal_queries: Iterable[SignalQuery], scraping: ScrapePro
         template = signal_query.template
         if signal_query.preset is not None and "$selector" in template:
             if isinstance(signal_query.measurement, Signal):
-                template = deduplicate_scrapes(template, duplicate_scrape_labels(signal_query.policy, scraping.labels))
+                labels = duplicate_scrape_labels(signal_query.policy, scraping.duplicate_labels)
+                template = deduplicate_scrapes(template, labels)
             if scraping.native:
                 template = use_native_histograms(template, preset_histograms(signal_query.preset))
             template = in_spellings(template, signal_query.preset, scraping.spellings)
@@ -141,7 +150,7 @@ def use_native_histograms(template: str, histograms: frozenset[str]) -> str:
         # `max` does not work on native histograms. `sum` is safe, since duplicates do not change quantiles.
         template = re.sub(rf"max (without \([^)]*\) \(rate\({escaped})_bucket\b", r"sum \1", template)
         template = re.sub(rf"\b{escaped}_bucket\b", name, template)
-        sums = rf"\brate\({escaped}_(sum|count)(\{{[^}}]*\}}\[\$window\])\)"
+        sums = rf"\brate\({escaped}_(sum|count)(\{{[^}}]*\}}\[[$\w]+\])\)"
         template = re.sub(sums, rf"histogram_\1(rate({name}\2))", template)
         template = re.sub(
             rf"(?<!timestamp\()\b{escaped}_count(\{{[^}}]*\}})(?!\[)", rf"histogram_count({name}\1)", template
@@ -189,7 +198,8 @@ def _measure(runner: QueryRunner, group: list[LoadPolicy]) -> Mapping[str, Scrap
         ]
         every = round_scrape_interval(median_low(intervals)) if intervals else None
         spellings = tuple(spelling for spelling in Spelling if spelling in tags.get(key, ()))
-        measured[key] = ScrapeProfile(every, spellings=spellings)
+        is_pushed = _PUSHED in tags[key] if intervals and key in tags else None
+        measured[key] = ScrapeProfile(every, spellings=spellings, is_pushed=is_pushed)
     return measured
 
 
@@ -202,7 +212,8 @@ def round_scrape_interval(seconds: float) -> float:
 def _scrape_interval_query(policy: LoadPolicy) -> SignalQuery:
     """Build the query that measures the mean time between an instance's scrapes over ten rate windows."""
     signals = policy.spec.signals
-    age = load_preset(signals.preset).age if signals.preset else "max by ($by) (timestamp(up{$selector}))"
+    preset = load_preset(signals.preset) if signals.preset else None
+    age = "max by ($by) (timestamp(up{$selector}))" if preset is None else _age_of_each_process(preset)
     past = f"(({age})[{duration(10 * signals.window)}:{duration(signals.window / 6)}])"
     template = f"(max_over_time{past} - min_over_time{past}) / changes{past}"
     if signals.preset and len(spellings := spellings_of(signals.preset)) > 1:
@@ -211,4 +222,15 @@ def _scrape_interval_query(policy: LoadPolicy) -> SignalQuery:
             f'label_replace({respell(template, signals.preset, spelling)}, "metric", "{spelling}", "", "")'
             for spelling in spellings
         )
+    elif preset is not None and preset.may_push:
+        is_scraped = "on (job, instance) last_over_time(up{$selector}[10m])"
+        template = f'label_replace(({template}) unless {is_scraped}, "metric", "{_PUSHED}", "", "") or ({template})'
     return SignalQuery(policy, ScrapeInfo.NEWEST, template, signals.preset)
+
+
+def _age_of_each_process(preset: Preset) -> str:
+    """Return a preset's query for the newest sample, before it is known whether its histograms are native."""
+    # The workers of a pod push at different times, so their newest sample would change too often.
+    age = preset.age.replace("($by)", "($by, job, instance)") if preset.may_push else preset.age
+    native_age = use_native_histograms(age, preset_histograms(preset.name))
+    return age if native_age == age else f"{age} or {native_age}"

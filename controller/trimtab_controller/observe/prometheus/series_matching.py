@@ -54,6 +54,14 @@ _IDLE_WITHOUT_REQUESTS = (
 )
 
 
+class CounterResets(NamedTuple):
+    """The instances whose request counter has kept resetting in the last `seconds`, or why that is unknown."""
+
+    instances: frozenset[str] = frozenset()
+    seconds: float = 0.0
+    problem: str = ""
+
+
 @dataclass(slots=True)
 class PolicyMetrics:
     """The raw Prometheus results for one policy, before they are classified as samples.
@@ -75,6 +83,7 @@ class PolicyMetrics:
         optional: each optional signal's valid values by instance name.
         fleet: the quantiles of the sum of all histograms that the selector matches.
         full_workers: the whole number at which the servers' mean in flight has recently stayed, if any.
+        former_rates: each instance's request rate as release 0.11 would read it; None unless that may differ.
     """
 
     values: dict[Measurement, Mapping[str, float]] = field(default_factory=dict)
@@ -93,6 +102,8 @@ class PolicyMetrics:
     optional: dict[Signal, Mapping[str, float]] = field(default_factory=dict)
     fleet: dict[Signal, float] = field(default_factory=dict)
     full_workers: int | None = None
+    counter_resets: CounterResets = field(default_factory=CounterResets)
+    former_rates: Mapping[str, float] | None = None
 
     def fail(self, what: Measurement, reason: str) -> None:
         """Record that a measurement's query failed, and mark the policy's results as incomplete."""

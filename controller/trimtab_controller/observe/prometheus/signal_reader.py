@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import chain
+from itertools import chain, starmap
 
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.policy.schema import LoadPolicy
@@ -13,6 +13,7 @@ from trimtab_common.policy.scrape_defaults import adapt_to_scrape_interval
 from trimtab_common.signals import Signal
 from trimtab_controller.model.state import retain_only
 from trimtab_controller.observe.prometheus.fleet_quantiles import fleet_queries_for
+from trimtab_controller.observe.prometheus.former_rate import former_rate_queries, read_former_rates
 from trimtab_controller.observe.prometheus.optional_signals import read_optional_signals
 from trimtab_controller.observe.prometheus.pod_cgroups import find_unlabelled, reads_kubelet
 from trimtab_controller.observe.prometheus.promql import (
@@ -80,6 +81,7 @@ class SignalReader:
         # Batching is costly and the queries rarely change, so the last batches are kept with what they were built for.
         self._batches: tuple[QueriesByPolicy, tuple[BatchedQuery, ...]] = ({}, ())
         self._optional_batches: tuple[list[tuple[LoadPolicy, ScrapeProfile]], tuple[BatchedQuery, ...]] = ([], ())
+        self._former_batches: tuple[BatchedQuery, ...] = ()
 
     def read(self, runner: QueryRunner, policies: Sequence[LoadPolicy]) -> QueriesByPolicy:
         """Run the policies' queries, and return them."""
@@ -99,14 +101,16 @@ class SignalReader:
         self._read_whole_pods(runner, queries)
 
     def read_optional(self, runner: QueryRunner, policies: Sequence[LoadPolicy]) -> None:
-        """Read the optional signals and the fleets' quantiles, if the server is responding."""
+        """Read the optional signals, the fleets' quantiles and the former rates, if the server is responding."""
         if runner.down is not None or not runner.answered:
             return
         profiles = [(policy, self._policies[policy.key].scraping) for policy in policies]
         if profiles != self._optional_batches[0]:
             queries = (query for policy, scraping in profiles for query in _optional_queries(policy, scraping))
             self._optional_batches = profiles, batch_queries(queries)
+            self._former_batches = batch_queries(chain.from_iterable(starmap(former_rate_queries, profiles)))
         read_optional_signals(runner, self._optional_batches[1])
+        read_former_rates(runner, self._former_batches)
 
     def scrape_seconds(self, key: str) -> float | None:
         """Return a policy's scrape interval, or None if it has not been measured."""
@@ -127,6 +131,7 @@ class SignalReader:
                 scrape_seconds=detected.scrape_seconds or cache.scraping.scrape_seconds,
                 labels=detected.labels,
                 spellings=detected.spellings or cache.scraping.spellings,
+                is_pushed=cache.scraping.is_pushed if detected.is_pushed is None else detected.is_pushed,
             )
             ttl_seconds = DETECTION_RETRY_SECONDS if detected.scrape_seconds is None else DETECTION_TTL_SECONDS
             cache.scraping_expires_at = runner.at + ttl_seconds if runner.down is None else runner.at
