@@ -81,6 +81,8 @@ class Remedy(Enum):
     """The preset's `unseen_wait` says where requests wait."""
     SCRAPE_WAIT = auto()
     """The controller adds the wait that the scrapes show."""
+    SUCCESSES_ONLY = auto()
+    """Nothing: the server times only its successes, so quick refusals cannot make it look fast."""
 
 
 @dataclass(frozen=True)

@@ -2,6 +2,7 @@
 
 from contextlib import closing
 from functools import cache
+from statistics import fmean
 from typing import NamedTuple
 
 import pytest
@@ -144,6 +145,13 @@ def test_the_controller_recovers_the_wait_in_a_blocked_socket_from_the_scrapes(v
     # A scrape on a new connection takes several turns of the event loop, so it may overstate the wait.
     assert 0.5 < view.level.latency / truth[Signal.LATENCY_QUANTILE] < 2.5
     assert 0.5 < in_flight / truth[Signal.IN_FLIGHT] < 2.5
+
+
+@pytest.mark.parametrize(("name", "state"), states_with(Remedy.SUCCESSES_ONLY))
+def test_a_server_that_does_not_time_refusals_reads_the_latency_of_its_successes(view_of, name, state):
+    (instance,) = view_of(name, state).service.instances
+    truth = fmean(response.seconds for response in load_recording(name, state).responses if not response.failed)
+    assert compare(Signal.LATENCY, instance.fresh_value(Signal.LATENCY), truth) is None
 
 
 @pytest.mark.parametrize("name", SERVERS)
