@@ -1,12 +1,12 @@
 """Two pairs of vLLM servers that all tests share, because each start is expensive."""
 
 import subprocess
-from pathlib import Path
 
 import pytest
 from nixl_pair import NixlPair
 
 from lab.real_servers import vllm
+from lab.real_servers.locations import APPS
 
 
 def pytest_collection_modifyitems(items):
@@ -19,7 +19,7 @@ def model(tmp_path_factory):
     if not vllm.PYTHON.exists():
         pytest.skip("vLLM is not installed; run `make test-release`")
     folder = tmp_path_factory.mktemp("model")
-    command = [vllm.PYTHON, Path(__file__).parent / "apps" / "random_model.py", folder]
+    command = [vllm.PYTHON, APPS / "random_model.py", folder]
     subprocess.run(command, env={"HF_HUB_OFFLINE": "1"}, check=True, timeout=vllm.START_TIMEOUT_SECONDS)
     return folder
 

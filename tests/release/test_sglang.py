@@ -6,7 +6,6 @@ import re
 import time
 from contextlib import ExitStack, closing
 from http import HTTPStatus
-from pathlib import Path
 from random import Random
 
 import pytest
@@ -19,6 +18,7 @@ from lab.clients.key_roles import GATEWAY_REFUSALS, call
 from lab.ports import free_port
 from lab.process import Process
 from lab.prometheus import PrometheusServer, Target
+from lab.real_servers.locations import APPS
 from lab.real_servers.vllm import START_TIMEOUT_SECONDS
 from lab.serve import Serve
 from trimtab_common.deadline import Deadline
@@ -71,7 +71,7 @@ pytestmark = pytest.mark.skipif(not PYTHON.exists(), reason="SGLang is not insta
 @pytest.fixture(scope="module")
 def servers(model, tmp_path_factory):
     folder = tmp_path_factory.mktemp("sglang")
-    command = [str(PYTHON), str(Path(__file__).parent / "apps/sglang_cpu.py"), f"--model-path={model}", *FLAGS]
+    command = [str(PYTHON), str(APPS / "sglang_cpu.py"), f"--model-path={model}", *FLAGS]
     env = VARIABLES | {"PATH": os.environ["PATH"], "HOME": str(folder)}
     processes = {}
     with ExitStack() as stack:

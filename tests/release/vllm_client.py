@@ -1,4 +1,4 @@
-"""A client for vLLM's generation APIs and metrics, with the model of `apps/random_model.py`."""
+"""A client for vLLM's generation APIs and metrics, with the model of the lab's `random_model.py`."""
 
 import json
 import re
