@@ -13,7 +13,11 @@ notes:
   - >-
     Dynamo's frontend does its own load balancing across workers, so omit `routing`.
   - >-
-    Only engine errors are counted. Failures to deliver a response are mostly client cancellations.
+    Errors are the requests that the engine refuses to start. Failures to deliver a response are mostly client
+    cancellations, and are not counted.
+cannot_show:
+  errors: >-
+    an exception in a Python engine counts as a success; watch the status of the frontend's requests instead
 age: |-
   max by ($by) (timestamp(dynamo_component_request_duration_seconds_count{$selector,dynamo_endpoint="generate"}))
 queries:

@@ -9,8 +9,19 @@ notes:
     each model server or group of identical servers.
   - >-
     Metrics from several Envoys in front of one cluster are summed. They are served on Envoy's admin port.
+cannot_show:
+  rate: >-
+    health checks that Envoy forwards count as requests; answer them in Envoy, or route them to another cluster
+  latency: >-
+    forwarded health checks lower it, and requests that time out or lose their connection are not timed
+  latencyQuantile: >-
+    forwarded health checks lower it, and requests that time out or lose their connection are not timed
+  inFlight: >-
+    requests that time out or lose their connection are left out
 age: |-
   max by ($by) (timestamp(envoy_cluster_upstream_rq_time_count{$selector}))
+former_rate: |-
+  sum by ($by) (rate(envoy_cluster_upstream_rq_time_count{$selector}[$window]))
 queries:
   latency: |-
     sum by ($by) (rate(envoy_cluster_upstream_rq_time_sum{$selector}[$window]))
@@ -19,8 +30,10 @@ queries:
   latencyQuantile: |-
     histogram_quantile($quantile, sum by ($by, le) (rate(envoy_cluster_upstream_rq_time_bucket{$selector}[$window])))
     / 1e3
+  # The histogram omits timeouts and resets, so its count falls when the servers are overloaded.
   rate: |-
-    sum by ($by) (rate(envoy_cluster_upstream_rq_time_count{$selector}[$window]))
+    sum by ($by) (rate(envoy_cluster_upstream_rq_xx{$selector}[$window]))
+    or sum by ($by) (rate(envoy_cluster_upstream_rq_time_count{$selector}[$window]))
   errors: |-
     (
       sum by ($by) (rate(envoy_cluster_upstream_rq_xx{$selector,envoy_response_code_class="5"}[$window]))

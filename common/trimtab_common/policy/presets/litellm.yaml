@@ -18,6 +18,11 @@ notes:
     available.
   - >-
     There are no CPU or memory signals, because the deployments run on other hosts.
+  - >-
+    The latency buckets are wide (2, 5, 10, 30 and 60 s), so the quantile may read up to three times too high.
+cannot_show:
+  inFlight: >-
+    the time of failed requests is left out
 age: |-
   max by ($by) (timestamp(litellm_deployment_total_requests_total{$selector}))
 queries:

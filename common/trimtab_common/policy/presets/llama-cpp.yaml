@@ -13,6 +13,15 @@ notes:
   - >-
     Needs `--metrics`. The server exposes neither request counts nor latency, so weights stay equal. If your servers
     differ, put Envoy or Istio in front of them and use that preset.
+cannot_show:
+  rate: >-
+    the server does not count requests; for all signals, put Envoy or Istio in front and use that preset
+  latency: >-
+    the server does not time requests
+  latencyQuantile: >-
+    the server does not time requests
+  errors: >-
+    the server does not count failures, so one that fails every request looks healthy
 age: |-
   max by ($by) (timestamp(llamacpp:requests_processing{$selector}))
 queries:

@@ -25,6 +25,9 @@ notes:
   - >-
     Utilisation is the mean over the server's GPUs. For LLMs, prefer triton-trtllm, because a GPU looks busy even at
     batch size 1.
+cannot_show:
+  inFlight: >-
+    the time of failed requests is left out
 age: |-
   max by ($by) (timestamp(nv_inference_request_success{$selector}))
 queries:
