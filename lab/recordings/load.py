@@ -14,6 +14,8 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 REQUEST_TIMEOUT_SECONDS = 60.0
+_ERROR_EVENT = b'data: {"error"'
+"""How an OpenAI-compatible stream reports a failure after its status of 200."""
 
 
 class State(StrEnum):
@@ -77,9 +79,9 @@ def send(url: str, request: Request) -> int | None:
             headers = {"Content-Type": "application/json", **request.headers}
             connection.request("POST", request.path, json.dumps(request.body), headers)
         response = connection.getresponse()
-        response.read()
+        body = response.read()
     except (OSError, http.client.HTTPException):
         return None
     finally:
         connection.close()
-    return response.status
+    return None if _ERROR_EVENT in body else response.status
