@@ -1,8 +1,9 @@
 """The metrics that each model server exports under a steady load, in current and older releases.
 
-Series are written by hand only for versions and options that `lab/recordings/` has not recorded. Each such server
-completes four requests per second with a latency of 0.5 s, and fails one more per second. A server whose latency
-histogram includes failures completes three and fails one.
+Series are written by hand only for versions and options that `lab/recordings/` has not recorded, and for the token and
+cache signals of vLLM and SGLang, which a recording's clients do not measure. Each such server completes four requests
+per second with a latency of 0.5 s, and fails one more per second. A server whose latency histogram includes failures
+completes three and fails one.
 """
 
 from support.recorded_servers import steady_series
@@ -132,36 +133,12 @@ ISTIO = {"reporter": "destination", "source_workload": "web", "destination_workl
 OVMS = {"name": "resnet", "version": "1"}
 HAND_WRITTEN = {
     # preset and release: its series, what it says besides or unlike TOLD, and the label that names an instance.
-    ("bentoml-legacy", "1.1"): (
-        [
-            *by_status(
-                "bentoml_api_server_request_duration_seconds",
-                "http_response_code",
-                "200",
-                "500",
-                endpoint="/predict",
-                service_name="s",
-            ),
-            *counted(
-                "bentoml_api_server_request_total",
-                "http_response_code",
-                "200",
-                "500",
-                endpoint="/predict",
-                service_name="s",
-            ),
-            *counter(
-                "bentoml_api_server_request_total", 9.0, http_response_code="200", endpoint="/livez", service_name="s"
-            ),
-        ],
-        INSIDE,
-    ),
     ("dcgm", "no profiling"): (gauge("DCGM_FI_DEV_GPU_UTIL", 60, gpu="0"), {}),
     ("dcgm", "MIG"): (
         [s for gpu in "01" for s in gauge("DCGM_FI_PROF_GR_ENGINE_ACTIVE", 0.6, gpu="0", GPU_I_ID=gpu)],
         {},
     ),
-    ("dynamo", "newest"): (
+    ("dynamo", "an engine that refuses requests"): (
         [
             *histogram(
                 "dynamo_component_request_duration_seconds", dynamo_endpoint="generate", dynamo_component="backend"
@@ -169,15 +146,6 @@ HAND_WRITTEN = {
             *counter("dynamo_component_errors_total", FAILURES, dynamo_endpoint="generate", error_type="generate"),
         ],
         {Signal.RATE: 4.0, Signal.ERRORS: 0.25},
-    ),
-    ("envoy", "newest"): (
-        [
-            *histogram("envoy_cluster_upstream_rq_time", each=SECONDS * 1e3, envoy_cluster_name="m"),
-            *counted("envoy_cluster_upstream_rq_xx", "envoy_response_code_class", "2", "5", envoy_cluster_name="m"),
-            *gauge("envoy_cluster_upstream_rq_pending_active", 1, envoy_cluster_name="m"),
-        ],
-        INSIDE,
-        "envoy_cluster_name",
     ),
     ("fastapi", "no methods"): (
         [
@@ -221,22 +189,6 @@ HAND_WRITTEN = {
         ],
         {**BESIDE, **dict.fromkeys((Signal.LATENCY, Signal.LATENCY_QUANTILE, Signal.TTFT, Signal.IN_FLIGHT))},
         "model_id",
-    ),
-    ("litellm", "newest"): (
-        [
-            *histogram("litellm_llm_api_latency_metric", model_id="a", **LITE),
-            *histogram("litellm_llm_api_time_to_first_token_metric", each=FIRST, model_id="a", **LITE),
-            *counter("litellm_deployment_total_requests_total", 5.0, model_id="a", **LITE),
-            *counter(
-                "litellm_deployment_failure_responses_total", FAILURES, model_id="a", exception_status="503", **LITE
-            ),
-        ],
-        BESIDE,
-        "model_id",
-    ),
-    ("llama-cpp", "newest"): (
-        waiting("llamacpp:", "requests_processing", "requests_deferred"),
-        {Signal.IN_FLIGHT: 4.0},
     ),
     ("lmdeploy", "newest"): (
         [
@@ -351,10 +303,10 @@ HAND_WRITTEN = {
         ],
         {**UNCOUNTED, Signal.UTILISATION: None},
     ),
-    ("torchserve", "newest"): (
+    ("torchserve", "with GPUs"): (
         [
             *counter("ts_inference_requests_total", hostname="h", **MODEL),
-            *counter("ts_inference_latency_microseconds", ANSWERS * SECONDS * 1e6, hostname="h", **MODEL),
+            *counter("ts_inference_latency_microseconds", (ANSWERS - FAILURES) * SECONDS * 1e6, hostname="h", **MODEL),
             *counter("ts_queue_latency_microseconds", 1e6, hostname="h", **MODEL),
             *counter("Requests2XX", 3.0, Hostname="h", Level="Host"),
             *counter("Requests5XX", 1.0, Hostname="h", Level="Host"),
@@ -364,13 +316,13 @@ HAND_WRITTEN = {
                 for s in gauge("GPUUtilization", used, DeviceId=gpu, Hostname="h")
             ),
         ],
-        INSIDE,
+        {**INSIDE, Signal.IN_FLIGHT: 1.5},
     ),
     ("triton", "default options"): (
         [*triton(), *gauge("nv_gpu_utilization", 0.6, gpu_uuid="a")],
         {**BESIDE, Signal.LATENCY_QUANTILE: None, Signal.TTFT: None, Signal.QUEUE: None},
     ),
-    ("triton", "newest"): (
+    ("triton", "with a GPU and histograms"): (
         [
             *triton(reason="BACKEND"),
             *counter("nv_inference_request_failure", 7.0, model="resnet", version="1", reason="CANCELED"),

@@ -65,7 +65,8 @@ def series_by_server(preset):
     healthy = with_status(preset, rejection, 0.0)
     busy = with_status(preset, refusal) if refusal else healthy
     if preset == "envoy":
-        busy += counter("envoy_cluster_upstream_rq", 1.0, envoy_response_code="429")
+        (refused_rps,) = (rate for _, labels, _, rate in busy if labels.get("envoy_response_code_class") == refusal)
+        busy += counter("envoy_cluster_upstream_rq", refused_rps, envoy_response_code="429")
     if preset == "knative-legacy":
         busy = [(name, labels | {"response_code": "429"}, *values) for name, labels, *values in busy]
     broken = with_status(preset, rejection, 100.0)
