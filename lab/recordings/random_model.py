@@ -31,10 +31,15 @@ def completion(tokens: int, *, stream: bool = False) -> Request:
     return Request("/v1/completions", body)
 
 
-LOADS = {
-    State.CALM: Load((completion(4), completion(4, stream=True)), period_seconds=0.7),
-    State.FULL: Load((completion(4), completion(4, stream=True)), clients=8),
-    State.FAILING: Load((completion(8),), clients=6, period_seconds=1.2),
-    State.PROBED: Load((completion(16),), period_seconds=2.5),
-}
-"""For an engine that runs two requests at a time, at 0.1 s a token. The failing load overflows a bounded queue."""
+def engine_loads(*, stream: bool) -> dict[State, Load]:
+    """Return the loads for an engine that runs two requests at a time, at 0.1 s a token.
+
+    The failing load overflows a bounded queue. `stream` applies to it and the probed load; the others mix both kinds.
+    """
+    mixed = (completion(4), completion(4, stream=True))
+    return {
+        State.CALM: Load(mixed, period_seconds=0.7),
+        State.FULL: Load(mixed, clients=8),
+        State.FAILING: Load((completion(8, stream=stream),), clients=6, period_seconds=1.2),
+        State.PROBED: Load((completion(16, stream=stream),), period_seconds=2.5),
+    }

@@ -1,6 +1,7 @@
 """SGLang on a CPU, with stubs for its compiled kernels."""
 
 import os
+from dataclasses import replace
 
 from lab.ports import free_port
 from lab.real_servers import locations
@@ -49,29 +50,44 @@ def _start(site: Site) -> Endpoints:
     flags = [*_FLAGS, f"--port={port}"]
     if site.state is State.FAILING:
         flags.append("--max-queued-requests=1")
-    site.run(site.program, "-m", "sglang_app", *flags, ready_url=url + _PROBE.path, env=_VARIABLES)
+    # Only this probe waits for SGLang's warm-up request, whose refusal would end the server.
+    site.run(site.program, "-m", "sglang_app", *flags, ready_url=url + _GENERATING_PROBE.path, env=_VARIABLES)
     if site.state is State.PROBED:
         start_probing(site, url, _GENERATING_PROBE)
     return Endpoints(url, f"{url}/metrics")
 
 
-SERVERS = (
-    Server(
-        name="sglang",
-        preset="sglang",
-        options="--max-running-requests=2, at 0.1 s a step; when failing, --max-queued-requests=1 refuses with 503",
-        install=_install,
-        start=_start,
-        loads=random_model.LOADS,
-        probe=_PROBE,
-        blind_spots=(
-            BlindSpot(
-                (Signal.LATENCY,),
-                Reading.HIGH,
-                "refused requests are not timed",
-                states=(State.FAILING,),
-                remedy=Remedy.SUCCESSES_ONLY,
-            ),
+_PLAIN = Server(
+    name="sglang",
+    preset="sglang",
+    options="--max-running-requests=2, at 0.1 s a step; when failing, --max-queued-requests=1 refuses with 503",
+    install=_install,
+    start=_start,
+    loads=random_model.engine_loads(stream=False),
+    probe=_PROBE,
+    blind_spots=(
+        BlindSpot(
+            (Signal.LATENCY,),
+            Reading.HIGH,
+            "refused requests are not timed",
+            states=(State.FAILING,),
+            remedy=Remedy.SUCCESSES_ONLY,
         ),
     ),
 )
+_STREAMING = replace(
+    _PLAIN,
+    name="sglang-streaming",
+    options="--max-running-requests=2, at 0.1 s a step; when failing, --max-queued-requests=1 refuses streams",
+    loads=random_model.engine_loads(stream=True),
+    blind_spots=(
+        *_PLAIN.blind_spots,
+        BlindSpot(
+            (Signal.RATE, Signal.ERRORS),
+            Reading.LOW,
+            "a refused stream has status 200, and only its body says that it failed",
+            states=(State.FAILING,),
+        ),
+    ),
+)
+SERVERS = (_PLAIN, _STREAMING)

@@ -29,7 +29,7 @@ SERVERS = (
         options="--max-num-seqs=2, at 0.1 s a step; when failing, --max-num-queued-reqs=3 refuses requests with 503",
         install=_install,
         start=_start,
-        loads=random_model.LOADS,
+        loads=random_model.engine_loads(stream=False),
         probe=Request("/health"),
         kept_metrics="vllm:|http_",
         blind_spots=(

@@ -24,6 +24,11 @@ notes:
   - >-
     `engines` does not count the ranks of `--enable-dp-attention`, because the metrics omit those on other nodes. Set
     `routing.dataParallelSize` to `--dp-size` for them.
+cannot_show:
+  errors: >-
+    a stream that is refused, as with --max-queued-requests, gets status 200 and does not count as an error
+  rate: >-
+    refused streams are left out
 age: |-
   max by ($by) (timestamp(sglang:num_running_reqs{$selector}))
 queries:
