@@ -74,6 +74,7 @@ def _summarize_group(name: str, group: Sequence[RankingVerdict], reference: Mapp
     line = f"{name:19}{len(group):4} scenes: {len(harmed)} harmed"
     if harmed:
         line += f" (worst {max(harmed):.2f})"
+    line += f", {sum(each.is_starved for each in group)} starved"
     line += f", {sum(each.is_ahead for each in group)} ahead, {fmean(e.ours.failed_share for e in group):.2%} failed; "
     line += f"median {median(to_true):.2f} of the true speeds, {sum(r > FAR_OFF_RATIO for r in to_true)} over twice"
     if reference:

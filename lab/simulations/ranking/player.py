@@ -21,6 +21,8 @@ from trimtab_controller.model.plan import Plan
 
 INTERVAL_SECONDS = 15.0
 """The policy's default `interval`."""
+RECOVERED_SCENE_SHARE = 0.9
+"""From this share of a scene on, its event is long over, and every server should have its weight back."""
 
 Weighting = Literal["controller", "equal", "true"]
 Action = Callable[[float], None]
@@ -33,11 +35,13 @@ class RankingOutcome:
     Attributes:
         mean_seconds: the latency of the successes.
         logged_share: the evaluations that reported a change of weights.
+        recovered_weight: the first server's mean weight at the end, as a multiple of its share of the true speeds.
     """
 
     mean_seconds: float
     failed_share: float
     logged_share: float
+    recovered_weight: float = 1.0
 
 
 def play(scene: RankingScene, weighting: Weighting, on_plan: Callable[[Plan], None] | None = None) -> RankingOutcome:
@@ -57,6 +61,7 @@ class _Run:
         self._ready = range(len(self._servers))
         self._event = "none"
         self._logged: list[bool] = []
+        self._recovered_weights: list[float] = []
 
     def play(self) -> RankingOutcome:
         scene = self._scene
@@ -83,7 +88,9 @@ class _Run:
         for server in self._servers:
             server.advance(inf)
             latencies += [seconds for arrived_at, seconds in server.responses if arrived_at >= WARM_UP_SECONDS]
-        return RankingOutcome(fmean(latencies), failed / (failed + len(latencies)), fmean(self._logged or [0.0]))
+        failed_share = failed / (failed + len(latencies))
+        logged_share = fmean(self._logged or [0.0])
+        return RankingOutcome(fmean(latencies), failed_share, logged_share, fmean(self._recovered_weights or [1.0]))
 
     def _own_share(self, event: str, number: int) -> float:
         """Return the share of its requests that a server now fails through this event."""
@@ -104,10 +111,26 @@ class _Run:
             for number in range(len(self._servers)):
                 offset = offsets.uniform(-SCRAPE_SECONDS, 0.0)
                 periodic.append(self._repeat(partial(self._scrape, number), offset, SCRAPE_SECONDS))
+                periodic.append(self._strays(number))
         return merge(event, *periodic, key=itemgetter(0))
 
     def _repeat(self, action: Action, first: float, period: float) -> Iterator[tuple[float, Action]]:
         return ((first + count * period, action) for count in range(int(self._scene.seconds / period)))
+
+    def _strays(self, number: int) -> Iterator[tuple[float, Action]]:
+        """Yield a server's stray requests. They take no slot, so only the controller's run needs them."""
+        scene = self._scene
+        if not scene.stray_rps:
+            return
+        rng = Random(f"strays {scene.seed} {number}")
+        now = rng.random() / scene.stray_rps
+        while now < scene.seconds:
+            yield now, partial(self._reject_stray, number)
+            now += 1.0 / scene.stray_rps if scene.has_periodic_strays else rng.expovariate(scene.stray_rps)
+
+    def _reject_stray(self, number: int, _now: float) -> None:
+        if number in self._ready:
+            self._servers[number].reject()
 
     def _set_event(self, event: str, now: float) -> None:
         first = self._servers[0]
@@ -130,6 +153,9 @@ class _Run:
             self._reader.follow(self._controller.weights)
             if now >= WARM_UP_SECONDS:
                 self._logged.append(any(change.field.startswith("weight") for change in plan.changes))
+            if now >= RECOVERED_SCENE_SHARE * self._scene.seconds:
+                true_share = self._true_speed(0) / sum(map(self._true_speed, self._ready))
+                self._recovered_weights.append(self._controller.weights[0] / true_share)
             if self._on_plan:
                 self._on_plan(plan)
 

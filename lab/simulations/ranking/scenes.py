@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import exp, log
 from random import Random
 
@@ -17,6 +17,9 @@ SLOWDOWN = 3.0
 REMAINING_CAPACITY = {"slowdown": 1.0 / SLOWDOWN, "failures": 0.0, "rejections": 0.0, "new-pod": 0.0}
 """The share of its capacity that a server keeps during an event."""
 EVENTS = ("none", "none", "pause", "slowdown", "failures", "new-pod", "rejections", "bad-input")
+STRAY_RATIOS = (0.03, 0.1, 0.3, 1.0)
+"""A server's stray requests, as multiples of an equal share of the traffic."""
+STRAY_SCENE_SHARE = 0.4
 SLOTS = {"queue": (1, 1, 1, 2, 4, 16, 32), "batch": (4, 8, 16, 32), "share": (1, 1, 2, 4, 16)}
 
 
@@ -38,6 +41,9 @@ class RankingScene:
             on the first `failing_servers`; or `bad-input`, which all servers answer with a 4xx.
         failing_share: the requests that those servers fail or reject during the event.
         reader: `one-draw`, `two-draws`, or `round-robin`, which ignores the weights.
+        stray_rps: the requests that each server gets whatever its weight, and answers with a 4xx, as from a monitor
+            with a stale key. They are not judged.
+        has_periodic_strays: whether those come at fixed intervals, and not at random.
     """
 
     seed: int = 0
@@ -58,6 +64,8 @@ class RankingScene:
     failing_share: float = 1.0
     failing_servers: int = 1
     reader: str = "one-draw"
+    stray_rps: float = 0.0
+    has_periodic_strays: bool = False
 
     @property
     def server_slots(self) -> list[int]:
@@ -93,7 +101,11 @@ def draw_scene(seed: int) -> RankingScene:
     while True:
         scene = _draw_candidate(rng, seed, kind)
         if MIN_REQUESTS <= scene.arrival_rps * scene.seconds <= MAX_REQUESTS:
-            return scene
+            break
+    if rng.random() < STRAY_SCENE_SHARE:
+        stray_rps = round(rng.choice(STRAY_RATIOS) * scene.arrival_rps / len(scene.speeds), 5)
+        return replace(scene, stray_rps=stray_rps, has_periodic_strays=rng.random() < 0.5)
+    return scene
 
 
 def _draw_candidate(rng: Random, seed: int, kind: str) -> RankingScene:

@@ -11,6 +11,8 @@ from lab.simulations.ranking.scenes import RankingScene, draw_scene
 
 MAX_LATENCY_RATIO = 1.25
 CLEAR_FAILURE_RATIO = 1.25
+MIN_RECOVERED_WEIGHT = 0.2
+"""A healthy server with less of its true share is starved. At a low load, the latency would not show that."""
 
 
 def _fails_more(one: RankingOutcome, other: RankingOutcome) -> bool:
@@ -34,8 +36,13 @@ class RankingVerdict:
 
     @property
     def is_harmed(self) -> bool:
-        """Whether equal weights are clearly better."""
-        return is_clearly_worse(self.ours, self.equal)
+        """Whether equal weights are clearly better, or a healthy server is starved beside stray requests."""
+        return is_clearly_worse(self.ours, self.equal) or (self.is_starved and self.scene.stray_rps > 0.0)
+
+    @property
+    def is_starved(self) -> bool:
+        """Whether the first server has hardly any weight at the end, long after its event."""
+        return self.ours.recovered_weight < MIN_RECOVERED_WEIGHT
 
     @property
     def is_ahead(self) -> bool:
@@ -57,7 +64,8 @@ class RankingVerdict:
         return (
             f"{'harmed: ' if self.is_harmed else ''}{self.ratio_to_equal:.2f} of equal weights, "
             f"{self.ratio_to_true:.2f} of the true speeds; {self.ours.failed_share:.1%} failed against "
-            f"{self.equal.failed_share:.1%}; {self.scene}"
+            f"{self.equal.failed_share:.1%}; the first server ends with {self.ours.recovered_weight:.2f} of its share; "
+            f"{self.scene}"
         )
 
     def to_json(self) -> str:
