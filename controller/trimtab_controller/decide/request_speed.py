@@ -9,7 +9,7 @@ from statistics import median_high, median_low
 from trimtab_common.policy.schema import Spec
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE, UTILISATIONS, InstanceMetrics, Member
-from trimtab_controller.decide.rejections import find_flooded_by_bad_input
+from trimtab_controller.decide.rejections import count_informative_rps, find_unmeasurable
 from trimtab_controller.model.state import InstanceState
 
 NOISE_STANDARD_ERRORS = 2.0
@@ -40,22 +40,24 @@ def learn_request_speeds(fleet: tuple[Member, ...], spec: Spec, now: float, *, t
     latest = [speed for member in fleet if (speed := measured.get(member.name) or member.memory.capacity)] or [0.0]
     typical_speed = median_high(latest)  # of two unequal servers, the faster is more likely the healthy one
     max_speed = MAX_SPEED_MEDIAN_FACTOR * typical_speed
+    informative_rps = count_informative_rps(fleet)
     members = []
     for member in fleet:
         memory = member.memory
         speed = memory.capacity
         if member.name in measured:
-            speed = _update_speed(member, min(measured[member.name], max_speed), typical_speed, spec)
+            capped = min(measured[member.name], max_speed)
+            speed = _update_speed(member, capped, informative_rps[member.name], typical_speed, spec)
         known = member.facts.signals_seen or memory.known
         memory = InstanceState(memory.uid, speed, memory.endpoint, memory.routable, memory.serving_since, known)
         members.append(Member(member.name, member.seen, memory, member.facts))
     return tuple(members)
 
 
-def _update_speed(member: Member, measured: float, typical_speed: float, spec: Spec) -> float:
+def _update_speed(member: Member, measured: float, rps: float, typical_speed: float, spec: Spec) -> float:
     """Move a server's speed to within the noise of a measurement at once, and average what remains."""
     window = spec.signals.window
-    requests = max(window * (member.facts.rate or 0.0) or member.facts.in_flight or 0.0, 1.0)
+    requests = max(window * rps or member.facts.in_flight or 0.0, 1.0)
     before = typical_speed if member.memory.capacity is None else member.memory.capacity
     noise = NOISE_STANDARD_ERRORS * max(before, measured) / sqrt(requests)
     if member.memory.capacity is None and abs(before - measured) > noise:
@@ -71,7 +73,7 @@ def _measure_speeds(fleet: Sequence[Member], window: float, now: float) -> dict[
     It is the successful rate / (busy share + error ratio), as in gRPC's weighted round robin (proposal A58). A 4xx
     is no success, whoever has caused it.
     """
-    unmeasurable = find_flooded_by_bad_input(fleet)
+    unmeasurable = find_unmeasurable(fleet)
     busy_shares = estimate_busy_shares(fleet, window)
     needs_errors = 2 * sum(member.facts.errors is not None for member in fleet) > len(fleet)
     speeds = {}
@@ -115,10 +117,11 @@ def _busy_shares_by_requests(fleet: Sequence[Member], window: float) -> dict[str
     usual_rps = median_high([rps for _, rps, _ in loads] or [0.0])
     lowest_latency = min((in_flight / rps for _, rps, in_flight in loads), default=0.0)
     slots = max(1.0, PARALLEL_SHARE * usual_rps * lowest_latency)
+    informative_rps = count_informative_rps(fleet)
     shares = {}
-    for name, rps, in_flight in loads:
+    for name, _, in_flight in loads:
         # A request does not wait for itself, which matters in a window with few of them.
-        others_share = max(1.0 - 1.0 / rps / window, 0.0)
+        others_share = 1.0 - 1.0 / max(informative_rps[name] * window, 1.0)
         shares[name] = in_flight / (others_share * in_flight + slots)
     return {name: share for name, share in shares.items() if share > 0.0}  # a faulty exporter's values may underflow
 

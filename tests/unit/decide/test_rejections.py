@@ -1,6 +1,8 @@
 """A server is judged by its excess of 4xx responses over its peers."""
 
 from dataclasses import replace
+from itertools import groupby
+from statistics import fmean
 
 import pytest
 from support.decide.decide_world import NOTHING, instance, policy, row, snapshot, view, weights
@@ -9,6 +11,9 @@ from trimtab_common.policy.presets import load_preset
 from trimtab_common.policy.unused_fields import unused_field_warnings
 from trimtab_common.signals import REJECTION_SIGNALS, SCRAPE_SIGNALS, Signal
 from trimtab_controller.decide.decide import decide
+from trimtab_controller.decide.instances import build_members
+from trimtab_controller.decide.rejections import with_excess_rejections
+from trimtab_controller.model.state import OutlierRecord, RoutingState
 from trimtab_controller.observe.prometheus.promql import optional_queries_for
 
 ROUTED = policy(routing={})
@@ -95,6 +100,74 @@ def test_the_last_server_to_show_the_end_of_bad_input_is_not_ejected():
 def test_a_repaired_server_regains_its_share():
     plan = last_plan([fleet(1, 0, 0)] * 2 + [fleet(0, 0, 0)] * 10)
     assert weights(plan)["a"] == pytest.approx(1 / 3, abs=0.01)
+
+
+def judge_first(servers, routing, now):
+    """Return the first server's metrics, as judged with these earlier weights and ejections."""
+    members = build_members(snapshot(servers, at=now), NOTHING, {}, None)
+    return with_excess_rejections(members, routing, 60.0, now)[0].facts
+
+
+def follow_weights(own_shares, *, rps=45.0, stray_rps=0.0, invalid_share=0.0):
+    """Return the plans for three servers whose requests follow the weights. `a` also rejects its tick's share."""
+    state = NOTHING
+    recent = [dict.fromkeys("abc", 1 / 3)] * 4
+    plans = []
+    for tick, own_share in enumerate(own_shares):
+        servers = []
+        for name in "abc":
+            routed_rps = rps * fmean(each[name] for each in recent[-4:])
+            share = min(invalid_share + (own_share if name == "a" else 0.0), 1.0)
+            rate = routed_rps + stray_rps
+            servers.append(server(name, (share * routed_rps + stray_rps) / rate if rate else 0.0, rate=rate))
+        plan, state = decide(ROUTED, snapshot(servers, at=1000.0 + 15 * tick), state)
+        plans.append(plan)
+        recent.append(weights(plan))
+    return plans
+
+
+@pytest.mark.parametrize("invalid_share", [0.0, 0.2])
+@pytest.mark.parametrize("stray_rps", [0.1, 1.0, 5.0])
+def test_a_repaired_server_regains_its_share_although_all_servers_get_stray_4xx(stray_rps, invalid_share):
+    plans = follow_weights([0, 1, 1, 1, *[0] * 16], stray_rps=stray_rps, invalid_share=invalid_share)
+    assert min(weights(plan)["a"] for plan in plans) == 0
+    assert weights(plans[-1])["a"] == pytest.approx(1 / 3, abs=0.05)
+
+
+def test_an_ejected_server_keeps_its_speed_while_it_gets_only_stray_4xx():
+    plans = follow_weights([0, *[0.6] * 3, *[0] * 4], stray_rps=1.0)
+    assert [weights(plan)["a"] > 0 for plan in plans[-2:]] == [False, True]
+    without_strays = follow_weights([0, *[0.6] * 3, *[0] * 4])[-1].breakdown.capacity["a"]
+    assert plans[-1].breakdown.capacity["a"] == pytest.approx(without_strays, rel=0.02)
+
+
+def test_a_returning_server_is_not_blamed_for_the_strays_from_before_its_return():
+    state = RoutingState({"a": 1 / 3, "b": 1 / 3, "c": 1 / 3}, {"a": OutlierRecord("a", None, 0.0, 900.0, 995.0)})
+    servers = [server("a", 0.8, rate=5.0), server("b", 0.2, rate=20.0), server("c", 0.2, rate=20.0)]
+    assert not judge_first(servers, state, 1000.0).is_rejecting
+    assert judge_first(servers, state, 1100.0).is_rejecting
+
+
+def test_4xx_that_all_servers_have_do_not_make_a_change_of_speed_more_certain():
+    def speed_after_one_slow_request(stray_rps):
+        rate = 1 / 60 + stray_rps
+        before = [server(name, stray_rps / rate, rate=rate, seconds=5.0) for name in "abc"]
+        after = [server("a", stray_rps / rate, rate=rate, seconds=50.0), *before[1:]]
+        return last_plan([before, after]).breakdown.capacity["a"]
+
+    assert speed_after_one_slow_request(0.04) == pytest.approx(speed_after_one_slow_request(0.0), rel=0.01)
+
+
+def test_a_server_with_a_low_weight_is_blamed_although_its_peers_have_more_4xx():
+    state = RoutingState({"a": 0.25, "b": 0.375, "c": 0.375})
+    servers = [server("a", 0.6, rate=4.0), server("b", 0.2, rate=13.0), server("c", 0.2, rate=13.0)]
+    assert judge_first(servers, state, 1000.0).is_rejecting
+
+
+def test_a_server_that_keeps_rejecting_beside_bad_input_is_ejected_again():
+    plans = follow_weights([0, *[0.5] * 30], invalid_share=0.2)
+    is_ejected = [weights(plan)["a"] == 0 for plan in plans]
+    assert [ejected for ejected, _ in groupby(is_ejected)][:4] == [False, True, False, True]
 
 
 @pytest.mark.parametrize("shares", [(1, 0, 0), (1, 1, 0), (1, 1, 1)], ids=str)

@@ -7,7 +7,7 @@ import pytest
 from lab.simulations.__main__ import main
 from lab.simulations.ranking.player import RankingOutcome, play
 from lab.simulations.ranking.scenes import RankingScene
-from lab.simulations.ranking.verdict import is_clearly_worse
+from lab.simulations.ranking.verdict import RankingVerdict, is_clearly_worse
 
 THREE = RankingScene(work_seconds=0.8)
 SCENES = {
@@ -42,6 +42,19 @@ def test_a_slow_server_ranks_last_where_readers_ignore_the_weights(usage, kind, 
 def test_readers_avoid_a_server_while_it_rejects_every_request():
     scene = replace(THREE, event="rejections")
     assert play(scene, "controller").failed_share < 0.25 * play(scene, "equal").failed_share
+
+
+@pytest.mark.parametrize("reader", ["one-draw", "two-draws"])
+def test_stray_4xx_do_not_keep_a_server_ejected_after_its_outage(reader):
+    scene = replace(THREE, event="failures", stray_rps=0.3, reader=reader)
+    assert play(scene, "controller").recovered_weight > 0.5
+
+
+def test_a_server_that_starves_beside_strays_is_harm_even_if_the_latency_is_equal():
+    scene = replace(THREE, stray_rps=0.1)
+    healthy = RankingOutcome(1.0, 0.0, 0.0)
+    assert RankingVerdict(scene, replace(healthy, recovered_weight=0.1), healthy, healthy).is_harmed
+    assert not RankingVerdict(scene, healthy, healthy, healthy).is_harmed
 
 
 def test_a_burst_of_bad_input_ejects_no_server():
