@@ -20,8 +20,6 @@ cannot_show:
     requests that time out or lose their connection are left out
 age: |-
   max by ($by) (timestamp(envoy_cluster_upstream_rq_time_count{$selector}))
-former_rate: |-
-  sum by ($by) (rate(envoy_cluster_upstream_rq_time_count{$selector}[$window]))
 queries:
   latency: |-
     sum by ($by) (rate(envoy_cluster_upstream_rq_time_sum{$selector}[$window]))

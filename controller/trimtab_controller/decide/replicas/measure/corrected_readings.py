@@ -11,8 +11,10 @@ from dataclasses import replace
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState, LoadState, ReplicasState
 
-CORRECTED_PRESETS = frozenset({"bentoml", "kserve", "opentelemetry", "opentelemetry-legacy", "ray-serve"})
-"""The presets whose rate or error ratio differs from that of release 0.11."""
+CORRECTED_PRESETS = frozenset({"bentoml", "kserve", "opentelemetry", "opentelemetry-legacy", "ray-serve", "torchserve"})
+"""The presets whose rate or error ratio differs from that of release 0.11. Envoy's rate differs only during failures,
+which say nothing about the unit of a stored capacity.
+"""
 
 
 def convert_former_readings(view: ServiceView, state: ReplicasState) -> ReplicasState:
