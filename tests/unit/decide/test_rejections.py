@@ -64,6 +64,14 @@ def test_a_server_that_may_be_shedding_load_stays_with_a_low_weight_if_the_other
     assert "4xx responses 40%" in row(plan, "a").why
 
 
+@pytest.mark.parametrize(("share", "is_ejected"), [(0.4, True), (0.97, False)])
+def test_a_slow_server_is_ejected_only_if_its_peer_accepts_enough_requests(share, is_ejected):
+    slow = instance("a", rate=10.0, latency=8.0, cpu=0.3, optional_signals={Signal.REJECTIONS: 4.9})
+    fast = instance("b", rate=1.0, latency=0.02, cpu=0.1, optional_signals={Signal.REJECTIONS: share})
+    plan = last_plan([[slow, fast]] * 4, policy(routing={}, slo={"latency": "1s"}))
+    assert (weights(plan)["a"] == 0) is is_ejected
+
+
 def test_clients_reports_eject_a_rejecting_server_at_once():
     plan = last_plan([fleet(0.4, 0, 0, seconds=1.0)], client_errors={"http://a:8000": 0.4})
     assert weights(plan)["a"] == 0

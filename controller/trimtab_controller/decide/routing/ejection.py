@@ -244,8 +244,15 @@ def _has_spare_capacity(fleet: list[Member], ejected_count: int, *, unknown: boo
 
 def _can_carry_load(fleet: list[Member], excluded: set[str], slots: int) -> bool:
     """Return whether the other instances are fast enough for all requests. An idle CPU does not show that of a GPU."""
-    capacity_rps = fsum(_capacity_rps(m, slots) for m in fleet if m.name not in excluded)
-    return fsum(m.facts.rate or 0.0 for m in fleet) <= SATURATED_UTILISATION * capacity_rps
+    # A 4xx takes no time, so it is no sign of capacity. It is load only if another server would accept the request.
+    others = (m for m in fleet if m.name not in excluded)
+    capacity_rps = fsum(_capacity_rps(m, slots) * (1.0 - (m.facts.rejections or 0.0)) for m in others)
+    return fsum(_valid_rps(m.facts) for m in fleet) <= SATURATED_UTILISATION * capacity_rps
+
+
+def _valid_rps(metrics: InstanceMetrics) -> float:
+    """Return an instance's requests/s that a healthy one would not reject."""
+    return (metrics.rate or 0.0) * (1.0 - (metrics.rejections or 0.0) + metrics.excess_rejections)
 
 
 def _capacity_rps(member: Member, slots: int) -> float:
