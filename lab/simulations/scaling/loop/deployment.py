@@ -90,7 +90,8 @@ class Deployment:
             pod = min((each for each in self.pods.values() if not each.is_terminating), key=_deletion_rank)
             pod.deleted_at = self._now()
             self.on_change()
-            self._loop.call_later(EXIT_CHECK_SECONDS, self._exit_if_due, pod)
+            sigterm_seconds = min(self._scene.pre_stop_seconds, self._scene.grace_seconds)
+            self._loop.call_later(sigterm_seconds + EXIT_CHECK_SECONDS, self._exit_if_due, pod)
 
     def count_pod_seconds(self, start: float, end: float) -> float:
         """Return the time of all pods within a period, including their startups and shutdowns."""
@@ -132,8 +133,9 @@ class Deployment:
             self.on_change()
 
     def _exit_if_due(self, pod: Pod) -> None:
-        """Stop a server after its last request. One with tasks answers polls until it is killed."""
-        is_needed = pod.server.running or pod.server.waiting or self._scene.kind in TASK_KINDS
+        """Stop a server that has got SIGTERM: at once, or after its last request. One with tasks waits for polls."""
+        has_work = pod.server.running or pod.server.waiting or self._scene.kind in TASK_KINDS
+        is_needed = has_work and not self._scene.exits_on_sigterm
         if is_needed and self._now() < pod.deleted_at + self._scene.grace_seconds:
             self._loop.call_later(EXIT_CHECK_SECONDS, self._exit_if_due, pod)
             return

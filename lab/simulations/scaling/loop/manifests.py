@@ -24,7 +24,11 @@ def build_deployment(scene: ScalingScene) -> Document:
         requests["cpu"] = f"{1000 * scene.cpu_request:.0f}m"
     if scene.memory_percent:
         requests["memory"] = "16Gi"
-    container = {"name": NAME, "resources": {"requests": requests, "limits": limits}}
+    container: Document = {"name": NAME, "resources": {"requests": requests, "limits": limits}}
+    if scene.pre_stop_seconds:  # the API server rejects a native sleep that exceeds the grace period
+        native = {"sleep": {"seconds": scene.pre_stop_seconds}}
+        command = {"exec": {"command": ["sleep", str(scene.pre_stop_seconds)]}}
+        container["lifecycle"] = {"preStop": native if scene.pre_stop_seconds <= scene.grace_seconds else command}
     pod_spec = {"containers": [container], "terminationGracePeriodSeconds": scene.grace_seconds}
     spec = {"selector": {"matchLabels": LABELS}, "template": {"metadata": {"labels": LABELS}, "spec": pod_spec}}
     return {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": METADATA, "spec": spec}

@@ -12,6 +12,9 @@ from lab.models.servers.plain import FULL_BATCH_FACTOR, ServerSpec
 TASK_KINDS = ("task", "comfyui")
 MAX_PEAK_RPS = 0.2
 """Larger fleets get longer requests to stay below this rate. A higher one costs CPU time."""
+SHUTDOWN_SHARES = {"no hook": 0.27, "short hook": 0.15, "covering hook": 0.34, "hook beyond grace": 0.1, "grace": 0.14}
+"""How often each way to configure a shutdown is drawn. The last is a long grace period without a hook."""
+EXITS_ON_SIGTERM_SHARE = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +32,8 @@ class ScalingScene:
         idle_sockets: WebSockets that cause no work, and stay open for `load_seconds`.
         upload_seconds: how long every third request takes to upload.
         slo: the latency target in mean requests. It also judges a scene whose policy does not state it.
+        pre_stop_seconds: the sleep of the preStop hook, during which the server runs on; 0 for no hook.
+        exits_on_sigterm: whether a server drops its open work at SIGTERM, instead of finishing it.
         cpu_request: in cores; 0 for none.
         memory_percent: the constant use of the memory request; 0 for no request.
         has_polling_core: whether a server uses one core even while it is idle.
@@ -55,6 +60,8 @@ class ScalingScene:
     min_replicas: int = 1
     startup_seconds: float = 40.0
     grace_seconds: int = 30
+    pre_stop_seconds: int = 0
+    exits_on_sigterm: bool = False
     has_gpu: bool = True
     cpu_request: float = 0.0
     memory_percent: int = 0
@@ -174,4 +181,24 @@ def draw_scene(seed: int) -> ScalingScene:
         adopted_metrics=adopted_metrics,
     )
     has_token_request = has_gpu and scene.cpu_request and not adopted_metrics and chance(0.3)
-    return replace(scene, cpu_request=0.05) if has_token_request else scene
+    return _draw_shutdown(replace(scene, cpu_request=0.05) if has_token_request else scene)
+
+
+def _draw_shutdown(scene: ScalingScene) -> ScalingScene:
+    """Add how the pods stop. Long settings are 1.1 to 2 times the longest request, rounded up to half a minute."""
+    random = Random(f"shutdown {scene.seed}")
+    (style,) = random.choices(tuple(SHUTDOWN_SHARES), tuple(SHUTDOWN_SHARES.values()))
+    exits_on_sigterm = random.random() < EXITS_ON_SIGTERM_SHARE
+    longest_work = max((call.seconds for call in scene.draw_calls()), default=scene.work_seconds)
+    longest_seconds = longest_work * scene.slot_seconds / scene.work_seconds
+    long_seconds = 30 * ceil(longest_seconds * random.uniform(1.1, 2) / 30)
+    pre_stop_seconds, grace_seconds = {
+        "no hook": (0, scene.grace_seconds),
+        "short hook": (random.choice((5, 10, 15)), scene.grace_seconds),
+        "covering hook": (long_seconds, long_seconds + 30),
+        "hook beyond grace": (max(long_seconds, 2 * scene.grace_seconds), scene.grace_seconds),
+        "grace": (0, long_seconds + 30),
+    }[style]
+    return replace(
+        scene, pre_stop_seconds=pre_stop_seconds, grace_seconds=grace_seconds, exits_on_sigterm=exits_on_sigterm
+    )
