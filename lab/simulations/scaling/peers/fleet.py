@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,6 +16,8 @@ from typing import Protocol
 from lab.models.servers.server import Request
 from lab.simulations.scaling.scene import HOUR, Scene
 from lab.simulations.scaling.service import SYNC_SECONDS
+from trimtab_gateway.capacity.estimate import Sample
+from trimtab_gateway.capacity.learner import Learner
 
 DEFAULT_GRACE_SECONDS = 30.0
 HALF_HOUR = HOUR / 2.0
@@ -36,6 +38,28 @@ class Pod:
     version: int = 0
 
 
+class JobWindows:
+    """How many jobs the gateway lets into each server whose slots are not configured, by its real learner."""
+
+    def __init__(self) -> None:
+        self._learners: dict[Pod, Learner] = defaultdict(Learner)
+        self._samples: dict[int, Sample] = {}
+
+    def has_room(self, pod: Pod) -> bool:
+        """Return whether a server may get another job."""
+        return pod.in_flight < self._learners[pod].backlog_window(has_foreground=False)
+
+    def record_sent(self, pod: Pod, job: Request, at: float) -> None:
+        """Note that a server has got a job."""
+        self._samples[id(job)] = self._learners[pod].record_sent(at, is_backlog=True)
+
+    def record_completion(self, pod: Pod, job: Request, at: float) -> None:
+        """Learn from a job that has succeeded."""
+        learner = self._learners[pod]
+        learner.record_end(self._samples.pop(id(job)), at, succeeded=True)
+        learner.update()
+
+
 class Autoscaler(Protocol):
     """Returns the replicas for a fleet, every `period_seconds`."""
 
@@ -50,7 +74,8 @@ class Fleet:
     Args:
         slot_scene: the scene, the slots of one server, and whether its requests are stored jobs.
         stops_idle_first: whether pods have a deletion cost. Otherwise the newest stops first.
-        enforces_slots: whether requests wait for a slot in the common queue. Otherwise they wait in the servers.
+        enforces_slots: whether requests wait for a slot in the common queue. Otherwise they wait in the servers,
+            except for the jobs beyond each server's window.
     """
 
     def __init__(
@@ -70,6 +95,7 @@ class Fleet:
         self._ids = count()
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._cut_jobs: set[int] = set()
+        self._job_windows = JobWindows() if self.are_jobs and not enforces_slots else None
         self.at = self.busy_seconds = self.completed_seconds = self.open_seconds = self.hours = 0.0
         self.arrived = self.completed = self.on_time = self.cut = self.running = 0
         self._sent_at: dict[int, float] = {}
@@ -135,16 +161,29 @@ class Fleet:
     def _dispatch(self) -> None:
         """Send waiting requests to the least loaded pods, with ties broken at random."""
         while self.waiting and self.ready and not self.is_paused:
-            first = int(self._rng.random() * len(self.ready))
-            pod = min(self.ready[first:] + self.ready[:first], key=attrgetter("in_flight"))
-            if self.enforces_slots and pod.in_flight >= self.slots:
+            pod = self._choose_pod()
+            if pod is None:
                 return
-            self._advance(pod)
-            pod.queue.append(self.waiting.popleft())
-            self._sent_at[id(pod.queue[-1])] = self.at
-            pod.in_flight += 1
-            self.running += 1
-            self._fill_batch(pod)
+            self._send(self.waiting.popleft(), pod)
+
+    def _choose_pod(self) -> Pod | None:
+        """Return the least loaded pod that may get a request; None if all are full."""
+        first = int(self._rng.random() * len(self.ready))
+        pods = self.ready[first:] + self.ready[:first]
+        if self._job_windows is not None:
+            return min(filter(self._job_windows.has_room, pods), key=attrgetter("in_flight"), default=None)
+        pod = min(pods, key=attrgetter("in_flight"))
+        return None if self.enforces_slots and pod.in_flight >= self.slots else pod
+
+    def _send(self, request: Request, pod: Pod) -> None:
+        self._advance(pod)
+        pod.queue.append(request)
+        self._sent_at[id(request)] = self.at
+        if self._job_windows is not None:
+            self._job_windows.record_sent(pod, request, self.at)
+        pod.in_flight += 1
+        self.running += 1
+        self._fill_batch(pod)
 
     def _advance(self, pod: Pod) -> None:
         if pod.batch:
@@ -171,6 +210,8 @@ class Fleet:
         pod.in_flight -= 1
         self.running -= 1
         self.completed += 1
+        if self._job_windows is not None:
+            self._job_windows.record_completion(pod, request, self.at)
         seconds = self.at - self._sent_at.pop(id(request))
         self.completed_seconds += seconds
         period = self.at // HALF_HOUR
