@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from itertools import product
 from math import ceil, isfinite
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
 from typing import NamedTuple
 
 from lab.simulations.arguments import positive
@@ -31,15 +31,22 @@ from lab.simulations.scaling.days.scenes import (
     DEFAULT_DAYS,
     KINDS,
     Day,
+    Route,
     build_previous_scene,
     build_scene,
     parse_day,
 )
-from lab.simulations.scaling.days.simulation import DirectSimulation, GatewaySimulation
+from lab.simulations.scaling.days.simulation import SIMULATIONS
 from lab.simulations.scaling.scene import HOUR, Result, Scene
 from lab.simulations.scaling.service import ALLOWED_VIOLATION_RATIO, SYNC_SECONDS
 
 BASELINES = ("fixed", "keda-tuned", "fixed-equal", "keda-equal")
+SUMMARIES = {
+    "real days": (Route.DIRECT, Route.GATEWAY),
+    "gateway days": (Route.GATEWAY,),
+    "admission days": (Route.ADMISSION,),
+}
+"""The routes of each summary. The admission days repeat the gateway days, so they are not among the real days."""
 GOAL_HOURS_RATIO = 1.05
 MAX_STARTS_PER_DAY = 45
 GOAL_STARTS_PER_DAY = 12
@@ -56,8 +63,7 @@ class _Task(NamedTuple):
 
 
 def _run_task(task: _Task) -> Runs:
-    simulation_type = GatewaySimulation if task.day.has_gateway else DirectSimulation
-    simulation = simulation_type(task.scene, KINDS[task.day.kind], task.previous_scene)
+    simulation = SIMULATIONS[task.day.route](task.scene, KINDS[task.day.kind], task.previous_scene)
     return {name: SCALERS[name](simulation) for name in task.scalers}
 
 
@@ -74,6 +80,13 @@ def _hours_ratio(days: Sequence[Runs], scaler: str, baseline: str) -> float | No
     return sum(runs[scaler].result.hours for runs in days) / sum(runs[baseline].result.hours for runs in days)
 
 
+def _median_hours_ratio(days: Sequence[Runs], scaler: str, baseline: str) -> float | None:
+    """Return the median of the days' own ratios, in which a large fleet weighs no more than a small one."""
+    if _hours_ratio(days, scaler, baseline) is None:
+        return None
+    return median(runs[scaler].result.hours / runs[baseline].result.hours for runs in days)
+
+
 def _summarize(days: Sequence[Runs], scaler: str) -> dict[str, Cell]:
     results = [runs[scaler].result for runs in days]
     return {
@@ -86,8 +99,24 @@ def _summarize(days: Sequence[Runs], scaler: str) -> dict[str, Cell]:
     }
 
 
-def _check(report: Report, real_days: Sequence[Runs], constant_days: Sequence[Runs], hours: float) -> None:
-    worst = max(runs["trimtab"].result.miss_ratio for runs in (*real_days, *constant_days))
+def _select_real_days(played: Sequence[tuple[Day, Runs]], routes: Sequence[Route]) -> list[Runs]:
+    return [runs for day, runs in played if day.trace != CONSTANT and day.route in routes]
+
+
+def _add_summary(report: Report, label: str, days: Sequence[Runs]) -> None:
+    """Add the total and the median of some days, for each scaler that ran on all of them."""
+    scalers = [name for name in days[0] if all(name in runs for runs in days)]
+    for name in scalers:
+        report.row(day=f"total of {len(days)} {label}", **_summarize(days, name))
+    for name in scalers:
+        ratios = {f"hours/{baseline}": _median_hours_ratio(days, name, baseline) for baseline in BASELINES}
+        report.row(day=f"median of {len(days)} {label}", scaler=name, **ratios)
+
+
+def _check(report: Report, played: Sequence[tuple[Day, Runs]], hours: float) -> None:
+    real_days = _select_real_days(played, SUMMARIES["real days"])
+    constant_days = [runs for day, runs in played if day.trace == CONSTANT]
+    worst = max(runs["trimtab"].result.miss_ratio for _, runs in played)
     limit = ALLOWED_VIOLATION_RATIO
     report.check("miss_% of the worst day", 100.0 * worst, f"<= {100.0 * limit:g}", worst <= limit)
     if real_days and (ratio := _hours_ratio(real_days, "trimtab", "keda-equal")):
@@ -110,7 +139,8 @@ def _make_parser() -> argparse.ArgumentParser:
         type=parse_day,
         metavar=DAY_FORMAT,
         help=f"KIND is one of {', '.join(KINDS)}. TRACE is `{CONSTANT}`, or a file's name without .csv. DAY counts "
-        f"from 0. PEAK is in replicas. ROUTE is `gateway` or `direct`. Default: {' '.join(map(str, DEFAULT_DAYS))}",
+        f"from 0. PEAK is in replicas. ROUTE is one of {', '.join(Route)}. "
+        f"Default: {' '.join(map(str, DEFAULT_DAYS))}",
     )
     parser.add_argument("--scalers", nargs="+", choices=SCALERS, default=list(SCALERS))
     parser.add_argument("--hours", type=positive(float), default=24.0, help="the length of each day; default: 24")
@@ -163,22 +193,19 @@ def main(argv: list[str]) -> int:
     options = parser.parse_args(argv)
     tasks = _plan_tasks(parser, options)
     report = Report(f"simulated days of {options.hours:g} hours, with {CONTROLLER_PATH}")
-    real_days: list[Runs] = []
-    constant_days: list[Runs] = []
+    played: list[tuple[Day, Runs]] = []
     for task, runs in zip(tasks, run_all(_run_task, tasks, options), strict=True):
         results = {name: run.result for name, run in runs.items()}
         line = " | ".join(f"{name} {result.hours:.1f} h {result.miss_ratio:.1%}" for name, result in results.items())
         print(f"{task.day} seed {task.scene.seed}  {line}", flush=True)
-        group = constant_days if task.day.trace == CONSTANT else real_days
-        group.append(runs)
+        played.append((task.day, runs))
         for name, run in runs.items():
             report.row(day=str(task.day), seed=task.scene.seed, **_summarize([runs], name), setting=run.setting)
     if options.svg:
         options.svg.write_text(_draw_from_trough(tasks[0], options), encoding="utf-8")
-    if len(real_days) > 1:
-        for name in options.scalers:
-            if all(name in runs for runs in real_days):
-                report.row(day="all real days", **_summarize(real_days, name))
+    for label, routes in SUMMARIES.items():
+        if len(days := _select_real_days(played, routes)) > 1:
+            _add_summary(report, label, days)
     if "trimtab" in options.scalers:
-        _check(report, real_days, constant_days, options.hours)
+        _check(report, played, options.hours)
     return report.finish()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from argparse import ArgumentTypeError
 from dataclasses import replace
+from enum import StrEnum
+from itertools import cycle, product
 from math import ceil
 from pathlib import Path
 from typing import NamedTuple
@@ -44,6 +46,14 @@ KINDS = {
 }
 
 
+class Route(StrEnum):
+    """How requests reach the servers: through a plain load balancer, the gateway, or the gateway with `admission`."""
+
+    DIRECT = "direct"
+    GATEWAY = "gateway"
+    ADMISSION = "admission"
+
+
 class Day(NamedTuple):
     """Day `number` of a trace, counted from 0, and scaled so that its highest rate needs `peak_replicas`."""
 
@@ -51,36 +61,49 @@ class Day(NamedTuple):
     trace: str
     number: int
     peak_replicas: int
-    has_gateway: bool
+    route: Route
+
+    @property
+    def has_gateway(self) -> bool:
+        """Whether requests wait in the gateway's queue."""
+        return self.route is not Route.DIRECT
 
     def __str__(self) -> str:
-        route = "gateway" if self.has_gateway else "direct"
-        return f"{self.kind}:{self.trace}:{self.number}:{self.peak_replicas}:{route}"
+        return f"{self.kind}:{self.trace}:{self.number}:{self.peak_replicas}:{self.route}"
 
 
-CONSTANT_DAY = Day("gpu", CONSTANT, 0, 8, has_gateway=True)
-DEFAULT_DAYS = (
-    Day("gpu", "servegen_m-large_mix", 10, 8, has_gateway=False),
-    Day("llm", "servegen_m-large_mix", 12, 8, has_gateway=False),
-    Day("cpu", "nab_taxi", 10, 8, has_gateway=False),
-    Day("slow-gpu", "servegen_m-large_mix", 11, 40, has_gateway=True),
-    Day("gpu", "servegen_m-small_mix", 11, 8, has_gateway=True),
-    Day("cpu", "servegen_m-small_mix", 13, 8, has_gateway=True),
-    CONSTANT_DAY,
+TRACES = ("servegen_m-large_mix", "servegen_m-small_mix", "nab_taxi")
+HELD_OUT_DAYS = range(10, 14)
+"""All days that every trace has after the ten that are for tuning."""
+FLEETS = (
+    ("gpu", 8, Route.DIRECT),
+    ("gpu", 8, Route.GATEWAY),
+    ("llm", 8, Route.DIRECT),
+    ("slow-gpu", 24, Route.GATEWAY),
+    ("cpu", 8, Route.DIRECT),
+    ("cpu", 8, Route.GATEWAY),
 )
+"""Each fleet's kind, peak and route. The fleets take the days in turn, so that no day is chosen by its result."""
+REAL_DAYS = tuple(
+    Day(kind, trace, number, peak, route)
+    for (trace, number), (kind, peak, route) in zip(product(TRACES, HELD_OUT_DAYS), cycle(FLEETS))
+)
+ADMISSION_DAYS = tuple(day._replace(route=Route.ADMISSION) for day in REAL_DAYS if day.has_gateway)
+CONSTANT_DAY = Day("gpu", CONSTANT, 0, 8, Route.GATEWAY)
+DEFAULT_DAYS = (*REAL_DAYS, *ADMISSION_DAYS, CONSTANT_DAY)
 
 
 def parse_day(text: str) -> Day:
     """Parse a day from the command line."""
-    match = re.fullmatch(r"([^:]+):([^:]+):(\d+):([1-9]\d*):(gateway|direct)", text)
+    match = re.fullmatch(rf"([^:]+):([^:]+):(\d+):([1-9]\d*):({'|'.join(Route)})", text)
     if match is None:
         raise ArgumentTypeError(f'invalid day "{text}"; expected {DAY_FORMAT}, such as {CONSTANT_DAY}')
     kind, trace, number, peak, route = match.groups()
     if kind not in KINDS:
         raise ArgumentTypeError(f'unknown kind "{kind}"; expected one of {", ".join(KINDS)}')
-    if kind == "llm" and route == "gateway":
+    if kind == "llm" and route != Route.DIRECT:
         raise ArgumentTypeError("an LLM behind the gateway is not modelled; use the route direct")
-    return Day(kind, trace, int(number), int(peak), has_gateway=route == "gateway")
+    return Day(kind, trace, int(number), int(peak), Route(route))
 
 
 def build_scene(day: Day, traces: Path | None, seed: int, seconds: float = DAY, *, from_trough: bool = False) -> Scene:

@@ -11,10 +11,12 @@ from functools import cached_property
 from math import ceil, inf
 from operator import attrgetter
 from statistics import fmean
+from typing import Any
 
 from lab.models.servers.server import Request
 from lab.simulations.scaling.controls import Schedule
-from lab.simulations.scaling.days.scenes import ServerKind
+from lab.simulations.scaling.days.admission import AdmissionFleet
+from lab.simulations.scaling.days.scenes import Route, ServerKind
 from lab.simulations.scaling.init_policy import HPA_CPU_PERCENT, TrimtabFromInit
 from lab.simulations.scaling.peers.controller import TrimtabBehindGateway
 from lab.simulations.scaling.peers.fleet import Autoscaler, Fleet
@@ -24,6 +26,7 @@ from lab.simulations.scaling.scalers import pod_cpu_metrics
 from lab.simulations.scaling.scene import Result, Scene, Totals
 from lab.simulations.scaling.service import ALLOWED_VIOLATION_RATIO, SYNC_SECONDS, Observation, Scaler
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, Read, Utilization
+from trimtab_controller.model.snapshot import Known, ServiceSnapshot
 
 KEDA_WINDOW_SECONDS = 60.0
 CPU_WINDOW_TICKS = 3
@@ -146,6 +149,8 @@ class DirectSimulation(Simulation):
 class GatewaySimulation(Simulation):
     """Requests wait for a slot in one queue. Under every scaler, idle pods stop first, and no request is cut."""
 
+    _fleet_type: type[Fleet] = Fleet
+
     def run_trimtab(self) -> Result:
         return self._run(self.scene, _TrimtabBesideCpuHpa(self.scene))
 
@@ -162,9 +167,26 @@ class GatewaySimulation(Simulation):
     def _run(self, scene: Scene, autoscaler: Autoscaler, max_violations: float = inf) -> Result:
         recorder = _Recorder(autoscaler)
         are_jobs = False
-        fleet = Fleet((scene, SLOTS, are_jobs), grace_seconds=inf).run(recorder, self._requests, max_violations)
+        fleet = self._fleet_type((scene, SLOTS, are_jobs), grace_seconds=inf)
+        fleet.run(recorder, self._requests, max_violations)
         with_backlog = Totals(fleet.arrived, fleet.arrived - fleet.on_time)
         return Result(recorder.replicas, [*recorder.totals[:-1], with_backlog])
+
+
+class AdmissionSimulation(GatewaySimulation):
+    """The same queue refuses requests during an overload, under every scaler. A refusal is a miss."""
+
+    _fleet_type = AdmissionFleet
+
+    def run_trimtab(self) -> Result:
+        return self._run(self.scene, _TrimtabWithAdmission(self.scene))
+
+
+SIMULATIONS: dict[Route, type[Simulation]] = {
+    Route.DIRECT: DirectSimulation,
+    Route.GATEWAY: GatewaySimulation,
+    Route.ADMISSION: AdmissionSimulation,
+}
 
 
 def _target(percent: int) -> AverageValue:
@@ -184,7 +206,7 @@ class _Recorder:
 
     def __call__(self, fleet: Fleet) -> int:
         self.replicas.append(len(fleet.pods))
-        self.totals.append(Totals(fleet.arrived, fleet.completed - fleet.on_time))
+        self.totals.append(Totals(fleet.arrived, fleet.missed))
         return self._autoscaler(fleet)
 
 
@@ -205,9 +227,20 @@ class _CpuUsage:
 class _TrimtabBesideCpuHpa(TrimtabBehindGateway):
     """The adopted HPA keeps scaling on CPU, as it does without the gateway."""
 
-    def __init__(self, scene: Scene) -> None:
-        super().__init__(scene, SLOTS)
+    def __init__(self, scene: Scene, **sections: Any) -> None:
+        super().__init__(scene, SLOTS, **sections)
         self._cpu = _CpuUsage()
 
     def _read_hpa_metric(self, fleet: Fleet, /) -> tuple[AverageValue, int]:
         return _target(self._hpa.targets[0].percent), self._cpu.sample_milli(fleet)
+
+
+class _TrimtabWithAdmission(_TrimtabBesideCpuHpa):
+    """The policy also has `admission: {}`, so the controller reads the gateway's admission counters."""
+
+    def __init__(self, scene: Scene) -> None:
+        super().__init__(scene, admission={})
+
+    def observe(self, fleet: Fleet) -> ServiceSnapshot:
+        assert isinstance(fleet, AdmissionFleet)
+        return replace(super().observe(fleet), admission=Known(fleet.counters))

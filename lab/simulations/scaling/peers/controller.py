@@ -80,6 +80,7 @@ class TrimtabBehindGateway:
                 fleet.arrived - stored,
                 fleet.completed,
                 fleet.cut,
+                refusals=fleet.refused,
                 busy_seconds=fleet.busy_seconds,
                 completed_seconds=fleet.completed_seconds,
                 late=late,

@@ -97,7 +97,7 @@ class Fleet:
         self._cut_jobs: set[int] = set()
         self._job_windows = JobWindows() if self.are_jobs and not enforces_slots else None
         self.at = self.busy_seconds = self.completed_seconds = self.open_seconds = self.hours = 0.0
-        self.arrived = self.completed = self.on_time = self.cut = self.running = 0
+        self.arrived = self.completed = self.on_time = self.cut = self.refused = self.running = 0
         self._sent_at: dict[int, float] = {}
         self._longest_seconds: dict[float, float] = {}
         self.is_paused = False
@@ -109,8 +109,13 @@ class Fleet:
 
     @property
     def miss_ratio(self) -> float:
-        """The share of the requests that were late, cut or never finished."""
+        """The share of the requests that were late, refused, cut or never finished."""
         return 1.0 - self.on_time / self.arrived if self.arrived else 0.0
+
+    @property
+    def missed(self) -> int:
+        """The requests that have ended late or were refused."""
+        return self.completed - self.on_time + self.refused
 
     @property
     def longest_seconds(self) -> float:
@@ -119,7 +124,7 @@ class Fleet:
         return max(*finished, self.at - min(self._sent_at.values(), default=self.at))
 
     def run(self, autoscaler: Autoscaler, requests: Sequence[Request] | None = None, max_late: float = inf) -> Fleet:
-        """Run the scene until its end, or until more than `max_late` requests were late."""
+        """Run the scene until its end, or until more than `max_late` requests were late or refused."""
         arrivals = deque(self.scene.requests() if requests is None else requests)
         period = autoscaler.period_seconds
         for step in range(1, int(SYNC_SECONDS * len(self.scene.loads) / period) + 1):
@@ -129,7 +134,7 @@ class Fleet:
                 self.waiting.append(arrivals.popleft())
                 self._dispatch()
             self._run_until(step * period)
-            if self.completed - self.on_time > max_late:
+            if self.missed > max_late:
                 return self
             self._resize(autoscaler(self))
         hours = self.hours
@@ -209,16 +214,18 @@ class Fleet:
         request = heappop(pod.batch)[2]
         pod.in_flight -= 1
         self.running -= 1
-        self.completed += 1
         if self._job_windows is not None:
             self._job_windows.record_completion(pod, request, self.at)
-        seconds = self.at - self._sent_at.pop(id(request))
-        self.completed_seconds += seconds
+        self._record_completion(request, self.at - self._sent_at.pop(id(request)))
+        self._fill_batch(pod)
+
+    def _record_completion(self, request: Request, server_seconds: float) -> None:
+        self.completed += 1
+        self.completed_seconds += server_seconds
         period = self.at // HALF_HOUR
-        self._longest_seconds[period] = max(self._longest_seconds.get(period, 0.0), seconds)
+        self._longest_seconds[period] = max(self._longest_seconds.get(period, 0.0), server_seconds)
         is_in_time = self.at - request.at <= self.scene.profile.latency_slo_seconds
         self.on_time += is_in_time and id(request) not in self._cut_jobs
-        self._fill_batch(pod)
 
     def _resize(self, replicas: int) -> None:
         replicas = min(max(replicas, self.scene.min_replicas), self.scene.max_replicas)

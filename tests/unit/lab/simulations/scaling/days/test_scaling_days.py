@@ -6,9 +6,10 @@ from dataclasses import replace
 import pytest
 
 from lab.simulations.scaling.controls import run_fixed
+from lab.simulations.scaling.days import command
 from lab.simulations.scaling.days.command import main, worst_hour_miss_ratio
-from lab.simulations.scaling.days.scalers import SCALERS, find_cheapest
-from lab.simulations.scaling.days.scenes import KINDS, build_scene, parse_day
+from lab.simulations.scaling.days.scalers import SCALERS, Run, find_cheapest
+from lab.simulations.scaling.days.scenes import ADMISSION_DAYS, KINDS, REAL_DAYS, Route, build_scene, parse_day
 from lab.simulations.scaling.days.simulation import DirectSimulation, GatewaySimulation
 from lab.simulations.scaling.scene import HOUR, Load, Result, Totals
 
@@ -113,6 +114,29 @@ def test_the_worst_hour_is_not_diluted_by_the_others():
     assert worst_hour_miss_ratio(Result([1] * 2 * ticks, totals)) == 0.1
 
 
+def test_the_default_days_are_twelve_different_ones_that_were_not_for_tuning():
+    assert len({(day.trace, day.number) for day in REAL_DAYS}) == len(REAL_DAYS) == 12
+    assert min(day.number for day in REAL_DAYS) == 10
+    gateway_days = [day for day in REAL_DAYS if day.route is Route.GATEWAY]
+    assert [day._replace(route=Route.GATEWAY) for day in ADMISSION_DAYS] == gateway_days
+
+
+def test_a_large_fleet_decides_the_total_but_not_the_median_and_admission_days_count_apart(
+    tmp_path, monkeypatch, capsys
+):
+    def run_task(task):
+        keda = task.day.peak_replicas
+        replicas = {"trimtab": 2 * keda if keda == 80 else keda, "keda-equal": keda}
+        return {name: Run(Result([count], [Totals(), Totals(100)])) for name, count in replicas.items()}
+
+    monkeypatch.setattr(command, "_run_task", run_task)
+    (tmp_path / "t.csv").write_text(HEADER + "0,2\n600,1\n")
+    days = ["gpu:t:0:10:direct", "gpu:t:0:10:gateway", "gpu:t:0:80:direct", "gpu:t:0:80:admission"]
+    main(["--traces", str(tmp_path), "--hours", "0.1", "--scalers", "trimtab", "keda-equal", "--days", *days])
+    rows = [line.split() for line in capsys.readouterr().out.splitlines() if "of 3 real days" in line]
+    assert {row[0]: row[-2] for row in rows if "trimtab" in row} == {"total": "1.8", "median": "1"}
+
+
 def test_without_traces_the_command_says_that_only_the_constant_rate_runs(capsys):
     assert main(["--hours", "0.1", "--scalers", "trimtab", "--seeds", "1", "3", "--processes", "1"]) == 0
     output = capsys.readouterr().out
@@ -136,6 +160,7 @@ def test_the_chart_says_that_it_is_simulated_and_credits_its_trace(tmp_path):
         ("gpu:t", "", "expected KIND:TRACE"),
         ("tpu:t:0:8:direct", "", "unknown kind"),
         ("llm:t:0:8:gateway", "", "not modelled"),
+        ("llm:t:0:8:admission", "", "not modelled"),
         ("gpu:other:0:8:direct", "", "other.csv: No such file"),
         ("gpu:t:0:8:direct", "a,b\n", "expected the columns"),
         ("gpu:t:0:8:direct", HEADER + "0,1\n", "at least two rows"),
