@@ -1,10 +1,14 @@
 """The whole scaling loop on the simulator's scenes, and the simulator's own ability to find faults."""
 
+import asyncio
 from collections import Counter
 from dataclasses import replace
+from statistics import fmean
 
 import pytest
 
+from lab.clock import loop
+from lab.models.servers.calls import Call
 from lab.simulations.__main__ import main
 from lab.simulations.scaling.loop.checks import Outcome, check_all
 from lab.simulations.scaling.loop.deployment import Deployment
@@ -43,6 +47,62 @@ def test_slow_uploads_add_no_replicas():
 def test_new_comfyui_sessions_do_not_queue_beside_idle_pods():
     scene = replace(SHORT, kind="comfyui", min_replicas=7, slo=1.4)  # at most seven tasks overlap
     assert play(scene).endings == {"on time": len(scene.draw_calls())}
+
+
+def ready_pods_by_second(scene):
+    """Play a scene, and return its outcome and the pods that are ready and not terminating at each tick."""
+    lines = []
+    outcome = play(scene, lines.append)
+    return outcome, {int(line.split()[0]): int(line.split()[2]) for line in lines[1:]}
+
+
+@pytest.mark.slow
+def test_batching_servers_whose_sleep_covers_their_requests_shrink_after_a_peak():
+    load = ScalingScene(seed=1, kind="dynamic-batch", slots=8, work_seconds=160, shape="fall", peak_replicas=6, slo=5)
+    outcome, ready = ready_pods_by_second(
+        replace(load, pre_stop_seconds=900, grace_seconds=1200, exits_on_sigterm=True)
+    )
+    assert fmean(pods for second, pods in ready.items() if 3000 <= second < 3600) <= 7.5
+    assert (outcome.endings["cut"], outcome.faults) == (0, [])
+
+
+@pytest.mark.parametrize("kind", ["task", "comfyui"])
+@pytest.mark.parametrize(("pre_stop_seconds", "is_cut"), [(0, True), (150, False)])
+def test_tasks_are_fetched_from_a_terminating_pod_during_its_sleep(monkeypatch, kind, pre_stop_seconds, is_cut):
+    create = Deployment.__init__
+
+    def replace_all_pods_later(deployment, scene):
+        create(deployment, scene)
+        old_pods = list(deployment.pods.values())
+        asyncio.get_running_loop().call_later(60, deployment.scale, 2 * len(old_pods))
+        for pod in old_pods:
+            asyncio.get_running_loop().call_later(150, deployment.delete, pod)
+
+    monkeypatch.setattr(Deployment, "__init__", replace_all_pods_later)
+    scene = replace(SHORT, kind=kind, pre_stop_seconds=pre_stop_seconds, grace_seconds=180, exits_on_sigterm=True)
+    assert bool(play(scene).endings["cut"]) is is_cut
+
+
+@pytest.mark.parametrize(
+    ("fields", "work_seconds", "pod_seconds"),
+    [
+        pytest.param({"pre_stop_seconds": 100}, 0, 101, id="an idle pod sleeps too"),
+        pytest.param({"pre_stop_seconds": 500}, 0, 201, id="the grace period ends the sleep"),
+        pytest.param({}, 49.5, 50, id="a server finishes its request"),
+        pytest.param({"exits_on_sigterm": True}, 49.5, 1, id="a server exits at SIGTERM"),
+    ],
+)
+def test_a_terminating_pod_counts_until_it_exits(fields, work_seconds, pod_seconds):
+    async def stop_one_pod():
+        deployment = Deployment(replace(IDLE, grace_seconds=200, **fields))
+        await asyncio.sleep(1)
+        (pod,) = deployment.pods.values()
+        pod.server.submit(Call(seconds=work_seconds))
+        deployment.scale(0)
+        await asyncio.sleep(1000)
+        return deployment.count_pod_seconds(pod.deleted_at, pod.deleted_at + 1000)
+
+    assert loop.run(stop_one_pod(), 0) == pytest.approx(pod_seconds)
 
 
 def test_a_polling_core_and_full_memory_add_no_replicas():

@@ -12,6 +12,7 @@ from trimtab._project import DOCS
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import DependencyError
 from trimtab_common.kubernetes.client import KubeApi, resource_path
+from trimtab_common.kubernetes.containers import parse_containers, parse_grace_seconds, serving_container
 from trimtab_common.kubernetes.pods import unfinished_pods
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
@@ -23,9 +24,6 @@ MIN_PRE_STOP_SECONDS = 5
 """Load balancers drop a terminating pod within about 2 s. The rest is a margin for a busy control plane."""
 LONG_STREAM_SECONDS = 60
 """The assumed length of a long response, unless the policy sets `slo.latency`."""
-DEFAULT_GRACE_SECONDS = 30
-"""Kubernetes' default for terminationGracePeriodSeconds."""
-_SLEEP = re.compile(r"(?:\S*sh -c )?(?:\S*/)?sleep (\d+)s?")
 _SHUTDOWN_TIMEOUT = re.compile(r"--shutdown[-_]timeout[= ]\s*[\"']?([^\s\"']+)")
 
 Raw = Mapping[str, Any]
@@ -77,11 +75,13 @@ def read_shutdown_warnings(
 
 def parse_shutdown(pod_spec: Raw, policy: LoadPolicy) -> Shutdown:
     """Extract the shutdown settings of the container that serves the policy's requests."""
-    container = _serving_container(pod_spec.get("containers") or [{}], policy)
+    container = serving_container(
+        parse_containers(pod_spec), policy.spec.signals.preset, policy.spec.instances.endpoint
+    )
     return Shutdown(
-        pre_stop=_pre_stop_seconds((container.get("lifecycle") or {}).get("preStop")),
-        timeout=_shutdown_timeout_seconds(_command_line(container)),
-        grace=pod_spec.get("terminationGracePeriodSeconds", DEFAULT_GRACE_SECONDS),
+        pre_stop=container.pre_stop_seconds,
+        timeout=_shutdown_timeout_seconds(container.command_line),
+        grace=parse_grace_seconds(pod_spec),
     )
 
 
@@ -137,35 +137,6 @@ def _read_pod_specs(kube: KubeApi, namespace: str, deadline: Deadline) -> dict[s
     """List the specs of a namespace's pods by name."""
     pods = unfinished_pods(kube, resource_path("v1", "pods", namespace), {}, deadline)
     return {(pod.get("metadata") or {}).get("name", ""): pod.get("spec") or {} for pod in pods}
-
-
-def _serving_container(containers: Sequence[Raw], policy: LoadPolicy) -> Raw:
-    """Return the container that mentions the server's name, else the one with the endpoint's port, else the first."""
-    server = policy.spec.signals.preset or ""
-    endpoint = policy.spec.instances.endpoint
-
-    def likelihood(container: Raw) -> tuple[bool, bool]:
-        text = f"{container.get('name')} {container.get('image')} {_command_line(container)}"
-        ports = (port.get("containerPort") for port in container.get("ports") or ())
-        return server in text, any(re.search(rf":{port}\b", endpoint) for port in ports)
-
-    return max(containers, key=likelihood)
-
-
-def _command_line(container: Raw) -> str:
-    """Join a container's command, its arguments, and the variables from which a script may take more of them."""
-    values = (str(variable.get("value", "")) for variable in container.get("env") or ())
-    return " ".join([*(container.get("command") or ()), *(container.get("args") or ()), *values])
-
-
-def _pre_stop_seconds(hook: Raw | None) -> int | None:
-    """Return how long a preStop hook sleeps; None if it does something else, such as draining the server."""
-    if not hook:
-        return 0
-    if "sleep" in hook:
-        return int(hook["sleep"].get("seconds", 0))
-    sleep = _SLEEP.fullmatch(" ".join((hook.get("exec") or {}).get("command") or ()).strip())
-    return int(sleep[1]) if sleep else None
 
 
 def _shutdown_timeout_seconds(command_line: str) -> int | None:

@@ -88,10 +88,14 @@ class Deployment:
             self._create(self._now())
         while self.replicas > replicas:
             pod = min((each for each in self.pods.values() if not each.is_terminating), key=_deletion_rank)
-            pod.deleted_at = self._now()
-            self.on_change()
-            sigterm_seconds = min(self._scene.pre_stop_seconds, self._scene.grace_seconds)
-            self._loop.call_later(sigterm_seconds + EXIT_CHECK_SECONDS, self._exit_if_due, pod)
+            self.delete(pod)
+
+    def delete(self, pod: Pod) -> None:
+        """Begin a pod's shutdown. Its server runs on until the preStop sleep has ended."""
+        pod.deleted_at = self._now()
+        self.on_change()
+        sigterm_seconds = min(self._scene.pre_stop_seconds, self._scene.grace_seconds)
+        self._loop.call_later(sigterm_seconds + EXIT_CHECK_SECONDS, self._exit_if_due, pod)
 
     def count_pod_seconds(self, start: float, end: float) -> float:
         """Return the time of all pods within a period, including their startups and shutdowns."""
