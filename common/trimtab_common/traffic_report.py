@@ -27,6 +27,7 @@ class Activity:
         timed: the successful ones with a waiting caller, which took `timed_seconds` on the server.
         finished_seconds: the whole duration of the finished ones, which may have begun before `busy_seconds` did.
         rejected: those that the server answered with a 4xx, unless that only says that it is busy.
+        unnoticed_seconds: how long ended tasks still counted as open, because only missing polls showed their ends.
     """
 
     finished: float = field(default=0.0, metadata=_AMOUNT)
@@ -36,6 +37,7 @@ class Activity:
     busy_seconds: float = field(default=0.0, metadata=_AMOUNT)
     finished_seconds: float = field(default=0.0, metadata=_AMOUNT)
     rejected: float = field(default=0.0, metadata=_AMOUNT)
+    unnoticed_seconds: float = field(default=0.0, metadata=_AMOUNT)
 
     def add(self, other: Activity, factor: float = 1.0) -> None:
         """Add a multiple of another activity."""
@@ -46,6 +48,7 @@ class Activity:
         self.busy_seconds += factor * other.busy_seconds
         self.finished_seconds += factor * other.finished_seconds
         self.rejected += factor * other.rejected
+        self.unnoticed_seconds += factor * other.unnoticed_seconds
 
 
 @dataclass(slots=True)

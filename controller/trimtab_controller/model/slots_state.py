@@ -65,6 +65,7 @@ class ReplicaSpeed:
         fastest_seconds: the shortest mean time of requests on a server.
         peak_rps: the highest throughput of one replica.
         contended_at: when requests last slowed each other beyond the SLO, although each had a slot.
+        changed_at: when the duration last changed clearly. Earlier requests no longer count towards it.
     """
 
     request_seconds: float = 0.0
@@ -72,6 +73,7 @@ class ReplicaSpeed:
     peak_rps: float = 0.0
     contended_at: float | None = None
     revision: str | None = None
+    changed_at: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

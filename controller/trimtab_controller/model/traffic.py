@@ -59,6 +59,7 @@ class EndpointTraffic:
         tasks: the tasks among `running`.
         sockets: the WebSockets among `running` that hold no stated slot. They may be idle, so they add to neither the
             arrivals, the completions nor the seconds. One on a cheap route is only state.
+        ended_tasks: how many of the `tasks` have probably ended already. A polled task counts until a poll is overdue.
     """
 
     running: int = 0
@@ -66,6 +67,7 @@ class EndpointTraffic:
     is_stalled: bool = False
     tasks: int = 0
     sockets: int = 0
+    ended_tasks: int = 0
 
     @property
     def is_idle(self) -> bool:

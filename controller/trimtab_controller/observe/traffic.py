@@ -114,6 +114,7 @@ def _combine(views: Sequence[ServerReport]) -> EndpointTraffic:
     return EndpointTraffic(
         running=sum(view.requests for view in views) + tasks,
         tasks=tasks,
+        ended_tasks=min(round(sum(view.recent.unnoticed_seconds for view in views)), tasks),  # by Little's law
         sockets=sum(min(view.sockets, view.requests) for view in views),
         has_state=any(view.has_state for view in views),
         is_stalled=any(view.is_stalled for view in views),

@@ -56,7 +56,7 @@ class TaskMeter:
                 account.open_seconds += task.seconds - account.busy_seconds
                 account.busy_seconds = task.seconds
             if task.has_ended:
-                self._count_end(task, account)
+                self._count_end(task, account, now)
                 if now - max(task.worked_until, task.polled_at) > MAX_POLL_GAP_SECONDS:
                     del self._accounts[task]
             elif account.engine not in engines:
@@ -69,7 +69,7 @@ class TaskMeter:
         self._activity[engine.endpoint].busy_seconds += seconds
         self._counts["busy_seconds"] += seconds
 
-    def _count_end(self, task: Task, account: _Account) -> None:
+    def _count_end(self, task: Task, account: _Account, now: float) -> None:
         if task.worked_until > account.late_at:
             self._counts["late"] += 1
             account.late_at = inf
@@ -80,6 +80,7 @@ class TaskMeter:
         self._counts["completions"] += completions
         self._counts["completed_seconds"] += seconds
         ended = Activity(finished=completions, finished_seconds=seconds, timed=completions, timed_seconds=seconds)
+        ended.unnoticed_seconds = max(min(now, task.expires_at) - task.worked_until, 0.0)
         self._activity[account.engine.endpoint].add(ended)
         account.open_seconds = 0.0
         account.awaits_outcome = False

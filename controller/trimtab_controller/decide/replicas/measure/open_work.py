@@ -40,8 +40,9 @@ def count_open_work(view: ServiceView, state: SlotsState) -> OpenWork:
         return OpenWork(0.0, 0.0, slots)
     workers = known(view.service.queue)
     direct = 0 if workers is None else max(workers.in_flight - traffic.open_leased, 0)
-    sent = traffic.running - traffic.open_sockets + direct
-    loads = [server.running - server.sockets for server in traffic.endpoints.values()]
+    ended_tasks = sum(server.ended_tasks for server in traffic.endpoints.values())
+    sent = traffic.running - traffic.open_sockets - ended_tasks + direct
+    loads = [server.running - server.sockets - server.ended_tasks for server in traffic.endpoints.values()]
     running = min(sent - sum(max(load - units, 0) for load in loads), slots)
     waiting = traffic.waiting + state.reading.queued
     return OpenWork(running, waiting, slots - running, sent - running, sum(load > 0 for load in loads))

@@ -85,24 +85,24 @@ def steady_arrivals(spans: Sequence[TrafficCounts]) -> tuple[float, float]:
     samples = (
         (max(min(span.arrived, span.finished + span.refused + max(span.opened, 0)), 0), span.seconds) for span in spans
     )
-    return steady_sample(samples, ENOUGH_ARRIVALS)
+    return _steady_sample(samples)
 
 
-def steady_sample(samples: Iterable[tuple[float, float]], enough: float) -> tuple[float, float]:
+def _steady_sample(samples: Iterable[tuple[float, float]]) -> tuple[float, float]:
     """Return the longest of these (events, seconds), given shortest first, within which the rate has not changed."""
     shorter = [(0.0, 0.0)]
     for events, seconds in samples:
         if seconds <= 0.0:
             continue
-        deviations, sample = max((_deviations(each[0], each[1] * events / seconds), each) for each in shorter)
+        deviations, sample = max((poisson_deviations(each[0], each[1] * events / seconds), each) for each in shorter)
         if deviations > CHANGE_DEVIATIONS:
             return sample
         shorter.append((events, seconds))
-        if events >= enough:
+        if events >= ENOUGH_ARRIVALS:
             break
     return shorter[-1]
 
 
-def _deviations(events: float, expected: float) -> float:
+def poisson_deviations(events: float, expected: float) -> float:
     """Return how many standard deviations a Poisson count is from its expectation, by Anscombe's transform."""
     return 2.0 * abs(sqrt(events + 0.375) - sqrt(expected + 0.375))

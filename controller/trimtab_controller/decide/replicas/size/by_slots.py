@@ -125,7 +125,7 @@ def _size_for_load(view: ServiceView, state: SlotsState, work: OpenWork, warm_up
     )
     rps *= _own_share(view)
     drain_seconds = max(slack * seconds - warm_up_seconds, slack * seconds / 2.0, DRAIN_STARTUP_SHARE * warm_up_seconds)
-    in_servers = work.in_servers if has_known_slots(state) or slot_limits.has_queue(view, state, work) else 0.0
+    in_servers = slot_limits.queued_in_servers(view, state, work, rps)
 
     def count_replicas(load_slots: float) -> _Count:
         busy_slots = min(load_slots * (1.0 + GROWTH_PER_SECOND * warm_up_seconds), MAX_REPLICAS)
