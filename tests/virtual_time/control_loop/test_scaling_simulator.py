@@ -57,6 +57,13 @@ def ready_pods_by_second(scene):
 
 
 @pytest.mark.slow
+def test_batches_start_no_replicas_under_a_constant_load():
+    outcome = play(ScalingScene(seed=2, kind="dynamic-batch", slots=8, work_seconds=120, peak_replicas=3, slo=5))
+    assert outcome.mean_replicas <= 6.5
+    assert outcome.faults == []
+
+
+@pytest.mark.slow
 def test_batching_servers_whose_sleep_covers_their_requests_shrink_after_a_peak():
     load = ScalingScene(seed=1, kind="dynamic-batch", slots=8, work_seconds=160, shape="fall", peak_replicas=6, slo=5)
     outcome, ready = ready_pods_by_second(

@@ -279,6 +279,21 @@ def test_the_polled_tasks_of_all_gateways_add_up_and_end_between_their_last_two_
     world.run(scenario)
 
 
+def test_polled_tasks_that_end_unnoticed_are_estimated_by_the_delay_of_earlier_ones(world):
+    async def scenario():
+        envoy = world.gateway().envoy
+        names = [f"9f1c04be7a{number:02}" for number in range(50)]
+        for number, name in enumerate(names):  # one arrives every 2 s, and is polled three times
+            envoy.start("POST /tasks", {}).respond({"id": name}, 202).end()
+            for earlier in names[max(number - 3, 0) : number]:
+                envoy.call(f"GET /tasks/{earlier}")
+            server = (await world.traffic_after(2)).on(SERVER)
+        assert server.ended_tasks >= 2
+        assert 2 <= server.tasks - server.ended_tasks <= 3
+
+    world.run(scenario)
+
+
 def test_a_task_ends_with_the_stream_that_awaits_it(world):
     async def scenario():
         envoy = world.gateway("gradio").envoy

@@ -12,7 +12,7 @@ import pytest
 from lab.simulations.scaling.peers.controller import TrimtabBehindGateway
 from lab.simulations.scaling.peers.fleet import Fleet
 from lab.simulations.scaling.peers.scenes import SlotScene, build_scene
-from lab.simulations.scaling.profiles import cpu_server
+from lab.simulations.scaling.profiles import batching_server, cpu_server
 from lab.simulations.scaling.scene import Load, Mix
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.size.queueing import late_share, replicas_for
@@ -281,6 +281,17 @@ def test_an_oversized_fleet_is_watched_for_five_minutes_before_it_shrinks() -> N
     run = Run(changed(steady(), initial_replicas=12))
     assert run.replicas_at(300.0) == 12
     assert 4 <= run.sizes[-1] <= 5
+
+
+@pytest.mark.slow
+def test_a_healthy_batching_fleet_with_unknown_slots_does_not_multiply() -> None:
+    scenes = (
+        build_scene(lambda _: 1.5, 15.0, 30.0, hours=1.0, slots=8, startup_seconds=90.0, seed=n) for n in (1, 2, 3)
+    )
+    profile = batching_server(5.0, 30.0, 8, 15.0)
+    fleets = [Run(changed(scene, profile=profile, initial_replicas=4), knows_slots=False).fleet for scene in scenes]
+    assert sum(fleet.hours for fleet in fleets) <= 1.3 * 4 * len(fleets)
+    assert max(fleet.miss_ratio for fleet in fleets) <= 0.05
 
 
 def test_overstated_slots_do_not_collapse_a_busy_fleet() -> None:
