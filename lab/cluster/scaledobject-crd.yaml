@@ -58,3 +58,10 @@ spec:
             status:
               type: object
               x-kubernetes-preserve-unknown-fields: true
+              properties:
+                triggersActivity:
+                  type: object
+                  additionalProperties:
+                    type: object
+                    properties:
+                      isActive: { type: boolean }

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from lab.cluster.keda.objects import PAUSED_SCALE_IN, PAUSED_SCALE_OUT, Metric, ScaledObject
+from lab.cluster.keda.objects import PAUSED_SCALE_IN, PAUSED_SCALE_OUT, Json, Metric, ScaledObject
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,9 +18,18 @@ class Poll:
 
 def summarize(metrics: Sequence[Metric], values: Sequence[float | None]) -> Poll:
     """Return the outcome of a poll from each metric's value, where None is a failure."""
+    return Poll(is_active=bool(_active_metrics(metrics, values)), has_error=None in values)
+
+
+def report_triggers(scaled: ScaledObject, values: Sequence[float | None]) -> Json:
+    """Return `status.triggersActivity` for a poll. A failing trigger is inactive, as is each one under a formula."""
+    active = _active_metrics(scaled.metrics, values)
+    return {name: {"isActive": name in active} for name in scaled.trigger_metric_names}
+
+
+def _active_metrics(metrics: Sequence[Metric], values: Sequence[float | None]) -> set[str]:
     pairs = zip(metrics, values, strict=True)
-    is_active = any(value is not None and value > metric.activation for metric, value in pairs)
-    return Poll(is_active=is_active, has_error=None in values)
+    return {metric.name for metric, value in pairs if value is not None and value > metric.activation}
 
 
 def decide_replicas(scaled: ScaledObject, poll: Poll, replicas: int, inactive_seconds: float | None) -> int:

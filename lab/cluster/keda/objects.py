@@ -121,6 +121,11 @@ class ScaledObject:
         return self.annotations.get(annotation, "false") not in FALSE_SPELLINGS
 
     @property
+    def trigger_metric_names(self) -> list[str]:
+        """Return the metric name of each trigger. As in KEDA, it starts with the trigger's index."""
+        return [f"s{index}-{self.name}" for index in range(len(self.spec["triggers"]))]
+
+    @property
     def metrics(self) -> list[Metric]:
         """Return one metric per trigger, or only the composite metric if there are `scalingModifiers`."""
         triggers = self.spec["triggers"]
@@ -128,7 +133,7 @@ class ScaledObject:
             raise NotImplementedError(f"the KEDA stand-in has no scaler for: {', '.join(sorted(unsupported))}")
         modifiers = self.spec.get("advanced", {}).get("scalingModifiers")
         if not modifiers:
-            return [_trigger_metric(f"s{index}-{self.name}", trigger) for index, trigger in enumerate(triggers)]
+            return list(map(_trigger_metric, self.trigger_metric_names, triggers))
         composite = Metric(
             name=COMPOSITE_METRIC,
             target=modifiers["target"],

@@ -14,7 +14,7 @@ from typing import Self
 from lab.cluster.api import ApiError
 from lab.cluster.control_plane import Cluster
 from lab.cluster.keda.admission import validate
-from lab.cluster.keda.executor import Poll, decide_replicas, fallback_value, summarize
+from lab.cluster.keda.executor import Poll, decide_replicas, fallback_value, report_triggers, summarize
 from lab.cluster.keda.objects import (
     FINALIZER,
     PAUSED,
@@ -57,6 +57,7 @@ class StandInKeda:
         clock: times the polls and the cooldown, and is the evaluation time of Prometheus queries.
         namespace: the only namespace to reconcile; None for all.
         fetch: reads the URL of a trigger. It is also called from the metrics server's threads.
+        reports_triggers: whether to write `status.triggersActivity`, which KEDA before 2.19 does not have.
     """
 
     def __init__(
@@ -66,10 +67,12 @@ class StandInKeda:
         *,
         namespace: str | None = None,
         fetch: Fetch = fetch_loopback,
+        reports_triggers: bool = True,
     ) -> None:
         self._api = cluster.api()
         self._clock = clock
         self._fetch = fetch
+        self._reports_triggers = reports_triggers
         self._collection = collection_path(namespace)
         self._lock = threading.Lock()  # the system clock runs timers in another thread
         self._loops: dict[str, _ScaleLoop] = {}
@@ -188,7 +191,11 @@ class StandInKeda:
         decided = decide_replicas(scaled, poll, replicas, _inactive_seconds(scaled, now))
         if decided != replicas:
             self._write_replicas(scaled, decided)
-        self._api.merge(f"{_path(scaled)}/status", {"status": _build_status(scaled, poll, now)}, fieldManager=MANAGER)
+        status = _build_status(scaled, poll, now)
+        if self._reports_triggers:
+            removed = dict.fromkeys(scaled.raw.get("status", {}).get("triggersActivity", ()))  # null deletes a key
+            status["triggersActivity"] = removed | report_triggers(scaled, values)
+        self._api.merge(f"{_path(scaled)}/status", {"status": status}, fieldManager=MANAGER)
 
     def _read_replicas(self, scaled: ScaledObject) -> int:
         return int(self._api.get(_scale_path(scaled))["spec"].get("replicas", 0))

@@ -6,7 +6,7 @@ import pytest
 from support.objects import hpa, scaled_object
 
 from lab.cluster.keda.admission import AdmissionError, validate
-from lab.cluster.keda.executor import Poll, decide_replicas, fallback_value, summarize
+from lab.cluster.keda.executor import Poll, decide_replicas, fallback_value, report_triggers, summarize
 from lab.cluster.keda.installation import check_requirements, install
 from lab.cluster.keda.objects import PAUSED, ScaledObject, build_adopted, build_hpa
 from lab.cluster.keda.scalers import TriggerError, fetch_loopback, read_metric
@@ -159,3 +159,13 @@ def test_an_incomplete_keda_assets_folder_is_refused_with_what_it_lacks(monkeypa
     (tmp_path / "keda").touch(mode=0o755)
     with pytest.raises(StartError, match=r"has no keda-adapter, keda-admission-webhooks, \*\.yaml"):
         check_requirements(tmp_path)
+
+
+def test_each_trigger_is_reported_by_its_index_and_a_failing_one_is_inactive():
+    report = report_triggers(scaled(triggers=[trigger("a"), trigger("b"), trigger("c")]), [0.0, 1.0, None])
+    assert report == {"s0-web": {"isActive": False}, "s1-web": {"isActive": True}, "s2-web": {"isActive": False}}
+
+
+def test_no_trigger_is_reported_as_active_under_a_formula():
+    advanced = {"scalingModifiers": {"formula": "a", "target": "1"}}
+    assert report_triggers(scaled(triggers=[trigger()], advanced=advanced), [1.0]) == {"s0-web": {"isActive": False}}
