@@ -28,6 +28,8 @@ UNRELATED_TO_SCALE_UP = WAITING | {
     Code.ScalesOnLowPriority,
     Code.IdleReplicaCount,
     Code.CannotSleep,
+    Code.KeptByTrigger,
+    Code.SleepPostponed,
 }
 """Holds that keep replicas or give advice. They are left out, unless they blocked a proposed increase."""
 

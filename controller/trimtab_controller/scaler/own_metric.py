@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
 
 from trimtab_common.scaler_kinds import SCALED_OBJECT
 from trimtab_controller.model.snapshot import HpaView
@@ -25,8 +26,16 @@ def reads_trimtab(scaler: HpaView) -> bool:
 
 def reads_policy(scaler: HpaView, key: str) -> bool:
     """Return whether a trigger may read this policy's `trimtab_desired_replicas`, and not only that of others."""
-    selectors = (match for value in _trigger_values(scaler) for match in _SELECTOR.finditer(value))
-    return any(set(_POLICY_LABEL.findall(match["labels"] or "")) <= {key} for match in selectors)
+    return _selects_policy(_trigger_values(scaler), key)
+
+
+def other_active_triggers(scaler: HpaView, key: str) -> list[str]:
+    """Return the names, or else the types, of the active triggers that do not read this policy's metric."""
+    if scaler.has_scaling_modifiers:  # only the formula's result activates the workload
+        return []
+    active = (scaler.metrics[index] for index in scaler.active_triggers)
+    others = (trigger for trigger in active if not _selects_policy(_settings(trigger), key))
+    return [str(trigger.get("name") or trigger.get("type")) for trigger in others]
 
 
 def reads_directly(scaler: HpaView) -> bool:
@@ -52,4 +61,13 @@ def _trigger_values(scaler: HpaView) -> Iterator[str]:
     if scaler.scaler != SCALED_OBJECT:
         return
     for trigger in scaler.metrics:
-        yield from map(str, (trigger.get("metadata") or {}).values())
+        yield from _settings(trigger)
+
+
+def _settings(trigger: Mapping[str, Any]) -> Iterator[str]:
+    return map(str, (trigger.get("metadata") or {}).values())
+
+
+def _selects_policy(settings: Iterable[str], key: str) -> bool:
+    selectors = (match for value in settings for match in _SELECTOR.finditer(value))
+    return any(set(_POLICY_LABEL.findall(match["labels"] or "")) <= {key} for match in selectors)

@@ -129,6 +129,7 @@ def parse_autoscaler(raw: Raw) -> HpaView:
         deleted=metadata.deletionTimestamp is not None,
         has_scaling_modifiers=bool(modifiers and modifiers.formula),
         deactivation_seconds=_deactivation_seconds(live),
+        cooldown_seconds=_cooldown_seconds(live),
         unset=tuple(bound for bound in BOUNDS if getattr(spec, bound) is None),
     )
     is_applied = any(entry.manager == MANAGER and entry.applies for entry in entries)
@@ -150,6 +151,8 @@ def parse_autoscaler(raw: Raw) -> HpaView:
         ),
         cpu_percent=_cpu_percent(status.currentMetrics or (), conditions),
         current_metrics=tuple(raw["status"].get("currentMetrics") or ()),
+        is_active=any(c.type == "Active" and c.true for c in conditions),
+        active_triggers=_active_triggers(raw["status"].get("triggersActivity"), len(metrics)),
     )
     return _without_stale_status(view) if view.created and view.metrics_failure else view
 
@@ -158,8 +161,27 @@ def _deactivation_seconds(live: RawAutoscaler) -> float:
     """Return the longest time from a ScaledObject's last active trigger until KEDA scales to zero; 0 for others."""
     if live.kind != SCALED_OBJECT.kind:
         return 0.0
-    cooldown_seconds = KEDA_COOLDOWN_SECONDS if live.spec.cooldownPeriod is None else live.spec.cooldownPeriod
-    return float(cooldown_seconds + (live.spec.pollingInterval or KEDA_POLLING_SECONDS))
+    return _cooldown_seconds(live) + (live.spec.pollingInterval or KEDA_POLLING_SECONDS)
+
+
+def _cooldown_seconds(live: RawAutoscaler) -> float:
+    """Return a ScaledObject's `cooldownPeriod`; 0 for others."""
+    if live.kind != SCALED_OBJECT.kind:
+        return 0.0
+    return float(KEDA_COOLDOWN_SECONDS if live.spec.cooldownPeriod is None else live.spec.cooldownPeriod)
+
+
+def _active_triggers(report: object, trigger_count: int) -> tuple[int, ...]:
+    """Return the indexes of the triggers that `status.triggersActivity` reports as active.
+
+    Its keys are metric names, `s<index>-...`, also for triggers that have a name. Those on CPU or memory have no entry,
+    and keep no workload running. The report is optional, so a malformed one is ignored and does not reject the object.
+    """
+    entries = report.items() if isinstance(report, dict) else ()
+    active = {
+        name.partition("-")[0] for name, each in entries if isinstance(each, dict) and each.get("isActive") is True
+    }
+    return tuple(index for index in range(trigger_count) if f"s{index}" in active)
 
 
 def _without_stale_status(view: HpaView) -> HpaView:

@@ -12,7 +12,7 @@ from trimtab_controller.decide.replicas.size.demand import DemandEstimate
 from trimtab_controller.decide.replicas.size.floor import Floor
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import ReplicasState
+from trimtab_controller.model.replicas_state import ReplicasState, SleepBackoff
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.scaler import own_metric
 from trimtab_controller.scaler.patch import running_replicas
@@ -20,6 +20,10 @@ from trimtab_controller.scaler.write_checks import parse_pause
 
 STANDBY_LAG_INTERVALS = 0.9
 """A standby publishes a new value within an interval. With a whole one, jitter would cost a request another tick."""
+FIRST_BACKOFF_SECONDS = 300.0
+"""The wait after the first stop that did not come. It doubles with each further one."""
+MAX_BACKOFF_SECONDS = 3600.0
+"""A longer wait would delay fewer requests, but keep idle servers for longer after the other trigger has ended."""
 
 
 def desired_replicas(
@@ -99,14 +103,42 @@ def may_sleep(view: ServiceView) -> bool:
     return _can_be_woken(view) and why_sleep_is_impossible(view) is None
 
 
+def why_keda_would_not_stop(view: ServiceView, state: ReplicasState) -> Reason | None:
+    """Return why the servers would probably keep running at a value of 0, and so must stay ranked; otherwise None."""
+    if view.hpa is None or view.hpa.scaler == HPA:
+        return None
+    if triggers := own_metric.other_active_triggers(view.hpa, view.policy.key):
+        return Code.KeptByTrigger(triggers=", ".join(triggers))
+    backoff = state.sleep_backoff
+    if backoff is not None and view.now - backoff.since < backoff.seconds:
+        return Code.SleepPostponed(minutes=backoff.seconds / 60.0)
+    return None
+
+
+def back_off(view: ServiceView, state: ReplicasState) -> ReplicasState:
+    """Postpone the next sleep, for twice as long as the last time, because KEDA has not stopped the workload."""
+    if not _is_read_by_keda(view):
+        return state
+    previous = state.sleep_backoff
+    seconds = FIRST_BACKOFF_SECONDS if previous is None else min(2.0 * previous.seconds, MAX_BACKOFF_SECONDS)
+    return replace(state, sleep_backoff=SleepBackoff(view.now, seconds))
+
+
 def allows_zero_now(hpa: HpaView) -> bool:
     """Return whether KEDA can scale to zero without any write: `minReplicaCount` or `idleReplicaCount` is 0."""
     return hpa.scaler != HPA and (hpa.spec.min_replicas == 0 or hpa.idle_min_replicas == 1)
 
 
 def stop_seconds(view: ServiceView) -> float:
-    """Return the longest time from a value of 0 until KEDA has stopped the workload; 0 if KEDA does not read it."""
-    return view.hpa.deactivation_seconds + _lag_seconds(view) if view.hpa and _is_read_by_keda(view) else 0.0
+    """Return how long to wait for KEDA to stop the workload after a value of 0; 0 if KEDA does not read it.
+
+    A ScaledObject that is still active after KEDA has read the 0 has not begun its cooldown, so that is not awaited.
+    """
+    hpa = view.hpa
+    if hpa is None or not _is_read_by_keda(view):
+        return 0.0
+    seconds = _lag_seconds(view) + hpa.deactivation_seconds
+    return seconds - hpa.cooldown_seconds if hpa.is_active else seconds
 
 
 def track_zero(view: ServiceView, state: ReplicasState, desired: int | None) -> ReplicasState:

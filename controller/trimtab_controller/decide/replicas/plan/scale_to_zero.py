@@ -69,10 +69,10 @@ def _plan_life_cycle(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
     scale, hpa = view.scale, view.hpa
     is_marked = hpa is not None and ASLEEP in hpa.annotations
     if not (view.policy.spec.sleeps or is_marked or state.asleep):
-        return plan, state if state.idle is None else replace(state, idle=None)
+        return plan, replace(state, idle=None, sleep_backoff=None) if state.idle or state.sleep_backoff else state
     previous = state.asleep
-    if scale is not None and scale.spec_replicas > 0:
-        state = replace(state, asleep=None)
+    if scale is not None:
+        state = replace(state, asleep=None) if scale.spec_replicas > 0 else replace(state, sleep_backoff=None)
     # Where others serve beside the workload, such as a canary, requests go to them.
     rules = None if view.service.others else effective_scaling(view)
     if rules is None or scale is None or not isinstance(view.service.hpa, Known):
@@ -189,7 +189,13 @@ def _plan_while_running(
     idle_seconds = view.now - idle.since
     unused = Code.Unused(seconds=idle_seconds)
     is_due = idle_seconds >= rules.idleAfter
-    if plan.need is not None and not missing and (is_due or _may_sleep_early(view, rules, state, idle_seconds)):
+    is_dispensable = plan.need is not None and (is_due or _may_sleep_early(view, rules, state, idle_seconds))
+    if (is_due or is_dispensable) and (obstacle := keda_metric.why_keda_would_not_stop(view, state)):
+        # Without a backoff, a trigger that is active now and then would keep the ranking empty in between.
+        if idle.announced_ticks:
+            state = keda_metric.back_off(view, state)
+        return _with_hold(_keep_one_replica(plan), obstacle), replace(state, idle=replace(idle, announced_ticks=0))
+    if plan.need is not None and is_dispensable and not missing:
         plan = replace(plan, need=replace(plan.need, may_sleep=True))
         if idle.wanted_by:
             is_due = True
@@ -203,7 +209,9 @@ def _plan_while_running(
         state = replace(state, asleep=plan.scale.record)
     # A workload that cannot be stopped must serve again. The next attempt follows after another `idleAfter`.
     has_failed = announced_ticks > MAX_ATTEMPTS + ceil(keda_metric.stop_seconds(view) / view.policy.spec.interval)
-    return plan, replace(state, idle=None if has_failed else replace(idle, announced_ticks=announced_ticks))
+    if has_failed:
+        return plan, replace(keda_metric.back_off(view, state), idle=None)
+    return plan, replace(state, idle=replace(idle, announced_ticks=announced_ticks))
 
 
 def _fall_asleep(
