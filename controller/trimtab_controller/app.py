@@ -46,7 +46,9 @@ from trimtab_controller.limiter.loop import LimitLoop, LimitReporter
 from trimtab_controller.limiter.ready_watch import ReadyWatch, enforces_limit
 from trimtab_controller.limiter.redis import LimitWriter, read_counters
 from trimtab_controller.loop import Loop
+from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.tick import TickReport
+from trimtab_controller.observe.bullmq import BullMqReader
 from trimtab_controller.observe.observer import Observer
 from trimtab_controller.observe.queues import inspect_queues
 from trimtab_controller.observe.redis import policies_with_waiting_requests
@@ -193,6 +195,7 @@ class App:
             # What is read comes into force with the next tick; written now, it would be missing.
             self.last_good.write(self.store)
             self.last_good.read(self.store)
+        self._release_limits(deadline)
         if self.restorer:
             self.restorer.tick(self.loop.leader.fence(), deadline)
         self._report_leadership()
@@ -210,6 +213,17 @@ class App:
                     "leaving GPU pool", policy=outcome.policy, result=outcome.result.value, message=outcome.detail
                 )
         return report
+
+    def _release_limits(self, deadline: Deadline) -> None:
+        """Raise the low concurrency limits that no policy steers any more, if this replica leads."""
+        fence = self.loop.leader.fence()
+        if self.loop.actor is None or fence is None:
+            return
+        state = self.store.current
+        for outcome in self.loop.actor.limits.tick(state.policies, state.stopped(), fence, deadline):
+            if outcome.policy:  # the tick itself reports an outage of Redis
+                log = self.log.warning if outcome.result is Result.FAILED else self.log.info
+                log("releasing limit", policy=outcome.policy, result=outcome.result.value, message=outcome.detail)
 
     def _must_mark_removals(self) -> bool:
         """Return whether the policy index needs a tick although no policy is due, as when a shard has lost its last."""
@@ -416,7 +430,7 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
             limits.watch = ReadyWatch(
                 partial(observer.membership.read_ready, kube),
                 app.run_now,
-                partial(policies_with_waiting_requests, quick),
+                _create_wake_check(settings, quick, closing, clock),
                 loop.states,
             )
         if kube and actor:
@@ -464,6 +478,16 @@ def _connect_limiter_redis(settings: Settings, closing: contextlib.ExitStack) ->
     redis = connect_redis(replace(settings, redis_timeout_seconds=patience), text=False)
     closing.callback(redis.close)
     return redis
+
+
+def _create_wake_check(
+    settings: Settings, redis: Redis, closing: contextlib.ExitStack, clock: Clock
+) -> Callable[[Sequence[LoadPolicy]], set[str]]:
+    """Return a function that finds the policies with waiting requests or BullMQ jobs, within the limiter's timeout."""
+    patience = min(settings.redis_timeout_seconds, LIMIT_REDIS_SECONDS)
+    bullmq = BullMqReader(replace(settings, redis_timeout_seconds=patience), redis, clock)
+    closing.callback(bullmq.close)
+    return lambda policies: policies_with_waiting_requests(redis, policies) | bullmq.with_waiting_jobs(policies)
 
 
 def _create_leader(settings: Settings, kube: KubeApi | None, changed: Callable[[], None], clock: Clock) -> Leader:

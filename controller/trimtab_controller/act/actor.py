@@ -20,6 +20,7 @@ from trimtab_common.policy.schema import LoadPolicy, Mode
 from trimtab_common.settings import Settings
 from trimtab_controller.act.bullmq import OUTPUT, OutputWriter, output_system
 from trimtab_controller.act.kubernetes import ScalingWriter
+from trimtab_controller.act.limit_release import LimitRelease
 from trimtab_controller.act.policy_index import INDEX, PolicyIndex
 from trimtab_controller.act.publish import PIPELINE_SIZE, Publisher
 from trimtab_controller.act.write_batch import EVENT, HPA, PUBLISH, STATE, Task, WriteBatch, has_effect
@@ -53,6 +54,7 @@ class Actor:
         self._publisher = Publisher(redis, clock)
         self.index = PolicyIndex(redis, clock)
         self._outputs = OutputWriter(settings, redis)
+        self.limits = LimitRelease(redis, self._outputs, installation, clock)
         self._scaling = ScalingWriter(kube, settings.identity, installation, clock) if kube else None
         self._last_limits: dict[str, tuple[int, int | None]] = {}
         """By policy: the last limit written to its external queue, and the default limit if known."""
@@ -163,7 +165,7 @@ class Actor:
             for policy, plan in part:
                 batch.run(policy, PUBLISH, partial(self._publish, policy, plan, batch.fence))
         if states:
-            batch.run("", STATE, partial(self._publisher.remember, states))
+            batch.run("", STATE, partial(self._remember, planned, states))
         expiries = {
             policy.key: plan.at + policy.spec.valid_for
             for policy, plan in planned
@@ -171,6 +173,11 @@ class Actor:
         }
         if expiries or self.index.pending_removals:
             batch.run("", INDEX, partial(self.index.write, expiries))
+
+    def _remember(self, planned: Sequence[Task], states: Sequence[tuple[LoadPolicy, PolicyState]]) -> None:
+        """Store what a later process needs: the policies' states, and which limits they steer."""
+        self._publisher.remember(states)
+        self.limits.record((policy, plan) for policy, plan in planned if has_effect(PUBLISH, policy, plan))
 
     def _has_published_ranking(self, policy: LoadPolicy, batch: WriteBatch) -> bool:
         """Return whether this batch has written or renewed the ranking of a policy with `routing`."""
@@ -217,7 +224,9 @@ class Actor:
             publish.limit,
             default if publish.default_limit is None else publish.default_limit,
         )
-        return self._outputs.write(policy, publish.limit)
+        outcomes = self._outputs.write(policy, publish.limit)
+        self.limits.confirm(policy, publish.limit)
+        return outcomes
 
 
 def _policy_outcomes(task: Task, done: Mapping[tuple[str, str], Sequence[Outcome]]) -> Iterator[Outcome]:

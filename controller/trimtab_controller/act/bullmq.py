@@ -7,22 +7,19 @@ sets. Workers read it with each fetch, so an idle one sees a raise within its `d
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field, replace
-from pathlib import Path
+from collections.abc import Collection
 from typing import Any
-from urllib.parse import urlsplit
 
 import redis as redis_py
 
-from trimtab_common.errors import ConfigError, Denied, Rejected
 from trimtab_common.policy.base import Output
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.settings import Settings
-from trimtab_controller.clients.redis import connect, redis_errors
+from trimtab_controller.clients.bullmq import SYSTEM, BullMqClients, output_of, queue_name
+from trimtab_controller.clients.redis import redis_errors
 from trimtab_controller.model.outcome import Outcome, Result
 
 OUTPUT = "output"
-SYSTEM = "BullMQ"
 FIELD = "concurrency"
 MIN_BULLMQ_VERSION = (5, 9)
 """The first version of BullMQ that reads the global concurrency."""
@@ -30,17 +27,14 @@ MIN_BULLMQ_VERSION = (5, 9)
 
 def output_system(policy: LoadPolicy) -> str:
     """Return the name of the external queue system that gets the policy's limit; empty if there is none."""
-    concurrency = policy.spec.concurrency
-    return SYSTEM if concurrency is not None and concurrency.output is not None else ""
+    return "" if output_of(policy) is None else SYSTEM
 
 
-@dataclass(slots=True)
 class OutputWriter:
-    """Writes limits to external queues, with one client for each Redis URL."""
+    """Writes limits to external queues."""
 
-    settings: Settings
-    redis: redis_py.Redis
-    _clients: dict[str, redis_py.Redis] = field(default_factory=dict)
+    def __init__(self, settings: Settings, redis: redis_py.Redis) -> None:
+        self._clients = BullMqClients(settings, redis)
 
     def write(self, policy: LoadPolicy, limit: int) -> list[Outcome]:
         """Set the limit of the policy's external queue, unless it already has that value, and return the outcome.
@@ -48,42 +42,28 @@ class OutputWriter:
         Raises:
             DependencyError: the queue's system did not do it.
         """
-        output = policy.spec.concurrency.output if policy.spec.concurrency is not None else None
+        output = output_of(policy)
         if output is None:
             return []
-        result, detail = write_limit(self._client(output), output, limit)
+        result, detail = write_limit(self._clients.get(output), output, limit)
         return [Outcome(policy.key, OUTPUT, result, f"{SYSTEM}: {detail}")]
 
-    def _client(self, output: Output) -> redis_py.Redis:
-        """Return a cached client for the output's Redis, or the controller's own client if it names none."""
-        url = _url(output)
-        if not url:
-            return self.redis
-        client = self._clients.get(url)
-        if client is None:
-            options: dict[str, Any] = {"redis_url": url, "redis_password_file": ""}
-            if not urlsplit(url).scheme.startswith("rediss"):
-                options["redis_ca_file"] = ""
-            try:
-                client = self._clients[url] = connect(replace(self.settings, **options))
-            except ConfigError as error:
-                raise Rejected(SYSTEM, f"{output.urlFile or 'url'}: no URL of a Redis") from error
-        return client
+    def release(self, output: Output, own_limits: Collection[int], default_limit: int) -> tuple[Result, str]:
+        """Raise a queue's limit to the default if it is still one of `own_limits`; return the result and a description.
+
+        Raises:
+            DependencyError: the queue's system did not do it.
+        """
+        client = self._clients.get(output)
+        with redis_errors():
+            current = client.hget(f"{queue_name(output)}:meta", FIELD)
+        if current not in {str(limit) for limit in own_limits if limit < default_limit}:
+            return Result.UNCHANGED, f"{queue_name(output)}: concurrency stays {current!s:.20}"
+        return write_limit(client, output, default_limit)
 
     def close(self) -> None:
         """Close the cached Redis clients. A later write reconnects."""
-        while self._clients:
-            self._clients.popitem()[1].close()
-
-
-def _url(output: Output) -> str:
-    """Return the output's Redis URL, reading it from `urlFile` if that is set; empty if it has none."""
-    if output.urlFile is None:
-        return output.url or ""
-    try:
-        return Path(output.urlFile).read_text(encoding="utf-8").strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise Denied(SYSTEM, f"urlFile {output.urlFile}: {error}") from error
+        self._clients.close()
 
 
 def write_limit(client: redis_py.Redis, output: Output, limit: int) -> tuple[Result, str]:
@@ -92,7 +72,7 @@ def write_limit(client: redis_py.Redis, output: Output, limit: int) -> tuple[Res
     Raises:
         DependencyError: Redis did not do it.
     """
-    queue = f"{output.prefix}:{output.queue}"
+    queue = queue_name(output)
     meta = f"{queue}:meta"
     with redis_errors():
         before: Any = client.hgetall(meta)

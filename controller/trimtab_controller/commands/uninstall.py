@@ -22,13 +22,16 @@ from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.scaler_kinds import HPA, KINDS, ScalerKind
 from trimtab_common.settings import Settings
 from trimtab_common.terminal import print_safe
+from trimtab_controller.act.bullmq import OutputWriter
 from trimtab_controller.act.hpa import HpaWriter
+from trimtab_controller.act.limit_release import LimitRelease, records_key
 from trimtab_controller.act.policy_backup import backup_key
 from trimtab_controller.act.scale_to_zero import SleepWriter, is_wake_paused
 from trimtab_controller.act.waker import steers
 from trimtab_controller.clients import state_codec
 from trimtab_controller.clients.redis import connect, redis_errors
 from trimtab_controller.election import lease
+from trimtab_controller.model.fence import ANY_EPOCH, Fence
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.replicas_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaView
@@ -98,7 +101,22 @@ def uninstall(
     elif not found:
         print_safe(f"no Trimtab was found in namespace {installation}", sys.stderr)
         return 1
+    _release_limits(settings, redis, installation, deadline)
     return int(incomplete)
+
+
+def _release_limits(settings: Settings, redis: Any, installation: str, deadline: Deadline) -> None:
+    """Raise the limits that a killed controller has left low in BullMQ, and delete their records."""
+    with contextlib.closing(OutputWriter(settings, redis)) as outputs:
+        outcomes = LimitRelease(redis, outputs, installation).release((), (), Fence(ANY_EPOCH, lambda: True), deadline)
+    for outcome in outcomes:
+        if outcome.result is Result.DONE:
+            print_safe(f"{outcome.policy}: {outcome.detail}")
+        elif outcome.result is Result.FAILED:
+            remedy = "check the global concurrency of its BullMQ queue by hand"
+            print_safe(f"{outcome.policy or installation}: limit not released: {outcome.detail}; {remedy}", sys.stderr)
+    with redis_errors():
+        redis.unlink(records_key(installation))
 
 
 def _await_stop(kube: KubeApi, installation: str, deadline: Deadline) -> None:

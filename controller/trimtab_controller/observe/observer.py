@@ -39,6 +39,7 @@ from trimtab_controller.model.snapshot import (
 )
 from trimtab_controller.model.state import read_only, retain_only
 from trimtab_controller.model.traffic import Traffic
+from trimtab_controller.observe.bullmq import BullMqReader, ExternalQueue
 from trimtab_controller.observe.diagnosis.instance_warnings import (
     describe_unread_services,
     describe_unscraped_pods,
@@ -111,6 +112,7 @@ class Observer:
         self._metrics = MetricsReader(settings, clock)
         self._kube = kube
         self._redis = redis
+        self._bullmq = BullMqReader(settings, redis, clock)
         self.membership = Membership()
         self._unavailable = UnavailableServers()
         self.notices: dict[tuple[str, str], str] = {}
@@ -141,6 +143,7 @@ class Observer:
             spanning = self.membership.spanning(policies)
             self._kube_call.start(lambda: read_kubernetes(kube, policies, reader_deadline, spanning=spanning))
         self._redis_call.start(lambda: read_redis(self._redis, policies, self.own, now=at))
+        self._bullmq.start(policies, at)
         published, redis_problems = _result_or_fallback(
             self._redis_call, deadline, partial(_unknown_views, policies, unknown_redis)
         )
@@ -151,6 +154,7 @@ class Observer:
                 self._kube_call, deadline, partial(_unknown_views, policies, unknown_view)
             )
         metrics = _result_or_fallback(self._metrics_call, deadline, partial(failed_metrics, scraped))
+        redis_problems += _add_external_queues(published, self._bullmq.results(policies, reader_deadline))
         metrics.policies |= {policy.key: PolicyMetrics() for policy in policies if not policy.spec.has_signals}
         evidence = {
             policy.key: collect_evidence(
@@ -181,14 +185,16 @@ class Observer:
     def retain_only(self, kept: Collection[str]) -> None:
         """Drop the cached state of every policy whose key is not in `kept`."""
         self._metrics.retain_only(kept)
+        self._bullmq.retain_only(kept)
         self.membership.retain_only(kept)
         self._unavailable.retain_only(kept)
         retain_only({*kept, *(key.partition("/")[0] for key in kept)}, self.notices)
         self.metric_warnings.retain_only(kept)
 
     def close(self) -> None:
-        """Close the Prometheus connections. The Kubernetes and Redis clients belong to the caller."""
+        """Close the connections to Prometheus and BullMQ. The Kubernetes and Redis clients belong to the caller."""
         self._metrics.close()
+        self._bullmq.close()
 
     def refresh(
         self, services: Sequence[tuple[LoadPolicy, ServiceSnapshot]], at: float, deadline: Deadline
@@ -300,6 +306,7 @@ class Observer:
             scale=kube.scale,
             published=published.published,
             queue=published.queue,
+            external_attempts=published.external_attempts,
             jobs=published.jobs,
             traffic=published.traffic,
             callers=published.callers,
@@ -332,6 +339,13 @@ class Observer:
             if subject not in self.notices:
                 self._on_notice(text)
             self.notices[subject] = text
+
+
+def _add_external_queues(views: dict[str, RedisView], queues: Mapping[str, ExternalQueue]) -> list[Problem]:
+    """Add the jobs in BullMQ to their policies' queues, and return the problems."""
+    for key, queue in queues.items():
+        views[key] = replace(views[key], queue=queue.added_to(views[key].queue), external_attempts=queue.attempts)
+    return [queue.problem for queue in queues.values() if queue.problem is not None]
 
 
 def _without_kubernetes(policies: Sequence[LoadPolicy]) -> dict[str, KubeView]:

@@ -28,6 +28,7 @@ from trimtab_controller.model.sample import MAX_SAMPLE_VALUE
 from trimtab_controller.model.snapshot import (
     AMENDED_SETTINGS,
     AdmissionCounters,
+    Attempts,
     Callers,
     DueWork,
     Known,
@@ -71,6 +72,7 @@ class RedisView:
     traffic: Reading[Traffic | None] = field(default_factory=NotAsked)
     activity: Mapping[str, Activity] = field(default_factory=dict)
     """The gateways' recent rates, by endpoint."""
+    external_attempts: Attempts | None = None
 
 
 def unknown_redis(policy: LoadPolicy, reason: str) -> RedisView:
