@@ -50,12 +50,14 @@ class KedaDriver:
         seen: `trimtab_desired_replicas` after each `tick`; None where there was no series.
     """
 
-    def __init__(self, world, daemon=None):
+    def __init__(self, world, daemon=None, **stand_in_options):
         self.world = world
         self.daemon = daemon
         self.demand = 1
         self.seen = []
-        self.operator = Keda(world.cluster, world.clock, namespace=world.namespace, fetch=self._fetch)
+        self.operator = Keda(
+            world.cluster, world.clock, namespace=world.namespace, fetch=self._fetch, **stand_in_options
+        )
         self.path = f"{world.paths.scaled_objects}/{SCALER}"
 
     def __enter__(self):

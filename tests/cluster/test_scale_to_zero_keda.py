@@ -2,7 +2,7 @@
 
 import pytest
 from acceptance_world import holds, repeat_until, run_command
-from keda_world import KEDA_HPA, REFERENCE, SCALER, KedaDriver, demand_trigger
+from keda_world import KEDA_HPA, REFERENCE, SCALER, KedaDriver, demand_trigger, desired_replicas_trigger
 from support.eventually import PATIENCE_SECONDS, eventually
 from test_restored_hpa import removes, turn
 from test_scale_to_zero import QUIET, ranking, waits
@@ -193,6 +193,42 @@ def test_a_hold_names_what_idle_after_lacks_and_the_servers_stay_ranked(world, k
     assert "idleAfter has no effect" in holds(keda.daemon.report)
     assert missing in holds(keda.daemon.report)
     assert ranking(world).endpoints
+
+
+def test_a_server_stays_ranked_beside_an_active_trigger_and_sleeps_when_that_ends(world, keda):
+    keda.poll_until(lambda _: ranking(world).endpoints)
+    keda.apply(minReplicaCount=0, maxReplicaCount=4, triggers=[demand_trigger(), desired_replicas_trigger(world)])
+    world.exporter.set(QUIET)
+
+    def is_kept():
+        report = keda.tick()
+        assert (keda.await_poll() >= 1, keda.seen[-1] >= 1, bool(ranking(world).endpoints)) == (True, True, True)
+        return "another KEDA trigger is active" in str(holds(report))
+
+    repeat_until(is_kept, keda.daemon.describe)
+    keda.demand = 0
+
+    def has_stopped(replicas):
+        assert not ranking(world).endpoints or (replicas and keda.seen[-1])
+        return replicas == 0
+
+    keda.poll_until(has_stopped)
+
+
+@pytest.mark.keda_stand_in
+def test_a_server_returns_to_the_ranking_and_stays_if_an_older_keda_does_not_stop_it(world):
+    write_policy(world)
+    world.deploy()
+    with world.daemon() as daemon, KedaDriver(world, daemon, reports_triggers=False) as keda:
+        triggers = [demand_trigger(), desired_replicas_trigger(world)]
+        keda.apply(minReplicaCount=0, maxReplicaCount=4, cooldownPeriod=300, triggers=triggers)
+        world.exporter.set(QUIET)
+        tick_until_the_number_is_zero(keda)
+        assert "triggersActivity" not in keda.live()["status"]
+        keda.poll_until(lambda _: ranking(world).endpoints)
+        for _ in range(SETTLING_TICKS):
+            assert (keda.poll() >= 1, keda.seen[-1] >= 1, bool(ranking(world).endpoints)) == (True, True, True)
+        assert "KEDA did not stop its servers" in str(holds(keda.tick()))
 
 
 def test_a_service_sleeps_by_idle_replica_count_with_a_minimum_above_zero(world, keda):

@@ -87,6 +87,34 @@ def test_keda_stops_a_workload_within_its_cooldown_and_one_poll(spec, seconds):
     assert keda_at_zero(**spec).deactivation_seconds == seconds
 
 
+@pytest.mark.parametrize(("spec", "seconds"), [({}, 300), ({"cooldownPeriod": 0}, 0)])
+def test_the_cooldown_period_has_kedas_default(spec, seconds):
+    assert keda_at_zero(**spec).cooldown_seconds == seconds
+
+
+@pytest.mark.parametrize(("status", "is_active"), [("True", True), ("False", False), ("Unknown", False)])
+def test_a_scaled_objects_activity_outlasts_the_status_of_its_hpa(status, is_active):
+    conditions = [{"type": "Ready", "status": "True"}, {"type": "Active", "status": status}]
+    view = parse(scaled_object(), conditions=conditions)
+    assert with_status(view, hpa_at_zero(DISABLED)).is_active == is_active
+
+
+@pytest.mark.parametrize(
+    ("report", "indexes"),
+    [
+        pytest.param({"s0-prometheus": {"isActive": True}, "s10-cron-UTC": {"isActive": True}}, (0, 10), id="active"),
+        pytest.param({"s0-prometheus": {"isActive": False}, "s1-cron": {}}, (), id="inactive"),
+        pytest.param({"s11-cron": {"isActive": True}}, (), id="a trigger that was removed"),
+        pytest.param({"composite-metric": {"isActive": True}}, (), id="a name without an index"),
+        pytest.param({"s0-a": True, "s1-b": {"isActive": "false"}, "s2-c": {"isActive": True}}, (2,), id="bad entries"),
+        pytest.param(["s0-prometheus"], (), id="no map"),
+        pytest.param(None, (), id="KEDA before 2.19"),
+    ],
+)
+def test_active_triggers_are_found_by_the_index_in_their_metric_name(report, indexes):
+    assert parse(scaled_object(triggers=11 * OURS), triggersActivity=report).active_triggers == indexes
+
+
 def test_only_trimtabs_annotations_are_removed_from_kedas_hpa():
     made = hpa_at_zero(annotations={"trimtab/policy": "models/web", "team": "a"})
     assert copied_marks(made) == {"trimtab/policy": None}
