@@ -127,7 +127,7 @@ class Output(Section):
         None, description="The queue's Redis URL, without a password. Default: the controller's Redis."
     )
     urlFile: Annotated[str, Field(min_length=1)] | None = Field(
-        None, description="File with the URL, for one that contains a password. Reread for each write."
+        None, description="File with the URL, for one that contains a password. Reread in each tick."
     )
     prefix: Annotated[str, Field(min_length=1, max_length=200)] = Field(
         "bull", description="BullMQ's key prefix, including its braces in a Redis Cluster."

@@ -18,6 +18,6 @@ for index = #events, 1, -1 do
       failed = failed + 1
     end
   end
-  if event.event == 'added' then added = event.jobId end
+  added = event.event == 'added' and event.jobId
 end
 return {events[1] and events[1][1] or '0-0', succeeded, failed, since ~= '' and #events < most and 1 or 0}

@@ -302,6 +302,8 @@ def _plan_at_zero(
         plan = _with_scale_write(plan, view, 0, Code.StillAsleep(), record)
     if not isinstance(view.service.callers, Known):
         plan = _with_hold(plan, Code.MissingData(what=UNKNOWN_CALLERS))
+    elif isinstance(queue := view.service.queue, Unknown):
+        plan = _with_hold(plan, Code.MissingData(what=f"whether a job waits ({queue.reason})"))
     seconds = wake_seconds(rules, state)
     return _with_hold(
         plan,
