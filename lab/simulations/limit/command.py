@@ -17,7 +17,7 @@ from lab.simulations.runner import is_single_scene, make_parser, run_all, select
 
 
 def main(argv: list[str]) -> int:
-    """Print the harmed scenes and a summary. Return 1 if a limit moved without a cause."""
+    """Print the harmed scenes and a summary. Return 1 if a limit moved without a cause, or rose unused."""
     parser = make_parser("limit", __doc__)
     parser.add_argument("--family", choices=FAMILIES, help="draw every seed from it; default: a mix without scaling")
     parser.add_argument("--longer", type=int, default=1, metavar="N", help="make each run N times as long")
@@ -37,7 +37,9 @@ def main(argv: list[str]) -> int:
         print(*compare(outcomes, reference), sep="\n")
     moved = [each.scene.seed for each in outcomes if _moved_without_cause(each)]
     print("FAIL" if moved else "pass", f"{len(moved)} limits moved without an SLO, errors or `adaptive`", *moved)
-    return int(bool(moved))
+    raised = [each.scene.seed for each in outcomes if each.controlled.needless_raises]
+    print("FAIL" if raised else "pass", f"{len(raised)} limits were raised without having been reached", *raised)
+    return int(bool(moved or raised))
 
 
 def _play_task(task: tuple[LimitScene, Outcome | None]) -> Outcome:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import replace
+from importlib.util import find_spec
 from random import Random
 from typing import Any
 
@@ -29,6 +30,8 @@ SLOW_LIMITER_SECONDS = 5
 """The limiter's interval for slow jobs, which saves CPU time."""
 WARM_UP_SECONDS = 60.0
 """An autoscaled fleet first fills its rate window, or the start of its load would look like a surge."""
+READS_BULLMQ = find_spec("trimtab_controller.observe.bullmq") is not None
+"""False if an earlier release is played, whose controller sees only Trimtab's own queue."""
 
 
 class Controller:
@@ -106,6 +109,8 @@ class Controller:
         )
         if isinstance(fleet.client, Gateway):
             service = replace(service, admission=Known(fleet.client.report()))
+        elif READS_BULLMQ and fleet.scene.client == "bullmq":
+            service = self._add_bullmq(service, fleet.client)
         return self._autoscaler.complete(service) if self._autoscaler else service
 
     def _read_queue(self) -> QueueView:
@@ -120,6 +125,15 @@ class Controller:
         if has_counters and takes_counters:
             optional["counters"] = snapshot.QueueCounters.select(queue.counters)
         return QueueView(queue.waiting, queue.in_flight, has_counters=has_counters, **optional)
+
+    def _add_bullmq(self, service: ServiceSnapshot, workers: Workers) -> ServiceSnapshot:
+        """Add BullMQ's jobs. The controller counts their attempts only for an adaptive limit."""
+        queue = workers.queue.inspect(workers.limit)
+        service = replace(service, queue=Known(QueueView(queue.waiting, queue.in_flight)))
+        if not self._fleet.scene.is_adaptive or self._holds_limit:
+            return service
+        attempts = snapshot.Attempts(EPOCH, queue.counters.completions, queue.counters.failures)
+        return replace(service, external_attempts=attempts)
 
     def _describe(self, server: Server) -> Instance:
         now = self._fleet.timeline.now

@@ -24,7 +24,11 @@ class Step(NamedTuple):
 
 
 class Fleet:
-    """A scene in progress. Set `client.limit` between calls of `run`."""
+    """A scene in progress. Set `client.limit` between calls of `run`.
+
+    Attributes:
+        needless_raises: how often the limit rose to a new height, although the one before was never reached.
+    """
 
     def __init__(self, scene: LimitScene) -> None:
         self.scene = scene
@@ -35,6 +39,7 @@ class Fleet:
         self.client: Gateway | Workers = client_type(scene, self.timeline, self.pool, self.ledger)
         self.steps: list[Step] = []
         self.replica_seconds = 0.0
+        self.needless_raises = 0
         if scene.rps:
             self.timeline.call_later(0.0, self._arrive, Random(f"arrivals {scene.seed}"))
         if scene.direct_rps:
@@ -54,13 +59,20 @@ class Fleet:
         """Let time pass under the current limit."""
         step = Step(self.timeline.now, self.client.limit, len(self.pool.ready))
         if not self.steps or self.steps[-1][1:] != step[1:]:
-            self.steps.append(step)
+            self._begin_step(step)
         self.replica_seconds += self.pool.replicas * seconds
         self.client.dispatch()
         end = self.timeline.now + seconds
         self.timeline.run_until(end)
         if not self.scene.max_replicas and end % TICK_SECONDS == 0.0:
             self.pool.scale(self.scene.servers_at(end))
+
+    def _begin_step(self, step: Step) -> None:
+        if self.steps and self.steps[-1].servers == step.servers:
+            highest = max(self.scene.per_instance, *(each.limit / each.servers for each in self.steps))
+            self.needless_raises += step.limit / step.servers > highest and not self.client.has_reached_limit
+            self.client.has_reached_limit = False
+        self.steps.append(step)
 
     def _arrive(self, rng: Random) -> None:
         now = self.timeline.now

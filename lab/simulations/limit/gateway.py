@@ -1,4 +1,4 @@
-"""A gateway's admission control for predictions, with its real constants and its real detector of overloads."""
+"""A gateway's admission control for predictions, with its real detectors of saturation and of overloads."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from trimtab_controller.model.snapshot import AdmissionCounters
 from trimtab_gateway.admission.hold_queue import MEMORY_SECONDS
 from trimtab_gateway.admission.refusal import WAIT_SHARE, StandingQueue
 from trimtab_gateway.admission.waiter import Gate, Waiter
-from trimtab_gateway.engines.predictions import GAP_WEIGHT, LATENCY_WEIGHT, MIN_SLOWDOWN, RELEASE_SHARE, TARGET_SHARE
+from trimtab_gateway.capacity.estimate import Sample
+from trimtab_gateway.capacity.learner import Learner
+from trimtab_gateway.engines.predictions import TARGET_SHARE, Predictions
 from trimtab_gateway.runtime.averages import DecayingRatio
 
 
@@ -32,31 +34,35 @@ class _Held:
     is_admitted: bool = False
 
 
-@dataclass(slots=True)
-class _Saturation:
-    """The requests with which one server meets a latency target, as `Predictions.limit` estimates them."""
+class _Engine:
+    """What the real gateway learns of one server, which includes the requests with which it meets the SLO."""
 
-    limit: float = inf
-    busy_since: float = 0.0
-    responses: int = 0
-    latency_seconds: float = 0.0
-    gap_seconds: float = 0.0
+    def __init__(self) -> None:
+        self.learner = Learner()
+        self.predictions = Predictions(self.learner)
 
-    def record(self, call: Call, target_seconds: float) -> None:
-        self.responses += 1
-        gap_seconds = call.ended_at - self.busy_since
-        self.busy_since = call.ended_at
-        self.latency_seconds += max(LATENCY_WEIGHT, 1 / self.responses) * (call.seconds - self.latency_seconds)
-        self.gap_seconds += max(GAP_WEIGHT, 1 / self.responses) * (gap_seconds - self.gap_seconds)
-        saturated_seconds = target_seconds if self.limit == inf else RELEASE_SHARE * target_seconds
-        self.limit = target_seconds / self.gap_seconds if self.latency_seconds > saturated_seconds else inf
+    def record_sent(self, now: float) -> Sample:
+        self.predictions.record_sent(now)
+        return self.learner.record_sent(now)
+
+    def record_end(self, sample: Sample, now: float, *, succeeded: bool, slo_seconds: float | None) -> None:
+        self.learner.record_end(sample, now, succeeded=succeeded)
+        self.predictions.record_end(sample, now, succeeded=succeeded, slo_seconds=slo_seconds)
+
+    def has_room(self, slots: int) -> bool:
+        return self.predictions.in_flight < min(slots, self.predictions.limit)
 
 
 class Gateway:
-    """Holds requests until the limit and a server have room, and refuses those that would miss a stated SLO."""
+    """Holds requests until the limit and a server have room, and refuses those that would miss a stated SLO.
+
+    Attributes:
+        has_reached_limit: set whenever a request fills the limit, or a server's share of it.
+    """
 
     def __init__(self, scene: LimitScene, timeline: Timeline, pool: Pool, ledger: Ledger) -> None:
         self.limit = scene.configured_limit
+        self.has_reached_limit = False
         self._scene = scene
         self._timeline = timeline
         self._pool = pool
@@ -65,7 +71,7 @@ class Gateway:
         self._waiting: deque[_Held] = deque()
         self._overdue: deque[_Held] = deque()
         self._standing_queue = StandingQueue()
-        self._saturation = defaultdict[Server, _Saturation](_Saturation)
+        self._engines = defaultdict[Server, _Engine](_Engine)
         self._response_seconds = DecayingRatio(MEMORY_SECONDS)
         self._admitted = self._refused = self._late = self._in_flight = 0
 
@@ -97,14 +103,18 @@ class Gateway:
             self._refused += 1
             self._ledger.lose(self._overdue.popleft().request)
 
+    @property
+    def _slots(self) -> int:
+        """Each server's share of the limit."""
+        return ceil(self.limit / len(self._pool.ready))
+
     def _find_room(self) -> list[Server]:
-        ready = self._pool.ready
-        slots = ceil(self.limit / len(ready))
-        return [each for each in ready if each.in_flight < slots and each.in_flight < self._saturation[each].limit]
+        slots = self._slots
+        return [server for server in self._pool.ready if self._engines[server].has_room(slots)]
 
     def _slack_seconds(self) -> float:
         slo_seconds = self._ledger.slo_seconds
-        is_saturated = any(self._saturation[server].limit < inf for server in self._pool.ready)
+        is_saturated = any(self._engines[server].predictions.limit < inf for server in self._pool.ready)
         server_seconds = TARGET_SHARE * slo_seconds if is_saturated else self._response_seconds.value
         return WAIT_SHARE * (slo_seconds - server_seconds if server_seconds < slo_seconds else slo_seconds)
 
@@ -120,17 +130,17 @@ class Gateway:
         held.is_admitted = True
         self._admitted += 1
         self._in_flight += 1
-        if not server.in_flight:
-            self._saturation[server].busy_since = now
-        server.accept(Call(held.request, now, partial(self._respond, server)))
+        engine = self._engines[server]
+        sample = engine.record_sent(now)
+        self.has_reached_limit |= self._in_flight >= self.limit or engine.predictions.in_flight >= self._slots
+        server.accept(Call(held.request, now, partial(self._respond, engine, sample)))
 
-    def _respond(self, server: Server, call: Call) -> None:
+    def _respond(self, engine: _Engine, sample: Sample, call: Call) -> None:
         now = self._timeline.now
         self._in_flight -= 1
+        engine.record_end(sample, now, succeeded=call.status == OK, slo_seconds=self._scene.slo_seconds or None)
         if call.status == OK:
             slo_seconds = self._ledger.slo_seconds
-            idle_seconds = self._scene.work_seconds / server.speed
-            self._saturation[server].record(call, max(TARGET_SHARE * slo_seconds, MIN_SLOWDOWN * idle_seconds))
             self._response_seconds.add(call.seconds, 1.0, now)
             self._late += call.seconds <= slo_seconds < now - call.request.enqueued_at
             self._ledger.complete(call.request, now)

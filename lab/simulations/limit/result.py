@@ -23,6 +23,7 @@ class Result(NamedTuple):
             `on_time_share`.
         on_time_share: the requests that succeeded within the latency target, including their wait.
         dead_letters: without those of bad input.
+        needless_raises: see `Fleet`.
     """
 
     rps: float
@@ -34,6 +35,7 @@ class Result(NamedTuple):
     dead_letters: int
     replica_hours: float
     steps: tuple[Step, ...]
+    needless_raises: int = 0
 
     @property
     def limits(self) -> list[int]:
@@ -65,6 +67,7 @@ def measure(fleet: Fleet) -> Result:
         dead_letters=0 if has_gateway else ledger.lost,
         replica_hours=fleet.replica_seconds / 3600,
         steps=tuple(fleet.steps),
+        needless_raises=fleet.needless_raises,
     )
 
 

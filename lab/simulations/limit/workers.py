@@ -32,10 +32,15 @@ class _Process:
 
 
 class Workers:
-    """Take jobs up to `limit`, and send each to a server. BullMQ's retry alike, but have no circuit breaker."""
+    """Take jobs up to `limit`, and send each to a server. BullMQ's retry alike, but have no circuit breaker.
+
+    Attributes:
+        has_reached_limit: set whenever a job fills the limit.
+    """
 
     def __init__(self, scene: LimitScene, timeline: Timeline, pool: Pool, ledger: Ledger) -> None:
         self.limit = scene.configured_limit
+        self.has_reached_limit = False
         self.queue = QueueModel(timeline, self.dispatch)
         self._scene = scene
         self._timeline = timeline
@@ -66,6 +71,7 @@ class Workers:
             process.free -= 1
             call = Call(queue.take(), now, self._settle)
             self._callers[call] = process
+            self.has_reached_limit |= queue.in_flight >= self.limit
             self._pool.pick(self._pool.ready).accept(call)
             if self._scene.timeout_seconds:
                 self._timeline.call_later(self._scene.timeout_seconds, self._settle, call)

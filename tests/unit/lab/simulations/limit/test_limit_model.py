@@ -5,7 +5,7 @@ from inspect import signature
 
 import pytest
 
-from lab.simulations.limit.fleet import Step, hold_limit
+from lab.simulations.limit.fleet import Fleet, Step, hold_limit
 from lab.simulations.limit.generator import FAMILIES, draw_scene
 from lab.simulations.limit.metrics import scrape
 from lab.simulations.limit.player import play_fixed
@@ -109,6 +109,15 @@ def test_a_gateway_without_an_slo_refuses_nothing():
 def test_a_gateway_gives_a_saturated_server_half_of_the_slo_under_any_limit():
     fleet = run(client="gateway", rps=8.0, slo_seconds=10.0, per_instance=100)
     assert read_signal(fleet, Signal.LATENCY) == pytest.approx(5.0, rel=0.2)
+
+
+@pytest.mark.parametrize("load", [{}, {"client": "gateway", "slo_seconds": 5.0}], ids=["workers", "gateway"])
+def test_a_raise_is_needless_only_if_the_limit_before_it_was_never_reached(load):
+    fleet = Fleet(replace(SCENE, rps=8.0 if load else 3.0, **load))
+    for limit in (4, 100, 50, 100, 200):
+        fleet.client.limit = limit
+        fleet.run(30.0)
+    assert measure(fleet).needless_raises == 1
 
 
 @pytest.mark.parametrize(("per_instance", "itl", "share"), [(2, 0.06, 1.0), (8, 0.12, 0.0), (32, 0.12, 0.0)])
