@@ -13,7 +13,15 @@ from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.view import build_view
 from trimtab_controller.limiter.decision import LimitState, LimitView, next_limit_move
 from trimtab_controller.model.sample import IDLE, Fresh
-from trimtab_controller.model.snapshot import Instance, Known, Published, QueueCounters, QueueView, ServiceSnapshot
+from trimtab_controller.model.snapshot import (
+    Attempts,
+    Instance,
+    Known,
+    Published,
+    QueueCounters,
+    QueueView,
+    ServiceSnapshot,
+)
 from trimtab_controller.model.state import PolicyState
 
 FAILURES_PER_SLOT = 10.0
@@ -109,12 +117,16 @@ class LimitedService:
             Signal.LATENCY: Fresh(seconds / requests, 1.0) if requests else IDLE,
         }
         instances = tuple(Instance(f"s{n}", f"http://s{n}", signals, ready=True) for n in range(self.servers.count))
-        queue = QueueView(0, 0)
-        if self.policy.spec.concurrency.output is None:
-            seen = self._inspect()
-            queue = QueueView(100, seen.in_flight, has_counters=True, counters=QueueCounters.select(seen.counters))
+        seen = self._inspect()
+        counters = QueueCounters.select(seen.counters)
+        queue = QueueView(100, seen.in_flight, has_counters=True, counters=counters)
+        attempts = None
+        if (rules := self.policy.spec.concurrency).output is not None:
+            queue = QueueView(100, seen.in_flight)
+            if rules.adaptive:
+                attempts = Attempts(1.0, counters.completions, counters.failures + counters.released)
         published = Published(1, 1, self.limit, limit_reason="".join(self.reasons[-1:]))
-        fields = {"published": Known(published), "queue": Known(queue)} | self.observed()
+        fields = {"published": Known(published), "queue": Known(queue), "external_attempts": attempts} | self.observed()
         self.snapshot = ServiceSnapshot(self.policy.key, self.now, instances, **fields)
         plan, self.state = decide(self.policy, self.snapshot, self.state)
         self._inputs = limit_inputs(build_view(self.policy, self.snapshot, self.state))

@@ -23,6 +23,8 @@ class Measurement:
         variation: its coefficient of variation.
         slo_ratio: their latency at the SLO's quantile, relative to the target. Above 1, the SLO is missed.
         usage: the mean share of the limit that was in use.
+        backlog: the share of the periods in which gateways held requests back, for the limit or for a server.
+        throughput: a mean server's successes/s, or an LLM's tokens/s; 0 if the servers' metrics were not read.
     """
 
     successes: float = 0.0
@@ -33,17 +35,24 @@ class Measurement:
     variation: float = 1.0
     slo_ratio: float = 0.0
     usage: float = 0.0
+    backlog: float = 0.0
+    throughput: float = 0.0
 
     def __post_init__(self) -> None:
         """Reject a stored measurement that cannot have been made."""
         lacks_times = self.responses and min(self.mean_seconds, self.slo_ratio) <= 0.0
-        if lacks_times or min(self.successes, self.failures, self.responses) < 0.0:
+        if lacks_times or min(self.successes, self.failures, self.responses, self.throughput) < 0.0:
             raise ValueError("a measurement needs positive counts and times")
 
     @property
     def attempts(self) -> float:
         """The attempts that have ended."""
         return self.successes + self.failures
+
+    @property
+    def demand(self) -> float:
+        """The share of the limit that requests asked for. Those that gateways hold back would have filled it."""
+        return max(self.usage, self.backlog)
 
     @property
     def error_ratio(self) -> float:

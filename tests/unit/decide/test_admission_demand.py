@@ -146,10 +146,12 @@ def test_unreadable_counters_lower_nothing_and_their_return_is_no_burst():
     assert arrival_rps(service.memory.replicas.arrivals) == pytest.approx(45.0)
 
 
-@pytest.mark.parametrize(("refused_rps", "limit"), [(0, 20), (20, 28)])
-def test_an_adaptive_limit_grows_when_gateways_reach_it_and_never_shrinks_for_refusals(refused_rps, limit):
+@pytest.mark.parametrize(("refused_rps", "in_flight", "limit"), [(0, 4, 20), (20, 20, 28)])
+def test_an_adaptive_limit_grows_when_gateways_reach_it_and_never_shrinks_for_refusals(refused_rps, in_flight, limit):
     rules = policy(**GATEWAY | {"concurrency": {"adaptive": True}})
-    plan = Service(rules).run(16, refused_rps=refused_rps, published=published(limit=20), queue=queue())
+    service = Service(rules)
+    service.counters = replace(service.counters, in_flight=in_flight)
+    plan = service.run(16, refused_rps=refused_rps, published=published(limit=20), queue=queue())
     assert plan.publish.limit == limit
     assert not may_be_set_each_second(rules)
 

@@ -10,8 +10,8 @@ from trimtab_common.policy.schema import Concurrency, LoadPolicy, Mode
 from trimtab_controller.decide.concurrency.algorithm import follow_fleet, next_limit, relax, set_limit
 from trimtab_controller.decide.concurrency.bounds import find_bounds
 from trimtab_controller.decide.concurrency.context import Context, LimitInputs
+from trimtab_controller.decide.concurrency.evidence import BINDING_USAGE
 from trimtab_controller.decide.concurrency.periods import is_settled, measure_tick, read_counters, sample_usage
-from trimtab_controller.decide.concurrency.steps import BINDING_USAGE
 from trimtab_controller.decide.proposal import Move, with_moves
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.concurrency_state import ConcurrencyState

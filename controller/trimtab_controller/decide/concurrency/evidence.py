@@ -31,6 +31,20 @@ MIN_TAIL_QUANTILE = 0.9
 """A lower quantile is too close to the mean to show the spread."""
 QUANTILE_NOISE_FACTOR = 2.0
 """The standard error of a 95th percentile is about twice that of the mean."""
+BINDING_USAGE = 0.8
+"""From this usage, a limit holds requests back, and may be the cause of their latency."""
+FULL_USAGE = 0.95
+"""From this usage, there is a backlog. Without one, a lower limit would only create a wait."""
+
+
+def is_held_below_limit(measured: Measurement) -> bool:
+    """Return whether gateways kept a backlog although the limit had room, as they do before saturated servers."""
+    return measured.backlog >= FULL_USAGE and 0.0 < measured.usage < BINDING_USAGE
+
+
+def effective_limit(measured: Measurement, limit: int) -> float:
+    """Return the number of requests in flight beyond which others had to wait."""
+    return measured.usage * limit if is_held_below_limit(measured) else limit
 
 
 def estimate_variation(mean_seconds: float, quantile: float, quantile_seconds: float | None) -> float:
@@ -56,6 +70,7 @@ def pool(old: Measurement, new: Measurement, limit: int) -> Measurement:
     kept = MEMORY_ATTEMPTS / max(old.attempts, MEMORY_ATTEMPTS)
     responses = min(old.responses, full_responses(old, limit)) + new.responses
     weight = new.responses / responses if responses else 0.0
+    old_throughput = old.throughput or new.throughput  # a state from an earlier release has none
     return Measurement(
         successes=kept * old.successes + new.successes,
         failures=kept * old.failures + new.failures,
@@ -65,6 +80,8 @@ def pool(old: Measurement, new: Measurement, limit: int) -> Measurement:
         variation=(1.0 - weight) * old.variation + weight * new.variation,
         slo_ratio=(1.0 - weight) * old.slo_ratio + weight * new.slo_ratio,
         usage=(1.0 - weight) * old.usage + weight * new.usage,
+        backlog=(1.0 - weight) * old.backlog + weight * new.backlog,
+        throughput=(1.0 - weight) * old_throughput + weight * new.throughput,
     )
 
 

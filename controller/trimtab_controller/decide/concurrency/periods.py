@@ -48,7 +48,7 @@ def measure_tick(view: ServiceView, state: ConcurrencyState, limit: int) -> Peri
     Response times come from the servers. The workers also see timeouts and 429s, and report them without delay.
     """
     workers = _measure_workers(view, state, limit)
-    servers = _measure_servers(view, state, limit)
+    servers = _measure_servers(view, state, limit, _counted_rps(view, state))
     overlap = max(view.policy.spec.signals.window / view.policy.spec.interval, 1.0)
     if servers is None:
         # After a trial is undone, its last failures are still to come.
@@ -70,14 +70,16 @@ def measure_tick(view: ServiceView, state: ConcurrencyState, limit: int) -> Peri
 
 
 def read_counters(view: ServiceView) -> QueueCounters | None:
-    """Return the counters of the workers' queue, if it has any."""
+    """Return the counters of the workers' queue, if it has any. BullMQ's say only how the attempts have ended."""
+    if (attempts := view.service.external_attempts) is not None:
+        return QueueCounters(view.now, attempts.since, attempts.succeeded, attempts.failed)
     queue = known(view.service.queue)
     return None if queue is None else queue.counters
 
 
 def sample_usage(view: ServiceView, limit: int) -> float:
     """Return the share of the limit that is in use now, which is assumed to be all of it if that is unknown."""
-    in_flight = _in_flight(view, limit)
+    in_flight = _in_flight(view)
     return 1.0 if in_flight is None else min(in_flight / limit, 1.0)
 
 
@@ -96,12 +98,27 @@ def _measure_workers(view: ServiceView, state: ConcurrencyState, limit: int) -> 
     measured = count_attempts(state.counters, counters, limit)
     if measured is None or not measured.attempts:
         return None
+    if view.service.external_attempts is not None:
+        measured = replace(measured, usage=sample_usage(view, limit))
     refused = 0 if view.admission is None else view.admission.recent.refused
     failures = max(measured.failures - refused, 0.0)
     return replace(measured, failures=failures, dead_letters=min(measured.dead_letters, failures))
 
 
-def _measure_servers(view: ServiceView, state: ConcurrencyState, limit: int) -> Measurement | None:
+def _counted_rps(view: ServiceView, state: ConcurrencyState) -> float:
+    """Return the successes/s since the last tick, as the workers or the gateways have counted them; otherwise 0."""
+    rates = [0.0]
+    if view.admission is not None:
+        latest = view.admission.latest
+        rates.append(latest.per_second(latest.admitted) * (1.0 - (view.level.errors or 0.0)))
+    before = state.counters
+    after = read_counters(view)
+    if before is not None and after is not None and before.since == after.since and after.at - before.at > NEGLIGIBLE:
+        rates.append((after.completions - before.completions) / (after.at - before.at))
+    return max(rates)
+
+
+def _measure_servers(view: ServiceView, state: ConcurrencyState, limit: int, counted_rps: float) -> Measurement | None:
     """Return the servers' new requests, without those of outliers, which routing deals with."""
     spec = view.policy.spec
     members = [member for member in view.serving if member.name not in view.suspects] or view.serving
@@ -110,6 +127,11 @@ def _measure_servers(view: ServiceView, state: ConcurrencyState, limit: int) -> 
     successful_rps = fsum(rps * (1.0 - (member.facts.errors or 0.0)) for member, rps in rates)
     failed_rps = fsum(rps * (member.facts.errors or 0.0) for member, rps in rates)
     in_flight = fsum(rps * _mean_seconds(member) for member, rps in rates)
+    has_backlog = _has_gateway_backlog(view)
+    if has_backlog:
+        # The gauge is one sample, and misses a limit that only some servers' shares have reached.
+        busiest = max((rps * _mean_seconds(member) for member, rps in rates), default=0.0)
+        usage = max(usage, min(busiest * len(view.serving) / limit, 1.0))
     outcomes = Measurement(spec.interval * successful_rps, spec.interval * failed_rps, usage=usage)
     response_seconds = in_flight / max(successful_rps + failed_rps, NEGLIGIBLE)
     if not is_settled(view, state, response_seconds):
@@ -123,6 +145,8 @@ def _measure_servers(view: ServiceView, state: ConcurrencyState, limit: int) -> 
     uncounted_seconds = spec.signals.window - spec.interval - state.measured.responses / successful_rps
     seconds = max(uncounted_seconds, spec.interval)
     mean_seconds, variation = _time_work(view, members, in_flight / successful_rps)
+    # The rate window understates a load that has only just begun, and a trial would get the credit for the rest.
+    server_rps = max(successful_rps / len(members), counted_rps / len(view.serving))
     return Measurement(
         successes=seconds * successful_rps,
         failures=seconds * failed_rps,
@@ -131,13 +155,15 @@ def _measure_servers(view: ServiceView, state: ConcurrencyState, limit: int) -> 
         variation=variation,
         slo_ratio=latency / spec.slo.latency,
         usage=usage,
+        backlog=float(has_backlog),
+        throughput=_tokens_per_second(members) / len(members) or server_rps,
     )
 
 
 def _time_work(view: ServiceView, members: Sequence[Member], response_seconds: float) -> tuple[float, float]:
     """Return the mean time of a unit of work, and its variation. An LLM's unit is a token, as answers vary widely."""
-    tokens_per_second = fsum(member.seen.fresh_value(Signal.TOKENS) or 0.0 for member in members if member.seen)
-    if tokens_per_second > NEGLIGIBLE:
+    tokens_per_second = _tokens_per_second(members)
+    if tokens_per_second:
         sampled = fsum(member.facts.in_flight or 0.0 for member in members)
         in_flight = sampled or response_seconds * fsum(member.facts.served for member in members)
         if in_flight > NEGLIGIBLE:
@@ -146,6 +172,12 @@ def _time_work(view: ServiceView, members: Sequence[Member], response_seconds: f
     has_quantile = not slo.tokens and all(Signal.LATENCY_QUANTILE in member.facts.fresh for member in members)
     quantile_seconds = view.level.latency if has_quantile else None
     return response_seconds, estimate_variation(response_seconds, slo.quantile, quantile_seconds)
+
+
+def _tokens_per_second(members: Sequence[Member]) -> float:
+    """Return the servers' output tokens/s, or 0 if they report none."""
+    tokens_per_second = fsum(member.seen.fresh_value(Signal.TOKENS) or 0.0 for member in members if member.seen)
+    return tokens_per_second if tokens_per_second > NEGLIGIBLE else 0.0
 
 
 def _request_rate(member: Member, in_flight: float) -> float:
@@ -164,15 +196,16 @@ def _mean_seconds(member: Member) -> float:
     return facts.latency or facts.quantile or 0.0
 
 
-def _in_flight(view: ServiceView, limit: int) -> float | None:
-    """Return the requests in flight: the queue's and the gateways' count, or else the servers' sum if it is known."""
+def _has_gateway_backlog(view: ServiceView) -> bool:
+    """Return whether gateways hold requests back, or have just done so. The limit need not be the cause."""
+    return view.admission is not None and bool(view.admission.level.waiting or view.admission.warm.violations)
+
+
+def _in_flight(view: ServiceView) -> float | None:
+    """Return the requests in flight: the queues' and the gateways' count, or else the servers' sum if it is known."""
     if view.admission is not None and view.queue is not None:
-        # The gauge is one sample, whereas a request that had to wait proves that the limit was reached.
-        was_reached = view.admission.level.waiting or view.admission.warm.violations
-        return float(limit if was_reached else max(view.queue.in_flight, 0) + view.admission.level.in_flight)
-    rules = view.policy.spec.concurrency
-    has_other_queue = rules is not None and rules.output is not None
-    if view.queue is not None and not has_other_queue:
+        return float(max(view.queue.in_flight, 0) + view.admission.level.in_flight)
+    if view.queue is not None:
         return float(max(view.queue.in_flight, 0))
     counts = [0.0 if m.facts.rate == 0.0 and m.facts.in_flight is None else m.facts.backlog for m in view.serving]
     return fsum(count or 0.0 for count in counts) if counts and None not in counts else None

@@ -6,7 +6,14 @@ from math import sqrt
 
 from trimtab_controller.decide.concurrency.backoff import find_backoff, is_due
 from trimtab_controller.decide.concurrency.context import Context
-from trimtab_controller.decide.concurrency.evidence import QUANTILE_NOISE_FACTOR, has_enough_responses, standard_error
+from trimtab_controller.decide.concurrency.evidence import (
+    BINDING_USAGE,
+    FULL_USAGE,
+    QUANTILE_NOISE_FACTOR,
+    effective_limit,
+    has_enough_responses,
+    standard_error,
+)
 from trimtab_controller.model.concurrency_state import ConcurrencyState, Goal, Measurement
 
 STEP = 1.4
@@ -19,10 +26,6 @@ TARGET_SLO_RATIO = 0.9
 """Steps aim at this share of the latency target. Higher leaves no room for noise."""
 SLOW_PERIODS = 2
 """Periods in a row over the SLO after which the limit is lowered: one may be chance."""
-BINDING_USAGE = 0.8
-"""From this usage, a limit holds requests back, and may be the cause of their latency."""
-FULL_USAGE = 0.95
-"""From this usage, there is a backlog. Without one, a lower limit would only create a wait."""
 FIRST_STANDARD_ERROR = 0.16
 STANDARD_ERROR = 0.1
 """How precisely a limit is measured before increases while none has failed, and before other trials."""
@@ -48,7 +51,8 @@ def choose_limit(goal: Goal, state: ConcurrencyState, context: Context) -> int:
     factor = STEP
     if goal is Goal.SLO:
         factor = min(max(state.measured.slo_ratio / TARGET_SLO_RATIO, MIN_SLO_STEP), STEP)
-    lower = context.bounds.clamp(min(context.limit / factor, context.limit - 1))
+    limit = effective_limit(state.measured, context.limit)
+    lower = context.bounds.clamp(min(limit / factor, limit - 1))
     if goal is Goal.LATENCY and context.fleet.may_add_replicas:
         # A failed trial would lengthen the backlog, and the autoscaler would start replicas for it.
         return max(lower, min(context.bounds.baseline, context.limit))
@@ -72,7 +76,7 @@ def _has_lasting_errors(state: ConcurrencyState, context: Context) -> bool:
     measured = state.measured
     if state.failing_periods <= 2 * state.failing_overlap or measured.retried < MIN_FAILURES_TO_COMPARE:
         return False
-    is_in_use = measured.usage >= FULL_USAGE or measured.retried_ratio > BACKING_OFF_ERROR_RATIO
+    is_in_use = measured.demand >= FULL_USAGE or measured.retried_ratio > BACKING_OFF_ERROR_RATIO
     return is_in_use and context.has_errors(measured)
 
 
@@ -81,9 +85,9 @@ def _clearly_misses_slo(state: ConcurrencyState, context: Context) -> bool:
     measured = state.measured
     if state.slow_periods < SLOW_PERIODS or not context.misses_slo(measured):
         return False
-    is_within_reach = measured.slo_ratio < context.limit / context.bounds.lowest
+    is_within_reach = measured.slo_ratio < effective_limit(measured, context.limit) / context.bounds.lowest
     needed_usage = BINDING_USAGE if is_within_reach else FULL_USAGE
-    if measured.usage < needed_usage:
+    if measured.demand < needed_usage:
         return False
     noise = 0.0 if context.spec.slo.tokens else QUANTILE_NOISE_FACTOR * standard_error(measured)
     is_urgent = measured.slo_ratio > 1.0 + noise and not find_backoff(state, Goal.SLO).failed_trials
@@ -105,9 +109,9 @@ def _may_gain_throughput(state: ConcurrencyState, context: Context) -> bool:
 
 
 def _may_queue_in_servers(state: ConcurrencyState, context: Context) -> bool:
-    """Return whether an adaptive limit is used in full, so that a part of it may only wait inside the servers."""
+    """Return whether an adaptive limit has a backlog, so that a part of it may only wait inside the servers."""
     measured = state.measured
-    if not context.is_adaptive or measured.usage < FULL_USAGE or context.misses_slo(measured):
+    if not context.is_adaptive or measured.demand < FULL_USAGE or context.misses_slo(measured):
         return False
     return _is_measured(measured, context.limit, STANDARD_ERROR)
 

@@ -2,6 +2,7 @@
 
 By Little's law, a limit of L allows L / R requests a second, where R is the mean response time. A step up that leaves R
 alone has bought throughput, and a step down that shortens R in proportion has cost none.
+That does not hold for a limit that gateways keep requests from reaching, so the measured throughput decides there.
 """
 
 from __future__ import annotations
@@ -12,9 +13,11 @@ from math import expm1, log
 from trimtab_controller.decide.concurrency.context import Context
 from trimtab_controller.decide.concurrency.evidence import (
     MIN_TURNS,
+    effective_limit,
     fails_more,
     full_responses,
     has_enough_responses,
+    is_held_below_limit,
     standard_error,
 )
 from trimtab_controller.model.concurrency_state import Goal, Measurement, Trial
@@ -60,7 +63,8 @@ class Comparison:
         self._high = tried if self._is_increase else trial.previous
         self._lower_wins = Verdict.UNDO if self._is_increase else Verdict.KEEP
         self._higher_wins = Verdict.KEEP if self._is_increase else Verdict.UNDO
-        self._step = abs(log(context.limit / trial.previous_limit))
+        self._previous_limit = effective_limit(trial.previous, trial.previous_limit)
+        self._step = abs(log(context.limit / self._previous_limit))
 
     def judge(self) -> Verdict:
         """Return what the requests so far say about the trial."""
@@ -96,8 +100,7 @@ class Comparison:
             findings.append(f"{100 * tried.error_ratio:.0f} % failed instead of {100 * previous.error_ratio:.0f} %")
         else:
             latency = tried.mean_seconds / previous.mean_seconds
-            usage = tried.usage / previous.usage if previous.usage else 1.0
-            throughput = usage * limit / self._trial.previous_limit / latency
+            throughput = self._throughput_ratio
             findings.append(_describe_ratio(throughput, "less throughput", "same throughput", "more throughput"))
             findings.append(_describe_ratio(latency, "faster", "same latency", "slower"))
             if self._context.misses_target(tried) or self._context.misses_target(previous):
@@ -132,7 +135,7 @@ class Comparison:
     def _could_meet_slo(self, slowdown: float) -> bool:
         """Return whether the lowest limit would meet the SLO, if the latency went on falling as it has."""
         limit = self._context.limit
-        steps_left = (limit - self._context.bounds.lowest) / (self._trial.previous_limit - limit)
+        steps_left = (limit - self._context.bounds.lowest) / max(self._previous_limit - limit, 1.0)
         return self._low.slo_ratio * (1.0 - steps_left * expm1(slowdown)) <= 1.0
 
     def _judge_throughput(self) -> Verdict:
@@ -153,9 +156,23 @@ class Comparison:
         return log(self._high.mean_seconds / self._low.mean_seconds)
 
     @property
+    def _throughput_ratio(self) -> float:
+        """The trial's measured throughput, relative to that before it. This ratio is not logarithmic."""
+        tried = self._tried
+        previous = self._trial.previous
+        if tried.throughput and previous.throughput:
+            return tried.throughput / previous.throughput
+        # The queue's counters give the exact mean of the requests in flight.
+        usage = tried.usage / previous.usage if previous.usage else 1.0
+        return usage * self._context.limit / self._trial.previous_limit * previous.mean_seconds / tried.mean_seconds
+
+    @property
     def _surplus(self) -> float:
         """The throughput that the higher limit allows, beyond what it must bring."""
-        return self._step - self._slowdown - MIN_ELASTICITY * self._step
+        gain = self._step - self._slowdown
+        if is_held_below_limit(self._high):
+            gain = log(self._throughput_ratio) if self._is_increase else -log(self._throughput_ratio)
+        return gain - MIN_ELASTICITY * self._step
 
     @property
     def _noise(self) -> float:

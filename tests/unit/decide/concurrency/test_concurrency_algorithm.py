@@ -10,7 +10,7 @@ from support.decide.decide_world import hpa, policy
 from support.limited_service import LimitedService, Servers
 
 from trimtab.queue import Counters
-from trimtab_controller.model.snapshot import AdmissionCounters, Known
+from trimtab_controller.model.snapshot import AdmissionCounters, Attempts, Known, QueueView
 
 BULLMQ = {"output": {"kind": "bullmq", "queue": "jobs"}}
 both_loops = pytest.mark.parametrize(
@@ -129,11 +129,26 @@ def test_errors_that_a_lower_limit_removes_lower_it(status, settings):
 
 
 @both_loops
-def test_an_increase_into_refusals_ends_within_one_run_and_the_next_is_smaller(loop, seconds):
-    service = LimitedService(Servers(slots=5.5, refusal=503), adaptive=True, **loop)
+@pytest.mark.parametrize("status", [503, 429], ids=["503", "429, which only the workers see"])
+def test_an_increase_into_refusals_ends_within_one_run_and_the_next_is_smaller(loop, seconds, status):
+    service = LimitedService(Servers(slots=5.5, refusal=status), adaptive=True, **loop)
     limits = service.run(2 * seconds)
     one_run = 15 if loop else 1
     assert [limit for limit in limits if limit > 22] == [28] * one_run + [23] * one_run
+
+
+def test_a_limit_that_bullmqs_active_jobs_do_not_reach_stays_although_the_servers_are_busy():
+    service = LimitedService(Servers(slots=50), adaptive=True, **BULLMQ)
+    service.observed = lambda: {"queue": Known(QueueView(0, 5))}
+    assert set(service.run(300)) == {20}
+
+
+def test_bullmqs_totals_do_not_count_as_new_failures_when_they_restart():
+    service = LimitedService(Servers(slots=50), adaptive=True, **BULLMQ)
+    service.observed = lambda: {"external_attempts": Attempts(service.now, round(service.now), round(service.now) ** 2)}
+    limits = service.run(300)
+    assert limits == sorted(limits)
+    assert limits[-1] > 28
 
 
 def test_errors_in_a_new_queue_lower_the_limit_on_the_third_tick():

@@ -53,6 +53,13 @@ def test_an_adaptive_limit_finds_unused_slots():
     assert outcome.best.limits == [24]
 
 
+def test_an_adaptive_limit_relieves_servers_that_thrash_behind_a_gateway():
+    scene = replace(SCENE, kind="thrash", servers=2, slots=4, work_seconds=2.0, per_instance=12, is_adaptive=True)
+    outcome = play(replace(scene, client="gateway", rps=5.5, slo_seconds=6.0))
+    assert max(outcome.controlled.limits) == 24
+    assert outcome.controlled.slo_share > outcome.fixed.slo_share + 0.05
+
+
 @pytest.mark.parametrize("cpu_target", [0, 70], ids=["gpu", "cpu"])
 def test_an_overloaded_fleet_with_an_adaptive_limit_gets_replicas(cpu_target):
     scene = replace(SCENE, servers=1, rps=2.0, slo_seconds=15.0, is_adaptive=True)
