@@ -108,7 +108,9 @@ class ReadyWatch:
         before, self.counts[policy.key] = self.counts.get(policy.key, now), now
         if view.limit == 0:  # what waits in a queue of others is not counted here
             others = policy.spec.concurrency is not None and policy.spec.concurrency.output is not None
-            return view.queue.waiting > 0 or others
+            has_waited, ready = self.told.get(policy.key, (False, 0))
+            # An idle service beside ready servers has announced its sleep, which early ticks would cut short.
+            return view.queue.waiting > 0 or (others and (has_waited or not ready))
         # A worker that has detected an outage releases its failed attempts, so that they use up no retries.
         has_failed = now.failures > before.failures or now.released > before.released
         return has_failed and now.completions == before.completions

@@ -69,6 +69,14 @@ def test_external_queue_is_assumed_to_have_waiting_requests():
     assert hurried == [{policy.key}]
 
 
+@pytest.mark.parametrize(("last", "hurries"), [((False, 1), False), ((True, 1), True), ((False, 0), True)])
+def test_a_stopped_external_queue_triggers_no_ticks_while_its_idle_servers_are_about_to_sleep(last, hurries):
+    policy, hurried = make(output={"kind": "bullmq", "queue": "q"}), []
+    watch = ReadyWatch(lambda ps, _: {p.key: 1 for p in ps}, hurried.append, told={policy.key: last})
+    watch.turn([policy], {policy.key: view(0)}, Deadline.after(5.0, VirtualClock()))
+    assert bool(hurried) == hurries
+
+
 @pytest.mark.parametrize(
     ("last", "told_to_wait", "waits", "ready", "hurries"),
     [
