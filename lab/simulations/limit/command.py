@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from lab.process import LabError
@@ -29,9 +30,12 @@ def main(argv: list[str]) -> int:
     outcomes = []
     scenes = [draw_scene(seed, options.family) for seed in select_seeds(options)]
     scenes = [replace(scene, seconds=options.longer * scene.seconds) for scene in scenes]
-    for outcome in run_all(_play_task, [(scene, reference.get(scene)) for scene in scenes], options):
+    if is_single_scene(options):
+        options.processes = 1  # its plans cannot be pickled
+    play_task = partial(_play_task, keeps_plans=is_single_scene(options))
+    for outcome in run_all(play_task, [(scene, reference.get(scene)) for scene in scenes], options):
         _show(outcome, options)
-        outcomes.append(replace(outcome, plans=[]))
+        outcomes.append(outcome)
     print(*summarize(outcomes), sep="\n")
     if options.reference:
         print(*compare(outcomes, reference), sep="\n")
@@ -42,8 +46,9 @@ def main(argv: list[str]) -> int:
     return int(bool(moved or raised))
 
 
-def _play_task(task: tuple[LimitScene, Outcome | None]) -> Outcome:
-    return play(*task)
+def _play_task(task: tuple[LimitScene, Outcome | None], *, keeps_plans: bool) -> Outcome:
+    outcome = play(*task)
+    return outcome if keeps_plans else replace(outcome, plans=[])
 
 
 def _show(outcome: Outcome, options: argparse.Namespace) -> None:

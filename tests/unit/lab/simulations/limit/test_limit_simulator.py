@@ -85,7 +85,7 @@ def test_the_command_finds_no_difference_from_its_own_results_and_reuses_their_f
 ):
     arguments = ["limit", "2", "4", "--family", "admission"]
     path = str(tmp_path / "results.jsonl")
-    assert main([*arguments, "--out", path]) == 0
+    assert main([*arguments, "--out", path, "--processes", "2"]) == 0
     monkeypatch.delattr("lab.simulations.limit.player.hold_limit")
     assert main([*arguments, "--reference", path]) == 0
     assert "+0.00 ± 0.00" in capsys.readouterr().out
