@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from http import HTTPStatus
 from typing import Any
 
@@ -18,15 +20,19 @@ from trimtab_common.kubernetes.client import SYSTEM, FieldConflict, KubeApi
 
 NAMESPACE = "models"
 NAME = "model"
+KEY = f"{NAMESPACE}/{NAME}"
+LABELS = {"app": NAME}
+PODS_PATH = f"/api/v1/namespaces/{NAMESPACE}/pods"
 HPAS = "horizontalpodautoscalers"
 MAX_REPLICAS = 6
 DISCOVERY = {"resources": [{"name": "deployments", "kind": "Deployment"}]}
-NUMBER = f'trimtab_desired_replicas{{policy="{NAMESPACE}/{NAME}"}}'
+NUMBER = f'trimtab_desired_replicas{{policy="{KEY}"}}'
 TRIGGERS = {
     "direct": {"type": "metrics-api", "metadata": {"valueLocation": NUMBER, "targetValue": "1"}},
     "prometheus": {"type": "prometheus", "metadata": {"query": f"max({NUMBER})", "threshold": "1"}},
     "servers": {"type": "prometheus", "metadata": {"query": "sum(requests_running)", "threshold": "1"}},
 }
+OFFICE_HOURS = {"type": "prometheus", "metadata": {"query": "office_hours", "threshold": "1"}}
 BOUNDS = {
     "zero": {"minReplicaCount": 0},
     "one": {"minReplicaCount": 1},
@@ -41,6 +47,7 @@ class Pod:
     name: str
     created_at: float
     ready_at: float
+    ip: str
 
 
 class Cluster(KubeApi):
@@ -49,6 +56,8 @@ class Cluster(KubeApi):
     Attributes:
         scaler_resource: that of the user's autoscaler.
         hpa_name: the name of the HPA, which KEDA may have made.
+        is_down: whether all servers fail their readiness probes.
+        has_writes: whether the controller has changed the autoscaler or the workload.
     """
 
     def __init__(self, scene: LifeCycleScene, clock: VirtualClock) -> None:
@@ -56,11 +65,15 @@ class Cluster(KubeApi):
         self._clock = clock
         self._created_pods = 0
         self._read_version = ""
-        self._scaler: Object = {}
+        self._responses: dict[str, Object] = {}
         self.store = Store()
         self._router = Router(self.store)
-        self.pods = [Pod("first", clock.time() - 3600, clock.time() - 3600 + scene.startup_seconds)]
-        self.store.create("deployments", NAMESPACE, {"metadata": {"name": NAME}, "spec": {}}, "kubectl")
+        self.pods = [Pod("first", clock.time() - 3600, clock.time() - 3600 + scene.startup_seconds, "10.0.0.1")]
+        self.is_down = False
+        self.has_writes = False
+        deployment = {"metadata": {"name": NAME}, "spec": {"selector": {"matchLabels": LABELS}}}
+        self.store.create("deployments", NAMESPACE, deployment, "kubectl")
+        self._update_pods()
         self.scaler_resource = "scaledobjects" if scene.trigger else HPAS
         self.store.apply(self.scaler_resource, NAMESPACE, NAME, {"spec": _build_scaler_spec(scene)}, "kubectl")
         self.hpa_name = NAME
@@ -71,15 +84,16 @@ class Cluster(KubeApi):
 
     @property
     def ready_pods(self) -> list[Pod]:
-        """The pods whose server has started."""
-        return [pod for pod in self.pods if pod.ready_at <= self._clock.time()]
+        """The pods whose server has started, and is up."""
+        return [] if self.is_down else [pod for pod in self.pods if pod.ready_at <= self._clock.time()]
+
+    def close(self) -> None:
+        """Do nothing, as there are no connections."""
 
     def read_scaler(self) -> Object:
         """Return the user's HPA or ScaledObject, which the caller must not change."""
-        if self._read_version != self.store.version:  # a copy for each poll would take most of the CPU time
-            self._read_version = self.store.version
-            self._scaler = self.store.get(self.scaler_resource, NAMESPACE, NAME)
-        return self._scaler
+        api = "keda.sh/v1alpha1" if self._scene.trigger else "autoscaling/v2"
+        return self._read(f"/apis/{api}/namespaces/{NAMESPACE}/{self.scaler_resource}/{NAME}", {})
 
     def annotate(self, name: str, value: str | None) -> None:
         """Set an annotation on the user's autoscaler, or remove it."""
@@ -98,7 +112,24 @@ class Cluster(KubeApi):
         del self.pods[replicas:]
         while len(self.pods) < replicas:
             self._created_pods += 1
-            self.pods.append(Pod(f"pod-{self._created_pods}", now, now + self._scene.startup_seconds))
+            ip = f"10.0.1.{self._created_pods}"  # only a name, to which nothing connects
+            self.pods.append(Pod(f"pod-{self._created_pods}", now, now + self._scene.startup_seconds, ip))
+        self.store.set_status("deployments", NAMESPACE, NAME, {"replicas": replicas})
+
+    def _describe(self, pod: Pod) -> Object:
+        is_ready = pod in self.ready_pods
+        metadata = {
+            "name": pod.name,
+            "namespace": NAMESPACE,
+            "uid": pod.name,
+            "labels": LABELS | {"pod-template-hash": "abc"},
+            "ownerReferences": [{"kind": "ReplicaSet", "name": f"{NAME}-abc", "controller": True}],
+            "creationTimestamp": _format_time(pod.created_at),
+        }
+        changed_at = _format_time(pod.ready_at if is_ready else pod.created_at)
+        ready = {"type": "Ready", "status": str(is_ready), "lastTransitionTime": changed_at}
+        status = {"phase": "Running", "podIP": pod.ip, "conditions": [ready]}
+        return {"metadata": metadata, "spec": {"containers": [{"name": NAME}]}, "status": status}
 
     def _call(
         self,
@@ -112,18 +143,38 @@ class Cluster(KubeApi):
     ) -> Object:
         if path == "/apis/apps/v1":
             return DISCOVERY
+        if path == PODS_PATH:
+            is_selected = (query or {}).get("labelSelector") in {None, f"app={NAME}"}
+            return {"items": [self._describe(pod) for pod in self.pods if is_selected]}
+        if method == "GET":
+            return self._read(path, query or {})
         if content_type == JSON_PATCH:
-            patched = _apply_json_patch(self._call("GET", path), body)
+            patched = _apply_json_patch(deepcopy(self._read(path, {})), body)
             return self._call("PUT", path, body=patched, query=query)
+        response = self._answer(Request(method, path, dict(query or {}), body, content_type, ""))
+        if not path.endswith("/events") and "dryRun" not in (query or {}):
+            self.has_writes = True
+            self._update_pods()
+        return response
+
+    def _read(self, path: str, query: Mapping[str, str]) -> Object:
+        """Answer a GET from a cache, because a copy for each would take most of the CPU time."""
+        if self._read_version != self.store.version:
+            self._read_version = self.store.version
+            self._responses = {}
+        key = f"{path} {query}"
+        if key not in self._responses:
+            self._responses[key] = self._answer(Request("GET", path, dict(query), None, "", ""))
+        return self._responses[key]
+
+    def _answer(self, request: Request) -> Object:
         try:
-            response: Object = self._router.answer(Request(method, path, dict(query or {}), body, content_type, ""))[1]
+            response: Object = self._router.answer(request)[1]
         except ApiError as error:
             if error.status == HTTPStatus.CONFLICT and error.causes:
                 managers = tuple(cause["message"].split('"')[1] for cause in error.causes)
                 raise FieldConflict(error.message, managers, ()) from error
             raise error_type_for_status(error.status)(SYSTEM, error.message) from error
-        if method != "GET":
-            self._update_pods()
         return response
 
 
@@ -131,14 +182,21 @@ def _build_scaler_spec(scene: LifeCycleScene) -> Object:
     target = {"scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": NAME}}
     if not scene.trigger:
         return {**target, "minReplicas": 1, "maxReplicas": MAX_REPLICAS}
+    triggers = [TRIGGERS[scene.trigger]]
+    if scene.second_trigger:
+        triggers.insert(0 if scene.second_trigger == "first" else 1, OFFICE_HOURS)
     return {
         **target,
         **BOUNDS[scene.bounds],
         "maxReplicaCount": MAX_REPLICAS,
         "pollingInterval": scene.polling_seconds,
         "cooldownPeriod": scene.cooldown_seconds,
-        "triggers": [TRIGGERS[scene.trigger]],
+        "triggers": triggers,
     }
+
+
+def _format_time(at: float) -> str:
+    return datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def _apply_json_patch(document: Object, operations: Sequence[Object]) -> Object:

@@ -1,149 +1,186 @@
-"""The controller's real decisions, Kubernetes writers and `uninstall`, on a modelled snapshot."""
+"""The real controller and `uninstall`. Only its scheduler, its watches and its Prometheus queries are replaced."""
 
 from __future__ import annotations
 
-from dataclasses import replace
-from typing import Any, cast
-from unittest.mock import Mock
+import io
+import json
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+from unittest.mock import patch
+
+from structlog.testing import capture_logs
 
 from lab.clock import VirtualClock
 from lab.process import LabError
 from lab.simulations.life_cycle.clients import SLO_SECONDS, SLOTS, Clients
-from lab.simulations.life_cycle.cluster import MAX_REPLICAS, NAME, NAMESPACE, Cluster, Pod
+from lab.simulations.life_cycle.cluster import KEY, MAX_REPLICAS, NAME, NAMESPACE, Cluster
+from lab.simulations.life_cycle.queues import BULLMQ_QUEUE
+from lab.simulations.life_cycle.redis import Redis
 from lab.simulations.life_cycle.scenes import LifeCycleScene
-from trimtab_common.deadline import Deadline
-from trimtab_common.kubernetes.client import SYSTEM
-from trimtab_common.policy.schema import LoadPolicy, Mode
-from trimtab_common.settings import Settings
-from trimtab_controller.act.actor import Actor
-from trimtab_controller.act.hpa import HpaWriter
-from trimtab_controller.act.hpa_restore import Restorer
-from trimtab_controller.act.kubernetes import ScalingWriter
-from trimtab_controller.act.write_batch import WriteBatch
-from trimtab_controller.clients.state_codec import decode_state, encode_state
-from trimtab_controller.commands.uninstall import TIMEOUT_SECONDS, _Handover
-from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.fence import ANY_EPOCH, Fence
+from trimtab_common.kubernetes.client import KubeApi
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.settings import Settings, Url
+from trimtab_controller.app import App, build
+from trimtab_controller.commands.uninstall import uninstall
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.plan import Plan
-from trimtab_controller.model.snapshot import Instance, Known, NotAsked, ScaleView, ServiceSnapshot
-from trimtab_controller.model.state import PolicyState
+from trimtab_controller.observe.metrics_reader import MetricsReader, MetricsResult
+from trimtab_controller.observe.prometheus.promql import ScrapeInfo
+from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics
+from trimtab_controller.observe.prometheus.signal_reader import default_queries
 
-FENCE = Fence(ANY_EPOCH, lambda: True)
-KEY = f"{NAMESPACE}/{NAME}"
+
+class ThreadlessClock(VirtualClock):
+    """Runs the controller's background calls inline."""
+
+    def start_thread(self, target: Callable[[], object], name: str) -> Any:  # noqa: ARG002 - part of the interface
+        """Run `target` to its end."""
+        target()
 
 
-def write_policy(scene: LifeCycleScene, edit: str = "") -> LoadPolicy:
-    """Return the scene's policy, after one of `POLICY_EDITS`."""
-    target = {"kind": "ScaledObject" if scene.trigger else "Deployment", "name": NAME}
-    scaling: dict[str, Any] = {"scaleTargetRef": target, "maxReplicas": MAX_REPLICAS}
-    if edit != "no idleAfter":
-        scaling |= {"minReplicas": 0, "idleAfter": f"{scene.idle_after_seconds}s"}
-    spec = {
-        "mode": "observe" if edit == "observe" else "enforce",
+def write_policy(scene: LifeCycleScene, edit: str = "") -> str:
+    """Return the policy file after one of `POLICY_EDITS`. An empty folder is no removal, so another policy stays."""
+    spec: dict[str, Any] = {
+        "mode": "enforce" if scene.is_enforced and edit not in {"observe", "removed"} else "observe",
         "instances": {"selector": {"app": NAME}},
         "signals": {"preset": "fastapi"},
         "slo": {"latency": f"{SLO_SECONDS:g}s"},
         "routing": {},
-        "concurrency": {"perInstance": SLOTS},
-        "scaling": scaling,
     }
-    metadata = {"name": NAME, "namespace": NAMESPACE}
-    return LoadPolicy.model_validate(
-        {"apiVersion": "trimtab/v1", "kind": "LoadPolicy", "metadata": metadata, "spec": spec}
-    )
+    if edit not in {"no concurrency", "removed"}:
+        spec["concurrency"] = {"perInstance": SLOTS}
+        if scene.bullmq_version and edit != "no output":
+            spec["concurrency"]["output"] = {"kind": "bullmq", "queue": BULLMQ_QUEUE}
+    if edit != "removed":
+        target = {"kind": "ScaledObject" if scene.trigger else "Deployment", "name": NAME}
+        spec["scaling"] = {"scaleTargetRef": target, "maxReplicas": MAX_REPLICAS}
+        if edit != "no idleAfter":
+            spec["scaling"] |= {"minReplicas": 0, "idleAfter": f"{scene.idle_after_seconds}s"}
+    metadata = {"name": "other" if edit == "removed" else NAME, "namespace": NAMESPACE}
+    return json.dumps({"apiVersion": "trimtab/v1", "kind": "LoadPolicy", "metadata": metadata, "spec": spec})
 
 
 class Controller:
-    """One process after another, which share the state in Redis.
+    """One process after another, which share the policy folder and Redis.
 
     Attributes:
-        plan: that of the last tick; None while there is no process, or before its first tick.
+        policy: the service's policy as the last process has loaded it; None if it is removed.
+        plan: that of the last tick; None while there is no process or no policy.
+        denied_keys: what Redis refuses the controller at present.
     """
 
-    def __init__(self, scene: LifeCycleScene, cluster: Cluster, clients: Clients, clock: VirtualClock) -> None:
+    def __init__(
+        self, scene: LifeCycleScene, cluster: Cluster, clients: Clients, redis: Redis, clock: VirtualClock
+    ) -> None:
         self._scene = scene
         self._cluster = cluster
         self._clients = clients
+        self._redis = redis
         self._clock = clock
-        self._states = {KEY: PolicyState()}
-        self.policy = write_policy(scene)
+        self._process = ExitStack()
+        self._app: App | None = None
+        self._is_tick_requested = False
+        self.policy: LoadPolicy | None = None
         self.plan: Plan | None = None
-        self.start()
+        self.denied_keys = ""
+
+    @property
+    def is_running(self) -> bool:
+        """Whether there is a process."""
+        return self._app is not None
+
+    @contextmanager
+    def installed(self) -> Iterator[Controller]:
+        """Write the policy, and start the first process."""
+        with (
+            TemporaryDirectory(prefix="trimtab-simulator-") as folder,
+            patch.object(KubeApi, "connect", lambda _: self._cluster),
+            patch.object(MetricsReader, "read", self._read_metrics),
+            capture_logs() as self._log,
+            self._process,
+        ):
+            self._settings = Settings(policies=folder, redis_url=Url(self._redis.url), lease_namespace=NAMESPACE)
+            self.edit("")
+            self.start()
+            yield self
 
     def start(self) -> None:
-        """Start a process, which reads the stored state."""
-        clock = self._clock
-        self.is_running = True
-        stored = decode_state(encode_state(KEY, self._states[KEY]), KEY, clock.time())
-        self._states[KEY] = stored or PolicyState()
-        self._writer = ScalingWriter(self._cluster, "simulator", NAMESPACE, clock)
-        actor = Actor(Settings(), kube=self._cluster, redis=cast("Any", Mock()), installation=NAMESPACE, clock=clock)
-        self._restorer = Restorer(self._cluster, actor, NAMESPACE, Mock(), [self.policy], clock, states=self._states)
+        """Start a process. It leads alone, and does not seed its state from the history."""
+        self._app = app = self._process.enter_context(
+            build(self._settings, dry_run=False, daemon=False, clock=self._clock)
+        )
+        app.loop.deletion_costs = None  # the cluster always stops its newest pods
+        if app.limits and app.limits.watch:
+            app.limits.watch.run_now = self._request_tick
+        self._note_policy(app)
 
-    def stop(self) -> None:
+    def stop(self, *, is_killed: bool = False) -> None:
         """End the process, and with it the number that it publishes."""
-        self.is_running = False
+        if self._app and not is_killed:
+            self._app._before_stop()  # noqa: SLF001 - as `run_until` does after its scheduler
+        self._process.close()
+        self._app = None
         self.plan = None
 
     def edit(self, edit: str) -> None:
-        """Replace the policy."""
-        self.policy = write_policy(self._scene, edit)
-        self._restorer.changed([self.policy])
+        """Replace the policy file."""
+        Path(self._settings.policies, "policy.yaml").write_text(write_policy(self._scene, edit), encoding="utf-8")
+
+    def deny(self, keys: str) -> None:
+        """Have Redis refuse the controller some keys, or none."""
+        self.denied_keys = keys
+        self._redis.deny(keys)
 
     def tick(self) -> None:
-        """Observe, decide and act. Nothing fails in a scene, so a failed write raises `LabError`."""
-        if not self.is_running:
+        """Run a tick. Raise `LabError` if it meets a bug, or a failure that the scene does not explain."""
+        if self._app is None:
             return
-        deadline = Deadline.after(self.policy.spec.interval, self._clock)
-        self.plan, self._states[KEY] = decide(self.policy, self._observe(deadline), self._states[KEY])
-        self._clients.follow_ranking = self.policy.spec.mode is Mode.ENFORCE
-        if self.plan.publish is not None and self._clients.follow_ranking:
-            self._clients.publish(self.plan.publish)
-        batch = WriteBatch(SYSTEM, FENCE, deadline)
-        self._writer.write([(self.policy, self.plan)], batch)
-        outcomes = (outcome for outcomes in batch.outcomes.values() for outcome in outcomes)
-        if failures := [outcome.detail for outcome in outcomes if outcome.result is Result.FAILED]:
-            raise LabError(f"the simulated controller reports: {failures[0]}")
-        self._restorer.tick(FENCE, deadline)
+        self._app.tick()
+        self._note_policy(self._app)
+        history = self._app.metrics.history.services.get(KEY)
+        tick = history.last if history else None
+        self.plan = tick.plan if tick else None
+        failures = [str(line) for line in self._log if line.get("exc_info") or line["event"] == "policy rejected"]
+        if tick and not self.denied_keys:
+            failures += [outcome.detail for outcome in tick.outcomes if outcome.result is Result.FAILED]
+        self._log.clear()
+        if failures:
+            raise LabError(f"in scene {self._scene.seed}, the simulated controller reports: {failures[0]}")
+
+    def turn(self) -> bool:
+        """Run the per-second loop once, and return whether it asks for a tick."""
+        self._is_tick_requested = False
+        if self._app:
+            self._app.turn()
+        return self._is_tick_requested
 
     def uninstall(self) -> list[str]:
-        """Stop, and run the Kubernetes part of `trimtab uninstall`. Return the messages of what it could not do."""
+        """Stop, and run `trimtab uninstall`. Return its errors if it fails."""
         self.stop()
-        record = self._states[KEY].replicas.asleep
-        sleeps = [] if record is None else [record]
-        deadline = Deadline.after(TIMEOUT_SECONDS, self._clock)
-        handover = _Handover(
-            self._cluster, NAMESPACE, [self.policy], sleeps, deadline, keep_bounds=False, dry_run=False
-        )
-        return [message for is_done, message in handover.run() if not is_done]
+        with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()) as errors:
+            code = uninstall(self._settings, NAMESPACE, queues=False, clock=self._clock)
+        return [errors.getvalue().strip()] if code else []
 
-    def _observe(self, deadline: Deadline) -> ServiceSnapshot:
-        cluster = self._cluster
-        clients = self._clients
-        scaling = self.policy.spec.scaling
-        assert scaling is not None  # noqa: S101 - `write_policy` has written it
-        service = ServiceSnapshot(
-            KEY,
-            self._clock.time(),
-            tuple(map(self._describe, cluster.pods)),
-            hpa=Known(HpaWriter(cluster).read(scaling.scaler, NAMESPACE, NAME, deadline)),
-            scale=Known(ScaleView(len(cluster.pods), len(cluster.pods))),
-            published=Known(clients.read_published()),
-            queue=Known(clients.read_queue()),
-            scraped_every=self._scene.scrape_seconds,
-            ready_pods=len(cluster.ready_pods),
-        )
-        return replace(service, callers=Known(clients.read_callers()) if self.policy.spec.sleeps else NotAsked())
+    def _request_tick(self, policies: Collection[str]) -> None:
+        self._is_tick_requested = True
+        if self._app:
+            self._app.run_now(policies)
 
-    def _describe(self, pod: Pod) -> Instance:
-        is_ready = pod.ready_at <= self._clock.time()
-        return Instance(
-            pod.name,
-            endpoint=f"http://{pod.name}",
-            signals=self._clients.read_signals(pod) if is_ready else {},
-            ready=is_ready,
-            uid=pod.name,
-            created_at=pod.created_at,
-            ready_at=pod.ready_at if is_ready else None,
-        )
+    def _note_policy(self, app: App) -> None:
+        self.policy = next((policy for policy in app.policies if policy.key == KEY), None)
+
+    def _read_metrics(self, policies: Sequence[LoadPolicy], at: float, _: object) -> MetricsResult:
+        ready = {pod.name: self._clients.read_signals(pod) for pod in self._cluster.ready_pods}
+        result = MetricsResult()
+        for policy in policies:
+            metrics = result.policies[policy.key] = PolicyMetrics(scrape_seconds=self._scene.scrape_seconds)
+            signals = {signal for values in ready.values() for signal in values}
+            metrics.values = {signal: {name: ready[name][signal] for name in ready} for signal in signals}
+            metrics.values[ScrapeInfo.NEWEST] = dict.fromkeys(ready, at)
+            metrics.values[ScrapeInfo.TARGET] = {pod.name: float(pod.name in ready) for pod in self._cluster.pods}
+            queries = default_queries(policy)
+            result.signal_queries[policy.key] = tuple(each for each in queries if each.measurement in metrics.values)
+        return result

@@ -1,25 +1,21 @@
-"""Plays a scene in virtual time, and checks after each step what must hold in every life cycle."""
+"""Plays a scene in virtual time, and has each step checked."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
-from lab.clock import VirtualClock
 from lab.simulations.life_cycle.autoscalers import Autoscalers
-from lab.simulations.life_cycle.clients import SLOTS, Clients, Request
+from lab.simulations.life_cycle.checks import SYNC_SECONDS, TICK_SECONDS, Checks, Situation
+from lab.simulations.life_cycle.clients import SLOTS, Clients
 from lab.simulations.life_cycle.cluster import Cluster
-from lab.simulations.life_cycle.controller import Controller
+from lab.simulations.life_cycle.controller import Controller, ThreadlessClock
+from lab.simulations.life_cycle.queues import BullMq, OwnQueue, Queue
+from lab.simulations.life_cycle.redis import run_redis
 from lab.simulations.life_cycle.scenes import SCENE_SECONDS, Event, LifeCycleScene
-from trimtab_common.policy.schema import Mode
-from trimtab_controller.act.hpa_restore import SETTLE_SECONDS
-
-TICK_SECONDS = 15
-SYNC_SECONDS = 15
-EXPLAINING_HOLDS = frozenset({"Paused", "CannotSleep", "AtZero"})
-"""The reason codes that tell a user why no server starts."""
 
 
 @dataclass
@@ -46,37 +42,57 @@ class _Player:
     def __init__(self, scene: LifeCycleScene, show: Callable[[str], None] | None) -> None:
         self._scene = scene
         self._show = show
-        self._clock = clock = VirtualClock()
+        self._clock = clock = ThreadlessClock()
         self._cluster = Cluster(scene, clock)
-        self._clients = Clients(scene, self._cluster, clock)
-        self._controller = Controller(scene, self._cluster, self._clients, clock)
-        self._autoscalers = Autoscalers(self._cluster, clock, self._read_metric)
+        self._autoscalers = Autoscalers(scene, self._cluster, clock, self._read_metric)
+        self._situation = Situation()
         self._outcome = Outcome(scene)
         self._scraped_number: float | None = None
-        self._pause = ""
-        self._paused_at = 0.0
-        self._edited_at = 0.0
-        self._explained_at = 0.0
-        self._was_asked = False
-        # The time in which a new number reaches the replicas.
-        self._lag_seconds = TICK_SECONDS + scene.scrape_seconds + max(scene.polling_seconds, SYNC_SECONDS)
+        self._turned_on: tuple[int, ...] = ()
 
     def play(self) -> Outcome:
+        with ExitStack() as stack:
+            self._install(stack)
+            self._schedule()
+            self._clock.advance(SCENE_SECONDS)
+            self._uninstall()
+        return self._outcome
+
+    def _install(self, stack: ExitStack) -> None:
+        scene = self._scene
+        redis = stack.enter_context(run_redis(self._clock))
+        queue: Queue | None = None
+        if scene.bullmq_version:
+            queue = self._bullmq = BullMq(redis, scene.bullmq_version)
+        elif scene.uses_queue:
+            queue = stack.enter_context(closing(OwnQueue(redis)))
+        self._clients = Clients(self._cluster, redis, queue, self._clock)
+        self._controller = stack.enter_context(
+            Controller(scene, self._cluster, self._clients, redis, self._clock).installed()
+        )
+        self._checks = Checks(
+            scene,
+            self._situation,
+            cluster=self._cluster,
+            clients=self._clients,
+            controller=self._controller,
+            clock=self._clock,
+            report=self._report,
+        )
+
+    def _schedule(self) -> None:
         scene = self._scene
         random = Random(f"phases {scene.seed}")
+        for event in scene.events:
+            self._clock.call_later(event.at, partial(self._apply, event, is_begun=True))
+            if event.seconds and event.kind != "requests" and event.at + event.seconds < SCENE_SECONDS:
+                self._clock.call_later(event.at + event.seconds, partial(self._apply, event, is_begun=False))
         self._repeat(0.0, TICK_SECONDS, self._tick)
         self._repeat(0.5, 1.0, self._serve)
         self._repeat(random.uniform(0, SYNC_SECONDS), SYNC_SECONDS, self._autoscalers.sync_hpa)
         self._repeat(random.uniform(0, scene.scrape_seconds), scene.scrape_seconds, self._scrape)
         if scene.trigger:
             self._repeat(random.uniform(0, scene.polling_seconds), scene.polling_seconds, self._autoscalers.poll_keda)
-        for event in scene.events:
-            self._clock.call_later(event.at, partial(self._begin, event))
-            if event.at + event.seconds < SCENE_SECONDS:
-                self._clock.call_later(event.at + event.seconds, partial(self._end, event))
-        self._clock.advance(SCENE_SECONDS)
-        self._uninstall()
-        return self._outcome
 
     def _repeat(self, first_seconds: float, period_seconds: float, step: Callable[[], None]) -> None:
         def run() -> None:
@@ -97,26 +113,35 @@ class _Player:
         self._outcome.sleeps += not after
         self._outcome.wakes += not before
         self._outcome.peak_replicas = max(self._outcome.peak_replicas, after)
-        if self._controller.is_running and (self._scene.reads_trimtab or not self._scene.trigger):
-            self._check_stop(is_stopped=was_ranked and not after)
-            self._check_pause(before, after)
+        self._checks.check_scaling(before, after, was_ranked=was_ranked)
 
     # Steps
 
     def _tick(self) -> None:
         self._controller.tick()
-        if plan := self._controller.plan:
-            ranked = len(self._clients.ranked_pods)
-            self._log(f"number {plan.desired_replicas}, {ranked} ranked: {plan.sentence()}" if self._show else "")
+        self._turned_on = ()
+        self._read_writes()
+        self._checks.check_number()
+        policy = self._controller.policy
+        self._clients.follow_ranking = policy is not None and policy.spec.mode == "enforce"
+        if self._show and self._controller.is_running:
+            plan = self._controller.plan
+            decision = f"number {plan.desired_replicas}, {plan.sentence()}" if plan else "no policy"
+            self._log(f"{len(self._clients.ranked_pods)} ranked, limit {self._clients.limit}, {decision}")
+
+    def _read_writes(self) -> None:
+        self._clients.refresh()
+        self._checks.check_writes()
 
     def _serve(self) -> None:
-        """Dispatch the waiting requests. As in the controller, the first that asks for a server causes a tick."""
+        """Dispatch the waiting requests, and run the per-second loop if it has anything new to see."""
         self._clients.dispatch()
-        is_asked = bool(self._clients.waiting) and self._clients.read_callers().wait
-        if is_asked and not self._was_asked and self._controller.policy.spec.sleeps:
-            self._tick()
-        self._was_asked = is_asked
-        self._check_waits()
+        inputs = len(self._clients.waiting), self._clients.count_running(), len(self._cluster.ready_pods)
+        if inputs != self._turned_on:
+            self._turned_on = inputs
+            if self._controller.turn():
+                self._tick()
+        self._checks.check_second()
 
     def _scrape(self) -> None:
         self._scraped_number = self._read_number()
@@ -129,77 +154,69 @@ class _Player:
             return self._clients.count_running() / SLOTS
         return self._read_number() if self._scene.trigger == "direct" else self._scraped_number
 
-    def _begin(self, event: Event) -> None:
-        self._log(str(event))
-        if event.kind == "requests":
-            self._clients.waiting += [Request(self._clock.time(), event.seconds) for _ in range(int(event.detail))]
-        elif event.kind == "pause":
-            self._set_pause(event.detail)
-        elif event.kind == "edit":
-            self._edit(event.detail)
-        else:
-            self._controller.stop()
+    # Events
 
-    def _end(self, event: Event) -> None:
-        if event.kind == "pause":
-            self._set_pause("")
-        elif event.kind == "edit":
-            self._edit("")
-        elif event.kind == "restart":
-            self._controller.start()
-            self._edited_at = self._paused_at = self._clock.time()  # it may only now learn of either
+    def _apply(self, event: Event, *, is_begun: bool) -> None:
+        self._log(str(event) if is_begun else f"end of {event.kind}")
+        self._turned_on = ()
+        situation = self._situation
+        detail = event.detail if is_begun else ""
+        match event.kind:
+            case "requests":
+                self._send(event)
+            case "pause":
+                self._set_pause(detail)
+            case "edit":
+                self._controller.edit(detail)
+                situation.edit = detail
+                situation.edited_at = self._clock.time()
+            case "restart" if is_begun:
+                self._controller.stop(is_killed=detail == "killed")
+                self._read_writes()
+            case "restart":
+                self._controller.start()
+                situation.edited_at = situation.paused_at = self._clock.time()  # it may only now learn of either
+            case "denial":
+                self._controller.deny(detail)
+            case "outage":
+                self._cluster.is_down = is_begun
+            case "trigger":
+                situation.is_other_trigger_active = self._autoscalers.is_other_trigger_active = is_begun
+            case _:
+                self._operate_bullmq(event, is_begun=is_begun)
+
+    def _send(self, event: Event) -> None:
+        number, _, kind = event.detail.partition(" ")
+        self._clients.send(int(number), event.seconds, kind)
+
+    def _operate_bullmq(self, event: Event, *, is_begun: bool) -> None:
+        if event.kind == "queue pause":
+            self._bullmq.set_paused(is_paused=is_begun)
+            self._situation.is_queue_paused = is_begun
+        else:
+            self._bullmq.set_limit(int(event.detail))
+            self._situation.persons_limit = self._clients.limit = int(event.detail)
 
     def _set_pause(self, pause: str) -> None:
-        name, _, value = (pause or self._pause).partition("=")
+        name, _, value = (pause or self._situation.pause).partition("=")
         self._cluster.annotate(name, value if pause else None)
-        self._pause = pause
-        self._paused_at = self._clock.time()
-
-    def _edit(self, edit: str) -> None:
-        self._controller.edit(edit)
-        self._edited_at = self._clock.time()
-
-    # Checks
-
-    def _check_stop(self, *, is_stopped: bool) -> None:
-        """No ranked server is stopped for idleness. A number that an earlier policy has published is excused."""
-        spec = self._controller.policy.spec
-        is_in_force = self._clock.time() - self._edited_at > self._lag_seconds
-        if is_stopped and spec.sleeps and spec.mode is Mode.ENFORCE and is_in_force:
-            self._report("stopped", "a server was stopped while it was in the ranking")
-
-    def _check_pause(self, before: int, after: int) -> None:
-        """A pause holds, once it has reached the autoscaler. An HPA still scales a running workload."""
-        is_in_force = bool(self._pause) and self._clock.time() - self._paused_at > self._lag_seconds
-        is_decided_by_trimtab = self._scene.reads_trimtab or not (before and after)
-        is_allowed = self._pause.endswith(("=out", "-out=true") if after < before else ("=in", "-in=true"))
-        if is_in_force and is_decided_by_trimtab and not is_allowed:
-            self._report("pause", f"the replicas went from {before} to {after} under {self._pause}")
-
-    def _check_waits(self) -> None:
-        """A waiting request gets a server, or a hold says why not."""
-        plan = self._controller.plan
-        now = self._clock.time()
-        if not self._clients.waiting:
-            return
-        is_limit_left_over = not self._clients.follow_ranking and self._clients.is_queue_stopped
-        if plan is None or is_limit_left_over or any(hold.reason.code.name in EXPLAINING_HOLDS for hold in plan.holds):
-            self._explained_at = now
-        since = max(self._clients.waiting[0].arrived_at, self._explained_at, self._edited_at)
-        longest_seconds = SETTLE_SECONDS + 2 * self._lag_seconds + self._scene.startup_seconds
-        if now - since > longest_seconds:
-            self._report("starved", f"a request has waited for {longest_seconds:.0f} s, and no hold says why")
+        self._situation.pause = pause
+        self._situation.paused_at = self._clock.time()
 
     def _uninstall(self) -> None:
-        """An uninstall ends, at the latest after the pause, and leaves nothing asleep that only Trimtab could wake."""
+        """An uninstall ends, at the latest after the pause, and leaves nothing stopped that depends on Trimtab."""
+        self._controller.deny("")
         failures = self._controller.uninstall()
-        if failures and self._pause:
+        if failures and self._situation.pause:
             self._set_pause("")
             failures = self._controller.uninstall()
+        self._read_writes()
         annotations = self._cluster.read_scaler()["metadata"].get("annotations", {})
         failures += [f"{name} is left" for name in annotations if name.startswith("trimtab/policy")]
         if not self._cluster.pods and self._scene.trigger != "servers":
             failures.append("the workload is left asleep")
+        if self._clients.limit == 0:
+            failures.append("the queue is left with a limit of 0")
         if failures:
             self._report("uninstall", failures[0])
 
