@@ -107,8 +107,14 @@ class _Client:
     def register_script(self, script: str) -> _Script:
         return _Script({PUBLISH_SCRIPT: self.publish, LIMIT_SCRIPT: self._limit}.get(script, lambda **_: 0))
 
-    def hset(self, key: str, name: str, value: str) -> None:
-        self._store.values.setdefault(key, {})[name] = value
+    def hset(self, key: str, name: str = "", value: str = "", mapping: dict[str, str] | None = None) -> None:
+        self._store.values.setdefault(key, {}).update(mapping or {name: value})
+
+    def hgetall(self, key: str) -> dict[str, str]:
+        return dict(self._store.values.get(key, {}))
+
+    def hmget(self, key: str, names: Sequence[str]) -> list[str | None]:
+        return [self.hgetall(key).get(name) for name in names]
 
     def hdel(self, key: str, name: str) -> None:
         self._store.values.get(key, {}).pop(name, None)
