@@ -61,6 +61,19 @@ def test_a_trial_is_kept_only_on_evidence(rules, limits, previous, tried, expect
     assert outcome(rules, limits, previous, tried) == expected
 
 
+@pytest.mark.parametrize(("backlog", "expected"), [(1.0, "undone"), (0.0, "kept")], ids=["held back", "drained"])
+def test_an_unused_increase_is_undone_only_if_a_gateway_still_holds_requests_back(backlog, expected):
+    previous = replace(seen(), backlog=1.0, throughput=5.0)
+    assert outcome(ADAPTIVE, (20, 28), previous, replace(previous, usage=0.7, backlog=backlog)) == expected
+
+
+def test_a_trial_reports_the_measured_throughput_whatever_the_sampled_usage():
+    previous = replace(seen(), throughput=5.0)
+    trial = Trial(Goal.THROUGHPUT, 0.0, 20, previous)
+    state = step(ADAPTIVE, ConcurrencyState(28, 4, trial=trial), replace(previous, throughput=5.5))
+    assert state.last_trial == "tried 28 instead of 20: 10 % more throughput, same latency"
+
+
 @pytest.mark.parametrize(("failures", "expected"), [(10, "waits"), (50, "undone"), (900, "goes lower")])
 def test_unchanged_errors_end_a_decrease_unless_most_attempts_fail(failures, expected):
     assert outcome(PLAIN, (20, 14), seen(failures=failures), seen(failures=failures), Goal.ERRORS) == expected
