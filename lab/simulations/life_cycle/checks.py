@@ -134,7 +134,7 @@ class Checks:
     @property
     def _has_demand(self) -> bool:
         """Whether a request or job waits that a server could take."""
-        return bool(self._clients.waiting) and not self._situation.is_queue_paused
+        return self._clients.has_due_requests and not self._situation.is_queue_paused
 
     @property
     def _is_quiet(self) -> bool:

@@ -62,6 +62,11 @@ class Clients:
         """The ready pods in the ranking."""
         return [pod for pod in self._cluster.ready_pods if pod.name in self._ranked]
 
+    @property
+    def has_due_requests(self) -> bool:
+        """Whether a request waits, or a delayed job is due that no worker has promoted yet."""
+        return bool(self.waiting) or any(request.arrived_at <= self._clock.time() for request in self._delayed)
+
     def refresh(self) -> None:
         """Read the ranking and the limit."""
         text = self._redis.get(Keys(KEY).ranking)
