@@ -19,6 +19,8 @@ TICK_SECONDS = 15
 SYNC_SECONDS = 15
 EXPLAINING_HOLDS = frozenset({"Paused", "CannotSleep", "AtZero"})
 """The reason codes that tell a user why no server starts."""
+HPA_WINDOW_SECONDS = 300
+"""An HPA without a `behavior` asks for its highest recommendation of this time, even if that adds replicas."""
 RETRY_TICKS = 6
 """The ticks that a sleep may stay announced beyond the time that stopping the servers takes."""
 
@@ -69,6 +71,8 @@ class Checks:
         self._clock = clock
         self._report = report
         self._true_since: dict[str, float] = {}
+        self._last_had_at: dict[int, float] = {}
+        """By a number of replicas: when the workload last had it."""
         self._ranked_since = inf
         self._last_ranked_seconds = 0.0
         self._was_unranked = False
@@ -81,6 +85,7 @@ class Checks:
 
     def check_second(self) -> None:
         """Check what must not last."""
+        self._last_had_at[len(self._cluster.pods)] = self._clock.time()
         self._check_waits()
         self._check_queue()
         self._check_ranking()
@@ -176,6 +181,8 @@ class Checks:
 
     def _check_pause(self, before: int, after: int) -> None:
         """A pause holds, once it has reached the autoscaler. An HPA still scales a running workload."""
+        if self._is_hpa_rebound(before, after):
+            self._situation.paused_at = self._clock.time()  # Trimtab's number must catch up with the replicas again
         pause = self._situation.pause
         is_in_force = bool(pause) and self._clock.time() - self._situation.paused_at > self._lag_seconds
         is_decided_by_trimtab = self._scene.reads_trimtab or not (before and after)
@@ -184,6 +191,13 @@ class Checks:
         is_other_triggers = self._scene.second_trigger and pause.startswith("trimtab/") and (before, after) == (0, 1)
         if is_in_force and is_decided_by_trimtab and not is_allowed and not is_other_triggers:
             self._report("pause", f"the replicas went from {before} to {after} under {pause}")
+
+    def _is_hpa_rebound(self, before: int, after: int) -> bool:
+        """Return whether the HPA restores replicas that it has recently had, although Trimtab asks for no more."""
+        plan = self._controller.plan
+        asks_for_no_more = plan is not None and plan.desired_replicas is not None and plan.desired_replicas <= before
+        was_recent = self._clock.time() - self._last_had_at.get(after, -inf) <= HPA_WINDOW_SECONDS
+        return 0 < before < after and asks_for_no_more and was_recent
 
     def _check_waits(self) -> None:
         """A waiting request gets a server, or a hold says why not."""
