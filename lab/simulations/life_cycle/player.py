@@ -206,10 +206,13 @@ class _Player:
     def _uninstall(self) -> None:
         """An uninstall ends, at the latest after the pause, and leaves nothing stopped that depends on Trimtab."""
         self._controller.deny("")
+        was_asleep = not self._cluster.pods
         failures = self._controller.uninstall()
         if failures and self._situation.pause:
             self._set_pause("")
             failures = self._controller.uninstall()
+        if was_asleep:  # KEDA also follows an observed policy to zero, and then the uninstall must wake the workload
+            self._cluster.has_writes = False
         self._read_writes()
         annotations = self._cluster.read_scaler()["metadata"].get("annotations", {})
         failures += [f"{name} is left" for name in annotations if name.startswith("trimtab/policy")]
