@@ -169,8 +169,9 @@ class Concurrency(Section):
     )
     perInstance: Annotated[int, Field(ge=1, le=10_000)] = Field(
         5,
-        description="Requests in flight per ready instance. If set, the gateway also limits each server's "
-        "predictions to it, unless `queue`, `adaptive` or a higher `min` is set.",
+        description="Requests in flight per ready instance. If you set this field, it also sets each server's "
+        "slots: the predictions that the gateway sends to the server at once. The field sets no slots with `queue`, "
+        "`output`, `adaptive`, a `min` above `perInstance` or `routing.balancer: envoy`, or without `routing`.",
     )
     min: Annotated[int, Field(ge=1, le=MAX_LIMIT)] = Field(1, description="Lower bound of the limit.")
     max: Annotated[int, Field(ge=1, le=MAX_LIMIT)] = Field(
