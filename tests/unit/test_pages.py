@@ -131,8 +131,8 @@ SITE = yaml.safe_load((ROOT / "mkdocs.yml").read_text())
 @pytest.mark.parametrize("link", RELEASED_LINKS)
 def test_a_link_that_a_release_prints_leads_to_a_page_or_a_redirect(link):
     redirects = SITE["plugins"][1]["redirects"]["redirect_maps"]
-    if link in redirects:  # a repository has no redirects, so the manual's index names the new place
-        assert f"[`{link}`]({redirects[link]})" in (ROOT / "docs" / "README.md").read_text()
+    if link in redirects:  # a repository has no redirects, so the changelog names the new place
+        assert f"[`{link}`](docs/{redirects[link]})" in (ROOT / "CHANGELOG.md").read_text()
     page, _, anchor = redirects.get(link, link).partition("#")
     assert {anchor} <= {"", *anchors(ROOT / "docs" / page)}
 
