@@ -19,8 +19,9 @@ def install_random_model() -> None:
     install_vllm()
     if not (FOLDER / "model.safetensors").exists():
         command = [PYTHON, APPS / "random_model.py", FOLDER]
+        env = {"HF_HUB_OFFLINE": "1"}
         try:
-            subprocess.run(command, env={"HF_HUB_OFFLINE": "1"}, check=True, timeout=TIMEOUT_SECONDS)  # noqa: S603
+            subprocess.run(command, env=env, check=True, timeout=TIMEOUT_SECONDS)  # noqa: S603 - the lab's own script
         except subprocess.SubprocessError as error:
             raise LabError(f"cannot write the model: {error}") from error
 
