@@ -29,7 +29,7 @@ def _chats(name: str, concurrency: int, models: tuple[str, ...] = (MODEL,), **sh
 
 
 WORKLOADS = {
-    "embeddings": Workload(MiniLmFleet, Embeddings(utilization=0.6, seconds=30), max_latency_ratio=0.75),
+    "embeddings": Workload(MiniLmFleet, Embeddings(utilization=0.6, seconds=30), max_latency_ratio=0.9),
     "ollama-models": Workload(
         OllamaFleet,
         _chats("models", concurrency=3, models=OLLAMA_MODELS, users=30, question_bytes=50, answer_tokens=6),

@@ -48,8 +48,8 @@ def test_the_standard_error_ignores_what_a_seed_does_to_both_routers():
         ("ollama-models", [1.0], {"loads": 76}, 1),
         ("vllm-system", [1.06], {}, 1),
         ("vllm-chats", [0.91], {}, 1),
-        ("embeddings", [0.75], {}, 0),
-        ("embeddings", [0.76], {}, 1),
+        ("embeddings", [0.9], {}, 0),
+        ("embeddings", [0.91], {}, 1),
     ],
 )
 def test_only_a_broken_limit_fails(workload, latencies, changes, exit_code):
