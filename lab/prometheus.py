@@ -121,7 +121,8 @@ class PrometheusServer(Service):
             self._command,
             log=self.folder / "prometheus.log",
             folder=self.folder,
-            env={**os.environ, "GOGC": "50", "GOMAXPROCS": "2"},
+            # Its heap is small, so collecting garbage less often costs little memory, and saves CPU time.
+            env={**os.environ, "GOGC": "400", "GOMAXPROCS": "2"},
             # With basic authentication, even the readiness endpoint returns 401.
             ready=http_ready(f"{self.url}/-/ready", statuses=(200, 401)),
         )
