@@ -32,15 +32,13 @@ def _pending_change_is_not_written(world, controller):
     assert everything_stored(world) == before
 
 
-def test_plan_prints_the_change_with_its_reason(world, capsys):
+def test_plan_prints_the_change_with_its_reason_as_text_and_as_json(world, capsys):
     assert plan(world.settings(), as_json=False, clock=world.clock) == 0
     printed = capsys.readouterr()
     assert printed.err == ""
     assert "10 -> 11" in printed.out
     assert "below the policy's floor 11" in printed.out
 
-
-def test_plan_as_json_lists_the_change(world, capsys):
     assert plan(world.settings(), as_json=True, clock=world.clock) == 0
     changes = {one["policy"]: one["changes"] for one in json.loads(capsys.readouterr().out)["plans"]}
     (change,) = changes[world.chat]
@@ -56,15 +54,13 @@ def test_dry_run_logs_its_decision_as_not_applied(world, controller):
     assert decision["applied"] is False
 
 
-def test_status_prints_the_bounds_in_force(world, capsys):
+def test_status_prints_what_is_in_force_as_text_and_as_json(world, capsys):
     assert status(world.settings(), as_json=False, watch_seconds=None, clock=world.clock) == 0
     printed = capsys.readouterr()
     assert printed.err == ""
     assert world.chat in printed.out
     assert "3-10 replicas, now 3" in printed.out
 
-
-def test_status_as_json_has_the_limit_ranking_and_hpa_of_each_policy(world, capsys):
     assert status(world.settings(), as_json=True, watch_seconds=None, clock=world.clock) == 0
     state = {one["policy"]: one for one in json.loads(capsys.readouterr().out)["policies"]}
     assert state[world.chat]["limit"] == 15

@@ -73,6 +73,7 @@ def test_batching_servers_whose_sleep_covers_their_requests_shrink_after_a_peak(
     assert (outcome.endings["cut"], outcome.faults) == (0, [])
 
 
+@pytest.mark.slow(except_for=["150-False-comfyui"])
 @pytest.mark.parametrize("kind", ["task", "comfyui"])
 @pytest.mark.parametrize(("pre_stop_seconds", "is_cut"), [(0, True), (150, False)])
 def test_tasks_are_fetched_from_a_terminating_pod_during_its_sleep(monkeypatch, kind, pre_stop_seconds, is_cut):
@@ -128,6 +129,7 @@ def test_growth_without_a_named_target_is_reported(monkeypatch):
     assert play(replace(IDLE, adopted_metrics="memory")).faults == ["stuck", "grew"]
 
 
+@pytest.mark.slow
 def test_a_fleet_that_cannot_shrink_is_reported(monkeypatch):
     monkeypatch.setattr(Deployment, "scale", lambda *_: None)
     assert play(SHORT).faults == ["stuck"]

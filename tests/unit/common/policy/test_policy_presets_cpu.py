@@ -160,6 +160,7 @@ def test_cpu_usage_is_complete_or_absent(ask, life, expected):
     ask(life, [(f"round({CPU}, 0.001)", at, number) for at, number in expected.items()])
 
 
+@pytest.mark.slow(except_for=["young", "restarted at once", "the kubelet lost for a minute"])
 @needs_promtool
 @pytest.mark.parametrize("life", [life for life, _ in LIVES.values()], ids=LIVES)
 def test_capacity_is_never_overestimated(ask, life):

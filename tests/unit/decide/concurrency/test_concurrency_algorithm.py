@@ -22,6 +22,13 @@ def steps(limits):
     return [limit for limit, _ in groupby(limits)]
 
 
+@pytest.mark.slow(
+    except_for=[
+        "no SLO-from far too high-each second",
+        "loose SLO-from far too high-each second",
+        "loose SLO-from far too low-each tick",
+    ]
+)
 @both_loops
 @pytest.mark.parametrize("per_instance", [1, 30], ids=["from far too low", "from far too high"])
 @pytest.mark.parametrize("slo", [None, "60s"], ids=["no SLO", "loose SLO"])

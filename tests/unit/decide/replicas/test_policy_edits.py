@@ -39,6 +39,8 @@ REPLICAS = 6
 COUNTER_OFFSET = 5e6
 TOKEN_SCALE = 4.0
 """A custom query for tokens counts something else than the preset's, such as characters."""
+SCALING_INPUTS = ("spec.interval", "spec.mode", "spec.instances", "spec.signals", "spec.slo", "spec.scaling")
+"""The fields whose edits stay in the fast tier, because scaling rules depend on them."""
 OMIT = object()
 
 
@@ -401,7 +403,7 @@ def test_the_unedited_fleet_is_steady_and_its_minimum_is_set_by_demand(fleet):
             fleet,
             edit,
             id=f"{fleet}-{edit.path}-{edit.expect.__name__}",
-            marks=() if fleet == edit.fleets[0] else pytest.mark.slow,
+            marks=() if fleet == edit.fleets[0] and edit.path.startswith(SCALING_INPUTS) else pytest.mark.slow,
         )
         for edit in EDITS
         for fleet in edit.fleets

@@ -39,6 +39,7 @@ async def drain_the_busy_server(servers):
     await asyncio.sleep(2.0)
 
 
+@pytest.mark.slow(except_for=["one gateway-slots", "another gateway through Redis-slots and an SLO"])
 @pytest.mark.parametrize("flags", [[], ["--slo=latency=100s"]], ids=["slots", "slots and an SLO"])
 @pytest.mark.parametrize("gateways", [1, 2], ids=["one gateway", "another gateway through Redis"])
 def test_the_other_server_answers_while_a_render_drains(flags, gateways):

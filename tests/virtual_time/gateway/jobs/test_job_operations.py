@@ -62,8 +62,18 @@ CALLS = [
     *("POST /{failed}/retry", "POST /{queued}/cancel", "POST /retry?all=true", "POST /retry?tenant=red"),
     *("POST /cancel?all=true", "POST /cancel?batch=batch_1", "POST /cancel?batch=batch_1&tenant=red"),
 ]
+CALLS_FOR_ANOTHER_TENANT = ("GET ?tenant=red", "GET /{queued}?tenant=red", "POST /cancel?batch=batch_1&tenant=red")
+FAST_CASES = [
+    *(f"{caller}-{call}" for caller in ("owner", "other tenant") for call in CALLS),
+    *(
+        f"{caller}-{call}"
+        for caller in ("admin", "file without roles", "claims to be admin", "no keys on a shared Redis")
+        for call in CALLS_FOR_ANOTHER_TENANT
+    ),
+]
 
 
+@pytest.mark.slow(except_for=FAST_CASES)
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize(
     ("caller", "is_allowed"),

@@ -57,6 +57,7 @@ def minimums(ticks):
     return [tick.low for tick in ticks]
 
 
+@pytest.mark.slow(except_for=["inner calls were counted", "errors were unseen"])
 @pytest.mark.parametrize(
     ("preset", "ratio", "errors"),
     [("bentoml", 2.0, 0.0), ("bentoml", 1.0, 0.0), ("opentelemetry", 1 / 3, 0.0), ("kserve", 1.0, 0.03)],

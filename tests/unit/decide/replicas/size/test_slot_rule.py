@@ -162,6 +162,7 @@ def test_replicas_stay_until_their_last_jobs_end(slots: int) -> None:
     assert run.sizes[-1] == 1
 
 
+@pytest.mark.slow(except_for=["stated-3s", "unknown-20s"])
 @pytest.mark.parametrize(("seconds", "within"), [(3.0, 30.0), (20.0, 45.0)], ids=["3s", "20s"])
 @pytest.mark.parametrize("knows_slots", [True, False], ids=["stated", "unknown"])
 def test_a_sixfold_step_gets_its_replicas_at_once(seconds: float, within: float, knows_slots: bool) -> None:

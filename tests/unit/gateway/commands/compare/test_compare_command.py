@@ -46,6 +46,7 @@ def compare(monkeypatch, capsys):
     return run
 
 
+@pytest.mark.slow(except_for=["adapter", "one shared context"])
 @pytest.mark.parametrize(
     ("servers", "concurrency", "tokens"),
     [
