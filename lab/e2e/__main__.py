@@ -15,9 +15,10 @@ from lab.cluster.binaries import find_binaries
 from lab.e2e.commands import E2eError
 from lab.e2e.images import build_images
 from lab.e2e.node import KUBECONFIG
-from lab.e2e.options import PREVIOUS_RELEASE, Options, parse_options
+from lab.e2e.options import Options, parse_options
 from lab.e2e.paths import LOGS, OUTPUT, PACKAGE, PREVIOUS_SOURCE, ROOT, STATE
 from lab.e2e.source import copy_revision, copy_work_tree
+from lab.revisions import PREVIOUS_REVISION
 
 KUBERNETES_PROGRAMS = ("kube-controller-manager", "kube-scheduler", "kubelet", "kube-proxy", "helm")
 
@@ -49,7 +50,7 @@ def _build_and_run(options: Options) -> int:
     else:
         copy_work_tree(options.tree)
     if options.has_upgrade:
-        copy_revision(PREVIOUS_RELEASE, PREVIOUS_SOURCE)
+        copy_revision(PREVIOUS_REVISION, PREVIOUS_SOURCE)
     build_images(options)
 
     cluster_env = {"PATH": search_path, "KUBECONFIG": str(KUBECONFIG), "KUBECACHEDIR": str(STATE / "kubectl")}

@@ -11,7 +11,6 @@ from pathlib import Path
 from lab.e2e.paths import ROOT
 
 SUITES = ("gateway", "scaling", "demand", "blocking", "bare")
-PREVIOUS_RELEASE = "666efbb1"
 INSTALLS = ("quickstart", "helm")
 OUTAGES = ("none", "controller", "prometheus", "redis", "all")
 """Redis restarts empty, so it goes down after the outages in which its stale ranking matters."""

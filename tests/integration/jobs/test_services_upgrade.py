@@ -33,6 +33,8 @@ STORES = [
     ("dcabd539", "shared-redis"),
     ("666efbb1", "state-dir"),
     ("666efbb1", "shared-redis"),
+    ("5e02003a", "state-dir"),
+    ("5e02003a", "shared-redis"),
 ]
 STORED_PORTS = {"images": 8001, "speech": 8002, "east": 8003, "west": 8004}
 STORED_RECEIVERS = {
@@ -41,6 +43,7 @@ STORED_RECEIVERS = {
     "961051fb": b"http://127.0.0.1:28772",
     "dcabd539": b"http://127.0.0.1:28773",
     "666efbb1": b"http://127.0.0.1:28774",
+    "5e02003a": b"http://127.0.0.1:28775",
 }
 SECRET = b"test data, and not a real secret"
 PADDING = "large enough for a file " * 1700

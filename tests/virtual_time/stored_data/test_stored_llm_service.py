@@ -42,6 +42,7 @@ class Release:
     ranking_seq: int
     ports: tuple[int, int]
     replicas: int | None = None
+    max_limit: int | None = None
 
     @property
     def folder(self) -> Path:
@@ -60,6 +61,7 @@ RELEASES = (
     Release("961051fb", ranking_seq=2, ports=(16102, 16103)),
     Release("dcabd539", ranking_seq=2, ports=(16388, 16389)),
     Release("666efbb1", ranking_seq=2, ports=(12051, 12052)),
+    Release("5e02003a", ranking_seq=2, ports=(15748, 15749), max_limit=4),
 )
 
 
@@ -99,7 +101,11 @@ def test_stored_ranking_is_parsed_with_both_token_targets(release, dump):
     ranking = stored_ranking(dump)
     assert (ranking.seq, ranking.limit, ranking.llm, ranking.prefix_aware) == (release.ranking_seq, 4, True, True)
     assert ranking.admission == Admission(
-        first_token_seconds=2.0, inter_token_seconds=0.1, max_wait_seconds=1.0, queue="model_requests"
+        first_token_seconds=2.0,
+        inter_token_seconds=0.1,
+        max_wait_seconds=1.0,
+        queue="model_requests",
+        max_limit=release.max_limit,
     )
     assert servers(ranking) == [(f"http://127.0.0.1:{port}", 0.5, 499968) for port in release.ports]
 
