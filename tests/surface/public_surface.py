@@ -2,8 +2,8 @@
 
     .venv/bin/python tests/surface/public_surface.py
 
-adds new entries to `surface.txt` before each release. An entry may be removed only if `breaks.txt` lists it, with
-the reason.
+writes those that the manual shows to `surface.txt` before each release. Such an entry may be removed only if
+`breaks.txt` lists it, with the reason.
 """
 
 from __future__ import annotations
@@ -23,12 +23,11 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from manual_names import Manual
+
 HERE = Path(__file__).parent
 ROOT = Path.cwd() if __name__ == "__main__" else HERE.parents[1]
-INTERNAL_INTEGRATIONS = ("prompts", "responses_api", "target", "transport")
 Entries = Iterator[tuple[str, str]]
-PROMISED = ("trimtab", "trimtab.balancer", "trimtab.queue")
-"""Modules whose `__all__` is the promise; of the others below, each name that they define."""
 
 
 def _enum_call(value, names=None, *, module=None, qualname=None, type=None, start=1, boundary=None):  # noqa: A002 - enum's own
@@ -40,23 +39,18 @@ def _enum_call(value, names=None, *, module=None, qualname=None, type=None, star
 
 def library() -> Entries:
     """Each name with its arguments and what is public in it."""
-    for module in PROMISED:
+    reference = import_module("hack.reference.python_api")
+    for module in reference.EXPORTING_MODULES:
         home = import_module(module)
         for name in home.__all__:
             yield from described(f"{module}.{name}", getattr(home, name))
-    ticket = described("Ticket", import_module("trimtab.balancer.ticket").Ticket)  # what `pick` returns
-    yield from ((name, said) for name, said in ticket if not name.startswith("Ticket("))
-    folder = Path(import_module("trimtab.integrations").__file__ or "").parent
-    adapters = [
-        f"integrations.{path.stem}" for path in folder.glob("[a-z]*.py") if path.stem not in INTERNAL_INTEGRATIONS
-    ]
-    for module in ("trimtab.errors", "trimtab.contract", *(f"trimtab.{name}" for name in adapters)):
+    for module in reference.INTEGRATIONS:
         yield module, "module"
-        with suppress(ImportError):  # litellm is in no environment of the project
-            for name, value in vars(import_module(module)).items():
-                own = getattr(value, "__module__", None) == module or (name.isupper() and isinstance(value, int | str))
-                if own and not name.startswith("_"):
-                    yield from described(f"{module}.{name}", value)
+        for name, value in vars(import_module(module)).items():
+            if getattr(value, "__module__", None) == module and not name.startswith("_"):
+                yield from described(f"{module}.{name}", value)
+    if (ROOT / "trimtab/integrations/litellm.py").exists():  # LiteLLM is in no environment of the project
+        yield "trimtab.integrations.litellm", "module"
 
 
 def described(name: str, value: Any) -> Entries:
@@ -69,7 +63,7 @@ def described(name: str, value: Any) -> Entries:
     yield name, f"error, also {', '.join(errors)}" if errors else "class"
     if issubclass(value, Enum):
         yield from arguments(name, _enum_call)
-    elif not errors and (not is_dataclass(value) or value.__module__ == "trimtab.contract"):  # others are ours to make
+    elif not errors and not is_dataclass(value):  # users do not construct the others
         yield from arguments(name, value)
     ours = [base for base in value.__mro__ if base.__module__.startswith("trimtab")]
     made = re.findall(r"\bself\.([a-z]\w*)(?::[^=\n]+)? = ", "".join(map(inspect.getsource, ours)))
@@ -151,8 +145,8 @@ def policies() -> Entries:
     """Each field with its type, range and default."""
     schema = import_module("trimtab_common.policy.jsonschema").policy_schema()
     shared = schema["definitions"]
-    yield from below("LoadPolicy", shared.get("LoadPolicy", schema), shared)  # earlier releases have only this kind
-    yield from below("GpuPool", shared.get("GpuPool", {}), shared)
+    yield from below("LoadPolicy", shared["LoadPolicy"], shared)
+    yield from below("GpuPool", shared["GpuPool"], shared)
 
 
 def profiles() -> Entries:
@@ -365,11 +359,13 @@ def breaks(before: Mapping[str, str], now: Mapping[str, str]) -> dict[str, str]:
 
 
 def record() -> None:
-    """Add today's surface to `surface.txt`. An entry that now accepts more is promised in its wider form."""
+    """Write what the manual shows to `surface.txt`. An unexplained break stays there, so that the test still fails."""
     today = surface()
     recorded = read(HERE / "surface.txt")
     broken = breaks(recorded, today).keys() - read(HERE / "breaks.txt").keys()
-    promised = today | {name: recorded[name] for name in broken if name in recorded}
+    manual = Manual(ROOT)
+    documented = {name: description for name, description in today.items() if manual.shows(name)}
+    promised = documented | {name: recorded[name] for name in broken if name in recorded}
     lines = (f"{name}: {description}\n" for name, description in sorted(promised.items()))
     (HERE / "surface.txt").write_text("".join(lines), encoding="utf-8")
 

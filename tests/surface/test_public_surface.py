@@ -1,6 +1,7 @@
-"""Everything that an earlier release offered publicly is still available."""
+"""Everything that the manual of the last release shows is still available."""
 
 import pytest
+from manual_names import Manual
 from public_surface import HERE, breaks, read, surface
 
 
@@ -44,3 +45,39 @@ def test_incompatible_changes_are_detected_as_breaks(now, found):
 )
 def test_a_field_may_gain_types_but_not_lose_or_narrow_them(now, is_break):
     assert bool(breaks({"f": "integer minimum 1 or null default 2"}, {"f": now})) is is_break
+
+
+@pytest.mark.parametrize(
+    ("name", "is_shown"),
+    [
+        ("reason Backlog", True),
+        ("reason Paused", True),
+        ("reason Busy", False),
+        ("make test", True),
+        ("make test-slow", False),
+        ("make tes", False),
+        ("trimtab:{NAMESPACE/NAME}:ranking", True),
+        ("trimtab:{NAMESPACE/NAME}:fence", False),
+        ("trimtab:{NAMESPACE/NAME}:queue:QUEUE:3:leases", True),
+        ("trimtab:{NAMESPACE/NAME}:queue:QUEUE:leases", False),
+        ("x-trimtab-tenant", True),
+        ("x-trimtab-peer", False),
+        ("trimtab.queue.Job.id", True),
+        ("trimtab.queue.Job.json(strict)", True),
+        ("trimtab.queue.Job.depth", False),
+        ("trimtab.queue.Protocol", False),
+        ("trimtab serve --slots", True),
+    ],
+)
+def test_only_what_the_manual_shows_is_promised(tmp_path, name, is_shown):
+    pages = {
+        "README.md": "Run `make test`. Busy servers report `Backlog`. Send `X-Trimtab-Tenant`.",
+        "CONTRIBUTING.md": "Run `make test-slow`.",
+        "docs/metrics.md": "Reasons include Paused.",
+        "docs/redis.md": "`trimtab:{models/llm}:ranking` and `P:3:leases`",
+        "docs/python-api.md": "### Job\n\n- `id`\n\n#### Job.json\n\n### QueueFull\n\n- `depth`\n",
+    }
+    (tmp_path / "docs").mkdir()
+    for page, text in pages.items():
+        (tmp_path / page).write_text(text)
+    assert Manual(tmp_path).shows(name) is is_shown
