@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 from support.socket_timeouts import SocketTimeouts
 from support.stored_data import leaves, restore_key, tick_without_metrics, unmigrated_leaves
+from support.stored_queues import as_bytes
 
 from lab.clock import VirtualClock
 from trimtab import RequestCancelled, RequestDead, RequestExpired, RequestQueue
@@ -49,14 +50,6 @@ def redis(virtual_redis, clock, monkeypatch):
             if entry["ttl_ms"] is not None:
                 client.pexpire(key, entry["ttl_ms"])
         yield client
-
-
-def as_bytes(value):
-    if isinstance(value, dict):
-        return {as_bytes(name): as_bytes(part) for name, part in value.items()}
-    if isinstance(value, list):
-        return [as_bytes(part) for part in value]
-    return value.encode("latin-1") if isinstance(value, str) else value
 
 
 def stored_document(key):
