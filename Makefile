@@ -187,7 +187,7 @@ lock:  ## compile the constraints files anew (needs uv)
 	$(LOCK) pyproject.toml --extra gateway --extra demo --extra dev --output-file hack/constraints/all.txt
 	$(LOCK) pyproject.toml --extra gateway --extra serve --constraint hack/constraints/all.txt --output-file hack/constraints/image.txt
 	printf 'hatchling\npip\n' | $(LOCK) - --constraint hack/constraints/all.txt --output-file hack/constraints/build.txt
-	printf '%s\n' 'mkdocs<2' mkdocs-material mkdocs-redirects==1.2.2 | $(LOCK) - --output-file hack/constraints/docs.txt
+	printf '%s\n' 'mkdocs<2' mkdocs-material | $(LOCK) - --output-file hack/constraints/docs.txt
 	printf '%s\n' build hatchling twine | $(LOCK) - --constraint hack/constraints/build.txt --output-file hack/constraints/release.txt
 	printf 'cosmic-ray\n' | $(LOCK) - --output-file hack/constraints/mutation.txt
 	printf '%s\n' hypothesis pytest pytest-randomly pytest-timeout redis requests structlog \

@@ -52,7 +52,7 @@ class Fault:
 
 @dataclass(frozen=True, slots=True, order=True)
 class DeprecatedUsage(Fault):
-    """A warning about a deprecated field that is still accepted. The message shows the replacement."""
+    """A warning about accepted syntax that YAML 1.2 has dropped. The message shows the replacement."""
 
     def __str__(self) -> str:
         """Format it as `file:line: warning: field: message`."""

@@ -163,6 +163,8 @@ def _unknown_field_fix(path: Path, root: type[BaseModel]) -> str:
         enabled, how_to_disable = _SWITCHED_SECTIONS[dotted(section)]
         return f"; `{enabled}` enables it. To disable it, {how_to_disable}"
     siblings = fields_at(section, root)
+    if longer_names := [sibling for sibling in siblings if name.lower() in _words(sibling)]:
+        return f"; did you mean {' or '.join(longer_names)}?"
     best_here = max((_similarity(name, sibling) for sibling in siblings), default=0.0)
     scores = {field: (_similarity(name, field[-1]), -_distance(section, field)) for field in _field_paths(root)}
     best = max(scores.values())
@@ -170,6 +172,11 @@ def _unknown_field_fix(path: Path, root: type[BaseModel]) -> str:
         return did_you_mean(name, siblings)
     places = [dotted(field) for field, score in scores.items() if score == best]
     return f"; it belongs in another section: move it to {' or '.join(places)}"
+
+
+def _words(field: str) -> list[str]:
+    """Split a name in camel case into its words, in lower case."""
+    return [word.lower() for word in re.split(r"(?=[A-Z])", field)]
 
 
 def _similarity(typed: str, known: str) -> float:

@@ -16,7 +16,7 @@ from trimtab_common.policy.quantity import duration_seconds, duration_text, rati
 from trimtab_common.policy.schema import LoadPolicy, Spec
 from trimtab_common.policy.unused_fields import unused_field_warnings
 from trimtab_common.policy.yaml import Path, dotted, one_line_text
-from trimtab_common.signals import LATENCY, SIGNALS_BY_OBJECTIVE
+from trimtab_common.signals import LATENCY, SIGNALS_BY_OBJECTIVE, Signal
 
 Finding = tuple[Path, str]
 
@@ -61,7 +61,7 @@ _PROMQL_STRING_OR_COMMENT = re.compile(r""" "(?:\\.|[^"\\])*" | '(?:\\.|[^'\\])*
 
 def lint(source: PolicySource, spec: Spec) -> Iterator[Fault]:
     """Yield the warnings for a policy that has passed validation."""
-    findings = [*_check_sections(source), *_check_durations(source)]
+    findings = [*_check_sections(source), *_check_durations(source), *_check_overruled_values(source, spec)]
     if source.is_standalone:
         findings += model_name_warnings(spec)
     else:
@@ -119,6 +119,22 @@ def _check_sections(source: PolicySource) -> Iterator[Finding]:
     demand = _spec_path("scaling.demand")
     if _is_null(source, demand) and demand in source.document.empty:
         yield demand, "an empty value disables demand-based scaling; write {} to enable it, or null to keep it disabled"
+    for signal in Signal:
+        path = ("spec", "signals", signal.value)
+        if path in source.document.empty:
+            yield path, "empty, so the preset's query is used; write {query: PromQL}, or null to disable the signal"
+
+
+def _check_overruled_values(source: PolicySource, spec: Spec) -> Iterator[Finding]:
+    """Warn about values that cannot apply as written, because another field bounds them."""
+    valid_for = _spec_path("routing.validFor")
+    if spec.routing is not None and source.get(*valid_for) is not None and spec.routing.validFor < spec.valid_for:
+        fix = f"write `validFor: {duration_text(spec.valid_for)}`"
+        yield valid_for, f"{fix}: with less than two intervals, the weights would expire between two publishes"
+    per_instance = _spec_path("concurrency.perInstance")
+    if spec.concurrency is not None and (source.get(*per_instance) or 0) > spec.concurrency.max:
+        fix = f"write `perInstance: {spec.concurrency.max}`, or raise `max`"
+        yield per_instance, f"{fix}: `max` bounds all instances together"
 
 
 def _check_assumed_slo(spec: Spec) -> Iterator[Finding]:

@@ -22,6 +22,7 @@ from trimtab_common.policy.presets import preset_names
 from trimtab_common.policy.quantity import PERCENT_POINTS
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.policy.yaml import Document, Path
+from trimtab_common.signals import Signal
 
 INTEGER_TEXT = r"[-+]?(0|[1-9][0-9]{0,17})(\.0+)?"
 """Leading zeros are excluded, because YAML 1.1 reads `012` as octal."""
@@ -40,7 +41,17 @@ def normalize(document: Document) -> Document:
     """Return the document with its values in canonical form."""
     model = GpuPool if is_gpu_pool(document) else LoadPolicy
     value = _convert(document.value, (_Alternative(model, ()),), (), document)
+    _drop_blank_signals(value, document)
     return replace(document, value=value)
+
+
+def _drop_blank_signals(value: Any, document: Document) -> None:
+    """Remove the signals that have no value, so that the preset's queries apply. Only `null` disables a signal."""
+    match value:
+        case {"spec": {"signals": dict() as signals}}:
+            for signal in Signal:
+                if ("spec", "signals", signal.value) in document.empty and len(signals) > 1:
+                    signals.pop(signal.value, None)
 
 
 def is_gpu_pool(document: Document) -> bool:

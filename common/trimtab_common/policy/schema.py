@@ -193,6 +193,15 @@ class Concurrency(Section):
         """Whether the limit may give a server more than `perInstance`."""
         return self.adaptive or self.min > self.perInstance
 
+    @model_validator(mode="before")
+    @classmethod
+    def _cap_per_instance(cls, given: Any) -> Any:
+        """Lower `perInstance` to `max`, which bounds all instances together."""
+        match given:
+            case {"perInstance": int() as per_instance, "max": int() as max_limit} if per_instance > max_limit >= 1:
+                return {**given, "perInstance": max_limit}
+        return given
+
     @model_validator(mode="after")
     def _ordered(self) -> Concurrency:
         """Reject a `min` above `max`."""

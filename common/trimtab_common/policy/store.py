@@ -20,7 +20,7 @@ class PolicySet:
         loaded: the policies with their source documents.
         hash: a hash of the files' names and contents; None before the first read.
         faults: the folder's current errors.
-        warnings: deprecated fields, suspicious values and skipped files.
+        warnings: YAML merges, suspicious values and skipped files.
         changed: whether the folder has changed since the previous refresh.
     """
 
@@ -77,7 +77,7 @@ class PolicyStore:
         """
         result = self.refresh()
         if not result.policies:
-            # Warnings may explain why there is none: the files were skipped, or hold only budgets.
+            # Warnings may explain why there is none: the files were skipped.
             skipped = tuple(warning for warning in result.warnings if not warning.line)
             reasons = (*result.faults, *skipped) if result.faults else result.warnings
             raise PolicyError(reasons or (Fault(str(self._folder), 0, "", "it has GPU pools, but no LoadPolicy"),))

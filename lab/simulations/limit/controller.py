@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import replace
-from importlib.util import find_spec
 from random import Random
-from typing import Any
 
 from lab.simulations.limit.autoscaler import Autoscaler
 from lab.simulations.limit.fleet import TICK_SECONDS, Fleet
@@ -30,8 +28,6 @@ SLOW_LIMITER_SECONDS = 5
 """The limiter's interval for slow jobs, which saves CPU time."""
 WARM_UP_SECONDS = 60.0
 """An autoscaled fleet first fills its rate window, or the start of its load would look like a surge."""
-READS_BULLMQ = find_spec("trimtab_controller.observe.bullmq") is not None
-"""False if an earlier release is played, whose controller sees only Trimtab's own queue."""
 
 
 class Controller:
@@ -109,7 +105,7 @@ class Controller:
         )
         if isinstance(fleet.client, Gateway):
             service = replace(service, admission=Known(fleet.client.report()))
-        elif READS_BULLMQ and fleet.scene.client == "bullmq":
+        elif fleet.scene.client == "bullmq":
             service = self._add_bullmq(service, fleet.client)
         return self._autoscaler.complete(service) if self._autoscaler else service
 
@@ -119,12 +115,10 @@ class Controller:
         if isinstance(client, Gateway) or self._fleet.scene.client == "bullmq":
             return QueueView(0, 0)
         queue = client.queue.inspect(client.limit)
-        has_counters = queue.counters.at > 0.0
-        takes_counters = hasattr(QueueView, "counters")  # an earlier release may be played for comparison
-        optional: dict[str, Any] = {}
-        if has_counters and takes_counters:
-            optional["counters"] = snapshot.QueueCounters.select(queue.counters)
-        return QueueView(queue.waiting, queue.in_flight, has_counters=has_counters, **optional)
+        if queue.counters.at <= 0.0:
+            return QueueView(queue.waiting, queue.in_flight, has_counters=False)
+        counters = snapshot.QueueCounters.select(queue.counters)
+        return QueueView(queue.waiting, queue.in_flight, has_counters=True, counters=counters)
 
     def _add_bullmq(self, service: ServiceSnapshot, workers: Workers) -> ServiceSnapshot:
         """Add BullMQ's jobs. The controller counts their attempts only for an adaptive limit."""

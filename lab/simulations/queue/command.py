@@ -67,7 +67,7 @@ def main(argv: list[str]) -> int:
     if len(seeds) < 2:
         parser.error("name a range of at least two seeds")
     logging.disable()
-    report = Report("queue-outages")
+    report = Report("queue")
     tasks = [(name, seed) for name in FAULTS for seed in seeds]
     results = dict(zip(tasks, run_all(_play, tasks, options), strict=True))
     for name in FAULTS:

@@ -161,7 +161,8 @@ class ControllerLoop:
             scaler=self.scaler,
         )
         instances = self._observe(observation)
-        service = ServiceSnapshot(
+        spec = self._policy.spec
+        return ServiceSnapshot(
             self._policy.key,
             observation.at,
             instances,
@@ -169,12 +170,8 @@ class ControllerLoop:
             scale=Known(ScaleView(replicas, replicas)),
             queue=self.queue,
             admission=self.admission,
+            fleet_quantiles=query_fleet_quantiles(observation, spec.signals, self._profile, spec.slo.quantile),
         )
-        if hasattr(service, "fleet_quantiles"):  # the controller may be that of an earlier release
-            spec = self._policy.spec
-            quantiles = query_fleet_quantiles(observation, spec.signals, self._profile, spec.slo.quantile)
-            service = replace(service, fleet_quantiles=quantiles)
-        return service
 
     def apply(self, plan: Plan, state: PolicyState) -> None:
         """Carry out a plan, and keep the state for the next tick."""

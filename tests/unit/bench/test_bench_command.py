@@ -4,17 +4,17 @@ from functools import partial
 
 import pytest
 
-from bench.__main__ import SCENARIOS, SIMULATION_ALIASES, main
+from bench.__main__ import SCENARIOS, main
 from lab.simulations.report import Report
 
 BUSY = 1000.0
 
 
-@pytest.mark.parametrize("scenario", [*SCENARIOS, *SIMULATION_ALIASES])
+@pytest.mark.parametrize("scenario", SCENARIOS)
 def test_each_scenario_prints_its_help(scenario, capsys):
     with pytest.raises(SystemExit, match="0"):
         main([scenario, "--help"])
-    assert SIMULATION_ALIASES.get(scenario, scenario) in capsys.readouterr().out
+    assert scenario in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(

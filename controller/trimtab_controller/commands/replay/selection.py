@@ -30,7 +30,7 @@ from trimtab_controller.model.metric_history import MINUTE
 DEFAULT_SINCE = "10d"
 """The default backtest period, which matches the usual retention of Prometheus."""
 EXAMPLE_HISTORY = "example.jsonl.gz"
-"""The bundled history, in the format of `--save`. `python -m bench replay-example` generates it."""
+"""The bundled history, in the format of `--save`. `make simulate ARGS=replay-example` generates it."""
 GENERATED_WITH_SLO_FILE = "(generated, with --slo)"
 
 

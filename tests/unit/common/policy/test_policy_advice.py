@@ -5,7 +5,7 @@ import json
 import pytest
 
 from trimtab_common.policy.files import PolicyFile
-from trimtab_common.policy.load import load_files
+from trimtab_common.policy.load import deserialize_policies, load_files, serialize_policies
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.signals import Signal
 from trimtab_controller.cli import main
@@ -62,6 +62,37 @@ def warned_fields(loaded):
 )
 def test_a_field_gets_a_warning_only_where_it_has_no_effect(signals, sections, field):
     assert warned_fields(load(signals, *sections)) == ([field] if field else [])
+
+
+@pytest.mark.parametrize(
+    ("sections", "seconds", "fix"),
+    [
+        pytest.param(["routing: {validFor: 29s}"], 30, "write `validFor: 30s`", id="below two intervals"),
+        pytest.param(["routing: {validFor: 30s}"], 30, None, id="two intervals"),
+        pytest.param(["interval: 1m", "routing: {validFor: 90s}"], 120, "write `validFor: 120s`", id="a long interval"),
+        pytest.param(["interval: 10m", "routing: {}"], 1200, None, id="not stated"),
+    ],
+)
+def test_a_ranking_stays_valid_for_two_intervals(sections, seconds, fix):
+    loaded = load("fastapi", *sections)
+    assert loaded.policies[0].policy.spec.valid_for == seconds
+    assert [warning.message.partition(": with")[0] for warning in loaded.warnings] == ([fix] if fix else [])
+
+
+@pytest.mark.parametrize(("stated", "warned"), [("300", True), ("'300'", True), ("200", False)])
+def test_one_instance_gets_no_more_than_the_maximum_of_all(stated, warned):
+    loaded = load("fastapi", "routing: {}", f"concurrency: {{perInstance: {stated}, max: 200}}")
+    assert loaded.policies[0].policy.spec.stated_slots == 200
+    assert warned_fields(loaded) == ["concurrency.perInstance"] * warned
+
+
+@pytest.mark.parametrize(("value", "is_disabled"), [("", False), ("null", True)], ids=["blank", "null"])
+def test_a_blank_signal_gets_a_warning_and_keeps_the_presets_query(value, is_disabled):
+    loaded = load(f"triton, cpu: {value}")
+    assert (Signal.CPU in loaded.policies[0].policy.spec.signals.disabled()) is is_disabled
+    assert warned_fields(loaded) == ([] if is_disabled else ["signals.cpu"])
+    (restored,) = deserialize_policies(serialize_policies(loaded.policies))
+    assert restored.policy == loaded.policies[0].policy
 
 
 def test_an_allowlist_needs_routing():
@@ -158,6 +189,11 @@ def test_a_repeated_model_name_gets_a_warning():
         ("routing: {admission: {}}", "move it to spec.admission"),
         ("concurrency: {maxWait: 1s}", "move it to spec.admission.maxWait"),
         ("mod: observe", "did you mean mode?"),
+        (SCALING % "min: 2", "unknown field; did you mean minReplicas?"),
+        (SCALING % "Max: 9", "unknown field; did you mean maxReplicas?"),
+        (SCALING % "target: {name: a}", "unknown field; did you mean scaleTargetRef?"),
+        (SCALING % "replicas: 2", "unknown field; did you mean minReplicas or maxReplicas?"),
+        ("routing: {after: 1m}", "unknown field; did you mean ejectAfter?"),
     ],
 )
 def test_a_section_in_the_wrong_form_or_place_gets_its_fix(section, fix):

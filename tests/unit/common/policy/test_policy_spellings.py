@@ -139,7 +139,7 @@ def test_only_suspicious_values_get_a_warning_and_the_policy_stays_in_force(line
     assert [(warning.line, warning.field) for warning in loaded.warnings] == ([(7, f"spec.{field}")] if field else [])
 
 
-def test_suspicious_values_keep_their_meaning_beside_outdated_fields():
+def test_suspicious_values_keep_their_meaning_beside_a_capped_value():
     loaded = load(
         policy("routing: null\n  slo: {latency: 500m, errors: 1}\n  concurrency: {perInstance: '300', max: 200}")
     )

@@ -7,6 +7,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from trimtab_common.policy import yaml as strict
+from trimtab_common.policy.files import PolicyFile
+from trimtab_common.policy.load import load_files
 from trimtab_common.policy.yaml import MAX_BYTES, read_documents
 
 
@@ -135,3 +137,39 @@ def test_yaml_reader_never_raises(data):
 def test_dotted_paths_stay_on_one_line():
     assert strict.dotted(("spec", "between", 0)) == "spec.between[0]"
     assert strict.dotted(("a\nb",)) == "a\\nb"
+
+
+MERGED = """\
+apiVersion: trimtab/v1
+kind: LoadPolicy
+metadata: {name: a}
+spec:
+  instances: {selector: &labels {service: a, namespace: models}}
+  signals: {preset: fastapi}
+  slo: &slo {latency: 1s, errors: 2%}
+---
+apiVersion: trimtab/v1
+kind: LoadPolicy
+metadata: {name: b}
+spec:
+  instances: {selector: {service: b}}
+  signals: {preset: fastapi}
+  slo:
+    <<: [&near {latency: 3s}, {latency: 9s, errors: 5%}]
+    quantile: 0.5
+"""
+
+
+def test_yaml_merge_keys_are_applied_and_own_fields_win():
+    found = load_files([PolicyFile("p.yaml", MERGED.encode())])
+    assert found.faults == ()
+    slo = found.policies[1].policy.spec.slo
+    assert (slo.latency, slo.errors, slo.quantile) == (3.0, 0.05, 0.5)
+    (warning,) = found.warnings
+    assert str(warning) == "p.yaml:16: warning: spec.slo.<<: write the fields of `<<` here; YAML 1.2 has no merges"
+
+
+def test_nested_yaml_merges_are_bounded():
+    lines = ["a0: &a0 {x: 1}", *(f"a{n}: &a{n} {{<<: [{', '.join([f'*a{n - 1}'] * 9)}]}}" for n in range(1, 12))]
+    (fault,) = load_files([PolicyFile("p.yaml", "\n".join(lines).encode())]).faults
+    assert "more than" in fault.message

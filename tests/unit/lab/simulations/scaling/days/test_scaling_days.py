@@ -1,4 +1,4 @@
-"""The scenes, the peers and the command of `bench scaling-days`."""
+"""The scenes, the peers and the command of the simulation `scaling-days`."""
 
 import xml.etree.ElementTree as ET
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""The fleet and the models of `bench scaling-peers`."""
+"""The fleet and the models of the simulation `scaling-peers`."""
 
 from __future__ import annotations
 
