@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from math import ceil
 
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab_common.deadline import Deadline
+from trimtab_common.errors import DependencyError
 from trimtab_common.policy.schema import LoadPolicy, Mode
 from trimtab_controller.act.actor import Actor
 from trimtab_controller.act.deletion_costs import DeletionCosts
 from trimtab_controller.clients.state_codec import decode_state
+from trimtab_controller.clients.state_migration import migrate_state
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.gpu_pools.controller import share_gpu_pools
 from trimtab_controller.decide.gpu_pools.member import Decision
@@ -20,8 +23,8 @@ from trimtab_controller.election.protocol import Leader
 from trimtab_controller.model.plan import Actuator, Hold, Plan
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import seeded_from_history
-from trimtab_controller.model.snapshot import Snapshot
-from trimtab_controller.model.state import PolicyState, retain_only
+from trimtab_controller.model.snapshot import ServiceSnapshot, Snapshot
+from trimtab_controller.model.state import STATE_VERSION, PolicyState, retain_only
 from trimtab_controller.model.tick import TickReport, apply_outcomes
 from trimtab_controller.observe.observer import Observer
 from trimtab_controller.report.tick_reporter import TickReporter
@@ -31,6 +34,8 @@ Planned = Sequence[tuple[LoadPolicy, Plan]]
 
 OBSERVE_SHARE = 0.5
 """The share of a tick that observing may take. The rest is reserved, so that a hanging read never costs a write."""
+MIGRATION_SHARE = 0.25
+"""The share of the remaining time that the queries for converting a stored state may take."""
 DELETION_COSTS_SHARE = 0.25
 """The share of the remaining time that patching pods may take. More would let a slow webhook delay the other writes."""
 
@@ -64,7 +69,7 @@ class Loop:
             take(policies, snapshot)
         fence = self.leader.fence() if self.actor else None
         led = {policy.key for policy in policies if fence and fence.covers(policy.key)}
-        planned, bugs = self._decide(policies, snapshot, led)
+        planned, bugs = self._decide(policies, snapshot, led, _partial_deadline(deadline, MIGRATION_SHARE))
         enforced = [
             (policy, plan) for policy, plan in planned if policy.key in led and policy.spec.mode is Mode.ENFORCE
         ]
@@ -102,14 +107,14 @@ class Loop:
         self.epoch = None if fence is None else fence.epoch
 
     def _decide(
-        self, policies: Sequence[LoadPolicy], snapshot: Snapshot, led: Collection[str]
+        self, policies: Sequence[LoadPolicy], snapshot: Snapshot, led: Collection[str], deadline: Deadline
     ) -> tuple[Planned, tuple[Exception, ...]]:
         """Plan every policy, and return the plans and any exceptions. An exception holds only its own policy."""
         decisions: list[Decision] = []
         bugs: list[Exception] = []
         for policy in policies:
             try:
-                plan, state = self._plan(policy, snapshot, acts=policy.key in led)
+                plan, state = self._plan(policy, snapshot, deadline, acts=policy.key in led)
             except Exception as bug:  # noqa: BLE001 - a bug in one policy's decision must not stop the others
                 stopped = Hold("everything", Code.Bug(error=repr(bug)), actuator=Actuator.HPA)
                 plan = Plan(policy.key, snapshot.at, holds=(stopped,))
@@ -123,7 +128,9 @@ class Loop:
                 self.states[key] = decision.state
         return [(decision.policy, decision.plan) for decision in shared], (*bugs, *pool_bugs)
 
-    def _plan(self, policy: LoadPolicy, snapshot: Snapshot, *, acts: bool) -> tuple[Plan, PolicyState]:
+    def _plan(
+        self, policy: LoadPolicy, snapshot: Snapshot, deadline: Deadline, *, acts: bool
+    ) -> tuple[Plan, PolicyState]:
         """Plan one policy alone, from this replica's own state while it leads, and otherwise from the leader's stored
         state. Return the plan and the state after it.
         """
@@ -140,12 +147,26 @@ class Loop:
             interval = policy.spec.interval
             at = service.at if acts else shared.at + interval * max(1, ceil((service.at - shared.at) / interval))
             with suppress(Exception):  # a stored state that breaks the decision is ignored
-                begun = self._seed_from_history(policy, shared) if acts else shared
-                plan, after = decide(policy, replace(service, at=at), begun)
+                observed, migrated = self._migrate(policy, service, shared, deadline)
+                begun = self._seed_from_history(policy, migrated) if acts else migrated
+                plan, after = decide(policy, replace(observed, at=at), begun)
                 self.states[key] = after if acts else shared
                 return plan, after
+        service, own = self._migrate(policy, service, own, deadline)
         plan, self.states[key] = decide(policy, service, self._seed_from_history(policy, own) if acts else own)
         return plan, self.states[key]
+
+    def _migrate(
+        self, policy: LoadPolicy, service: ServiceSnapshot, state: PolicyState, deadline: Deadline
+    ) -> tuple[ServiceSnapshot, PolicyState]:
+        """Convert the state of an earlier release. If that fails, the service has missing data, so nothing falls."""
+        if state.version >= STATE_VERSION:
+            return service, state
+        read_former_rates = partial(self.observer.metrics.read_former_rates, policy, service.at, deadline)
+        try:
+            return service, migrate_state(policy, service, state, read_former_rates)
+        except DependencyError as error:
+            return replace(service, metrics_problem=error.message), state
 
     def _seed_from_history(self, policy: LoadPolicy, memory: PolicyState) -> PolicyState:
         """Merge a finished warm start into the state, or begin one if no capacity has been learned yet."""

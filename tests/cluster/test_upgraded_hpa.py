@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from acceptance_world import IDLE, holds
 from support.eventually import eventually
-from support.objects import CORES_PLACEHOLDER, PERCENT_PLACEHOLDER, deployment, hpa
+from support.objects import CORES_PLACEHOLDER, deployment, hpa
 
 from trimtab_controller.commands.plan import plan
 
@@ -28,7 +28,6 @@ def test_an_earlier_hpa_is_corrected_and_pods_without_requests_return_to_the_min
 ):
     if not has_pod_metrics:
         world.cluster.metrics.clear(world.namespace)
-    placeholder = CORES_PLACEHOLDER if has_pod_metrics else PERCENT_PLACEHOLDER
     workload = deployment(replicas=5)
     del workload["spec"]["template"]["spec"]["containers"][0]["resources"]
     world.api.post(world.paths.deployments, workload)
@@ -41,7 +40,7 @@ def test_an_earlier_hpa_is_corrected_and_pods_without_requests_return_to_the_min
     world.policy(least=(1, 6), demand={})
     world.exporter.set(IDLE)
     with world.daemon(kubeconfig=kubeconfig) as daemon:
-        daemon.tick_until(lambda _: world.hpa()["spec"]["metrics"] == [placeholder])
+        daemon.tick_until(lambda _: world.hpa()["spec"]["metrics"] == [CORES_PLACEHOLDER])
         assert (world.bounds(), world.replicas()) == ((5, 10), 5)
         report = daemon.tick_until(lambda _: world.replicas() == 1)
     assert not report.snapshot.problems

@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Literal
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 from pydantic_core import from_json
 
+from trimtab_controller.clients.state_migration import migrate_document
 from trimtab_controller.model.state import PolicyState
 
 MAX_BYTES = 2 << 20
@@ -26,8 +27,8 @@ MAX_BYTES = 2 << 20
 class StateDocument:
     """The stored form of a policy's state.
 
-    `v` increases only if a field changes its meaning; removed and retyped fields are detected by validation. Unknown
-    fields are dropped, so that a rollback keeps the others. Invalid parts of the learned scaling state are reset.
+    A reader discards a document with another `v`, so changes that have a migration raise `PolicyState.version` instead.
+    Unknown fields are dropped, so that a rollback keeps the others. Invalid parts of the scaling state are reset.
     """
 
     v: Literal[1]
@@ -45,12 +46,9 @@ def encode_state(policy: str, memory: PolicyState) -> str:
     # pydantic serializes read-only mappings only through `fallback`, which is four times slower than a dict.
     values = {field.name: getattr(memory, field.name) for field in fields(memory)}
     plain: dict[str, Any] = {name: dict(value) for name, value in values.items() if isinstance(value, MappingProxyType)}
-    # Releases up to 0.9 drop a state with an unknown field. So newer speeds are marked by omitting an unused one.
-    omitted = None if memory.has_legacy_speeds else {"memory": {"concurrency": {"start"}}}
     try:
         text = _DOCUMENT.dump_json(
             StateDocument(1, policy, replace(memory, **plain)),
-            exclude=omitted,
             by_alias=True,
             fallback=dict,
             warnings=False,
@@ -63,60 +61,19 @@ def encode_state(policy: str, memory: PolicyState) -> str:
 def decode_state(text: str, policy: str, at: float) -> PolicyState | None:
     """Parse a stored state; return None if it is invalid, of another version or policy, or newer than `at`."""
     try:
-        document = _DOCUMENT.validate_json(text)
-    except ValidationError:
-        try:
-            document = _decode_other_release(text)
-        except (ValueError, KeyError):  # a ValidationError is a ValueError
-            return None
-    has_legacy_speeds = "start" in from_json(text)["memory"].get("concurrency", {})
-    state = replace(document.memory, has_legacy_speeds=has_legacy_speeds)
+        document = _parse(migrate_document(text))
+    except (ValueError, KeyError):  # a ValidationError is a ValueError
+        return None
+    state = document.memory
     return state if document.policy == policy and state.at is not None and state.at <= at else None
 
 
-def _decode_other_release(text: str) -> StateDocument:
-    """Parse a document after migrating its scaling state, and dropping what this release cannot read."""
-    raw = from_json(text)
-    with suppress(TypeError, KeyError, AttributeError, ArithmeticError):  # validation rejects what is left
-        _migrate_capacity(raw["memory"]["replicas"])
-        _forget_utilisation(raw["memory"]["replicas"])
-    text = json.dumps(raw)
+def _parse(text: str) -> StateDocument:
+    """Parse a document, without what this release cannot read."""
     try:
         return _DOCUMENT.validate_json(text)
     except ValidationError as error:
         return _DOCUMENT.validate_json(_drop_unreadable_fields(text, error))
-
-
-def _migrate_capacity(replicas: dict[str, Any]) -> None:
-    """Convert the capacity of releases up to 0.4 from output tokens to requests, which become the reference."""
-    (replicas.get("hit_rate") or {}).pop("learned", None)
-    old = replicas.pop("target", None)
-    if not old or not old["held"]:
-        return
-    capacity = min(old["held"], old["cliff"] or old["held"]) / old["length"]
-    is_measured = old.get("has_saturated", False)
-    replicas["load"] = {"at": old["at"], "usual_errors": old.get("errors", 0.0)}
-    replicas["capacity"] = {
-        "at": old["at"],
-        "capacity": capacity,
-        "sustained": capacity,
-        "highest_served": capacity,
-        "ceiling": capacity if is_measured else None,
-        "violated_at": old["at"] if is_measured else None,
-        "revision": old.get("revision"),
-    }
-
-
-def _forget_utilisation(replicas: dict[str, Any]) -> None:
-    """Take back what release 0.5 concluded from CPU or GPU utilisation, and keep what replicas were seen to serve."""
-    had_utilisation = (replicas.get("load") or {}).pop("utilisation", 0.0)
-    capacity = replicas.get("capacity")
-    if capacity is None:
-        return
-    capacity.pop("proven", None)
-    if had_utilisation:
-        served = max(capacity["highest_served"], capacity["sustained"])
-        capacity |= {"capacity": served or capacity["capacity"], "highest_served": served, "ceiling": None}
 
 
 def _drop_unreadable_fields(text: str, error: ValidationError) -> str:

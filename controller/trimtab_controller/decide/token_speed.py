@@ -90,7 +90,7 @@ def learn_speeds(fleet: tuple[Member, ...], slowdowns: Mapping[str, float], *, t
         capacity = member.memory.capacity
         speed = _measure_speed(member, slowdowns.get(member.name)) if trusted else None
         if speed is not None:
-            # Earlier releases stored requests/s here.
+            # Until a policy got the preset of an LLM, this was in requests/s.
             before = 1.0 if capacity is None else min(capacity, 1.0)
             capacity = before + CAPACITY_SMOOTHING * (speed - before)
         memory = replace(member.memory, capacity=capacity, known=member.facts.signals_seen or member.memory.known)

@@ -6,9 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from types import MappingProxyType
-from typing import Annotated, Any, TypeVar
-
-from pydantic import Field
+from typing import Any, TypeVar
 
 from trimtab_common.signals import Signal
 from trimtab_controller.model.concurrency_state import ConcurrencyState
@@ -17,6 +15,9 @@ from trimtab_controller.model.replicas_state import ReplicasState
 
 K = TypeVar("K")
 V = TypeVar("V")
+
+STATE_VERSION = 3
+"""Rises when stored values change their meaning."""
 
 
 def retain_only(kept: Collection[str], *remembered: dict[Any, Any]) -> None:
@@ -142,7 +143,7 @@ class PolicyState:
         routing: like `concurrency` and `replicas`, the private state of one controller.
         begun: whether a complete list of instances has been seen. Until then, none counts as new.
         gpu_pool: None unless the policy is a member of one.
-        has_legacy_speeds: whether a release up to 0.9 stored it. Except for LLMs, its speeds have another scale.
+        version: below `STATE_VERSION` until `state_migration` has converted the state of an earlier release.
     """
 
     at: float | None = None
@@ -152,4 +153,4 @@ class PolicyState:
     replicas: ReplicasState = field(default_factory=ReplicasState)
     begun: bool = True
     gpu_pool: GpuPoolState | None = None
-    has_legacy_speeds: Annotated[bool, Field(exclude=True)] = False
+    version: int = STATE_VERSION

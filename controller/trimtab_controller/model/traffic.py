@@ -9,7 +9,7 @@ How work from queues is counted:
 - A queue worker's request with a lease counts in the same way, with `ServiceSnapshot.queue`. A worker that calls its
   server directly is only in that queue's `in_flight`, and `open_leased` says how much of that is counted here.
 - A task arrives when submitted, and is `running` until it ends, also in its server's queue. With stated or reported
-  slots, both sums of seconds leave out its time in that queue. Gateways up to 0.7.0 complete it at its submission.
+  slots, both sums of seconds leave out its time in that queue.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class TrafficTotals:
             slots, it includes their wait in a server's own queue.
         completed_seconds: the part of that which belongs to `completions`, added when they end.
         late: the completions with a waiting caller that took longer than `slo.latency`, including their wait.
-        returned_jobs: the refused jobs, which arrive again, and are not in `refusals`. Gateways up to 0.8.0 count none.
+        returned_jobs: the refused jobs, which arrive again, and are not in `refusals`.
     """
 
     since: float = 0.0

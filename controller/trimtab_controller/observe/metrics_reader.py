@@ -15,6 +15,7 @@ from trimtab_common.settings import Settings
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.observe.diagnosis.metrics_diagnoser import MetricsDiagnoser
 from trimtab_controller.observe.prometheus.client import SYSTEM, PrometheusServer
+from trimtab_controller.observe.prometheus.former_rate import read_former_rates
 from trimtab_controller.observe.prometheus.promql import (
     SignalQuery,
 )
@@ -50,7 +51,7 @@ class MetricsReader:
         answer = MetricsResult()
         by_url = defaultdict[str, list[LoadPolicy]](list)
         for policy in policies:
-            by_url[(policy.spec.signals.prometheus or self._settings.prometheus_url).rstrip("/")].append(policy)
+            by_url[self._url_of(policy)].append(policy)
         self._drop_idle(by_url)
         for url, server_policies in by_url.items():
             if url not in self._servers:
@@ -72,6 +73,11 @@ class MetricsReader:
             answer.problems += part.problems
         return answer
 
+    def read_former_rates(self, policy: LoadPolicy, at: float, deadline: Deadline) -> Mapping[str, float] | None:
+        """Run `former_rate.read_former_rates` for a policy that has just been read."""
+        server = self._servers[self._url_of(policy)]
+        return read_former_rates(server.client, policy, server.signals.scrape_profile(policy.key), at, deadline)
+
     def retain_only(self, kept: Collection[str]) -> None:
         """Drop the cached state of every policy whose key is not in `kept`."""
         for server in self._servers.values():
@@ -81,6 +87,9 @@ class MetricsReader:
     def close(self) -> None:
         """Close the connections that are not in use."""
         self._drop_idle({}, max_spare=0)
+
+    def _url_of(self, policy: LoadPolicy) -> str:
+        return (policy.spec.signals.prometheus or self._settings.prometheus_url).rstrip("/")
 
     def _drop_idle(self, by_url: Mapping[str, object], max_spare: int = 8) -> None:
         """Close clients of servers that are not in `by_url`, once there are too many.

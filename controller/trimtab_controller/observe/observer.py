@@ -73,7 +73,6 @@ from trimtab_controller.observe.kubernetes.roster import (
 from trimtab_controller.observe.metrics_reader import MetricsReader, MetricsResult, failed_metrics
 from trimtab_controller.observe.prometheus.client import SYSTEM as PROMETHEUS
 from trimtab_controller.observe.prometheus.fleet_quantiles import valid_fleet_quantiles
-from trimtab_controller.observe.prometheus.former_rate import former_rate_ratio
 from trimtab_controller.observe.prometheus.optional_signals import fresh_optional_signals
 from trimtab_controller.observe.prometheus.promql import SignalQuery
 from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics, classify_samples
@@ -109,7 +108,7 @@ class Observer:
         on_notice: Callable[[str], None] = lambda _: None,
         on_metric_warning: Callable[[str, str], None] = lambda *_: None,
     ) -> None:
-        self._metrics = MetricsReader(settings, clock)
+        self.metrics = MetricsReader(settings, clock)
         self._kube = kube
         self._redis = redis
         self._bullmq = BullMqReader(settings, redis, clock)
@@ -137,7 +136,7 @@ class Observer:
         )
         kube = self._kube
         scraped = [self.membership.with_probes(policy) for policy in policies if policy.spec.has_signals]
-        self._metrics_call.start(lambda: self._metrics.read(scraped, at, reader_deadline))
+        self._metrics_call.start(lambda: self.metrics.read(scraped, at, reader_deadline))
         uses_kubernetes = kube is not None and any(map(needs_kubernetes, policies))
         if kube is not None and uses_kubernetes:
             spanning = self.membership.spanning(policies)
@@ -184,7 +183,7 @@ class Observer:
 
     def retain_only(self, kept: Collection[str]) -> None:
         """Drop the cached state of every policy whose key is not in `kept`."""
-        self._metrics.retain_only(kept)
+        self.metrics.retain_only(kept)
         self._bullmq.retain_only(kept)
         self.membership.retain_only(kept)
         self._unavailable.retain_only(kept)
@@ -193,7 +192,7 @@ class Observer:
 
     def close(self) -> None:
         """Close the connections to Prometheus and BullMQ. The Kubernetes and Redis clients belong to the caller."""
-        self._metrics.close()
+        self.metrics.close()
         self._bullmq.close()
 
     def refresh(
@@ -319,7 +318,6 @@ class Observer:
             others=frozenset(instance.name for instance in instances if instance.pod in others),
             ready_pods=self.membership.count_ready(policy, kube, roster),
             fleet_quantiles=read_only(valid_fleet_quantiles(metrics, replicas)),
-            former_rate_ratio=former_rate_ratio(metrics),
         )
 
     def _update_notices(self, policy: LoadPolicy, view: KubeView, roster: Roster) -> None:

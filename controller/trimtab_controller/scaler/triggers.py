@@ -14,6 +14,7 @@ from trimtab_controller.model.snapshot import ResourceTarget
 
 RESOURCES, REQUESTS = ("cpu", "memory"), "requests"
 PERCENT_PLACEHOLDER = ResourceTarget("cpu", UNREACHABLE_CPU_PERCENT)
+"""Found on HPAs that earlier releases created, until the next write."""
 CORES_PLACEHOLDER = ResourceTarget("cpu cores", 1_000_000)
 PLACEHOLDERS = (PERCENT_PLACEHOLDER, CORES_PLACEHOLDER)
 """The two forms of a target that no pod reaches. An HPA can read the percentage only if the pods request CPU."""

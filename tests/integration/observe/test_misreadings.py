@@ -13,6 +13,7 @@ from trimtab._clock import SYSTEM_CLOCK
 from trimtab_common.deadline import Deadline
 from trimtab_common.settings import Settings
 from trimtab_common.signals import Signal
+from trimtab_controller.observe.metrics_reader import MetricsReader
 from trimtab_controller.observe.observer import Observer
 
 pytestmark = pytest.mark.integration
@@ -102,6 +103,22 @@ def observe(url, policy, service, redis_client):
     return observe
 
 
+@pytest.fixture
+def former_rps(url, policy, service):
+    def former_rps(preset):
+        """Return the service's rate as release 0.11 read it; None if that needs no query of its own."""
+        rules = policy(selector={"service": service}, signals={"preset": preset})
+        deadline = Deadline.after(PATIENCE_SECONDS)
+        with closing(
+            MetricsReader(Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS))
+        ) as reader:
+            reader.read([rules], NOW, deadline)
+            rates = reader.read_former_rates(rules, NOW, deadline)
+        return rates and sum(rates.values())
+
+    return former_rps
+
+
 def read(snapshot, signal):
     (value,) = (value for instance in snapshot.instances if (value := instance.fresh_value(signal)) is not None)
     return value
@@ -149,13 +166,13 @@ ANSWERS = (("Api", "/predict", 200, 2.0, 3.0), ("Api", "/predict", 500, 0.002, 1
     ],
     ids=["one service", "one inner call", "a parallel fan-out", "a slow inner service behind a cache"],
 )
-def test_only_the_entry_service_of_bentoml_is_read(store, observe, routes, ratio):
+def test_only_the_entry_service_of_bentoml_is_read(store, observe, former_rps, routes, ratio):
     store(bentoml(*ANSWERS, *routes))
     snapshot, _ = observe("bentoml")
     readings = [read(snapshot, signal) for signal in (Signal.RATE, Signal.ERRORS, Signal.LATENCY, Signal.IN_FLIGHT)]
     assert readings == pytest.approx([4.0, 0.25, 1.5, 6.0], rel=0.01)
     assert 1.0 < snapshot.fleet_quantiles[Signal.LATENCY_QUANTILE] < 2.5
-    assert snapshot.former_rate_ratio == pytest.approx(ratio)
+    assert former_rps("bentoml") == pytest.approx(4.0 * ratio)
 
 
 @pytest.mark.parametrize("selector", [{}, {"deployment": "Model"}], ids=["an application", "a deployment"])
@@ -186,21 +203,21 @@ def test_an_error_type_counts_once_and_not_for_bad_input(store, observe):
 
 
 @pytest.mark.parametrize("every", [15, 60])
-def test_pushing_workers_are_summed_beside_a_scraped_service(store, observe, every):
+def test_pushing_workers_are_summed_beside_a_scraped_service(store, observe, former_rps, every):
     for worker in range(3):
         times = range(NOW - 900 - worker * every // 3, NOW + 1, every)
         store(histogram(OTEL, {0.2: 2.0}), times, instance=f"worker-{worker}")
     store(histogram(OTEL, {0.2: 2.0}) + UP, service=f"scraped-{every}")
     snapshot, _ = observe("opentelemetry", f"scraped-{every}")
     assert (read(snapshot, Signal.RATE), snapshot.scraped_every) == (pytest.approx(6.0), every)
-    assert snapshot.former_rate_ratio == pytest.approx(1 / 3)
+    assert former_rps("opentelemetry") == pytest.approx(2.0)
 
 
-def test_a_pod_that_is_scraped_at_two_ports_counts_once(store, observe):
+def test_a_pod_that_is_scraped_at_two_ports_counts_once(store, observe, former_rps):
     for port in (80, 81):
         store(histogram(OTEL, {0.2: 2.0}) + UP, instance=f"10.0.0.1:{port}")
     snapshot, _ = observe("opentelemetry")
-    assert (read(snapshot, Signal.RATE), snapshot.former_rate_ratio) == (pytest.approx(2.0), 1.0)
+    assert (read(snapshot, Signal.RATE), former_rps("opentelemetry")) == (pytest.approx(2.0), None)
 
 
 def test_the_window_is_widened_for_native_histograms_once_a_minute(url, service, observe):

@@ -78,6 +78,9 @@ class Fleet:
         """Every tick of so long."""
         return [self.tick(rate) for _ in range(int(seconds / TICK))]
 
+    def decide(self, service):
+        return decide(self.rules, service, self.memory)
+
     def _steer(self, ready):
         running = len(self.started)
         view = HpaView(
@@ -85,7 +88,7 @@ class Fleet:
             current_replicas=running, desired_replicas=running, adopted=True,
         )  # fmt: skip
         service = snapshot(self._instances(ready), self.at, hpa=Known(view), scale=Known(ScaleView(running, running)))
-        self.plan, self.memory = decide(self.rules, service, self.memory)
+        self.plan, self.memory = self.decide(service)
         if self.plan.hpa is not None:
             self.low = self.plan.hpa.after.min_replicas
         return self.low

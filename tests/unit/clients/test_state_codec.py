@@ -57,13 +57,12 @@ def example_of(kind):
     return next(iter(kind)) if issubclass(kind, Enum) else kind(1)
 
 
-@pytest.mark.parametrize("has_legacy_speeds", [False, True])
-def test_fields_of_a_later_release_are_dropped_alone_at_every_depth(has_legacy_speeds):
+def test_fields_of_a_later_release_are_dropped_alone_at_every_depth():
     def add_field(fields):
         is_mapping = len(fields) == 1
         return fields if is_mapping else fields | {"added_later": {"count": 1}}
 
-    text = encode_state(KEY, replace(example_of(PolicyState), has_legacy_speeds=has_legacy_speeds))
+    text = encode_state(KEY, example_of(PolicyState))
     later = json.dumps(json.loads(text, object_hook=add_field))
     assert later.count("added_later") > 10
     assert encode_state(KEY, decode_state(later, KEY, AT)) == text
@@ -119,7 +118,8 @@ def test_replica_state_of_another_version_is_reset(learned):
 def test_a_capacity_in_output_tokens_is_migrated_to_requests(stored, rps, ceiling):
     target = {"at": AT, "length": 200.0, "held": 800.0, "errors": 0.02, "revision": "a", **stored}
     hit_rate = {"at": AT, "current": 0.6, "learned": 0.5}
-    state = decode_state(remembered(replicas={"target": target, "hit_rate": hit_rate}), KEY, AT).replicas
+    memory = {"at": AT, "replicas": {"target": target, "hit_rate": hit_rate}}
+    state = decode_state(json.dumps({"v": 1, "policy": KEY, "memory": memory}), KEY, AT).replicas
     assert (state.capacity.capacity / state.request_cost, state.capacity.ceiling) == (rps, ceiling)
     assert (state.capacity.revision, state.load.usual_errors, state.hit_rate.current) == ("a", 0.02, 0.6)
 

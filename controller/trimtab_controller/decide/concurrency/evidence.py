@@ -70,7 +70,7 @@ def pool(old: Measurement, new: Measurement, limit: int) -> Measurement:
     kept = MEMORY_ATTEMPTS / max(old.attempts, MEMORY_ATTEMPTS)
     responses = min(old.responses, full_responses(old, limit)) + new.responses
     weight = new.responses / responses if responses else 0.0
-    old_throughput = old.throughput or new.throughput  # a state from an earlier release has none
+    old_throughput = old.throughput or new.throughput  # 0 if the servers' metrics were not read
     return Measurement(
         successes=kept * old.successes + new.successes,
         failures=kept * old.failures + new.failures,

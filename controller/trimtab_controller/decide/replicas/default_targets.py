@@ -13,7 +13,9 @@ from trimtab_controller.model.snapshot import HpaView, PodRequests
 from trimtab_controller.scaler.triggers import CORES_PLACEHOLDER, RESOURCES
 
 PLACEHOLDER = CpuTarget.model_construct(target=UNREACHABLE_CPU_PERCENT)
-"""Stands in where there is no target, because Kubernetes reads an empty list of metrics as CPU 80 %."""
+"""Stands in where there is no target, because Kubernetes reads an empty list of metrics as CPU 80 %. It is written in
+cores, which an HPA can read without a CPU request.
+"""
 
 
 def default_targets(

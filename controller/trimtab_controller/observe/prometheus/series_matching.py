@@ -83,7 +83,6 @@ class PolicyMetrics:
         optional: each optional signal's valid values by instance name.
         fleet: the quantiles of the sum of all histograms that the selector matches.
         full_workers: the whole number at which the servers' mean in flight has recently stayed, if any.
-        former_rates: each instance's request rate as release 0.11 would read it; None unless that may differ.
     """
 
     values: dict[Measurement, Mapping[str, float]] = field(default_factory=dict)
@@ -103,7 +102,6 @@ class PolicyMetrics:
     fleet: dict[Signal, float] = field(default_factory=dict)
     full_workers: int | None = None
     counter_resets: CounterResets = field(default_factory=CounterResets)
-    former_rates: Mapping[str, float] | None = None
 
     def fail(self, what: Measurement, reason: str) -> None:
         """Record that a measurement's query failed, and mark the policy's results as incomplete."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import chain, starmap
+from itertools import chain
 
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.policy.schema import LoadPolicy
@@ -13,7 +13,6 @@ from trimtab_common.policy.scrape_defaults import adapt_to_scrape_interval
 from trimtab_common.signals import Signal
 from trimtab_controller.model.state import retain_only
 from trimtab_controller.observe.prometheus.fleet_quantiles import fleet_queries_for
-from trimtab_controller.observe.prometheus.former_rate import former_rate_queries, read_former_rates
 from trimtab_controller.observe.prometheus.optional_signals import read_optional_signals
 from trimtab_controller.observe.prometheus.pod_cgroups import find_unlabelled, reads_kubelet
 from trimtab_controller.observe.prometheus.promql import (
@@ -81,7 +80,6 @@ class SignalReader:
         # Batching is costly and the queries rarely change, so the last batches are kept with what they were built for.
         self._batches: tuple[QueriesByPolicy, tuple[BatchedQuery, ...]] = ({}, ())
         self._optional_batches: tuple[list[tuple[LoadPolicy, ScrapeProfile]], tuple[BatchedQuery, ...]] = ([], ())
-        self._former_batches: tuple[BatchedQuery, ...] = ()
 
     def read(self, runner: QueryRunner, policies: Sequence[LoadPolicy]) -> QueriesByPolicy:
         """Run the policies' queries, and return them."""
@@ -101,16 +99,18 @@ class SignalReader:
         self._read_whole_pods(runner, queries)
 
     def read_optional(self, runner: QueryRunner, policies: Sequence[LoadPolicy]) -> None:
-        """Read the optional signals, the fleets' quantiles and the former rates, if the server is responding."""
+        """Read the optional signals and the fleets' quantiles, if the server is responding."""
         if runner.down is not None or not runner.answered:
             return
         profiles = [(policy, self._policies[policy.key].scraping) for policy in policies]
         if profiles != self._optional_batches[0]:
             queries = (query for policy, scraping in profiles for query in _optional_queries(policy, scraping))
             self._optional_batches = profiles, batch_queries(queries)
-            self._former_batches = batch_queries(chain.from_iterable(starmap(former_rate_queries, profiles)))
         read_optional_signals(runner, self._optional_batches[1])
-        read_former_rates(runner, self._former_batches)
+
+    def scrape_profile(self, key: str) -> ScrapeProfile:
+        """Return how the metrics of a policy that has been read are stored."""
+        return self._policies[key].scraping
 
     def scrape_seconds(self, key: str) -> float | None:
         """Return a policy's scrape interval, or None if it has not been measured."""

@@ -296,8 +296,8 @@ def test_a_reset_is_stated_as_a_fact_only_for_a_tool_that_cannot_ignore_the_fiel
 @pytest.mark.parametrize(
     ("found", "after"),
     [
-        pytest.param(Known(None), (ResourceTarget("cpu", 10**8),), id="created: a target that no CPU reaches"),
-        pytest.param(hpa(created=True), (ResourceTarget("cpu", 10**8),), id="of its own: the same"),
+        pytest.param(Known(None), (ResourceTarget("cpu cores", 10**6),), id="created: a target that no CPU reaches"),
+        pytest.param(hpa(created=True), (ResourceTarget("cpu cores", 10**6),), id="of its own: the same"),
         pytest.param(hpa(), TARGETS, id="found: as it was"),
     ],
 )

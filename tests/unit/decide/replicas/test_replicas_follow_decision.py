@@ -25,13 +25,12 @@ from trimtab_controller.scaler.scale_down import expects_scale_down
 CPU_POD = PodRequests(cpu=True, gpu=False)
 GPU_POD = PodRequests(cpu=True, gpu=True)
 BARE_POD = PodRequests(cpu=False, gpu=False)
-PLACEHOLDER = {"cpu": UNREACHABLE_CPU_PERCENT}
+PLACEHOLDER = {"cpu cores": 1_000_000}
+PERCENT_PLACEHOLDER = {"cpu": UNREACHABLE_CPU_PERCENT}
 OLD_DEFAULTS = {"cpu": 70, "memory": 80}
 UNREADABLE = (Condition("ScalingActive", False, "FailedGetResourceMetric"),)
 NO_REQUEST = (Condition("ScalingActive", False, "FailedGetResourceMetric", "missing request for cpu in container m"),)
 READABLE = (Condition("ScalingActive", True, "ValidMetricFound"),)
-AT_ZERO = (Condition("ScalingActive", False, "ScalingDisabled"),)
-CORES = {"cpu cores": 1_000_000}
 STEPS = {"replicas": 2, "lowerEvery": "1m"}
 
 
@@ -182,62 +181,48 @@ def test_a_program_that_keeps_restoring_the_replicas_is_named_and_left_alone():
     assert reasons(plan)[Code.ReplicasDeclared].values["controller"] == "argocd-controller"
 
 
-@pytest.mark.parametrize("targets", [PLACEHOLDER, OLD_DEFAULTS, CORES | {"cpu": 1000}], ids=str)
+@pytest.mark.parametrize("targets", [PERCENT_PLACEHOLDER, OLD_DEFAULTS, PLACEHOLDER | {"cpu": 1000}], ids=str)
 @pytest.mark.parametrize("conditions", [NO_REQUEST, READABLE], ids=["no request", "readable"])
 def test_with_pod_metrics_the_placeholder_is_in_cores_and_the_hpa_scales_down_by_itself(targets, conditions):
     service = Service(targets, conditions=conditions)
     after = service.tick().hpa.after
-    assert (after.min_replicas, targets_of(after)) == (6, CORES)
+    assert (after.min_replicas, targets_of(after)) == (6, PLACEHOLDER)
     assert not any(plan.resize for plan in service.run(5))
-    assert (service.hpa.spec.min_replicas, targets_of(service.hpa.spec)) == (1, CORES)
+    assert (service.hpa.spec.min_replicas, targets_of(service.hpa.spec)) == (1, PLACEHOLDER)
 
 
 @pytest.mark.parametrize(
     "options",
     [
-        {"conditions": UNREADABLE},
-        {"conditions": ()},
-        {"conditions": AT_ZERO},
-        {"created": False},
+        {"created": False, "targets": PERCENT_PLACEHOLDER},
         {"created": False, "targets": {}},
-        {"paused": "in"},
+        {"paused": "in", "targets": PERCENT_PLACEHOLDER},
         {"targets": {"cpu": 1000}, "scaling": {"cpu": {"target": 1000}}},
-        {"targets": CORES, "scaling": {"cpu": {"target": 70}}, "paused": "out"},
+        {"targets": PLACEHOLDER, "scaling": {"cpu": {"target": 70}}, "paused": "out"},
     ],
     ids=str,
 )
-def test_a_target_stays_if_it_is_the_users_or_paused_or_no_pod_metrics_were_seen(options):
+def test_a_target_stays_if_it_is_the_users_or_paused(options):
     service = Service(**{"conditions": NO_REQUEST} | options)
     before = service.hpa.spec.targets
     service.run(1)
     assert service.hpa.spec.targets == before
 
 
+def test_the_placeholder_as_a_percentage_is_replaced_without_pod_metrics_and_the_fleet_still_shrinks():
+    service = Service(PERCENT_PLACEHOLDER)
+    service.run()
+    assert (targets_of(service.hpa.spec), service.replicas) == (PLACEHOLDER, 1)
+
+
 def test_a_stated_target_replaces_the_placeholder_in_cores():
-    service = Service(CORES, {"memory": {"target": 80}}, conditions=READABLE)
+    service = Service(PLACEHOLDER, {"memory": {"target": 80}}, conditions=READABLE)
     assert targets_of(service.tick().hpa.after) == {"memory": 80}
-
-
-def test_the_percentage_returns_only_after_ten_minutes_in_a_row_without_pod_metrics():
-    service = Service(CORES)
-    for conditions, minutes in ((UNREADABLE, 9), (READABLE, 1), (UNREADABLE, 10)):
-        service.hpa = replace(service.hpa, conditions=conditions)
-        service.run(minutes)
-        assert (targets_of(service.hpa.spec), service.replicas) == (CORES, 1)
-    assert targets_of(service.tick().hpa.after) == PLACEHOLDER
-    assert not any(plan.hpa for plan in service.run(1))
-
-
-def test_a_long_cold_start_is_no_loss_of_pod_metrics():
-    service = Service(CORES)
-    service.run(11, ready=False)
-    service.tick()
-    assert targets_of(service.hpa.spec) == CORES
 
 
 def test_the_placeholder_in_cores_is_never_named_as_keeping_replicas():
     used = ({"resource": {"name": "cpu", "current": {"averageValue": "900m"}}},)
-    service = Service(CORES, conditions=READABLE, metrics=(CORES_PLACEHOLDER,), current_metrics=used)
+    service = Service(PLACEHOLDER, conditions=READABLE, metrics=(CORES_PLACEHOLDER,), current_metrics=used)
     assert not any(Code.SurplusReplicas in reasons(plan) for plan in service.run(2))
 
 

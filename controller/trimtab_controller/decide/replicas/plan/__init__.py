@@ -1,7 +1,7 @@
 """Step 4: plan the write.
 
 1. Check that the HPA may be changed at all (`preconditions`).
-2. Propose its `bounds` and targets (`cpu_target`, `concurrency_target`, `placeholder`).
+2. Propose its `bounds` and targets (`cpu_target`, `concurrency_target`).
 3. Limit those by cooldowns, step sizes, pauses and missing data (`guards`). A bound that another tool has lowered is
    restored without these limits (`protection`). `hpa_plan` turns the result into one write.
 4. Lower the replicas directly if the HPA cannot (`resize`, within its `stated_behavior`), or name the targets that keep

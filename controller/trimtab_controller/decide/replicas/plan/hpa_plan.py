@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.proposal import Move, TargetMove, with_moves
-from trimtab_controller.decide.replicas.default_targets import PLACEHOLDER
+from trimtab_controller.decide.replicas.default_targets import PLACEHOLDER, has_other_metrics
 from trimtab_controller.decide.replicas.effective_spec import why_minimum_is_not_managed
 from trimtab_controller.decide.replicas.plan import preconditions, protection
 from trimtab_controller.decide.replicas.plan.bounds import (
@@ -26,7 +26,6 @@ from trimtab_controller.decide.replicas.plan.guards import (
     apply_guards,
     guard_bounds,
 )
-from trimtab_controller.decide.replicas.plan.placeholder import placeholder_percent, propose_cores_placeholder
 from trimtab_controller.decide.replicas.plan.surplus import needed_replicas
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Actuator, Change, Hold, HpaWrite, Plan
@@ -77,7 +76,7 @@ def adjust_hpa(
         for name in RESOURCES:
             move = proposed_targets[name]
             targets[name] = move if why_kept is None else move.keep(why_kept)
-    targets[CORES_PLACEHOLDER.name] = propose_cores_placeholder(hpa, targets.values())
+    targets[CORES_PLACEHOLDER.name] = _propose_placeholder(hpa, targets.values())
 
     stays_capped = capped if maximum.after == maximum.before else None
     cannot_scale = preconditions.why_hpa_cannot_scale(hpa, needs_metrics=not context.sets_replicas)
@@ -116,10 +115,11 @@ def create_hpa(plan: Plan, view: ServiceView, rules: Scaling, scale: ScaleView) 
     minimum = Move(MIN, None, max(requested, min(rules.min.floor, one_step_up)), warned_reason)
     maximum = Move(MAX, None, max(running, rules.max.floor), warned_reason)
     targets: dict[str, Move] = {
-        name: TargetMove(f"{name} target", None, rule.target, Code.Placeholder() if rule == PLACEHOLDER else None)
+        name: TargetMove(f"{name} target", None, rule.target)
         for name, rule in (("cpu", rules.cpu), ("memory", rules.memory))
-        if rule is not None
+        if rule is not None and rule != PLACEHOLDER
     }
+    targets[CORES_PLACEHOLDER.name] = _propose_placeholder(None, targets.values())
     plan = with_moves(plan, (minimum, maximum, *targets.values()), Actuator.HPA)
     return _with_write(plan, view, rules, (minimum, maximum), targets)
 
@@ -164,8 +164,8 @@ def _with_restored_bounds(
 
 
 def _is_retired(move: Move) -> bool:
-    """Return whether a move removes a target, or replaces it by the placeholder."""
-    return move.before not in {None, move.after} and move.after in {None, PLACEHOLDER.target}
+    """Return whether a move removes a target."""
+    return move.before is not None and move.after is None
 
 
 def _take_over_replicas(
@@ -202,10 +202,19 @@ def _propose_resource_target(name: str, hpa: HpaView, context: GuardContext) -> 
     if rule is None:
         return TargetMove(field, current, None, Code.TargetRetired())
     if rule == PLACEHOLDER:
-        return TargetMove(field, current, placeholder_percent(hpa, context), Code.Placeholder())
+        return TargetMove(field, current, None, Code.Placeholder())
     if name == "cpu" and context.rules.cpu is not None and current is not None:
         return propose_cpu_target(context.rules.cpu, context.state.cpu_target, current, context.now)
     return TargetMove(field, current, rule.target)
+
+
+def _propose_placeholder(hpa: HpaView | None, targets: Iterable[Move]) -> Move:
+    """Give Trimtab's own HPA, or a new one, the placeholder exactly if these moves leave it no other metric."""
+    is_own = hpa is None or hpa.created
+    is_needed = is_own and not has_other_metrics(hpa) and all(move.after is None for move in targets)
+    name = CORES_PLACEHOLDER.name
+    current = None if hpa is None else hpa.spec.target(name)
+    return TargetMove(f"{name} target", current, CORES_PLACEHOLDER.percent if is_needed else None, Code.Placeholder())
 
 
 def _unchanged_targets(hpa: HpaView) -> dict[str, Move]:

@@ -1,18 +1,30 @@
-"""An upgrade corrects a preset's readings, while the stored capacity was learned from the former ones."""
+"""The state of an earlier release is converted once, and the replicas go on from it without a drop or a spike."""
 
+import json
 from dataclasses import replace
 
 import pytest
-from support.decide import fleet_world
+from support.decide.decide_world import KEY, instance, policy, remember, snapshot
 from support.decide.fleet_world import Fleet
 
 from trimtab_common.signals import Signal
 from trimtab_controller.clients.state_codec import decode_state, encode_state
+from trimtab_controller.clients.state_migration import migrate_state
 from trimtab_controller.model.sample import Fresh
+from trimtab_controller.model.state import STATE_VERSION, InstanceState
 
 CAPACITY_RPS = 2.0
 LOAD_RPS = 12.0
 WORKERS = 3
+
+
+def stored_without_version(key, state, *, has_corrected_readings=False, **concurrency):
+    """Return a state as it is read from a release that stored no version."""
+    document = json.loads(encode_state(key, state))
+    del document["memory"]["version"]
+    document["memory"]["replicas"]["has_corrected_readings"] = has_corrected_readings
+    document["memory"]["concurrency"] |= concurrency
+    return decode_state(json.dumps(document), key, state.at)
 
 
 class UpgradedFleet(Fleet):
@@ -23,11 +35,19 @@ class UpgradedFleet(Fleet):
         self.ratio = ratio
         self.errors = errors
         self.is_upgraded = False
+        self.former_queries = 0
 
     def upgrade(self):
-        former = replace(self.memory, replicas=replace(self.memory.replicas, has_corrected_readings=False))
-        self.memory = decode_state(encode_state(self.rules.key, former), self.rules.key, self.at)
+        self.memory = stored_without_version(self.rules.key, self.memory)
         self.is_upgraded = True
+
+    def decide(self, service):
+        def read_former_rates():
+            self.former_queries += 1
+            return {each.name: self.ratio * each.fresh_value(Signal.RATE) for each in service.instances if each.ready}
+
+        self.memory = migrate_state(self.rules, service, self.memory, read_former_rates)
+        return super().decide(service)
 
     def _instances(self, ready):
         for instance in super()._instances(ready):
@@ -41,18 +61,6 @@ class UpgradedFleet(Fleet):
             yield replace(instance, signals=signals)
 
 
-@pytest.fixture
-def report_ratio(monkeypatch):
-    snapshot = fleet_world.snapshot
-
-    def report(ratio):
-        monkeypatch.setattr(
-            fleet_world, "snapshot", lambda *a, **k: replace(snapshot(*a, **k), former_rate_ratio=ratio)
-        )
-
-    return report
-
-
 def minimums(ticks):
     return [tick.low for tick in ticks]
 
@@ -63,8 +71,7 @@ def minimums(ticks):
     [("bentoml", 2.0, 0.0), ("bentoml", 1.0, 0.0), ("opentelemetry", 1 / 3, 0.0), ("kserve", 1.0, 0.03)],
     ids=["inner calls were counted", "one service", "one of three workers was counted", "errors were unseen"],
 )
-def test_the_replicas_are_those_of_a_fleet_that_is_not_upgraded(report_ratio, preset, ratio, errors):
-    report_ratio(ratio)
+def test_the_replicas_are_those_of_a_fleet_that_is_not_upgraded(preset, ratio, errors):
     control = UpgradedFleet(preset, ratio, errors)
     fleet = UpgradedFleet(preset, ratio, errors)
     control.run(LOAD_RPS, 750)
@@ -72,17 +79,17 @@ def test_the_replicas_are_those_of_a_fleet_that_is_not_upgraded(report_ratio, pr
     fleet.upgrade()
     assert minimums(fleet.run(LOAD_RPS, 600)) == minimums(control.run(LOAD_RPS, 600))
     assert fleet.memory.replicas.load.usual_errors == pytest.approx(errors)
+    assert (control.former_queries, fleet.former_queries) == (0, 1)
 
 
-def test_the_conversion_waits_until_requests_show_the_ratio(report_ratio):
+def test_the_conversion_waits_until_requests_show_the_ratio():
     fleet = UpgradedFleet("bentoml", 2.0, 0.0)
     fleet.run(LOAD_RPS, 300)
     fleet.run(0.0, 120)
     former_capacity = fleet.memory.replicas.capacity.capacity
     fleet.upgrade()
-    report_ratio(None)
     fleet.run(0.0, 60)
-    report_ratio(2.0)
+    assert fleet.former_queries == 0
     fleet.run(1.0, 60)
     assert fleet.memory.replicas.capacity.capacity == pytest.approx(former_capacity / 2.0)
 
@@ -93,3 +100,18 @@ def test_errors_at_the_upgrade_do_not_become_the_usual_ones_of_another_preset():
     fleet.upgrade()
     fleet.tick(LOAD_RPS)
     assert fleet.memory.replicas.load.usual_errors < 0.001
+
+
+def test_the_readings_of_the_previous_release_are_not_converted_again():
+    assert stored_without_version(KEY, remember(at=985.0), has_corrected_readings=True).version == STATE_VERSION
+
+
+@pytest.mark.parametrize(
+    ("preset", "old_fields", "speed"),
+    [("fastapi", {"start": None}, None), ("vllm", {"start": None}, 0.5), ("fastapi", {}, 0.5)],
+    ids=["version 1", "version 1 of an LLM", "version 2"],
+)
+def test_only_speeds_on_another_scale_are_dropped(preset, old_fields, speed):
+    state = stored_without_version(KEY, remember(at=985.0, instances={"a": InstanceState("uid-a", 0.5)}), **old_fields)
+    migrated = migrate_state(policy(signals={"preset": preset}), snapshot([instance("a")]), state, dict)
+    assert (migrated.version, migrated.instances["a"].capacity) == (STATE_VERSION, speed)
