@@ -15,6 +15,7 @@ from typing import Any, Self
 from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
 from trimtab._project import DOCS
+from trimtab_common.decoding import decode_text
 from trimtab_common.errors import ConfigError
 
 # Kubernetes puts such variables into every pod for each Service, one named `trimtab` among them.
@@ -179,7 +180,7 @@ def read_secret(path: str, setting_name: str) -> str:
     """
     check_secret_path(flag_name(setting_name), path)
     try:
-        text = Path(path).read_text(encoding="utf-8-sig").strip()
+        text = decode_text(Path(path).read_bytes()).strip()
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or "it is not UTF-8 text"
         raise ConfigError(f"{flag_name(setting_name)} {path}: {reason}") from error

@@ -19,6 +19,7 @@ from importlib.resources import files
 from typing import Any, Literal
 
 from trimtab._clock import SYSTEM_CLOCK
+from trimtab._duration import parse_duration
 from trimtab.contract import Keys
 from trimtab.errors import (
     IdReused,
@@ -43,7 +44,6 @@ MAX_REASON_CHARACTERS = 1000
 MAX_DUE_SECONDS = 366 * 86_400.0
 Time = float | str | timedelta | datetime
 """A point in time: seconds from now, a duration such as `8h`, a timedelta, or a date."""
-UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 Verb = Literal[b"done", b"retry", b"again", b"dead", b"failed", b"back"]
 Settlement = tuple[Verb, Job, bytes]
 
@@ -299,8 +299,8 @@ def parse_delay_seconds(value: Any) -> float | None:
             value = parsedate_to_datetime(value)
         elif isinstance(value, str) and ":" in value:  # 2026-12-22T20:00:00Z
             value = datetime.fromisoformat(re.sub("Z$", "+00:00", value.strip()))  # Python 3.10 cannot parse Z
-        elif isinstance(value, str) and value.strip()[-1:] in UNITS:  # 8h
-            value = float(value.strip()[:-1]) * UNITS[value.strip()[-1]]
+        elif isinstance(value, str) and value.strip()[-1:].isalpha():  # 8h
+            value = parse_duration(value)
         if isinstance(value, datetime):
             now = datetime.fromtimestamp(SYSTEM_CLOCK.time(), timezone.utc if value.tzinfo else None)
             value = (value - now).total_seconds()

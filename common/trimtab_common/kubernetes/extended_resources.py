@@ -6,27 +6,12 @@ import math
 import re
 from collections import Counter
 from collections.abc import Mapping
-from fractions import Fraction
 from typing import Any
 
-_QUANTITY = re.compile(r"\+?(\d{1,20}(?:\.\d{0,20})?(?:[eE][-+]?\d{1,2})?)(m|k|M|G|Ki|Mi|Gi)?", re.ASCII)
+from trimtab_common.kubernetes.quantity import parse_quantity
+
 _ACCELERATOR = re.compile(r"[gtnx]pu|nvidia|neuron|gaudi|ascend|mlu|dcu", re.IGNORECASE)
 """Tells accelerators from other extended resources, such as network interfaces."""
-_SUFFIXES: Mapping[str, Fraction | int] = {
-    "m": Fraction(1, 1000),
-    "k": 10**3,
-    "M": 10**6,
-    "G": 10**9,
-    "Ki": 2**10,
-    "Mi": 2**20,
-    "Gi": 2**30,
-}
-
-
-def parse_quantity(quantity: object) -> Fraction | None:
-    """Convert a Kubernetes quantity, such as `500m` or `2Gi`, to a number; None if it is not one."""
-    match = _QUANTITY.fullmatch(str(quantity))
-    return Fraction(match[1]) * _SUFFIXES.get(match[2], 1) if match else None
 
 
 def parse_count(quantity: object) -> int | None:

@@ -9,25 +9,15 @@ from typing import Annotated
 
 from pydantic import AfterValidator, BeforeValidator, WithJsonSchema
 
+from trimtab._duration import NUMBER, UNIT_SECONDS, parse_duration, quote_truncated
 from trimtab.contract import MAX_OFFLOADED_CACHE_TOKENS
 
-_UNIT_NAMES = {
-    0.001: ("ms", "msec", "msecs", "millis", "millisecond", "milliseconds"),
-    1.0: ("s", "sec", "secs", "second", "seconds"),
-    60.0: ("m", "min", "mins", "minute", "minutes"),
-    3600.0: ("h", "hr", "hrs", "hour", "hours"),
-    86400.0: ("d", "day", "days"),
-    604800.0: ("w", "week", "weeks"),
-}
-_UNITS = {name: seconds for seconds, names in _UNIT_NAMES.items() for name in names}
 _MAX_DURATION_SECONDS = 365 * 86400.0
-_NUMBER = r"(?:[0-9]+(?:\.[0-9]+)?|\.[0-9]+)"
-_DURATION_PART = re.compile(rf"({_NUMBER})\s*([A-Za-z]+)\s*")
-_RATIO = re.compile(rf"({_NUMBER})\s*(%?)")
+_RATIO = re.compile(rf"({NUMBER})\s*(%?)")
 _PERCENTILE = re.compile(r"[pP]([0-9]{2}(?:\.[0-9]+)?)")
-_TOKEN_COUNT = rf"\s*([0-9]{{1,3}}(?:[,_ ][0-9]{{3}})+|{_NUMBER}(?:[eE]\+?[0-9]{{1,2}})?)\s*([kKmM]?)\s*(?:tokens)?\s*"
+_TOKEN_COUNT = rf"\s*([0-9]{{1,3}}(?:[,_ ][0-9]{{3}})+|{NUMBER}(?:[eE]\+?[0-9]{{1,2}})?)\s*([kKmM]?)\s*(?:tokens)?\s*"
 _TOKEN_MULTIPLIERS = {"": 1, "k": 1000, "m": 1_000_000}
-_BYTE_SIZE = re.compile(rf"\s*{_NUMBER}\s*([kmgt]i?b|[kmgt]i|[gt])\s*", re.IGNORECASE)
+_BYTE_SIZE = re.compile(rf"\s*{NUMBER}\s*([kmgt]i?b|[kmgt]i|[gt])\s*", re.IGNORECASE)
 PERCENT_POINTS = "percent points"
 """Marks an integer type whose values may be written with `%`."""
 
@@ -37,35 +27,19 @@ def any_case(word: str) -> str:
     return "".join(f"[{letter.lower()}{letter.upper()}]" if letter.isalpha() else letter for letter in word)
 
 
-_UNIT_PATTERN = "|".join(name if name == "m" else any_case(name) for name in _UNITS)
-DURATION_PATTERN = rf"^\s*(0|({_NUMBER}\s*({_UNIT_PATTERN})\s*)+)$"
-RATIO_PATTERN = rf"^\s*{_NUMBER}\s*%?\s*$"
+_UNIT_PATTERN = "|".join(name if name == "m" else any_case(name) for name in UNIT_SECONDS)
+DURATION_PATTERN = rf"^\s*(0|({NUMBER}\s*({_UNIT_PATTERN})\s*)+)$"
+RATIO_PATTERN = rf"^\s*{NUMBER}\s*%?\s*$"
 
 
-def duration_seconds(text: object) -> float:
-    """Parse a duration such as `500ms`, `1m30s`, `500 ms` or `2 hours` into seconds.
-
-    Raises:
-        ValueError: the unit is missing, unknown or ambiguous.
-    """
+def duration_seconds(text: object, *, needs_unit: bool = True) -> float:
+    """Parse a setting's duration, of at most a year, into seconds. May raise `ValueError`."""
     if isinstance(text, bool) or not isinstance(text, str | int | float):
         raise ValueError("a duration is text such as 500ms, 15s, 2m or 1h")
-    written = text.strip() if isinstance(text, str) else f"{text:.15g}"
-    if written == "0":
-        return 0.0
-    if not isinstance(text, str) or re.fullmatch(_NUMBER, written):
-        raise ValueError(f"a duration needs a unit: {written}s or {written}ms")
-    seconds = 0.0
-    position = 0
-    while (part := _DURATION_PART.match(written, position)) and part[2].lower() in _UNITS:
-        if part[2] == "M":
-            raise ValueError(f"ambiguous duration {_quote_truncated(text)}; write m for minutes or ms for milliseconds")
-        seconds += float(part[1]) * _UNITS[part[2].lower()]
-        position = part.end()
-    if not written or position < len(written):
-        raise ValueError(f"invalid duration {_quote_truncated(text)}; expected a value such as 500ms, 15s, 2m or 1h")
+    written = text if isinstance(text, str) else f"{text:.15g}"
+    seconds = parse_duration(written, needs_unit=needs_unit)
     if seconds > _MAX_DURATION_SECONDS:
-        raise ValueError(f"{_quote_truncated(text)} is longer than a year")
+        raise ValueError(f"{quote_truncated(written)} is longer than a year")
     return seconds
 
 
@@ -98,11 +72,6 @@ def duration_text(seconds: float) -> str:
     return f"{seconds:.15g}s" if seconds >= 1 or seconds == 0 else f"{seconds * 1000:.15g}ms"
 
 
-def _quote_truncated(text: str) -> str:
-    """Quote text for an error message, truncated to 40 characters."""
-    return repr(text if len(text) <= 40 else f"{text[:37]}...")
-
-
 def percent(value: object) -> object:
     """Convert text such as `99%`, `99 %`, `.99` or `"0.99"` to a number, and return anything else unchanged."""
     match = _RATIO.fullmatch(value.strip()) if isinstance(value, str) else None
@@ -128,7 +97,7 @@ def ratio(value: object) -> float:
         raise ValueError("a ratio is a percentage such as 1% or a number between 0 and 1")
     if not 0.0 <= number <= 1.0:
         hint = f"; write {value}% if percent is meant" if "%" not in str(value) and 1 < number <= 100 else ""
-        raise ValueError(f"a ratio lies between 0 and 1 (0% and 100%), not at {_quote_truncated(str(value))}{hint}")
+        raise ValueError(f"a ratio lies between 0 and 1 (0% and 100%), not at {quote_truncated(str(value))}{hint}")
     return float(number)
 
 
@@ -141,17 +110,15 @@ def token_count(value: object) -> int:
     text = str(value)
     if _BYTE_SIZE.fullmatch(text):
         fix = "divide it by the KV cache's bytes per token, and write a value such as 2M"
-        raise ValueError(f"{_quote_truncated(text)} is a size in bytes, not a number of tokens; {fix}")
+        raise ValueError(f"{quote_truncated(text)} is a size in bytes, not a number of tokens; {fix}")
     match = re.fullmatch(_TOKEN_COUNT, text)
     if match is None:
-        raise ValueError(f"invalid number of tokens {_quote_truncated(text)}; expected a value such as 500k or 2M")
+        raise ValueError(f"invalid number of tokens {quote_truncated(text)}; expected a value such as 500k or 2M")
     tokens = Decimal(re.sub(r"[,_ ]", "", match[1])) * _TOKEN_MULTIPLIERS[match[2].lower()]
     if tokens > MAX_OFFLOADED_CACHE_TOKENS:
         raise ValueError(f"must be at most {MAX_OFFLOADED_CACHE_TOKENS:,} tokens; is it a size in bytes?")
     if tokens != int(tokens):
-        raise ValueError(
-            f"{_quote_truncated(text)} is not a whole number of tokens; write a value such as 500k or 1.5M"
-        )
+        raise ValueError(f"{quote_truncated(text)} is not a whole number of tokens; write a value such as 500k or 1.5M")
     return int(tokens)
 
 

@@ -10,8 +10,10 @@ from collections.abc import Collection, Iterator
 from functools import lru_cache
 from pathlib import Path
 
+from trimtab_common.decoding import decode_text
+
 _POLICY_MARKER = re.compile(
-    rb"""(?:kind["']?\s*:\s*["']?(?:LoadPolicy|GpuPool)|apiVersion["']?\s*:\s*["']?trimtab/)""", re.IGNORECASE
+    r"""(?:kind["']?\s*:\s*["']?(?:LoadPolicy|GpuPool)|apiVersion["']?\s*:\s*["']?trimtab/)""", re.IGNORECASE
 )
 _SNIFFED_BYTES = 65_536
 MAX_SUBFOLDER_ENTRIES = 2000
@@ -88,4 +90,4 @@ def _sniff(path: Path, _version: tuple[int, int]) -> bool:
     """Return whether the start of a file has a policy's `kind` or `apiVersion`. `_version` only keys the cache."""
     with path.open("rb") as file:
         head = file.read(_SNIFFED_BYTES)
-    return _POLICY_MARKER.search(head.replace(b"\0", b"")) is not None  # without NULs, UTF-16 matches too
+    return _POLICY_MARKER.search(decode_text(head, "replace")) is not None

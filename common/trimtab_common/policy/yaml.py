@@ -10,6 +10,7 @@ from typing import Any
 
 import yaml
 
+from trimtab_common.decoding import decode_text
 from trimtab_common.errors import DeprecatedUsage, Fault
 from trimtab_common.policy.lookalikes import describe_lookalike, find_lookalike_before
 
@@ -109,16 +110,14 @@ def read_documents(data: bytes, file: str) -> tuple[tuple[Document, ...], tuple[
 
 
 def _decode(data: bytes, file: str) -> tuple[str, Fault | None]:
-    """Decode a file as UTF-8; return the text, or an error if the file is too large or in another encoding."""
+    """Decode a file; return the text, or an error if the file is too large or in an unsupported encoding."""
     if len(data) > MAX_BYTES:
         return "", Fault(file, 1, "", f"the file is larger than {MAX_BYTES} bytes, more than a ConfigMap holds")
-    if data.startswith((b"\xff\xfe", b"\xfe\xff")):
-        return "", Fault(file, 1, "", "the file is UTF-16 text; save it as UTF-8")
     try:
-        return data.decode("utf-8-sig"), None
+        return decode_text(data), None
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        return "", Fault(file, line, "", f"the file is not UTF-8 text (byte 0x{data[error.start]:02x})")
+        line = error.object.count(b"\n", 0, error.start) + 1
+        return "", Fault(file, line, "", f"the file is not UTF-8 text (byte 0x{error.object[error.start]:02x})")
 
 
 def _document_nodes(text: str) -> Iterator[tuple[_Loader, yaml.Node]]:

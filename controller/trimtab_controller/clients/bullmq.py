@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 
 import redis as redis_py
 
+from trimtab_common.decoding import decode_text
 from trimtab_common.errors import ConfigError, Denied, Rejected
 from trimtab_common.policy.base import Output
 from trimtab_common.policy.schema import LoadPolicy
@@ -68,6 +69,6 @@ def _url(output: Output) -> str:
     if output.urlFile is None:
         return output.url or ""
     try:
-        return Path(output.urlFile).read_text(encoding="utf-8").strip()
+        return decode_text(Path(output.urlFile).read_bytes()).strip()
     except (OSError, UnicodeDecodeError) as error:
         raise Denied(SYSTEM, f"urlFile {output.urlFile}: {error}") from error

@@ -5,22 +5,11 @@ from __future__ import annotations
 import re
 from datetime import datetime, timedelta
 
+from trimtab._duration import parse_duration
 from trimtab_common.errors import ConfigError
 
-_UNITS = (
-    (1, ("s", "sec", "secs", "second", "seconds")),
-    (60, ("m", "min", "mins", "minute", "minutes")),
-    (3600, ("h", "hr", "hrs", "hour", "hours")),
-    (86400, ("d", "day", "days")),
-    (7 * 86400, ("w", "wk", "wks", "week", "weeks")),
-    (30 * 86400, ("mo", "month", "months")),
-)
-_UNIT_SECONDS = {name: seconds for seconds, names in _UNITS for name in names}
-_TERM = re.compile(r"(\d+(?:\.\d+)?) ?([a-z]+) ?")
-_AGO = re.compile(rf"(?:now ?- ?|-|last |past )?(?P<terms>(?:{_TERM.pattern})+?)(?:ago)?")
-_ONE_UNIT = re.compile(r"^(?:an?|last|past) (?=[a-z])")
-_AMBIGUOUS_M = re.compile(r"\d\s*M(?![A-Za-z])")
-"""A capital M means months in Grafana and minutes elsewhere."""
+_AGO = re.compile(r"(?:now ?- ?|-|last |past )?(?P<duration>.*?)(?:ago)?", re.IGNORECASE)
+_ONE_UNIT = re.compile(r"^(?:an?|last|past) (?=[a-z])", re.IGNORECASE)
 _CLOCK = re.compile(r"(\d{1,2}):(\d{2})(?::(\d{2}))?")
 _DAYS_AGO = {"today": 0, "yesterday": 1}
 
@@ -36,12 +25,12 @@ def parse_time(text: str, now: datetime, *, flag: str = "") -> float:
     Raises:
         ConfigError: the text is in none of these formats.
     """
-    words = " ".join(text.lower().split())
-    seconds_ago = None if _AMBIGUOUS_M.search(text) else _parse_seconds_ago(words)
+    words = " ".join(text.split())
+    seconds_ago = _parse_seconds_ago(words)
     if seconds_ago is not None:
         return max(0.0, now.timestamp() - seconds_ago)
     try:
-        moment = _parse_day_and_clock(words, now) or datetime.fromisoformat(text.strip())
+        moment = _parse_day_and_clock(words.lower(), now) or datetime.fromisoformat(text.strip())
     except ValueError:
         given = f"{flag} {text!r}".lstrip()
         examples = "2026-11-27T14:05:00Z, 14:05 (today), yesterday, or 10m ago (s, m, h, d, w)"
@@ -51,13 +40,13 @@ def parse_time(text: str, now: datetime, *, flag: str = "") -> float:
 
 def _parse_seconds_ago(words: str) -> float | None:
     """Return the length of a relative time such as `2 weeks ago`, `now-1h` or `last week`; None if it is not one."""
-    if words == "now":
+    if words.lower() == "now":
         return 0.0
     match = _AGO.fullmatch(_ONE_UNIT.sub("1 ", words))
-    terms = _TERM.findall(match["terms"]) if match else []
-    if not terms or any(unit not in _UNIT_SECONDS for _, unit in terms):
+    try:
+        return parse_duration(match["duration"]) if match else None
+    except ValueError:
         return None
-    return sum(float(number) * _UNIT_SECONDS[unit] for number, unit in terms)
 
 
 def _parse_day_and_clock(words: str, now: datetime) -> datetime | None:

@@ -12,8 +12,8 @@ from enum import StrEnum
 from math import ceil
 from typing import Any, Literal
 
+from trimtab_common.kubernetes.quantity import parse_quantity
 from trimtab_controller.hpa_model.replica_calculator import Tolerance
-from trimtab_controller.scaler.triggers import parse_quantity
 
 SCALE_UP_LIMIT_FACTOR = 2
 SCALE_UP_LIMIT_MINIMUM = 4

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from trimtab_common.kubernetes.extended_resources import parse_quantity
+from trimtab_common.kubernetes.quantity import parse_quantity
 from trimtab_common.scaler_kinds import HPA
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.scaler.triggers import RESOURCES, with_target

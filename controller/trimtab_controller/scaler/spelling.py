@@ -10,10 +10,11 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from trimtab_common.kubernetes.quantity import parse_quantity
 from trimtab_common.scaler_kinds import BOUNDS, HPA
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.scaler.parse import ORIGINAL, field_values, original_values
-from trimtab_controller.scaler.triggers import REQUESTS, parse_quantity, requests_index, requests_text
+from trimtab_controller.scaler.triggers import REQUESTS, requests_index, requests_text
 
 AS_WRITTEN = "asWritten"
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
 
+from trimtab_common.kubernetes.quantity import parse_quantity
 from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT
 from trimtab_controller.model.snapshot import ResourceTarget
 
@@ -37,7 +37,6 @@ WAITING, RUNNING = (
 )
 REQUEST_WORDS = re.compile(r"req|rq|quer", re.IGNORECASE)
 """Matches the name of a metric that counts requests rather than sessions or pods."""
-UNITS = {"m": 1e-3, "": 1.0, "k": 1e3, "M": 1e6, "G": 1e9}
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,18 +159,6 @@ def _classify_metric(name: str, over: str = "") -> str:
     if words & NON_COUNT_WORDS or words & {"total", "sum", "count", "bucket"}:
         return ""
     return WAIT if words & WAITING else IN_FLIGHT if words & RUNNING and REQUEST_WORDS.search(name) else ""
-
-
-def parse_quantity(text: object) -> float | None:
-    """Parse a Kubernetes quantity such as 5, "500m", "2k" or "1e3"; return None if it is not one."""
-    number = re.fullmatch(r"(\+?[\d.]+(?:[eE][+-]?\d+)?)([mkMG]?)", str(text))
-    if number is None:
-        return None
-    try:
-        amount = float(number[1]) * UNITS[number[2]]
-    except ValueError:
-        return None
-    return amount if math.isfinite(amount) else None
 
 
 def display_name(metric: Mapping[str, Any]) -> str:

@@ -38,7 +38,7 @@ def _parse_seconds(text: str, lowest: int, highest: int) -> float:
     from trimtab_common.policy.quantity import duration_seconds  # noqa: PLC0415 - it loads slowly
 
     try:
-        seconds = duration_seconds(f"{text}s" if text.replace(".", "", 1).isdecimal() else text)
+        seconds = duration_seconds(text, needs_unit=False)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from error
     if not lowest <= seconds <= highest:

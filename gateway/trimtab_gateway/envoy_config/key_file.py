@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from itertools import pairwise
 
+from trimtab_common.decoding import decode_text
 from trimtab_gateway.request.headers import MAX_TENANT_CHARACTERS
 
 UNGUESSABLE_CHARACTERS = 20
@@ -65,9 +65,8 @@ class KeyFile:
 
 
 def decode(data: bytes) -> str:
-    """Return the text of a file in UTF-8 or UTF-16."""
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return data.decode("utf-16" if is_utf16 else "utf-8", errors="replace").replace("\ufeff", "")
+    """Return a file's text. Files that were joined with `cat` have byte order marks in the middle."""
+    return decode_text(data, "replace").replace("\ufeff", "")
 
 
 def is_cut_off(text: str, previous: KeyFile) -> bool:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import base64
-import codecs
 import re
 import ssl
 
+from trimtab_common.decoding import decode_text
 from trimtab_gateway.envoy_config.config import EnvoyConfig, extension, message
 from trimtab_gateway.envoy_config.watched_files import WatchedFiles
 
@@ -29,7 +29,7 @@ class ListenerTls(WatchedFiles):
 
     def load(self, contents: list[bytes]) -> None:
         """Adopt the pair if Envoy can use it."""
-        chain, key = (content.removeprefix(codecs.BOM_UTF8) for content in contents)
+        chain, key = (decode_text(content, "replace").encode() for content in contents)
         if (leaf := _CERTIFICATE.search(chain)) is None:
             raise ValueError("expected a certificate in PEM format")
         try:

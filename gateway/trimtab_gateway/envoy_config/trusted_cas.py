@@ -7,6 +7,7 @@ import ssl
 from contextlib import suppress
 from pathlib import Path
 
+from trimtab_common.decoding import decode_text
 from trimtab_gateway.pool.upstream import tls_context
 
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\r\n ]+-----END CERTIFICATE-----")
@@ -20,7 +21,7 @@ def read_cas(path: str | None = None) -> str:
 
         path = DEFAULT_CA_BUNDLE_PATH
     try:
-        return parse_cas(Path(path).read_text(encoding="latin-1"))
+        return parse_cas(decode_text(Path(path).read_bytes(), "replace"))
     except (OSError, ValueError) as error:
         raise ValueError(f"cannot read the CAs in {path}: {getattr(error, 'strerror', error)}") from error
 

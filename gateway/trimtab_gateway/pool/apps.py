@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from codecs import BOM_UTF8
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
+from trimtab_common.decoding import decode_text
 from trimtab_gateway.engines.readers.parsing import read_entries, read_object
 
 OPENAPI_PATH = "/openapi.json"
@@ -49,7 +49,7 @@ def parse_app(page: bytes) -> App:
 
 def is_html(page: bytes) -> bool:
     """Return whether a page is markup. Its content type would not tell, since Flask calls any text HTML."""
-    return page.removeprefix(BOM_UTF8).lstrip().startswith(b"<")
+    return decode_text(page, "replace").lstrip().startswith("<")
 
 
 def parse_models(page: bytes) -> frozenset[str]:

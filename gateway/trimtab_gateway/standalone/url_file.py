@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import codecs
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from trimtab_common.decoding import decode_text
 from trimtab_gateway.standalone.names import Entry, parse_entry, split_entries
 from trimtab_gateway.standalone.urls import MAX_SERVERS
 
@@ -55,15 +55,14 @@ class UrlFile:
             return replace(last, problem=f"cannot read {self._path}: {cause}; its last servers stay until it can")
 
     def _read_text(self) -> str:
-        """Return the file's text, in UTF-8 or in PowerShell's UTF-16."""
+        """Return the file's text."""
         if self._path.exists() and not self._path.is_file():
             raise ValueError("it is not a regular file")
         with self._path.open("rb") as file:
             data = file.read(MAX_BYTES + 1)
         if len(data) > MAX_BYTES:
             raise ValueError(f"it is larger than {MAX_BYTES >> 20} MiB")
-        is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        return data.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
+        return decode_text(data, "replace")
 
     def _parse(self, text: str) -> UrlList:
         """Return the URLs in a text. An invalid one is left out, so that it cannot take the others down."""

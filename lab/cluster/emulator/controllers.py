@@ -19,9 +19,9 @@ from lab.cluster.emulator.ownership import now
 from lab.cluster.emulator.selectors import format_selector, matches_labels
 from lab.cluster.emulator.store import Object, Store
 from lab.cluster.pod_usage import PodUsageTable
+from trimtab_common.kubernetes.quantity import parse_quantity
 
 _TOLERANCE = 0.1
-_UNITS = {"m": 1e-3, "Ki": 2.0**10, "Mi": 2.0**20, "Gi": 2.0**30, "Ti": 2.0**40, "k": 1e3, "M": 1e6, "G": 1e9}
 
 
 class Controllers:
@@ -158,12 +158,11 @@ class Controllers:
             requests = [
                 c.get("resources", {}).get("requests", {}).get(resource, "0") for c in pod["spec"]["containers"]
             ]
-            requested += sum(map(parse_quantity, requests))
+            requested += sum(parse_quantity(request) or 0.0 for request in requests)
             count += 1
         target = metric["resource"]["target"]
-        target_total = (
-            requested if target["type"] == "Utilization" else parse_quantity(target.get("averageValue", "0")) * count
-        )
+        average = parse_quantity(target.get("averageValue")) or 0.0
+        target_total = requested if target["type"] == "Utilization" else average * count
         return 100.0 * used / target_total if target_total else None
 
     def _write_status(self, resource: str, obj: Object, status: Object) -> None:
@@ -175,14 +174,6 @@ class Controllers:
             condition["lastTransitionTime"] = old.get("lastTransitionTime", now()) if same else now()
         if any(obj.get("status", {}).get(key) != value for key, value in status.items()):
             self._store.set_status(resource, obj["metadata"]["namespace"], obj["metadata"]["name"], status)
-
-
-def parse_quantity(text: str) -> float:
-    """Parse a Kubernetes quantity, such as `250m` for 0.25."""
-    for unit, factor in _UNITS.items():
-        if text.endswith(unit):
-            return float(text.removesuffix(unit)) * factor
-    return float(text)
 
 
 def _proposal(metric: Object, utilization: float, current: int) -> int:

@@ -50,15 +50,15 @@ class UpgradedFleet(Fleet):
         return super().decide(service)
 
     def _instances(self, ready):
-        for instance in super()._instances(ready):
-            signals = dict(instance.signals)
+        for each in super()._instances(ready):
+            signals = dict(each.signals)
             signals[Signal.IN_FLIGHT] = Fresh(WORKERS * signals[Signal.IN_FLIGHT].value, 0.0)
             if self.is_upgraded:
                 signals[Signal.ERRORS] = Fresh(self.errors, 0.0)
             else:
                 for signal in (Signal.RATE, Signal.IN_FLIGHT):
                     signals[signal] = replace(signals[signal], value=self.ratio * signals[signal].value)
-            yield replace(instance, signals=signals)
+            yield replace(each, signals=signals)
 
 
 def minimums(ticks):

@@ -35,7 +35,7 @@ def test_relative_times_and_day_names_are_parsed(text):
     assert NOW.timestamp() - parse_time(text, NOW) == pytest.approx(3600 * HOURS_AGO[text])
 
 
-@pytest.mark.parametrize("text", ["", "7", "1M", "500ms", "1d12", "last", "last tuesday", "25:00", "yesterday noon"])
+@pytest.mark.parametrize("text", ["", "7", "1M", "1d12", "last", "last tuesday", "25:00", "yesterday noon"])
 def test_an_invalid_or_ambiguous_time_is_refused_in_the_name_of_its_flag(text):
     with pytest.raises(ConfigError, match=f"^--since '{text}': invalid time; write "):
         parse_time(text, NOW, flag="--since")

@@ -43,7 +43,9 @@ def apply_change(item: LoadedPolicy, change: ScalingChange) -> str:
         if edited is None:
             raise PolicyEditError(f"{path}: editing this one value would affect or invalidate others; {advice}")
         _replace_atomically(path, edited.encode("utf-8"))
-    except (OSError, UnicodeDecodeError, yaml.YAMLError) as error:
+    except UnicodeDecodeError as error:
+        raise PolicyEditError(f"{path}: only UTF-8 files are edited; {advice}") from error
+    except (OSError, yaml.YAMLError) as error:
         raise PolicyEditError(f"{path}: {getattr(error, 'strerror', None) or 'not valid YAML'}; {advice}") from error
     changed = _load_policy(edited, item.policy.key) or current
     return f"{path}:{changed.source.document.line_of(('spec', 'scaling', change.field))}"

@@ -44,7 +44,7 @@ def parse_timeout(value: str) -> float | None:
     from trimtab_common.policy.quantity import duration_seconds
 
     try:
-        seconds = duration_seconds(f"{text}s" if text.replace(".", "", 1).isdecimal() else text)
+        seconds = duration_seconds(text, needs_unit=False)
     except ValueError as error:
         raise ConfigError(f"--timeout: {error}") from error
     if seconds <= 0.0:

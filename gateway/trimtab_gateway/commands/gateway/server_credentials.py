@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import codecs
 import logging
 import re
 from pathlib import Path
 
+from trimtab_common.decoding import decode_text
 from trimtab_gateway.envoy_config.config import EnvoyConfig
 from trimtab_gateway.envoy_config.feature import Feature
 from trimtab_gateway.envoy_config.trusted_cas import parse_cas, read_cas
@@ -39,7 +39,7 @@ class ModelKeys(Feature):
     def _read(self) -> list[str]:
         """Return the file's keys."""
         try:
-            return _parse_key_list(Path(self._path).read_text(encoding="utf-8-sig"))
+            return _parse_key_list(decode_text(Path(self._path).read_bytes()))
         except UnicodeDecodeError:
             raise ValueError(f"--models-key-file {self._path}: it is not UTF-8 text") from None
         except (OSError, ValueError) as error:
@@ -57,7 +57,7 @@ class ServerKeys(WatchedFiles):
 
     def load(self, contents: list[bytes]) -> None:
         """Give the picker the keys."""
-        self._credentials.keys = _parse_server_keys(_decode(contents[0]))
+        self._credentials.keys = _parse_server_keys(decode_text(contents[0], "replace"))
 
     def publish(self, config: EnvoyConfig) -> object:
         """Give Envoy the keys."""
@@ -71,7 +71,7 @@ class SharedKey(ServerKeys):
 
     def load(self, contents: list[bytes]) -> None:
         """Give the picker the key."""
-        key, *others = set(_parse_key_list(_decode(contents[0])))
+        key, *others = set(_parse_key_list(decode_text(contents[0], "replace")))
         if others:
             raise ValueError("it has several keys; with --api-keys-file, assign them to servers in --server-keys-file")
         self._credentials.keys = {ANY_SERVER: key}
@@ -86,7 +86,7 @@ class ServerCas(WatchedFiles):
 
     def load(self, contents: list[bytes]) -> None:
         """Give the picker the CAs."""
-        self._credentials.trusted_cas = parse_cas(_decode(contents[0]))
+        self._credentials.trusted_cas = parse_cas(decode_text(contents[0], "replace"))
 
     def publish(self, config: EnvoyConfig) -> object:
         """Give Envoy the CAs."""
@@ -100,12 +100,6 @@ def read_system_cas() -> str:
     except ValueError as error:
         log.warning("%s; HTTPS servers need --server-ca-file", error)
         return ""
-
-
-def _decode(data: bytes) -> str:
-    """Decode UTF-8, or PowerShell's UTF-16."""
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return data.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
 
 
 def _parse_key_list(text: str) -> list[str]:

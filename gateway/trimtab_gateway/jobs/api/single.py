@@ -284,7 +284,7 @@ def _parse_deadline(request: web.Request) -> float | None:
     if not text:
         return None
     with suppress(ValueError):
-        seconds = duration_seconds(f"{text}s" if text.replace(".", "", 1).isdecimal() else text)
+        seconds = duration_seconds(text, needs_unit=False)
         if 0 < seconds <= MAX_DUE_SECONDS:
             return seconds
     raise invalid(f"Invalid {DEADLINE_HEADER}; expected a duration such as 90s or 2h.", "invalid_deadline")

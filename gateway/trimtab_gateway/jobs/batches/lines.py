@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import codecs
 import io
 import json
 from dataclasses import dataclass
 from typing import Any
 
+from trimtab_common.decoding import MARK_INVALID, chunk_decoder
 from trimtab_gateway.jobs.api.submission import MAX_BODY_BYTES
 
 MAX_CUSTOM_ID_CHARACTERS = 512
@@ -18,17 +18,16 @@ class LineSplitter:
     """Splits a file that arrives in chunks, in UTF-8 or UTF-16, with any line ending and byte order mark."""
 
     def __init__(self) -> None:
-        self._decoder: io.IncrementalNewlineDecoder | None = None
+        self._decode = chunk_decoder(MARK_INVALID)
+        self._newlines = io.IncrementalNewlineDecoder(None, translate=True)
         self._unfinished: list[str] = []
         self._count = 0
 
     def split(self, chunk: bytes) -> list[tuple[int, str]]:
         """Return the number and text of each line that this chunk completes, if it is not blank. b"" ends the file."""
-        if self._decoder is None:
-            is_utf16 = chunk.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-            encoding, errors = ("utf-16", "replace") if is_utf16 else ("utf-8", "surrogateescape")
-            self._decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(errors), translate=True)
-        *lines, rest = (self._decoder.decode(chunk, final=not chunk) + ("" if chunk else "\n")).split("\n")
+        is_last = not chunk
+        text = self._newlines.decode(self._decode(chunk, is_last), is_last)
+        *lines, rest = (text + ("\n" if is_last else "")).split("\n")
         if lines:
             lines[0] = "".join([*self._unfinished, lines[0]])
             self._unfinished = []

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+from kubernetes.utils import parse_quantity
+
 from lab.clock.loop import LoopClock
 from lab.simulations.scaling.loop.api_server import ApiServer
 from lab.simulations.scaling.loop.deployment import Deployment, Pod, format_time
@@ -20,7 +22,6 @@ from trimtab_controller.hpa_model.replica_calculator import (
     Utilization,
 )
 from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, SyncResult, sync
-from trimtab_controller.scaler.triggers import parse_quantity
 
 DEFAULT_METRICS = (Utilization(80),)
 FIRST_METRIC_SECONDS = 30
@@ -103,7 +104,7 @@ class HpaController:
 
 def _parse_metric(resource: Document) -> Utilization | PodsAverage:
     target = resource["target"]
-    if cores := parse_quantity(target.get("averageValue")):
+    if cores := parse_quantity(target.get("averageValue", 0)):  # type: ignore[no-untyped-call]
         return PodsAverage(round(1000 * cores), resource["name"])
     return Utilization(target["averageUtilization"], resource["name"])
 

@@ -40,7 +40,6 @@ def messages(text):
         pytest.param('a: "\\ud800"', "an unpaired surrogate", id="surrogate"),
         pytest.param("a: 1\nb: \x07", "f.yaml:2: the character U+0007 is not allowed", id="control-character"),
         pytest.param(b"a: \xff\n", "f.yaml:1: the file is not UTF-8 text (byte 0xff)", id="latin-1"),
-        pytest.param("a: 1".encode("utf-16"), "UTF-16 text; save it as UTF-8", id="utf-16"),
         pytest.param(b"\x00\x01\x02\x80", "not UTF-8 text", id="binary"),
         pytest.param("[" * 100_000, "nested deeper", id="deep-flow"),
         pytest.param("".join(" " * i + "a:\n" for i in range(200)), "nested deeper", id="deep-block"),
@@ -173,3 +172,9 @@ def test_nested_yaml_merges_are_bounded():
     lines = ["a0: &a0 {x: 1}", *(f"a{n}: &a{n} {{<<: [{', '.join([f'*a{n - 1}'] * 9)}]}}" for n in range(1, 12))]
     (fault,) = load_files([PolicyFile("p.yaml", "\n".join(lines).encode())]).faults
     assert "more than" in fault.message
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_a_byte_order_mark_names_the_encoding(encoding):
+    documents, faults = read_documents("\ufeffa: clé\r\n".encode(encoding), "f.yaml")
+    assert ([document.value for document in documents], faults) == ([{"a": "clé"}], ())

@@ -7,6 +7,7 @@ import pytest
 import yaml
 from support.decide.rule_world import Controller, fleet
 
+from trimtab_common.kubernetes.quantity import parse_quantity
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
 from trimtab_controller.hpa_model.behavior import History
@@ -15,7 +16,6 @@ from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, sync
 from trimtab_controller.model.snapshot import Known, PodRequests, ScaleView
 from trimtab_controller.scaler.parse import parse_autoscaler
 from trimtab_controller.scaler.patch import apply_body
-from trimtab_controller.scaler.triggers import parse_quantity
 
 ROOT = Path(__file__).parents[4]
 CAPACITY_RPS = 100.0
