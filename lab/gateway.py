@@ -121,7 +121,7 @@ def set_picker_timeouts(config: Any, seconds: float) -> None:
             if "message_timeout" in settings and float(settings["message_timeout"].removesuffix("s")) < seconds:
                 settings["message_timeout"] = timeout
     picker = resources["clusters"][1]
-    for check in picker.get("health_checks", ()):  # the configurations of earlier releases have neither
+    for check in picker["health_checks"]:
         check["timeout"] = timeout
         (options,) = picker["typed_extension_protocol_options"].values()
         options["explicit_http_config"]["http2_protocol_options"]["connection_keepalive"]["timeout"] = timeout

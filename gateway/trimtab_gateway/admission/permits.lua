@@ -1,15 +1,14 @@
 -- One gateway's round of admission: store the slots that it holds, and decide on its claims atomically.
--- KEYS[1]  hash: gateway id -> {"at": ms, "held": {"": slots}, "wants": [["", 1, rank in ms, true for a job]], "stalled": [],
+-- KEYS[1]  hash: gateway id -> {"at": ms, "held": {"": slots}, "wants": [["", 1, rank in ms, true for a job]],
 --          "waiting": n, "in_flight": n, "low_priority": [waiting, in flight], "protects": whether it has requests
 --          that are not of low priority, "servers": {engine: slots held there, engine .. " tasks": those
 --          that tasks take, endpoint .. " limit": slots of the limit in use there}, "jobs": those on serving servers,
 --          "models": [[server, model, ms since it was sent there]], "verdicts": a string with the learned slots}.
---          Gateways up to 0.4.0 share the hash during an upgrade. They delete a row
---          without "stalled", and name resources other than "". The policy's other keys are derived from it.
+--          The policy's other keys are derived from it.
 -- ARGV     gateway id; its row, with "claims": [[rank in ms from now, "job" or whether "waiting" leaves it out, and for a
 --          prediction its engine, or "" if it has none, that engine's slots, and a limit of its own, or -1 if a worker
---          holds its slot of the limit; and for a submission the slots that it shares with tasks]] in place of "at",
---          "wants" and "stalled", and "counts": {counter: increment}, or "" to delete the row; 1 to announce that a
+--          holds its slot of the limit; and for a submission the slots that it shares with tasks]] in place of "at"
+--          and "wants", and "counts": {counter: increment}, or "" to delete the row; 1 to announce that a
 --          slot is free; the limit to use if none is published, or 0 for no limit; the queue's key prefix, or "";
 --          and optionally the slots that are held on servers that do not serve, and the most that they may extend the limit to
 -- Reply    {a digit per claim: 1 if granted; this gateway's share of the limit, or -1; 1 if another gateway protects;
@@ -41,7 +40,7 @@ local function add_other_row(text)
   local age = math.abs(now - row.at)
   assert(age < ROW_MS)
   gateways = gateways + 1
-  protects = protects or row.protects ~= false
+  protects = protects or row.protects
   for _, use in ipairs(row.models or {}) do
     models[#models + 1] = {use[1], use[2], use[3] + age}
   end
@@ -53,7 +52,7 @@ local function add_other_row(text)
     elsewhere[engine] = (elsewhere[engine] or 0) + count
   end
   for _, want in ipairs(age < WANT_MS and row.wants or {}) do
-    if want[1] == SLOTS then wants[#wants + 1] = {rank = want[3] + row.at, is_job = want[4]} end
+    wants[#wants + 1] = {rank = want[3] + row.at, is_job = want[4]}
   end
 end
 
@@ -149,7 +148,7 @@ call('PEXPIRE', counters, COUNTERS_MS)
 if ARGV[2] == '' then
   call('HDEL', key, gateway)
 else
-  own.at, own.wants, own.stalled, own.claims, own.counts = now, denied, {}, nil, nil
+  own.at, own.wants, own.claims, own.counts = now, denied, nil, nil
   call('HSET', key, gateway, cjson.encode(own))
   call('PEXPIRE', key, ROW_MS)
 end

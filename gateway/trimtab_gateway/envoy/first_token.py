@@ -33,4 +33,4 @@ class FirstTokenStream(GrpcStream):
             assignment.on_response_id(report.response_id)
             return
         for service in directory:
-            service.scheduler.record_late_report(report.server, failed=False, response_id=report.response_id)
+            service.scheduler.record_late_response_id(report.server, report.response_id)

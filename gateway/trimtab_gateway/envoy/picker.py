@@ -33,7 +33,7 @@ class Picker:
         wait_deadlines: what to call for each request that has had to wait, and at which monotonic time, earliest first.
         reporting_servers: the connections whose proxy has been seen to report which server answered.
         withholding_bodies: the connections whose proxy has ignored a request for a body.
-        has_current_config: for each open EDS call, whether its Envoy has the configuration of this release.
+        has_current_config: for each open EDS call, whether its Envoy has the bundled configuration.
     """
 
     def __init__(self, directory: Directory, *, names_server: bool = False) -> None:
@@ -58,7 +58,7 @@ class Picker:
 
     @property
     def has_outdated_envoy(self) -> bool:
-        """Whether the bundled Envoy has an earlier release's configuration. Another EDS client cannot make it so."""
+        """Whether a user's own Envoy lacks the bundled configuration. Another EDS client cannot make it so."""
         return bool(self.has_current_config) and not any(self.has_current_config.values())
 
     def poll(self) -> None:

@@ -22,7 +22,7 @@ BUSY_SECONDS = 1.0
 IDLE_SECONDS = 20.0
 """The interval without work, which only shows that the gateway is alive. A request ends the wait."""
 RETRY_SECONDS = 5.0
-"""The same after a failure. Less sends more calls that an old ACL denies."""
+"""The same after a failure. Less sends more calls that an ACL denies."""
 GRACE_SECONDS = 10.0
 """How late a report may be. Less takes a busy gateway for a silent one."""
 LEFT_TO_ENVOY = "a gateway has left requests to Envoy"

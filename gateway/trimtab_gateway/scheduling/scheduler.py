@@ -117,14 +117,14 @@ class Scheduler:
         self.metrics.count_pick(assignment.ticket, seconds, is_follow_up=request.holder is not None)
         return assignment
 
-    def record_late_report(self, address: str, *, failed: bool, response_id: str) -> None:
-        """Apply what the proxy reports about a request that is no longer in flight, to the server at `address`."""
-        server = self.pool.members.server_at(address)
-        if server is None:
-            return
-        if failed:
+    def record_late_failure(self, address: str) -> None:
+        """Count an error event against the server at `address`, for a request that is no longer in flight."""
+        if server := self.pool.members.server_at(address):
             self.metrics.failures[Failure.ERROR_EVENT] += 1
             self.pool.state.record(server.endpoint, 0.0, ok=False)
             self.pool.health.suspect(server)
-        if response_id:
+
+    def record_late_response_id(self, address: str, response_id: str) -> None:
+        """Note that the server at `address` has stored the response to a request that is no longer in flight."""
+        if server := self.pool.members.server_at(address):
             self.pool.state.record_response(server.endpoint, response_id)

@@ -124,8 +124,7 @@ class Shortages:
 def _period_seconds(chosen: Service) -> float:
     """Return how long a service may have a queue, and gain no server, before another is woken."""
     ranking = chosen.pool.state.ranking
-    # Earlier controllers publish only `wake_seconds`.
-    cold_start_seconds = None if ranking is None else ranking.startup_seconds or ranking.wake_seconds
+    cold_start_seconds = None if ranking is None else ranking.startup_seconds
     return max(MIN_PERIOD_SECONDS, PERIOD_COLD_STARTS * (cold_start_seconds or 0.0))
 
 

@@ -1,4 +1,4 @@
-"""The picker works with the `envoy.yaml` and the Redis data of earlier releases, as in the middle of an upgrade."""
+"""The picker works with the previous release's `envoy.yaml`, and with the oldest and the newest stored Redis data."""
 
 import json
 import re
@@ -11,6 +11,7 @@ import requests
 from integration.gateway.model_fleet import Fleet, be_patient, get, post
 from support import stored_data
 from support.eventually import PATIENCE_SECONDS, eventually
+from support.releases import PREVIOUS, unpack_previous_release
 
 from lab import gateway as lab_gateway
 from lab.ports import free_port
@@ -37,10 +38,7 @@ METRICS = {
 }
 
 
-@pytest.fixture(
-    scope="module",
-    params=["8760708", "2843da6", "0ed1141a", "7c6d0f69", "50e483d6", "68575361", "961051fb", "dcabd539", "666efbb1"],
-)
+@pytest.fixture(scope="module", params=["8760708", PREVIOUS])
 def release_folder(request):
     return stored_data.FOLDER / request.param
 
@@ -66,10 +64,10 @@ def metrics_port():
 
 
 @pytest.fixture(scope="module")
-def gateway(release_folder, fleet, metrics_port):
+def gateway(fleet, metrics_port):
     flags = [f"--redis-timeout-seconds={PATIENCE_SECONDS}", f"--metrics-listen=127.0.0.1:{metrics_port}"]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(lab_gateway, "CONFIG", release_folder / "envoy.yaml")
+        patch.setattr(lab_gateway, "CONFIG", unpack_previous_release() / "manifests/components/gateway/envoy.yaml")
         started = lab_gateway.Gateway(
             fleet.folder / "gateway", "--namespace=default", fleet.redis_server.url, change=be_patient, flags=flags
         )

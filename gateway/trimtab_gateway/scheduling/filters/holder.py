@@ -13,7 +13,7 @@ def keep(engines: Sequence[Engine], context: Context) -> Sequence[Engine]:
     if (holder := context.request.holder) is not None:
         holders = [engine for engine in engines if holder.name in (engine.name, engine.endpoint)]
         return holders if holders or holder.is_required else engines
-    # The client library and earlier releases publish their stored responses with their prefixes.
+    # The client library publishes its stored responses with its prefixes.
     for pool, prompt in context.prompts.items():
         if prompt.previous_response and (name := pool.state.server_of_previous_response(prompt)):
             holders = [engine for engine in engines if engine.pool is pool and name in (engine.name, engine.endpoint)]

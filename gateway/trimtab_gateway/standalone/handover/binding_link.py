@@ -14,7 +14,6 @@ LINES_PER_STEP = 200
 """Bindings that are copied between two turns of the event loop. More copy faster, and delay requests for longer."""
 _END_OF_COPY = b"\n"
 _STOP = b'["", "", "", "stop"]\n'
-"""Has the form of an invalid binding, which earlier releases skip."""
 
 
 class BindingLink:

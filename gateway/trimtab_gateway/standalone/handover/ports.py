@@ -17,8 +17,7 @@ CAN_REPLACE = sys.platform == "linux"
 """Other systems have no abstract sockets, and Envoy does not share a port there."""
 _SUGGEST_REPLACE = "pass --replace to take over from a running `trimtab serve`, or "
 _NOT_REPLACEABLE = (
-    "--replace found no running `trimtab serve` newer than 0.7.0 with the same --listen, "
-    "so stop the program that has the port, or "
+    "--replace found no running `trimtab serve` with the same --listen, so stop the program that has the port, or "
 )
 
 

@@ -96,13 +96,6 @@ def test_the_period_is_at_least_two_cold_starts_of_a_running_service(model, star
     assert model.woken_at == {"b": period}
 
 
-def test_the_period_follows_wake_seconds_in_the_ranking_of_an_earlier_controller(model):
-    model.publish("a", wake_seconds=480)
-    model.send()
-    model.wait(960)
-    assert model.woken_at == {"a": 0, "b": 960}
-
-
 @pytest.mark.parametrize("loading_service", ["a", "c"])
 def test_no_service_is_woken_until_a_pod_of_the_model_stops_loading(model, loading_service):
     model.send()
