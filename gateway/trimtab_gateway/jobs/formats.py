@@ -25,7 +25,7 @@ IN_REDIS = "redis"
 MAX_SUMMARY_CHARACTERS = 256
 """A result's error, and the copy of its `RESULT_HEADERS`, are cut to this length to fit `RESULT_HEAD_BYTES`."""
 RESULT_HEADERS = ("Content-Type", "Content-Encoding", "Location", "Inference-Header-Content-Length")
-"""The headers without which a client cannot use the body, and all that 0.6.0 reads. The last is Triton's."""
+"""The headers without which a client cannot use the body. The last is Triton's."""
 STREAM_ERROR = "the server's stream ended with an error event"
 RESULT_HEAD_BYTES = 16_384
 """Holds the first line of any result, even if all of its text is escaped."""

@@ -35,6 +35,7 @@ from trimtab_gateway.jobs.options import STANDBY_SIGNALS, JobOptions
 from trimtab_gateway.jobs.running.forwarder import Forwarder
 from trimtab_gateway.jobs.running.stop import finish_jobs
 from trimtab_gateway.jobs.storage.index_upkeep import IndexUpkeep
+from trimtab_gateway.jobs.storage.migration import WEBHOOK_HOMES, migrate
 from trimtab_gateway.jobs.storage.orphans import Orphans
 from trimtab_gateway.jobs.storage.store import Storage
 from trimtab_gateway.jobs.storage.sweeper import SWEEP_SECONDS
@@ -65,6 +66,7 @@ class JobService:
         self._storage = Storage(options)
         self._gateway = Gateway(options, self._storage)
         self._webhooks = Webhooks(options, self._storage)
+        self._webhook_homes = {options.home}
         self._batch_store = BatchStore(self._storage, options.keep_seconds)
         contents = Contents(self._batch_store, self._storage)
         self._batches = BatchRunner(self._batch_store, contents, self._storage, self._gateway, self._webhooks)
@@ -111,7 +113,8 @@ class JobService:
 
     async def _prepare(self) -> None:
         """Do what must precede the first call. It is repeated until Redis and the picker answer."""
-        await self._storage.redis.exists(self._storage.key("ready"))  # fails while Redis loads
+        await migrate(self._storage, self._options)  # fails while Redis loads
+        self._webhook_homes |= await self._storage.read_set(WEBHOOK_HOMES)
         await self._storage.bodies.open()
         await self._follow_services()
 
@@ -120,7 +123,7 @@ class JobService:
         self._start("read the services and their queues", self._follow_services)
         self._start("check the queues without a service", self._watch_orphans)
         self._start("advance the batches", partial(self._unless_standby, self._batches.advance_all))
-        for home in self._gateway.registry.webhook_homes:
+        for home in self._webhook_homes:
             self._group.create_task(self._webhooks.deliver(home, self._stop))
         self._start("measure the storage", self._storage.bodies.watch_room)
         self._start("delete unused bodies", self._storage.bodies.collect_garbage)

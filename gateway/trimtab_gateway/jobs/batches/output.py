@@ -1,7 +1,7 @@
 """Turns responses into the lines of a batch's output files. This module is pure.
 
 A response that is a file, or that Base64 would enlarge, is kept as it is and formatted during each download. Any other
-is kept as its line, which takes no more room, and which gateways of release 0.6.0 can serve too.
+is kept as its line, which takes no more room.
 """
 
 from __future__ import annotations

@@ -5,22 +5,17 @@ KIND_index:OWNER, owners     an owner's ids, and the set of the owners
 chunks:FILE, results:FILE    a file's content: a list of chunks, and then a hash of `RawLine`s by their number
 batch_lines:ID               hash: the `custom_id` of each line that is in no output file yet, by its number
 open_batches                 hash: the number of lines of each batch that has a step left
-active_batches               the same, for the batches that a gateway of release 0.6.0 may advance too
 idempotency:KEY              the id that was created with this key
 """
 
 from __future__ import annotations
 
 import json
-import logging
-import math
 import secrets
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Literal
-
-from redis import ResponseError
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_gateway.jobs.batches.fields import Record
@@ -33,12 +28,8 @@ BATCH_PREFIX = "batch_"
 UNFINISHED = ("validating", "in_progress", "cancelling")
 IDS_PER_CALL = 100
 """Read from each index at once. More save round trips in long lists, and are wasted in short ones."""
-OWNER_SEARCH_SECONDS = 60.0
-"""The least time between two searches of all keys for owners that only release 0.6.0 has seen."""
 
 Kind = Literal["file", "batch"]
-
-log = logging.getLogger("gateway")
 
 
 def output_file_ids(batch_id: str) -> list[str]:
@@ -75,8 +66,6 @@ class BatchStore:
         self._create_script = self._redis.register_script(Path(__file__).with_name("create.lua").read_bytes())
         self._update_script = self._redis.register_script(Path(__file__).with_name("update.lua").read_bytes())
         self._charge_script = Path(__file__).with_name("charge.lua").read_bytes()
-        self._found_owners: set[str] = set()
-        self._search_owners_at = -math.inf
 
     def new_id(self, prefix: str) -> str:
         """Return an id that cannot be guessed, and that sorts by its time of creation."""
@@ -94,7 +83,7 @@ class BatchStore:
     ) -> AsyncIterator[Record]:
         """Yield the files or batches of these owners, or of all, after an id. Expired ones leave the index."""
         if owners is None:
-            owners = await self._list_owners()
+            owners = await self._storage.read_set("owners")
         while True:
             index_of: dict[bytes, str] = {}
             for index in (self._key(f"{kind}_index", owner) for owner in owners):
@@ -112,23 +101,9 @@ class BatchStore:
                 else:
                     await self._redis.zrem(index_of[object_id], object_id)
 
-    async def _list_owners(self) -> set[str]:
-        """Return all owners. Release 0.6.0 kept no set of them, so its owners are found by their keys."""
-        if self.clock.monotonic() >= self._search_owners_at:
-            try:
-                keys = self._redis.scan_iter(match=self._key("*_index", "*"), count=10_000, _type="zset")
-                self._found_owners = {key.decode().removeprefix(self._key("")).partition(":")[2] async for key in keys}
-                self._search_owners_at = self.clock.monotonic() + OWNER_SEARCH_SECONDS
-            except ResponseError:
-                log.info("jobs: Redis refuses SCAN, so admin's lists omit tenants whose work all ended under 0.6.0")
-                self._search_owners_at = math.inf
-        known = {owner.decode() for owner in await self._redis.smembers(self._key("owners"))}
-        return {"", *known, *self._found_owners, *(batch["owner"] for batch in await self.read_unfinished())}
-
     async def read_active(self) -> dict[str, int]:
         """Return the number of lines of each batch that has a step left, oldest first."""
-        active = await self._redis.hgetall(self._key("active_batches"))
-        active |= await self._redis.hgetall(self._key("open_batches"))
+        active = await self._redis.hgetall(self._key("open_batches"))
         return {name.decode(): int(lines) for name, lines in sorted(active.items())}
 
     async def read_unfinished(self) -> list[Record]:
@@ -244,5 +219,4 @@ class BatchStore:
 
     async def forget_batch(self, batch_id: str) -> None:
         """Stop checking a batch whose record has gone."""
-        for name in ("active_batches", "open_batches"):
-            await self._redis.hdel(self._key(name), batch_id)
+        await self._redis.hdel(self._key("open_batches"), batch_id)

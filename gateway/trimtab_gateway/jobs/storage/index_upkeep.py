@@ -1,4 +1,4 @@
-"""Brings a queue's index up to date with what nothing has told it: expiry, crashes, and gateways without an index."""
+"""Brings a queue's index up to date with what nothing has told it: expiry, crashes, and requeued jobs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ STEP_SECONDS = 1.0
 ENTRIES_PER_STEP = 400
 """The entries that one step checks. More find a single outdated one sooner, and block Redis for longer."""
 BACKFILL_SHARE = 0.1
-"""The part of the time that backfills may take while an earlier release submits jobs. More lists them sooner."""
+"""The part of the time that backfills may take while the index keeps missing jobs. More lists them sooner."""
 
 
 class IndexUpkeep:
@@ -65,12 +65,12 @@ class IndexUpkeep:
             return
         progress = await self._index.read_progress()
         if progress.seen < min(progress.arrivals, self._earlier_arrivals):
-            await self._backfill(progress)
+            await self.backfill(progress)
         self._earlier_arrivals = progress.arrivals
         spent_seconds = self._clock.monotonic() - started_at
         self._next_backfill_at = started_at + max(spent_seconds / BACKFILL_SHARE, STEP_SECONDS)
 
-    async def _backfill(self, progress: Progress) -> None:
+    async def backfill(self, progress: Progress) -> None:
         """Index all jobs of the queue. The pending ones come first, so that one that ends meanwhile is still found."""
         await self._index_fields(self._index.queue.protocol.keys.requests)
         for key in (await self._index.read_progress()).result_hashes:

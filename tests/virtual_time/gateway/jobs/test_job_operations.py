@@ -339,7 +339,7 @@ def test_entries_expire_with_their_jobs(play, clock):
         assert {key.rpartition(b":")[2] for key in keys} == {b"owners", b"progress"}
 
 
-def test_the_index_follows_a_gateway_that_knows_none(play, clock):
+def test_the_index_finds_jobs_that_were_enqueued_or_requeued_without_it(play, clock):
     @play
     async def _(desk):
         upkeep = IndexUpkeep(desk.storage, "serve/a", clock)
