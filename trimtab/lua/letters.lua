@@ -5,7 +5,7 @@ repeat
   local oldest, old = call('ZRANGE', shared .. 'dead', 0, last), {}
   for i, about in ipairs(#oldest > 0 and call('HMGET', shared .. 'reasons', unpack(oldest)) or {}) do
     local most, ends = match(about or '', '^%d+:%d+:%-?%d+:%w+:(%d+):(%d+)\n')
-    if not ends then -- of an earlier release, which kept 10,000 for a week unless told otherwise
+    if not ends then -- stored by format 1 or 2, which kept 10,000 for a week unless told otherwise
       most, ends = math.max(max_dead, 10000), call('ZSCORE', shared .. 'dead', oldest[i]) + math.max(dead_ttl, 604800000)
     end
     if tonumber(ends) <= now or count - i >= tonumber(most) then

@@ -95,7 +95,7 @@ class Counters:
         prefix = "service:"
         service: dict[int, int] = {}
         for key, value in text.items():
-            if key.startswith(prefix):  # older scripts wrote a bucket -0 beside 0
+            if key.startswith(prefix):  # counters that 0.1 stored may have a bucket -0 beside 0
                 bucket = int(key[len(prefix) :])
                 service[bucket] = service.get(bucket, 0) + int(value)
         return cls(
@@ -138,7 +138,7 @@ def _decode(value: bytes | str) -> str:
 class Running:
     """A request in flight: its id, the worker that has it, which attempt this is, and for how long it has run.
 
-    `host` is empty and `pid` 0 for a worker of an earlier release, or in another language.
+    `host` is empty and `pid` 0 if the lease does not name them, as that of a worker in another language.
     """
 
     id: str

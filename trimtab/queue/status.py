@@ -25,8 +25,8 @@ class Status:
 
     Attributes:
         position: its place in the backlog, where 1 starts next; None unless it is queued.
-        attempts: how often it was started, without the starts that were released. For a result that an earlier release
-            stored, this is a lower bound.
+        attempts: how often it was started, without the starts that were released. For a result that was stored before
+            0.6, this is a lower bound.
         started_at: when the running or final attempt started.
         reason: why it failed; None in any other state.
         result: as much of the result as was asked for; None if it has none.

@@ -3,14 +3,12 @@
 import pytest
 from support.queue_run.jobs import KINDS
 from support.queue_run.run import Run
-from support.releases import EARLIER, TODAY
 
 pytestmark = [pytest.mark.fault, pytest.mark.realtime]
 
 
-@pytest.mark.parametrize("earlier", EARLIER)
-def test_every_job_reaches_a_valid_outcome_despite_handler_and_machine_faults(tmp_path, earlier):
-    faults, seen = Run(tmp_path, jobs=300, seed=1, releases=(TODAY, earlier)).play()
+def test_every_job_reaches_a_valid_outcome_despite_handler_and_machine_faults(tmp_path):
+    faults, seen = Run(tmp_path, jobs=300, seed=1).play()
     assert not faults, "\n".join(faults[:10])
     assert seen["accepted"] == 300
     assert min(seen[name] for name in ("kill", "stop", "redis", "replica", "limit", *KINDS)) > 0, seen

@@ -6,6 +6,7 @@ import json
 
 import pytest
 import redis
+from support.stored_queues import RELEASE_BY_FORMAT, restore_queue
 
 from trimtab.contract import Keys
 from trimtab_common.errors import ConfigError
@@ -39,6 +40,14 @@ def test_published_state_is_read_back(redis_client, policy):
     assert views[one.key].queue == Known(QueueView(depth=2, in_flight=1))
     assert (views[two.key].published, views[two.key].queue) == (Known(None), NotAsked())
     assert problems == []
+
+
+@pytest.mark.parametrize("storage_format", RELEASE_BY_FORMAT)
+def test_a_backlog_that_no_client_has_migrated_is_counted(redis_client, policy, storage_format):
+    restore_queue(redis_client, storage_format)
+    made = policy("model-service", concurrency={})
+    views, problems = read_redis(redis_client, [made])
+    assert (views[made.key].queue.value.depth, problems) == (5, [])
 
 
 def test_all_policies_cost_one_round_trip(redis_client, policy):

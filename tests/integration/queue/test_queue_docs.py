@@ -23,7 +23,7 @@ def stored(keys):
     """The keys of today's form, and those that all forms share."""
     others = {"prefix", "busy", "waiters", "cancelled"}
     names = [name for name, value in vars(QueueKeys).items() if isinstance(value, property) and name not in others]
-    return [getattr(keys, name) for name in names if not name.startswith("earlier_")]
+    return [getattr(keys, name) for name in names]
 
 
 def blocks(language):

@@ -1,7 +1,6 @@
 """A producer process of the release first on PYTHONPATH: client.py '{...}'. Records accepted jobs and outcomes."""
 
 import heapq
-import inspect
 import json
 import logging
 import random
@@ -22,8 +21,6 @@ end_with_parent()
 chance = random.Random(given["seed"])
 logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
 log = logging.getLogger("client")
-can_cancel = hasattr(RequestQueue, "cancel")
-can_wait = "due" in inspect.signature(Request).parameters
 PATIENCE_SECONDS, WAITERS = 120.0, 5
 
 
@@ -72,9 +69,6 @@ def produce(queue, ids):
         many = min(chance.choice([1, 1, 1, 10, 50]), given["jobs"] - made)
         works = [generate(chance, f"{given['name']}-{made + i}", given["slow"]) for i in range(many)]
         made += many
-        if not can_cancel:
-            for work in works:
-                work.cancel_after = None
         requests = [
             Request(
                 work.payload(),
@@ -82,7 +76,7 @@ def produce(queue, ids):
                 priority=chance.choice([0, 0, 0, 1, -1]),
                 deadline=work.deadline,
                 cost=chance.choice([1, 1, 1, 1, 2, 5]),
-                **({"due": chance.choice([None] * 7 + [0.5, "5s", 3600])} if can_wait else {}),
+                due=chance.choice([None] * 7 + [0.5, "5s", 3600]),
             )
             for work in works
         ]
@@ -92,7 +86,7 @@ def produce(queue, ids):
             if work.cancel_after is not None:
                 heapq.heappush(due, (time.time() + work.cancel_after, work.name))
         # Who has said that it can wait does not wait for it.
-        ids += [request.id for request in requests if not getattr(request, "due", None)][-1:]
+        ids += [request.id for request in requests if not request.due][-1:]
         call_off(queue, due)
         time.sleep(given["pause_seconds"])
     while due:

@@ -1,4 +1,4 @@
-"""Job behaviours and their permitted outcomes. Standard library only, because every release imports this."""
+"""Job behaviours and their permitted outcomes. Standard library only, because both releases import this."""
 
 import asyncio
 import json
@@ -126,15 +126,15 @@ def generate(chance: random.Random, name: str, slow: float) -> Work:
     return Work(name, kind, how, milliseconds, deadline, cancel_after)
 
 
-def act(work: Work, attempt: int, *, old: bool, retry, reject):
+def act(work: Work, attempt: int, *, is_plain: bool, retry, reject):
     """End as the job says, after its time has passed. Returns the result, or raises.
 
     Args:
-        old: the worker is of a release before 0.2.0, which only plain exceptions leave whole.
+        is_plain: raise only plain exceptions, which a user's own loop catches.
         retry, reject: the release's own `Retry` and `Reject`.
     """
     fails_once = attempt == 1 and work.kind in {"fail once", "wild once", "exit once"}
-    if old and (fails_once or work.kind in {"fail", "wild", "wrong result"}):
+    if is_plain and (fails_once or work.kind in {"fail", "wild", "wrong result"}):
         raise ValueError(work.how)
     if work.kind == "fail" or (fails_once and work.kind == "fail once"):
         error = ERRORS[work.how]()
@@ -145,7 +145,7 @@ def act(work: Work, attempt: int, *, old: bool, retry, reject):
     if fails_once:
         sys.exit(3)
     if work.kind == "retry" and attempt == 1:
-        raise retry("busy", after_seconds=0.05 if old else PAUSES[work.how])
+        raise retry("busy", after_seconds=0.05 if is_plain else PAUSES[work.how])
     if work.kind == "reject":
         raise reject("never")
     if work.kind == "wrong result":

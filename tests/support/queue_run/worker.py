@@ -1,7 +1,6 @@
 """A worker process of the release first on PYTHONPATH: worker.py '{"form": ...}'. Records handler starts and ends."""
 
 import asyncio
-import inspect
 import json
 import logging
 import random
@@ -13,15 +12,11 @@ import time
 from jobs import HANG_SECONDS, act, read
 from marks import Marks, end_with_parent
 
-import trimtab
 from trimtab import AsyncRequestQueue, RequestQueue
 from trimtab.errors import LeaseLost, QueueUnavailable
 from trimtab.queue import Reject, Retry
 
 given = json.loads(sys.argv[1])
-OLD = trimtab.__version__ == "0.1.0"
-if OLD:  # with different ones they delete each other's results, as is known
-    del given["options"]["result_ttl_seconds"]
 LEASE_SECONDS = given["options"]["lease_seconds"]
 mark = Marks(given["marks"])
 end_with_parent()
@@ -30,21 +25,15 @@ logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(mess
 log = logging.getLogger("worker")
 
 
-def known(function, options):
-    """Those that this release takes."""
-    names = inspect.signature(function).parameters
-    return {name: value for name, value in options.items() if name in names}
-
-
 def begin(job):
-    limit = given["work"].get("timeout_seconds") if not OLD else None
+    limit = given["work"].get("timeout_seconds")
     mark("in", job.id, job.attempt, job.charged, job.started_at, limit or "-")
     work = read(job.payload)
     return work, work.milliseconds / 1000 + HANG_SECONDS * (work.kind == "hang once" and job.attempt == 1)
 
 
 def end(job, work):
-    result = act(work, job.attempt, old=OLD, retry=Retry, reject=Reject)
+    result = act(work, job.attempt, is_plain=False, retry=Retry, reject=Reject)
     mark("failed" if isinstance(result, str) else "ok", job.id, job.attempt)
     return result
 
@@ -82,11 +71,11 @@ def loop_of_ones_own(queue, stop):
 def settle(queue, job):
     work, seconds = begin(job)
     time.sleep(min(seconds, 0.2))
-    if work.kind == "forget once" and job.attempt == 1 and not OLD:
+    if work.kind == "forget once" and job.attempt == 1:
         mark("forgot", job.id, job.attempt)
         return
     try:
-        result = act(work, job.attempt, old=True, retry=Retry, reject=Reject)
+        result = act(work, job.attempt, is_plain=True, retry=Retry, reject=Reject)
     except Reject as error:
         mark("failed", job.id, job.attempt)
         queue.fail(job, str(error), retry=False)
@@ -108,8 +97,8 @@ def watch():
 
 
 async def run_async():
-    async with AsyncRequestQueue(given["policy"], **known(AsyncRequestQueue.__init__, given["options"])) as queue:
-        await queue.work(handle_async, **known(AsyncRequestQueue.work, given["work"]))
+    async with AsyncRequestQueue(given["policy"], **given["options"]) as queue:
+        await queue.work(handle_async, **given["work"])
 
 
 threading.Thread(target=watch, daemon=True).start()
@@ -117,11 +106,11 @@ mark("began", "-", given["options"].get("result_ttl_seconds", 600.0))
 if given["form"] == "asyncio":
     asyncio.run(run_async())
 else:
-    with RequestQueue(given["policy"], **known(RequestQueue.__init__, given["options"])) as queue:
+    with RequestQueue(given["policy"], **given["options"]) as queue:
         if given["form"] == "loop":
             stop = threading.Event()
             signal.signal(signal.SIGTERM, lambda *_: stop.set())
             loop_of_ones_own(queue, stop)
         else:
-            queue.work(handle, **known(RequestQueue.work, given["work"]))
+            queue.work(handle, **given["work"])
 mark("left")

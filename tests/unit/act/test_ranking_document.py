@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.releases import EARLIER, environment
+from support.releases import PREVIOUS, environment
 
 from trimtab.contract import MAX_ENGINES, Endpoint, InvalidDocument, Ranking, parse_ranking, ranking_document
 
@@ -95,8 +95,7 @@ def test_unknown_ranking_fields_are_ignored():
     assert parse_ranking(json.dumps(newer)) == parse_ranking(json.dumps(GOOD))
 
 
-@pytest.mark.parametrize("release", EARLIER)
-def test_clients_of_earlier_releases_read_the_current_ranking(release):
+def test_clients_of_the_previous_release_read_the_current_ranking():
     newest = Ranking(
         "a/b", 7, 1.0, 60.0, 4, False, (Endpoint("http://x", "x", 1, 1.0, "serving"),), 1.5, True, 9.0, 0.8
     )
@@ -107,7 +106,7 @@ def test_clients_of_earlier_releases_read_the_current_ranking(release):
     done = subprocess.run(
         [sys.executable, "-c", reads],
         input=document_of(newest),
-        env=environment(release),
+        env=environment(PREVIOUS),
         text=True,
         capture_output=True,
         check=False,

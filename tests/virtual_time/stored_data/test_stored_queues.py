@@ -94,6 +94,11 @@ def test_each_unfinished_request_starts_once_in_order_and_at_its_time(queue, clo
     assert drain(queue) == [("delayed-0", 2, 1, b"fails for long"), ("running-0", 2, 3, b"runs")]
 
 
+def test_a_stored_lease_counts_against_the_limit_with_its_cost(queue):
+    queue.set_limit(4)
+    assert [job.id for job in queue.take(32)] == ["waiting-1"]
+
+
 def test_a_stored_deadline_still_applies(queue, clock):
     queue.pause()
     clock.step_wall_clock(CENTURY_SECONDS)
