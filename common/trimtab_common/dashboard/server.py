@@ -9,15 +9,16 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import re
 import socket
 import threading
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from email.parser import HeaderParser
-from email.utils import formatdate
 from http import HTTPStatus
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+from tornado.httpserver import HTTPServer
+from tornado.iostream import IOStream, StreamClosedError
+from tornado.web import Application, RequestHandler, stream_request_body
 
 SECURITY_HEADERS = {
     "Content-Security-Policy": (
@@ -28,9 +29,9 @@ SECURITY_HEADERS = {
     "Cache-Control": "no-store",
 }
 """Headers that stop a dashboard from loading external resources or running injected scripts."""
-_REQUEST_LINE = re.compile(r"([\w-]+) (\S+) HTTP/1\.\d\r?", re.ASCII)
 
 log = logging.getLogger(__name__)
+logging.getLogger("tornado.general").setLevel(logging.WARNING)  # or any client could fill the log with bad requests
 
 
 class Limits(NamedTuple):
@@ -41,7 +42,7 @@ class Limits(NamedTuple):
     request_bytes: int
     """The size of a request's headers, and that of its body."""
     request_seconds: float
-    """The time for all of a request's headers to arrive."""
+    """The time for all of a request's headers to arrive, and that for its body."""
     response_seconds: float
     """The time for the client to read the response."""
 
@@ -65,6 +66,8 @@ class Response(NamedTuple):
     headers: Mapping[str, str] = {}
 
 
+Route = Callable[[Request], Awaitable[Response]]
+
 METHOD_NOT_ALLOWED = Response(HTTPStatus.METHOD_NOT_ALLOWED, b"use GET\n", headers={"Allow": "GET, HEAD"})
 
 
@@ -76,14 +79,11 @@ def encode_json(document: object) -> Response:
 class Server:
     """Answers the requests to a listening socket with `route`, which runs on the server's event loop."""
 
-    def __init__(
-        self, listener: socket.socket, route: Callable[[Request], Awaitable[Response]], limits: Limits
-    ) -> None:
+    def __init__(self, listener: socket.socket, route: Route, limits: Limits) -> None:
         self.port: int = listener.getsockname()[1]
         self._listener = listener
         self._route_request = route
         self._limits = limits
-        self._connections: list[asyncio.Task[None]] = []
         self._stopping = asyncio.Event()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(
@@ -92,6 +92,8 @@ class Server:
 
     def start(self) -> None:
         """Start serving in a background thread."""
+        self._listener.setblocking(False)
+        self._listener.listen(2 * self._limits.connections)
         self._thread.start()
 
     def stop(self) -> None:
@@ -104,88 +106,90 @@ class Server:
 
     async def _serve(self) -> None:
         """Accept connections until the server is stopped, then close them all."""
-        server = await asyncio.start_server(
-            self._accept, sock=self._listener, limit=self._limits.request_bytes, backlog=2 * self._limits.connections
-        )
+        options = {"route": self._route_request, "response_seconds": self._limits.response_seconds}
+        application = Application([(r".*", _Handler, options)], log_function=lambda _handler: None)
+        server = _LimitedServer(application, self._limits)
+        server.add_socket(self._listener)
         await self._stopping.wait()
-        # asyncio sets up an accepted socket in the next iteration, and leaks it if the server has closed by then.
-        self._loop.remove_reader(self._listener)
-        await asyncio.sleep(0)
-        server.close()
+        server.stop()
+        await server.close_all_connections()
         while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
-        await asyncio.sleep(0)  # the transport of a task that has just ended closes its socket one iteration later
 
-    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Start a connection's task, closing the oldest connection if the limit is reached."""
-        self._connections = [task for task in self._connections if not task.done()]
-        if len(self._connections) == self._limits.connections:
-            self._connections.pop(0).cancel()
-        task = asyncio.create_task(self._handle_connection(reader, writer))
-        task.add_done_callback(lambda _: writer.transport.abort())
-        self._connections.append(task)
 
-    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Answer one request, unless the client is too slow or hangs up."""
-        limits = self._limits
-        with suppress(OSError, EOFError, asyncio.TimeoutError):
-            writer.transport.set_write_buffer_limits(0)  # `drain` waits for the last byte
-            peer_ip, *_ = writer.get_extra_info("peername") or [""]
-            writer.write(await self._answer(reader, peer_ip))
-            await asyncio.wait_for(writer.drain(), limits.response_seconds)
-            writer.write_eof()
-            # Closing a socket with unread input resets it, and the client could lose the response.
-            await asyncio.wait_for(reader.readexactly(limits.request_bytes), limits.request_seconds)
+class _LimitedServer(HTTPServer):
+    """Tornado's server with our limits. Tornado itself does not limit the number of connections."""
 
-    async def _answer(self, reader: asyncio.StreamReader, peer_ip: str) -> bytes:
-        """Read a request, and return the bytes of its response."""
-        limits = self._limits
+    def initialize(self, application: Application, limits: Limits) -> None:  # type: ignore[override]
+        """Configure the server. Tornado calls this with the constructor's arguments."""
+        super().initialize(
+            application,
+            no_keep_alive=True,
+            max_header_size=limits.request_bytes,
+            max_body_size=limits.request_bytes,
+            idle_connection_timeout=limits.request_seconds,
+            body_timeout=limits.request_seconds,
+        )
+        self._max_streams = limits.connections
+        self._streams: list[IOStream] = []
+
+    def handle_stream(self, stream: IOStream, address: tuple[Any, ...]) -> None:
+        """Serve a new connection, closing the oldest one if the limit is reached."""
+        self._streams = [other for other in self._streams if not other.closed()]
+        if len(self._streams) == self._max_streams:
+            self._streams.pop(0).close()
+        self._streams.append(stream)
+        super().handle_stream(stream, address)
+
+
+@stream_request_body
+class _Handler(RequestHandler):
+    """Passes a request of any method and path to the route."""
+
+    def initialize(self, route: Route, response_seconds: float) -> None:
+        """Take the options of the application's rule."""
+        self._route = route
+        self._response_seconds = response_seconds
+
+    def set_default_headers(self) -> None:
+        """Add the security headers, also to Tornado's own errors."""
+        self.clear_header("Server")
+        for name, value in SECURITY_HEADERS.items():
+            self.set_header(name, value)
+
+    def compute_etag(self) -> None:
+        """Skip hashing the body, because no response may be cached."""
+
+    def data_received(self, chunk: bytes) -> None:
+        """Discard the request's body."""
+
+    async def get(self) -> None:
+        """Answer the request, unless the client hangs up or the server stops."""
+        with suppress(StreamClosedError, asyncio.CancelledError):  # Tornado would log both as errors
+            await self._send(await self._answer())
+
+    head = post = put = patch = delete = options = get
+
+    async def _answer(self) -> Response:
+        """Call the route, and turn its failure into status 500."""
+        request = self.request
+        headers = {name.lower(): value for name, value in request.headers.items()}
         try:
-            request = await asyncio.wait_for(_read_request(reader, limits.request_bytes), limits.request_seconds)
-        except asyncio.LimitOverrunError:
-            return _serialize(Response(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, b"the headers are too large\n"))
-        except ValueError:
-            return _serialize(Response(HTTPStatus.BAD_REQUEST, b"expected an HTTP/1 request without a body\n"))
-        try:
-            response = await self._route_request(request._replace(peer_ip=peer_ip))
+            return await self._route(
+                Request(request.method or "", request.path, request.query, headers, request.remote_ip or "")
+            )
         except Exception:
             log.exception("cannot answer the request for %r", request.path)
-            response = Response(HTTPStatus.INTERNAL_SERVER_ERROR, b"internal error; see the log\n")
-        return _serialize(response, has_body=request.method != "HEAD")
+            return Response(HTTPStatus.INTERNAL_SERVER_ERROR, b"internal error; see the log\n")
 
-
-async def _read_request(reader: asyncio.StreamReader, max_bytes: int) -> Request:
-    """Read a request up to its body. Raise `LimitOverrunError` for large headers, and `ValueError` if it is invalid."""
-    head = bytearray()
-    while not head.endswith((b"\n\r\n", b"\n\n")):
-        head += await reader.readuntil(b"\n")
-        if len(head) > max_bytes:
-            raise asyncio.LimitOverrunError("the headers are too large", len(head))
-    first_line, _, header_lines = head.decode("latin-1").lstrip().partition("\n")
-    headers: dict[str, str] = {}
-    for spelling, value in HeaderParser().parsestr(header_lines).items():
-        name = spelling.lower()
-        headers[name] = f"{headers[name]},{value}" if name in headers else value
-    request_line = _REQUEST_LINE.fullmatch(first_line)
-    if not request_line or not 0 <= int(headers.get("content-length", 0)) <= max_bytes:
-        raise ValueError("invalid request line or Content-Length")
-    method, target = request_line.groups()
-    path, _, query = target.partition("?")
-    return Request(method, path, query, headers)
-
-
-def _serialize(response: Response, *, has_body: bool = True) -> bytes:
-    """Encode a response, with the security headers."""
-    headers = {
-        "Date": formatdate(usegmt=True),
-        "Connection": "close",
-        "Content-Type": response.content_type,
-        "Content-Length": len(response.body),
-        **SECURITY_HEADERS,
-        **response.headers,
-    }
-    header_lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-    head = f"HTTP/1.1 {response.status.value} {response.status.phrase}\r\n{header_lines}\r\n".encode("latin-1")
-    return head + response.body if has_body else head
+    async def _send(self, response: Response) -> None:
+        """Send a response, and close the connection if the client does not read it in time."""
+        self.set_status(response.status)
+        for name, value in {"Content-Type": response.content_type, **response.headers}.items():
+            self.set_header(name, value)
+        try:
+            await asyncio.wait_for(self.finish(response.body), self._response_seconds)
+        except TimeoutError:
+            self.detach().close()

@@ -7,6 +7,7 @@ import socket
 import threading
 
 import pytest
+from tornado.ioloop import IOLoop
 
 from lab.clock import VirtualEventLoop
 from trimtab_common.errors import TrimtabError
@@ -14,6 +15,9 @@ from trimtab_controller.report.health import Health
 from trimtab_controller.report.http import HttpServer, _bind
 from trimtab_controller.report.metrics import Metrics
 from trimtab_controller.report.recent_ticks import RecentTicks
+
+SLOW_HEADER = b"GET /healthz HTTP/1.0\r\nX-Slow: "
+SLOW_BODY = b"GET /healthz HTTP/1.0\r\nContent-Length: 100\r\n\r\n"
 
 
 @pytest.fixture
@@ -67,10 +71,10 @@ def test_the_default_host_accepts_every_family_that_the_kernel_has(monkeypatch, 
         socket.create_connection(("127.0.0.1", listener.getsockname()[1])).close()
 
 
-def slow(server):
+def slow(server, start=SLOW_HEADER):
     """A connection that has begun a request and does not end it."""
     connection = socket.create_connection(("127.0.0.1", server.port))
-    connection.sendall(b"GET /healthz HTTP/1.1\r\nX-Slow: ")
+    connection.sendall(start)
     return connection
 
 
@@ -90,9 +94,11 @@ def test_a_thousand_slow_connections_cost_no_thread_and_a_probe_is_answered(serv
             connection.close()
 
 
-def test_slow_request_is_closed_after_exactly_five_seconds(server, clock):
+@pytest.mark.parametrize("start", [SLOW_HEADER, SLOW_BODY], ids=["header", "body"])
+def test_slow_request_is_closed_after_exactly_five_seconds(server, clock, monkeypatch, start):
+    monkeypatch.setattr(IOLoop, "time", lambda _: clock.monotonic())  # Tornado computes deadlines from the wall clock
     instant = 2**-10
-    with slow(server) as connection:
+    with slow(server, start) as connection:
         ask(server, "/healthz")  # a complete request lets the server catch up with what came before it
         for seconds in (1, 1, 1, 1, 1 - instant):
             connection.sendall(b"x")
@@ -106,32 +112,34 @@ def test_slow_request_is_closed_after_exactly_five_seconds(server, clock):
 
 
 @pytest.mark.parametrize(("pause_seconds", "is_complete"), [(59, True), (61, False)])
-def test_a_client_has_a_minute_to_read_a_large_response(server, clock, monkeypatch, pause_seconds, is_complete):
+def test_a_client_has_a_minute_to_read_a_large_response(server, clock, monkeypatch, pause_seconds, is_complete, caplog):
     body = bytes(32 * 2**20)  # more than the kernel buffers
     monkeypatch.setattr(Metrics, "render", lambda _: body)
     with socket.create_connection(("127.0.0.1", server.port)) as connection, connection.makefile("rb") as response:
-        connection.sendall(b"GET /metrics HTTP/1.1\r\n\r\n")
-        connection.shutdown(socket.SHUT_WR)
+        connection.sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
         response.readline()
         ask(server, "/healthz")
         clock.advance(pause_seconds)
         ask(server, "/healthz")
         assert response.read().endswith(body) == is_complete
+    ask(server, "/healthz")
+    assert caplog.messages == []
 
 
 @pytest.mark.parametrize(
     "request_bytes",
     [
-        b"GET / HTTP/1.1\r\nX: " + b"x" * 100_000,
-        b"GET /healthz HTTP/1.1\r\nContent-Length: 100000\r\n\r\n" + b"x" * 100_000,
+        b"GET / HTTP/1.0\r\nX: " + b"x" * 100_000 + b"\r\n\r\n",
+        b"GET /healthz HTTP/1.0\r\nContent-Length: 100000\r\n\r\n" + b"x" * 100_000,
         b"\x16\x03\x01 no HTTP at all\r\n\r\n",
     ],
     ids=["long header", "long body", "no HTTP"],
 )
-def test_malformed_request_closes_only_its_own_connection(server, request_bytes, capfd):
+def test_malformed_request_closes_only_its_own_connection(server, request_bytes, caplog):
+    caplog.set_level("INFO")
     address = ("127.0.0.1", server.port)
     with socket.create_connection(address) as connection, contextlib.suppress(ConnectionError):
         connection.sendall(request_bytes)
         assert b"200 OK" not in connection.recv(100)
     assert ask(server, "/healthz")[0] == 200
-    assert capfd.readouterr() == ("", ""), "such a request leaves no line in the log"
+    assert caplog.messages == [], "such a request leaves no line in the log"

@@ -1,5 +1,6 @@
 """Stopping the dashboards' server closes every socket, whatever a client does at that moment."""
 
+import asyncio
 import gc
 import socket
 import threading
@@ -58,3 +59,21 @@ def test_no_socket_outlives_the_server(event, iterations, position):
         del server
         gc.collect()
     assert [str(warning.message) for warning in caught] == []
+
+
+def test_a_route_that_never_answers_neither_delays_the_stop_nor_logs_an_error(caplog):
+    is_routed = threading.Event()
+
+    async def hang(_request):
+        is_routed.set()
+        await asyncio.Event().wait()
+
+    server = Server(socket.create_server(("127.0.0.1", 0)), hang, LIMITS)
+    server.start()
+    with socket.create_connection(("127.0.0.1", server.port), PATIENCE_SECONDS) as client:
+        client.sendall(b"GET / HTTP/1.0\r\n\r\n")
+        assert is_routed.wait(PATIENCE_SECONDS)
+        server.stop()
+        assert client.recv(1) == b""
+    gc.collect()
+    assert caplog.messages == []
