@@ -3,14 +3,16 @@
 import os
 import signal
 import sys
+from itertools import product
 from pathlib import Path
 
 import pytest
 from integration.gateway.model_fleet import NAMESPACE, Fleet
 from support.eventually import eventually
 from support.job_server import JobClient, error_of, jsonl
+from support.releases import unpack_previous_release
 
-from lab.gateway import CONFIG
+from lab.gateway import CONFIG, ROOT, environment_for
 from lab.ports import free_port
 from lab.process import Process, http_ready, tcp_ready
 from lab.serve import TRIMTAB
@@ -35,22 +37,35 @@ def add_gateway_user(fleet):
     return fleet.redis_server.url.replace("//", "//gateway:GATEWAY-PASSWORD@")
 
 
-def start_gateway(fleet, *flags):
+def start_gateway(fleet, *flags, source=ROOT):
+    folder = fleet.folder if source == ROOT else fleet.folder / "previous"
+    folder.mkdir(exist_ok=True)
     port, picker_port, admin_port = free_port(), free_port(), free_port()
-    text = CONFIG.read_text().replace("address: 0.0.0.0", "address: 127.0.0.1")
+    text = (source / CONFIG.relative_to(ROOT)).read_text().replace("address: 0.0.0.0", "address: 127.0.0.1")
     for shipped, free in ((10000, port), (9002, picker_port), (9901, admin_port)):
         text = text.replace(f"port_value: {shipped}", f"port_value: {free}")
-    (fleet.folder / "shipped.yaml").write_text(text)
-    command = [*TRIMTAB, "gateway", f"--namespace={NAMESPACE}", "--kubernetes=off", "--jobs", *flags]
+    (folder / "shipped.yaml").write_text(text)
+    command = [
+        "env",
+        "PYTHONSAFEPATH=1",
+        *TRIMTAB,
+        "gateway",
+        f"--namespace={NAMESPACE}",
+        "--kubernetes=off",
+        "--jobs",
+        *flags,
+    ]
     command += [f"--listen=127.0.0.1:{picker_port}", f"--redis-url={add_gateway_user(fleet)}"]
-    command += [f"--envoy-config={fleet.folder / 'shipped.yaml'}", f"--envoy-dir={fleet.folder / 'envoy'}"]
-    log = fleet.folder / "picker.log"
-    picker = Process.start("the picker", command, log=log, ready=tcp_ready("127.0.0.1", picker_port))
+    command += [f"--envoy-config={folder / 'shipped.yaml'}", f"--envoy-dir={folder / 'envoy'}"]
+    log = folder / "picker.log"
+    picker = Process.start(
+        "the picker", command, log=log, env=environment_for(source), ready=tcp_ready("127.0.0.1", picker_port)
+    )
     fleet.callback(picker.kill)
-    assert list(fleet.folder.rglob("jobs.sock")), "a pod would be ready before its job routes"
-    command = [str(Path(sys.executable).with_name("envoy")), "-c", str(fleet.folder / "envoy/envoy.yaml")]
+    assert list(folder.rglob("jobs.sock")), "a pod would be ready before its job routes"
+    command = [str(Path(sys.executable).with_name("envoy")), "-c", str(folder / "envoy/envoy.yaml")]
     ready = http_ready(f"http://127.0.0.1:{admin_port}/ready")
-    envoy = Process.start("Envoy", [*command, "--disable-hot-restart"], log=fleet.folder / "envoy.log", ready=ready)
+    envoy = Process.start("Envoy", [*command, "--disable-hot-restart"], log=folder / "envoy.log", ready=ready)
     fleet.callback(envoy.kill)
     client = JobClient(f"http://127.0.0.1:{port}")
     eventually(lambda: client.call("GET", "/v1/batches").ok, describe=log.read_text)
@@ -117,3 +132,28 @@ def test_the_picker_serves_until_its_running_job_is_stored(fleet, server):
     eventually(lambda: client.picker.returncode() == 0)
     with RequestQueue(f"{NAMESPACE}/slow", fleet.redis_server.url, name=JOBS_QUEUE) as queue:
         assert queue.status(job.rpartition("/")[2].partition(".")[0]).state == "succeeded"
+
+
+def test_gateways_of_this_release_and_the_previous_one_share_jobs_and_batches(fleet, server):
+    def submit(client, name):
+        lines = jsonl({"input": f"{name} {number}"} for number in range(20))
+        file = client.call("POST", "/v1/files", files={"file": lines}).json()["id"]
+        batch = client.call("POST", "/v1/batches", json={"input_file_id": file, "endpoint": "/v1/embeddings"}).json()
+        return f"/v1/batches/{batch['id']}", client.submit(data=name.encode() * 50_000)
+
+    fleet.publish("shared", [server], settings=ACCEPTS_JOBS)
+    old = start_gateway(fleet, source=unpack_previous_release())
+    old.submit("/hold")
+    eventually(lambda: server.requests)
+    work = [submit(old, "before")]
+    assert not fleet.redis.exists(f"trimtab:{{{NAMESPACE}/_jobs}}:version")
+    new = start_gateway(fleet)
+    work += [submit(old, "old"), submit(new, "new")]
+    server.gate.set()
+    for client, (batch, job) in product((old, new), work):
+        eventually(lambda client=client, batch=batch: client.status(batch)["status"] == "completed")
+        assert client.status(batch)["request_counts"] == {"total": 20, "completed": 20, "failed": 0}
+        assert client.result(job).ok
+    assert len(server.requests) == 1 + len(work) * 21
+    assert [len(client.status("/v1/batches")["data"]) for client in (old, new)] == [3, 3]
+    assert not fleet.redis.keys("*:earlier_release"), "the previous release would store large bodies inline"
