@@ -1,11 +1,10 @@
-"""With the Role of release 0.7.0, its HPAs are corrected and shrink, and an adopted HPA keeps its metrics."""
-
-from pathlib import Path
+"""With the previous release's Role, HPAs with outdated targets are corrected, and an adopted HPA keeps its metrics."""
 
 import pytest
 from acceptance_world import IDLE, holds
 from support.eventually import eventually
 from support.objects import CORES_PLACEHOLDER, deployment, hpa
+from support.releases import unpack_previous_release
 
 from trimtab_controller.commands.plan import plan
 
@@ -15,7 +14,7 @@ pytestmark = pytest.mark.usefixtures("hpa_controller")
 @pytest.fixture
 def kubeconfig(world):
     world.kubectl("create", "serviceaccount", "trimtab")
-    world.kubectl("apply", "-f", str(Path(__file__).with_name("role-0.7.0.yaml")))
+    world.kubectl("apply", "-f", str(unpack_previous_release() / "manifests/base/role.yaml"))
     account = world.cluster.api_for(world.namespace, "trimtab")
     eventually(lambda: account.answers(world.paths.pods))
     return str(world.cluster.kubeconfig_for(world.namespace, "trimtab"))
