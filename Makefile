@@ -89,7 +89,7 @@ test-realtime: test-tools cluster  ## kills, hangs, failovers, the demo and pack
 	@hack/tools.sh integration
 	@$(PYTEST) --tier realtime
 
-test-release: test-tools  ## too heavy for each change: real vLLM, NIXL, SGLang, LiteLLM, Whisper and Piper, older releases, and installations (installs 8 GB)
+test-release: test-tools  ## too heavy for each change: real vLLM, NIXL, SGLang, LiteLLM, Whisper and Piper, and installations (installs 8 GB)
 	@hack/tools.sh integration
 	@hack/tools.sh vllm
 	@hack/pythons.sh

@@ -14,11 +14,7 @@ from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.protos import ProcessingRequest, ProcessingResponse, ProtocolConfiguration, UploadSize
 from trimtab_gateway.envoy.proxy import FIRST_ATTEMPT, SERVED, UPLOAD_NAMESPACE
 from trimtab_gateway.grpc.call import Call as GrpcCall
-
-try:
-    from trimtab_gateway.stages import ext_proc
-except ModuleNotFoundError:  # `--release` plays 0.11 or earlier
-    from trimtab_gateway.envoy import ext_proc  # type: ignore[attr-defined, no-redef]
+from trimtab_gateway.stages import ext_proc
 
 Headers = tuple[tuple[str, str], ...]
 ROUTING_NAMESPACE = "envoy.lb"
