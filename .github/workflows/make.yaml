@@ -6,7 +6,6 @@ on:
       target: { type: string, required: true }
       python: { type: string, required: true }
       shard: { type: string, default: 1/1 }
-      fetch-depth: { type: number, default: 1 }
       timeout-minutes: { type: number, default: 45 } # only ends a job that hangs
 permissions: {}
 defaults: { run: { shell: bash } }
@@ -31,7 +30,6 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
-          fetch-depth: ${{ inputs.fetch-depth }}
       - name: Run make ${{ inputs.target }}
         env:
           NO_SKIPS: "1"

@@ -23,7 +23,6 @@ jobs:
     with:
       target: test-release
       python: "3.11"
-      fetch-depth: 0 # older releases run from the history
       timeout-minutes: 60
 
   build:

@@ -31,11 +31,11 @@ from trimtab_gateway.jobs.errors import ApiError, translate_errors
 from trimtab_gateway.jobs.formats import UnknownFormat
 from trimtab_gateway.jobs.gateway import Gateway
 from trimtab_gateway.jobs.loops import POLL_SECONDS, repeat
+from trimtab_gateway.jobs.migration import WEBHOOK_HOMES, migrate
 from trimtab_gateway.jobs.options import STANDBY_SIGNALS, JobOptions
 from trimtab_gateway.jobs.running.forwarder import Forwarder
 from trimtab_gateway.jobs.running.stop import finish_jobs
 from trimtab_gateway.jobs.storage.index_upkeep import IndexUpkeep
-from trimtab_gateway.jobs.storage.migration import WEBHOOK_HOMES, migrate
 from trimtab_gateway.jobs.storage.orphans import Orphans
 from trimtab_gateway.jobs.storage.store import Storage
 from trimtab_gateway.jobs.storage.sweeper import SWEEP_SECONDS

@@ -12,14 +12,13 @@ from redis import exceptions as redis_errors
 
 from trimtab.queue import Request
 from trimtab_common.settings import Settings, Url
-from trimtab_gateway.jobs import process
+from trimtab_gateway.jobs import migration, process
 from trimtab_gateway.jobs.batches.store import BatchStore
 from trimtab_gateway.jobs.errors import STORAGE_ERRORS
 from trimtab_gateway.jobs.options import JobOptions
-from trimtab_gateway.jobs.storage import migration
 from trimtab_gateway.jobs.storage.store import Storage
 
-ACL = Path(__file__).parents[5] / "manifests/redis/users.acl"
+ACL = Path(__file__).parents[4] / "manifests/redis/users.acl"
 HOME = "serve/jobs"
 OTHER_HOME = "shop/jobs"
 JOB = f"job_{1:032x}@ann"
