@@ -18,7 +18,7 @@ from trimtab_common.deadline import Deadline
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.settings import Settings
 from trimtab_common.signals import Signal
-from trimtab_controller.decide.replicas.measure.waiting import waiting_in_servers
+from trimtab_controller.decide.replicas.measure.load import measure_load
 from trimtab_controller.decide.view import build_view
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.observe.observer import Observer
@@ -141,7 +141,7 @@ def test_the_preset_declares_a_wait_that_not_even_the_scrapes_show(view_of, name
 def test_the_controller_recovers_the_wait_in_a_blocked_socket_from_the_scrapes(view_of, name, state):
     view = view_of(name, state)
     truth = load_recording(name, state).truth()
-    in_flight = view.serving[0].facts.in_flight + waiting_in_servers(view)
+    in_flight = view.serving[0].facts.in_flight + measure_load(view).in_servers
     # A scrape on a new connection takes several turns of the event loop, so it may overstate the wait.
     assert 0.5 < view.level.latency / truth[Signal.LATENCY_QUANTILE] < 2.5
     assert 0.5 < in_flight / truth[Signal.IN_FLIGHT] < 2.5

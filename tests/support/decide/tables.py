@@ -7,9 +7,11 @@ from support.decide.decide_world import view
 from support.decide.rule_world import fleet, web_policy
 
 from trimtab_controller.decide.admission import AdmissionView, AdmissionWindow
+from trimtab_controller.decide.replicas.measure.load import measure_load
 from trimtab_controller.decide.replicas.measure.observation import Observation
+from trimtab_controller.decide.replicas.size.floor import Tick
 from trimtab_controller.model.plan import AdmissionLevel
-from trimtab_controller.model.replicas_state import AdmissionState, AdmissionTotals
+from trimtab_controller.model.replicas_state import AdmissionState, AdmissionTotals, CapacityModel
 from trimtab_controller.model.snapshot import AdmissionCounters
 
 HEALTHY = Observation(
@@ -66,3 +68,13 @@ def code_of(reason):
 
 def replicas_of(floor):
     return None if floor is None else floor.replicas
+
+
+def with_load(view):
+    """Return the first two arguments of most scaling rules."""
+    return view, measure_load(view)
+
+
+def tick_of(view, model=None):
+    """Return what a floor reads."""
+    return Tick(*with_load(view), model or CapacityModel())

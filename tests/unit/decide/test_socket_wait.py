@@ -14,12 +14,12 @@ from support.decide.decide_world import (
     view,
     weights,
 )
-from support.decide.tables import table
+from support.decide.tables import table, with_load
 
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.signals import SCRAPE_SIGNALS, Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.measure.fleet_load import measure_load
+from trimtab_controller.decide.replicas.measure.fleet_load import update_averages
 from trimtab_controller.decide.replicas.measure.saturation import only_slow_instance
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import ArrivalsState
@@ -174,5 +174,5 @@ def test_one_server_with_a_wait_is_named_as_the_only_slow_one():
 
 
 def test_a_trial_compares_response_times_that_include_the_wait():
-    load = measure_load(view(fleet(4.05), RULES), None, ArrivalsState(0.0))
+    load = update_averages(*with_load(view(fleet(4.05), RULES)), None, ArrivalsState(0.0))
     assert load.response_seconds == pytest.approx(4.0)

@@ -9,23 +9,31 @@ from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.replicas.hold.stabilization import hold_demand
 from trimtab_controller.decide.replicas.hold.surges import update_surges
 from trimtab_controller.decide.replicas.measure import gateway_traffic, warmup
+from trimtab_controller.decide.replicas.measure.load import Load
 from trimtab_controller.decide.replicas.measure.open_work import why_sockets_add_no_replicas
 from trimtab_controller.decide.replicas.measure.saturation import (
     why_replicas_did_not_help,
     why_violation_adds_no_replicas,
 )
-from trimtab_controller.decide.replicas.measure.worker_queue import UsableReplicas
-from trimtab_controller.decide.replicas.pipeline import Floors, Tick, compute_floors
+from trimtab_controller.decide.replicas.pipeline import Floors, Sizing, compute_floors
 from trimtab_controller.decide.replicas.plan.bounds import ScalingSignals
 from trimtab_controller.decide.replicas.size.by_capacity import estimate_demand
 from trimtab_controller.decide.replicas.size.by_slots import estimate_slot_demand
 from trimtab_controller.decide.replicas.size.demand import DemandEstimate
+from trimtab_controller.decide.replicas.size.floor import Tick
 from trimtab_controller.decide.replicas.size.overload import overload_floor
 from trimtab_controller.decide.replicas.size.unused_replicas import why_new_replicas_are_unused
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.slots_state import SlotsState
+
+
+class Pressure(NamedTuple):
+    """Why more replicas are wanted in this tick, and the same once it has lasted for two ticks."""
+
+    now: Reason | None
+    sustained: Reason | None
 
 
 class Assessment(NamedTuple):
@@ -45,18 +53,20 @@ class Assessment(NamedTuple):
 
 
 def assess_by_slots(
-    view: ServiceView, rules: Scaling, state: ReplicasState, slots: SlotsState, sustained_pressure: Reason | None
+    view: ServiceView, load: Load, rules: Scaling, state: ReplicasState, slots: SlotsState, *, pressure: Pressure
 ) -> Assessment:
     """Assess a service from the gateways' counts."""
     warm_up_seconds = warmup.warm_up_seconds(rules.warmUp, state.warm_ups)
-    demand, slots = estimate_slot_demand(view, state, slots, warm_up_seconds)
+    demand, slots = estimate_slot_demand(view, load, state, slots, warm_up_seconds)
     if demand.hold is not None:
         slots = replace(slots, surges=update_surges(view, slots, demand.hold.lasting_replicas, warm_up_seconds))
     state = replace(state, slots=slots)
     demand = hold_demand(view, state, demand, warm_up_seconds)
-    floors = compute_floors(Tick(view, rules, state, demand, warm_up_seconds, is_sized_by_slots=True))
+    floors = compute_floors(
+        Tick(view, load, state), Sizing(rules, demand, warm_up_seconds, is_sized_by_slots=True), state
+    )
     signals = ScalingSignals(
-        pressure=None if demand.held else sustained_pressure,
+        pressure=None if demand.held else pressure.sustained,
         unhelpful=None,
         pending=warmup.pending_replicas(view, warm_up_seconds, state.pods_missing_since),
         floor=floors.highest,
@@ -76,45 +86,31 @@ def assess_by_slots(
 
 
 def assess_by_capacity(
-    view: ServiceView,
-    rules: Scaling,
-    state: ReplicasState,
-    pressure: Reason | None,
-    sustained_pressure: Reason | None,
-    *,
-    bottleneck: UsableReplicas | None,
+    view: ServiceView, load: Load, rules: Scaling, state: ReplicasState, pressure: Pressure
 ) -> Assessment:
     """Assess a service from its servers' metrics, and the capacity that was learned from them."""
     warm_up_seconds = warmup.warm_up_seconds(rules.warmUp, state.warm_ups)
     unused = why_new_replicas_are_unused(view, state.missed_requests)
-    demand = _note_low_priority(view, estimate_demand(view, state, warm_up_seconds, unused))
+    demand = _note_low_priority(view, estimate_demand(view, load, state, warm_up_seconds, unused))
     demand = hold_demand(view, state, demand, warm_up_seconds)
     if state.slots is not None and state.slots.slots is not None and state.slots.reading.totals.arrivals:
         demand = replace(
             demand, missing=demand.missing or gateway_traffic.missing_traffic(view)
         )  # open work may be hidden
     state = replace(state, recent_demand=demand.state, slots=state.slots and replace(state.slots, needs=()))
-    floors = compute_floors(
-        Tick(
-            view,
-            rules,
-            state,
-            demand,
-            warm_up_seconds,
-            pressure=sustained_pressure,
-            unused=unused,
-            bottleneck=bottleneck,
-        )
-    )
+    sizing = Sizing(rules, demand, warm_up_seconds, pressure=pressure.sustained, unused=unused)
+    floors = compute_floors(Tick(view, load, state), sizing, state)
     follows_demand = rules.demand is not None
     knows_offered_load = overload_floor(view) is not None
     # With data missing, the trial's floor may be too low, so a fleet that also looks saturated still gets its steps.
-    looks_saturated = pressure is not None and bool(pressure.more)
+    looks_saturated = pressure.now is not None and bool(pressure.now.more)
     trial_replaces_steps = floors.for_trial is not None and (demand.is_complete or not looks_saturated)
-    did_not_help = None if unused else why_replicas_did_not_help(view, state)
+    did_not_help = None if unused else why_replicas_did_not_help(load, state)
     signals = ScalingSignals(
-        pressure=None if did_not_help else sustained_pressure,
-        unhelpful=None if did_not_help else why_violation_adds_no_replicas(view, rules, state, pressure, unused),
+        pressure=None if did_not_help else pressure.sustained,
+        unhelpful=None
+        if did_not_help
+        else why_violation_adds_no_replicas(view, load, rules, state, pressure=pressure.now, unused=unused),
         pending=warmup.pending_replicas(view, warm_up_seconds, state.pods_missing_since),
         floor=floors.highest,
         stabilized_replicas=demand.state.stabilized_replicas if follows_demand else 0,

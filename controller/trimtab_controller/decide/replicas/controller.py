@@ -5,18 +5,19 @@ from __future__ import annotations
 from dataclasses import replace
 
 from trimtab_common.policy.scaling_section import Scaling
-from trimtab_controller.decide.replicas.assessment import assess_by_capacity, assess_by_slots
+from trimtab_controller.decide.replicas.assessment import Pressure, assess_by_capacity, assess_by_slots
 from trimtab_controller.decide.replicas.effective_spec import effective_scaling, why_minimum_is_not_managed
 from trimtab_controller.decide.replicas.learning import update_state
-from trimtab_controller.decide.replicas.measure import admission_load, gateway_traffic, warmup
+from trimtab_controller.decide.replicas.measure import gateway_traffic, warmup
+from trimtab_controller.decide.replicas.measure.load import Load, measure_load
 from trimtab_controller.decide.replicas.measure.open_work import count_open_work
 from trimtab_controller.decide.replicas.measure.saturation import (
     detect_overload,
     is_trying_replicas,
-    overload_without_more_replicas,
+    pressure_on_clients,
     scale_up_pressure,
 )
-from trimtab_controller.decide.replicas.measure.worker_queue import find_bottleneck, report_bottleneck, without_backlog
+from trimtab_controller.decide.replicas.measure.worker_queue import report_bottleneck
 from trimtab_controller.decide.replicas.plan import hpa_plan, preconditions
 from trimtab_controller.decide.replicas.plan.concurrency_target import current_requests_target, propose_requests_target
 from trimtab_controller.decide.replicas.plan.guards import GuardContext
@@ -30,7 +31,7 @@ from trimtab_controller.decide.replicas.size import slot_limits
 from trimtab_controller.decide.replicas.size.crashes import why_crashes_add_no_more
 from trimtab_controller.decide.replicas.size.demand import STABILIZATION_SECONDS
 from trimtab_controller.decide.replicas.size.due_jobs import deadline_miss_reason
-from trimtab_controller.decide.replicas.size.floor import Floor, highest_floor
+from trimtab_controller.decide.replicas.size.floor import Floor, Tick, highest_floor
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.reason import Code, Reason
@@ -53,30 +54,27 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
     """Add the HPA's bounds and targets, the desired replicas and any overload to the plan; return it and the state."""
     state = replace(state, slots=gateway_traffic.track_traffic(view, state.slots))
     rules, is_sized_by_slots = _choose_rules(view, state)
-    view = admission_load.with_callers_latency(view.without_canaries())
-    if is_sized_by_slots:
-        view = gateway_traffic.without_optional_metrics(view)
-    bottleneck = None if rules is None else find_bottleneck(view)
-    demand_view = view if bottleneck is None or is_sized_by_slots else without_backlog(view)
-    pressure = scale_up_pressure(demand_view, is_on_trial=is_trying_replicas(view, rules, state))
-    state = update_state(demand_view, rules, state, pressure)
-    sustained_pressure = pressure if _is_sustained(view, state.pressure_since) else None
-    # Clients are told about a backlog even if more replicas would not drain it.
-    backlog_pressure = None if bottleneck is None else scale_up_pressure(view)
-    request_view, request_pressure = _pressure_of_requests(view, rules, state, backlog_pressure or sustained_pressure)
-    overload = detect_overload(request_view, rules, request_pressure)
+    view = view.without_canaries()
+    load = measure_load(view, is_sized_by_slots=is_sized_by_slots)
+    reason = scale_up_pressure(view, load, is_on_trial=is_trying_replicas(view, rules, state))
+    state = update_state(view, load, rules, state, reason)
+    pressure = Pressure(reason, reason if _is_sustained(view, state.pressure_since) else None)
+    on_clients = pressure_on_clients(view, load, pressure.sustained, is_on_trial=is_trying_replicas(view, rules, state))
+    overload = detect_overload(view, rules, on_clients)
     plan = replace(plan, overload=overload, publish=plan.publish and replace(plan.publish, overload=overload))
     if rules is None:
         return plan, state
 
     warm_up_seconds = warmup.warm_up_seconds(rules.warmUp, state.warm_ups)
     if is_sized_by_slots and state.slots is not None:
-        assessment = assess_by_slots(view, rules, state, state.slots, sustained_pressure)
+        assessment = assess_by_slots(view, load, rules, state, state.slots, pressure=pressure)
     else:
-        assessment = assess_by_capacity(demand_view, rules, state, pressure, sustained_pressure, bottleneck=bottleneck)
+        assessment = assess_by_capacity(view, load, rules, state, pressure)
     state, demand, signals, floors, held, under_pressure = assessment
-    desired = desired_replicas(view, rules, demand, floors.required, floors.scale_in, under_pressure=under_pressure)
-    state = replace(state, desired_replicas=keep_during_backlog(view, rules, desired, state.desired_replicas))
+    desired = desired_replicas(
+        view, load, rules, demand, floors.required, scale_in_floor=floors.scale_in, under_pressure=under_pressure
+    )
+    state = replace(state, desired_replicas=keep_during_backlog(view, load, rules, desired, state.desired_replicas))
     plan = replace(
         plan,
         hpa_name=rules.scaleTargetRef.name if view.hpa is None else view.hpa.name,
@@ -94,12 +92,18 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
     if rules.gpuPool is not None:
         firm = highest_floor((floors.required, floors.for_trial))
         need = summarize_need(
-            view, rules, demand, signals, required=firm, scheduled=floors.scheduled, desired=state.desired_replicas
+            view,
+            load,
+            rules,
+            demand,
+            signals,
+            required=firm,
+            scheduled=floors.scheduled,
+            desired=state.desired_replicas,
         )
-        if_capped = overload_without_more_replicas(request_view, request_pressure)
-        plan = replace(plan, need=replace(need, obstacle=obstacle, overload=if_capped))
+        plan = replace(plan, need=replace(need, obstacle=obstacle, overload=on_clients))
     follows_targets = not sets_replicas(view, rules) and (obstacle is None or obstacle.code is Code.Refused)
-    surplus = explain_surplus(view, rules, signals, demand) if follows_targets else None
+    surplus = explain_surplus(view, load, rules, signals, demand) if follows_targets else None
     plan = with_hold(plan, surplus, REPLICAS)
     is_held_by_manager = (
         obstacle is not None
@@ -117,14 +121,19 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
         plan = with_hold(plan, Code.ScalesOnLowPriority())
     if rules.demand is not None and demand.floor is None:
         plan = with_hold(plan, Code.MissingData(what=demand.missing))
-    plan = with_hold(plan, held or report_bottleneck(view, bottleneck))
-    plan = with_hold(plan, why_crashes_add_no_more(view, state.crashes, warm_up_seconds))
-    context = _guard_context(view, state, rules, view.hpa, view.scale)
+    plan = with_hold(plan, held or report_bottleneck(view, load.bottleneck))
+    plan = with_hold(plan, why_crashes_add_no_more(Tick(view, load, state), state.crashes, warm_up_seconds))
+    context = _guard_context(view, load, state, rules, hpa=view.hpa, scale=view.scale)
     if is_held_by_manager:
         return hpa_plan.raise_held_hpa(with_hold(plan, obstacle), view, view.hpa, signals, context), state
-    requests_target = propose_requests_target(rules, view, state, demand.in_flight_target, warm_up_seconds)
+    requests_target = propose_requests_target(
+        rules, view, load, state, in_flight_target=demand.in_flight_target, warm_up_seconds=warm_up_seconds
+    )
     plan = hpa_plan.adjust_hpa(plan, view, view.hpa, signals, context, requests_target=requests_target)
-    return plan_resize(plan, view, signals, context) if context.sets_replicas else (plan, state)
+    if not context.sets_replicas:
+        return plan, state
+    plan, resize = plan_resize(plan, view, signals, context)
+    return plan, replace(state, resize=resize)
 
 
 def _choose_rules(view: ServiceView, state: ReplicasState) -> tuple[Scaling | None, bool]:
@@ -139,16 +148,6 @@ def _choose_rules(view: ServiceView, state: ReplicasState) -> tuple[Scaling | No
     return rules, is_sized_by_slots and rules is not None and (
         rules.demand is not None or why_minimum_is_not_managed(view) is not None
     )
-
-
-def _pressure_of_requests(
-    view: ServiceView, rules: Scaling | None, state: ReplicasState, sustained_pressure: Reason | None
-) -> tuple[ServiceView, Reason | None]:
-    """Return the view and the pressure that clients are told about, without HTTP jobs, which wait for all else."""
-    if sustained_pressure is not None and view.policy.spec.jobs is not None:
-        view = view.without_jobs()
-        sustained_pressure = scale_up_pressure(view, is_on_trial=is_trying_replicas(view, rules, state))
-    return view, sustained_pressure
 
 
 def _is_sustained(view: ServiceView, since: float | None) -> bool:
@@ -176,10 +175,10 @@ def _plan_blocked(
 
 
 def _guard_context(
-    view: ServiceView, state: ReplicasState, rules: Scaling, hpa: HpaView, scale: ScaleView
+    view: ServiceView, load: Load, state: ReplicasState, rules: Scaling, *, hpa: HpaView, scale: ScaleView
 ) -> GuardContext:
     """Collect the replica counts, the pause and the missing data that the guards check."""
-    missing_data = Code.MissingData(what="; ".join(view.level.missing)) if view.level.missing else None
+    missing_data = Code.MissingData(what="; ".join(load.level.missing)) if load.level.missing else None
     running = max(scale.spec_replicas, scale.status_replicas, hpa.current_replicas or 0, hpa.desired_replicas or 0)
     is_direct = sets_replicas(view, rules)
     return GuardContext(

@@ -28,7 +28,7 @@ ABLATIONS: dict[str, tuple[str, object]] = {
     "scale-down-margin": ("size.by_capacity.SCALE_DOWN_MARGIN", 1.0),
     "token-work": ("measure.fleet_load.TOKEN_WEIGHTS", {}),
     "quantile-averaging": ("measure.fleet_load.QUANTILE_AVERAGING_FACTOR", 1e-9),
-    "standing-queue": ("measure.waiting.STANDING_SECONDS", inf),
+    "standing-queue": ("measure.load.STANDING_SECONDS", inf),
     "probing": ("measure.replica_capacity.MAX_PROBE_STEP", 0.0),
     "queue-warning": ("measure.replica_capacity.BUSY_QUEUED_SHARE", inf),
     "caution": ("measure.replica_capacity.QUICK_RECOVERY_SECONDS", inf),

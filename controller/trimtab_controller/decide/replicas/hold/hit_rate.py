@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from trimtab_controller.decide.replicas.size.floor import Floor
+from trimtab_controller.decide.replicas.size.floor import Floor, Tick
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import HitRateState
@@ -24,8 +24,9 @@ SMOOTHING_SECONDS = 120.0
 """The time constant of the mean hit rate. Shorter reacts sooner, but also to a burst of new prompts."""
 
 
-def track_hit_rate(view: ServiceView, state: HitRateState | None) -> HitRateState | None:
+def track_hit_rate(tick: Tick, state: HitRateState | None) -> HitRateState | None:
     """Return the hit rate state after this tick."""
+    view = tick.view
     measured = mean_cache_hit_rate(member.seen for member in view.serving if member.seen) if view.trusted else None
     if view.has_batch_load:  # its prompts say nothing about those of the other requests
         measured = None if state is None else state.current
@@ -36,8 +37,9 @@ def track_hit_rate(view: ServiceView, state: HitRateState | None) -> HitRateStat
     return state and _count_replicas(view, state)
 
 
-def scale_in_floor(view: ServiceView, state: HitRateState | None) -> Floor | None:
+def scale_in_floor(tick: Tick, state: HitRateState | None) -> Floor | None:
     """Return the fewest replicas to scale in to now, or None unless the hit rate is high. It never adds a replica."""
+    view = tick.view
     if state is None or state.current < HIGH_HIT_RATE or not _is_recent(view, state):
         return None
     is_settling = state.scaled_in_at is not None and view.now - state.scaled_in_at < _settle_seconds(view)

@@ -15,7 +15,7 @@ from trimtab_controller.decide.replicas.measure.rollout import is_rolling_out
 from trimtab_controller.decide.replicas.size.demand import STABILIZATION_SECONDS, DemandEstimate, RecentPeak
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import ReplicasState
+from trimtab_controller.model.replicas_state import CapacityModel
 
 
 class Stabilized(NamedTuple):
@@ -27,24 +27,24 @@ class Stabilized(NamedTuple):
 
 
 def hold_demand(
-    view: ServiceView, state: ReplicasState, demand: DemandEstimate, warm_up_seconds: float
+    view: ServiceView, model: CapacityModel, demand: DemandEstimate, warm_up_seconds: float
 ) -> DemandEstimate:
     """Return the demand with the replicas to keep, and the reason if they are more than it explains."""
     request = demand.hold
     if request is None:
         return demand
-    state = replace(state, recent_demand=demand.state)
-    kept = stabilize(view, state, request.lasting_replicas, request.peak, warm_up_seconds)
+    model = replace(model, recent_demand=demand.state)
+    kept = stabilize(view, model, request.lasting_replicas, request.peak, warm_up_seconds)
     reason = kept.reason.and_(request.evidence) if kept.replicas > request.explained_replicas else None
     recent_demand = replace(demand.state, stabilized_replicas=kept.replicas, raised_at=kept.raised_at)
     return replace(demand, state=recent_demand, stabilization_reason=reason)
 
 
 def stabilize(
-    view: ServiceView, state: ReplicasState, needed: int, peak: RecentPeak, warm_up_seconds: float
+    view: ServiceView, model: CapacityModel, needed: int, peak: RecentPeak, warm_up_seconds: float
 ) -> Stabilized:
     """Return the replicas to keep. They rise to `needed` at once, and fall only to the peak and the reserve."""
-    before = state.recent_demand
+    before = model.recent_demand
     hold_seconds = warm_up_seconds + STABILIZATION_SECONDS
     is_just_raised = before.raised_at is not None and 0.0 <= view.now - before.raised_at < hold_seconds
     has_rollout = is_rolling_out(view, stalled_after_seconds=hold_seconds)
@@ -56,7 +56,7 @@ def stabilize(
     reason = (
         Code.RollingOut(replicas=replicas) if has_rollout else Code.RecentDemand(replicas=replicas, minutes=minutes)
     )
-    if (reserve := surge_reserve(view, state.slots)) is not None and reserve.replicas > replicas:
+    if (reserve := surge_reserve(view, model.slots)) is not None and reserve.replicas > replicas:
         replicas = reserve.replicas
         reason = reserve.reason
     return Stabilized(replicas, reason, view.now if starts_replicas else before.raised_at)

@@ -11,6 +11,7 @@ from math import ceil, fsum, sqrt
 
 from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE
 from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.reason import Code, Reason
 
 MAX_LOAD_FACTOR = 4.0
@@ -40,20 +41,20 @@ def overload_reason(view: ServiceView) -> Reason | None:
     return None
 
 
-def with_callers_latency(view: ServiceView) -> ServiceView:
-    """Return the view with the latency that callers see, in which refused and late requests violate the SLO."""
-    if view.admission is None:
-        return view
+def callers_level(view: ServiceView) -> ServiceLevel:
+    """Return the service level that callers see, in which refused and late requests violate the SLO."""
     slo, level = view.policy.spec.slo, view.level
+    if view.admission is None:
+        return level
     overload = overload_reason(view)
     if overload is not None:
         slo_share = max(load_factor(view), MIN_OVERLOAD_LATENCY_SHARE)
     elif view.admission.warm.violation_ratio > NEAR_SLO_VIOLATION_SHARE * (1.0 - slo.quantile):
         slo_share = NEAR_SLO_LATENCY_SHARE
     else:
-        return view
+        return level
     latency = None if level.latency is None else max(level.latency, slo_share * slo.latency)
-    return replace(view, level=replace(level, latency=latency, slow=level.slow or overload))
+    return replace(level, latency=latency, slow=level.slow or overload)
 
 
 def full_replica_rps(view: ServiceView) -> float:
@@ -81,16 +82,18 @@ def surge_rps(view: ServiceView, mean_rps: float) -> float:
     return latest.per_second(latest.arrived) if is_surge else 0.0
 
 
-def cold_start_ceiling(view: ServiceView) -> int | None:
+def cold_start_ceiling(view: ServiceView, queued: int) -> int | None:
     """Return the replicas that could take all requests of a cold start at once; None outside a cold start.
 
     A service that scales to zero has often seen only light load, so its learned capacity is far too low.
+
+    Args:
+        queued: the requests that wait in Redis.
     """
     admission, concurrency = view.admission, view.policy.spec.concurrency
     if admission is None or not admission.is_cold:
         return None
     in_servers = fsum(member.facts.in_flight or 0.0 for member in view.serving)
-    queued = 0 if view.queue is None else view.queue.depth
     waiting = admission.level.waiting + queued
     requests = waiting + admission.recent.refused + max(admission.level.in_flight, in_servers)
     slots = DEFAULT_SLOTS if concurrency is None else concurrency.perInstance

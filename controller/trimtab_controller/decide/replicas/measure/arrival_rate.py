@@ -11,10 +11,9 @@ from math import fsum
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.instance_arrivals import NO_DATA, instance_arrivals, with_current_source
-from trimtab_controller.decide.replicas.measure.waiting import has_stored_backlog
+from trimtab_controller.decide.replicas.measure.load import Load
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.replicas_state import ArrivalsState
-from trimtab_controller.model.snapshot import known
 
 RATE_WINDOW_SECONDS = 60.0
 """The arrival rate is a mean over at least this time, which covers a scrape of every replica."""
@@ -26,12 +25,12 @@ HISTORY_SECONDS = 3 * 3600.0
 """How long per-minute arrival rates are kept. Longer learns rarer patterns, but keeps reserves for past ones."""
 
 
-def count_arrivals(view: ServiceView, before: ArrivalsState | None) -> ArrivalsState:
+def count_arrivals(view: ServiceView, load: Load, before: ArrivalsState | None) -> ArrivalsState:
     """Return the arrivals state, updated with the requests that have arrived since the last tick."""
     now = view.now
     window_seconds = view.policy.spec.signals.window
     before = exclude_due_jobs(view, before or ArrivalsState(now, rates_valid_at=now + window_seconds))
-    before = _exclude_stored_backlog(view, before)
+    before = _exclude_stored_backlog(view, load, before)
     counted = view.counted_arrivals
     current = with_current_source(view.policy.spec, before, view.fleet)
     if counted is None and current.source != before.source:  # the new counters are only a baseline
@@ -67,18 +66,18 @@ def exclude_due_jobs(view: ServiceView, before: ArrivalsState) -> ArrivalsState:
     return replace(before, total=before.total - newly_started, due_starts=started)
 
 
-def _exclude_stored_backlog(view: ServiceView, before: ArrivalsState) -> ArrivalsState:
+def _exclude_stored_backlog(view: ServiceView, load: Load, before: ArrivalsState) -> ArrivalsState:
     """Subtract what the workers have taken from their backlog, which has already been planned for as a backlog.
 
     Full replicas finish as much as they can. If that counted as the load, each new replica would ask for more.
     """
-    queue = known(view.service.queue)
-    if queue is None:
+    depth = load.in_workers_queue
+    if depth is None:
         return replace(before, stored_backlog=0) if before.stored_backlog else before
     # More than the replicas can have served was cancelled or has expired.
-    served = fsum(member.facts.served for member in view.serving) * (view.now - before.at)
-    drained = min(max(before.stored_backlog - queue.depth, 0), served)
-    backlog = queue.depth if has_stored_backlog(view) else 0
+    served = load.served_rps * (view.now - before.at)
+    drained = min(max(before.stored_backlog - depth, 0), served)
+    backlog = depth if load.has_stored_backlog else 0
     return replace(before, total=before.total - drained, stored_backlog=backlog)
 
 

@@ -77,10 +77,9 @@ def _has_load_risen(view: ServiceView, state: SlotsState) -> bool:
     return is_late or served > expected + traffic_history.CHANGE_DEVIATIONS * sqrt(expected + 1.0)
 
 
-def without_optional_metrics(view: ServiceView) -> ServiceView:
-    """Return the view in which the servers' metrics are missed only if they could show a bypass."""
-    misses_servers = reports_own_rate(view) or not view.service.instances_complete
-    return view if misses_servers else replace(view, level=replace(view.level, missing=()))
+def needs_server_metrics(view: ServiceView) -> bool:
+    """Return whether a fleet that is sized by its slots misses the servers' metrics, which could show a bypass."""
+    return reports_own_rate(view) or not view.service.instances_complete
 
 
 def _is_bypassed(view: ServiceView, state: SlotsState) -> bool:

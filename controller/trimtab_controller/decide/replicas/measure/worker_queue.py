@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from math import ceil, floor
 from typing import NamedTuple
 
-from trimtab_controller.decide.queues import total_queue
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.snapshot import Known, known
+from trimtab_controller.model.snapshot import known
 
 REACHED_LIMIT_SHARE = 0.9
 """The limit is reached once this share of it is in flight. Higher takes a slot that changes hands for a free one."""
@@ -22,19 +20,13 @@ class UsableReplicas(NamedTuple):
     reason: Reason
 
 
-def waiting_for_replicas(view: ServiceView) -> int:
-    """Return how many requests wait for a concurrency limit that more replicas would raise."""
-    queue = known(view.service.queue)
-    return queue.depth if queue is not None and _limit(view) and find_bottleneck(view) is None else 0
-
-
 def find_bottleneck(view: ServiceView) -> UsableReplicas | None:
     """Return why requests wait for something else than replicas, and the replicas for those that run; else None.
 
     That is `concurrency.max`, a pause, or a lack of workers.
     """
     queue = known(view.service.queue)
-    limit = _limit(view)
+    limit = published_limit(view)
     if queue is None or queue.depth <= 0 or not limit:
         return None
     in_flight = _in_flight(view)
@@ -56,23 +48,14 @@ def most_usable_replicas(view: ServiceView) -> UsableReplicas | None:
     """Return how many replicas the waiting requests can fill within `concurrency.max`; None if none waits."""
     rules = view.policy.spec.concurrency
     queue = known(view.service.queue)
-    limit = _limit(view)
+    limit = published_limit(view)
     if rules is None or queue is None or queue.depth <= 0 or not limit:
         return None
     replicas = ceil(rules.max / _slots_per_replica(view, limit))
     return UsableReplicas(replicas, Code.QueueAtMaximum(waiting=queue.depth, max=rules.max, replicas=replicas))
 
 
-def without_backlog(view: ServiceView) -> ServiceView:
-    """Return the view in which no request waits in the workers' queue."""
-    queue = known(view.service.queue)
-    if queue is None:
-        return view
-    service = replace(view.service, queue=Known(replace(queue, depth=0)))
-    return replace(view, service=service, queue=total_queue(service))
-
-
-def _limit(view: ServiceView) -> int | None:
+def published_limit(view: ServiceView) -> int | None:
     """Return the published limit of the serving replicas; None if there is none, or if no replica serves."""
     if view.policy.spec.concurrency is None or view.published is None or not view.serving:
         return None

@@ -10,6 +10,7 @@ from math import ceil, fsum
 
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.proposal import Move, TargetMove
+from trimtab_controller.decide.replicas.measure.load import Load
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import ReplicasState
@@ -37,7 +38,13 @@ def current_requests_target(view: ServiceView) -> int | None:
 
 
 def propose_requests_target(
-    rules: Scaling, view: ServiceView, state: ReplicasState, in_flight_target: float | None, warm_up_seconds: float
+    rules: Scaling,
+    view: ServiceView,
+    load: Load,
+    state: ReplicasState,
+    *,
+    in_flight_target: float | None,
+    warm_up_seconds: float,
 ) -> Move:
     """Propose the next target of running requests per replica. It stays unless the policy has `scaling.requests`.
 
@@ -59,7 +66,7 @@ def propose_requests_target(
         move = TargetMove(FIELD, current, current)
     else:
         goal = _with_headroom(rules, state, current, in_flight_target)
-        after = min(max(_step_towards(view, current, goal), low), high)
+        after = min(max(_step_towards(view, load, current, goal), low), high)
         move = TargetMove(FIELD, current, after, None if goal is None else Code.Inside(requests=goal))
     if move.after == current:
         return move
@@ -89,13 +96,13 @@ def _with_headroom(rules: Scaling, state: ReplicasState, current: int, in_flight
     return min(max(with_headroom, current), in_flight_target)
 
 
-def _step_towards(view: ServiceView, current: int, in_flight_target: float | None) -> int:
+def _step_towards(view: ServiceView, load: Load, current: int, in_flight_target: float | None) -> int:
     """Return the target one step closer to `in_flight_target`, or unchanged if the evidence does not justify a move."""
     if in_flight_target is None or abs(in_flight_target - current) < DEAD_BAND_SHARE * current:
         return current
     step = max(1, int(MAX_STEP_SHARE * current))
     if in_flight_target > current:
-        return current if view.level.slow is not None else min(ceil(in_flight_target), current + step)
+        return current if load.level.slow is not None else min(ceil(in_flight_target), current + step)
     # Well below the target, requests are faster, so the estimate says nothing about the target.
     counts = [m.facts.in_flight for m in view.serving if m.facts.in_flight is not None]
     is_near_target = counts and fsum(counts) >= NEAR_TARGET_SHARE * current * len(counts)

@@ -13,6 +13,7 @@ from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT, CpuTarget
 from trimtab_controller.decide.proposal import TargetMove
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.hpa_model.behavior import parse_tolerance
+from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import CpuTargetState
 from trimtab_controller.model.snapshot import HpaView
@@ -41,7 +42,9 @@ def current_cpu_target(view: HpaView | None) -> int | None:
     return None if view is None else view.spec.target("cpu")
 
 
-def record_cpu_evidence(view: ServiceView, before: CpuTargetState, settle_seconds: float) -> CpuTargetState:
+def record_cpu_evidence(
+    view: ServiceView, level: ServiceLevel, before: CpuTargetState, settle_seconds: float
+) -> CpuTargetState:
     """Add this tick to the time with latency headroom or with SLO violations near the current CPU target.
 
     Nothing counts for `settle_seconds` after the target has changed, because pods are still starting.
@@ -56,10 +59,10 @@ def record_cpu_evidence(view: ServiceView, before: CpuTargetState, settle_second
         lowered_at = now if percent < before.percent else before.lowered_at
         return CpuTargetState(percent, now, since=before.since, moved_at=now, lowered_at=lowered_at)
     state = replace(before, at=now)
-    latency = view.level.latency
+    latency = level.latency
     utilisation = view.hpa.cpu_percent
     is_settling = state.moved_at is not None and now - state.moved_at < settle_seconds
-    if is_settling or view.has_batch_load or utilisation is None or latency is None or view.level.missing:
+    if is_settling or view.has_batch_load or utilisation is None or latency is None or level.missing:
         return state
     # The HPA lets the utilisation stay as far above the target as its scale-up tolerance allows.
     share_above = max(NEAR_TARGET_SHARE, parse_tolerance(view.hpa.behavior).up)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from trimtab_common.policy.scaling_section import Bound, Scaling
 from trimtab_controller.decide.proposal import Move
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import ReplicasState
+from trimtab_controller.model.replicas_state import HpaRecord
 from trimtab_controller.scaler.write_checks import NOT_PAUSED, Pause
 
 MIN = "minReplicas"
@@ -33,7 +33,7 @@ class GuardContext:
 
     rules: Scaling
     now: float
-    state: ReplicasState
+    state: HpaRecord
     requested_replicas: int
     running_replicas: int
     why_not_lower: Reason | None = None

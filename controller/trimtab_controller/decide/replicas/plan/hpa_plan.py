@@ -71,7 +71,7 @@ def adjust_hpa(
     proposed_targets[REQUESTS] = requests_target
     targets = {name: apply_guards(move, context, TARGET_GUARDS) for name, move in proposed_targets.items()}
     if hpa.created and any(_is_retired(proposed_targets[name]) for name in RESOURCES):
-        minimum, why_kept = _take_over_replicas(minimum, maximum, view, signals, context)
+        minimum, why_kept = _take_over_replicas(minimum, maximum, signals, context)
         # They change together, or the list could be left empty, or the placeholder beside a real target.
         for name in RESOURCES:
             move = proposed_targets[name]
@@ -169,7 +169,7 @@ def _is_retired(move: Move) -> bool:
 
 
 def _take_over_replicas(
-    minimum: Move, maximum: Move, view: ServiceView, signals: ScalingSignals, context: GuardContext
+    minimum: Move, maximum: Move, signals: ScalingSignals, context: GuardContext
 ) -> tuple[Move, Reason | None]:
     """Raise the minimum to the replicas that a retired target may have kept, so that they fall only by the usual steps.
 
@@ -177,8 +177,8 @@ def _take_over_replicas(
     """
     if context.pause.lowering or context.pause.raising:
         return minimum, Code.Paused(why=context.pause.why)
-    if view.level.missing:
-        return minimum, Code.MissingData(what="; ".join(view.level.missing))
+    if context.why_not_lower is not None and context.why_not_lower.code is Code.MissingData:
+        return minimum, context.why_not_lower
     replicas = context.requested_replicas
     covered = min(replicas, context.rules.min.ceiling, maximum.after or 0)
     if covered < replicas:

@@ -7,12 +7,12 @@ from dataclasses import replace
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.policy.schema import Mode
 from trimtab_common.scaler_kinds import HPA
-from trimtab_controller.decide.replicas.measure.waiting import has_backlog
+from trimtab_controller.decide.replicas.measure.load import Load
 from trimtab_controller.decide.replicas.size.demand import DemandEstimate
 from trimtab_controller.decide.replicas.size.floor import Floor
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import ReplicasState, SleepBackoff
+from trimtab_controller.model.replicas_state import ReplicasState, SleepBackoff, SleepState
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.scaler import own_metric
 from trimtab_controller.scaler.patch import running_replicas
@@ -28,11 +28,12 @@ MAX_BACKOFF_SECONDS = 3600.0
 
 def desired_replicas(
     view: ServiceView,
+    load: Load,
     rules: Scaling,
     demand: DemandEstimate,
     required: Floor | None,
-    scale_in_floor: Floor | None,
     *,
+    scale_in_floor: Floor | None,
     under_pressure: bool,
 ) -> int | None:
     """Return the replicas that the service needs now, or None if neither demand nor the replica count is known.
@@ -53,16 +54,18 @@ def desired_replicas(
     if view.scale is None:
         return None
     if view.scale.spec_replicas == 0:
-        return _desired_at_zero(view, rules, required_replicas)
+        return _desired_at_zero(view, load, rules, required_replicas)
     if under_pressure and view.ready is not None:
         # Counted from the ready replicas, so that the next step waits until this one has arrived.
         needed = max(needed, view.ready + rules.steps.of(view.ready))
     return _clamp(max(needed, view.scale.spec_replicas), view, rules)
 
 
-def keep_during_backlog(view: ServiceView, rules: Scaling, desired: int | None, previous: int | None) -> int | None:
+def keep_during_backlog(
+    view: ServiceView, load: Load, rules: Scaling, desired: int | None, previous: int | None
+) -> int | None:
     """Return the desired replicas, which do not fall while requests queue up in the servers."""
-    if desired is None or previous is None or not has_backlog(view):
+    if desired is None or previous is None or not load.has_server_backlog:
         return desired
     return _clamp(max(desired, previous), view, rules)
 
@@ -103,7 +106,7 @@ def may_sleep(view: ServiceView) -> bool:
     return _can_be_woken(view) and why_sleep_is_impossible(view) is None
 
 
-def why_keda_would_not_stop(view: ServiceView, state: ReplicasState) -> Reason | None:
+def why_keda_would_not_stop(view: ServiceView, state: SleepState) -> Reason | None:
     """Return why the servers would probably keep running at a value of 0, and so must stay ranked; otherwise None."""
     if view.hpa is None or view.hpa.scaler == HPA:
         return None
@@ -172,9 +175,9 @@ def _can_be_woken(view: ServiceView) -> bool:
     return has_used_queue or (spec.sleeps and spec.mode is Mode.ENFORCE)
 
 
-def _desired_at_zero(view: ServiceView, rules: Scaling, scheduled_replicas: int) -> int | None:
+def _desired_at_zero(view: ServiceView, load: Load, rules: Scaling, scheduled_replicas: int) -> int | None:
     """Return the value for a workload without replicas, where only waiting requests can show demand."""
-    queued = (view.queue is not None and view.queue.depth > 0) or view.waiting_at_gateways > 0
+    queued = load.queued > 0 or load.at_gateways > 0
     needed = max(int(queued or view.low_priority is not None), scheduled_replicas)
     is_woken_by_keda = rules.scaler != HPA  # under an HPA, zero is a person's decision
     if needed or (is_woken_by_keda and policy_minimum(view)):

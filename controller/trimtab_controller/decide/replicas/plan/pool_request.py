@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from trimtab_common.policy.scaling_section import Scaling
+from trimtab_controller.decide.replicas.measure.load import Load
 from trimtab_controller.decide.replicas.plan import preconditions
 from trimtab_controller.decide.replicas.plan.bounds import ScalingSignals
 from trimtab_controller.decide.replicas.plan.keda_metric import policy_minimum
@@ -16,6 +17,7 @@ from trimtab_controller.scaler.own_metric import reads_trimtab
 
 def summarize_need(
     view: ServiceView,
+    load: Load,
     rules: Scaling,
     demand: DemandEstimate,
     signals: ScalingSignals,
@@ -31,29 +33,29 @@ def summarize_need(
         desired: the value of `trimtab_desired_replicas`.
     """
     hpa = view.hpa
-    load = max(demand.load_replicas, 0 if required is None else required.replicas)
+    needed = max(demand.load_replicas, 0 if required is None else required.replicas)
     wanted = min(signals.floor_replicas, rules.min.ceiling)
     follows_demand = rules.demand is not None or (hpa is not None and reads_trimtab(hpa))
     if follows_demand:
         wanted = max(wanted, desired or 0)
     is_under_pressure = signals.pressure is not None and signals.unhelpful is None
     if is_under_pressure and not signals.floor_covers_demand:
-        load = max(load, len(view.serving) + 1)
+        needed = max(needed, len(view.serving) + 1)
     if hpa is not None and hpa.limited_by_max:  # the HPA does not say how many its own metrics ask for
         wanted = max(wanted, hpa.spec.max_replicas + rules.steps.of(hpa.spec.max_replicas))
     return ReplicaNeed(
         minimum=min(max(rules.min.floor, policy_minimum(view), 1), rules.max.ceiling),
         ceiling=rules.max.ceiling,
-        load=load,
+        load=needed,
         peak_load=demand.peak_replicas,
         scheduled=0 if scheduled is None else scheduled.replicas,
         wanted=wanted,
-        why_not_lower=_why_not_lower(view, demand, follows_demand=follows_demand),
+        why_not_lower=_why_not_lower(view, load, demand, follows_demand=follows_demand),
     )
 
 
-def _why_not_lower(view: ServiceView, demand: DemandEstimate, *, follows_demand: bool) -> Reason | None:
+def _why_not_lower(view: ServiceView, load: Load, demand: DemandEstimate, *, follows_demand: bool) -> Reason | None:
     """Return why no replica may be taken away: its load is unknown, or nothing would bring the replica back."""
-    if missing := "; ".join(view.level.missing) or demand.missing:
+    if missing := "; ".join(load.level.missing) or demand.missing:
         return Code.MissingData(what=missing)
     return None if follows_demand else preconditions.why_hpa_cannot_scale(view.hpa)

@@ -9,21 +9,8 @@ from trimtab_controller.decide.proposal import Move
 from trimtab_controller.decide.replicas.plan.bounds import ScalingSignals
 from trimtab_controller.decide.replicas.plan.guards import MAX, MIN, GuardContext
 from trimtab_controller.model.plan import BoundsGuard
-from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.ownership import taken_by
 from trimtab_controller.scaler.restore import restore_reason, restored_spec
-
-
-def remember_own_bounds(state: ReplicasState, hpa: HpaView) -> ReplicasState:
-    """Return the state with the bounds that Trimtab itself has set, ignoring values from other managers."""
-    if not hpa.adopted:
-        return state
-    if state.own_min is None or taken_by(hpa, MIN) is None:
-        state = replace(state, own_min=hpa.spec.min_replicas)
-    if state.own_max is None or taken_by(hpa, MAX) is None:
-        state = replace(state, own_max=hpa.spec.max_replicas)
-    return state
 
 
 def guard_for(minimum: int, maximum: int, signals: ScalingSignals, context: GuardContext) -> BoundsGuard:

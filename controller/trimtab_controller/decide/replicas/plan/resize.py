@@ -21,7 +21,7 @@ from trimtab_controller.decide.replicas.plan.surplus import needed_replicas
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Actuator, Plan, ScaleWrite
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import ReplicasState, ResizeRecord
+from trimtab_controller.model.replicas_state import ResizeRecord
 from trimtab_controller.model.snapshot import HpaView, ScaleView
 from trimtab_controller.scaler import replica_conflict
 from trimtab_controller.scaler.triggers import CORES_PLACEHOLDER
@@ -42,17 +42,17 @@ def sets_replicas(view: ServiceView, rules: Scaling) -> bool:
 
 def plan_resize(
     plan: Plan, view: ServiceView, signals: ScalingSignals, context: GuardContext
-) -> tuple[Plan, ReplicasState]:
-    """Add the write that brings the replicas down towards the planned minimum; return the plan and the next state."""
+) -> tuple[Plan, ResizeRecord | None]:
+    """Add the write that brings the replicas down towards the planned minimum; return the plan and the last resize."""
     hpa, scale, state = view.hpa, view.scale, context.state
     if hpa is None or scale is None or view.policy.spec.mode is not Mode.ENFORCE:
-        return plan, state
+        return plan, state.resize
     if CORES_PLACEHOLDER in hpa.spec.targets and hpa.has_pod_metrics:  # its failure was about the previous target
-        return plan, state
+        return plan, state.resize
     planned = hpa.spec if plan.hpa is None else plan.hpa.after
     replicas = scale.spec_replicas
     if replicas <= planned.min_replicas or planned.targets != hpa.spec.targets:
-        return plan, state
+        return plan, state.resize
     move = Move(REPLICAS, replicas, planned.min_replicas, Code.FollowsMinimum())
     if replicas > hpa.spec.min_replicas:
         move = _limit_step(move, signals, context)
@@ -66,9 +66,9 @@ def plan_resize(
         move = Move(REPLICAS, replicas, replicas, held=declared)
     plan = with_moves(plan, (move,), Actuator.HPA)
     if not move.after or not move.fewer:
-        return plan, state
+        return plan, state.resize
     write = ScaleWrite(view.policy.metadata.namespace, plan.hpa_name, replicas, move.after, str(move.reason))
-    return replace(plan, resize=write), replace(state, resize=ResizeRecord(view.now, replicas, attempts + 1))
+    return replace(plan, resize=write), ResizeRecord(view.now, replicas, attempts + 1)
 
 
 def _limit_step(move: Move, signals: ScalingSignals, context: GuardContext) -> Move:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import ceil
 
 from trimtab_common.policy.scaling_section import Scaling
+from trimtab_controller.decide.replicas.measure.load import Load
 from trimtab_controller.decide.replicas.plan.bounds import ScalingSignals
 from trimtab_controller.decide.replicas.size.demand import DemandEstimate
 from trimtab_controller.decide.view import ServiceView
@@ -26,12 +27,12 @@ def needed_replicas(rules: Scaling, signals: ScalingSignals) -> int | None:
 
 
 def explain_surplus(
-    view: ServiceView, rules: Scaling, signals: ScalingSignals, demand: DemandEstimate
+    view: ServiceView, load: Load, rules: Scaling, signals: ScalingSignals, demand: DemandEstimate
 ) -> Reason | None:
     """Return which targets hold the replicas above the need, and the edit that ends it; None if none does."""
     hpa = view.hpa
     needed = needed_replicas(rules, signals)
-    if hpa is None or view.scale is None or needed is None or view.level.missing:
+    if hpa is None or view.scale is None or needed is None or load.level.missing:
         return None
     # The signals leave out the demand if the minimum does not follow it.
     needed = max(needed, demand.state.stabilized_replicas, 0 if demand.floor is None else demand.floor.replicas)

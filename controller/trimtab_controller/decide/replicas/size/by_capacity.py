@@ -14,10 +14,9 @@ from trimtab_controller.decide.instances import Member
 from trimtab_controller.decide.replicas.measure.admission_load import cold_start_ceiling, surge_rps
 from trimtab_controller.decide.replicas.measure.arrival_rate import arrival_rps, peak_work
 from trimtab_controller.decide.replicas.measure.fleet_load import tokens_per_request
+from trimtab_controller.decide.replicas.measure.load import Load
 from trimtab_controller.decide.replicas.measure.replica_capacity import is_far_above_earlier_load, planned_work
 from trimtab_controller.decide.replicas.measure.trial import MIN_IN_FLIGHT
-from trimtab_controller.decide.replicas.measure.waiting import has_backlog, waiting_in_servers
-from trimtab_controller.decide.replicas.measure.worker_queue import most_usable_replicas
 from trimtab_controller.decide.replicas.size import due_jobs
 from trimtab_controller.decide.replicas.size.demand import (
     MAX_REPLICAS,
@@ -36,8 +35,8 @@ from trimtab_controller.decide.stats import sliding_window_max
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import BacklogTerms, DemandCalculation, ReplicaCapacity
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState, Reserve
-from trimtab_controller.model.snapshot import Unknown, known
+from trimtab_controller.model.replicas_state import ArrivalsState, CapacityModel, Reserve
+from trimtab_controller.model.snapshot import Unknown
 
 ROUNDING_MARGIN = 1.0 - 1e-9
 """Keeps 13.000000000000002 replicas from being rounded up to 14."""
@@ -74,44 +73,44 @@ class _Rates:
 
 
 def estimate_demand(
-    view: ServiceView, state: ReplicasState, warm_up_seconds: float, unused: Reason | None = None
+    view: ServiceView, load: Load, model: CapacityModel, warm_up_seconds: float, unused: Reason | None = None
 ) -> DemandEstimate:
     """Estimate the replicas that the forecast load needs, and update its recent peak.
 
     Args:
         unused: set while new replicas get no requests, so that the load must not add more.
     """
-    arrivals = state.arrivals or ArrivalsState(view.now)
-    before = state.recent_demand
-    missing = _missing_data(view, arrivals)
+    arrivals = model.arrivals or ArrivalsState(view.now)
+    before = model.recent_demand
+    missing = _missing_data(view, load, arrivals)
     reserve = update_reserve(before.reserve, arrivals, warm_up_seconds, view.policy.spec.slo.quantile)
-    arriving_work = state.request_cost * arrival_rps(arrivals)
+    arriving_work = model.request_cost * arrival_rps(arrivals)
     recent = sliding_window_max(before.recent, arriving_work, view.now, Reserve().window_seconds)
     demand_state = replace(before, recent=recent, reserve=reserve)
-    rates = _plan_rates(view, arrivals, replace(state, recent_demand=demand_state), warm_up_seconds)
-    for_queue = limit_to_running(view, queue_floor(view, state.queue_since), unused)
+    rates = _plan_rates(view, load, arrivals, replace(model, recent_demand=demand_state), warm_up_seconds)
+    for_queue = limit_to_running(view, queue_floor(view, load, model.queue_since), unused)
 
-    capacity = _replica_capacity(state)
-    rps_per_replica = _assume_capacity(view, rates) if capacity is None else capacity.rps
+    capacity = _replica_capacity(model)
+    rps_per_replica = _assume_capacity(view, load, rates) if capacity is None else capacity.rps
     if rates.expected > 0.0 and not rps_per_replica:
         return DemandEstimate(for_queue, missing or "what one replica answers within the SLO", before)
-    response_seconds = _response_seconds(view)
+    response_seconds = _response_seconds(view, load)
     rps_per_replica = max(rps_per_replica, MIN_IN_FLIGHT / response_seconds)
 
-    limit = _growth_limit(view, state, capacity, _replicas_for(rates.confirmed, rps_per_replica))
-    limit = _within_maximum_concurrency(view, limit, _replicas_for(rates.without_queue, rps_per_replica))
+    limit = _growth_limit(view, load, model, capacity, _replicas_for(rates.confirmed, rps_per_replica))
+    limit = _within_maximum_concurrency(load, limit, _replicas_for(rates.without_queue, rps_per_replica))
     if unused is not None:
         limit = limit_to_running(view, limit or Floor(MAX_REPLICAS, unused), unused)
     for_load, reserved = _load_floors(rates, reserve, rps_per_replica, limit, warm_up_seconds)
-    for_load = replace(for_load, reason=for_load.reason.and_(_trial_reason(state)))
+    for_load = replace(for_load, reason=for_load.reason.and_(_trial_reason(model)))
     busy_replicas = rates.expected / rps_per_replica if rps_per_replica else 0.0
     for_due_jobs = due_jobs.due_jobs_floor(view, busy_replicas, warm_up_seconds)
     floor = highest_floor((for_load, for_due_jobs, for_queue)) or for_load
     is_set_by_load = floor is for_load
     load_replicas = min(busy_replicas * ROUNDING_MARGIN, floor.replicas) if is_set_by_load else floor.replicas
-    may_fall = not missing and not has_backlog(view)
+    may_fall = not missing and not load.has_server_backlog
     with_margin = _replicas_for(SCALE_DOWN_MARGIN * rates.recent_peak, rps_per_replica) if may_fall else None
-    if state.slots is not None and state.slots.slots is not None and view.scale is not None:
+    if model.slots is not None and model.slots.slots is not None and view.scale is not None:
         reserved = min(reserved, view.scale.spec_replicas)  # a past peak must not undo the slot rule's scale-down
     peak = RecentPeak(with_margin, reserve.window_seconds)
     hold = HoldRequest(max(floor.replicas, reserved), peak, floor.replicas)
@@ -124,86 +123,86 @@ def estimate_demand(
         state=demand_state,
         min_replicas_for_load=_replicas_for(rates.current, rps_per_replica),
         hold=hold,
-        in_flight_target=_in_flight_target(view, rps_per_replica, response_seconds),
+        in_flight_target=_in_flight_target(view, load, rps_per_replica, response_seconds),
         due_jobs_floor=for_due_jobs,
-        calculation=None if capacity is None else _describe(state, rates, reserve, rps_per_replica),
+        calculation=None if capacity is None else _describe(model, rates, reserve, rps_per_replica),
         capacity=capacity,
         load_replicas=load_replicas,
         peak_replicas=rates.recent_peak / rps_per_replica if rps_per_replica else 0.0,
     )
 
 
-def _plan_rates(view: ServiceView, arrivals: ArrivalsState, state: ReplicasState, warm_up_seconds: float) -> _Rates:
+def _plan_rates(
+    view: ServiceView, load: Load, arrivals: ArrivalsState, model: CapacityModel, warm_up_seconds: float
+) -> _Rates:
     """Forecast the work, and convert it to requests/s."""
-    request_cost = state.request_cost
-    reserve = state.recent_demand.reserve
+    request_cost = model.request_cost
+    reserve = model.recent_demand.reserve
     current = arrival_rps(arrivals)
     # A trial gives a replica less of the current load, but not of earlier peaks, which may be a backlog that drained.
-    peak_share = planned_work(state.capacity) / state.capacity.capacity if state.capacity else 1.0
-    recent_peak = max(current, peak_share * state.recent_demand.recent[0][1] / request_cost)
-    queued = max(view.queue.depth if view.queue else 0, 0)
-    waiting = queued + view.waiting_at_gateways + waiting_in_servers(view)
+    peak_share = planned_work(model.capacity) / model.capacity.capacity if model.capacity else 1.0
+    recent_peak = max(current, peak_share * model.recent_demand.recent[0][1] / request_cost)
+    waiting = load.queued + load.at_gateways + load.in_servers
     drain_seconds = max(warm_up_seconds, STABILIZATION_SECONDS)
     rise = expected_rise(arrivals, warm_up_seconds) / request_cost
     served_rps = 0.0
-    if state.load is not None and state.capacity is not None:
-        served_rps = len(view.serving) * min(state.load.served_rps, planned_work(state.capacity) / request_cost)
-    workers = known(view.service.queue)
-    waiting_elsewhere = waiting - (0 if workers is None else workers.depth)
+    if model.load is not None and model.capacity is not None:
+        served_rps = len(view.serving) * min(model.load.served_rps, planned_work(model.capacity) / request_cost)
+    waiting_elsewhere = waiting - (load.in_workers_queue or 0)
     return _Rates(
         current=current,
         expected=max(current + rise + waiting / drain_seconds, surge_rps(view, current)),
         recent_peak=recent_peak,
         peak=max(recent_peak, peak_share * peak_work(arrivals, view.now - reserve.window_seconds) / request_cost),
-        confirmed=reserve.headroom * served_rps + rise + queued / drain_seconds,
+        confirmed=reserve.headroom * served_rps + rise + load.queued / drain_seconds,
         without_queue=max(current + rise + waiting_elsewhere / drain_seconds, surge_rps(view, current)),
         waiting=waiting,
         draining=waiting / drain_seconds,
     )
 
 
-def _replica_capacity(state: ReplicasState) -> ReplicaCapacity | None:
+def _replica_capacity(model: CapacityModel) -> ReplicaCapacity | None:
     """Return the requests/s that one replica sustains, or None if nothing is known yet."""
-    if state.capacity is None:
+    if model.capacity is None:
         return None
-    has_saturated = state.capacity.ceiling is not None or state.capacity.cache_full_at is not None
-    return ReplicaCapacity(planned_work(state.capacity) / state.request_cost, is_measured=has_saturated)
+    has_saturated = model.capacity.ceiling is not None or model.capacity.cache_full_at is not None
+    return ReplicaCapacity(planned_work(model.capacity) / model.request_cost, is_measured=has_saturated)
 
 
-def _trial_reason(state: ReplicasState) -> Reason | None:
+def _trial_reason(model: CapacityModel) -> Reason | None:
     """Return a reason if the replicas are planned with less work than their capacity, to see whether that helps."""
-    trial = None if state.capacity is None else state.capacity.trial
+    trial = None if model.capacity is None else model.capacity.trial
     return None if trial is None or trial.has_failed else Code.TryingReplicas(share=trial.target / trial.baseline)
 
 
-def _assume_capacity(view: ServiceView, rates: _Rates) -> float:
+def _assume_capacity(view: ServiceView, load: Load, rates: _Rates) -> float:
     """Assume that a fleet within the SLO has the right size until more is known. Return 0 for any other."""
-    return rates.peak / len(view.serving) if view.level.latency and not view.level.slow else 0.0
+    return rates.peak / len(view.serving) if load.level.latency and not load.level.slow else 0.0
 
 
 def _growth_limit(
-    view: ServiceView, state: ReplicasState, capacity: ReplicaCapacity | None, confirmed_replicas: int
+    view: ServiceView, load: Load, model: CapacityModel, capacity: ReplicaCapacity | None, confirmed_replicas: int
 ) -> Floor | None:
     """Return the most replicas that a new load may ask for while the capacity may be far too low; otherwise None.
 
     A rise shows in the arrivals a rate window before it shows what the replicas can serve. Until then, the fleet grows
     only if it is not known to be healthy.
     """
-    if replicas := cold_start_ceiling(view):
+    if replicas := cold_start_ceiling(view, load.queued):
         return Floor(replicas, Code.ColdStartRequests(replicas=replicas))
     if not view.serving or (capacity is not None and capacity.is_measured):
         return None
-    has_queue = state.queue_since not in {None, view.now}
-    is_overloaded = has_queue or view.level.slow or view.level.failing or view.level.latency is None
-    if is_overloaded and state.capacity is not None and not is_far_above_earlier_load(state.capacity):
+    has_queue = model.queue_since not in {None, view.now}
+    is_overloaded = has_queue or load.level.slow or load.level.failing or load.level.latency is None
+    if is_overloaded and model.capacity is not None and not is_far_above_earlier_load(model.capacity):
         return None  # the replicas were nearly full already, so the estimate cannot be far too low
     replicas = max(len(view.serving) * (MAX_UNCONFIRMED_GROWTH if is_overloaded else 1), confirmed_replicas)
     return Floor(replicas, Code.NewLoad(replicas=replicas))
 
 
-def _within_maximum_concurrency(view: ServiceView, limit: Floor | None, for_other_load: int) -> Floor | None:
+def _within_maximum_concurrency(load: Load, limit: Floor | None, for_other_load: int) -> Floor | None:
     """Lower a growth limit to the replicas that the workers' backlog can fill, or that the other load needs."""
-    usable = most_usable_replicas(view)
+    usable = load.usable
     if usable is None:
         return limit
     replicas = max(usable.replicas, for_other_load)
@@ -227,9 +226,9 @@ def _load_floors(
     return Floor(needed, reason.and_(why_limited, Code.WarmUp(seconds=warm_up_seconds))), reserved
 
 
-def _describe(state: ReplicasState, rates: _Rates, reserve: Reserve, rps_per_replica: float) -> DemandCalculation:
+def _describe(model: CapacityModel, rates: _Rates, reserve: Reserve, rps_per_replica: float) -> DemandCalculation:
     """Return the calculation in tokens, or in requests for servers without them."""
-    tokens = tokens_per_request(state.load)
+    tokens = tokens_per_request(model.load)
     planned_rps = max(rates.expected, reserve.headroom * rates.peak)
     arriving_rps = rates.current or planned_rps
     return DemandCalculation(
@@ -249,28 +248,28 @@ def _replicas_for(rps: float, rps_per_replica: float) -> int:
     return ceil(min(rps / rps_per_replica * ROUNDING_MARGIN, MAX_REPLICAS)) if rps_per_replica else 0
 
 
-def _response_seconds(view: ServiceView) -> float:
+def _response_seconds(view: ServiceView, load: Load) -> float:
     """Return the fleet's mean response time in seconds; infinite if that is unknown."""
     reporting = [member.facts for member in view.serving if member.facts.rate is not None]
     in_flight = fsum(metrics.in_flight or 0.0 for metrics in reporting)
     served_rps = fsum(metrics.served for metrics in reporting)
     if served_rps and in_flight and all(metrics.in_flight is not None for metrics in reporting):
         return in_flight / served_rps or inf  # Little's law
-    return view.level.latency or inf  # the SLO's quantile is a safe upper bound for the mean
+    return load.level.latency or inf  # the SLO's quantile is a safe upper bound for the mean
 
 
-def _in_flight_target(view: ServiceView, rps_per_replica: float, response_seconds: float) -> float | None:
+def _in_flight_target(view: ServiceView, load: Load, rps_per_replica: float, response_seconds: float) -> float | None:
     """Return the requests in flight on one replica at its capacity, reduced while the SLO is violated."""
-    latency = view.level.latency
+    latency = load.level.latency
     if not (rps_per_replica and latency and response_seconds < inf):
         return None
     return rps_per_replica * response_seconds * min(1.0, view.policy.spec.slo.latency / latency)
 
 
-def _missing_data(view: ServiceView, arrivals: ArrivalsState) -> str:
+def _missing_data(view: ServiceView, load: Load, arrivals: ArrivalsState) -> str:
     """Describe the missing data that makes the demand uncertain; empty if there is none."""
     if not view.trusted or not view.service.instances_complete or not view.serving:
-        return view.level.missing[0]
+        return load.level.missing[0]
     if arrivals.rate_history and view.now < arrivals.rates_valid_at:  # after a gap
         return "rates cover their whole window again soon"
     unreported = [member.name for member in view.serving if member.facts.rate is None and not _is_new(member, view)]

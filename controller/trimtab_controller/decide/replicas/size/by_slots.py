@@ -13,6 +13,7 @@ from math import ceil, sqrt
 from typing import NamedTuple
 
 from trimtab_controller.decide.replicas.measure.gateway_traffic import missing_traffic
+from trimtab_controller.decide.replicas.measure.load import Load
 from trimtab_controller.decide.replicas.measure.open_work import OpenWork, count_open_work
 from trimtab_controller.decide.replicas.measure.slot_speed import (
     SLOW_REQUEST_FACTOR,
@@ -36,7 +37,7 @@ from trimtab_controller.decide.stats import sliding_window_max
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import BacklogTerms, DemandCalculation, ReplicaCapacity, SlotCalculation
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import RecentDemandState, ReplicasState
+from trimtab_controller.model.replicas_state import CapacityModel, RecentDemandState
 from trimtab_controller.model.slots_state import SlotsState
 
 BUDGET_SHARE = 0.8
@@ -190,7 +191,7 @@ def backlog_floor(view: ServiceView, state: SlotsState | None, warm_up_seconds: 
 
 
 def estimate_slot_demand(
-    view: ServiceView, state: ReplicasState, slots: SlotsState, warm_up_seconds: float
+    view: ServiceView, load: Load, model: CapacityModel, slots: SlotsState, warm_up_seconds: float
 ) -> tuple[DemandEstimate, SlotsState]:
     """Estimate the replicas that the load needs, and update their recent peak."""
     sizing = size_fleet(view, slots, warm_up_seconds)
@@ -199,7 +200,7 @@ def estimate_slot_demand(
     earlier_needs = slots.needs or ((view.now, current),)  # a fleet keeps its size while the rule first watches it
     if view.scale is not None and not current:
         earlier_needs = ()
-        state = replace(state, recent_demand=RecentDemandState())
+        model = replace(model, recent_demand=RecentDemandState())
     needs = sliding_window_max(earlier_needs, sizing.steady_replicas, view.now, hold_seconds)
     slots = replace(slots, needs=needs)
     peak = RecentPeak(max(int(needs[0][1]), _proven_replicas(slots, sizing.arrival_rps)), hold_seconds)
@@ -207,8 +208,8 @@ def estimate_slot_demand(
     calculation = sizing.calculation
     estimate = DemandEstimate(
         floor=highest_floor((sizing.floor, for_due_jobs)),
-        missing=_missing_data(view, slots),
-        state=state.recent_demand,
+        missing=_missing_data(view, load, slots),
+        state=model.recent_demand,
         min_replicas_for_load=ceil(sizing.busy_replicas),
         hold=HoldRequest(sizing.steady_replicas, peak, sizing.floor.replicas),
         in_flight_target=slots.slots,
@@ -230,9 +231,9 @@ def _proven_replicas(state: SlotsState, arrival_rps: float) -> int:
     return ceil(arrival_rps / max(factor * state.speed.peak_rps, 1.0 / state.speed.request_seconds))
 
 
-def _missing_data(view: ServiceView, state: SlotsState) -> str:
+def _missing_data(view: ServiceView, load: Load, state: SlotsState) -> str:
     """Describe the missing data that forbids a scale-down; empty if there is none."""
-    if missing := missing_traffic(view) or "; ".join(view.level.missing):
+    if missing := missing_traffic(view) or "; ".join(load.level.missing):
         return missing
     if not view.serving:
         return str(Code.NoneReady())

@@ -9,10 +9,9 @@ from dataclasses import replace
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.measure.trial import MIN_LOAD_SHARE
-from trimtab_controller.decide.replicas.size.floor import Floor
-from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.decide.replicas.size.floor import Floor, Tick
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import CapacityState, CrashEpisode, CrashState
+from trimtab_controller.model.replicas_state import CrashEpisode, CrashState
 from trimtab_controller.model.sample import last_value
 from trimtab_controller.model.snapshot import Instance
 
@@ -26,8 +25,9 @@ CRASH_GROWTH = 2
 """The multiple of the crashing fleet that is tried. Higher spends more on crashes with another cause."""
 
 
-def track_crashes(view: ServiceView, before: CrashState, capacity: CapacityState | None) -> CrashState:
+def track_crashes(tick: Tick, before: CrashState) -> CrashState:
     """Note the pods that have stopped serving since the last tick, and whether they amount to an overload."""
+    view, capacity = tick.view, tick.model.capacity
     if not view.service.instances_complete:
         return before
     now = view.now
@@ -61,9 +61,9 @@ def _is_overload(crashes: tuple[tuple[float, str], ...], replicas: int) -> bool:
     return len(times) > 1 and len(pods) >= max(min(replicas, 2), CRASHED_SHARE * replicas)
 
 
-def crash_floor(view: ServiceView, state: CrashState) -> Floor | None:
+def crash_floor(tick: Tick, state: CrashState) -> Floor | None:
     """Return the replicas to run while servers keep crashing; None once they have stopped."""
-    episode = state.episode
+    view, episode = tick.view, state.episode
     if episode is None or view.now - episode.at > CRASH_WINDOW_SECONDS:
         return None
     replicas = CRASH_GROWTH * episode.replicas
@@ -73,9 +73,16 @@ def crash_floor(view: ServiceView, state: CrashState) -> Floor | None:
     return Floor(replicas, reason)
 
 
-def why_crashes_add_no_more(view: ServiceView, state: CrashState, warm_up_seconds: float) -> Reason | None:
+def capacity_after_crash(tick: Tick, state: CrashState) -> float | None:
+    """Return a lower capacity if crashes have just shown an overload, so that the replicas which they add stay."""
+    episode = state.episode
+    return MIN_LOAD_SHARE * episode.throughput if episode is not None and episode.at == tick.view.now else None
+
+
+def why_crashes_add_no_more(tick: Tick, state: CrashState, warm_up_seconds: float) -> Reason | None:
     """Return a reason if servers have crashed again since the last replica that crashes may add has started."""
-    floor = crash_floor(view, state)
+    view = tick.view
+    floor = crash_floor(tick, state)
     if floor is None or state.episode is None or len(view.fleet) < floor.replicas:
         return None
     pods = (member.seen for member in view.fleet if member.seen)

@@ -1,11 +1,15 @@
-"""A lower bound on the replica count, with its reason."""
+"""A lower bound on the replica count with its reason, and what it is computed from."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import NamedTuple
 
+from trimtab_controller.decide.replicas.measure.load import Load
+from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Reason
+from trimtab_controller.model.replicas_state import CapacityModel
 
 
 @dataclass(frozen=True, slots=True)
@@ -14,6 +18,14 @@ class Floor:
 
     replicas: int
     reason: Reason
+
+
+class Tick(NamedTuple):
+    """What every floor may read."""
+
+    view: ServiceView
+    load: Load
+    model: CapacityModel
 
 
 def highest_floor(floors: Iterable[Floor | None]) -> Floor | None:

@@ -7,7 +7,7 @@ from itertools import takewhile
 from statistics import fmean
 
 from trimtab_controller.decide.instances import Member
-from trimtab_controller.decide.replicas.measure.waiting import queue_length
+from trimtab_controller.decide.replicas.measure.load import queue_length
 from trimtab_controller.decide.replicas.size.floor import Floor
 from trimtab_controller.decide.slo import list_instances
 from trimtab_controller.decide.view import ServiceView

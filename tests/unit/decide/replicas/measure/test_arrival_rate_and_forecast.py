@@ -2,6 +2,7 @@
 
 import pytest
 from support.decide.decide_world import instance, policy, view
+from support.decide.tables import with_load
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.measure.arrival_rate import arrival_rps, count_arrivals
@@ -19,7 +20,7 @@ def server(name, arrived, *, ready_at=0.0, rate=10.0):
 def counted(ticks, before=None, start=1000.0, apart=TICK, rules=None):
     """The state after these fleets, a tick apart."""
     for number, fleet in enumerate(ticks):
-        before = count_arrivals(view(fleet, rules, at=start + apart * number), before)
+        before = count_arrivals(*with_load(view(fleet, rules, at=start + apart * number)), before)
     return before
 
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from support.decide.decide_world import scale
 from support.decide.rule_world import fleet, server, web_policy
-from support.decide.tables import assert_fields, gateways, replicas_of, service, table
+from support.decide.tables import assert_fields, gateways, replicas_of, service, table, tick_of, with_load
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.hold import hit_rate
@@ -33,7 +33,7 @@ def arriving(rps):
 
 def measure(servers, rps=125 / 120, **before):
     """Update `LOAD` after 30 s. At the default rate, 250 requests take 240 s, so the new sample counts a quarter."""
-    return fleet_load.measure_load(service(servers), replace(LOAD, **before), arriving(rps))
+    return fleet_load.update_averages(*with_load(service(servers)), replace(LOAD, **before), arriving(rps))
 
 
 def llm(output_tokens, input_tokens=None, rps=100):
@@ -94,7 +94,7 @@ def test_the_usual_errors_follow_over_eight_hours():
 
 @pytest.mark.parametrize(("valid_at", "is_measured"), [(999, True), (1000, True), (1001, False)])
 def test_nothing_is_measured_until_rates_cover_their_window(valid_at, is_measured):
-    load = fleet_load.measure_load(service(), None, replace(arriving(400), rates_valid_at=valid_at))
+    load = fleet_load.update_averages(*with_load(service()), None, replace(arriving(400), rates_valid_at=valid_at))
     assert (load is not None) is is_measured
 
 
@@ -110,7 +110,7 @@ def test_nothing_is_measured_until_rates_cover_their_window(valid_at, is_measure
 )
 def test_the_cost_of_a_request_follows_its_tokens(first, then, arriving_rps, tokens, cost):
     before = replace(measure(first, samples=0), at=970, samples=99, request_cost=3)
-    load = fleet_load.measure_load(service(then), before, arriving(arriving_rps))
+    load = fleet_load.update_averages(*with_load(service(then)), before, arriving(arriving_rps))
     assert (fleet_load.tokens_per_request(load), load.request_cost) == pytest.approx((tokens, 3 * cost))
 
 
@@ -132,12 +132,12 @@ def test_the_cost_of_a_request_follows_its_tokens(first, then, arriving_rps, tok
     },
 )
 def test_the_capacity_model_sees_the_load_in_units_of_work(view, load, expected):
-    assert_fields(fleet_load.observe_fleet(view, replace(LOAD, **load), None, 10), expected)
+    assert_fields(fleet_load.observe_fleet(*with_load(view), replace(LOAD, **load), None, 10), expected)
 
 
 @pytest.mark.parametrize(("maximum", "is_at_maximum"), [(3, True), (4, True), (5, False)])
 def test_a_fleet_is_at_its_maximum_once_that_many_replicas_serve(maximum, is_at_maximum):
-    assert fleet_load.observe_fleet(service(), LOAD, None, maximum).is_at_maximum is is_at_maximum
+    assert fleet_load.observe_fleet(*with_load(service()), LOAD, None, maximum).is_at_maximum is is_at_maximum
 
 
 @table(
@@ -164,8 +164,10 @@ def test_the_arrival_rate_is_the_mean_over_the_stored_totals(totals, rps):
 )
 def test_the_arrival_rate_covers_a_minute_and_enough_requests(totals, oldest):
     view = service(fleet(0))
-    before = replace(arrival_rate.count_arrivals(view, None), at=985, total=1000, totals=totals, rates_valid_at=0)
-    assert arrival_rate.count_arrivals(view, before).totals[0][0] == oldest
+    before = replace(
+        arrival_rate.count_arrivals(*with_load(view), None), at=985, total=1000, totals=totals, rates_valid_at=0
+    )
+    assert arrival_rate.count_arrivals(*with_load(view), before).totals[0][0] == oldest
 
 
 @table(
@@ -179,11 +181,11 @@ def test_the_arrival_rate_covers_a_minute_and_enough_requests(totals, oldest):
 )
 def test_rates_are_invalid_for_one_window_after_a_gap(interval, seconds, valid_at):
     view = service(rules=web_policy(interval=interval))
-    assert arrival_rate.count_arrivals(view, ArrivalsState(1000 - seconds)).rates_valid_at == valid_at
+    assert arrival_rate.count_arrivals(*with_load(view), ArrivalsState(1000 - seconds)).rates_valid_at == valid_at
 
 
 def test_the_first_arrival_rate_is_what_is_served_and_refused():
-    state = arrival_rate.count_arrivals(service(admission=gateways(refused=3000)), None)
+    state = arrival_rate.count_arrivals(*with_load(service(admission=gateways(refused=3000))), None)
     assert (arrival_rate.arrival_rps(state), state.rates_valid_at) == (500, 1060)
 
 
@@ -228,13 +230,17 @@ def test_the_peak_is_that_of_the_minutes_after_a_time(since, work):
 )
 def test_replicas_with_useful_caches_are_removed_gradually(state, window, replicas):
     view = service(rules=web_policy(signals={"preset": "fastapi", "window": window}))
-    assert replicas_of(hit_rate.scale_in_floor(view, replace(HitRateState(1000, 0.5, 10), **state))) == replicas
+    assert (
+        replicas_of(hit_rate.scale_in_floor(tick_of(view), replace(HitRateState(1000, 0.5, 10), **state))) == replicas
+    )
 
 
 @pytest.mark.parametrize(("seconds", "mean"), [(30, 0.3), (120, 0.6), (900, 0.6)])
 def test_the_hit_rate_is_averaged_over_two_minutes(seconds, mean):
     view = service(fleet(optional_signals={Signal.CACHE_HIT_RATE: 0.6}))
-    assert_fields(hit_rate.track_hit_rate(view, HitRateState(1000 - seconds, 0.2)), {"at": 1000, "current": mean})
+    assert_fields(
+        hit_rate.track_hit_rate(tick_of(view), HitRateState(1000 - seconds, 0.2)), {"at": 1000, "current": mean}
+    )
 
 
 @table(
@@ -247,15 +253,17 @@ def test_the_hit_rate_is_averaged_over_two_minutes(seconds, mean):
     },
 )
 def test_a_removal_is_noticed_from_the_replicas_that_have_a_cache(before, readings, replicas, scaled_in_at):
-    state = hit_rate.track_hit_rate(service(**readings), HitRateState(990, 0.5, before))
+    state = hit_rate.track_hit_rate(tick_of(service(**readings)), HitRateState(990, 0.5, before))
     assert (state.replicas, state.scaled_in_at) == (replicas, scaled_in_at)
 
 
 def test_a_tick_without_any_data_keeps_the_counters():
-    before = arrival_rate.count_arrivals(service(), None)
-    assert arrival_rate.count_arrivals(service(fleet(extra={Signal.RATE: None}), at=1015), before) == before
+    before = arrival_rate.count_arrivals(*with_load(service()), None)
+    assert arrival_rate.count_arrivals(*with_load(service(fleet(extra={Signal.RATE: None}), at=1015)), before) == before
 
 
 def test_without_counters_the_rate_is_that_of_completions_until_a_window_has_passed():
-    before = arrival_rate.count_arrivals(service(), None)
-    assert arrival_rate.arrival_rps(arrival_rate.count_arrivals(service(fleet(200), at=1015), before)) == 800
+    before = arrival_rate.count_arrivals(*with_load(service()), None)
+    assert (
+        arrival_rate.arrival_rps(arrival_rate.count_arrivals(*with_load(service(fleet(200), at=1015)), before)) == 800
+    )

@@ -8,13 +8,15 @@ from dataclasses import replace
 import pytest
 from support.decide.decide_world import hpa, policy, published, queue, scale
 from support.decide.rule_world import fleet, server, web_policy
-from support.decide.tables import code_of, gateways, replicas_of, service, table
+from support.decide.tables import code_of, gateways, replicas_of, service, table, tick_of, with_load
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.admission import AdmissionWindow
-from trimtab_controller.decide.replicas.measure import admission_load, saturation, waiting
+from trimtab_controller.decide.replicas.measure import admission_load, saturation
+from trimtab_controller.decide.replicas.measure.load import measure_load
 from trimtab_controller.decide.replicas.size import crashes
 from trimtab_controller.decide.replicas.size.overload import overload_floor, queue_floor, trial_floor
+from trimtab_controller.model.plan import Overload
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import (
     ArrivalsState,
@@ -54,7 +56,7 @@ def on_trial(phase=Phase.ADDING, *, arriving_rps=400, in_flight=10):
     {"longer": (6, 5, True), "as long": (5, 5, False), "one request": (1, 0, True), "empty": (0, -1, False)},
 )
 def test_a_queue_longer_than_the_requests_in_flight_is_pressure(depth, in_flight, is_pressure):
-    assert (saturation.scale_up_pressure(service(queue=queue(depth, in_flight))) is not None) is is_pressure
+    assert (saturation.scale_up_pressure(*with_load(service(queue=queue(depth, in_flight)))) is not None) is is_pressure
 
 
 @table(
@@ -77,7 +79,7 @@ def test_a_queue_longer_than_the_requests_in_flight_is_pressure(depth, in_flight
     },
 )
 def test_a_violation_is_pressure_only_with_evidence_of_saturation(servers, readings, evidence):
-    pressure = saturation.scale_up_pressure(service(servers, **readings))
+    pressure = saturation.scale_up_pressure(*with_load(service(servers, **readings)))
     assert (pressure and pressure.more[-1].code) is evidence
 
 
@@ -126,7 +128,7 @@ def test_without_demand_a_trial_plans_for_the_lower_of_the_arriving_and_the_serv
     },
 )
 def test_replicas_are_declared_useless_only_while_nothing_waits(servers, readings, state, verdict):
-    assert code_of(saturation.why_replicas_did_not_help(service(servers, **readings), state)) is verdict
+    assert code_of(saturation.why_replicas_did_not_help(measure_load(service(servers, **readings)), state)) is verdict
 
 
 @table(
@@ -145,7 +147,7 @@ def test_replicas_are_declared_useless_only_while_nothing_waits(servers, reading
 def test_pressure_is_an_overload_once_no_replica_can_be_added(minimum, running, desired, is_overload):
     rules = web_policy({"minReplicas": {"from": 2, "to": 6}, "maxReplicas": {"from": 10, "to": 20}})
     view = service(slow(), rules, hpa=hpa(minimum, 20, desired_replicas=desired), scale=scale(running))
-    assert (saturation.detect_overload(view, rules.spec.scaling, PRESSURE) is not None) is is_overload
+    assert (saturation.detect_overload(view, rules.spec.scaling, Overload(PRESSURE, None)) is not None) is is_overload
 
 
 @table(
@@ -162,7 +164,8 @@ def test_pressure_is_an_overload_once_no_replica_can_be_added(minimum, running, 
     },
 )
 def test_producers_are_told_to_retry_when_the_waiting_requests_are_done(servers, readings, seconds):
-    assert saturation.detect_overload(service(servers, **readings), None, PRESSURE).retry_after_seconds == seconds
+    overload = saturation.pressure_on_clients(*with_load(service(servers, **readings)), PRESSURE, is_on_trial=False)
+    assert overload.retry_after_seconds == seconds
 
 
 @table(
@@ -179,13 +182,13 @@ def test_producers_are_told_to_retry_when_the_waiting_requests_are_done(servers,
     },
 )
 def test_servers_are_full_if_half_of_them_share_a_backlog_while_they_work(servers, has_backlog, are_full):
-    view = service(servers)
-    assert (waiting.has_backlog(view), waiting.are_servers_full(view)) == (has_backlog, are_full)
+    load = measure_load(service(servers))
+    assert (load.has_server_backlog, load.are_servers_full) == (has_backlog, are_full)
 
 
 @pytest.mark.parametrize(("seconds", "replicas"), [(59, None), (60, 4), (900, 4)])
 def test_a_queue_that_stands_for_a_minute_needs_one_more_replica(seconds, replicas):
-    floor = queue_floor(service(queues(5, 5, 5)), 1000 - seconds)
+    floor = queue_floor(*with_load(service(queues(5, 5, 5))), 1000 - seconds)
     assert replicas_of(floor) == replicas
     assert floor is None or floor.reason.values == {"waiting": 15, "replicas": 3, "seconds": seconds}
 
@@ -215,7 +218,7 @@ def test_gateways_are_overloaded_once_they_use_up_the_error_budget(admission, co
     },
 )
 def test_requests_that_gateways_refuse_or_delay_count_as_latency(seconds, admission, latency, is_slow):
-    level = admission_load.with_callers_latency(service(fleet(100, seconds), admission=admission)).level
+    level = measure_load(service(fleet(100, seconds), admission=admission)).level
     assert (level.latency, level.slow is not None) == (pytest.approx(latency), is_slow)
 
 
@@ -298,10 +301,10 @@ def test_the_latest_arrivals_are_a_surge_only_beyond_the_noise(mean_rps, arrived
 )
 def test_a_cold_start_needs_no_more_replicas_than_take_all_its_requests(servers, counts, readings, replicas):
     view = service(servers, admission=gateways(is_cold=True, **counts), **readings)
-    assert admission_load.cold_start_ceiling(view) == replicas
+    assert admission_load.cold_start_ceiling(view, measure_load(view).queued) == replicas
 
 
 @pytest.mark.parametrize(("serving", "replicas"), [(0, 32), (2, 32), (3, 16)])
 def test_a_fleet_of_eight_that_crashes_down_to_a_quarter_is_doubled_twice(serving, replicas):
     state = CrashState(episode=CrashEpisode(at=990, replicas=8, throughput=100))
-    assert crashes.crash_floor(service(fleet(size=serving)), state).replicas == replicas
+    assert crashes.crash_floor(tick_of(service(fleet(size=serving))), state).replicas == replicas

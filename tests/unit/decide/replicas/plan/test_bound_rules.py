@@ -8,7 +8,7 @@ from dataclasses import astuple, replace
 import pytest
 from support.decide.decide_world import hpa, scale
 from support.decide.rule_world import fleet, server, web_policy
-from support.decide.tables import assert_fields, code_of, service, table
+from support.decide.tables import assert_fields, code_of, service, table, with_load
 
 from trimtab_controller.decide.proposal import Move
 from trimtab_controller.decide.replicas import learning
@@ -164,7 +164,9 @@ def requests_move(current, goal, *, in_flight=100, seconds_ago=9000, burst_facto
     view = service(fleet(in_flight, 1.0), rules, hpa=hpa(targets=(ResourceTarget(REQUESTS, current),)))
     recent_demand = RecentDemandState(reserve=Reserve(burst_factor=burst_factor))
     state = ReplicasState(requests_moved_at=1000 - seconds_ago, recent_demand=recent_demand)
-    return propose_requests_target(rules.spec.scaling, view, state, goal, warm_up_seconds=180)
+    return propose_requests_target(
+        rules.spec.scaling, *with_load(view), state, in_flight_target=goal, warm_up_seconds=180
+    )
 
 
 @table(
@@ -221,7 +223,7 @@ def test_the_requests_target_waits_longer_to_remove_replicas_than_to_add_them(cu
 def test_only_time_near_the_cpu_target_is_evidence(latency, utilisation, before, expected):
     view = service(fleet(100, latency), hpa=hpa(cpu_percent=utilisation))
     state = replace(CpuTargetState(70, at=980, headroom_seconds=2000, violation_seconds=100), **before)
-    assert_fields(record_cpu_evidence(view, state, settle_seconds=300), expected)
+    assert_fields(record_cpu_evidence(view, view.level, state, settle_seconds=300), expected)
 
 
 @table(
@@ -251,14 +253,18 @@ def test_the_cpu_target_rises_slowly_and_falls_quickly(state, after):
 def test_a_new_cpu_target_settles_for_a_warm_up_a_slow_start_a_window_and_two_ticks(moved_at, headroom_seconds):
     rules = web_policy(routing={})
     state = ReplicasState(cpu_target=CpuTargetState(70, at=985, moved_at=moved_at))
-    after = learning.update_state(service(rules=rules, hpa=hpa(cpu_percent=70)), rules.spec.scaling, state, None)
+    after = learning.update_state(
+        *with_load(service(rules=rules, hpa=hpa(cpu_percent=70))), rules.spec.scaling, state, None
+    )
     assert after.cpu_target.headroom_seconds == headroom_seconds
 
 
 @pytest.mark.parametrize(("data_complete_at", "calm_since"), [(940, 500), (939, None)])
 def test_missing_data_ends_a_calm_period_after_four_intervals(data_complete_at, calm_since):
     state = ReplicasState(calm_since=500, data_complete_at=data_complete_at)
-    assert learning.update_state(service(instances_complete=False), None, state, None).calm_since == calm_since
+    assert (
+        learning.update_state(*with_load(service(instances_complete=False)), None, state, None).calm_since == calm_since
+    )
 
 
 @table(
@@ -296,7 +302,7 @@ def test_a_schedule_ramps_up_in_the_policys_steps_rounded_to_ticks(seconds_befor
 def test_a_cooldown_starts_when_the_hpa_is_seen_to_change(before, expected):
     state = ReplicasState(hpa_min=2, hpa_max=10, hpa_seen_at=9, requests_target=50, requests_moved_at=9)
     view = service(rules=POLICY, hpa=hpa(2, 10, targets=(ResourceTarget(REQUESTS, 50),)))
-    assert_fields(learning.update_state(view, RULES, replace(state, **before), None), expected)
+    assert_fields(learning.update_state(*with_load(view), RULES, replace(state, **before), None), expected)
 
 
 @pytest.mark.parametrize(("percent", "after"), [(49, 50), (50, 50), (90, 90), (91, 90)])
@@ -338,5 +344,5 @@ def test_pods_that_are_not_created_are_awaited_for_two_warm_ups(missing_since, e
 @pytest.mark.parametrize(("last_at", "missed"), [(985, 1200), (9, 4800)])
 def test_an_unused_replica_misses_its_share_of_one_rate_window_at_most(last_at, missed):
     view = service([*fleet(), server("unused", 0)], POLICY)
-    state = learning.update_state(view, RULES, ReplicasState(arrivals=ArrivalsState(last_at)), None)
+    state = learning.update_state(*with_load(view), RULES, ReplicasState(arrivals=ArrivalsState(last_at)), None)
     assert state.missed_requests == {"unused": missed}

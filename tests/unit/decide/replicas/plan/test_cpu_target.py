@@ -71,7 +71,7 @@ STANDS = CpuTargetState(70, DAY - 15.0, since=0.0, headroom_seconds=1000.0, viol
     ],
 )
 def test_headroom_and_violation_time_accumulate_only_from_valid_evidence(service, fields, expected):
-    found = record_cpu_evidence(service, replace(STANDS, **fields), 300.0)
+    found = record_cpu_evidence(service, service.level, replace(STANDS, **fields), 300.0)
     assert (found.headroom_seconds, found.violation_seconds) == expected
 
 
@@ -87,7 +87,9 @@ def test_headroom_and_violation_time_accumulate_only_from_valid_evidence(service
 )
 def test_only_a_wider_scale_up_tolerance_changes_what_counts_as_near_the_target(direction, tolerance, cpu, is_evidence):
     service = seen(0.9, cpu=cpu, behavior={direction: {"tolerance": tolerance}})
-    assert (record_cpu_evidence(service, STANDS, 300.0).violation_seconds > STANDS.violation_seconds) == is_evidence
+    assert (
+        record_cpu_evidence(service, service.level, STANDS, 300.0).violation_seconds > STANDS.violation_seconds
+    ) == is_evidence
 
 
 class Service:
@@ -103,9 +105,8 @@ class Service:
             cpu = self.percent * (1.0 + 0.09 * ((self.minute * 7919 % 1000) / 500.0 - 1.0))
             latency = self.latency(cpu / 100.0)
             self.violation_seconds += latency > 0.5
-            self.state = record_cpu_evidence(
-                seen(latency, at=at, target=self.percent, cpu=round(cpu)), self.state, 300.0
-            )
+            service = seen(latency, at=at, target=self.percent, cpu=round(cpu))
+            self.state = record_cpu_evidence(service, service.level, self.state, 300.0)
             wanted = propose_cpu_target(CPU, self.state, self.percent, at).after
             self.moves += [wanted - self.percent] if wanted != self.percent else []
             self.percent = wanted

@@ -16,6 +16,7 @@ from support.decide.decide_world import (
     snapshot,
     view,
 )
+from support.decide.tables import with_load
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
@@ -42,10 +43,10 @@ def run(ticks, *, before=None, start=1000.0, answers=16.0):
     found, came, needed = [], *(before or (None, RecentDemandState()))
     for number, (instances, fields) in enumerate(ticks):
         seen = view(instances, at=start + TICK * number, **fields)
-        came = record_work(count_arrivals(seen, came), 1.0)
+        came = record_work(count_arrivals(*with_load(seen), came), 1.0)
         capacity = answers and measured_capacity(answers, seen.now)
         state = ReplicasState(arrivals=came, recent_demand=needed, capacity=capacity)
-        found.append(hold_demand(seen, state, estimate_demand(seen, state, 180.0), 180.0))
+        found.append(hold_demand(seen, state, estimate_demand(*with_load(seen), state, 180.0), 180.0))
         needed = found[-1].state
     return found, (came, needed)
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 from support.decide.decide_world import hpa, measured_capacity, published, queue, scale
 from support.decide.rule_world import fleet, server, web_policy
-from support.decide.tables import assert_fields, code_of, gateways, replicas_of, service, table
+from support.decide.tables import assert_fields, code_of, gateways, replicas_of, service, table, with_load
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.admission import AdmissionWindow
@@ -48,7 +48,7 @@ def estimate(view=None, *, rps=400, history=(), warm_up=180, reserve=None, recen
     )
     view = view or service()
     state = replace(state, **fields)
-    return hold_demand(view, state, estimate_demand(view, state, warm_up), warm_up)
+    return hold_demand(view, state, estimate_demand(*with_load(view), state, warm_up), warm_up)
 
 
 @table(
@@ -344,8 +344,8 @@ def test_the_desired_replicas_are_the_highest_need(missing, floors, under_pressu
     rules = web_policy({"steps": {"replicas": 3}})
     demand = DemandEstimate(floor_of(demanded), missing, RecentDemandState(stabilized_replicas=stabilized))
     view = service(rules=rules, hpa=hpa(), scale=scale(5))
-    arguments = (view, rules.spec.scaling, demand, floor_of(required), floor_of(cached))
-    assert desired_replicas(*arguments, under_pressure=under_pressure) == desired
+    arguments = (*with_load(view), rules.spec.scaling, demand, floor_of(required))
+    assert desired_replicas(*arguments, scale_in_floor=floor_of(cached), under_pressure=under_pressure) == desired
 
 
 @pytest.mark.parametrize(("rps", "replicas"), [(0, 0), (0.1, None)])

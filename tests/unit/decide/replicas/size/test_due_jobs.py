@@ -6,6 +6,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from support.decide.decide_world import change, hold, hpa, instance, policy, scale, snapshot, view
+from support.decide.tables import with_load
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.measure.arrival_rate import arrival_rps, count_arrivals
@@ -78,7 +79,9 @@ def test_started_due_jobs_are_excluded_from_the_arrival_rate():
     for tick in range(40):
         at = 1000.0 + TICK * tick
         served = [instance("a", rate=10.0, cpu=0.5)]  # 4 of the 10 can wait
-        came = count_arrivals(view(served, at=at, queue=line((HOUR, 1000), at=at, starts=int(4 * TICK * tick))), came)
+        came = count_arrivals(
+            *with_load(view(served, at=at, queue=line((HOUR, 1000), at=at, starts=int(4 * TICK * tick)))), came
+        )
     assert arrival_rps(came) == pytest.approx(6.0, rel=0.02)
 
 

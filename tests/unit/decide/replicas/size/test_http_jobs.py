@@ -15,6 +15,7 @@ from support.decide.decide_world import (
     snapshot,
     view,
 )
+from support.decide.tables import with_load
 
 from trimtab_controller.decide.concurrency.controller import may_be_set_each_second
 from trimtab_controller.decide.decide import decide
@@ -88,7 +89,7 @@ def test_the_journal_keeps_the_jobs_and_omits_them_for_other_policies():
 def test_an_empty_job_queue_does_not_hide_a_violation_on_servers_without_a_load_metric():
     rules = policy(slo={"latency": "1s"}, **JOBS)
     seen = view([instance("s", latency=5.0, cpu=None)], rules, jobs=queue())
-    assert scale_up_pressure(seen, is_on_trial=False) is not None
+    assert scale_up_pressure(*with_load(seen), is_on_trial=False) is not None
 
 
 def test_a_policy_with_jobs_does_not_use_the_per_second_limiter():

@@ -1,0 +1,53 @@
+"""Record what the HPA has, and since when. Cooldowns start from what is seen, and not from what was planned."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TypeVar
+
+from trimtab_controller.decide.replicas.plan.concurrency_target import current_requests_target
+from trimtab_controller.decide.replicas.plan.guards import MAX, MIN
+from trimtab_controller.decide.replicas.plan.stated_behavior import track_fleet_sizes
+from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.replicas_state import HpaRecord
+from trimtab_controller.model.snapshot import HpaView, Known
+from trimtab_controller.scaler.ownership import taken_by
+
+Record = TypeVar("Record", bound=HpaRecord)
+
+
+def track_hpa(view: ServiceView, state: Record) -> Record:
+    """Record the HPA's bounds and requests target, and when each last changed."""
+    if view.service.hpa == Known(None):  # a future HPA is a new object, whose cooldowns start again
+        return replace(state, hpa_min=None, hpa_max=None, hpa_seen_at=None, min_changed_at=None, max_changed_at=None)
+    if view.hpa is None:
+        return state
+    requests_target = current_requests_target(view)
+    if requests_target != state.requests_target:
+        state = replace(state, requests_target=requests_target, requests_moved_at=view.now)
+    spec = view.hpa.spec
+    last_tick_at = view.now - view.policy.spec.interval  # a change that shows now was written by the last tick
+    if state.hpa_min not in {None, spec.min_replicas}:
+        state = replace(state, min_changed_at=last_tick_at)
+    if state.hpa_max not in {None, spec.max_replicas}:
+        state = replace(state, max_changed_at=last_tick_at)
+    if state.hpa_seen_at is None:
+        state = replace(state, hpa_seen_at=view.now)
+    state = _remember_own_bounds(state, view.hpa)
+    return replace(
+        state,
+        hpa_min=spec.min_replicas,
+        hpa_max=spec.max_replicas,
+        fleet_sizes=track_fleet_sizes(view, state.fleet_sizes),
+    )
+
+
+def _remember_own_bounds(state: Record, hpa: HpaView) -> Record:
+    """Return the state with the bounds that Trimtab itself has set, ignoring values from other managers."""
+    if not hpa.adopted:
+        return state
+    if state.own_min is None or taken_by(hpa, MIN) is None:
+        state = replace(state, own_min=hpa.spec.min_replicas)
+    if state.own_max is None or taken_by(hpa, MAX) is None:
+        state = replace(state, own_max=hpa.spec.max_replicas)
+    return state
