@@ -7,6 +7,7 @@ from typing import Any
 
 import yaml
 
+from lab.simulations.scaling.late_store import LateStore
 from lab.simulations.scaling.prometheus import preset_of
 from lab.simulations.scaling.scalers import ControllerLoop
 from lab.simulations.scaling.scene import Scene
@@ -62,6 +63,8 @@ class TrimtabFromInit(ControllerLoop):
         hpa = HpaSpec("Deployment", "m", scene.min_replicas, scene.max_replicas, targets)
         super().__init__(scene.profile, LoadPolicy.model_validate(document), hpa)
         self._scrapes = scene.scrapes
+        if scene.scrapes is not None and scene.scrapes.has_late_store:
+            self.store = LateStore(scene.scrapes)
 
     def _snapshot(self, observation: Observation) -> ServiceSnapshot:
         service = super()._snapshot(observation)

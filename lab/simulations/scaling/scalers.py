@@ -11,6 +11,7 @@ from typing import Any
 import yaml
 
 from lab.models.servers.profile import ServerProfile
+from lab.simulations.scaling.late_store import LateStore
 from lab.simulations.scaling.prometheus import latest_scrapes, observe_instances, query_fleet_quantiles
 from lab.simulations.scaling.service import (
     BUSY_CORES,
@@ -118,6 +119,7 @@ class ControllerLoop:
         self._policy = policy
         self._hpa = hpa
         self._state = PolicyState()
+        self.store: LateStore | None = None
         self.queue: Reading[QueueView] = NotAsked()
         self.admission: Reading[AdmissionCounters | None] = NotAsked()
         self.desired_replicas: int | None = None
@@ -160,9 +162,10 @@ class ControllerLoop:
             cpu_percent=cpu_percent,
             scaler=self.scaler,
         )
-        instances = self._observe(observation)
         spec = self._policy.spec
-        return ServiceSnapshot(
+        stored = observation if self.store is None else self.store.read(observation, spec.signals.freshFor)
+        instances = self._observe(stored)
+        service = ServiceSnapshot(
             self._policy.key,
             observation.at,
             instances,
@@ -170,8 +173,9 @@ class ControllerLoop:
             scale=Known(ScaleView(replicas, replicas)),
             queue=self.queue,
             admission=self.admission,
-            fleet_quantiles=query_fleet_quantiles(observation, spec.signals, self._profile, spec.slo.quantile),
+            fleet_quantiles=query_fleet_quantiles(stored, spec.signals, self._profile, spec.slo.quantile),
         )
+        return replace(service, store_lag_seconds=stored.store_lag_seconds) if stored.store_lag_seconds else service
 
     def apply(self, plan: Plan, state: PolicyState) -> None:
         """Carry out a plan, and keep the state for the next tick."""

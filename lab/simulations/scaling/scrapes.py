@@ -45,6 +45,8 @@ class ScrapeModel:
         shares_queue: whether it waits for a worker, as a request does.
         shares_cpu: whether the page is computed on the cores that the running requests share.
         outages: the (start, end) of each period in which Prometheus itself is down.
+        store_lag_seconds: how long a sample takes to reach the store, as with remote write.
+        store_flush_seconds: the time between the batches in which samples are sent; 0 sends each at once.
     """
 
     page_seconds: float = 0.01
@@ -52,6 +54,18 @@ class ScrapeModel:
     shares_cpu: bool = False
     faults: tuple[Fault, ...] = ()
     outages: tuple[tuple[float, float], ...] = ()
+    store_lag_seconds: float = 0.0
+    store_flush_seconds: float = 0.0
+
+    @property
+    def has_late_store(self) -> bool:
+        """Whether samples reach the store only some time after their scrape."""
+        return bool(self.store_lag_seconds or self.store_flush_seconds)
+
+    def delivered_until(self, at: float) -> float:
+        """Return the time by which a scrape must have ended to be in the store at the time `at`."""
+        sent_at = at - self.store_lag_seconds
+        return sent_at - sent_at % self.store_flush_seconds if self.store_flush_seconds else sent_at
 
     def is_prometheus_down(self, at: float) -> bool:
         """Return whether Prometheus neither scrapes nor answers at this time."""
