@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
 
@@ -11,13 +10,14 @@ from lab.e2e.client_latency import STEADY_SECONDS, judge_recovery, missed_reques
 from lab.e2e.clients import PredictionLoad, Request, post
 from lab.e2e.cluster import Cluster, Deployment, Probes
 from lab.e2e.commands import report
-from lab.e2e.fleet import Fleet, enforce, replace_once
+from lab.e2e.fleet import Fleet, enforce
+from lab.e2e.resizing import FIRST_REPLICAS, check_scale_down, follow_overload, judge_scale_up, shorten_cooldown
 from lab.e2e.timeline import Sample, Timeline, p95_seconds
-from lab.e2e.verdict import OK, ScalingVerdict, format_counts
+from lab.e2e.verdict import ScalingVerdict, format_counts
 
 NAMESPACE = "blocking"
-MODEL = Deployment("blocking-model", 2, NAMESPACE)
-TWIN = Deployment("blocking-twin", 2, NAMESPACE)
+MODEL = Deployment("blocking-model", FIRST_REPLICAS, NAMESPACE)
+TWIN = Deployment("blocking-twin", FIRST_REPLICAS, NAMESPACE)
 """The same model under the same load, but with Kubernetes' default probe settings."""
 CONTROLLER = Deployment("trimtab", 1, NAMESPACE)
 PATH = "/predict-blocking"
@@ -32,17 +32,12 @@ PROBE_WARNING = "#busy-pods-restart-or-turn-unready"
 REPLICA_RPS = 2.0
 """That of `predict_blocking` in model/app.py."""
 SLO_SECONDS = 3.0
-CPU_TARGET_PERCENT = 70
-"""That of the HPA in config/model.yaml."""
 MAX_REPLICAS = 6
 """Twice what the doubled load needs. It bounds the overshoot, and so the time that the scale-down takes."""
 BASE_RPS = 2.4
 """Keeps two replicas 60 % busy, so that twice as much overloads them by 20 %."""
-SETTLED_REPLICAS = 3
-"""The most that may remain for `BASE_RPS`. After an overload, the controller keeps a wider margin than before."""
 
 SCALE_UP_TIMEOUT_SECONDS = 420.0
-SCALE_DOWN_TIMEOUT_SECONDS = 1080.0
 
 
 def run_blocking_suite(cluster: Cluster) -> Iterator[ScalingVerdict]:
@@ -70,7 +65,9 @@ class BlockingChecks:
                 yield self._check_base_load(load)
                 yield from self._check_doubled_load(load, twin_load)
             if self._cluster.requested_replicas(MODEL) > MODEL.replicas:
-                yield from self._check_scale_down(load)
+                load.rps = BASE_RPS
+                yield from check_scale_down(self._timeline, load, SLO_SECONDS)
+                self._fleet.explain(MODEL, "scale-down")
 
     def _create_load(self, model: Deployment) -> PredictionLoad:
         url = f"http://{self._cluster.service_ip(model.name, NAMESPACE)}:8000{PATH}"
@@ -95,50 +92,23 @@ class BlockingChecks:
         samples = []
         twin_samples = []
         warnings: list[str] = []
-        for sample in self._timeline.follow(load, SCALE_UP_TIMEOUT_SECONDS):
+        for sample in follow_overload(self._timeline, load, SLO_SECONDS, SCALE_UP_TIMEOUT_SECONDS):
             samples.append(sample)
             twin_samples.append(self._twin_timeline.sample(twin_load))
             if _has_failed_probes(twin_samples[-1]) and not _probe_warnings(warnings, TWIN):
                 warnings += self._fleet.plan_warnings()
-            recent = recent_requests(load, SLO_SECONDS)
-            if time.monotonic() > started_at + STEADY_SECONDS + SLO_SECONDS and p95_seconds(recent) <= SLO_SECONDS:
-                break
+        recent = recent_requests(load, SLO_SECONDS)
         sent = load.sent_between(started_at, time.monotonic() - SLO_SECONDS)
         twin_sent = twin_load.sent_between(started_at, time.monotonic() - SLO_SECONDS)
         self._fleet.explain(MODEL, "scale-up")
-        yield judge_scale_up(samples)
+        yield judge_scale_up(samples, load.rps, REPLICA_RPS)
         yield judge_recovery(sent, recent, SLO_SECONDS)
         yield judge_advised_probes(samples, warnings)
         yield judge_default_probes(twin_samples, twin_sent, warnings)
 
-    def _check_scale_down(self, load: PredictionLoad) -> Iterator[ScalingVerdict]:
-        load.rps = BASE_RPS
-        report(f"waiting for the scale-down at {load.rps:g} requests/s")
-        started_at = time.monotonic()
-        counts = [self._cluster.requested_replicas(MODEL)]
-        for sample in self._timeline.follow(load, SCALE_DOWN_TIMEOUT_SECONDS):
-            counts.append(sample.replicas)
-            if _has_settled(counts):
-                break
-        seconds = time.monotonic() - started_at
-        counts += [sample.replicas for sample in self._timeline.follow(load, STEADY_SECONDS + SLO_SECONDS)]
-        self._fleet.explain(MODEL, "scale-down")
-        yield judge_scale_down(counts, seconds)
-        sent = load.sent_between(started_at, time.monotonic() - SLO_SECONDS)
-        yield judge_smaller_fleet(sent, recent_requests(load, SLO_SECONDS))
-
-
-def shorten_cooldown(policy: str) -> str:
-    """Let a policy from `init` lower its minimum every 30 s. By default, each further step takes five minutes."""
-    return replace_once(policy, r"^  scaling:$", "  scaling:\n    steps: {lowerEvery: 30s}")
-
 
 def _has_failed_probes(sample: Sample) -> bool:
     return sample.restarts > 0 or sample.ready < MODEL.replicas
-
-
-def _has_settled(counts: Sequence[int]) -> bool:
-    return counts[-1] < max(counts) and counts[-1] <= SETTLED_REPLICAS
 
 
 def _probe_warnings(warnings: Sequence[str], model: Deployment) -> list[str]:
@@ -164,18 +134,6 @@ def judge_base_load(samples: Sequence[Sample], recent: Sequence[Request], warnin
     return ScalingVerdict("spare capacity", f"{format_counts(counts)}, p95 {p95:.2f} s", failure)
 
 
-def judge_scale_up(samples: Sequence[Sample]) -> ScalingVerdict:
-    """Require that the fleet grew enough for the doubled load, without a cause in the HPA's CPU target."""
-    counts = [MODEL.replicas, *(sample.replicas for sample in samples)]
-    cpu_percent = max((sample.cpu_percent for sample in samples if sample.cpu_percent is not None), default=None)
-    failure = ""
-    if cpu_percent is None or cpu_percent >= CPU_TARGET_PERCENT:
-        failure = f"the HPA must see a CPU usage below its target of {CPU_TARGET_PERCENT} %"
-    elif counts[-1] * REPLICA_RPS < 2 * BASE_RPS:
-        failure = f"{counts[-1]} replicas cannot serve {2 * BASE_RPS:g} requests/s"
-    return ScalingVerdict("scale-up", f"{format_counts(counts)}, CPU at most {cpu_percent} %", failure)
-
-
 def judge_advised_probes(samples: Sequence[Sample], warnings: Sequence[str]) -> ScalingVerdict:
     """Require that the advised probes neither restarted a pod nor took one out of service, and got no warning."""
     failure = ""
@@ -196,19 +154,3 @@ def judge_default_probes(samples: Sequence[Sample], sent: Sequence[Request], war
     counts = [TWIN.replicas, *(sample.replicas for sample in samples)]
     summary = f"{_format_pods(samples)}; {format_counts(counts)}, {len(missed_requests(sent, SLO_SECONDS))} missed"
     return ScalingVerdict("default probes", summary, failure)
-
-
-def judge_scale_down(counts: Sequence[int], seconds: float) -> ScalingVerdict:
-    """Require that the fleet shrank to about its former size, and stayed there."""
-    failure = "" if _has_settled(counts) else f"expected a fall to at most {SETTLED_REPLICAS} replicas"
-    return ScalingVerdict("scale-down", f"{format_counts(counts)} in {seconds:.0f} s", failure)
-
-
-def judge_smaller_fleet(sent: Sequence[Request], recent: Sequence[Request]) -> ScalingVerdict:
-    """Require that the scale-down lost no request, and that the remaining replicas meet the SLO."""
-    lost = Counter(request.outcome for request in sent if request.outcome != OK)
-    p95 = p95_seconds(recent)
-    failure = "; ".join(f"{count} × {outcome}" for outcome, count in lost.items())
-    if not failure and p95 > SLO_SECONDS:
-        failure = f"the p95 is above {SLO_SECONDS:g} s"
-    return ScalingVerdict("SLO after scale-down", f"p95 {p95:.2f} s, lost {lost.total()} of {len(sent)}", failure)

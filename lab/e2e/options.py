@@ -10,7 +10,7 @@ from pathlib import Path
 
 from lab.e2e.paths import ROOT
 
-SUITES = ("gateway", "scaling", "demand", "blocking", "bare")
+SUITES = ("gateway", "scaling", "demand", "blocking", "workers", "bare")
 INSTALLS = ("quickstart", "helm")
 OUTAGES = ("none", "controller", "prometheus", "redis", "all")
 """Redis restarts empty, so it goes down after the outages in which its stale ranking matters."""
@@ -42,6 +42,7 @@ class Options:
         scaling: whether the scaling suite runs.
         demand: whether the demand suite runs.
         blocking: whether the blocking suite runs.
+        workers: whether the workers suite runs.
         bare: whether the bare suite runs.
         revision: takes precedence over `tree`.
     """
@@ -50,6 +51,7 @@ class Options:
     scaling: bool
     demand: bool
     blocking: bool
+    workers: bool
     bare: bool
     tree: Path
     revision: str | None
@@ -63,7 +65,7 @@ class Options:
     @property
     def has_fastapi_model(self) -> bool:
         """Whether a suite runs the FastAPI app under an HPA."""
-        return self.scaling or self.demand or self.blocking
+        return self.scaling or self.demand or self.blocking or self.workers
 
 
 def parse_options(arguments: Sequence[str]) -> Options:
@@ -95,6 +97,7 @@ def parse_options(arguments: Sequence[str]) -> Options:
         scaling="scaling" in suites,
         demand="demand" in suites,
         blocking="blocking" in suites,
+        workers="workers" in suites,
         bare="bare" in suites,
         tree=flags.source,
         revision=flags.revision,

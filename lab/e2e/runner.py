@@ -14,7 +14,7 @@ import requests
 
 from lab.cluster.api import ApiError
 from lab.cluster.processes import StartError
-from lab.e2e import bare, blocking, demand, scaling
+from lab.e2e import bare, blocking, demand, scaling, workers
 from lab.e2e.cluster import CONTROLLER, GATEWAY, PROMETHEUS, REDIS, SERVERS, Cluster
 from lab.e2e.commands import E2eError, poll, report, run
 from lab.e2e.events import EVENTS
@@ -127,18 +127,23 @@ def run_suites(options: Options, results: Results) -> None:
 
 def _run_fastapi_suites(cluster: Cluster, options: Options, results: Results) -> None:
     """Run the selected suites that scale the FastAPI app, each after freeing the node of the one before it."""
-    serve_resource_metrics((scaling.NAMESPACE, demand.NAMESPACE, blocking.NAMESPACE), cluster.prometheus_url())
+    namespaces = (scaling.NAMESPACE, demand.NAMESPACE, blocking.NAMESPACE, workers.NAMESPACE)
+    serve_resource_metrics(namespaces, cluster.prometheus_url())
     if options.scaling:
         _collect(scaling.run_scaling_suite(cluster), results.scaling)
-    if options.scaling and (options.demand or options.blocking):
+    if options.scaling and (options.demand or options.blocking or options.workers):
         cluster.stop(scaling.CONTROLLER, scaling.MODEL)
     if options.demand:
         _collect(demand.run_demand_suite(cluster), results.demand)
-    if options.demand and options.blocking:
+    if options.demand and (options.blocking or options.workers):
         cluster.scale(demand.GATEWAY, 0)
         cluster.stop(demand.CONTROLLER, demand.MODEL)
     if options.blocking:
         _collect(blocking.run_blocking_suite(cluster), results.blocking)
+    if options.blocking and options.workers:
+        cluster.stop(blocking.CONTROLLER, blocking.MODEL, blocking.TWIN)
+    if options.workers:
+        _collect(workers.run_workers_suite(cluster), results.workers)
 
 
 def _collect(verdicts: Iterable[ScalingVerdict], results: list[ScalingVerdict]) -> None:

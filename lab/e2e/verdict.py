@@ -55,14 +55,19 @@ class Results:
     scaling: list[ScalingVerdict] = field(default_factory=list)
     demand: list[ScalingVerdict] = field(default_factory=list)
     blocking: list[ScalingVerdict] = field(default_factory=list)
+    workers: list[ScalingVerdict] = field(default_factory=list)
     bare: list[ScalingVerdict] = field(default_factory=list)
     is_complete: bool = False
+
+    @property
+    def _scaling_suites(self) -> tuple[list[ScalingVerdict], ...]:
+        return self.scaling, self.demand, self.blocking, self.workers, self.bare
 
     @property
     def has_passed(self) -> bool:
         """Whether every selected check ran and passed."""
         failures = [verdict.failure for _, verdict in self.gateway]
-        failures += [verdict.failure for verdict in self.scaling + self.demand + self.blocking + self.bare]
+        failures += [verdict.failure for verdicts in self._scaling_suites for verdict in verdicts]
         return self.is_complete and not any(failures)
 
     def format(self) -> str:
@@ -70,8 +75,7 @@ class Results:
         parts = []
         if self.gateway:
             parts.append(format_results(self.gateway))
-        suites = (self.scaling, self.demand, self.blocking, self.bare)
-        parts += [format_scaling_results(verdicts) for verdicts in suites if verdicts]
+        parts += [format_scaling_results(verdicts) for verdicts in self._scaling_suites if verdicts]
         if not self.is_complete:
             parts.append("The run ended early, so some checks are missing.")
         return "\n\n".join(parts)

@@ -12,7 +12,7 @@ CPU_SECONDS_PER_REQUEST = 0.01
 LIMIT_CORES = int(os.environ["CPU_LIMIT_MILLICORES"]) / 1000
 GPU_SLOTS = 2
 GPU_SECONDS_PER_REQUEST = 0.8
-"""With the slots, this gives `REPLICA_RPS` in demand.py."""
+"""With the slots, this gives `REPLICA_RPS` in demand.py and workers.py."""
 BLOCKING_SECONDS_PER_REQUEST = 0.5
 """This gives `REPLICA_RPS` in blocking.py."""
 

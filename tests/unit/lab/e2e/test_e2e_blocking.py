@@ -4,7 +4,7 @@ import pytest
 import yaml
 from support.pages import ROOT
 
-from lab.e2e import blocking
+from lab.e2e import blocking, resizing
 from lab.e2e.clients import Request
 from lab.e2e.timeline import Sample
 from lab.e2e.verdict import OK, Results, ScalingVerdict
@@ -37,7 +37,7 @@ def test_a_fleet_with_spare_capacity_must_stay_in_time_and_get_no_warning(replic
 
 @pytest.mark.parametrize(("last", "fails"), [(sample(3), False), (sample(2), True), (sample(4, cpu_percent=80), True)])
 def test_the_blocking_fleet_must_grow_without_help_from_the_cpu_target(last, fails):
-    assert bool(blocking.judge_scale_up([last]).failure) is fails
+    assert bool(resizing.judge_scale_up([last], 4.8, 2.0).failure) is fails
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_the_default_probes_must_fail_and_be_named_by_plan(worst, warnings, fail
     ("counts", "fails"), [([6, 4, 3], False), ([3, 2], False), ([3, 3], True), ([6, 4], True), ([6, 3, 5], True)]
 )
 def test_the_blocking_fleet_must_shrink_and_stay_small(counts, fails):
-    assert bool(blocking.judge_scale_down(counts, 300).failure) is fails
+    assert bool(resizing.judge_scale_down(counts, 300).failure) is fails
 
 
 @pytest.mark.parametrize(
@@ -78,11 +78,11 @@ def test_the_blocking_fleet_must_shrink_and_stay_small(counts, fails):
     [(IN_TIME, IN_TIME, False), (IN_TIME, LATE, True), ([Request(0.0, 0.1, "ConnectionError")], IN_TIME, True)],
 )
 def test_the_smaller_fleet_must_meet_the_slo_and_lose_no_request(sent, recent, fails):
-    assert bool(blocking.judge_smaller_fleet(sent, recent).failure) is fails
+    assert bool(resizing.judge_smaller_fleet(sent, recent, 3.0).failure) is fails
 
 
 def test_the_cooldown_is_added_to_the_scaling_section():
-    policy = yaml.safe_load(blocking.shorten_cooldown("spec:\n  scaling:\n    minReplicas: 2\n"))
+    policy = yaml.safe_load(resizing.shorten_cooldown("spec:\n  scaling:\n    minReplicas: 2\n"))
     assert policy["spec"]["scaling"] == {"steps": {"lowerEvery": "30s"}, "minReplicas": 2}
 
 

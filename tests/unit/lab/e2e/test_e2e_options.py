@@ -59,6 +59,14 @@ def test_the_blocking_suite_runs_by_default_and_on_its_own():
     assert not any((alone.scenarios, alone.scaling, alone.demand, alone.bare))
 
 
+def test_the_workers_suite_runs_by_default_and_on_its_own():
+    alone = parse_options(["--suite", "workers"])
+    assert parse_options([]).workers
+    assert alone.workers
+    assert alone.has_fastapi_model
+    assert not any((alone.scenarios, alone.scaling, alone.demand, alone.blocking, alone.bare))
+
+
 def test_a_gateway_flag_without_the_gateway_suite_is_rejected(capsys):
     with pytest.raises(SystemExit):
         select("--suite scaling --down redis")
