@@ -33,8 +33,7 @@ def with_socket_waits(fleet: tuple[Member, ...], state: ScrapeState, now: float)
         return fleet
     usual_page_seconds = _usual_page_seconds(fleet) or state.page_seconds
     measured = tuple(_with_wait(member, usual_page_seconds) for member in fleet)
-    is_known_to_block = state.late_at is not None and now - state.late_at < BLOCKING_MEMORY_SECONDS
-    if is_known_to_block or any(map(_has_answered_late, measured)):
+    if is_known_to_block(state, now) or any(map(_has_answered_late, measured)):
         return measured
     # A timeout alone may be the network's fault.
     return tuple(after if _has_no_timeout(after) else before for before, after in zip(fleet, measured, strict=True))
@@ -43,7 +42,7 @@ def with_socket_waits(fleet: tuple[Member, ...], state: ScrapeState, now: float)
 def track_scrapes(state: ScrapeState, serving: Sequence[Member], now: float) -> ScrapeState:
     """Return the state with this tick's late scrapes, and the time of the metrics page."""
     if any(map(_has_answered_late, serving)):
-        state = replace(state, late_at=now, late_replicas=len(serving))
+        state = replace(state, late_at=now)
     page_seconds = _usual_page_seconds(serving)
     return replace(state, page_seconds=page_seconds) if 0.0 < page_seconds < (state.page_seconds or inf) else state
 
@@ -67,9 +66,21 @@ def untimed_fleet_wait(members: Sequence[Member], quantile: float) -> float:
     return low + share * (high - low)
 
 
+def is_known_to_block(state: ScrapeState, now: float) -> bool:
+    """Return whether a server has lately answered a scrape late."""
+    return state.late_at is not None and now - state.late_at < BLOCKING_MEMORY_SECONDS
+
+
 def is_silent(member: Member) -> bool:
-    """Return whether a server's scrapes have timed out for a whole window. A refused connection fails at once."""
-    return member.facts.socket_wait > LONG_WAIT_SECONDS and _scrape_signal(member, Signal.SCRAPE_SUCCESS) == 0.0
+    """Return whether half of a server's recent scrapes have timed out. A refused connection fails at once."""
+    success = _scrape_signal(member, Signal.SCRAPE_SUCCESS)
+    seconds = _scrape_signal(member, Signal.SCRAPE_WAIT) or 0.0
+    return success is not None and success <= 0.5 and seconds > LONG_WAIT_SECONDS
+
+
+def has_answered(member: Member) -> bool:
+    """Return whether any recent scrape of a server has succeeded."""
+    return bool(_scrape_signal(member, Signal.SCRAPE_SUCCESS))
 
 
 def _has_answered_late(member: Member) -> bool:

@@ -25,6 +25,7 @@ from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import ArrivalsState
 from trimtab_controller.model.sample import Absent
 from trimtab_controller.model.slo_status import slo_report
+from trimtab_controller.model.snapshot import Known, QueueView
 from trimtab_controller.observe.prometheus.promql import optional_queries_for
 
 SLO = {"latency": "3s"}
@@ -111,20 +112,51 @@ def test_a_wait_that_stands_in_the_sockets_shows_the_capacity():
     assert full.desired_replicas > 4
 
 
+def added(first, end, created_at, *, answers=False):
+    """Return the replicas of a step, which started at this time."""
+    pods = fleet(count=end, created_at=created_at) if answers else silent(end, created_at=created_at)
+    return pods[first:]
+
+
+ONSET = [(fleet(), 9), (silent(), 2)]
+"""It ends at 1165, with a step to six replicas."""
+SECOND_STEP = [*ONSET, (silent() + added(4, 6, 1165.0), 23)]
+THIRD_STEP = [*SECOND_STEP, (silent(6) + added(6, 12, 1510.0), 67)]
+
+
 @table(
     ("phases", "replicas"),
     {
-        "after a late scrape": ([(fleet(), 8), (fleet(1.0), 1), (silent(), 2)], 8),
-        "their probes fail too": ([(fleet(), 8), (fleet(1.0), 1), (silent(ready=False), 1)], 8),
-        "one step for a fault that lasts": ([(fleet(), 8), (fleet(1.0), 1), (silent(), 2), (silent(8), 40)], 8),
-        "without a late scrape": ([(fleet(), 9), (silent(), 2)], 4),
-        "refused connections": ([(fleet(), 8), (fleet(1.0), 1), (silent(seconds=0.001), 2)], 4),
-        "replacements that still load": ([(fleet(), 8), (fleet(1.0), 1), (silent(ready=False, uid="new"), 2)], 4),
-        "they terminate": ([(fleet(), 8), (fleet(1.0), 1), (silent(terminating=True), 2)], 4),
+        "a sudden overload": (ONSET, 6),
+        "their probes fail too": ([(fleet(), 9), (silent(ready=False), 1)], 6),
+        "half of the scrapes time out": ([(fleet(), 9), (fleet(10.0, success=0.5), 1)], 6),
+        "one scrape times out": ([(fleet(), 9), (fleet(10.0, success=0.75), 1)], 4),
+        "half of the fleet": ([(fleet(), 9), (silent(2) + fleet()[2:], 1)], 5),
+        "one server": ([(fleet(), 9), (silent(1) + fleet()[1:], 1)], 4),
+        "new replicas answer, and old ones do not": ([*ONSET, (silent() + added(4, 6, 1165.0, answers=True), 3)], 10),
+        "old ones may not have been scraped yet": ([*ONSET, (silent() + added(4, 6, 1165.0, answers=True), 2)], 6),
+        "no answer for five minutes": ([*ONSET, (silent() + added(4, 6, 1165.0), 20)], 6),
+        "no answer for six minutes": (SECOND_STEP, 12),
+        "no answer for 23 minutes": (THIRD_STEP, 24),
+        "no answer for hours": ([*THIRD_STEP, (silent(12) + added(12, 24, 2515.0), 250)], 24),
+        "refused connections": ([(fleet(), 9), (silent(seconds=0.001), 2)], 4),
+        "replacements that still load": ([(fleet(), 9), (silent(ready=False, uid="new"), 2)], 4),
+        "they terminate": ([(fleet(), 9), (silent(terminating=True), 2)], 4),
     },
 )
-def test_servers_too_busy_to_be_scraped_ask_for_twice_the_replicas(phases, replicas):
+def test_silent_servers_get_one_step_and_more_only_if_the_silence_is_confirmed_or_lasts(phases, replicas):
     assert play(*phases).desired_replicas == replicas
+
+
+@pytest.mark.parametrize(("depth", "replicas"), [(0, 4), (500, 6)], ids=["no backlog", "a backlog"])
+def test_a_queue_tells_an_overload_from_a_network_fault_and_adds_no_steps_of_its_own(depth, replicas):
+    rules = demand_policy(40, slo=SLO, concurrency={"perInstance": 1})
+    plan = play((silent(), 6), rules=rules, published=published(4), queue=Known(QueueView(depth, 4, has_counters=True)))
+    assert plan.desired_replicas == replicas
+
+
+def test_silence_without_a_late_scrape_teaches_nothing_about_the_capacity():
+    assert not play((fleet(), 40), (silent(), 2), (fleet(), 1)).capacity.is_measured
 
 
 def test_the_replicas_that_silence_adds_stay_when_the_scrapes_return():

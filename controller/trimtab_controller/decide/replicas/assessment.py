@@ -15,7 +15,7 @@ from trimtab_controller.decide.replicas.measure.saturation import (
     why_replicas_did_not_help,
     why_violation_adds_no_replicas,
 )
-from trimtab_controller.decide.replicas.pipeline import Floors, Sizing, compute_floors
+from trimtab_controller.decide.replicas.pipeline import Floors, Sizing, compute_ceiling, compute_floors
 from trimtab_controller.decide.replicas.plan.bounds import ScalingSignals
 from trimtab_controller.decide.replicas.size.by_capacity import estimate_demand
 from trimtab_controller.decide.replicas.size.by_slots import estimate_slot_demand
@@ -91,7 +91,8 @@ def assess_by_capacity(
     """Assess a service from its servers' metrics, and the capacity that was learned from them."""
     warm_up_seconds = warmup.warm_up_seconds(rules.warmUp, state.warm_ups)
     unused = why_new_replicas_are_unused(view, state.missed_requests)
-    demand = _note_low_priority(view, estimate_demand(view, load, state, warm_up_seconds, unused))
+    ceiling = compute_ceiling(Tick(view, load, state), state)
+    demand = _note_low_priority(view, estimate_demand(view, load, state, warm_up_seconds, unused, ceiling=ceiling))
     demand = hold_demand(view, state, demand, warm_up_seconds)
     if state.slots is not None and state.slots.slots is not None and state.slots.reading.totals.arrivals:
         demand = replace(
@@ -101,28 +102,30 @@ def assess_by_capacity(
     sizing = Sizing(rules, demand, warm_up_seconds, pressure=pressure.sustained, unused=unused)
     floors = compute_floors(Tick(view, load, state), sizing, state)
     follows_demand = rules.demand is not None
-    knows_offered_load = overload_floor(view) is not None
+    # These floors stand in for a demand that the servers' metrics cannot show, so pressure adds no steps to them.
+    has_overload_floor = overload_floor(view) is not None or state.silence is not None
     # With data missing, the trial's floor may be too low, so a fleet that also looks saturated still gets its steps.
     looks_saturated = pressure.now is not None and bool(pressure.now.more)
     trial_replaces_steps = floors.for_trial is not None and (demand.is_complete or not looks_saturated)
+    is_at_ceiling = follows_demand and ceiling is not None and len(view.fleet) >= ceiling.replicas
     did_not_help = None if unused else why_replicas_did_not_help(load, state)
     signals = ScalingSignals(
-        pressure=None if did_not_help else pressure.sustained,
+        pressure=None if did_not_help or is_at_ceiling else pressure.sustained,
         unhelpful=None
         if did_not_help
         else why_violation_adds_no_replicas(view, load, rules, state, pressure=pressure.now, unused=unused),
         pending=warmup.pending_replicas(view, warm_up_seconds, state.pods_missing_since),
         floor=floors.highest,
         stabilized_replicas=demand.state.stabilized_replicas if follows_demand else 0,
-        floor_covers_demand=(follows_demand and demand.is_complete) or trial_replaces_steps or knows_offered_load,
+        floor_covers_demand=(follows_demand and demand.is_complete) or trial_replaces_steps or has_overload_floor,
         missing=demand.missing,
         stabilization_reason=demand.stabilization_reason if follows_demand else None,
         calm_seconds=0.0 if state.calm_since is None else view.now - state.calm_since,
         min_replicas_for_load=None if demand.missing else demand.min_replicas_for_load + len(view.ejected),
         scale_in_floor=floors.scale_in,
     )
-    under_pressure = signals.pressure is not None and signals.unhelpful is None and not knows_offered_load
-    return Assessment(state, demand, signals, floors, did_not_help, under_pressure)
+    under_pressure = signals.pressure is not None and signals.unhelpful is None and not has_overload_floor
+    return Assessment(state, demand, signals, floors, did_not_help or demand.held, under_pressure)
 
 
 def _note_low_priority(view: ServiceView, demand: DemandEstimate) -> DemandEstimate:

@@ -55,7 +55,7 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
     state = replace(state, slots=gateway_traffic.track_traffic(view, state.slots))
     rules, is_sized_by_slots = _choose_rules(view, state)
     view = view.without_canaries()
-    load = measure_load(view, is_sized_by_slots=is_sized_by_slots)
+    load = measure_load(view, state.workers, is_sized_by_slots=is_sized_by_slots)
     reason = scale_up_pressure(view, load, is_on_trial=is_trying_replicas(view, rules, state))
     state = update_state(view, load, rules, state, reason)
     pressure = Pressure(reason, reason if _is_sustained(view, state.pressure_since) else None)

@@ -21,6 +21,8 @@ ENOUGH_REQUESTS = 250.0
 """Every mean covers this many requests. Fewer take noise for load; more react later where requests are rare."""
 MAX_AVERAGING_SECONDS = 900.0
 """No mean covers more time than this, however rare requests are."""
+LASTING_GROWTH_FACTOR = 2
+"""A backlog's growth counts as arrivals up to this multiple of the last tick's. Higher takes a batch for a new rate."""
 HISTORY_SECONDS = 3 * 3600.0
 """How long per-minute arrival rates are kept. Longer learns rarer patterns, but keeps reserves for past ones."""
 
@@ -30,7 +32,7 @@ def count_arrivals(view: ServiceView, load: Load, before: ArrivalsState | None) 
     now = view.now
     window_seconds = view.policy.spec.signals.window
     before = exclude_due_jobs(view, before or ArrivalsState(now, rates_valid_at=now + window_seconds))
-    before = _exclude_stored_backlog(view, load, before)
+    before = _follow_stored_backlog(view, load, before)
     counted = view.counted_arrivals
     current = with_current_source(view.policy.spec, before, view.fleet)
     if counted is None and current.source != before.source:  # the new counters are only a baseline
@@ -66,19 +68,21 @@ def exclude_due_jobs(view: ServiceView, before: ArrivalsState) -> ArrivalsState:
     return replace(before, total=before.total - newly_started, due_starts=started)
 
 
-def _exclude_stored_backlog(view: ServiceView, load: Load, before: ArrivalsState) -> ArrivalsState:
-    """Subtract what the workers have taken from their backlog, which has already been planned for as a backlog.
+def _follow_stored_backlog(view: ServiceView, load: Load, before: ArrivalsState) -> ArrivalsState:
+    """Add the lasting growth of the workers' backlog, and subtract what they have taken from it.
 
-    Full replicas finish as much as they can. If that counted as the load, each new replica would ask for more.
+    Full replicas finish as much as they can, whatever arrives. A batch comes within one tick, and stays a backlog.
     """
     depth = load.in_workers_queue
     if depth is None:
-        return replace(before, stored_backlog=0) if before.stored_backlog else before
+        return replace(before, stored_backlog=0, stored_growth=0) if before.stored_backlog else before
     # More than the replicas can have served was cancelled or has expired.
     served = load.served_rps * (view.now - before.at)
     drained = min(max(before.stored_backlog - depth, 0), served)
     backlog = depth if load.has_stored_backlog else 0
-    return replace(before, total=before.total - drained, stored_backlog=backlog)
+    growth = max(backlog - before.stored_backlog, 0)
+    arrived = min(growth, LASTING_GROWTH_FACTOR * before.stored_growth)
+    return replace(before, total=before.total - drained + arrived, stored_backlog=backlog, stored_growth=growth)
 
 
 def arrival_rps(state: ArrivalsState) -> float:

@@ -30,6 +30,7 @@ from trimtab_controller.decide.socket_wait import untimed_wait
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.reason import Reason
+from trimtab_controller.model.replicas_state import WorkersState
 from trimtab_controller.model.snapshot import Known, QueueView, known
 
 STANDING_SECONDS = 60.0
@@ -45,6 +46,7 @@ class Load:
     Args:
         level: the latency and errors that callers see.
         served_rps: the requests that all replicas finish.
+        lost_replicas: the pods that have served, and are unready now. They count against minReplicas until they go.
         in_servers: the requests that are known to wait in the servers and their sockets.
         at_gateways: the requests that wait for admission.
         queue: the workers' queue and the HTTP jobs, without a backlog behind the bottleneck; None if that is unknown.
@@ -61,6 +63,7 @@ class Load:
 
     level: ServiceLevel
     served_rps: float
+    lost_replicas: int
     in_servers: float
     at_gateways: int
     queue: QueueView | None
@@ -83,13 +86,20 @@ class Load:
         """Return whether a backlog waits for the replicas now, in the servers or in the workers' queue."""
         return self.are_servers_full or self.has_stored_backlog
 
+    @property
+    def is_behind(self) -> bool:
+        """Return whether a backlog waits for the replicas, or the SLO is missed."""
+        return self.is_work_waiting or self.level.slow is not None
 
-def measure_load(view: ServiceView, *, is_sized_by_slots: bool = False) -> Load:
+
+def measure_load(
+    view: ServiceView, worker_state: WorkersState | None = None, *, is_sized_by_slots: bool = False
+) -> Load:
     """Return this tick's load. The rule for slots judges a backlog behind a bottleneck itself, so it sees all of it."""
     level = callers_level(view)
     if is_sized_by_slots and not needs_server_metrics(view):
         level = replace(level, missing=())
-    bottleneck = None if view.policy.spec.scaling is None else find_bottleneck(view)
+    bottleneck = None if view.policy.spec.scaling is None else find_bottleneck(view, worker_state)
     workers = known(view.service.queue)
     queue = view.queue
     usable = most_usable_replicas(view)
@@ -111,6 +121,7 @@ def measure_load(view: ServiceView, *, is_sized_by_slots: bool = False) -> Load:
     return Load(
         level=level,
         served_rps=served_rps,
+        lost_replicas=sum(map(_is_lost, view.fleet)),
         in_servers=in_servers,
         at_gateways=view.waiting_at_gateways,
         queue=queue,
@@ -126,14 +137,24 @@ def measure_load(view: ServiceView, *, is_sized_by_slots: bool = False) -> Load:
 
 
 def has_standing_queue(view: ServiceView, queue_since: float | None) -> bool:
-    """Return whether work has been waiting for longer than a burst lasts."""
-    return queue_since is not None and view.now - queue_since >= STANDING_SECONDS
+    """Return whether work has been waiting for longer than a burst lasts, and for all the time that the rates cover."""
+    return queue_since is not None and view.now - queue_since >= max(STANDING_SECONDS, settling_seconds(view))
+
+
+def settling_seconds(view: ServiceView) -> float:
+    """Return how long a change takes to show in full in the servers' rates."""
+    return view.policy.spec.signals.window + view.service.store_lag_seconds
 
 
 def queue_length(member: Member) -> float:
     """Return how many requests are known to wait in a server or in its socket."""
     reported = member.seen and member.seen.fresh_value(Signal.QUEUE)
     return reported or untimed_wait(member) * member.facts.served  # Little's law
+
+
+def _is_lost(member: Member) -> bool:
+    """Return whether a pod that has reported metrics is unready, and not being deleted."""
+    return member.seen is not None and member.seen.ready is False and not member.ending and bool(member.memory.known)
 
 
 def _is_working(member: Member) -> bool:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
+from trimtab_controller.model.replicas_state import WorkerPlace, WorkersState
 from trimtab_controller.model.snapshot import known
 
 REACHED_LIMIT_SHARE = 0.9
@@ -20,7 +21,7 @@ class UsableReplicas(NamedTuple):
     reason: Reason
 
 
-def find_bottleneck(view: ServiceView) -> UsableReplicas | None:
+def find_bottleneck(view: ServiceView, workers: WorkersState | None) -> UsableReplicas | None:
     """Return why requests wait for something else than replicas, and the replicas for those that run; else None.
 
     That is `concurrency.max`, a pause, or a lack of workers.
@@ -29,13 +30,24 @@ def find_bottleneck(view: ServiceView) -> UsableReplicas | None:
     limit = published_limit(view)
     if queue is None or queue.depth <= 0 or not limit:
         return None
-    in_flight = _in_flight(view)
-    if in_flight < REACHED_LIMIT_SHARE * limit:
+    in_flight = count_running(view)
+    are_in_pods = workers is not None and workers.place is WorkerPlace.IN_PODS and is_every_replica_busy(view)
+    if is_below_limit(view) and not are_in_pods:
         # With fewer replicas, the workers would reach the limit, and the backlog would look like demand again.
         replicas = floor(in_flight / (REACHED_LIMIT_SHARE * _slots_per_replica(view, limit))) + 1
         return UsableReplicas(replicas, Code.WorkersBelowLimit(waiting=queue.depth, in_flight=in_flight, limit=limit))
     usable = most_usable_replicas(view)
     return usable if usable is not None and len(view.serving) >= usable.replicas else None
+
+
+def is_below_limit(view: ServiceView) -> bool:
+    """Return whether the workers run fewer requests than the published limit allows."""
+    return count_running(view) < REACHED_LIMIT_SHARE * (published_limit(view) or 0)
+
+
+def is_every_replica_busy(view: ServiceView) -> bool:
+    """Return whether enough requests run for each replica to have one, as with a worker in each pod."""
+    return count_running(view) >= REACHED_LIMIT_SHARE * len(view.serving)
 
 
 def report_bottleneck(view: ServiceView, bottleneck: UsableReplicas | None) -> Reason | None:
@@ -68,7 +80,7 @@ def _slots_per_replica(view: ServiceView, limit: int) -> float:
     return rules.perInstance if rules is not None and limit >= rules.max else limit / len(view.serving)
 
 
-def _in_flight(view: ServiceView) -> int:
+def count_running(view: ServiceView) -> int:
     """Return the requests that count against the limit: those of the workers, and those of the gateways."""
     queue = view.queue or known(view.service.queue)
     admitted = 0 if view.admission is None else view.admission.level.in_flight

@@ -25,7 +25,7 @@ from trimtab_controller.decide.replicas.size.demand import (
     HoldRequest,
     RecentPeak,
 )
-from trimtab_controller.decide.replicas.size.floor import Floor, highest_floor
+from trimtab_controller.decide.replicas.size.floor import Floor, highest_floor, lowest_limit
 from trimtab_controller.decide.replicas.size.forecast import expected_rise
 from trimtab_controller.decide.replicas.size.overload import queue_floor
 from trimtab_controller.decide.replicas.size.reserve import reserve_reason, update_reserve
@@ -44,6 +44,8 @@ SCALE_DOWN_MARGIN = 1.2
 """A replica is removed only if the others can serve this multiple of the peak. Lower saves replicas, but noise then
 restarts them.
 """
+DRAIN_STARTUPS = 2.0
+"""A stored backlog gets at least this many startup times to drain. Fewer start replicas that find it gone."""
 MAX_UNCONFIRMED_GROWTH = 2
 """How far a new load may multiply a fleet whose capacity is only a lower bound. Higher overshoots on the first day."""
 
@@ -73,12 +75,19 @@ class _Rates:
 
 
 def estimate_demand(
-    view: ServiceView, load: Load, model: CapacityModel, warm_up_seconds: float, unused: Reason | None = None
+    view: ServiceView,
+    load: Load,
+    model: CapacityModel,
+    warm_up_seconds: float,
+    unused: Reason | None = None,
+    *,
+    ceiling: Floor | None = None,
 ) -> DemandEstimate:
     """Estimate the replicas that the forecast load needs, and update its recent peak.
 
     Args:
         unused: set while new replicas get no requests, so that the load must not add more.
+        ceiling: the most replicas that the load may ask for.
     """
     arrivals = model.arrivals or ArrivalsState(view.now)
     before = model.recent_demand
@@ -89,6 +98,7 @@ def estimate_demand(
     demand_state = replace(before, recent=recent, reserve=reserve)
     rates = _plan_rates(view, load, arrivals, replace(model, recent_demand=demand_state), warm_up_seconds)
     for_queue = limit_to_running(view, queue_floor(view, load, model.queue_since), unused)
+    for_queue = for_queue and lowest_limit((for_queue, ceiling))
 
     capacity = _replica_capacity(model)
     rps_per_replica = _assume_capacity(view, load, rates) if capacity is None else capacity.rps
@@ -99,6 +109,7 @@ def estimate_demand(
 
     limit = _growth_limit(view, load, model, capacity, _replicas_for(rates.confirmed, rps_per_replica))
     limit = _within_maximum_concurrency(load, limit, _replicas_for(rates.without_queue, rps_per_replica))
+    limit = lowest_limit((limit, ceiling))
     if unused is not None:
         limit = limit_to_running(view, limit or Floor(MAX_REPLICAS, unused), unused)
     for_load, reserved = _load_floors(rates, reserve, rps_per_replica, limit, warm_up_seconds)
@@ -128,6 +139,7 @@ def estimate_demand(
         calculation=None if capacity is None else _describe(model, rates, reserve, rps_per_replica),
         capacity=capacity,
         load_replicas=load_replicas,
+        held=ceiling.reason if ceiling is not None and load.is_behind and busy_replicas > ceiling.replicas else None,
         peak_replicas=rates.recent_peak / rps_per_replica if rps_per_replica else 0.0,
     )
 
@@ -144,6 +156,8 @@ def _plan_rates(
     recent_peak = max(current, peak_share * model.recent_demand.recent[0][1] / request_cost)
     waiting = load.queued + load.at_gateways + load.in_servers
     drain_seconds = max(warm_up_seconds, STABILIZATION_SECONDS)
+    if load.has_stored_backlog:  # any new replica can take this work, so the target decides
+        drain_seconds = min(drain_seconds, max(view.policy.spec.slo.latency, DRAIN_STARTUPS * warm_up_seconds))
     rise = expected_rise(arrivals, warm_up_seconds) / request_cost
     served_rps = 0.0
     if model.load is not None and model.capacity is not None:

@@ -5,6 +5,7 @@ Requests that die with their server show in no metric, so a crashing fleet looks
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 
 from trimtab_common.signals import Signal
@@ -17,6 +18,8 @@ from trimtab_controller.model.snapshot import Instance
 
 CRASH_WINDOW_SECONDS = 900.0
 """Crashes within this time count together. Longer also takes unrelated failures for an overload."""
+TOGETHER_SECONDS = 45.0
+"""Pods that become unready within this time, without a restart, have failed together. Longer hides a quick collapse."""
 CRASHED_SHARE = 0.25
 """This share of the fleet must have crashed. Lower reacts sooner, but also to the usual failures of a large fleet."""
 EPISODE_SECONDS = 3 * 3600.0
@@ -34,7 +37,9 @@ def track_crashes(tick: Tick, before: CrashState) -> CrashState:
     pods = {member.seen.uid: member.seen for member in view.fleet if member.seen and member.seen.uid}
     crashed = [pod.name for uid, pod in pods.items() if _has_crashed(pod, before.restarts.get(uid))]
     recent = tuple(crash for crash in before.recent if now - crash[0] <= CRASH_WINDOW_SECONDS)
-    recent += tuple((now, name) for name in crashed)
+    restarted = {pod.name for uid, pod in pods.items() if pod.restarts > before.restarts.get(uid, pod.restarts)}
+    together_at = recent[-1][0] if recent and now - recent[-1][0] <= TOGETHER_SECONDS else now
+    recent += tuple((now if name in restarted else together_at, name) for name in crashed)
     episode = before.episode
     if episode is not None and now - episode.at > EPISODE_SECONDS:
         episode = None
@@ -55,10 +60,15 @@ def _has_crashed(pod: Instance, earlier_restarts: int | None) -> bool:
 
 
 def _is_overload(crashes: tuple[tuple[float, str], ...], replicas: int) -> bool:
-    """Return whether crashes spread through the fleet, unlike those of one faulty pod or of one lost node."""
-    times = {at for at, _ in crashes}
-    pods = {name for _, name in crashes}
-    return len(times) > 1 and len(pods) >= max(min(replicas, 2), CRASHED_SHARE * replicas)
+    """Return whether crashes spread through the fleet, unlike those of one faulty pod, a lost node or an outage."""
+    counts = Counter(at for at, _ in crashes)
+    partial_times = [at for at, count in counts.most_common() if count < max(replicas, 2)]
+    if len(partial_times) < 2:
+        return False
+    node_at, *other_times = partial_times  # the largest group counts as one pod
+    first_pod = next(name for at, name in crashes if at == node_at)
+    pods = {first_pod, *(name for at, name in crashes if at in other_times)}
+    return len(pods) >= max(min(replicas, 2), CRASHED_SHARE * replicas)
 
 
 def crash_floor(tick: Tick, state: CrashState) -> Floor | None:

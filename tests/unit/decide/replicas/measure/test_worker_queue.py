@@ -14,10 +14,12 @@ from support.decide.decide_world import (
     scale,
     snapshot,
 )
+from support.decide.rule_world import Controller, web_policy
 from support.decide.tables import gateways, service, table
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
+from trimtab_controller.decide.replicas.measure.arrival_rate import arrival_rps
 from trimtab_controller.decide.replicas.measure.worker_queue import find_bottleneck
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.slo_status import slo_report
@@ -184,4 +186,31 @@ def test_the_report_names_each_wait_beside_the_latency(depth, readings, note):
 def test_requests_of_the_gateways_also_use_up_the_limit(admitted, lacks_workers):
     readings = {"published": published(4), "queue": queue(500, 2)}
     view = service(servers(4, 2.0), one_slot(), admission=gateways(in_flight=admitted), **readings)
-    assert (find_bottleneck(view) is not None) is lacks_workers
+    assert (find_bottleneck(view, None) is not None) is lacks_workers
+
+
+@table(
+    ("growth", "rps"),
+    {"a backlog that keeps growing": ([120] * 8, 16.0), "a batch": ([960] + [0] * 7, 8.0)},
+)
+def test_only_the_lasting_growth_of_a_backlog_counts_as_arrivals(growth, rps):
+    controller, depth = Controller(one_slot()), 500
+    for step in [0] * 8 + growth:
+        depth += step
+        controller.tick(servers(4, REPLICA_RPS), published=published(4), queue=queue(depth, 4))
+    assert arrival_rps(controller.state.replicas.arrivals) == pytest.approx(rps)
+
+
+@pytest.mark.parametrize(("warm_up", "target", "seconds"), [("40s", 3, 80), ("40s", 200, 200), ("200s", 3, 300)])
+def test_a_stored_backlog_drains_within_the_target_or_two_startups(warm_up, target, seconds):
+    rules = web_policy({"warmUp": warm_up}, concurrency={"perInstance": 1}, slo={"latency": f"{target}s"})
+    plan = Controller(rules).show(servers(4, REPLICA_RPS), published=published(4), queue=queue(2400, 4))
+    assert plan.demand.backlog.draining == pytest.approx(2400 / seconds)
+
+
+@pytest.mark.parametrize(("minutes", "is_measured"), [(3, False), (5, True)])
+def test_a_backlog_shows_the_capacity_only_once_the_rates_cover_it(minutes, is_measured):
+    controller = Controller(web_policy(concurrency={"perInstance": 1}, signals={"preset": "fastapi", "window": "4m"}))
+    controller.show(servers(4, 1.0), 6, published=published(4), queue=queue(0, 2))
+    plan = controller.show(servers(4, REPLICA_RPS), minutes, published=published(4), queue=queue(500, 4))
+    assert plan.capacity.is_measured is is_measured

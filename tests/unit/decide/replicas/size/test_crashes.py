@@ -54,6 +54,8 @@ def replicas_for_crashes(plan):
         pytest.param(4, [[0]], None, id="a single crash"),
         pytest.param(4, [[0], [0], [0]], None, id="one faulty pod"),
         pytest.param(4, [[0, 1, 2], []], None, id="one lost node"),
+        pytest.param(16, [[0, 1, 2, 3], [9]], None, id="a lost node and an unrelated restart"),
+        pytest.param(4, [[0, 1, 2, 3], [0, 1, 2, 3]], None, id="two outages of the whole fleet"),
         pytest.param(1, [[0], [0]], 2, id="the only pod, twice"),
         pytest.param(20, [[0], [1], [2], [3]], None, id="the usual failures of a large fleet"),
         pytest.param(20, [[0], [1], [2], [3], [4]], 40, id="a quarter of a large fleet"),
@@ -86,6 +88,7 @@ def test_the_reason_names_the_pod_that_crashed_last():
 def test_only_a_serving_pod_that_stops_unasked_has_crashed(fields, is_crash):
     controller = Crashing()
     controller.change([0], **fields)
+    controller.wait(1)
     plan = controller.change([1], **fields | ({"uid": "newer"} if "uid" in fields else {}))
     assert (replicas_for_crashes(plan) is not None) == is_crash
 
@@ -144,9 +147,22 @@ def test_the_floor_ends_a_quarter_of_an_hour_after_the_last_crash(minutes, repli
     assert replicas_for_crashes(controller.wait(minutes)) == replicas
 
 
+def test_pods_that_turn_unready_within_45_seconds_have_failed_together():
+    controller = Crashing()
+    assert [replicas_for_crashes(controller.change([number], ready=False)) for number in range(3)] == [None] * 3
+
+
+@pytest.mark.parametrize(("seconds", "lost"), [(1.0, None), (3.0, 2)], ids=["within the SLO", "too slow"])
+def test_lost_pods_are_replaced_only_while_the_others_are_behind(seconds, lost):
+    controller = Crashing(seconds=seconds)
+    reason = reasons(controller.change([0, 1], ready=False)).get(Code.ReplacingLost)
+    assert (reason and reason.values["lost"]) == lost
+
+
 def test_a_collapsed_fleet_is_doubled_twice():
     controller = Crashing()
     controller.change([0], ready=False)
+    controller.wait(1)
     assert replicas_for_crashes(controller.change([1], ready=False)) == 8
     assert replicas_for_crashes(controller.change([2], ready=False)) == 16
 

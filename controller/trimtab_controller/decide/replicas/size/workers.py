@@ -1,0 +1,90 @@
+"""Try more replicas for a backlog that waits below the concurrency limit.
+
+If the workers run inside the pods, the running requests rise with the replicas, and the backlog is demand from then on.
+Workers that run elsewhere gain from replicas only while they overfill them, which makes the responses slow.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from trimtab_controller.decide.replicas.measure.fleet_load import mean_response_seconds
+from trimtab_controller.decide.replicas.measure.load import settling_seconds
+from trimtab_controller.decide.replicas.measure.worker_queue import (
+    REACHED_LIMIT_SHARE,
+    count_running,
+    is_below_limit,
+    is_every_replica_busy,
+)
+from trimtab_controller.decide.replicas.size.floor import Floor, Tick, has_risen_with_replicas, seconds_with_more_than
+from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.replicas_state import WorkerPlace, WorkersState
+from trimtab_controller.model.snapshot import known
+
+STEP_SHARE = 0.5
+"""The share of the fleet that a step adds. Lower spends less on central workers, but its effect is harder to see."""
+WORKER_START_SECONDS = 60.0
+"""A worker inside a pod takes requests this soon after the pod is ready. Shorter misses workers that start slowly."""
+OVERFILLED_SLOWDOWN = 1.3
+"""Responses that take this multiple of their usual time show overfilled replicas. Lower tries replicas for noise."""
+MEMORY_SECONDS = 3600.0
+"""Replicas that have not helped are tried again after this time. Shorter follows a move of the workers sooner."""
+
+
+def track_workers(tick: Tick, before: WorkersState | None) -> WorkersState | None:
+    """Compare what the workers do beside a backlog with what they did before replicas were added."""
+    view, rules = tick.view, tick.view.policy.spec.concurrency
+    if rules is None or not view.serving or not _has_backlog(view):
+        return before
+    seen = WorkersState(view.now, len(view.serving), count_running(view), mean_response_seconds(view.serving))
+    if before is None or (before.place is not WorkerPlace.IN_PODS and view.now - before.at > MEMORY_SECONDS):
+        before = seen
+    fills_replicas = seen.running >= REACHED_LIMIT_SHARE * rules.perInstance * seen.replicas
+    if fills_replicas and before.place is not WorkerPlace.IN_PODS:  # workers in the pods would stay at the limit
+        return replace(seen, place=WorkerPlace.ELSEWHERE)
+    if seen.replicas <= before.replicas:  # `at` stays, so that a verdict expires
+        return replace(before, replicas=seen.replicas, running=seen.running, response_seconds=seen.response_seconds)
+    return _judge_step(view, before, seen)
+
+
+def _judge_step(view: ServiceView, before: WorkersState, seen: WorkersState) -> WorkersState:
+    """Return the verdict on added replicas, or the earlier state until they have served for long enough."""
+    growth = seen.replicas / before.replicas
+    served_seconds = seconds_with_more_than(view, before.replicas)
+    if before.place is not WorkerPlace.ELSEWHERE:
+        if has_risen_with_replicas(before.running, seen.running, growth):
+            return replace(seen, place=WorkerPlace.IN_PODS)
+        return replace(seen, place=WorkerPlace.ELSEWHERE) if served_seconds >= WORKER_START_SECONDS else before
+    if served_seconds < settling_seconds(view):
+        return before
+    # By Little's law, the throughputs are in the ratio of these products.
+    throughputs = (before.running * seen.response_seconds, seen.running * before.response_seconds)
+    return replace(seen, place=WorkerPlace.ELSEWHERE, has_failed=not has_risen_with_replicas(*throughputs, growth))
+
+
+def workers_floor(tick: Tick, state: WorkersState | None) -> Floor | None:
+    """Return the replicas that show whether the workers finish more with more of them."""
+    view = tick.view
+    if state is None or not (_has_backlog(view) and is_below_limit(view) and is_every_replica_busy(view)):
+        return None
+    may_help = state.place is WorkerPlace.ELSEWHERE and not state.has_failed and _are_replicas_overfilled(tick)
+    if state.place is not WorkerPlace.UNKNOWN and not may_help:
+        return None
+    replicas = state.replicas + max(int(STEP_SHARE * state.replicas), 1) + tick.load.lost_replicas
+    return Floor(replicas, Code.TryingWorkers(replicas=replicas, in_flight=state.running))
+
+
+def _has_backlog(view: ServiceView) -> bool:
+    """Return whether clearly more requests wait in the workers' queue than run."""
+    queue = known(view.service.queue)
+    return queue is not None and queue.depth > 2 * queue.in_flight
+
+
+def _are_replicas_overfilled(tick: Tick) -> bool:
+    """Return whether the replicas get several requests at once, and take clearly longer for them than usual."""
+    view, _, model = tick
+    usual_seconds = 0.0 if model.capacity is None else model.request_cost * model.capacity.fastest_seconds
+    has_settled = seconds_with_more_than(view, len(view.serving) - 1) >= settling_seconds(view)
+    is_slow = mean_response_seconds(view.serving) > OVERFILLED_SLOWDOWN * usual_seconds
+    return has_settled and is_slow and count_running(view) > len(view.serving)
