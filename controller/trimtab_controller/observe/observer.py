@@ -315,6 +315,7 @@ class Observer:
             gpu_quota=kube.gpu_quota,
             inactive_member_gpus=kube.inactive_member_gpus,
             scraped_every=metrics.scrape_seconds,
+            store_lag_seconds=metrics.store_lag_seconds,
             others=frozenset(instance.name for instance in instances if instance.pod in others),
             ready_pods=self.membership.count_ready(policy, kube, roster),
             fleet_quantiles=read_only(valid_fleet_quantiles(metrics, replicas)),
@@ -394,7 +395,8 @@ def build_instances(
         names |= instance_names(policy, roster, names)
     rules = policy.spec.instances
     instances = []
-    samples = classify_samples(queries, metrics, names, at)
+    read_at = at - metrics.store_lag_seconds
+    samples = classify_samples(queries, metrics, names, read_at)
     template = rules.endpoint
     selector = rules.selector
     key = rules.key
@@ -409,7 +411,7 @@ def build_instances(
             if pod is None and (roster or not isinstance(kube.pods, Unknown)):
                 continue
             endpoint = None
-        optional = fresh_optional_signals(policy, metrics, name, at)
+        optional = fresh_optional_signals(policy, metrics, name, read_at)
         instances.append(_build_instance(name, endpoint, pod, samples[name], optional))
     return tuple(instances)
 

@@ -118,7 +118,7 @@ class WarmStartLoader:
             history_queries.queries = {
                 column: query for column, query in history_queries.queries.items() if column in SEED_COLUMNS
             }
-            past = read_history(server, history_queries, since, until)
+            past = read_history(server, history_queries, since, until - history_queries.lag_seconds)
         if deadline.expired():
             raise TimedOut("Prometheus", f"a day of history takes longer than {LOAD_TIMEOUT_SECONDS:.0f} s")
         if retrier.down is not None:

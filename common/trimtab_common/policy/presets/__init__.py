@@ -44,6 +44,8 @@ class Preset:
         unseen_wait: where requests wait without any signal or scrape showing it, and what to do about that.
         cannot_show: by signal, what the server's metrics leave out, and what to do about that.
         may_push: whether each of the server's processes may push its own series instead of being scraped.
+        is_sidecar: whether a proxy before the server exports the metrics. Its timers include the server's socket,
+            and its scrapes do not wait there.
         former_rate: the query for `rate` up to release 0.11, if it counted other requests than today's.
     """
 
@@ -62,6 +64,7 @@ class Preset:
     unseen_wait: str = ""
     cannot_show: Mapping[Signal, str] = field(default_factory=dict)
     may_push: bool = False
+    is_sidecar: bool = False
     former_rate: str = ""
 
 
@@ -103,6 +106,7 @@ def load_preset(name: str) -> Preset:
         unseen_wait=raw.get("unseen_wait", ""),
         cannot_show=MappingProxyType({Signal(key): text for key, text in raw.get("cannot_show", {}).items()}),
         may_push=raw.get("may_push", False),
+        is_sidecar=raw.get("is_sidecar", False),
         former_rate=_expand(raw.get("former_rate", ""), raw),
     )
 

@@ -1,6 +1,7 @@
 summary: Istio or any server behind its sidecars
 source: istio.io reference/config/metrics
 metrics: :15020/stats/prometheus
+is_sidecar: true
 extends: [kubernetes]
 requires:
   - istio_requests_total

@@ -2,6 +2,7 @@ summary: 'Knative Serving''s queue-proxy, names before OpenTelemetry'
 source: 'knative/serving pkg/queue before OpenTelemetry; knative.dev, service metrics'
 port: 8012
 metrics: :9091/metrics
+is_sidecar: true
 extends: [kubernetes]
 requires:
   - revision_app_request_count

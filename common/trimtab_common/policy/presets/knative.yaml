@@ -2,6 +2,7 @@ summary: 'Knative Serving''s queue-proxy, OpenTelemetry names'
 source: 'knative docs, serving metrics; knative/serving pkg/queue; serving#16290'
 port: 8012
 metrics: :9091/metrics
+is_sidecar: true
 extends: [kubernetes]
 requires:
   - kn_serving_invocation_duration_seconds_count

@@ -298,6 +298,7 @@ def _fetch_history(
     queries = build_history_queries(
         retrier.server, policy, since, until, by_cpu=_scales_on_cpu(scaler), retrier=retrier
     )
+    until -= queries.lag_seconds
     parts = store.pieces(policy.key, queries.mark)
     for first, last in _split_by_utc_day(since, until):
         show_progress(policy.key, first - since, until - since)

@@ -87,7 +87,7 @@ def is_settled(view: ServiceView, state: ConcurrencyState, response_seconds: flo
     """Return whether the servers' rate window is free of requests that began under an earlier limit."""
     spec = view.policy.spec
     whole_ticks_seconds = response_seconds - response_seconds % spec.interval
-    return state.since is None or view.now - state.since >= spec.signals.window + whole_ticks_seconds
+    return state.since is None or view.service.metrics_at - state.since >= spec.signals.window + whole_ticks_seconds
 
 
 def _measure_workers(view: ServiceView, state: ConcurrencyState, limit: int) -> Measurement | None:

@@ -87,11 +87,11 @@ def update_ejections(view: ServiceView, before: Mapping[str, OutlierRecord]) -> 
                 can_eject = can_eject and _can_carry_load(fleet, ejected_names | {name}, spec.stated_slots or 1)
             if has_lasted and is_measured and len(ejected_names) < max_ejected and can_eject:
                 times = min(record.ejections + 1, MAX_EJECTION_MULTIPLE)
-                records[name] = replace(record, until=now + times * _ejection_seconds(spec), ejections=times)
+                records[name] = replace(record, until=now + times * _ejection_seconds(view), ejections=times)
                 ejected_names.add(name)
     if panic:
         # A shared outage stays in the metrics for a window. The last instance to show it is not an outlier.
-        records |= {name: replace(records[name], since=now + spec.signals.window) for name in failing}
+        records |= {name: replace(records[name], since=now + _shown_seconds(view)) for name in failing}
     else:
         records |= _ejected_by_clients(view, fleet, records)
     return ejections_in_force(view, records, panic=panic)
@@ -180,11 +180,17 @@ def _eject_after_seconds(spec: Spec) -> float:
     return 0.0 if spec.routing is None else spec.routing.ejectAfter
 
 
-def _ejection_seconds(spec: Spec) -> float:
+def _shown_seconds(view: ServiceView) -> float:
+    """Return for how long the metrics still show an error."""
+    return view.policy.spec.signals.window + view.service.store_lag_seconds
+
+
+def _ejection_seconds(view: ServiceView) -> float:
     """Return the length of a first ejection. It outlasts the rate window, so that the old errors have left the
     metrics.
     """
-    return max(_eject_after_seconds(spec), spec.signals.window + spec.interval)
+    spec = view.policy.spec
+    return max(_eject_after_seconds(spec), _shown_seconds(view) + spec.interval)
 
 
 def _is_ejected(record: OutlierRecord, now: float) -> bool:
@@ -215,7 +221,7 @@ def _update_record(member: Member, view: ServiceView, before: OutlierRecord | No
     elif fault is None and metrics.rate != 0.0 and _measure_fault(before, metrics, spec) is None:
         fault = before.fault  # a missing signal does not clear a fault
         by_rejections = before.by_rejections
-    if fault is None and (before.until is None or now - before.until > MAX_EJECTION_MULTIPLE * _ejection_seconds(spec)):
+    if fault is None and (before.until is None or now - before.until > MAX_EJECTION_MULTIPLE * _ejection_seconds(view)):
         return None
     # After an ejection has ended, a fault counts from now.
     is_new_fault = fault is not before.fault or (before.until is not None and before.since < before.until)

@@ -103,7 +103,7 @@ def warn_unrouted_pods(policy: LoadPolicy, metrics: PolicyMetrics, kube: KubeVie
         return None
     own = {pod_identity(policy, pod) for pod in own_pods}
     # Ignore deleted pods, whose series linger for a scrape interval or, in some stores, for minutes.
-    since = at - 1.5 * (metrics.scrape_seconds or DEFAULT_SCRAPE_INTERVAL_SECONDS)
+    since = at - metrics.store_lag_seconds - 1.5 * (metrics.scrape_seconds or DEFAULT_SCRAPE_INTERVAL_SECONDS)
     others = {
         name for name in metrics.names() if strip_port(name) not in own and (metrics.newest(name) or 0.0) >= since
     }

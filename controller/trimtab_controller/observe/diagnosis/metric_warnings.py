@@ -8,7 +8,11 @@ from math import inf
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.model.snapshot import ServiceSnapshot
 from trimtab_controller.model.state import retain_only
-from trimtab_controller.observe.diagnosis.misreadings import warn_counter_resets, warn_mean_above_quantile
+from trimtab_controller.observe.diagnosis.misreadings import (
+    warn_counter_resets,
+    warn_mean_above_quantile,
+    warn_store_lag,
+)
 from trimtab_controller.observe.diagnosis.unseen_wait import warn_unseen_wait
 from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics
 
@@ -34,6 +38,7 @@ class MetricWarnings:
             "unseen wait": warn_unseen_wait(policy, service, metrics.full_workers),
             "mean above quantile": warn_mean_above_quantile(policy, service),
             "counter resets": warn_counter_resets(policy, service, metrics.counter_resets),
+            "store lag": warn_store_lag(service),
         }
         warnings = {subject: text for subject, text in by_subject.items() if text is not None}
         self._current[policy.key] = [*warnings.values()]

@@ -127,3 +127,14 @@ def _resets_query(queries: Sequence[SignalQuery]) -> SignalQuery | None:
 def _lookback_seconds(policy: LoadPolicy) -> float:
     """Return the time over which a policy's resets are counted."""
     return RESET_WINDOWS * policy.spec.signals.window
+
+
+def warn_store_lag(service: ServiceSnapshot) -> str | None:
+    """Return a warning if the service's metrics are read in the past."""
+    if not service.store_lag_seconds:
+        return None
+    return (
+        f"{service.policy}: warning: samples reach Prometheus about {service.store_lag_seconds:.0f} s late, so "
+        "Trimtab reads them that far in the past and reacts that much later. If a collector or remote write "
+        "delivers them, shorten its batch interval"
+    )

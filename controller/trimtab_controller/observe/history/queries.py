@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
-from math import inf
+from math import ceil, inf
 
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import DependencyError, NotFound, Rejected, TimedOut, Unreachable
@@ -19,18 +19,32 @@ from trimtab_controller.observe.history.promql import PRESENCE_INTERVALS, Histor
 from trimtab_controller.observe.history.range_chunks import ChunkedQuery
 from trimtab_controller.observe.prometheus.client import SYSTEM, PartialAnswer, PrometheusServer, require_complete
 from trimtab_controller.observe.prometheus.pod_cgroups import find_unlabelled
-from trimtab_controller.observe.prometheus.promql import BatchedQuery, duration, matchers
+from trimtab_controller.observe.prometheus.promql import (
+    BatchedQuery,
+    ScrapeInfo,
+    batch_queries,
+    duration,
+    matchers,
+    signal_queries_for,
+)
 from trimtab_controller.observe.prometheus.query_runner import QueryRunner, ServerState
 from trimtab_controller.observe.prometheus.response import QueryResult
 from trimtab_controller.observe.prometheus.retry import Retrier
 from trimtab_controller.observe.prometheus.scrape_detection import (
     ScrapeProfile,
+    adapt_to_scraping,
     detect_scraping,
     duplicate_scrape_labels,
     preset_histograms,
 )
-from trimtab_controller.observe.prometheus.series_matching import SeriesLabels, label_reader
+from trimtab_controller.observe.prometheus.series_matching import (
+    PolicyMetrics,
+    SeriesLabels,
+    distribute_series,
+    label_reader,
+)
 from trimtab_controller.observe.prometheus.spelling import ORIGINAL_ONLY, Spelling, in_spellings, respell, spellings_of
+from trimtab_controller.observe.prometheus.store_lag import MAX_LAG_SECONDS, StoreLag, measure_store_lag
 
 HOUR = 60 * MINUTE
 DEFAULT_SCRAPE_SECONDS = MINUTE / SCRAPES_PER_WINDOW
@@ -44,6 +58,7 @@ class HistoryQueries:
         queries: a single-series PromQL query for each column.
         for_window: builds the same queries for a window of the given number of seconds.
         window: the minutes that one sample covers.
+        lag_seconds: how much of the period's end has not reached the store yet, in whole minutes.
         duplicate_check: PromQL that is 0 for an hour without duplicate scrapes; empty if that cannot be determined.
         without_deduplication: queries without deduplication, three times faster, for periods without duplicate scrapes.
         problems: messages about assumptions that had to be made.
@@ -56,6 +71,7 @@ class HistoryQueries:
     queries: Mapping[Column, str]
     for_window: Callable[[float], Mapping[Column, str]]
     window: int
+    lag_seconds: int = 0
     duplicate_check: str = ""
     without_deduplication: Mapping[Column, str] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
@@ -125,6 +141,7 @@ def build_history_queries(
         queries=queries_for_window(window_seconds),
         for_window=queries_across_gap,
         window=int(window_seconds) // MINUTE,
+        lag_seconds=min(_measure_missing_end(retrier, policy, scraped, until), until - since),
         duplicate_check=duplicate_check,
         without_deduplication=queries_for_window(window_seconds, scraped._replace(labels=())),
         problems=problems,
@@ -197,6 +214,23 @@ def _detect_scraping(retrier: Retrier, policy: LoadPolicy, times: Sequence[float
     is_pushed = any(profile.is_pushed for profile in profiles)
     profile = ScrapeProfile(scrape_seconds or DEFAULT_SCRAPE_SECONDS, labels, spellings=spellings, is_pushed=is_pushed)
     return profile, problems
+
+
+def _measure_missing_end(retrier: Retrier, policy: LoadPolicy, scraping: ScrapeProfile, until: int) -> int:
+    """Return the seconds before `until` that a late store does not cover yet, rounded up to whole minutes."""
+    now = retrier.server.clock.time()
+    if now - until >= MAX_LAG_SECONDS:
+        return 0
+    preset = None if policy.spec.signals.preset is None else load_preset(policy.spec.signals.preset)
+    ages = (query for query in signal_queries_for(policy, preset) if query.measurement is ScrapeInfo.NEWEST)
+    metrics = PolicyMetrics()
+    for batch in batch_queries(adapt_to_scraping(ages, scraping)):
+        distribute_series(batch, _RetryingRunner(retrier, now).rows(batch), {policy.key: metrics})
+    newest = metrics.values.get(ScrapeInfo.NEWEST, {})
+    scrape_seconds = scraping.scrape_seconds or DEFAULT_SCRAPE_SECONDS
+    # Whether the store is late or has stopped, the history ends with its samples.
+    lag = measure_store_lag(StoreLag(), newest, now, scrape_seconds=scrape_seconds, fresh_for_seconds=inf)
+    return MINUTE * ceil(max(until - (now - lag.seconds), 0.0) / MINUTE) if lag.seconds else 0
 
 
 def _first_required(preset: Preset, spellings: Sequence[Spelling]) -> list[str]:

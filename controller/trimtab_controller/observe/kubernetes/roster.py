@@ -106,13 +106,14 @@ def collect_evidence(policy: LoadPolicy, metrics: PolicyMetrics, published: Publ
     names = metrics.names()
     scraped = names - metrics.never_up()
     ranked = [name for name, weight in published.weights.items() if weight > 0.0] if published else []
+    read_at = at - metrics.store_lag_seconds
     return Evidence(
         has_answered=policy.spec.has_signals and metrics.problem is None,
         scraped={identify(name): metrics.labels.get(name, {}).get(MODEL_LABEL) for name in scraped},
         targets=frozenset(map(identify, names)),
         ranked=frozenset(map(identify, ranked)),
         ports=frozenset() if is_keyed_by_pod(policy) else _common_ports(scraped or ranked),
-        new_since=at - FIRST_SCRAPE_INTERVALS * (metrics.scrape_seconds or DEFAULT_SCRAPE_INTERVAL_SECONDS),
+        new_since=read_at - FIRST_SCRAPE_INTERVALS * (metrics.scrape_seconds or DEFAULT_SCRAPE_INTERVAL_SECONDS),
     )
 
 

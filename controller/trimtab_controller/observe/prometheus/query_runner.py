@@ -66,7 +66,8 @@ class QueryRunner:
 
     def run_all(self, batches: Iterable[BatchedQuery]) -> None:
         """Run batched queries and store the results in each policy's metrics. Recently failed queries run last."""
-        pending = sorted(batches, key=lambda batch: self.state.failed.get(batch.query, 0.0))
+        parts = (part for batch in batches for part in self._split_by_lag(batch))
+        pending = sorted(parts, key=lambda batch: self.state.failed.get(batch.query, 0.0))
         while pending:
             batch = pending.pop(0)
             if not self._run_and_distribute(batch):
@@ -98,7 +99,14 @@ class QueryRunner:
 
     def rows(self, batch: BatchedQuery) -> QueryResult[SeriesLabels]:
         """Run a batched query and return its series with parsed labels; raise `DependencyError` on failure."""
-        return self._guarded_call(lambda: self.server.read(batch.query, self.at, self.deadline, label_reader(batch)))
+        at = self.at - max(map(self._lag_seconds, batch.signal_queries))
+        return self._guarded_call(lambda: self.server.read(batch.query, at, self.deadline, label_reader(batch)))
+
+    def run_aside(self, batches: Iterable[BatchedQuery], results: dict[str, PolicyMetrics]) -> None:
+        """Run batched queries into other results, so that a failure is reported but leaves the policies' data whole."""
+        runner = QueryRunner(self.server, self.at, self.deadline, results, self.state, answered=True)
+        runner.run_all(batches)
+        self.problems += runner.problems
 
     def try_run(self, batch: BatchedQuery) -> QueryResult[SeriesLabels] | None:
         """Run a batched query; on failure, queue the error for `report_failures` and return None."""
@@ -124,6 +132,18 @@ class QueryRunner:
         if self.down is not None and not self.answered:
             self.problems.insert(0, Problem(self.down.system, self.down.message))
         return list(dict.fromkeys(self.problems))
+
+    def _lag_seconds(self, signal_query: SignalQuery) -> float:
+        """Return how far in the past a query is evaluated."""
+        metrics = self.metrics.get(signal_query.policy.key)
+        return 0.0 if metrics is None else metrics.store_lag_seconds
+
+    def _split_by_lag(self, batch: BatchedQuery) -> list[BatchedQuery]:
+        """Split a batch whose policies are read at different times, as those of two collectors may be."""
+        by_lag: dict[float, list[SignalQuery]] = {}
+        for signal_query in batch.signal_queries:
+            by_lag.setdefault(self._lag_seconds(signal_query), []).append(signal_query)
+        return [batch] if len(by_lag) == 1 else [part for group in by_lag.values() for part in batch_queries(group)]
 
     def _run_and_distribute(self, batch: BatchedQuery) -> bool:
         """Run a batched query and distribute its series to the policies, bisecting the batch if it is rejected.

@@ -23,6 +23,7 @@ from trimtab_controller.model.sample import (
     classify_sample,
     last_value,
 )
+from trimtab_controller.model.snapshot import PARTIAL_ANSWER
 from trimtab_controller.observe.prometheus.promql import (
     FLEET,
     LOOKBACK_SECONDS,
@@ -79,6 +80,7 @@ class PolicyMetrics:
         unlabelled: the instances whose kubelet exports no `container` label.
         addresses: the addresses of each instance that is scraped at more than one.
         scrape_seconds: the measured scrape interval in seconds, if known.
+        store_lag_seconds: how far in the past the policy's queries are evaluated.
         problem: why the results are missing or partial; None if they are complete.
         optional: each optional signal's valid values by instance name.
         fleet: the quantiles of the sum of all histograms that the selector matches.
@@ -97,6 +99,7 @@ class PolicyMetrics:
     unlabelled: frozenset[str] = frozenset()
     addresses: dict[str, tuple[str, ...]] = field(default_factory=dict)
     scrape_seconds: float | None = None
+    store_lag_seconds: float = 0.0
     problem: str | None = None
     optional: dict[Signal, Mapping[str, float]] = field(default_factory=dict)
     fleet: dict[Signal, float] = field(default_factory=dict)
@@ -207,7 +210,7 @@ def distribute_series(
         except Exception as error:  # noqa: BLE001 - malformed series must not affect other policies
             metrics.fail(signal_query.measurement, f"the series cannot be read ({type(error).__name__})")
         if result.warnings and metrics.problem is None:
-            metrics.problem = f"partial answer: {'; '.join(result.warnings)}"
+            metrics.problem = f"{PARTIAL_ANSWER}: {'; '.join(result.warnings)}"
 
 
 def found_metrics(batch: BatchedQuery, result: QueryResult[SeriesLabels]) -> dict[str, set[str]]:

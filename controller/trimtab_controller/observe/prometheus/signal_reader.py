@@ -41,6 +41,7 @@ from trimtab_controller.observe.prometheus.series_matching import (
     lacks_age,
 )
 from trimtab_controller.observe.prometheus.spelling import ORIGINAL_ONLY, respell, spellings_of
+from trimtab_controller.observe.prometheus.store_lag import StoreLag, measure_store_lag
 
 QueriesByPolicy = dict[str, tuple[SignalQuery, ...]]
 
@@ -62,6 +63,7 @@ class _PolicyCache:
     verified_gap: tuple[str, frozenset[Signal]] | None = None
     unlabelled: frozenset[str] = frozenset()
     unlabelled_expires_at: float = -math.inf
+    lag: StoreLag = field(default_factory=StoreLag)
 
     def refresh_queries(self, policy: LoadPolicy) -> tuple[SignalQuery, ...]:
         """Return the policy's queries adapted to the scrape profile, rebuilding them if either has changed."""
@@ -89,7 +91,9 @@ class SignalReader:
             self._batches = dict(queries), batch_queries(chain.from_iterable(queries.values()))
         for key, metrics in runner.metrics.items():
             metrics.scrape_seconds = self.scrape_seconds(key)
+            metrics.store_lag_seconds = self._policies[key].lag.seconds
         runner.run_all(self._batches[1])
+        self._measure_lags(runner, queries)
         return queries
 
     def fill_gaps(self, runner: QueryRunner, queries: QueriesByPolicy) -> None:
@@ -136,6 +140,29 @@ class SignalReader:
             ttl_seconds = DETECTION_RETRY_SECONDS if detected.scrape_seconds is None else DETECTION_TTL_SECONDS
             cache.scraping_expires_at = runner.at + ttl_seconds if runner.down is None else runner.at
 
+    def _measure_lags(self, runner: QueryRunner, queries: QueriesByPolicy) -> None:
+        """Update the lags for the next tick. A policy whose first reading shows a lag is read again at once."""
+        if runner.down is not None:
+            return
+        present = {key: PolicyMetrics() for key in queries if runner.metrics[key].store_lag_seconds}
+        runner.run_aside(batch_queries(_age_queries(queries, present)), present)
+        repeated: list[SignalQuery] = []
+        for key, policy_queries in queries.items():
+            cache = self._policies[key]
+            scrape_seconds = cache.scraping.scrape_seconds
+            if scrape_seconds is None:
+                continue
+            is_first = cache.lag.measured_at is None
+            newest = present.get(key, runner.metrics[key]).values.get(ScrapeInfo.NEWEST, {})
+            fresh_for_seconds = policy_queries[0].policy.spec.signals.freshFor
+            cache.lag = measure_store_lag(
+                cache.lag, newest, runner.at, scrape_seconds=scrape_seconds, fresh_for_seconds=fresh_for_seconds
+            )
+            if is_first and cache.lag.seconds:
+                runner.metrics[key] = PolicyMetrics(scrape_seconds=scrape_seconds, store_lag_seconds=cache.lag.seconds)
+                repeated += policy_queries
+        runner.run_all(batch_queries(repeated))
+
     def _verify_presets(self, runner: QueryRunner, queries: QueriesByPolicy) -> None:
         """Where a preset's signals are absent, look for its required metrics in every form, and record the missing."""
         gaps = {}
@@ -158,6 +185,8 @@ class SignalReader:
                 scraping, missing = _match_storage(preset, found, cache.scraping)
                 if scraping != cache.scraping:
                     runner.run_all(batch_queries(self._switch(runner, queries, key, scraping)))
+                    if cache.lag.measured_at is None:  # the former queries found no sample
+                        self._measure_lags(runner, {key: queries[key]})
                 runner.metrics[key].missing = missing
                 if not missing:
                     cache.verified_gap = gaps[key]

@@ -80,6 +80,7 @@ def test_preset_definitions_are_complete_and_consistent(name):
         "unseen_wait",
         "cannot_show",
         "may_push",
+        "is_sidecar",
         "former_rate",
         "fragments",
         "age",

@@ -18,6 +18,7 @@ from trimtab_controller.observe.prometheus.promql import (
     duration,
     last_seen_query,
     matcher,
+    optional_queries_for,
     quoted,
     regex_escaped,
     signal_queries_for,
@@ -229,3 +230,11 @@ def test_demand_signals_are_queried_only_for_policies_that_scale(policy, preset,
     made = policy(signals={"preset": preset}, **({"scaling": scaling} if scaling else {}))
     wanted = {want.measurement for want in signal_queries_for(made, load_preset(preset))}
     assert (Signal.TOKENS in wanted) is asked
+
+
+@pytest.mark.parametrize(
+    ("preset", "is_read"), [("fastapi", True), ("istio", False), ("knative", False), ("knative-legacy", False)]
+)
+def test_scrapes_of_a_sidecar_are_not_read(policy, preset, is_read):
+    queries = optional_queries_for(policy("m", signals={"preset": preset}), load_preset(preset))
+    assert any("scrape_duration_seconds" in query.template for query in queries) == is_read

@@ -64,4 +64,4 @@ def _is_recent(view: ServiceView, state: HitRateState) -> bool:
 
 def _settle_seconds(view: ServiceView) -> float:
     """Return how long a removal takes to show in the metrics."""
-    return max(SETTLE_SECONDS, 2.0 * view.policy.spec.signals.window)
+    return max(SETTLE_SECONDS, 2.0 * view.policy.spec.signals.window) + view.service.store_lag_seconds

@@ -39,9 +39,13 @@ def count_arrivals(view: ServiceView, load: Load, before: ArrivalsState | None) 
         counted = arrival_rps(before) * (now - before.at)
     unseen = 0.0 if view.admission is None else view.admission.unseen
     before = replace(current, total=before.total + (unseen if counted is None else counted))
-    if not view.trusted:
+    if view.trusted:
+        total, counters = _add_instances(view, before)
+    elif view.service.has_partial_answer and (served_rps := fsum(m.facts.rate or 0.0 for m in view.serving)):
+        # Rates are a lower bound, but a counter that lacks some series would seem to have been reset.
+        total, counters = before.total + served_rps * (now - before.at), {}
+    else:
         return before
-    total, counters = _add_instances(view, before)
     if counted is not None:
         total = before.total
     if counters and all(counter == NO_DATA for counter in counters.values()):

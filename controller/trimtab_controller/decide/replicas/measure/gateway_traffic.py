@@ -85,9 +85,10 @@ def needs_server_metrics(view: ServiceView) -> bool:
 def _is_bypassed(view: ServiceView, state: SlotsState) -> bool:
     """Return whether the servers count clearly more requests than the gateways have sent them."""
     window_seconds = view.policy.spec.signals.window
+    lag_seconds = 2.0 * window_seconds + view.service.store_lag_seconds  # of the servers' rates
     for windows in BYPASS_WINDOWS:
         span = traffic_history.span_of(state.spans, seconds=windows * window_seconds)
-        sent = _finished_within(state, span.seconds + 2.0 * window_seconds)  # the servers' rates lag
+        sent = _finished_within(state, span.seconds + lag_seconds)
         sent += state.reading.open_requests  # some servers count a request when it arrives
         if span.served > sent + BYPASS_DEVIATIONS * sqrt(sent + 1.0):
             return True

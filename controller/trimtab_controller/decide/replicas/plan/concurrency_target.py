@@ -10,7 +10,7 @@ from math import ceil, fsum
 
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.proposal import Move, TargetMove
-from trimtab_controller.decide.replicas.measure.load import Load
+from trimtab_controller.decide.replicas.measure.load import Load, settling_seconds
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import ReplicasState
@@ -75,7 +75,7 @@ def propose_requests_target(
         message = describe_holder(holder, hpa, hpa.name, view.policy.metadata.namespace)
         return move.keep(Code.Refused(message=message))
     if not move.fewer:
-        cooldown_seconds = max(rules.steps.every, warm_up_seconds + view.policy.spec.signals.window)
+        cooldown_seconds = max(rules.steps.every, warm_up_seconds + settling_seconds(view))
     elif current < low or rules.steps.lowerEvery < HASTY_SECONDS:
         cooldown_seconds = rules.steps.lowerEvery
     else:

@@ -161,7 +161,7 @@ def _lag_seconds(view: ServiceView) -> float:
     seconds = STANDBY_LAG_INTERVALS * spec.interval
     if view.hpa is not None and own_metric.reads_directly(view.hpa):
         return seconds
-    return seconds + (view.service.scraped_every or spec.signals.window)
+    return seconds + view.service.store_lag_seconds + (view.service.scraped_every or spec.signals.window)
 
 
 def _is_read_by_keda(view: ServiceView) -> bool:

@@ -186,7 +186,7 @@ def _plan_while_running(
         plan = _with_hold(plan, Code.MissingData(what=missing))
     if idle is None or rules.idleAfter is None or view.hpa is None or not keda_metric.may_sleep(view):
         return _keep_one_replica(plan), replace(state, idle=None)
-    idle_seconds = view.now - idle.since
+    idle_seconds = max(view.service.metrics_at - idle.since, 0.0)  # a late store does not show the rest yet
     unused = Code.Unused(seconds=idle_seconds)
     is_due = idle_seconds >= rules.idleAfter
     is_dispensable = plan.need is not None and (is_due or _may_sleep_early(view, rules, state, idle_seconds))

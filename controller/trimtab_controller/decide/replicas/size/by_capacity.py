@@ -302,4 +302,4 @@ def _missing_data(view: ServiceView, load: Load, arrivals: ArrivalsState) -> str
 def _is_new(member: Member, view: ServiceView) -> bool:
     """Return whether a replica became ready too recently to have a request rate."""
     ready_at = member.seen.ready_at if member.seen else None
-    return bool(ready_at and view.now - ready_at < 2.0 * view.policy.spec.signals.window)
+    return bool(ready_at and view.service.metrics_at - ready_at < 2.0 * view.policy.spec.signals.window)

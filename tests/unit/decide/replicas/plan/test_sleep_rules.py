@@ -57,6 +57,12 @@ def test_any_request_ends_the_idle_time(arguments, is_idle):
     assert state.idle == (IdleState(900, 1000) if is_idle else None)
 
 
+@table(("lag_seconds", "falls_asleep"), {"covered": (30, True), "not covered yet": (31, False)})
+def test_a_service_sleeps_only_once_a_late_store_covers_its_idle_time(lag_seconds, falls_asleep):
+    plan, _ = tick(idle=IdleState(370, 985), store_lag_seconds=lag_seconds)
+    assert plan.publish.asleep == falls_asleep
+
+
 @table(
     ("interval", "seen_at", "since"),
     {
