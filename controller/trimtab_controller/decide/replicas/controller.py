@@ -164,10 +164,11 @@ def _plan_blocked(
     obstacle: Reason | None,
     scheduled: Floor | None,
 ) -> tuple[Plan, ReplicasState]:
-    """Leave a blocked HPA alone, except to reset the minimum of a workload that has stayed at zero replicas."""
+    """Leave a blocked HPA alone, except to reset the minimum of a workload that sleeps or stays at zero."""
     # A short stay at zero is a restart, after which the load will be back.
     has_stayed_at_zero = state.zero_since is not None and view.now - state.zero_since >= STABILIZATION_SECONDS
-    if obstacle is None or obstacle.code is not Code.AtZero or view.hpa is None or not has_stayed_at_zero:
+    is_load_gone = has_stayed_at_zero or state.asleep is not None
+    if obstacle is None or obstacle.code is not Code.AtZero or view.hpa is None or not is_load_gone:
         return plan, state
     scheduled_replicas = 0 if scheduled is None else scheduled.replicas
     plan = hpa_plan.reset_minimum_at_zero(plan, view, rules, view.hpa, scheduled_replicas=scheduled_replicas)

@@ -90,14 +90,19 @@ def cold_start_ceiling(view: ServiceView, queued: int) -> int | None:
     Args:
         queued: the requests that wait in Redis.
     """
-    admission, concurrency = view.admission, view.policy.spec.concurrency
+    admission = view.admission
     if admission is None or not admission.is_cold:
         return None
     in_servers = fsum(member.facts.in_flight or 0.0 for member in view.serving)
     waiting = admission.level.waiting + queued
     requests = waiting + admission.recent.refused + max(admission.level.in_flight, in_servers)
-    slots = DEFAULT_SLOTS if concurrency is None else concurrency.perInstance
-    return max(ceil(requests / slots), len(view.serving), 1)
+    return max(ceil(requests / assumed_slots(view)), len(view.serving), 1)
+
+
+def assumed_slots(view: ServiceView) -> int:
+    """Return how many requests a replica that has not served yet is expected to take at once."""
+    concurrency = view.policy.spec.concurrency
+    return DEFAULT_SLOTS if concurrency is None else concurrency.perInstance
 
 
 def load_factor(view: ServiceView) -> float:

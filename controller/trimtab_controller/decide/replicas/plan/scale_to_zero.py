@@ -33,7 +33,14 @@ from trimtab_controller.decide.slo import list_instances
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Actuator, Change, HpaWrite, Plan, ScaleWrite
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import IdleState, ReplicasState, RequestCount, SleepRecord
+from trimtab_controller.model.replicas_state import (
+    CrashState,
+    IdleState,
+    RecentDemandState,
+    ReplicasState,
+    RequestCount,
+    SleepRecord,
+)
 from trimtab_controller.model.snapshot import HpaView, Known, Unknown, known
 from trimtab_controller.scaler import sleep_marks
 from trimtab_controller.scaler.parse import ASLEEP
@@ -84,6 +91,8 @@ def _plan_life_cycle(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
         record = _current_record(view, rules, previous)
         if hpa is not None or record is not None:
             plan = _plan_at_zero(plan, view, rules, state, scheduled, record=record)
+        if record is not None or rules.scaler != HPA:  # what the load needed before the sleep must not size the wake
+            state = replace(state, recent_demand=RecentDemandState(), crashes=CrashState())
         return plan, replace(state, idle=None, request_count=None, asleep=_record_to_keep(plan, view, record, previous))
     if hpa is None:
         return plan, replace(state, idle=None)
@@ -232,8 +241,8 @@ def _fall_asleep(
         obstacle = obstacle or (Code.Paused(why=pause.why) if pause.lowering else None)
         return _with_hold(_keep_one_replica(plan), unused.and_(obstacle)), 0
     plan = _announce_asleep(replace(plan, changes=_hpa_changes(plan), breakdown=None), view, rules, state)
-    if hpa.scaler != HPA and may_write:
-        plan = _lower_keda_minimum(plan, view, hpa, rules, unused)
+    if may_write:
+        plan = _reset_minimum(plan, view, hpa, rules, unused)
     notice_seconds = min(MIN_NOTICE_SECONDS, view.policy.spec.interval / 2.0)
     is_too_soon = idle.announced_ticks == 1 and view.now - idle.seen_at < notice_seconds
     if not idle.announced_ticks or is_too_soon:
@@ -254,9 +263,12 @@ def _may_sleep_early(view: ServiceView, rules: Scaling, state: ReplicasState, id
     return idle_seconds >= (DEFAULT_WARM_UP_SECONDS if startup_seconds is None else startup_seconds)
 
 
-def _lower_keda_minimum(plan: Plan, view: ServiceView, scaled_object: HpaView, rules: Scaling, reason: Reason) -> Plan:
-    """Reset a raised minReplicaCount in one write and hold it, as KEDA scales to zero only from a minimum of 0."""
-    before = scaled_object.spec
+def _reset_minimum(plan: Plan, view: ServiceView, hpa: HpaView, rules: Scaling, reason: Reason) -> Plan:
+    """Reset a raised minimum in one write, and hold it.
+
+    An HPA would restart the workload with that many replicas, and KEDA scales to zero only from a minimum of 0.
+    """
+    before = hpa.spec
     minimum = min(before.min_replicas, rules.min.floor)
     changes = tuple(change for change in plan.changes if change.actuator is not Actuator.HPA)
     holds = tuple(hold for hold in plan.holds if hold.field != MIN)

@@ -7,6 +7,7 @@ from support.decide.decide_world import hold, hpa, instance, policy, published, 
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.replicas_state import CrashEpisode, CrashState, RecentDemandState, ReplicasState
 from trimtab_controller.model.sample import Absent
 from trimtab_controller.model.snapshot import Callers, Known, Unknown
 from trimtab_controller.model.state import PolicyState
@@ -247,3 +248,36 @@ def test_a_failed_read_neither_ends_nor_begins_a_cold_start(unread, is_ready):
     service = quiet(rows=[instance("a", ready=is_ready)], ready_pods=None, **{unread: Unknown("timeout")})
     plan, _ = decide(rules(), service, PolicyState())
     assert plan.publish.asleep is not is_ready
+
+
+def test_a_raised_minimum_is_reset_before_the_replicas_stop():
+    plans, _ = play(lambda _: quiet(hpa=hpa(4, 4), scale=scale(4)), 60.0, of=rules(idleAfter="30s"))
+    assert plans[stopped(plans)[0] - 1].hpa.after.min_replicas == 1
+
+
+def test_a_minimum_that_is_still_raised_during_a_sleep_is_reset_at_once():
+    plans, _ = play(lambda _: asleep(hpa=hpa(4, 4, annotations=MARK)), INTERVAL)
+    assert plans[-1].hpa.after.min_replicas == 1
+
+
+@pytest.mark.parametrize(
+    "before",
+    [
+        pytest.param({"crashes": CrashState(episode=CrashEpisode(990.0, 2, 1.0))}, id="crashes"),
+        pytest.param({"recent_demand": RecentDemandState(stabilized_replicas=4, raised_at=990.0)}, id="a recent peak"),
+    ],
+)
+def test_one_request_wakes_one_replica_whatever_was_needed_before_the_sleep(before):
+    memory = PolicyState(replicas=ReplicasState(sampled=True, **before))
+    (wake,), memory = play(lambda _: asleep(queue=queue(1)), 0.0, memory=memory)
+    plans, _ = play(lambda _: quiet(queue=queue(0, 1)), 30.0, memory=memory, start=INTERVAL)
+    assert wake.scale.after == 1
+    assert {plan.desired_replicas for plan in plans} == {1}
+    assert not any(plan.hpa and plan.hpa.after.min_replicas > 1 for plan in plans)
+
+
+@pytest.mark.parametrize(("waiting", "grows"), [(1, False), (5, False), (6, True)])
+def test_a_cold_start_adds_replicas_only_for_requests_that_the_first_cannot_take(waiting, grows):
+    _, memory = play(lambda _: quiet(), 0.0)
+    plans, _ = play(lambda _: quiet(rows=[], ready_pods=0, queue=queue(waiting)), 45.0, memory=memory, start=INTERVAL)
+    assert any(plan.hpa and plan.hpa.after.min_replicas > 1 for plan in plans) == grows

@@ -90,8 +90,8 @@ def test_missing_data_is_named_and_prevents_sleep(arguments, what):
 
 def test_falling_asleep_drops_the_other_changes_and_publishes_a_limit_of_zero():
     changes = (Change("limit", 5, 6, Code.NoneReady()), Change("minReplicas", 2, 1, Code.NoneReady(), 1, Actuator.HPA))
-    plan, _ = tick(plan=replace(PLAN, changes=changes), idle=IdleState(400, 985))
-    assert plan.changes == changes[1:]
+    plan, _ = tick(plan=replace(PLAN, changes=changes), idle=IdleState(400, 985), hpa=hpa(2, 4))
+    assert [(change.field, change.after) for change in plan.changes] == [("minReplicas", 1)]
     assert (plan.publish.limit, plan.publish.limit_carried, plan.desired_replicas) == (0, False, 1)
 
 
