@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
-from pydantic import AfterValidator, Field, model_validator
+from pydantic import AfterValidator, Field, PrivateAttr, model_validator
 
 from trimtab_common.policy.base import (
     DNS_NAME,
@@ -105,7 +105,8 @@ class Scaling(Section):
         2,
         description="Baseline minReplicas. Schedules, demand and overload raise it, "
         "up to maxReplicas or the range's `to`. "
-        "0 needs idleAfter, and means 1 while the service is in use. If omitted, an existing HPA keeps its own.",
+        "0 needs idleAfter, and means 1 while the service is in use. If omitted, an existing HPA's own minimum is "
+        "the baseline. That is raised only if the policy states a latency target, and omits `demand`.",
     )
     maxReplicas: NumberOrRange = Field(
         10,
@@ -155,6 +156,28 @@ class Scaling(Section):
         None, description="Share a GpuPool's GPUs with other models. `gpuPool: NAME` is short for `{name: NAME}`."
     )
 
+    _has_objective: bool = PrivateAttr(False)
+
+    def with_objective(self, *, is_stated: bool) -> Scaling:
+        """Return the section for a policy that states, or does not state, what the replicas are to achieve."""
+        scaling = self.model_copy()
+        scaling._has_objective = is_stated  # noqa: SLF001 - its own copy
+        return scaling
+
+    @property
+    def inherits_minimum(self) -> bool:
+        """Whether an existing HPA's own minimum stands in for `minReplicas`, so that load raises it.
+
+        A ScaledObject is left alone, since its triggers can read `trimtab_desired_replicas` instead.
+        """
+        is_omitted = self.model_fields_set.isdisjoint(("minReplicas", "demand"))
+        return self._has_objective and is_omitted and self.scaler == HPA
+
+    @property
+    def manages_minimum(self) -> bool:
+        """Whether Trimtab may move the minimum of an existing autoscaler."""
+        return "minReplicas" in self.model_fields_set or self.inherits_minimum
+
     @property
     def scaler(self) -> ScalerKind:
         """The kind of autoscaler whose bounds are adjusted, such as an HPA or a ScaledObject."""
@@ -168,7 +191,8 @@ class Scaling(Section):
     @property
     def handed_over(self) -> frozenset[str]:
         """Return the fields that Trimtab may move on an existing autoscaler. A GPU pool acts through maxReplicas."""
-        return self.named_fields | {"maxReplicas"} if self.gpuPool else self.named_fields
+        fields = self.named_fields | {"minReplicas"} if self.inherits_minimum else self.named_fields
+        return fields | {"maxReplicas"} if self.gpuPool else fields
 
     @property
     def min(self) -> Bound:
@@ -234,7 +258,7 @@ class Scaling(Section):
 
     @model_validator(mode="after")
     def _check_min_is_managed(self) -> Scaling:
-        """Require an explicit minReplicas with `schedules` or `demand`; otherwise the HPA keeps its own."""
+        """Require an explicit minReplicas with `schedules` or `demand`; they raise a stated baseline."""
         raises = "schedules" if self.schedules else "demand" if self.demand is not None else None
         if raises is not None and "minReplicas" not in self.model_fields_set:
             raise ValueError(f"{raises} can only raise a minReplicas that is given: add it, such as `minReplicas: 2`")

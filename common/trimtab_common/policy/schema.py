@@ -246,7 +246,7 @@ class Spec(Section):
     )
     scaling: Annotated[Scaling | None, WithDefaults] = Field(
         None,
-        description="Manage the workload's autoscaler. Disabled if omitted. An existing HPA keeps the bounds and "
+        description="Manage the workload's autoscaler. Disabled if omitted. An existing HPA supplies the bounds and "
         "targets that the policy omits; their defaults apply only to an HPA that Trimtab creates.",
     )
     _role: Role | None = PrivateAttr(None)
@@ -296,7 +296,13 @@ class Spec(Section):
         if self._role is Role.PREFILL and slo.itl is not None:
             stated = {name: getattr(slo, name) for name in slo.model_fields_set - {"itl"}}
             slo = assume_llm_targets(Slo.model_construct(**stated), self.measured_signals - {Signal.ITL})
-        return self.model_copy(update={"slo": slo})
+        if self.scaling is None:
+            return self.model_copy(update={"slo": slo})
+        return self.model_copy(update={"slo": slo, "scaling": self._scaling_with_objective(slo)})
+
+    def _scaling_with_objective(self, slo: Slo) -> Scaling | None:
+        """Return the `scaling` section, which knows whether the other sections give it something to scale for."""
+        return self.scaling and self.scaling.with_objective(is_stated=slo.sets_latency_target)
 
     @property
     def cpu_ignores_load(self) -> bool:
@@ -391,6 +397,12 @@ class Spec(Section):
         """Give an LLM without a latency target the assumed ones, so that every reader of `slo` uses them."""
         if self.is_llm:
             object.__setattr__(self, "slo", assume_llm_targets(self.slo, self.measured_signals))  # the model is frozen
+        return self
+
+    @model_validator(mode="after")
+    def _pass_objective_to_scaling(self) -> Spec:
+        """Complete `scaling`, which the writers of the HPA get without the rest of the policy."""
+        object.__setattr__(self, "scaling", self._scaling_with_objective(self.slo))  # the model is frozen
         return self
 
 

@@ -314,6 +314,18 @@ def original_values(view: HpaView) -> Mapping[str, Any]:
     return dict(zip(FIELDS, (low, high, targets), strict=True))
 
 
+def has_original_value(view: HpaView, field: str) -> bool:
+    """Return whether `trimtab/original` still has the owner's choice for a field, as no other manager has set it."""
+    return bool(original_values(view)) and (owns(view, field) or not field_managers(view, field))
+
+
+def owners_minimum(view: HpaView) -> int:
+    """Return the minReplicas that the object's owner last chose, whatever Trimtab has raised it to."""
+    if has_original_value(view, "minReplicas"):
+        return int(original_values(view)["minReplicas"])
+    return view.spec.min_replicas
+
+
 def max_without_gpu_pool(view: HpaView) -> int | None:
     """Return the maxReplicas that replaces a GPU pool's grant; None if the object is not marked as having one."""
     text = view.annotations.get(OWN_MAX, "")

@@ -21,8 +21,8 @@ from trimtab_controller.scaler.parse import (
     blocking_owner,
     field_managers,
     field_values,
+    has_original_value,
     original_values,
-    owns,
     policy_annotation,
 )
 from trimtab_controller.scaler.spelling import AS_WRITTEN, live_spellings, original_spellings
@@ -156,7 +156,7 @@ def _original_annotation(live: HpaView) -> str:
     since.
     """
     before = original_values(live)
-    kept = [field for field in before if owns(live, field) or not field_managers(live, field)]
+    kept = [field for field in before if has_original_value(live, field)]
     is_copy = all(entry.manager != MANAGER for entry in live.managed_fields)
     if before and is_copy and OWN_MAX in live.annotations:  # restored from a backup, with a grant as its maximum
         kept.append("maxReplicas")

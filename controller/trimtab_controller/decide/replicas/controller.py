@@ -108,6 +108,7 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
     is_held_by_manager = (
         obstacle is not None
         and state.own_min is not None
+        and preconditions.may_take_minimum(view, state.own_min)
         and preconditions.is_only_held_by_manager(rules, view, sampled=state.sampled)
     )
     if view.scale is None or (obstacle is not None and not is_held_by_manager):

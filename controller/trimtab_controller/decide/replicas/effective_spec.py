@@ -1,7 +1,8 @@
 """Combine the policy's scaling rules with the HPA that exists.
 
 The policy's defaults (2 to 10 replicas, and `default_targets`) apply only to an HPA that Trimtab creates. An adopted
-HPA keeps every bound and target that the policy does not name, and gains no metric.
+HPA keeps every bound and target that the policy does not name, and gains no metric. With a latency target, its
+own minimum is the floor from which load raises it.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from trimtab_controller.decide.replicas.default_targets import default_targets
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.parse import original_values
+from trimtab_controller.scaler.parse import original_values, owners_minimum
 
 ADMISSION_STEPS = Steps.model_validate({"replicas": 4, "percent": 50, "every": "15s"})
 """The default with admission control. It caps the autoscaler's own metric, so the bounds must rise quickly."""
@@ -76,7 +77,7 @@ def _with_bounds_and_demand(rules: Scaling, hpa: HpaView | None, spec: Spec) -> 
     """Return the rules, completed with the bounds of the existing HPA and the default for `demand`."""
     named, created = rules.model_fields_set, hpa is None or hpa.created
     overrides: dict[str, Any] = {}
-    if spec.has_demand_by_default and (created or "minReplicas" in named):
+    if spec.has_demand_by_default and (created or rules.manages_minimum):
         overrides["demand"] = Demand()
     if hpa is not None and not created:
         overrides |= {
@@ -85,6 +86,10 @@ def _with_bounds_and_demand(rules: Scaling, hpa: HpaView | None, spec: Spec) -> 
         }
         if rules.gpuPool is not None:
             overrides["maxReplicas"] = _fixed_range(_maximum_before_pool(rules, hpa))
+        if rules.inherits_minimum:
+            floor = owners_minimum(hpa)
+            ceiling = rules.max.ceiling if "maxReplicas" in named else overrides["maxReplicas"].to
+            overrides["minReplicas"] = ReplicaRange.model_construct(from_=floor, to=max(floor, ceiling))
     overrides = {field: rule for field, rule in overrides.items() if field not in named}
     if hpa is not None and hpa.idle_min_replicas is not None and "minReplicas" not in overrides:
         scales_to_zero = hpa.idle_min_replicas == 0
@@ -96,7 +101,7 @@ def _with_bounds_and_demand(rules: Scaling, hpa: HpaView | None, spec: Spec) -> 
 def why_minimum_is_not_managed(view: ServiceView) -> Reason | None:
     """Return a reason if an adopted HPA keeps its own minReplicas, because the policy sets none."""
     stated = view.policy.spec.scaling
-    if stated is None or view.hpa is None or view.hpa.created or "minReplicas" in stated.model_fields_set:
+    if stated is None or view.hpa is None or view.hpa.created or stated.manages_minimum:
         return None
     return Code.MinimumNotManaged(what=stated.scaler.word)
 

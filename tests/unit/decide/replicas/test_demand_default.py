@@ -6,11 +6,12 @@ from support.decide.rule_world import MAX_REPLICAS, SCALING, Controller, fleet, 
 
 from trimtab_common.signals import Signal
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.snapshot import ResourceTarget
+from trimtab_controller.model.snapshot import FieldOwner, ManagedFieldsEntry, ResourceTarget
 
 TARGET = {"latency": "2s"}
 CPU_ONLY = (ResourceTarget("cpu", 70),)
 WITHOUT_MINIMUM = {key: SCALING[key] for key in SCALING.keys() - {"minReplicas"}}
+UNMANAGED = WITHOUT_MINIMUM | {"demand": None}
 QUERY = {"query": "sum by (pod) (metric)"}
 TOKEN_SIGNALS = {Signal.TTFT: 0.1, Signal.ITL: 0.01, Signal.TOKENS: 1000.0}
 
@@ -53,7 +54,8 @@ def test_demand_is_the_default_with_a_latency_target_and_the_signals_for_it(spec
     ("scaling", "created", "expected"),
     [
         pytest.param(SCALING, False, True, id="adopted, and the policy sets minReplicas"),
-        pytest.param(WITHOUT_MINIMUM, False, False, id="adopted, and the policy sets none"),
+        pytest.param(WITHOUT_MINIMUM, False, True, id="adopted, and the policy sets none"),
+        pytest.param(UNMANAGED, False, False, id="the same with demand turned off"),
         pytest.param(WITHOUT_MINIMUM, True, True, id="created by Trimtab"),
     ],
 )
@@ -63,7 +65,7 @@ def test_demand_moves_only_a_minimum_that_trimtab_manages(scaling, created, expe
 
 @pytest.mark.parametrize("cpu", [0.1, 0.95], ids=["servers look idle", "servers look busy"])
 def test_a_violation_leaves_an_adopted_minimum_alone_and_says_why(cpu):
-    controller = Controller(policy(slo=TARGET, scaling=WITHOUT_MINIMUM))
+    controller = Controller(policy(slo=TARGET, scaling=UNMANAGED))
     plan = controller.show(fleet(100.0, 8.0, cpu=cpu))
     assert not any(map(raised_minimum, controller.plans))
     assert Code.MinimumNotManaged in reasons(plan)
@@ -76,7 +78,7 @@ def test_a_violation_leaves_an_adopted_minimum_alone_and_says_why(cpu):
         pytest.param({"slo": TARGET, "scaling": SCALING | {"maxReplicas": 4}}, True, id="a latency target"),
         pytest.param({"scaling": SCALING | {"maxReplicas": 4, "demand": {}}}, True, id="demand is asked for"),
         pytest.param({"scaling": SCALING | {"maxReplicas": 4}}, False, id="neither"),
-        pytest.param({"slo": TARGET, "scaling": WITHOUT_MINIMUM}, False, id="an adopted minimum"),
+        pytest.param({"slo": TARGET, "scaling": UNMANAGED}, False, id="an adopted minimum"),
     ],
 )
 def test_slow_servers_that_look_idle_are_an_overload_where_a_trial_finds_no_room(spec, is_overloaded):
@@ -107,7 +109,7 @@ def test_a_managed_minimum_at_its_ceiling_blames_the_maximum(scaling, created):
 
 
 def test_an_overload_at_an_adopted_minimum_does_not_blame_the_maximum():
-    plan = Controller(policy(slo=TARGET, scaling=WITHOUT_MINIMUM)).show(fleet(100.0, 8.0, cpu=0.95))
+    plan = Controller(policy(slo=TARGET, scaling=UNMANAGED)).show(fleet(100.0, 8.0, cpu=0.95))
     assert "the policy sets no scaling.minReplicas" in str(plan.overload.reason)
 
 
@@ -126,7 +128,7 @@ def test_the_default_latency_target_starts_no_trial(scaling, cpu, is_raised):
 
 
 @pytest.mark.parametrize(
-    "rules", [policy(scaling=SCALING), policy(slo=TARGET, scaling=WITHOUT_MINIMUM)], ids=["target", "minimum"]
+    "rules", [policy(scaling=SCALING), policy(slo=TARGET, scaling=UNMANAGED)], ids=["target", "minimum"]
 )
 def test_a_healthy_fleet_is_not_told_what_its_policy_omits(rules):
     plan = Controller(rules).show(fleet(100.0, 0.1, size=8, cpu=0.1), hpa=hpa(2, MAX_REPLICAS))
@@ -139,3 +141,39 @@ def test_a_created_hpa_keeps_its_cpu_target_when_demand_raises_its_minimum():
     )
     assert Code.Demand in reasons(plan)
     assert plan.hpa.after.targets == CPU_ONLY
+
+
+def raised_hpa(minimum, manager="trimtab", **fields):
+    """Return an HPA that was adopted with a minimum of 3, and whose present minimum this manager has set."""
+    entry = ManagedFieldsEntry(manager, applies=True, fields=frozenset({"minReplicas"}))
+    annotations = {"trimtab/original": f'{{"minReplicas": 3, "maxReplicas": {MAX_REPLICAS}}}'}
+    return hpa(minimum, MAX_REPLICAS, annotations=annotations, managed_fields=(entry,), **fields)
+
+
+@pytest.mark.parametrize(("manager", "floor"), [("trimtab", 3), ("helm", 8)])
+def test_an_inherited_minimum_falls_to_the_last_value_of_its_owner(manager, floor):
+    controller = Controller(policy(slo=TARGET, scaling=WITHOUT_MINIMUM))
+    plan = controller.show(fleet(0.0, size=8), 12, hpa=raised_hpa(8, manager))
+    assert (8 if plan.hpa is None else plan.hpa.after.min_replicas) == floor
+
+
+@pytest.mark.parametrize(("own_minimum", "is_raised"), [(3, False), (5, True)], ids=["never raised", "raised before"])
+def test_an_inherited_minimum_is_taken_from_another_tool_only_after_a_hand_over(own_minimum, is_raised):
+    controller = Controller(policy(slo=TARGET, scaling=WITHOUT_MINIMUM))
+    controller.tick(fleet(100.0, 0.1, size=8), hpa=raised_hpa(own_minimum))
+    held = raised_hpa(3, "argocd", holder=FieldOwner("argocd", "minReplicas", "today", by_hand=False))
+    assert (raised_minimum(controller.show(fleet(100.0, 0.1, size=8), 2, hpa=held)) is not None) == is_raised
+
+
+@pytest.mark.parametrize(
+    ("slo", "scaling", "expected"),
+    [
+        pytest.param(TARGET, {}, True, id="a latency target"),
+        pytest.param({}, {}, False, id="an assumed target"),
+        pytest.param(TARGET, {"demand": None}, False, id="demand is turned off"),
+        pytest.param(TARGET, {"scaleTargetRef": {"kind": "ScaledObject", "name": "m"}}, False, id="KEDA"),
+    ],
+)
+def test_an_omitted_minimum_is_handed_over_only_for_a_stated_target(slo, scaling, expected):
+    rules = policy(slo=slo, signals={"preset": "vllm"}, scaling=WITHOUT_MINIMUM | scaling)
+    assert ("minReplicas" in rules.spec.scaling.handed_over) == expected

@@ -15,7 +15,15 @@ from trimtab_controller.model.sample import Absent
 from trimtab_controller.model.snapshot import HpaView, Known, NotAsked, ServiceSnapshot, Unknown, known
 from trimtab_controller.scaler import replica_conflict
 from trimtab_controller.scaler.advice import annotate_command
-from trimtab_controller.scaler.parse import ADOPT, MANAGER, ORIGINAL, POLICY, field_values, original_values
+from trimtab_controller.scaler.parse import (
+    ADOPT,
+    MANAGER,
+    ORIGINAL,
+    POLICY,
+    blocking_owner,
+    field_values,
+    original_values,
+)
 from trimtab_controller.scaler.patch import describe_spec
 from trimtab_controller.scaler.replica_conflict import RESETS_TO_REPORT, Resets
 from trimtab_controller.scaler.write_checks import AMBIGUOUS, describe_condition, ownership_objection
@@ -69,6 +77,17 @@ def is_only_held_by_manager(rules: Scaling, view: ServiceView, *, sampled: bool)
     if scale and not scale.control.owner and not replica_conflict.is_overridden(view.hpa, scale.spec_replicas):
         codes.add(Code.ReplicasReset)
     return all(why.code in codes for why in _obstacles(rules, unheld, sampled=sampled))
+
+
+def may_take_minimum(view: ServiceView, own_minimum: int) -> bool:
+    """Return whether a held minimum may be raised. One that the policy does not name needs a hand-over first.
+
+    An HPA can be adopted without its minimum, so only an earlier raise shows that the minimum was handed over.
+    """
+    stated, hpa = view.policy.spec.scaling, view.hpa
+    if stated is None or hpa is None or not stated.inherits_minimum or hpa.created:
+        return True
+    return blocking_owner(hpa, ("minReplicas",)) is None or own_minimum > hpa.spec.min_replicas
 
 
 def why_replicas_are_contested(rules: Scaling, service: ServiceSnapshot) -> Reason | None:
