@@ -15,7 +15,8 @@ spec:
     preset: fastapi
   slo: {latency: 500ms, quantile: 0.95, errors: 1%}
   routing: {}                         # publish load balancing weights; remove the section to disable them
-  concurrency: {queue: model_requests, perInstance: 5, min: 1, max: 200}
+  concurrency: {queue: model_requests, perInstance: 5, min: 1, max: 200}   # Trimtab's own queue
+  # backlog: {list: model_requests}   # scale for a plain Redis list that your own workers read
   # admission: {maxWait: 300ms}       # the gateway holds requests above the limit, and answers 429 after this long; {} derives that from the SLO
   scaling:
     scaleTargetRef: {kind: Deployment, name: model-service}   # Trimtab manages its HPA, or creates one

@@ -50,6 +50,7 @@ from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.tick import TickReport
 from trimtab_controller.observe.bullmq import BullMqReader
 from trimtab_controller.observe.observer import Observer
+from trimtab_controller.observe.plain_list import PlainListReader
 from trimtab_controller.observe.queues import inspect_queues
 from trimtab_controller.observe.redis import policies_with_waiting_requests
 from trimtab_controller.report.health import Health
@@ -483,11 +484,18 @@ def _connect_limiter_redis(settings: Settings, closing: contextlib.ExitStack) ->
 def _create_wake_check(
     settings: Settings, redis: Redis, closing: contextlib.ExitStack, clock: Clock
 ) -> Callable[[Sequence[LoadPolicy]], set[str]]:
-    """Return a function that finds the policies with waiting requests or BullMQ jobs, within the limiter's timeout."""
+    """Return a function that finds the policies with work in any queue, within the limiter's timeout."""
     patience = min(settings.redis_timeout_seconds, LIMIT_REDIS_SECONDS)
-    bullmq = BullMqReader(replace(settings, redis_timeout_seconds=patience), redis, clock)
-    closing.callback(bullmq.close)
-    return lambda policies: policies_with_waiting_requests(redis, policies) | bullmq.with_waiting_jobs(policies)
+    impatient = replace(settings, redis_timeout_seconds=patience)
+    readers = (BullMqReader(impatient, redis, clock), PlainListReader(impatient, redis, clock))
+    for reader in readers:
+        closing.callback(reader.close)
+
+    def find_waiting(policies: Sequence[LoadPolicy]) -> set[str]:
+        external = (reader.with_waiting_jobs(policies) for reader in readers)
+        return policies_with_waiting_requests(redis, policies).union(*external)
+
+    return find_waiting
 
 
 def _create_leader(settings: Settings, kube: KubeApi | None, changed: Callable[[], None], clock: Clock) -> Leader:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import cached_property
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, WithJsonSchema, model_validator
 
@@ -116,26 +116,39 @@ class Slo(Section):
         return max(self.errors, 1.0 - self.quantile)
 
 
-class Output(Section):
-    """An existing external queue to which the concurrency limit is also applied."""
+class ExternalRedis(Section):
+    """Where an existing queue is stored."""
 
-    kind: Literal["bullmq"] = Field(description="The type of queue.")
-    queue: Annotated[str, Field(min_length=1, max_length=200, pattern=QUEUE_NAME)] = Field(
-        description="Name of the BullMQ queue."
-    )
     url: Annotated[str, AfterValidator(validate_broker_url)] | None = Field(
         None, description="The queue's Redis URL, without a password. Default: the controller's Redis."
     )
     urlFile: Annotated[str, Field(min_length=1)] | None = Field(
         None, description="File with the URL, for one that contains a password. Reread in each tick."
     )
-    prefix: Annotated[str, Field(min_length=1, max_length=200)] = Field(
-        "bull", description="BullMQ's key prefix, including its braces in a Redis Cluster."
-    )
 
     @model_validator(mode="after")
-    def _check_single_url(self) -> Output:
+    def _check_single_url(self) -> Self:
         """Reject a section that sets both `url` and `urlFile`."""
         if self.url is not None and self.urlFile is not None:
             raise ValueError("give url or urlFile, not both")
         return self
+
+
+class Backlog(ExternalRedis):
+    """A plain Redis list whose items wait for the service, as with Celery. Trimtab only reads its length."""
+
+    list: Annotated[str, Field(min_length=1, max_length=200, pattern=r"^[^\x00-\x1f\x7f]+$")] = Field(
+        description="The list's key, such as `celery`."
+    )
+
+
+class Output(ExternalRedis):
+    """An existing external queue to which the concurrency limit is also applied."""
+
+    kind: Literal["bullmq"] = Field(description="The type of queue.")
+    queue: Annotated[str, Field(min_length=1, max_length=200, pattern=QUEUE_NAME)] = Field(
+        description="Name of the BullMQ queue."
+    )
+    prefix: Annotated[str, Field(min_length=1, max_length=200)] = Field(
+        "bull", description="BullMQ's key prefix, including its braces in a Redis Cluster."
+    )

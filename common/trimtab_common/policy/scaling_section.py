@@ -106,7 +106,7 @@ class Scaling(Section):
         description="Baseline minReplicas. Schedules, demand and overload raise it, "
         "up to maxReplicas or the range's `to`. "
         "0 needs idleAfter, and means 1 while the service is in use. If omitted, an existing HPA's own minimum is "
-        "the baseline. That is raised only if the policy states a latency target, and omits `demand`.",
+        "the baseline. That is raised only if the policy states a latency target or a `backlog`, and omits `demand`.",
     )
     maxReplicas: NumberOrRange = Field(
         10,
@@ -148,8 +148,8 @@ class Scaling(Section):
     demand: Demand | None = Field(
         None,
         description=(
-            "Makes minReplicas follow demand. It is the default with a latency target, and for LLM presets. "
-            "With null, only an SLO violation or a backlog raises it."
+            "Makes minReplicas follow demand. It is the default with a latency target or a `backlog`, and "
+            "for LLM presets. With null, only an SLO violation or a backlog raises it."
         ),
     )
     gpuPool: GpuPoolMembership | None = Field(

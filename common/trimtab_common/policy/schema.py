@@ -13,6 +13,7 @@ from trimtab_common.policy.assumed_slo import assume_llm_targets
 from trimtab_common.policy.base import (
     DNS_NAME,
     QUEUE_NAME,
+    Backlog,
     Instances,
     Output,
     PositiveDuration,
@@ -165,7 +166,7 @@ class Concurrency(Section):
     """The fleet-wide concurrency limit of the request queue and of admission control."""
 
     queue: Annotated[str, Field(min_length=1, max_length=200, pattern=QUEUE_NAME)] = Field(
-        "model_requests", description="Name of the request queue in Redis."
+        "model_requests", description="Name of Trimtab's own request queue. For a plain Redis list, use `backlog`."
     )
     perInstance: Annotated[int, Field(ge=1, le=10_000)] = Field(
         5,
@@ -233,6 +234,9 @@ class Spec(Section):
     )
     concurrency: Annotated[Concurrency | None, WithDefaults] = Field(
         None, description="Manage the request queue's concurrency limit. Disabled if omitted."
+    )
+    backlog: Backlog | None = Field(
+        None, description="Count the items of a plain Redis list as demand for replicas. Disabled if omitted."
     )
     admission: Annotated[Admission | None, WithDefaults] = Field(
         None,
@@ -302,7 +306,9 @@ class Spec(Section):
 
     def _scaling_with_objective(self, slo: Slo) -> Scaling | None:
         """Return the `scaling` section, which knows whether the other sections give it something to scale for."""
-        return self.scaling and self.scaling.with_objective(is_stated=slo.sets_latency_target)
+        return self.scaling and self.scaling.with_objective(
+            is_stated=slo.sets_latency_target or self.backlog is not None
+        )
 
     @property
     def cpu_ignores_load(self) -> bool:
@@ -353,7 +359,9 @@ class Spec(Section):
 
     @property
     def has_demand_by_default(self) -> bool:
-        """Whether demand is followed unless the policy turns it off: for a stated latency target, or an LLM."""
+        """Whether demand is followed unless the policy turns it off: for a latency target, a backlog, or an LLM."""
+        if self.backlog is not None and Signal.RATE in self.measured_signals:
+            return True
         signals = self.measured_signals
         measures_target = bool(self.slo.tokens) or not signals.isdisjoint(SIGNALS_BY_OBJECTIVE[LATENCY])
         return self.cpu_ignores_load or (self.slo.sets_latency_target and measures_target and Signal.RATE in signals)

@@ -15,7 +15,8 @@ import redis as redis_py
 from trimtab_common.policy.base import Output
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.settings import Settings
-from trimtab_controller.clients.bullmq import SYSTEM, BullMqClients, output_of, queue_name
+from trimtab_controller.clients.bullmq import SYSTEM, output_of, queue_name
+from trimtab_controller.clients.external_redis import ExternalClients
 from trimtab_controller.clients.redis import redis_errors
 from trimtab_controller.model.outcome import Outcome, Result
 
@@ -34,7 +35,7 @@ class OutputWriter:
     """Writes limits to external queues."""
 
     def __init__(self, settings: Settings, redis: redis_py.Redis) -> None:
-        self._clients = BullMqClients(settings, redis)
+        self._clients = ExternalClients(SYSTEM, settings, redis)
 
     def write(self, policy: LoadPolicy, limit: int) -> list[Outcome]:
         """Set the limit of the policy's external queue, unless it already has that value, and return the outcome.

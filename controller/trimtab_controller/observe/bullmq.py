@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
-from dataclasses import replace
-from functools import partial
+from collections.abc import Collection, Sequence
 from importlib.resources import files
 from typing import Any, NamedTuple
 
 import redis as redis_py
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_common.deadline import BackgroundCall, Deadline
-from trimtab_common.errors import DependencyError, as_dependency_error
+from trimtab_common.errors import DependencyError
 from trimtab_common.policy.base import Output
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.settings import Settings
-from trimtab_controller.clients.bullmq import SYSTEM, BullMqClients, output_of, queue_name
-from trimtab_controller.clients.redis import redis_errors, translate_redis_error
+from trimtab_controller.clients.bullmq import SYSTEM, output_of, queue_name
+from trimtab_controller.clients.redis import redis_errors
 from trimtab_controller.model.problem import Problem
-from trimtab_controller.model.snapshot import Attempts, Known, QueueView, Reading, Unknown, known
+from trimtab_controller.model.snapshot import Attempts, Known, QueueView
 from trimtab_controller.model.state import retain_only
+from trimtab_controller.observe.external_queue import ExternalQueue, ExternalQueueReader
 
 DELAY_SCORES_PER_SECOND = 1000 * 0x1000
 """A delayed job's score is its due time in milliseconds, followed by a counter of 12 bits."""
@@ -29,24 +26,6 @@ MAX_EVENTS = 5000
 """The most events that are counted in one tick. More covers faster queues, but blocks their Redis for longer."""
 COMMANDS_PER_QUEUE = 6
 SCRIPT = files(__package__).joinpath("bullmq_attempts.lua").read_text(encoding="utf-8")
-
-_Queues = Sequence[tuple[LoadPolicy, Output]]
-
-
-class ExternalQueue(NamedTuple):
-    """One BullMQ queue's jobs, the totals of its attempts if the limit is adaptive, and what could not be read."""
-
-    jobs: Reading[QueueView]
-    attempts: Attempts | None = None
-    problem: Problem | None = None
-
-    def added_to(self, own: Reading[QueueView]) -> Reading[QueueView]:
-        """Return Trimtab's own queue with these jobs added. Both have the same limit."""
-        queue = known(own)
-        jobs = known(self.jobs)
-        if queue is None or jobs is None:
-            return own if queue is None else self.jobs
-        return Known(replace(queue, depth=queue.depth + jobs.depth, in_flight=queue.in_flight + jobs.in_flight))
 
 
 class _Cursor(NamedTuple):
@@ -57,50 +36,28 @@ class _Cursor(NamedTuple):
     attempts: Attempts
 
 
-class BullMqReader:
-    """The reader of BullMQ's queues. Each Redis is read in its own thread, so one that hangs delays no other."""
+class BullMqReader(ExternalQueueReader[Output]):
+    """The reader of BullMQ's queues."""
+
+    system = SYSTEM
 
     def __init__(self, settings: Settings, redis: redis_py.Redis, clock: Clock = SYSTEM_CLOCK) -> None:
-        self._clients = BullMqClients(settings, redis)
-        self._clock = clock
-        self._timeout_seconds = settings.redis_timeout_seconds
-        self._calls: dict[str, BackgroundCall[dict[str, ExternalQueue]]] = {}
+        super().__init__(settings, redis, clock)
         self._cursors: dict[str, _Cursor] = {}
-
-    def start(self, policies: Iterable[LoadPolicy], at: float, *, counts_attempts: bool = True) -> None:
-        """Begin to read these policies' queues at Unix time `at`."""
-        for server, queues in _by_server(policies).items():
-            call = self._calls.setdefault(server, BackgroundCall(SYSTEM, self._clock))
-            call.start(partial(self._read, queues, at, counts_attempts=counts_attempts))
-
-    def results(self, policies: Iterable[LoadPolicy], deadline: Deadline) -> dict[str, ExternalQueue]:
-        """Return what `start` has read for the same policies, by policy key. A failure makes a queue unknown."""
-        results: dict[str, ExternalQueue] = {}
-        for server, queues in _by_server(policies).items():
-            try:
-                results |= self._calls[server].result(deadline)
-            except Exception as error:  # noqa: BLE001 - one server's failure must not affect the others
-                failure = as_dependency_error(SYSTEM, error)
-                results |= {policy.key: _unreadable(policy, output, failure) for policy, output in queues}
-        return results
-
-    def with_waiting_jobs(self, policies: Sequence[LoadPolicy]) -> set[str]:
-        """Return the keys of the policies whose queue has a waiting job. The next tick reports a failure."""
-        self.start(policies, self._clock.time(), counts_attempts=False)
-        queues = self.results(policies, Deadline.after(self._timeout_seconds, self._clock))
-        return {key for key, queue in queues.items() if (jobs := known(queue.jobs)) is not None and jobs.depth}
 
     def retain_only(self, kept: Collection[str]) -> None:
         """Forget every policy whose key is not in `kept`."""
         retain_only(kept, self._cursors)
 
-    def close(self) -> None:
-        """Close the connections to other servers than the controller's own Redis."""
-        self._clients.close()
+    def _queue_of(self, policy: LoadPolicy) -> Output | None:
+        return output_of(policy)
 
-    def _read(self, queues: _Queues, at: float, *, counts_attempts: bool) -> dict[str, ExternalQueue]:
-        """Read the queues of one Redis."""
-        client = self._clients.get(queues[0][1])
+    def _describe(self, queue: Output) -> str:
+        return queue_name(queue)
+
+    def _read(
+        self, client: redis_py.Redis, queues: Sequence[tuple[LoadPolicy, Output]], at: float, *, counts_attempts: bool
+    ) -> dict[str, ExternalQueue]:
         pipeline = client.pipeline(transaction=False)
         for _, output in queues:
             _add_reads(pipeline, queue_name(output), at)
@@ -108,7 +65,8 @@ class BullMqReader:
             replies = pipeline.execute(raise_on_error=False)
         results = {}
         for index, (policy, output) in enumerate(queues):
-            queue = _parse(policy, output, replies[index * COMMANDS_PER_QUEUE : (index + 1) * COMMANDS_PER_QUEUE])
+            own_replies = replies[index * COMMANDS_PER_QUEUE : (index + 1) * COMMANDS_PER_QUEUE]
+            queue = self._find_error(policy, output, own_replies) or _parse(own_replies)
             is_adaptive = policy.spec.concurrency is not None and policy.spec.concurrency.adaptive
             if counts_attempts and is_adaptive and queue.problem is None:
                 try:
@@ -135,15 +93,6 @@ class BullMqReader:
         return attempts
 
 
-def _by_server(policies: Iterable[LoadPolicy]) -> dict[str, _Queues]:
-    """Group the policies that have a BullMQ queue by how they name its Redis."""
-    groups = defaultdict[str, list[tuple[LoadPolicy, Output]]](list)
-    for policy in policies:
-        if (output := output_of(policy)) is not None:
-            groups[output.url or output.urlFile or ""].append((policy, output))
-    return dict(groups)
-
-
 def _add_reads(pipeline: Any, queue: str, at: float) -> None:
     """Add one queue's commands, in the order in which a job moves, so that a job that moves meanwhile is not missed."""
     pipeline.hexists(f"{queue}:meta", "paused")
@@ -155,17 +104,8 @@ def _add_reads(pipeline: Any, queue: str, at: float) -> None:
     pipeline.llen(f"{queue}:active")
 
 
-def _parse(policy: LoadPolicy, output: Output, replies: Sequence[Any]) -> ExternalQueue:
+def _parse(replies: Sequence[Any]) -> ExternalQueue:
     """Convert one queue's replies. The waiting jobs of a paused queue are no demand."""
-    for reply in replies:
-        if isinstance(reply, Exception):
-            return _unreadable(policy, output, translate_redis_error(reply))
     is_paused, due, prioritized, waiting, next_id, active = replies
     has_marker = next_id is not None and next_id[:2] in {"0:", b"0:"}  # BullMQ 4 has left it, and it is no job
     return ExternalQueue(Known(QueueView(0 if is_paused else due + prioritized + waiting - has_marker, active)))
-
-
-def _unreadable(policy: LoadPolicy, output: Output, error: DependencyError) -> ExternalQueue:
-    """Return a queue that is unknown because of an error."""
-    why = f"cannot read {queue_name(output)}: {error.message}"
-    return ExternalQueue(Unknown(f"{SYSTEM}: {why}"), problem=Problem(SYSTEM, why, policy=policy.key))

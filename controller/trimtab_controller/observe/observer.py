@@ -39,7 +39,7 @@ from trimtab_controller.model.snapshot import (
 )
 from trimtab_controller.model.state import read_only, retain_only
 from trimtab_controller.model.traffic import Traffic
-from trimtab_controller.observe.bullmq import BullMqReader, ExternalQueue
+from trimtab_controller.observe.bullmq import BullMqReader
 from trimtab_controller.observe.diagnosis.instance_warnings import (
     describe_unread_services,
     describe_unscraped_pods,
@@ -53,6 +53,7 @@ from trimtab_controller.observe.diagnosis.instance_warnings import (
 from trimtab_controller.observe.diagnosis.metric_warnings import MetricWarnings
 from trimtab_controller.observe.diagnosis.metrics_diagnoser import expected_problems
 from trimtab_controller.observe.diagnosis.role_warnings import describe_wrong_roles
+from trimtab_controller.observe.external_queue import ExternalQueue
 from trimtab_controller.observe.gateway_signals import with_gateway_signals
 from trimtab_controller.observe.kubernetes.membership import Membership, lacks_namespace_pods
 from trimtab_controller.observe.kubernetes.reader import (
@@ -71,6 +72,7 @@ from trimtab_controller.observe.kubernetes.roster import (
     pod_identity,
 )
 from trimtab_controller.observe.metrics_reader import MetricsReader, MetricsResult, failed_metrics
+from trimtab_controller.observe.plain_list import PlainListReader
 from trimtab_controller.observe.prometheus.client import SYSTEM as PROMETHEUS
 from trimtab_controller.observe.prometheus.fleet_quantiles import valid_fleet_quantiles
 from trimtab_controller.observe.prometheus.optional_signals import fresh_optional_signals
@@ -112,6 +114,7 @@ class Observer:
         self._kube = kube
         self._redis = redis
         self._bullmq = BullMqReader(settings, redis, clock)
+        self._external_queues = (self._bullmq, PlainListReader(settings, redis, clock))
         self.membership = Membership()
         self._unavailable = UnavailableServers()
         self.notices: dict[tuple[str, str], str] = {}
@@ -142,7 +145,8 @@ class Observer:
             spanning = self.membership.spanning(policies)
             self._kube_call.start(lambda: read_kubernetes(kube, policies, reader_deadline, spanning=spanning))
         self._redis_call.start(lambda: read_redis(self._redis, policies, self.own, now=at))
-        self._bullmq.start(policies, at)
+        for reader in self._external_queues:
+            reader.start(policies, at)
         published, redis_problems = _result_or_fallback(
             self._redis_call, deadline, partial(_unknown_views, policies, unknown_redis)
         )
@@ -153,7 +157,8 @@ class Observer:
                 self._kube_call, deadline, partial(_unknown_views, policies, unknown_view)
             )
         metrics = _result_or_fallback(self._metrics_call, deadline, partial(failed_metrics, scraped))
-        redis_problems += _add_external_queues(published, self._bullmq.results(policies, reader_deadline))
+        for reader in self._external_queues:
+            redis_problems += _add_external_queues(published, reader.results(policies, reader_deadline))
         metrics.policies |= {policy.key: PolicyMetrics() for policy in policies if not policy.spec.has_signals}
         evidence = {
             policy.key: collect_evidence(
@@ -174,7 +179,7 @@ class Observer:
                 policy, at, *answers, evidence=evidence[key], problems=warnings
             )
             expected |= expected_problems(policy, own_metrics, services[key].ready_pods)
-            self.metric_warnings.update(policy, services[key], own_metrics)
+            self.metric_warnings.update(policy, services[key], own_metrics, published[key].namesake_length)
         metrics_problems = [problem for problem in metrics.problems if problem not in expected]
         problems = dict.fromkeys([*metrics_problems, *warnings, *kube_problems, *redis_problems])
         systems = (*((PROMETHEUS,) if scraped else ()), REDIS, *((KUBERNETES,) if uses_kubernetes else ()))
@@ -191,9 +196,10 @@ class Observer:
         self.metric_warnings.retain_only(kept)
 
     def close(self) -> None:
-        """Close the connections to Prometheus and BullMQ. The Kubernetes and Redis clients belong to the caller."""
+        """Close the connections to Prometheus and external queues. The other clients belong to the caller."""
         self.metrics.close()
-        self._bullmq.close()
+        for reader in self._external_queues:
+            reader.close()
 
     def refresh(
         self, services: Sequence[tuple[LoadPolicy, ServiceSnapshot]], at: float, deadline: Deadline
@@ -341,9 +347,11 @@ class Observer:
 
 
 def _add_external_queues(views: dict[str, RedisView], queues: Mapping[str, ExternalQueue]) -> list[Problem]:
-    """Add the jobs in BullMQ to their policies' queues, and return the problems."""
+    """Add the jobs in external queues to their policies' queues, and return the problems."""
     for key, queue in queues.items():
-        views[key] = replace(views[key], queue=queue.added_to(views[key].queue), external_attempts=queue.attempts)
+        view = views[key]
+        attempts = queue.attempts or view.external_attempts
+        views[key] = replace(view, queue=queue.added_to(view.queue), external_attempts=attempts)
     return [queue.problem for queue in queues.values() if queue.problem is not None]
 
 

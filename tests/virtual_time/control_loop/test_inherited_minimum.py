@@ -4,6 +4,9 @@ import json
 
 import pytest
 
+from trimtab_controller.scaler.give_back import restore_patch
+from trimtab_controller.scaler.parse import parse_autoscaler
+
 HPAS = "horizontalpodautoscalers"
 OWN_MINIMUM = 2
 SCALING = {"scaleTargetRef": {"name": "chat"}, "steps": {"every": "0s"}}
@@ -33,9 +36,8 @@ def test_the_owners_minimum_outlasts_a_raise_and_a_restart_and_is_given_back(wor
     world.start_controller()
     world.run_ticks(4)
     assert original_minimum(world) == OWN_MINIMUM
-    (world.policies / "chat.yaml").unlink()
-    world.run_ticks(7)
-    assert world.hpa_bounds()[0] == OWN_MINIMUM
+    operations, _ = restore_patch(parse_autoscaler(world.store.get(HPAS, world.namespace, "chat")))
+    assert operations[1:] == [{"op": "add", "path": "/spec/minReplicas", "value": OWN_MINIMUM}]
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ from trimtab_controller.observe.diagnosis.misreadings import (
     warn_mean_above_quantile,
     warn_store_lag,
 )
+from trimtab_controller.observe.diagnosis.unnamed_list import warn_unnamed_list
 from trimtab_controller.observe.diagnosis.unseen_wait import warn_unseen_wait
 from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics
 
@@ -32,13 +33,16 @@ class MetricWarnings:
         self._current: dict[str, list[str]] = {}
         self._last_seen_at: dict[tuple[str, str], float] = {}
 
-    def update(self, policy: LoadPolicy, service: ServiceSnapshot, metrics: PolicyMetrics) -> None:
-        """Replace a policy's warnings with those of this tick."""
+    def update(
+        self, policy: LoadPolicy, service: ServiceSnapshot, metrics: PolicyMetrics, namesake_length: int = 0
+    ) -> None:
+        """Replace a policy's warnings with those of this tick. `namesake_length` is that of `RedisView`."""
         by_subject = {
             "unseen wait": warn_unseen_wait(policy, service, metrics.full_workers),
             "mean above quantile": warn_mean_above_quantile(policy, service),
             "counter resets": warn_counter_resets(policy, service, metrics.counter_resets),
             "store lag": warn_store_lag(service),
+            "unnamed list": warn_unnamed_list(policy, namesake_length),
         }
         warnings = {subject: text for subject, text in by_subject.items() if text is not None}
         self._current[policy.key] = [*warnings.values()]

@@ -325,6 +325,12 @@ EDITS = [
         Edit("output.prefix", "other", also=OUTPUT),
     ),
     Edit("spec.admission.maxWait", "300ms", also={"spec.routing": {}, "spec.concurrency": {}}),
+    *under(
+        "spec.backlog",
+        Edit("list", "celery"),
+        Edit("url", "redis://queue.example:6379", also={"spec.backlog.list": "celery"}),
+        Edit("urlFile", "/etc/queue/url", also={"spec.backlog.list": "celery"}),
+    ),
     Edit("spec.jobs", {}, also={"spec.routing": {}}),
     *under(
         "spec.scaling",

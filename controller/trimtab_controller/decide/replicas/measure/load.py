@@ -5,6 +5,7 @@
 | a server's own queue | its `queue` signal | once the queue has stood for a minute |
 | a server's socket | the wait of Prometheus' scrapes | the same |
 | the workers' queue | its depth, while the concurrency limit is reached | the same |
+| a plain list | its length | the same |
 | the gateways | their admission counters | after two readings, since they count exactly |
 
 What a full replica serves is its capacity, whatever was learned about it before.
@@ -102,12 +103,13 @@ def measure_load(
     bottleneck = None if view.policy.spec.scaling is None else find_bottleneck(view, worker_state)
     workers = known(view.service.queue)
     queue = view.queue
-    usable = most_usable_replicas(view)
+    in_list = 0 if workers is None else workers.in_list
+    usable = None if in_list else most_usable_replicas(view)
     if workers is not None and bottleneck is not None and not is_sized_by_slots:
-        workers = replace(workers, depth=0)
+        workers = replace(workers, depth=in_list)
         queue = total_queue(replace(view.service, queue=Known(workers)))
         usable = None
-    for_replicas = workers.depth if workers is not None and bottleneck is None and published_limit(view) else 0
+    for_replicas = workers.depth if workers is not None and bottleneck is None and published_limit(view) else in_list
 
     replicas = len(view.serving)
     served_rps = fsum(member.facts.served for member in view.serving)
@@ -124,7 +126,7 @@ def measure_load(
         lost_replicas=sum(map(_is_lost, view.fleet)),
         in_servers=in_servers,
         at_gateways=view.waiting_at_gateways,
-        queue=queue,
+        queue=_with_running_items(view, queue),
         in_workers_queue=None if workers is None else workers.depth,
         bottleneck=bottleneck,
         usable=usable,
@@ -155,6 +157,14 @@ def queue_length(member: Member) -> float:
 def _is_lost(member: Member) -> bool:
     """Return whether a pod that has reported metrics is unready, and not being deleted."""
     return member.seen is not None and member.seen.ready is False and not member.ending and bool(member.memory.known)
+
+
+def _with_running_items(view: ServiceView, queue: QueueView | None) -> QueueView | None:
+    """Return the queue with the servers' count of running requests, if it includes a list, which has none."""
+    if queue is None or not queue.in_list:
+        return queue
+    in_servers = round(fsum(member.facts.in_flight or 0.0 for member in view.serving))
+    return replace(queue, in_flight=max(queue.in_flight, in_servers))
 
 
 def _is_working(member: Member) -> bool:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from math import ceil, floor
 from typing import NamedTuple
 
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import WorkerPlace, WorkersState
-from trimtab_controller.model.snapshot import known
+from trimtab_controller.model.snapshot import QueueView, known
 
 REACHED_LIMIT_SHARE = 0.9
 """The limit is reached once this share of it is in flight. Higher takes a slot that changes hands for a free one."""
@@ -26,7 +27,7 @@ def find_bottleneck(view: ServiceView, workers: WorkersState | None) -> UsableRe
 
     That is `concurrency.max`, a pause, or a lack of workers.
     """
-    queue = known(view.service.queue)
+    queue = _limited_queue(view)
     limit = published_limit(view)
     if queue is None or queue.depth <= 0 or not limit:
         return None
@@ -52,14 +53,14 @@ def is_every_replica_busy(view: ServiceView) -> bool:
 
 def report_bottleneck(view: ServiceView, bottleneck: UsableReplicas | None) -> Reason | None:
     """Return the bottleneck's reason if more requests wait than run. A few may just be about to start."""
-    queue = known(view.service.queue)
+    queue = _limited_queue(view)
     return bottleneck.reason if bottleneck is not None and queue is not None and queue.depth > queue.in_flight else None
 
 
 def most_usable_replicas(view: ServiceView) -> UsableReplicas | None:
     """Return how many replicas the waiting requests can fill within `concurrency.max`; None if none waits."""
     rules = view.policy.spec.concurrency
-    queue = known(view.service.queue)
+    queue = _limited_queue(view)
     limit = published_limit(view)
     if rules is None or queue is None or queue.depth <= 0 or not limit:
         return None
@@ -72,6 +73,12 @@ def published_limit(view: ServiceView) -> int | None:
     if view.policy.spec.concurrency is None or view.published is None or not view.serving:
         return None
     return view.published.limit
+
+
+def _limited_queue(view: ServiceView) -> QueueView | None:
+    """Return the workers' queue without the items of a plain list, which no limit binds."""
+    queue = known(view.service.queue)
+    return queue and replace(queue, depth=queue.depth - queue.in_list)
 
 
 def _slots_per_replica(view: ServiceView, limit: int) -> float:

@@ -388,10 +388,20 @@ def _missing_usage_data(view: ServiceView) -> str:
     """Describe the missing data that prevents concluding that the service is idle; empty if there is none."""
     if not isinstance(view.service.callers, Known):
         return UNKNOWN_CALLERS
+    if view.policy.spec.backlog is not None and (unseen := _why_running_work_is_unseen(view)):
+        return f"whether an item of the backlog still runs ({unseen})"
     without_rate = [m.name for m in view.serving if m.facts.rate is None]
     return "; ".join(view.level.missing) or (
         f"no fresh request rate from {list_instances(without_rate)}" if without_rate else ""
     )
+
+
+def _why_running_work_is_unseen(view: ServiceView) -> str:
+    """Describe why the servers' own metrics do not show their running work; empty if they do."""
+    if not view.policy.spec.has_signals:
+        return "the policy has no signals"
+    silent = [m.name for m in view.serving if Signal.IN_FLIGHT not in m.facts.fresh]
+    return f"no fresh inFlight from {list_instances(silent)}" if silent else ""
 
 
 def _track_idle_time(view: ServiceView, before: IdleState | None, missing: str) -> IdleState | None:

@@ -1,0 +1,18 @@
+"""Warn of a plain Redis list that a user takes for the policy's queue, because both have the same name."""
+
+from __future__ import annotations
+
+from trimtab_common.policy.schema import LoadPolicy
+
+
+def warn_unnamed_list(policy: LoadPolicy, length: int) -> str | None:
+    """Return a warning if a list with the name of `concurrency.queue` has items, and is not the policy's backlog."""
+    concurrency = policy.spec.concurrency
+    backlog = policy.spec.backlog
+    if not length or concurrency is None or (backlog is not None and backlog.list == concurrency.queue):
+        return None
+    return (
+        f"{policy.key}: warning: {length} items wait in the plain Redis list {concurrency.queue}, and are not counted, "
+        "because concurrency.queue names Trimtab's own queue. "
+        f"To scale for them, add `backlog: {{list: {concurrency.queue}}}` to the policy's spec"
+    )

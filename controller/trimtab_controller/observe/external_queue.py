@@ -1,0 +1,122 @@
+"""Read the queues that a service already had, and add them to Trimtab's own. Each kind of queue is one subclass."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+
+import redis as redis_py
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_common.deadline import BackgroundCall, Deadline
+from trimtab_common.errors import DependencyError, as_dependency_error
+from trimtab_common.policy.base import ExternalRedis
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.settings import Settings
+from trimtab_controller.clients.external_redis import ExternalClients
+from trimtab_controller.clients.redis import translate_redis_error
+from trimtab_controller.model.problem import Problem
+from trimtab_controller.model.snapshot import Attempts, Known, NotAsked, QueueView, Reading, Unknown, known
+
+Queue = TypeVar("Queue", bound=ExternalRedis)
+
+
+class ExternalQueue(NamedTuple):
+    """One queue's jobs, the totals of its attempts if the limit is adaptive, and what could not be read."""
+
+    jobs: Reading[QueueView]
+    attempts: Attempts | None = None
+    problem: Problem | None = None
+
+    def added_to(self, own: Reading[QueueView]) -> Reading[QueueView]:
+        """Return the policy's other queues with these jobs added. The sum is unknown if any part is."""
+        queue = known(own)
+        jobs = known(self.jobs)
+        if queue is None or jobs is None:
+            return self.jobs if isinstance(own, Known | NotAsked) else own
+        return Known(
+            replace(
+                queue,
+                depth=queue.depth + jobs.depth,
+                in_flight=queue.in_flight + jobs.in_flight,
+                in_list=queue.in_list + jobs.in_list,
+            )
+        )
+
+
+class ExternalQueueReader(ABC, Generic[Queue]):
+    """The reader of one kind of queue. Each Redis is read in its own thread, so one that hangs delays no other."""
+
+    system: ClassVar[str]
+
+    def __init__(self, settings: Settings, redis: redis_py.Redis, clock: Clock = SYSTEM_CLOCK) -> None:
+        self._clients = ExternalClients(self.system, settings, redis)
+        self._clock = clock
+        self._timeout_seconds = settings.redis_timeout_seconds
+        self._calls: dict[str, BackgroundCall[dict[str, ExternalQueue]]] = {}
+
+    def start(self, policies: Iterable[LoadPolicy], at: float, *, counts_attempts: bool = True) -> None:
+        """Begin to read these policies' queues at Unix time `at`."""
+
+        def read(queues: Sequence[tuple[LoadPolicy, Queue]]) -> dict[str, ExternalQueue]:
+            return self._read(self._clients.get(queues[0][1]), queues, at, counts_attempts=counts_attempts)
+
+        for server, queues in self._by_server(policies).items():
+            self._calls.setdefault(server, BackgroundCall(self.system, self._clock)).start(partial(read, queues))
+
+    def results(self, policies: Iterable[LoadPolicy], deadline: Deadline) -> dict[str, ExternalQueue]:
+        """Return what `start` has read for the same policies, by policy key. A failure makes a queue unknown."""
+        results: dict[str, ExternalQueue] = {}
+        for server, queues in self._by_server(policies).items():
+            try:
+                results |= self._calls[server].result(deadline)
+            except Exception as error:  # noqa: BLE001 - one server's failure must not affect the others
+                failure = as_dependency_error(self.system, error)
+                results |= {policy.key: self._unreadable(policy, queue, failure) for policy, queue in queues}
+        return results
+
+    def with_waiting_jobs(self, policies: Sequence[LoadPolicy]) -> set[str]:
+        """Return the keys of the policies whose queue has a waiting job. The next tick reports a failure."""
+        self.start(policies, self._clock.time(), counts_attempts=False)
+        queues = self.results(policies, Deadline.after(self._timeout_seconds, self._clock))
+        return {key for key, queue in queues.items() if (jobs := known(queue.jobs)) is not None and jobs.depth}
+
+    def close(self) -> None:
+        """Close the connections to other servers than the controller's own Redis."""
+        self._clients.close()
+
+    @abstractmethod
+    def _queue_of(self, policy: LoadPolicy) -> Queue | None:
+        """Return the section that names a policy's queue of this kind, if it has one."""
+
+    @abstractmethod
+    def _describe(self, queue: Queue) -> str:
+        """Return a queue's name for messages."""
+
+    @abstractmethod
+    def _read(
+        self, client: redis_py.Redis, queues: Sequence[tuple[LoadPolicy, Queue]], at: float, *, counts_attempts: bool
+    ) -> dict[str, ExternalQueue]:
+        """Read the queues of one Redis, by policy key."""
+
+    def _by_server(self, policies: Iterable[LoadPolicy]) -> dict[str, list[tuple[LoadPolicy, Queue]]]:
+        """Group the policies that have a queue of this kind by how they name its Redis."""
+        groups: defaultdict[str, list[tuple[LoadPolicy, Queue]]] = defaultdict(list)
+        for policy in policies:
+            if (queue := self._queue_of(policy)) is not None:
+                groups[queue.url or queue.urlFile or ""].append((policy, queue))
+        return groups
+
+    def _find_error(self, policy: LoadPolicy, queue: Queue, replies: Iterable[Any]) -> ExternalQueue | None:
+        """Return an unknown queue if one of its replies is an error; otherwise None."""
+        error = next((reply for reply in replies if isinstance(reply, Exception)), None)
+        return None if error is None else self._unreadable(policy, queue, translate_redis_error(error))
+
+    def _unreadable(self, policy: LoadPolicy, queue: Queue, error: DependencyError) -> ExternalQueue:
+        """Return a queue that is unknown because of an error."""
+        why = f"cannot read {self._describe(queue)}: {error.message}"
+        return ExternalQueue(Unknown(f"{self.system}: {why}"), problem=Problem(self.system, why, policy=policy.key))

@@ -1,0 +1,49 @@
+"""The controller reads a plain Redis list that a policy names, and warns of one that it does not."""
+
+import pytest
+from test_bullmq_demand import controller, holds, replicas  # noqa: F401 - a fixture
+
+SLEEPING = {"scaleTargetRef": {"name": "chat"}, "minReplicas": 0, "idleAfter": "15s"}
+
+
+@pytest.fixture
+def start(world, controller):  # noqa: F811 - the imported fixture
+    world.write_chat_policy(concurrency=None, backlog={"list": "celery"}, scaling=SLEEPING)
+    return controller
+
+
+def test_an_item_wakes_the_service_between_two_ticks_and_stays_in_its_list(world, start):
+    start()
+    world.run_ticks(4)
+    assert replicas(world) == 0
+    for name in [name for name in world.servers if name.startswith("chat")]:
+        world.store.delete("pods", world.namespace, name)
+    world.run_ticks(1)
+    world.redis.lpush("celery", "task")
+    world.clock.advance(2)
+    assert (replicas(world), world.redis.llen("celery")) == (1, 1)
+
+
+def test_a_key_of_another_type_prevents_sleep_and_a_hold_says_so(world, start):
+    world.redis.set("celery", "not a list")
+    running = start()
+    world.run_ticks(4)
+    assert replicas(world) > 0
+    assert "cannot read the Redis list celery" in holds(running, world)
+    assert "cannot read the Redis list celery: WRONGTYPE" in str(running.lines("problem"))
+
+
+@pytest.mark.parametrize(
+    ("backlog", "is_list", "warns"),
+    [
+        pytest.param(None, True, True, id="not named"),
+        pytest.param({"list": "chat"}, True, False, id="named"),
+        pytest.param(None, False, False, id="not a list"),
+    ],
+)
+def test_a_list_with_the_name_of_the_queue_is_reported_with_its_length(world, backlog, is_list, warns):
+    world.write_chat_policy(backlog=backlog)
+    (world.redis.lpush if is_list else world.redis.sadd)("chat", *range(987))
+    running = world.start_controller()
+    assert ("987 items wait in the plain Redis list chat" in str(world.log.lines)) == warns
+    assert running.lines("problem") == []
