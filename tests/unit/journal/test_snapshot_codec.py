@@ -41,7 +41,6 @@ POLICY = LoadPolicy.model_validate(
         "spec": {
             "instances": {"selector": {"service": "llm"}},
             "signals": {"preset": "vllm"},
-            "slo": {"ttft": "2s", "itl": "50ms"},
             "routing": {},
             "scaling": {"scaleTargetRef": {"name": "llm"}},
         },

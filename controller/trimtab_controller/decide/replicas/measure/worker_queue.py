@@ -27,7 +27,7 @@ def find_bottleneck(view: ServiceView, workers: WorkersState | None) -> UsableRe
 
     That is `concurrency.max`, a pause, or a lack of workers.
     """
-    queue = _limited_queue(view)
+    queue = limited_queue(view)
     limit = published_limit(view)
     if queue is None or queue.depth <= 0 or not limit:
         return None
@@ -53,14 +53,14 @@ def is_every_replica_busy(view: ServiceView) -> bool:
 
 def report_bottleneck(view: ServiceView, bottleneck: UsableReplicas | None) -> Reason | None:
     """Return the bottleneck's reason if more requests wait than run. A few may just be about to start."""
-    queue = _limited_queue(view)
+    queue = limited_queue(view)
     return bottleneck.reason if bottleneck is not None and queue is not None and queue.depth > queue.in_flight else None
 
 
 def most_usable_replicas(view: ServiceView) -> UsableReplicas | None:
     """Return how many replicas the waiting requests can fill within `concurrency.max`; None if none waits."""
     rules = view.policy.spec.concurrency
-    queue = _limited_queue(view)
+    queue = limited_queue(view)
     limit = published_limit(view)
     if rules is None or queue is None or queue.depth <= 0 or not limit:
         return None
@@ -75,7 +75,7 @@ def published_limit(view: ServiceView) -> int | None:
     return view.published.limit
 
 
-def _limited_queue(view: ServiceView) -> QueueView | None:
+def limited_queue(view: ServiceView) -> QueueView | None:
     """Return the workers' queue without the items of a plain list, which no limit binds."""
     queue = known(view.service.queue)
     return queue and replace(queue, depth=queue.depth - queue.in_list)

@@ -15,12 +15,12 @@ from trimtab_controller.decide.replicas.measure.worker_queue import (
     count_running,
     is_below_limit,
     is_every_replica_busy,
+    limited_queue,
 )
 from trimtab_controller.decide.replicas.size.floor import Floor, Tick, has_risen_with_replicas, seconds_with_more_than
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import WorkerPlace, WorkersState
-from trimtab_controller.model.snapshot import known
 
 STEP_SHARE = 0.5
 """The share of the fleet that a step adds. Lower spends less on central workers, but its effect is harder to see."""
@@ -77,7 +77,7 @@ def workers_floor(tick: Tick, state: WorkersState | None) -> Floor | None:
 
 def _has_backlog(view: ServiceView) -> bool:
     """Return whether clearly more requests wait in the workers' queue than run."""
-    queue = known(view.service.queue)
+    queue = limited_queue(view)
     return queue is not None and queue.depth > 2 * queue.in_flight
 
 
