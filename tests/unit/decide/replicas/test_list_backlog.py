@@ -44,7 +44,7 @@ class Pod:
         return replace(seen, ready_at=self.created_at + STARTUP_SECONDS, **identity)
 
 
-def play(rules, rps_by_minute):
+def play(rules, rps_by_minute, workers=1000):
     """Return the replicas and the list's length at the end of each minute."""
     pods = [Pod(-1000.0), Pod(-1000.0)]
     state = PolicyState()
@@ -54,7 +54,7 @@ def play(rules, rps_by_minute):
         at = TICK_SECONDS * (tick + 1)
         ready = [pod for pod in pods if pod.is_ready(at)]
         length += TICK_SECONDS * rps_by_minute[tick // 4]
-        served = min(length, TICK_SECONDS * len(ready) / TASK_SECONDS)
+        served = min(length, TICK_SECONDS * min(len(ready), workers) / TASK_SECONDS)
         length -= served
         for pod in ready:
             pod.rates.append(served / TICK_SECONDS / len(ready))
@@ -89,6 +89,11 @@ def test_the_fleet_grows_for_a_list_and_shrinks_afterwards(spec):
     assert 8 <= replicas[29] <= max(replicas) <= 20
     assert not any(lengths[21:])
     assert replicas[-1] == 2
+
+
+def test_a_list_whose_workers_do_not_follow_the_replicas_does_not_take_the_fleet_to_its_maximum():
+    replicas, _ = play(policy(backlog=BACKLOG, scaling=SCALING, slo=TARGET), [0.5] * 6 + [2.0] * 18, workers=2)
+    assert max(replicas) <= 8
 
 
 @pytest.mark.parametrize(("queue", "shrinks"), [(listed(0), True), (Unknown("denied"), False)], ids=["empty", "unread"])
