@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from trimtab_controller.decide.replicas.measure.fleet_load import mean_response_seconds
 from trimtab_controller.decide.replicas.measure.load import settling_seconds
 from trimtab_controller.decide.replicas.measure.worker_queue import (
     REACHED_LIMIT_SHARE,
@@ -26,7 +25,7 @@ STEP_SHARE = 0.5
 """The share of the fleet that a step adds. Lower spends less on central workers, but its effect is harder to see."""
 WORKER_START_SECONDS = 60.0
 """A worker inside a pod takes requests this soon after the pod is ready. Shorter misses workers that start slowly."""
-OVERFILLED_SLOWDOWN = 1.3
+OVERFILLED_SLOWDOWN = 1.2
 """Responses that take this multiple of their usual time show overfilled replicas. Lower tries replicas for noise."""
 MEMORY_SECONDS = 3600.0
 """Replicas that have not helped are tried again after this time. Shorter follows a move of the workers sooner."""
@@ -37,14 +36,14 @@ def track_workers(tick: Tick, before: WorkersState | None) -> WorkersState | Non
     view, rules = tick.view, tick.view.policy.spec.concurrency
     if rules is None or not view.serving or not _has_backlog(view):
         return before
-    seen = WorkersState(view.now, len(view.serving), count_running(view), mean_response_seconds(view.serving))
+    seen = WorkersState(view.now, len(view.serving), count_running(view), tick.load.served_rps)
     if before is None or (before.place is not WorkerPlace.IN_PODS and view.now - before.at > MEMORY_SECONDS):
         before = seen
     fills_replicas = seen.running >= REACHED_LIMIT_SHARE * rules.perInstance * seen.replicas
     if fills_replicas and before.place is not WorkerPlace.IN_PODS:  # workers in the pods would stay at the limit
         return replace(seen, place=WorkerPlace.ELSEWHERE)
     if seen.replicas <= before.replicas:  # `at` stays, so that a verdict expires
-        return replace(before, replicas=seen.replicas, running=seen.running, response_seconds=seen.response_seconds)
+        return replace(before, replicas=seen.replicas, running=seen.running, served_rps=seen.served_rps)
     return _judge_step(view, before, seen)
 
 
@@ -58,21 +57,20 @@ def _judge_step(view: ServiceView, before: WorkersState, seen: WorkersState) -> 
         return replace(seen, place=WorkerPlace.ELSEWHERE) if served_seconds >= WORKER_START_SECONDS else before
     if served_seconds < settling_seconds(view):
         return before
-    # By Little's law, the throughputs are in the ratio of these products.
-    throughputs = (before.running * seen.response_seconds, seen.running * before.response_seconds)
-    return replace(seen, place=WorkerPlace.ELSEWHERE, has_failed=not has_risen_with_replicas(*throughputs, growth))
+    has_helped = has_risen_with_replicas(before.served_rps, seen.served_rps, growth) if before.served_rps else None
+    return replace(seen, place=WorkerPlace.ELSEWHERE, has_helped=has_helped)
 
 
 def workers_floor(tick: Tick, state: WorkersState | None) -> Floor | None:
-    """Return the replicas that show whether the workers finish more with more of them."""
-    view = tick.view
-    if state is None or not (_has_backlog(view) and is_below_limit(view) and is_every_replica_busy(view)):
+    """Return the replicas that show whether the workers finish more with more of them, or that have shown it."""
+    view, load, _ = tick
+    if state is None or load.bottleneck is None or not (_has_backlog(view) and is_below_limit(view)):
         return None
-    may_help = state.place is WorkerPlace.ELSEWHERE and not state.has_failed and _are_replicas_overfilled(tick)
-    if state.place is not WorkerPlace.UNKNOWN and not may_help:
-        return None
-    replicas = state.replicas + max(int(STEP_SHARE * state.replicas), 1) + tick.load.lost_replicas
-    return Floor(replicas, Code.TryingWorkers(replicas=replicas, in_flight=state.running))
+    may_help = state.place is WorkerPlace.UNKNOWN or (state.has_helped is not False and _are_replicas_overfilled(tick))
+    if may_help and is_every_replica_busy(view):
+        replicas = state.replicas + max(int(STEP_SHARE * state.replicas), 1) + load.lost_replicas
+        return Floor(replicas, Code.TryingWorkers(replicas=replicas, in_flight=state.running))
+    return Floor(state.replicas, load.bottleneck.reason) if state.has_helped else None
 
 
 def _has_backlog(view: ServiceView) -> bool:
@@ -83,8 +81,8 @@ def _has_backlog(view: ServiceView) -> bool:
 
 def _are_replicas_overfilled(tick: Tick) -> bool:
     """Return whether the replicas get several requests at once, and take clearly longer for them than usual."""
-    view, _, model = tick
+    view, load, model = tick
     usual_seconds = 0.0 if model.capacity is None else model.request_cost * model.capacity.fastest_seconds
+    usually_running = load.served_rps * usual_seconds  # Little's law, which also covers a wait in the sockets
     has_settled = seconds_with_more_than(view, len(view.serving) - 1) >= settling_seconds(view)
-    is_slow = mean_response_seconds(view.serving) > OVERFILLED_SLOWDOWN * usual_seconds
-    return has_settled and is_slow and count_running(view) > len(view.serving)
+    return has_settled and count_running(view) > max(OVERFILLED_SLOWDOWN * usually_running, len(view.serving))
