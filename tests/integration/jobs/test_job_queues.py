@@ -47,6 +47,7 @@ def test_files_that_were_stored_under_a_policys_name_are_served_without_it(serve
     with Redis.from_url(private_redis_url(tmp_path / "state")) as redis:
         for key in (*redis.keys("*}:file*"), *redis.keys("*}:chunks*")):
             redis.rename(key, key.replace(b"{serve/", b"{images/"))
+        redis.delete(*redis.keys("*}:version"))  # as stored by 0.6.0
     visible = upload()
     client.gateway.process.stop()
     client = serve(server.url)
