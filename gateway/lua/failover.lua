@@ -11,11 +11,15 @@ local function has_field(request, name)
 end
 
 function allow_failover(request, route)
-  if not route['trimtab-failover'] then return end
-  request:headers():replace('x-envoy-retry-on', 'reset')
-  request:headers():replace('x-trimtab-sent-bytes', '0') -- updated before each attempt, for attempts.lua
+  local may_fail_over = route['trimtab-failover']
+  if may_fail_over then
+    request:headers():replace('x-envoy-retry-on', 'reset')
+    request:headers():replace('x-trimtab-sent-bytes', '0') -- updated before each attempt, for attempts.lua
+  end
   local state_field = route['trimtab-state-field']
   if state_field and has_field(request, state_field) then -- searched here, so that the picker need not read tensors
-    request:streamInfo():dynamicMetadata():set('envoy.lb', 'trimtab-failover', 'no')
+    local metadata = request:streamInfo():dynamicMetadata()
+    metadata:set('envoy.lb', 'trimtab-may-retry', '429')
+    if may_fail_over then metadata:set('envoy.lb', 'trimtab-failover', 'no') end
   end
 end

@@ -112,6 +112,7 @@ class Learner:
         self._responses_at_limit = 0
         self._confirmed_at = -inf
         self._refused_at = -inf
+        self._refuses_with_503 = False
 
     @property
     def has_evident_queue(self) -> bool:
@@ -140,6 +141,10 @@ class Learner:
         Latency sets no bound, because longer requests look like a queue, and holding them would hide the mistake.
         """
         return self._accepted_load(is_backlog=is_backlog) if self.refuses_when_busy else inf
+
+    def expects_503(self, sample: Sample) -> bool:
+        """Return whether a request exceeds the limit of a server that answers 503 while it is busy."""
+        return self._refuses_with_503 and self.refuses_when_busy and sample.load > self.verdict.limit
 
     def has_refused_recently(self, now: float) -> bool:
         """Return whether a recent refusal may yet turn out to be a limit."""
@@ -259,6 +264,7 @@ class Learner:
         self._outcomes.append((sample, False))
         accepted = self._proven_load()
         is_excess = others >= accepted
+        self._refuses_with_503 |= is_excess and status == HTTPStatus.SERVICE_UNAVAILABLE
         if is_excess and sample.elsewhere and not has_crashed:
             # A gateway that the others crowd out gets no success by which to judge the refusal.
             self._confirm_limit(min(self.verdict.limit, others), sample.sent_at)

@@ -152,5 +152,6 @@ def _build_route(fields: Document) -> Route:
         by_address=fields.get("byAddress", False),
         is_full_duplex=fields.get("fullDuplex", False),
         is_repeatable=fields.get("repeatable", False),
+        refuses_before_work=fields.get("refusesBeforeWork", False),
         state_field=fields.get("stateField", ""),
     )

@@ -70,6 +70,7 @@ class Route:
     starts_session: bool = True
     by_address: bool = False
     is_repeatable: bool = False
+    refuses_before_work: bool = False
     is_full_duplex: bool = False
     state_field: str = ""
     outcome: OutcomeRules | None = None

@@ -203,7 +203,11 @@ class RouteGroup(Section):
         description="Methods and paths. A command also covers the paths below it."
     )
     repeatable: bool = Field(
-        False, description="Whether a request may run twice, and so is retried after a reset connection or a 500."
+        False,
+        description="Whether a request may run twice, and so is retried after a reset connection, a 500 or a 503.",
+    )
+    refusesBeforeWork: bool = Field(
+        False, description="Whether status 503 always precedes the work, so that the request is retried after it."
     )
     stateField: str | None = Field(
         None,

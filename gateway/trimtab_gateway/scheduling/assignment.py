@@ -302,6 +302,11 @@ class Assignment:
         return self._attempt is not None
 
     @property
+    def expects_503(self) -> bool:
+        """Whether it exceeds the slots that its server has shown by answering 503."""
+        return self._sample is not None and self._engine.state.capacity.learner.expects_503(self._sample)
+
+    @property
     def engine(self) -> Engine:
         """The engine that has the request."""
         return self._engine

@@ -1,10 +1,11 @@
-"""Decides whether Envoy may repeat a request on another server after a reset connection or a 500."""
+"""Decides whether Envoy may repeat a request on another server after a reset connection, a 500 or a 503."""
 
 from __future__ import annotations
 
 from trimtab_gateway.pool.server import Server, Tier
 from trimtab_gateway.profiles.routes import Route
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.scheduler import Scheduler
 
 MIN_OTHER_SERVERS = 2
@@ -12,10 +13,23 @@ MIN_OTHER_SERVERS = 2
 
 
 def is_repeatable(request: Request, route: Route) -> bool:
-    """Return whether a request may run twice, and has no other retry. `failover.lua` looks for the state field."""
-    if not route.is_repeatable or request.is_stored or (route.state_field and not request.may_name_model):
-        return False
-    return request.traffic.has_caller and not request.is_retry
+    """Return whether a request may run twice, and has no other retry."""
+    has_other_retry = request.is_retry or not request.traffic.has_caller
+    return _may_run_twice(request, route) and not (request.is_stored or has_other_retry)
+
+
+def may_resend_after_503(request: Request, route: Route, assignment: Assignment) -> bool:
+    """Return whether a second run would be harmless, or a 503 would show that there was no first one.
+
+    An application may answer 503 after a side effect. A job runs again after a 503 in any case.
+    """
+    is_harmless = request.is_read or not request.traffic.has_caller or _may_run_twice(request, route)
+    return is_harmless or route.refuses_before_work or assignment.expects_503
+
+
+def _may_run_twice(request: Request, route: Route) -> bool:
+    """Return whether the route is repeatable, and `failover.lua` can search the body for any state field."""
+    return route.is_repeatable and (request.may_name_model or not route.state_field)
 
 
 def has_spare_servers(scheduler: Scheduler, request: Request, chosen: Server) -> bool:

@@ -105,7 +105,7 @@ class Envoy:
             return False
         if status in (RESET, 500):
             return FAILOVER in request.routing
-        return status in REFUSALS and request.routing[MAY_RETRY] == "yes"
+        return status in REFUSALS and request.routing[MAY_RETRY] in ("yes", str(status))
 
     def _choose_for_retry(self, request: _Request) -> Server:
         """Take the less busy of two random servers, if possible among those that the request has not tried."""

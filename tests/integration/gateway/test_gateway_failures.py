@@ -60,7 +60,7 @@ def full_budget(stage):
 
 
 @pytest.mark.usefixtures("full_budget")
-@pytest.mark.parametrize(("status", "expected"), [(429, [1, 1]), (503, [1, 1]), (400, [0, 1]), (500, [0, 1])])
+@pytest.mark.parametrize(("status", "expected"), [(429, [1, 1]), (503, [0, 1]), (400, [0, 1]), (500, [0, 1])])
 def test_only_a_refusal_is_retried_once_and_on_another_server(stage, status, expected):
     response = post(stage, f"/status/{status}")
     assert (response.status_code, "x-trimtab-attempt" in response.headers) == (status, False)

@@ -17,7 +17,9 @@ PROFILE = """
 apiVersion: trimtab/v1
 kind: ServerProfile
 name: http
-routes: [{class: inference, match: POST /infer, repeatable: true, stateField: sequence_id}]
+routes:
+  - {class: inference, match: POST /infer, repeatable: true, stateField: sequence_id}
+  - {class: inference, match: POST /render, refusesBeforeWork: true}
 """
 SERVERS = 6
 WITH_SIDE_EFFECTS = {
@@ -67,7 +69,7 @@ def send(gateway, faults, path="/infer", **fields):
     return response, len(ports)
 
 
-@pytest.mark.parametrize("first", ["reset", 500, 429])
+@pytest.mark.parametrize("first", ["reset", 500, 429, 503])
 def test_a_repeatable_request_is_retried_exactly_once(gateway, first):
     for second, status in ((200, 200), (500, 500), ("reset", 503)):
         response, servers = send(gateway, [first, second])
@@ -79,8 +81,15 @@ def test_a_large_body_is_retried(gateway):
     assert send(gateway, ["reset"], tensor="0" * 5_000_000)[0].ok
 
 
-@pytest.mark.parametrize(("fault", "status"), [("reset", 503), (500, 500)])
+@pytest.mark.parametrize(("fault", "status"), [("reset", 503), (500, 500), (503, 503)])
 def test_a_request_with_side_effects_runs_once(gateway, fault, status):
     for name, options in WITH_SIDE_EFFECTS.items():
         response, servers = send(gateway, [fault], **options)
         assert (response.status_code, servers) == (status, 1), name
+
+
+def test_a_request_with_side_effects_is_retried_after_a_refusal(gateway):
+    refusals = [(429, options) for options in WITH_SIDE_EFFECTS.values()] + [(503, {"path": "/render"})]
+    for status, options in refusals:
+        response, servers = send(gateway, [status], **options)
+        assert (response.status_code, servers) == (200, 2), (status, list(options))

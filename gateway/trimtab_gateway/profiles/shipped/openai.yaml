@@ -21,6 +21,7 @@ routes:
       - POST /v1/(videos/sync|video/generations)
   - class: inference
     issues: [id]
+    refusesBeforeWork: true # OpenAI's SDKs resend these requests after a 503 too
     match:
       - GET|POST (/v1|/v2)?/responses
       - POST (/v1|/v2)?/images/(generations|edits|variations)

@@ -567,7 +567,7 @@ def test_an_invalid_priority_is_an_error_only_where_it_would_matter(ranking, sta
     run(scenario, **ranking)
 
 
-@pytest.mark.parametrize(("admission", "may_retry"), [(Admission(slots=2), "no"), (None, "yes")], ids=["slots", "none"])
+@pytest.mark.parametrize(("admission", "may_retry"), [(Admission(slots=2), "no"), (None, "429")], ids=["slots", "none"])
 def test_a_request_with_a_stated_slot_is_not_retried_on_another_server(admission, may_retry):
     async def scenario(proxy):
         (route,) = (each for each in proxy.replies(await proxy.request()) if each.HasField("request_headers"))

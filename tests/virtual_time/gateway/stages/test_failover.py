@@ -4,7 +4,7 @@ import pytest
 from support.gateway_pools import endpoint
 
 from trimtab.contract import Admission
-from trimtab_gateway.envoy.replies import FAILOVER, REUSE, STATE_FIELD
+from trimtab_gateway.envoy.replies import FAILOVER, MAY_RETRY, REUSE, STATE_FIELD
 from trimtab_gateway.profiles.catalog import Profiles
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.traffic import JOB
@@ -107,3 +107,46 @@ def test_only_a_retried_refusal_shows_that_a_server_is_busy(envoy, cause):
 def test_envoy_learns_whether_a_server_is_recognised(envoy, profile, is_known):
     envoy.add(profile)
     assert (REUSE in envoy.start(EMBED, {}).routing) == is_known
+
+
+@pytest.mark.parametrize(
+    ("profile", "line", "headers", "expected"),
+    [
+        pytest.param("http", "POST /orders", {}, "429", id="an application's POST"),
+        pytest.param("http", "PATCH /orders", {}, "429", id="an application's PATCH"),
+        pytest.param("vllm", "POST /orders", {}, "429", id="an engine's unlisted route"),
+        pytest.param("kserve", "POST /v2/models/m/infer", {"content_encoding": "gzip"}, "429", id="maybe a sequence"),
+        pytest.param("http", "GET /orders", {}, "yes", id="a GET"),
+        pytest.param("vllm", CHAT, {}, "yes", id="repeatable"),
+        pytest.param("vllm", CHAT, {"x_stainless_retry_count": "1"}, "yes", id="an SDK's retry"),
+        pytest.param("vllm", "POST /v1/responses", {}, "yes", id="refuses before the work"),
+    ],
+)
+def test_a_503_is_retried_only_if_no_side_effect_can_repeat(envoy, profile, line, headers, expected):
+    envoy.add(profile)
+    body = None if line.startswith("GET") else {}
+    assert envoy.start(line, body, **headers).routing[MAY_RETRY] == expected
+
+
+@pytest.mark.parametrize(("status", "expected"), [(503, {"429", "yes"}), (429, {"429"})])
+def test_a_503_is_retried_only_beyond_the_slots_that_503s_have_shown(envoy, status, expected):
+    envoy.add("http", [1, 2])
+    retries_of_excess = set()
+    for _ in range(40):
+        running = {}
+        for _ in range(4):
+            exchange = envoy.start("POST /orders", {})
+            envoy.admit()
+            if exchange.server in running:
+                retries_of_excess.add(exchange.routing[MAY_RETRY])
+                exchange.respond(status=status).end()
+            elif exchange.server:
+                assert exchange.routing[MAY_RETRY] == "429"
+                running[exchange.server] = exchange
+            else:
+                exchange.end()
+        envoy.clock.advance(1.0)
+        for exchange in running.values():
+            exchange.respond().end()
+        envoy.clock.advance(1.0)
+    assert retries_of_excess == expected
