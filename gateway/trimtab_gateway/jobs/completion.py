@@ -66,13 +66,15 @@ class _NoStatus(Exception):
 async def await_completion(check: JobCheck, body: bytes, get: Get) -> WorkFailure | None:
     """Wait until the work behind a response has ended, and return its failure if it has one."""
     rules = check.rules
+    if rules is None:
+        return None
     document = read_object(body)
     task_id = rules.read_task_id(document)
     if not task_id:
         if rules.path:  # some servers do the work of OpenAI's task routes before they answer
             log.warning("jobs: a response of %s has no id for %s, so its job ends now", check.engine, rules.path)
         return _read_failure(rules, document)
-    poller = _TaskPoller(check, task_id, get)
+    poller = _TaskPoller(check, rules, task_id, get)
     failure = _read_failure(rules, document, task_id) or await poller.wait()
     await poller.free_slot()
     return failure
@@ -90,8 +92,8 @@ def _read_failure(rules: OutcomeRules, document: object, task_id: str = "") -> W
 class _TaskPoller:
     """Follows one task on the engine that has accepted it."""
 
-    def __init__(self, check: JobCheck, task_id: str, get: Get) -> None:
-        self._rules = check.rules
+    def __init__(self, check: JobCheck, rules: OutcomeRules, task_id: str, get: Get) -> None:
+        self._rules = rules
         self._silent_seconds = check.timeout_seconds or SILENT_SECONDS
         self._id = task_id
         self._key_and_engine = f"{id_keys([task_id])[0]} {check.engine}"

@@ -17,15 +17,18 @@ from trimtab.integrations.streams import ErrorEventScanner, is_event_stream
 from trimtab_common.jobs.summary import public_id
 from trimtab_gateway.envoy_config.job_routes import CAUSE_HEADER
 from trimtab_gateway.envoy_config.request_log import JOB_ID_HEADER
-from trimtab_gateway.jobs.completion import POLL_TIMEOUT_SECONDS, WorkFailure, await_completion
+from trimtab_gateway.jobs.aborts import ABORT_ERROR, find_abort_status
+from trimtab_gateway.jobs.completion import POLL_TIMEOUT_SECONDS, Get, WorkFailure, await_completion
 from trimtab_gateway.jobs.errors import ApiError, invalid, unavailable
 from trimtab_gateway.jobs.formats import STREAM_ERROR, StoredRequest, StoredResponse
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.registry import Registry
+from trimtab_gateway.jobs.server_pages import TUNNEL_ERROR, ServerPages
 from trimtab_gateway.jobs.services import Capacity, Services
 from trimtab_gateway.jobs.storage.store import Storage
+from trimtab_gateway.pool.apps import OPENAPI_PATH
 from trimtab_gateway.request.headers import ACCESS_HEADER, JOB_HEADER, MODELS_HEADER, SERVICE_HEADER
-from trimtab_gateway.request.job_check import CHECK_HEADER, JobCheck
+from trimtab_gateway.request.job_check import CHECK_HEADER, PAGE_STEP, JobCheck
 
 MAX_RESULT_BYTES = 128 << 20
 MAX_HEADER_BYTES = 1 << 17
@@ -57,8 +60,8 @@ class Reply:
         is_from_server: false for an error of Envoy or the picker.
         was_reset: whether a server closed the connection while it had the request.
         server: its address; empty if none got the request.
-        stream_status: the status for which a stream's error event stands; 0 if there is none.
-        check: how to tell whether the work was done, if a profile says so.
+        stream_status: the status for which a stream's error event or an abort stands; 0 if there is none.
+        check: its engine, and how to tell whether the work was done.
         failure: what that check has found.
     """
 
@@ -91,6 +94,7 @@ class Gateway:
             skip_auto_headers=("Accept-Encoding", "Content-Type"),
             max_field_size=MAX_HEADER_BYTES,
         )
+        self._pages = ServerPages()
         self._needs_key: dict[str, bool] = {}  # for each service
         self.queues: dict[str, Capacity] = {}
 
@@ -172,12 +176,15 @@ class Gateway:
             return reply
         kept = {name: value for name, value in request.headers.items() if not name.startswith(_NOT_FOR_POLLS)}
         poll = partial(self._poll, kept | headers | {SERVICE_HEADER: reply.check.policy})
+        read_document = partial(_read_document, poll, reply.check.engine)
+        if await self._pages.is_error_page(request.target, reply.response.body, read_document):
+            return replace(reply, response=replace(reply.response, status=HTTPStatus.BAD_GATEWAY, error=TUNNEL_ERROR))
         if failure := await await_completion(reply.check, reply.response.body, poll):
             return replace(reply, response=replace(reply.response, error=failure.message), failure=failure)
         return reply
 
     async def _poll(self, headers: dict[str, str], target: str, step: str) -> StoredResponse | None:
-        """Get a page about a task; None unless its server has answered. May raise `TimeoutError`."""
+        """Get a page from a job's server; None unless that has answered. May raise `TimeoutError`."""
         try:
             async with self._envoy.get(
                 _url_for(target), headers=headers | {JOB_HEADER: step}, allow_redirects=False, timeout=_POLL_TIMEOUT
@@ -195,6 +202,15 @@ class Gateway:
             url, data=data, headers=request.client | request.headers | headers, allow_redirects=False, timeout=limits
         ) as response:
             return await _read_reply(response)
+
+
+async def _read_document(get: Get, engine: str) -> bytes:
+    """Return an engine's 2xx answer at the path of its OpenAPI document; empty if it gives none."""
+    try:
+        response = await get(OPENAPI_PATH, f"{PAGE_STEP} - {engine}")
+    except (TimeoutError, ResultTooLarge):
+        return b""
+    return response.body if response is not None and response.is_success else b""
 
 
 def _url_for(target: str) -> URL:
@@ -226,6 +242,8 @@ async def _read_reply(response: aiohttp.ClientResponse) -> Reply:
     headers = CIMultiDict(each for each in response.headers.items() if not _UNSTORED_HEADER.fullmatch(each[0]))
     error = STREAM_ERROR if stream_status else ""
     stored = StoredResponse(response.status, headers, bytes(body), error)
+    if stored.is_success and (stream_status := find_abort_status(stored.body)):
+        stored = replace(stored, error=ABORT_ERROR)
     check = JobCheck.unpack(response.headers.get(CHECK_HEADER, ""))
     return Reply(stored, details == "via_upstream", was_reset, server.strip("-"), stream_status, check)
 

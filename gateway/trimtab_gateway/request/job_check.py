@@ -8,22 +8,22 @@ from typing import NamedTuple, Self
 from trimtab_gateway.profiles.outcome import OutcomeRules
 
 CHECK_HEADER = "x-trimtab-check"
-NO_CHECK = "none"
-"""The header's value on a route without rules. It replaces any value that the server has sent."""
 POLL_STEP = "poll"
 """In the job header, `poll KEY ENGINE` sends a GET to a task's engine, and keeps the task's slot."""
 END_STEP = "end"
 """`end KEY ENGINE` frees that slot. The picker answers it."""
+PAGE_STEP = "page"
+"""`page - ENGINE` sends a GET that belongs to no task to an engine."""
 
 
 class JobCheck(NamedTuple):
-    """The rules of a job's route, and the service and engine that got the job.
+    """The rules of a job's route, if it has any, and the service and engine that got the job.
 
     Attributes:
         timeout_seconds: the service's timeout for a response; 0 if it has none.
     """
 
-    rules: OutcomeRules
+    rules: OutcomeRules | None
     policy: str
     engine: str
     timeout_seconds: float = 0.0
@@ -34,9 +34,9 @@ class JobCheck(NamedTuple):
 
     @classmethod
     def unpack(cls, header: str) -> Self | None:
-        """Parse the header's value; None if it has no rules."""
+        """Parse the header's value; None if the picker has set none."""
         try:
             rules, *others = json.loads(header)
-            return cls(OutcomeRules(*rules), *others)
+            return cls(rules and OutcomeRules(*rules), *others)
         except (ValueError, TypeError):
             return None

@@ -15,7 +15,7 @@ from trimtab_gateway.envoy.proxy import Proxy
 from trimtab_gateway.grpc.call import Call
 from trimtab_gateway.request.answer import Answered
 from trimtab_gateway.request.headers import JOB_HEADER, LEASE_HEADER, Request
-from trimtab_gateway.request.job_check import END_STEP, POLL_STEP
+from trimtab_gateway.request.job_check import END_STEP, PAGE_STEP, POLL_STEP
 from trimtab_gateway.request.traffic import (
     JOB,
     LEASED,
@@ -110,5 +110,5 @@ def _apply_job_step(step: str, destination: Destination, request: Request, now: 
     """Tell the jobs process a job's service by raising `Answered`, or note that it polls or ends a task."""
     if step == "find":
         raise Answered(name_service(destination, request))
-    if step in (POLL_STEP, END_STEP):
+    if step in (POLL_STEP, END_STEP, PAGE_STEP):
         apply_task_step(destination.service, request, now)

@@ -1,6 +1,8 @@
 """What a job keeps of its request and its response."""
 
 import asyncio
+import json
+from unittest.mock import AsyncMock
 
 import pytest
 from aiohttp import web
@@ -10,6 +12,7 @@ from trimtab_gateway.jobs.formats import StoredRequest
 from trimtab_gateway.jobs.gateway import Gateway
 from trimtab_gateway.jobs.lanes import Lane, lane_of, parse_lane
 from trimtab_gateway.jobs.options import JobOptions
+from trimtab_gateway.jobs.server_pages import ServerPages
 
 
 @pytest.fixture
@@ -71,3 +74,65 @@ def test_a_stream_with_an_error_event_has_failed(exchange, content_type, text, s
 )
 def test_a_lane_names_the_tenant_and_the_model(target, body, model):
     assert parse_lane(lane_of(StoredRequest(target, {"x-trimtab-tenant": "A/b"}, body))) == Lane("a/b", model)
+
+
+def events(*documents):
+    return "".join(f"data: {json.dumps(each)}\n\n" for each in documents) + "data: [DONE]\n\n"
+
+
+def native(**reason):
+    return {"text": "", "meta_info": {"finish_reason": reason}}
+
+
+ABORTED = {"choices": [{"finish_reason": "stop"}, {"finish_reason": "abort"}]}
+
+
+@pytest.mark.parametrize(
+    ("text", "status"),
+    [
+        pytest.param(json.dumps(ABORTED, indent=2), 500, id="a chat"),
+        pytest.param(events({"choices": []}, ABORTED, {"usage": {}}), 500, id="a stream"),
+        pytest.param('{"choices": [{"finish_reason": "error"}]}', 500, id="an engine's error"),
+        pytest.param(events(native(type="abort", status_code=503)), 503, id="a full queue"),
+        pytest.param(json.dumps(native(type="abort", status_code=400)), 400, id="bad input"),
+        pytest.param(json.dumps([native(type="stop"), native(type="abort", status_code=None)]), 500, id="a list"),
+        pytest.param(events({"response": {"object": "response", "status": "cancelled"}}), 500, id="Responses API"),
+        pytest.param('{"object": "response", "status": "incomplete", "error": null}', 0, id="a token limit"),
+        pytest.param(json.dumps({"choices": [{"text": json.dumps(ABORTED), "error": 0}]}), 0, id="generated text"),
+        pytest.param(json.dumps({"judged": ABORTED}), 0, id="a model's own output"),
+        pytest.param('say "abort"', 0, id="no JSON"),
+    ],
+)
+def test_an_aborted_generation_has_failed(exchange, text, status):
+    _, reply = exchange(text=text)
+    assert (reply.stream_status, reply.response.is_success) == (status, not status)
+
+
+def offline(detail):
+    return f"<!DOCTYPE html><html><body>This endpoint is offline. <i>{detail}</i></body></html>".encode()
+
+
+def are_error_pages(target, *exchanges):
+    """Judge each body, beside what its server answers on another path."""
+    pages = ServerPages()
+    return [asyncio.run(pages.is_error_page(target, body, AsyncMock(return_value=other))) for body, other in exchanges]
+
+
+@pytest.mark.parametrize(
+    ("target", "body", "other", "expected"),
+    [
+        pytest.param("/predict", offline(""), offline(""), True, id="a tunnel"),
+        pytest.param("/predict", offline("POST /predict 7f3a"), offline("GET /x 90c1"), True, id="with an id"),
+        pytest.param("/v1/completions", offline(""), b"", True, id="an LLM's route"),
+        pytest.param("/v1/completions", b"<think>so</think>", b"", False, id="an LLM's plain text"),
+        pytest.param("/v1/render", b"<html>A fox</html>", b"", False, id="an HTML model"),
+        pytest.param("/predict", b"<html>A fox</html>", b"<html>My app</html>", False, id="with a catch-all page"),
+        pytest.param("/predict", b"ok", b"ok", False, id="no page"),
+    ],
+)
+def test_a_page_is_a_result_only_if_it_comes_from_the_model(target, body, other, expected):
+    assert are_error_pages(target, (body, other)) == [expected]
+
+
+def test_a_tunnels_page_is_recognised_although_its_server_has_just_returned():
+    assert are_error_pages("/predict", (offline(1), offline(2)), (offline(3), b"")) == [True, True]
