@@ -19,13 +19,15 @@ class App:
     """What replicas have in common. That excludes the version, which differs during an upgrade.
 
     Attributes:
-        models: those that it lists at `models_path`; empty if they are unknown. Requests are not routed by them.
+        models: those that it lists at `models_path`; empty if they are unknown.
+        models_error: why that list could not be read, if a later attempt may succeed.
         has_catch_all_page: whether it answers 200 with HTML where it has no route, as some tunnels do.
     """
 
     description: str
     routes: frozenset[str] = frozenset()
     models: frozenset[str] = frozenset()
+    models_error: str = ""
     has_catch_all_page: bool = False
 
     @property
@@ -61,7 +63,7 @@ def describe_mixture(apps: Mapping[str, App]) -> str:
     """Return a warning if the applications at these endpoints differ, and otherwise empty text."""
     difference = _compare_apis(apps) or _compare_models(apps)
     if not difference:
-        return ""
+        return _describe_unread_models(apps)
     return (
         f"requests are spread over different {difference}; "
         "to keep them apart, name a service for each, as in `trimtab serve a=URL,URL b=URL`"
@@ -90,3 +92,11 @@ def _compare_models(apps: Mapping[str, App]) -> str:
     first, second, *_ = examples
     model = min(first ^ second)[:MAX_QUOTED_CHARACTERS]
     return f"models: only one of {examples[first]} and {examples[second]} has the model {model!r}"
+
+
+def _describe_unread_models(apps: Mapping[str, App]) -> str:
+    """Return a warning if a server's models cannot be compared with those of its peers."""
+    for endpoint, app in apps.items():
+        if app.models_error and len(apps) > 1:
+            return f"cannot tell whether {endpoint} has the same models as its peers: {app.models_error}"
+    return ""

@@ -32,7 +32,7 @@ from trimtab_gateway.pool.client import TIMED_OUT, ClientError, NotHttp, request
 from trimtab_gateway.pool.health_check import PATH as HEALTH_PATH
 from trimtab_gateway.pool.health_check import REFUSED
 from trimtab_gateway.pool.life_cycle import Startup
-from trimtab_gateway.pool.model_client import HandlerFailed, ModelClient, ModelListError, NoModelList
+from trimtab_gateway.pool.model_client import HandlerFailed, KeyRefused, ModelClient, ModelListError, NoModelList
 from trimtab_gateway.pool.models import ModelList
 from trimtab_gateway.pool.upstream import Upstream
 from trimtab_gateway.profiles.profile import METRICS_PATH, Profile
@@ -58,6 +58,7 @@ class Identity:
         llm_kind: the name of its preset or profile; empty if it is not an LLM server.
         models: its base models, without adapters; None if they could not be read.
         error: why not.
+        needs_key: whether the reason is an API key that the gateway lacks.
         engines: its data-parallel ranks; None if its metrics could not be read, or do not say.
         swaps_models: whether it loads its models on demand.
         path: the one page to read for as long as it lists these models; empty if the search has not ended.
@@ -75,6 +76,17 @@ class Identity:
     path: str = ""
     app: App | None = None
     profile: Profile | None = None
+    needs_key: bool = False
+
+    @property
+    def listed_models(self) -> tuple[str, ...]:
+        """The models that it is known to list, in OpenAI's API or at its application's own route."""
+        return self.models or (tuple(sorted(self.app.models)) if self.app else ())
+
+    @property
+    def app_models_error(self) -> str:
+        """Why its application's own list of models could not be read; empty if it could, or if there is none."""
+        return self.app.models_error if self.app else ""
 
     @property
     def is_conclusive(self) -> bool:
@@ -161,6 +173,13 @@ class Inspection:
         return not self.is_identified or (self.identity.is_blank and self.due_at < inf)
 
     @property
+    def may_hide_models(self) -> bool:
+        """Whether the server may have models that it has never listed."""
+        identity = self.identity
+        may_be_tunnel = identity.is_blank and self.is_provisional
+        return identity.models is None or may_be_tunnel or bool(identity.app_models_error)
+
+    @property
     def shows_error_page(self) -> bool:
         """Whether a known server's last answer was blank, and has been taken for an outage."""
         return self.blank is not None and not self.identity.is_blank
@@ -224,7 +243,7 @@ class Inspection:
             self.came_up_at = clock.time()  # which gives it a new record, with an empty cache
         if not identity.is_conclusive:
             self.due_at = clock.monotonic() + RETRY_SECONDS
-            self.identity = replace(last, error=identity.error)
+            self.identity = replace(last, error=identity.error, needs_key=identity.needs_key)
             return
         if identity.models in (None, last.models):  # a busy server may answer only one of the two calls
             identity = replace(identity, models=last.models, cache_tokens=identity.cache_tokens or last.cache_tokens)
@@ -235,7 +254,9 @@ class Inspection:
         self.identity = identity
         self.is_identified = True
         self.has_stopped = False
-        may_change = bool(identity.llm_kind) or is_doubtful or (identity.is_blank and is_known)
+        may_change = (
+            bool(identity.llm_kind or identity.app_models_error) or is_doubtful or (identity.is_blank and is_known)
+        )
         seconds = INSPECT_SECONDS * self.interval_factor if self.has_replied else RETRY_SECONDS
         self.due_at = clock.monotonic() + seconds if may_change else inf
 
@@ -275,6 +296,7 @@ class Recogniser:
         """Return what a server is. `last` is the previous result, or only its error if it is not identified."""
         cards = None
         error = ""
+        needs_key = False
         try:
             cards = await self._model_client.fetch(upstream)
         except NoModelList as failure:
@@ -287,6 +309,7 @@ class Recogniser:
                 return identity
         except ModelListError as failure:
             error = str(failure)
+            needs_key = isinstance(failure, KeyRefused)
         base_models = tuple(sorted(name for name, card in (cards or {}).items() if not card.get("parent")))
         known_path = last.path if base_models == last.models else ""
         profile, path, page = await self._recognise(upstream, cards, known_path)
@@ -313,6 +336,7 @@ class Recogniser:
             path="" if error else path,
             app=app,
             profile=None if profile.is_generic or profile.is_llm else profile,
+            needs_key=needs_key,
         )
 
     async def find_profile(
@@ -351,9 +375,9 @@ class Recogniser:
         if not app.models_path:
             return app
         try:
-            page = await self._model_client.read_page(upstream, app.models_path)
-        except ModelListError:
-            return app
+            page = await self._model_client.read_app_models(upstream, app.models_path)
+        except ModelListError as failure:
+            return replace(app, models_error=f"GET {app.models_path}: {failure}")
         return replace(app, models=await asyncio.to_thread(parse_models, page))
 
     async def _recognise(

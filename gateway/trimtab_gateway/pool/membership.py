@@ -28,6 +28,7 @@ class Member:
         profile: what it is, if the source recognises servers that list no models; `http` if it has no such profile.
         inspection: what the watcher has found out about a listed URL; None for any other server.
         is_draining: whether it is a pod that gets only follow-ups.
+        app_models: those that it lists at its application's own route, if requests are routed by them.
     """
 
     endpoint: str
@@ -41,6 +42,7 @@ class Member:
     profile: Profile | None = None
     inspection: Inspection | None = None
     is_draining: bool = False
+    app_models: tuple[str, ...] = ()
 
 
 def listed_member(endpoint: str, inspection: Inspection, generic: Profile, *, has_identified_peer: bool) -> Member:

@@ -82,7 +82,7 @@ class ModelClient:
         """
         try:
             with _translated_errors():
-                key, body = await self._read_list(upstream)
+                key, body = await self._read_list(upstream, "/v1/models")
         except (KeyRefused, NoModelList) as error:
             self._record_key(upstream, "" if isinstance(error, KeyRefused) else None)
             raise
@@ -96,6 +96,13 @@ class ModelClient:
             self._accepted_keys[upstream.address] = key
         if len(self._accepted_keys) > MAX_KEYED_SERVERS:
             del self._accepted_keys[next(iter(self._accepted_keys))]
+
+    async def read_app_models(self, upstream: Upstream, path: str) -> bytes:
+        """Return an app's own list of models; empty if it has none. Raise `ModelListError` if that is not known."""
+        with suppress(NoModelList, HandlerFailed), _translated_errors():
+            _, body = await self._read_list(upstream, path)
+            return body
+        return b""
 
     async def read_page(self, upstream: Upstream, path: str) -> bytes:
         """Return a server's page; empty if it has none. Raise `ModelListError` if it does not answer."""
@@ -152,12 +159,12 @@ class ModelClient:
             raise ModelListError(f"status {response.status}")
         return response.status == HTTPStatus.OK
 
-    async def _read_list(self, upstream: Upstream) -> tuple[str, bytes]:
+    async def _read_list(self, upstream: Upstream, path: str) -> tuple[str, bytes]:
         """Return the key that a server accepts, and its reply."""
         keys = [""] if upstream.api_key else [self.key_of(upstream), "", *self.api_keys]
         for key in dict.fromkeys(keys):
             with closing(Connection(upstream, TIMEOUT_SECONDS, MAX_RESPONSE_BYTES)) as connection:
-                response = await connection.request("GET", "/v1/models", headers=bearer(key))
+                response = await connection.request("GET", path, headers=bearer(key))
             status = response.status
             if status == HTTPStatus.OK:
                 return key, response.body

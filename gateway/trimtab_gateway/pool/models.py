@@ -140,10 +140,13 @@ class ModelCatalog:
         """Store a server's models as its own API lists them. They stand in for a missing `GET /v1/models`."""
         profile = self.profile_of(endpoint)
         if profile.listing is not None and not profile.lists_models:
-            usable = [{"id": name} for name, entry in entries.items() if profile.listing.is_usable(entry)]
-            self._record_list(endpoint, parse_cards(usable))
+            self.record_names(endpoint, [name for name, entry in entries.items() if profile.listing.is_usable(entry)])
         if endpoint in self._lists:
             self._native_lists[endpoint] = entries
+
+    def record_names(self, endpoint: str, names: Iterable[str]) -> None:
+        """Store the models of a server that lacks OpenAI's API, and leave its profile as it is."""
+        self._record_list(endpoint, parse_cards([{"id": name} for name in names]))
 
     def _record_list(self, endpoint: str, cards: Mapping[str, ModelCard] | None) -> None:
         """Store a server's list, and note the models that it has added."""

@@ -132,6 +132,8 @@ class Pool:
             is_engine = self.models.profile_of(member.endpoint).lists_models  # its list of models has identified it
             if member.profile is not None and not (is_engine and member.profile.is_generic):
                 self.record_profile(member.endpoint, member.profile)
+            if member.app_models:
+                self.models.record_names(member.endpoint, member.app_models)
 
     def record_profile(self, endpoint: str, profile: Profile) -> None:
         """Store what a server has been recognised as, and have it asked whether it is ready."""

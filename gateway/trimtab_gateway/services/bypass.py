@@ -106,6 +106,8 @@ class Bypass:
             return "its servers have different models or adapters"
         if pool.swaps_models and service.balancer is Balancing.AUTO:
             return "its servers load models on demand"
+        if self._directory.unidentified and self._directory.only() and service.balancer is Balancing.AUTO:
+            return "a listed server is not identified, and may have another model"
         if self._keeps_burst(service):
             return "a burst of prompts finishes sooner with cache-aware routing"
         if not (self._directory.is_ready and service.is_running) or pool.health.are_all_servers_asleep:

@@ -19,6 +19,7 @@ from trimtab_gateway.request.proxy_buffers import ProxyBuffers
 from trimtab_gateway.services.outcomes import Outcomes
 from trimtab_gateway.services.service import Service, Shared
 from trimtab_gateway.services.shortage import Shortages
+from trimtab_gateway.services.unidentified import Unidentified
 from trimtab_gateway.services.usage import Usage
 
 PATH_PREFIX = "/services/"
@@ -87,6 +88,7 @@ class Directory:
         is_complete: whether it is known which services there are. It starts false if they are read from Redis.
         retired: the services that were removed, but whose servers are draining. Only follow-ups reach them.
         grpc_services: those whose servers are known to speak only gRPC.
+        unidentified: a listed server that may have any model which the others do not list.
         proxy_buffers: the services' shares of the proxy's memory.
         shortages: wakes further services of a model whose requests keep waiting.
         on_change: called when a service has news, and `refresh` should be called soon.
@@ -98,6 +100,7 @@ class Directory:
         self.aliases: dict[str, Service] = {}  # further names, for a path or a header
         self.grpc_services: set[Service] = set()
         self.retired: set[Service] = set()
+        self.unidentified: Unidentified | None = None
         self.version = 0
         self.is_complete = True
         self.unrouted = Counter(dict.fromkeys(Unrouted, 0))

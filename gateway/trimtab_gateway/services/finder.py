@@ -150,9 +150,22 @@ class ServiceFinder:
         if lookup.with_native_list(directory, request):
             await self._refresh_model_lists(MIN_REFRESH_SECONDS)
             return lookup.for_native_list(directory, request)
+        if self._must_check_model() and await self._body.read_model():
+            unidentified = directory.unidentified
+            if unidentified is not None and request.model and request.model not in unidentified.listed_models:
+                return await self._by_model()
+            return await self._among_model_owners([service])
         if lookup.may_name_new_model(service, request) and await self._body.read_model():
             return await (self._by_model() if request.model else self._without_model())
         return Destination(service)
+
+    def _must_check_model(self) -> bool:
+        """Return whether the only service may be the wrong one for a request that has not chosen it by name."""
+        directory = self._directory
+        request = self._request
+        if not (lookup.forbids_guess(directory, request) and request.may_name_model):
+            return False
+        return not (request.service_name and directory.by_name(request.service_name))
 
     async def _refresh_model_lists(self, max_age_seconds: float) -> None:
         """Wait briefly for the model lists that are older than this."""
@@ -184,15 +197,19 @@ class ServiceFinder:
         request = self._request
         if services := directory.by_model(request.model):
             return await self._among_model_owners(services)
-        if services := lookup.for_any_model(directory, request):
+        if not lookup.forbids_guess(directory, request) and (services := lookup.for_any_model(directory, request)):
             return self._best_of(services)
         if self._model_search.is_full:
-            return lookup.unknown_model(directory, request.model)
+            return lookup.without_guess(directory, request) or lookup.unknown_model(directory, request.model)
         self._body.plan_prefills(list(directory))
         if services := await self._model_search.find(request.model):
             return await self._among_model_owners(services)
         request.has_unlisted_model = True
-        return lookup.for_native_route(directory, request) or lookup.for_unlisted_model(directory, request.model)
+        return (
+            lookup.without_guess(directory, request)
+            or lookup.for_native_route(directory, request)
+            or lookup.for_unlisted_model(directory, request.model)
+        )
 
     async def _without_model(self) -> Destination | Answer:
         """Find the service for a request that names no model."""

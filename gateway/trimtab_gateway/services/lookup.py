@@ -12,9 +12,9 @@ from trimtab_gateway.pool.model_client import KEY_REFUSALS
 from trimtab_gateway.pool.routes import may_run_model
 from trimtab_gateway.profiles.catalog import Profiles
 from trimtab_gateway.profiles.profile import ModelCard, ModelListing
-from trimtab_gateway.profiles.routes import UNKNOWN_ROUTE, PromptApi
+from trimtab_gateway.profiles.routes import UNKNOWN_ROUTE, PromptApi, RouteClass
 from trimtab_gateway.request.answer import Answer, error
-from trimtab_gateway.request.headers import SERVICE_HEADER, Request
+from trimtab_gateway.request.headers import JOB_HEADER, SERVICE_HEADER, Request
 from trimtab_gateway.services.directory import PATH_PREFIX, Directory, Unrouted
 from trimtab_gateway.services.service import Service
 
@@ -169,10 +169,8 @@ def for_stored_response(directory: Directory, response_id: str) -> Destination |
 
 def for_unlisted_model(directory: Directory, model: str) -> Destination | Answer:
     """Return the service that may have a model which no server lists, or 404. `routing.models` rules a service out."""
-    base = model.partition(":")[0]
-    for owner in filter(_may_have_more_models, directory.by_model(base)):
-        if directory.shared.profiles["sglang"].owns(owner.pool.models.cards().get(base, {})):
-            return Destination(owner)
+    if owner := _find_adapter_owner(directory, model):
+        return Destination(owner)
     unreadable = list(filter(_has_unreadable_models, directory))
     if len(unreadable) == 1:
         return Destination(unreadable[0])
@@ -183,6 +181,42 @@ def for_unlisted_model(directory: Directory, model: str) -> Destination | Answer
     if service is None or not _may_have_more_models(service):
         return answer
     return Destination(service, "", answer, (HTTPStatus.NOT_FOUND,))
+
+
+def _find_adapter_owner(directory: Directory, model: str) -> Service | None:
+    """Return the service that lists the base of SGLang's `BASE:adapter`."""
+    base = model.partition(":")[0]
+    sglang = directory.shared.profiles["sglang"]
+    owners = filter(_may_have_more_models, directory.by_model(base))
+    return next((owner for owner in owners if sglang.owns(owner.pool.models.cards().get(base, {}))), None)
+
+
+def forbids_guess(directory: Directory, request: Request) -> bool:
+    """Return whether a request's model, if no server lists it, may be meant for one that is not identified."""
+    return directory.unidentified is not None and not any(_manages_models(each, request) for each in directory)
+
+
+def _manages_models(service: Service, request: Request) -> bool:
+    """Return whether a request is a command or a question to a library, such as Ollama's pull and show."""
+    route = service.pool.routes.table.find(request.method, request.path).route
+    is_library = any(profile.swaps_models for profile in service.pool.models.profiles)
+    return route.needs_admin or (is_library and route.route_class is RouteClass.CHEAP)
+
+
+def without_guess(directory: Directory, request: Request) -> Destination | Answer | None:
+    """Return what becomes of an unlisted model while a server is unidentified, and None at any other time."""
+    unidentified = directory.unidentified
+    if unidentified is None or request.model in unidentified.listed_models or not forbids_guess(directory, request):
+        return None
+    if owner := _find_adapter_owner(directory, request.model):
+        return Destination(owner)
+    unreadable = list(filter(_has_unreadable_models, directory))
+    if len(unreadable) == 1 and directory.given_names_of(unreadable[0]):  # its servers are declared to be alike
+        return Destination(unreadable[0])
+    if JOB_HEADER in request.headers:  # the jobs process keeps such a job while a server is missing
+        return unknown_model(directory, request.model)
+    directory.unrouted[Unrouted.UNKNOWN_MODEL] += 1
+    return unidentified.refuse(_quoted(request.model))
 
 
 def for_no_model(directory: Directory, request: Request) -> list[Service] | Answer:

@@ -20,8 +20,9 @@ from trimtab_gateway.runtime.tasks import BackgroundTasks, is_cancelled
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service
 from trimtab_gateway.services.supervisor import Supervisor
+from trimtab_gateway.services.unidentified import Unidentified
 from trimtab_gateway.standalone.fleet import Fleet, ServerKind
-from trimtab_gateway.standalone.grouping import HTTP_GROUP, LLM_GROUP, group_servers
+from trimtab_gateway.standalone.grouping import HTTP_GROUP, LLM_GROUP, find_differing_app_models, group_servers
 from trimtab_gateway.standalone.names import NamedServices, name_services
 from trimtab_gateway.standalone.url_file import UrlFile, UrlList
 
@@ -76,6 +77,7 @@ class ListedServices:
         self._services: dict[str, Service] = {}  # by the name within the namespace
         self._mixed: set[str] = set()  # the policies whose servers are known to differ
         self._service_of: dict[str, Service] = {}
+        self._app_models: dict[str, tuple[str, ...]] = {}  # by endpoint
         self._is_regroup_due = False
 
     def start(self) -> None:
@@ -158,6 +160,7 @@ class ListedServices:
             self._update(service, inspections, given_names, prefill_names.get(name))
             self._compare_apps(service, inspections)
         self._directory.aliases = self._find_aliases()
+        self._directory.unidentified = self._find_unidentified()
         stopped = self._supervisor.keep_only({service.policy for service in self._services.values()})
         self._mixed.difference_update(stopped)
         self._directory.shared.routes_by_model |= any(
@@ -177,9 +180,22 @@ class ListedServices:
                 unnamed[endpoint] = each.identity
         taken = {service_name_of(name) for names in self._named.given_names.values() for name in names}
         has_declared_models = self._listed.fleet.common[ServerKind.LLM_ENGINE].models is not None
+        self._app_models = find_differing_app_models(unnamed)
         for name, endpoints in group_servers(unnamed, is_one_service=has_declared_models).items():
             groups[f"{name}.unnamed" if name in taken else name] = endpoints
         return groups
+
+    def _find_unidentified(self) -> Unidentified | None:
+        """Return a server that may have any unlisted model, if another one could answer in its place."""
+        listed_models = frozenset(model for each in self._inspections.values() for model in each.identity.listed_models)
+        known = {self._service_of[endpoint] for endpoint, each in self._inspections.items() if not each.may_hide_models}
+        for endpoint, each in self._inspections.items() if listed_models else ():
+            service = self._service_of[endpoint]
+            is_named = self._url_of[endpoint] in self._named.service_of
+            is_replica = is_named and service in known
+            if each.may_hide_models and not is_replica and service.pool.settings.models is None:
+                return Unidentified(endpoint, each.identity.error or each.identity.app_models_error, listed_models)
+        return None
 
     def _find_aliases(self) -> dict[str, Service]:
         """Return the further names by which a path or a header selects a service."""
@@ -230,7 +246,10 @@ class ListedServices:
         has_identified = any(each.is_identified for each in inspections.values())
         generic = self._directory.shared.profiles.http
         members = [
-            listed_member(endpoint, each, generic, has_identified_peer=has_identified)
+            replace(
+                listed_member(endpoint, each, generic, has_identified_peer=has_identified),
+                app_models=self._app_models.get(endpoint, ()),
+            )
             for endpoint, each in inspections.items()
         ]
         file_problem = listed.file.current.problem if listed.file else ""

@@ -202,8 +202,8 @@ def inspect_pages(monkeypatch):
         pytest.param(b'{"data": [{"id": "bge"}, {"id": "e5"}]}', "has the model 'e5'", id="one more"),
         pytest.param(b'{"data": [{"id": "bge", "created": 2}]}', "", id="replica"),
         pytest.param(b'["e5"]', "", id="another format"),
-        pytest.param(b"", "", id="needs a key"),
-        pytest.param(None, "", id="too busy"),
+        pytest.param((401, b""), "--models-key-file", id="needs a key"),
+        pytest.param(None, f"cannot tell whether {B} has the same models", id="too busy"),
     ],
 )
 def test_servers_of_one_app_differ_by_the_models_that_they_list(inspect_pages, path, page, difference):

@@ -12,7 +12,9 @@ from trimtab_gateway.jobs.services import Services
 from trimtab_gateway.pool.client import Connection, NoAnswer, Response
 from trimtab_gateway.pool.health_check import REFUSED
 from trimtab_gateway.pool.identify import Recogniser
+from trimtab_gateway.request.headers import Request
 from trimtab_gateway.runtime.tasks import BackgroundTasks
+from trimtab_gateway.services import lookup
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.jobs import describe_services
 from trimtab_gateway.services.service import Shared
@@ -293,3 +295,43 @@ def test_a_missing_list_of_models_is_read_again_together_with_the_profile(play):
         assert "newer" in service.pool.models.names()
 
     play({A: LLAMA}, scene)
+
+
+def infinity(model):
+    document = {"info": {"title": "Infinity"}, "paths": {"/models": {}}}
+    return program({"/openapi.json": json.dumps(document), "/models": json.dumps({"data": [{"id": model}]})})
+
+
+@pytest.mark.parametrize(
+    ("servers", "services"),
+    [
+        pytest.param([infinity("bge"), infinity("e5")], {"bge": [A], "e5": [B]}, id="different lists"),
+        pytest.param([infinity("bge"), infinity("bge")], {"http": [A, B]}, id="equal lists"),
+        pytest.param([LLAMA, tunnel(401)], {"llama": [A], "llm": [B]}, id="one needs a key"),
+        pytest.param([tunnel(401), tunnel(401)], {"http": [A, B]}, id="both need a key"),
+    ],
+)
+def test_servers_that_may_have_different_models_share_no_service(play, servers, services):
+    async def scene(world):
+        assert await world.after(5) == services
+
+    play(dict(zip((A, B), servers, strict=True)), scene)
+
+
+@pytest.mark.parametrize("before", [STOPPED, *map(tunnel, (401, 404, 503))], ids=["stopped", "401", "404", "503"])
+def test_no_server_is_guessed_for_a_model_until_all_are_identified(play, before):
+    def look_up(world):
+        request = Request({":method": "POST", ":path": "/v1/completions"}, has_body=True)
+        request.model = "qwen"
+        return lookup.without_guess(world.directory, request)
+
+    async def scene(world):
+        await world.after(5)
+        answer = look_up(world)
+        assert answer.status == 503
+        assert B in answer.document["error"]["message"]
+        world.servers[B] = LLAMA
+        await world.after(20)
+        assert look_up(world) is None
+
+    play({A: LLAMA, B: before}, scene)
